@@ -1,4 +1,5 @@
-//! Compiles every .proto file of the workspace, without protoc.
+//! Generates the gRPC code for every .proto file in `proto/`, and the descriptor set for gRPC
+//! reflection. It compiles them with `protox`, so the build needs no `protoc`.
 
 use std::error::Error;
 use std::ffi::OsStr;
@@ -17,8 +18,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(&files, [&root])?;
     let output = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(output.join("leasehold.binpb"), descriptors.encode_to_vec())?;
-    let code = tonic_prost_build::configure().bytes(".");
-    code.codec_path("crate::codec::SmallBuffers").compile_fds(descriptors)?;
+    let generator = tonic_prost_build::configure().bytes(".");
+    generator.codec_path("crate::codec::SmallBuffers").compile_fds(descriptors)?;
     Ok(())
 }
 

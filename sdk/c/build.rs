@@ -1,4 +1,4 @@
-//! Gives the library the name under which programs look for it.
+//! Sets the linker flags of the shared library: its soname, and that it is never unloaded.
 
 #![allow(clippy::print_stdout)] // Cargo reads this.
 

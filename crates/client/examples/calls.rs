@@ -1,5 +1,6 @@
-//! A test program: makes phone calls until standard input ends, and prints each change of its
-//! licenses:
+//! An example engine, which tests also run: it simulates phone calls until standard input ends.
+//! Each call checks out one unit, reports usage, and checks in. The program prints each change of
+//! its licenses, and at the end the total usage:
 //!
 //! ```text
 //! began GUARD AT_MS VALID_UNTIL_MS

@@ -1,7 +1,9 @@
-//! The former names of [`crate::machine`], for programs that were written against release 0.2.0.
+//! Compatibility aliases: the names under which release 0.2.0 exports the types of
+//! [`crate::machine`], the client's state machine. They keep programs that were written against
+//! that release compiling. New code imports from `machine`.
 
 use crate::machine;
-// A type alias would not let `use` reach the variants of these enums.
+// These enums are re-exported, because `use` can't import a variant through a type alias.
 pub use crate::machine::{ClientNotice as Notice, RpcAnswers as Answers, RpcItems as Items};
 pub use crate::machine::{NodeIndex, ReportAnswer, Router, Unreported};
 

@@ -1,4 +1,7 @@
-//! The [`Client`] that engines hold. All clones of it share one background task.
+//! The [`Client`] handle, through which an engine (a program that needs licenses) checks out.
+//!
+//! This is the handle of an actor. Each method sends a message to the mailbox of one background
+//! task (`task.rs`), which all clones share, and awaits the reply on a oneshot channel.
 
 use std::sync::Arc;
 
@@ -20,7 +23,7 @@ use crate::task::{ClientRequest, ClientTask, MAILBOX_CAPACITY};
 /// The client of an engine: checks licenses out and keeps them renewed. Cheap to clone.
 ///
 /// A background task does the work. It ends when all clones and guards are gone, and every check-in
-/// is done or given up.
+/// has completed or timed out.
 #[derive(Clone, Debug)]
 pub struct Client {
     requests: mpsc::Sender<ClientRequest>,
@@ -36,13 +39,15 @@ pub struct CheckoutOptions {
     pub build_date: Option<String>,
 }
 
-/// How many checkouts the client has in each state, whatever their units. `active` and `lapsed` are
-/// the states of a [`Guard`].
+/// How many checkouts the client has in each state. A checkout counts once, however many units it
+/// has. `active` and `lapsed` are the states of a [`Guard`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClientStatus {
     /// Requested, and not granted yet.
     pub asking: usize,
+    /// Granted, and still valid.
     pub active: usize,
+    /// Expired without a renewal. The client is trying to check out again.
     pub lapsed: usize,
     /// Being checked in.
     pub ending: usize,
@@ -70,18 +75,18 @@ impl Client {
     ) -> Result<Self, InvalidConfig> {
         config.validate()?;
         let nodes = NodeConnections::new(config)?;
-        let is_near = |node: &Endpoint| !config.site.is_empty() && node.site == config.site;
-        let nearness: Vec<bool> = config.endpoints.iter().map(is_near).collect();
+        let is_own_site = |node: &Endpoint| !config.site.is_empty() && node.site == config.site;
+        let is_same_site: Vec<bool> = config.endpoints.iter().map(is_own_site).collect();
         let Deadlines { call_ms, checkout_ms, .. } = config.deadlines;
         let seed = u64::from_be_bytes(random_bytes()?);
         // `call_ms` is also how long a node that has failed may take to answer a probe, because a
         // probe is an ordinary request.
-        let router = Router::new(&nearness, call_ms, seed);
-        let first_request = u128::from_be_bytes(random_bytes()?);
-        let book =
-            ClientMachine::new(MachineTimeouts { call_ms, checkout_ms }, router, first_request);
-        let (requests, receiver) = mpsc::channel(MAILBOX_CAPACITY);
-        let task = ClientTask::new(book, nodes, clock, observer, receiver);
+        let router = Router::new(&is_same_site, call_ms, seed);
+        let first_request_id = u128::from_be_bytes(random_bytes()?);
+        let timeouts = MachineTimeouts { call_ms, checkout_ms };
+        let machine = ClientMachine::new(timeouts, router, first_request_id);
+        let (requests, mailbox) = mpsc::channel(MAILBOX_CAPACITY);
+        let task = ClientTask::new(machine, nodes, clock, observer, mailbox);
         tokio::spawn(task.run());
         Ok(Self { requests })
     }
@@ -104,45 +109,48 @@ impl Client {
         features: &[(&str, u64)],
         options: CheckoutOptions,
     ) -> Result<Guard, CheckoutError> {
-        let line = |(feature, units): &(&str, u64)| CheckoutLine {
+        let to_line = |(feature, units): &(&str, u64)| CheckoutLine {
             feature: (*feature).to_owned(),
             units: *units,
         };
         let terms = CheckoutTerms {
-            lines: features.iter().map(line).collect(),
+            lines: features.iter().map(to_line).collect(),
             wait_ms: options.wait_ms,
             build_date: options.build_date.unwrap_or_default(),
         };
-        let (answer, answered) = oneshot::channel();
-        match self.requests.try_send(ClientRequest::Checkout { terms, answer }) {
-            Ok(()) => answered.await.unwrap_or(Err(CheckoutError::Stopped)),
+        let (reply, reply_receiver) = oneshot::channel();
+        // Backpressure: if the mailbox is full, the checkout fails at once instead of waiting.
+        match self.requests.try_send(ClientRequest::Checkout { terms, reply }) {
+            Ok(()) => reply_receiver.await.unwrap_or(Err(CheckoutError::Stopped)),
             Err(TrySendError::Full(_)) => Err(CheckoutError::Overloaded { most: MAILBOX_CAPACITY }),
             Err(TrySendError::Closed(_)) => Err(CheckoutError::Stopped),
         }
     }
 
-    /// Waits until every check-in was acknowledged, denied or given up. Call this before the
-    /// engine's process ends. Guards that still exist are not checked in.
+    /// Waits until every check-in was acknowledged, was denied or has timed out, and until the
+    /// usage is reported. Call this before the engine's process exits. Guards that still exist are
+    /// not checked in.
     pub async fn flush(&self) {
         let _ = self.try_flush().await;
     }
 
-    /// Like [`Client::flush`]. Returns `false` if the bill may lack some work: a node has refused it since
-    /// the last flush, no node has confirmed it for 30 s, or the client's task has ended.
+    /// Like [`Client::flush`]. Returns `false` if some usage may be missing from the vendor's bill:
+    /// a node has rejected it since the last flush, no node has acknowledged it for 30 s, or the
+    /// client's task has ended.
     #[must_use]
     pub async fn try_flush(&self) -> bool {
-        let (answer, answered) = oneshot::channel();
-        self.requests.send(ClientRequest::Flush { answer }).await.is_ok()
-            && answered.await == Ok(true)
+        let (reply, reply_receiver) = oneshot::channel();
+        self.requests.send(ClientRequest::Flush { reply }).await.is_ok()
+            && reply_receiver.await == Ok(true)
     }
 
     /// Returns how many licenses are in each state. All counts are zero if the client's task has
     /// ended.
     pub async fn status(&self) -> ClientStatus {
-        let (answer, answered) = oneshot::channel();
-        if self.requests.send(ClientRequest::Status { answer }).await.is_err() {
+        let (reply, reply_receiver) = oneshot::channel();
+        if self.requests.send(ClientRequest::Status { reply }).await.is_err() {
             return ClientStatus::default();
         }
-        answered.await.unwrap_or_default()
+        reply_receiver.await.unwrap_or_default()
     }
 }

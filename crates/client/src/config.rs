@@ -1,4 +1,5 @@
-//! The settings of a client: where the nodes are, how to reach them, and how long to try.
+//! The client's configuration and its validation: the addresses of the license server nodes, TLS,
+//! and timeouts. An engine passes a [`ClientConfig`] to [`crate::Client::connect`].
 
 use std::path::PathBuf;
 
@@ -9,17 +10,18 @@ use leasehold_transport::TlsError;
 pub struct ClientConfig {
     /// The nodes that the client knows when it starts, 1 to 64 of them.
     pub endpoints: Vec<Endpoint>,
-    /// Whether the client asks the `endpoints` for further nodes of the cluster, and uses those,
-    /// too. Nodes of the engine's own site are still tried first. A node that joins the site gets
-    /// its share of the engines, once its health service has answered them.
+    /// Enables node discovery: the client asks the `endpoints` for the other nodes of the cluster,
+    /// and uses those, too. Nodes of the engine's own site are still tried first. A node that joins
+    /// the site gets its share of the engines once it has passed their health checks.
     pub learns_nodes: bool,
-    /// The engine's own site. The client tries the nodes of this site first. Empty: no preference.
+    /// The site (data center) where the engine runs. The client tries the nodes of this site first.
+    /// Empty means no preference.
     pub site: String,
     pub security: Security,
     pub deadlines: Deadlines,
 }
 
-/// One node.
+/// The address and site of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
     /// `host:port`
@@ -49,7 +51,7 @@ pub struct TlsFiles {
     pub server_name: Option<String>,
 }
 
-/// How long to try, in milliseconds.
+/// The client's timeouts, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Deadlines {
     /// Time to open a connection to a node. Default 1000.
@@ -69,8 +71,8 @@ impl Default for Deadlines {
     }
 }
 
-/// The most nodes that a client may know. No cluster is nearly as large, so a longer list is a
-/// mistake.
+/// The maximum number of nodes that a client knows. No cluster is nearly as large, so a longer list
+/// is a mistake.
 pub(crate) const ENDPOINTS_MAX: usize = 64;
 
 /// The longest deadline that makes sense: ten minutes.
@@ -128,8 +130,8 @@ impl ClientConfig {
 
 fn is_host_and_port(address: &str) -> bool {
     let Some((host, port)) = address.rsplit_once(':') else { return false };
-    let host_is_good = !host.is_empty() && !host.contains(['/', '@', ' ', '?', '#']);
-    host_is_good && port.parse::<u16>().is_ok_and(|port| port > 0)
+    let is_valid_host = !host.is_empty() && !host.contains(['/', '@', ' ', '?', '#']);
+    is_valid_host && port.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
 #[cfg(test)]

@@ -1,6 +1,12 @@
-//! The connection to one node. Each function sends one request of the API and returns its answers,
-//! and never retries. The client's task uses this connection, and so do tools that check out, renew
-//! and check in by hand.
+//! A thin gRPC client for the licensing API of one node.
+//!
+//! Each method sends one RPC with a deadline, and never retries. Retries and failover are decided
+//! in [`crate::machine`]. The client's task sends its RPCs through a [`Connection`], and so do
+//! tools that check out, renew and check in by hand.
+//!
+//! A failure says whether the node certainly did not execute the RPC
+//! ([`CallError::was_not_done`]). Only then can the usage counts in a renewal or check-in be sent
+//! again without the risk that they are billed twice.
 
 use std::error::Error;
 use std::future::Future;
@@ -47,7 +53,7 @@ pub struct Connection {
     sender: SenderInfo,
 }
 
-/// Makes connections to nodes, all with the same settings.
+/// Creates connections to nodes, all with the same settings.
 #[derive(Clone, Debug)]
 pub(crate) struct Dialer {
     connector: Connector,
@@ -55,7 +61,7 @@ pub(crate) struct Dialer {
     sender: SenderInfo,
 }
 
-/// What every request tells the node about its sender.
+/// Identifies the engine in the requests that it sends.
 #[derive(Clone, Debug)]
 struct SenderInfo {
     /// A random id, made when the client starts.
@@ -67,8 +73,8 @@ struct SenderInfo {
 
 /// The name under which a node's health service reports whether it grants new checkouts.
 const CHECKOUT_HEALTH_SERVICE: &str = "leasehold.v1.Licensing/Checkout";
-/// How long a node's addresses are used before the next lookup. A thousand engines then ask their
-/// name server for each node 17 times a second.
+/// How long a node's DNS addresses are cached. At this rate, a thousand engines send their name
+/// server 17 queries per second for each node.
 const ADDRESSES_MAX_AGE: Duration = Duration::from_secs(60);
 /// How often a connection is pinged, even if it is idle, so that a dead one is found before it is
 /// needed.
@@ -101,18 +107,20 @@ impl Connection {
         let _ = self.connector.resolver().look_up(&self.address).await;
     }
 
-    /// Looks the node's host name up in the background, if its addresses are old or unknown.
+    /// Resolves the node's host name in the background, if its cached addresses are stale or
+    /// missing.
     pub(crate) fn refresh_addresses(&self) {
         let resolver = self.connector.resolver();
         let is_unknown = resolver.cached_addresses(&self.address).is_empty();
-        resolver
-            .refresh(&self.address, if is_unknown { Duration::ZERO } else { ADDRESSES_MAX_AGE });
+        let max_age = if is_unknown { Duration::ZERO } else { ADDRESSES_MAX_AGE };
+        resolver.refresh(&self.address, max_age);
     }
 
     /// Checks out. The deadline is `call_ms` plus the longest wait among the items.
     ///
     /// # Errors
-    /// If the request failed. The node may have granted the items, unless `was_not_executed` is set.
+    /// If the request failed. The node may have granted the items, unless
+    /// [`CallError::was_not_done`] is set.
     pub async fn checkout(
         &self,
         items: Vec<v1::CheckoutItem>,
@@ -130,8 +138,8 @@ impl Connection {
         let engine_instance = engine_instance.into();
         let request = v1::CheckoutRequest { items, engine_instance, sdk_version, site };
         let mut client = self.client.clone();
-        let call = client.checkout(with_deadline(request, deadline_ms));
-        Ok(self.await_response(deadline_ms, call).await?.answers)
+        let response_future = client.checkout(with_deadline(request, deadline_ms));
+        Ok(self.await_response(deadline_ms, response_future).await?.answers)
     }
 
     /// Renews checkouts. A node that does not know a checkout takes it over, if it can.
@@ -146,14 +154,14 @@ impl Connection {
         let engine_instance = engine_instance.into();
         let request = v1::RenewRequest { items, engine_instance, sdk_version, site };
         let mut client = self.client.clone();
-        let call = client.renew(with_deadline(request, self.call_ms));
-        Ok(self.await_response(self.call_ms, call).await?.answers)
+        let response_future = client.renew(with_deadline(request, self.call_ms));
+        Ok(self.await_response(self.call_ms, response_future).await?.answers)
     }
 
     /// Checks in.
     ///
     /// # Errors
-    /// Like [`Connection::checkout`]. A check-in may be repeated.
+    /// Like [`Connection::checkout`]. A check-in is idempotent, so it is safe to retry.
     pub async fn checkin(
         &self,
         items: Vec<v1::CheckinItem>,
@@ -162,13 +170,13 @@ impl Connection {
         let engine_instance = engine_instance.into();
         let request = v1::CheckinRequest { items, engine_instance, sdk_version };
         let mut client = self.client.clone();
-        let call = client.checkin(with_deadline(request, self.call_ms));
-        Ok(self.await_response(self.call_ms, call).await?.answers)
+        let response_future = client.checkin(with_deadline(request, self.call_ms));
+        Ok(self.await_response(self.call_ms, response_future).await?.answers)
     }
 
-    /// Reports work done under checkouts. Each report has a number of its own. Send a report again,
-    /// with the same number, until a node has answered it. `age_ms`: how long ago the oldest of the
-    /// work was done.
+    /// Reports the usage of checkouts. Each report has its own `number`, by which the cluster
+    /// detects duplicates. Retry with the same number until a node has answered. `age_ms` is the
+    /// age of the oldest usage in the report.
     ///
     /// # Errors
     /// If the request failed. The node may have counted the report.
@@ -181,27 +189,28 @@ impl Connection {
         let engine_instance = self.sender.engine_instance.clone().into();
         let request = v1::ReportRequest { engine_instance, number, items, age_ms };
         let mut client = self.client.clone();
-        let call = client.report(with_deadline(request, self.call_ms));
-        self.await_response(self.call_ms, call).await
+        let response_future = client.report(with_deadline(request, self.call_ms));
+        self.await_response(self.call_ms, response_future).await
     }
 
-    /// Returns the nodes that engines may ask, as far as this node knows them.
+    /// Returns the nodes that serve engines, as far as this node knows them.
     ///
     /// # Errors
     /// If the node did not answer or rejected the request.
     pub async fn list_nodes(&self) -> Result<Vec<v1::EngineNode>, CallError> {
         let mut client = self.client.clone();
-        let call = client.list_nodes(with_deadline(v1::ListNodesRequest {}, self.call_ms));
-        Ok(self.await_response(self.call_ms, call).await?.nodes)
+        let response_future =
+            client.list_nodes(with_deadline(v1::ListNodesRequest {}, self.call_ms));
+        Ok(self.await_response(self.call_ms, response_future).await?.nodes)
     }
 
-    /// Whether the node grants new checkouts, as its health service says. Nodes of the first
-    /// release don't have this health check. The client treats them like nodes that grant none.
+    /// Asks the node's gRPC health service whether the node grants new checkouts. Nodes of the
+    /// first release don't have this health check, and count as not serving.
     pub(crate) async fn is_serving(&self, deadline_ms: u64) -> Result<bool, CallError> {
         let request = HealthCheckRequest { service: CHECKOUT_HEALTH_SERVICE.to_owned() };
         let mut health = self.health.clone();
-        let call = health.check(with_deadline(request, deadline_ms));
-        match self.await_response(deadline_ms, call).await {
+        let response_future = health.check(with_deadline(request, deadline_ms));
+        match self.await_response(deadline_ms, response_future).await {
             Ok(answer) => Ok(answer.status() == ServingStatus::Serving),
             Err(CallError { code: Code::Unimplemented | Code::NotFound, .. }) => Ok(false),
             Err(error) => Err(error),
@@ -213,9 +222,9 @@ impl Connection {
     async fn await_response<Answer>(
         &self,
         deadline_ms: u64,
-        call: impl Future<Output = Result<Response<Answer>, Status>>,
+        response_future: impl Future<Output = Result<Response<Answer>, Status>>,
     ) -> Result<Answer, CallError> {
-        match tokio::time::timeout(Duration::from_millis(deadline_ms), call).await {
+        match tokio::time::timeout(Duration::from_millis(deadline_ms), response_future).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(CallError {
                 address: self.address.clone(),
@@ -252,15 +261,16 @@ impl Dialer {
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .keep_alive_while_idle(true);
-        let limit = Duration::from_millis(self.deadlines.connect_ms);
-        let (connector, refusal) = self.connector.clone().with_timeout(limit).watched();
+        let connect_timeout = Duration::from_millis(self.deadlines.connect_ms);
+        let (connector, last_rejection) =
+            self.connector.clone().with_timeout(connect_timeout).watched();
         let channel = transport.connect_with_connector_lazy(connector);
         Ok(Connection {
             address: address.to_owned(),
             call_ms: self.deadlines.call_ms,
             client: LicensingClient::new(channel.clone()),
             health: HealthClient::new(channel),
-            last_rejection: refusal,
+            last_rejection,
             connector: self.connector.clone(),
             sender: self.sender.clone(),
         })
@@ -281,8 +291,7 @@ fn build_connector(security: &Security) -> Result<Connector, InvalidConfig> {
         },
     )?;
     let Some(name) = server_name else { return Ok(connector) };
-    let no_name = |_| InvalidConfig::ServerName { name: name.clone() };
-    connector.with_server_name(name).map_err(no_name)
+    connector.with_server_name(name).map_err(|_| InvalidConfig::ServerName { name: name.clone() })
 }
 
 /// Returns a new id for a checkout request: 16 random bytes.
@@ -305,25 +314,25 @@ fn with_deadline<Message>(message: Message, deadline_ms: u64) -> Request<Message
     request
 }
 
-/// Whether the node certainly did nothing.
+/// Whether `status` proves that the node did not execute the request.
 fn was_not_executed(status: &Status) -> bool {
     was_never_connected(status) || is_connection_limit_error(status) || is_overload(status)
 }
 
 /// Whether the node rejected the request because it is overloaded. An aborted HTTP/2 connection has
-/// the same status code, and the node may then have done everything. Only that status has a cause,
-/// so a cause tells the two apart.
+/// the same status code, and the node may then have executed the request. Only the status of an
+/// aborted connection has a source error, which tells the two apart.
 fn is_overload(status: &Status) -> bool {
     status.code() == Code::ResourceExhausted && causes(status).next().is_none()
 }
 
-/// Returns the status with the causes that its message leaves out. A message such as "transport
-/// error" alone does not help.
-fn describe_status(status: &Status, refusal: Option<CertificateRejection>) -> String {
+/// Formats `status` with its chain of source errors, because a bare message such as "transport
+/// error" does not help.
+fn describe_status(status: &Status, rejection: Option<CertificateRejection>) -> String {
     let mut text = format!("{:?}: {}", status.code(), status.message());
-    if let Some(refusal) = refusal {
+    if let Some(rejection) = rejection {
         text.push_str(": the node refuses this engine's certificate: ");
-        text.push_str(&refusal.to_string());
+        text.push_str(&rejection.to_string());
     }
     for cause in causes(status) {
         let cause = cause.to_string();
@@ -346,7 +355,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_had_no_free_connection_or_was_overloaded_certainly_did_nothing() {
+    fn a_request_that_hit_the_connection_limit_or_an_overloaded_node_was_not_executed() {
         assert!(was_not_executed(&Status::unavailable(NO_FREE_CONNECTIONS)));
         assert!(was_not_executed(&Status::resource_exhausted("too many requests in progress")));
         assert!(!was_not_executed(&Status::unavailable("the desk has stopped")));

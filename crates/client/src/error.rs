@@ -1,4 +1,7 @@
-//! Why an engine got no license, or why its check-in was not acknowledged.
+//! The SDK's error types: why a checkout, a check-in or a usage report failed.
+//!
+//! A [`Denial`] is a definite "no" from a node, with a reason. `Unavailable` means that no node
+//! answered in time.
 
 use std::fmt;
 
@@ -7,7 +10,7 @@ use leasehold_proto::v1::{Denied, Reason};
 /// A node's definite answer that it granted nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Denial {
-    /// Why the node denied the request. [`DenialKind::Unspecified`] means that this version of the SDK
+    /// Why the node denied the request. [`Reason::Unspecified`] means that this version of the SDK
     /// does not know the node's reason.
     pub reason: Reason,
     /// Retry at this node after so many milliseconds. 0 means that a retry at this node does not
@@ -22,8 +25,8 @@ pub struct Denial {
     pub units_frozen: u64,
     /// Units of the feature that the cluster is entitled to.
     pub units_entitled: u64,
-    /// Only with [`DenialKind::BadRequest`]: the field of the request that is outside its limits, and
-    /// what that field may contain.
+    /// Only with [`Reason::BadRequest`]: the name of the invalid field, and the values that it may
+    /// have.
     pub fault: Option<(String, String)>,
 }
 
@@ -42,7 +45,7 @@ impl From<Denied> for Denial {
 }
 
 impl Denial {
-    /// Stands for an answer of a newer node that this version of the SDK can't read.
+    /// The placeholder for an answer from a newer node that this version of the SDK can't decode.
     pub(crate) fn unspecified() -> Self {
         Self {
             reason: Reason::Unspecified,
@@ -83,6 +86,7 @@ fn describe_reason(denial: &Denial) -> &'static str {
         Reason::Unspecified => "the node gave a reason that this SDK does not know",
         Reason::Exhausted => "no unit is free",
         Reason::NoEntitlement => "the cluster has no entitlement: install one",
+        // `NotEntitled` has three causes, which the other fields of the denial tell apart.
         Reason::NotEntitled if denial.retry_after_ms > 0 => {
             "all units are for another site, or in a backup set on standby"
         }
@@ -130,7 +134,8 @@ pub enum CheckinError {
     #[error("the client has been stopped")]
     Stopped,
 }
-/// Work with a feature that the engine has not checked out. Nobody could bill it.
+
+/// The engine reported usage of a feature that is not in the checkout, so it can't be billed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this checkout has no feature {feature:?}: it has {known}")]
 pub struct UnknownFeature {

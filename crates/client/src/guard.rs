@@ -1,4 +1,9 @@
-//! The guard that an engine holds while it uses licensed features.
+//! The RAII [`Guard`] that an engine holds while it uses licensed features.
+//!
+//! [`crate::Client::checkout`] returns the guard. The client's task renews the checkout in the
+//! background, and publishes its state to the guard twice: through a watch channel, for callers
+//! that wait for a change, and through an atomic deadline ([`GuardProbe`]), for lock-free checks.
+//! Dropping the guard tells the task to check the license in.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,22 +42,25 @@ pub struct Guard {
     key: CheckoutKey,
     clock: Clock,
     state: watch::Receiver<GuardState>,
+    /// The deadline, and whether the guard was released, for lock-free checks.
     probe: Arc<GuardProbe>,
+    /// Tells the client's task that the guard was checked in or dropped.
     releases: mpsc::UnboundedSender<GuardRelease>,
+    /// Usage counts, which the guard adds and the client's task reports.
     unreported: Arc<Unreported>,
     /// The features of the checkout.
     features: Vec<String>,
 }
 
-/// Says whether a guard's license is valid, without a lock and without an allocation. So a thread that
-/// processes audio may ask it.
+/// Checks whether a guard's license is valid, without locking and without allocating, so that a
+/// thread that processes audio can call it.
 #[derive(Debug)]
 pub struct GuardProbe {
     deadline: SharedDeadline,
     is_released: AtomicBool,
 }
 
-/// The client's task tells a guard its state through this.
+/// The writing side of a guard's state, which the client's task owns.
 #[derive(Debug)]
 pub(crate) struct GuardStateSender {
     state: watch::Sender<GuardState>,
@@ -65,7 +73,7 @@ pub(crate) struct GuardRelease {
     pub(crate) key: CheckoutKey,
     /// Gets the result of the check-in. `None` if the guard was dropped, because then no caller
     /// waits.
-    pub(crate) answer: Option<oneshot::Sender<Result<(), CheckinError>>>,
+    pub(crate) reply: Option<oneshot::Sender<Result<(), CheckinError>>>,
 }
 
 impl GuardProbe {
@@ -86,6 +94,7 @@ impl GuardStateSender {
     pub(crate) fn new(clock: Clock, state: GuardState) -> Self {
         let probe = GuardProbe { deadline: SharedDeadline::new(clock), is_released: false.into() };
         let sender = Self { state: watch::Sender::new(state), probe: Arc::new(probe) };
+        // This sets the probe's deadline.
         sender.send(state);
         sender
     }
@@ -93,6 +102,7 @@ impl GuardStateSender {
     pub(crate) fn send(&self, state: GuardState) {
         self.probe.deadline.set(match state {
             GuardState::Active { valid_until_ms } => valid_until_ms,
+            // A deadline of 0 has always passed.
             GuardState::Lapsed { .. } => 0,
         });
         self.state.send_replace(state);
@@ -104,22 +114,24 @@ impl Guard {
         key: CheckoutKey,
         clock: Clock,
         sender: &GuardStateSender,
-        departures: mpsc::UnboundedSender<GuardRelease>,
+        releases: mpsc::UnboundedSender<GuardRelease>,
         unreported: Arc<Unreported>,
         features: Vec<String>,
     ) -> Self {
-        let (state, probe) = (sender.state.subscribe(), Arc::clone(&sender.probe));
-        Self { key, clock, state, probe, releases: departures, unreported, features }
+        let state = sender.state.subscribe();
+        let probe = Arc::clone(&sender.probe);
+        Self { key, clock, state, probe, releases, unreported, features }
     }
 
-    /// Returns whether the license is valid at this moment. This is the quickest way to ask: see
+    /// Returns whether the license is valid at this moment. This is the cheapest check: see
     /// [`GuardProbe`].
     #[must_use]
     pub fn is_valid(&self) -> bool {
         self.probe.is_valid()
     }
 
-    /// Returns a probe for threads that don't have the guard. It does not keep the license.
+    /// Returns a probe for threads that don't own the guard. A probe does not keep the license
+    /// checked out.
     #[must_use]
     pub fn probe(&self) -> Arc<GuardProbe> {
         Arc::clone(&self.probe)
@@ -174,14 +186,15 @@ impl Guard {
         .await
     }
 
-    async fn wait_for(&self, wanted: impl Fn(GuardState) -> Option<u64>) -> u64 {
+    /// Waits until `extract` returns a value for the current state, and returns that value.
+    async fn wait_for(&self, extract: impl Fn(GuardState) -> Option<u64>) -> u64 {
         let mut changes = self.state.clone();
         loop {
             // `mark_unchanged` comes before the state is read. So `changed` also reports a change
             // that happens between the two.
             changes.mark_unchanged();
-            if let Some(found) = wanted(self.state()) {
-                return found;
+            if let Some(value) = extract(self.state()) {
+                return value;
             }
             if changes.changed().await.is_err() {
                 // The client's task has ended, so it reports no changes. The license can still
@@ -191,9 +204,9 @@ impl Guard {
         }
     }
 
-    /// Records what the engine did with one feature of this checkout since it last called this
-    /// function. The client reports it to a node. If the checkout does not have the feature, the work
-    /// is not counted, and an error is logged: see [`Guard::report`].
+    /// Records the usage of one feature of this checkout since the previous call. The client
+    /// reports it to a node for billing. If the checkout does not have the feature, the usage is
+    /// not counted, and an error is logged: see [`Guard::report`].
     pub fn usage(&self, feature: &str, usage: Usage) {
         if let Err(error) = self.report(feature, usage) {
             tracing::error!(guard = self.key, %error, "this work is not counted, so the vendor's bill lacks it");
@@ -205,9 +218,9 @@ impl Guard {
     /// # Errors
     /// The checkout does not have this feature. Nothing is counted.
     pub fn report(&self, feature: &str, usage: Usage) -> Result<(), UnknownFeature> {
-        if !self.features.iter().any(|known| known == feature) {
-            let (feature, known) = (feature.to_owned(), self.features.join(", "));
-            return Err(UnknownFeature { feature, known });
+        if !self.features.iter().any(|checked_out| checked_out == feature) {
+            let known = self.features.join(", ");
+            return Err(UnknownFeature { feature: feature.to_owned(), known });
         }
         self.unreported.add(feature, usage);
         Ok(())
@@ -222,21 +235,22 @@ impl Guard {
         self.start_checkin().await
     }
 
-    /// Like [`Guard::checkin`], but the license ends at once, and not when the future is first polled.
+    /// Like [`Guard::checkin`], but the license ends at once, and not when the future is first
+    /// polled.
     pub fn start_checkin(self) -> impl Future<Output = Result<(), CheckinError>> {
-        let (answer, answered) = oneshot::channel();
-        self.send_release(Some(answer));
-        async { answered.await.unwrap_or(Err(CheckinError::Stopped)) }
+        let (reply, reply_receiver) = oneshot::channel();
+        self.send_release(Some(reply));
+        async { reply_receiver.await.unwrap_or(Err(CheckinError::Stopped)) }
     }
 
-    fn send_release(&self, answer: Option<oneshot::Sender<Result<(), CheckinError>>>) {
-        // `start_checkin` drops the guard when it ends, and `drop` calls this function again.
+    fn send_release(&self, reply: Option<oneshot::Sender<Result<(), CheckinError>>>) {
+        // Release only once: after `start_checkin`, `drop` calls this function again.
         if self.probe.is_released.swap(true, Ordering::SeqCst) {
             return;
         }
         // An error means that the client's task has ended. The units then become free after the
         // checkout has expired.
-        let _ = self.releases.send(GuardRelease { key: self.key, answer });
+        let _ = self.releases.send(GuardRelease { key: self.key, reply });
     }
 }
 

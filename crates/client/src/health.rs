@@ -1,30 +1,37 @@
-//! Whether a node has served for long enough that running calls may move to it.
+//! Flap damping for one node: decides whether it has been healthy for long enough that running
+//! checkouts may move to it.
+//!
+//! The router (`router.rs`) keeps one tracker for each node, and feeds it the results of health
+//! checks and failed requests. A node is stable after 10 s of successful checks. Each time it fails
+//! again soon, that settling time doubles: 20, 40, 80, 160, and at most 320 s. It returns to 10 s
+//! if the node stays healthy for 5 minutes after it has settled.
 
 /// What the health checks of one node have shown.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeHealthTracker {
     /// `None` if the last check failed, or a request failed since.
     serving: Option<HealthyPeriod>,
-    /// How often the node failed again soon.
+    /// How many times in a row the node has failed again soon after it recovered.
     flap_count: u32,
 }
 
-/// A time in which each check has found the node serving.
+/// A run of successful health checks, with the times of the first and the last one.
 #[derive(Clone, Debug)]
 struct HealthyPeriod {
     first_ms: u64,
     last_ms: u64,
 }
 
-/// How long a node has to serve before calls move to it. A site that returns has all its nodes
-/// again within seconds.
+/// How long a node must be healthy before checkouts move to it. A site that recovers has all its
+/// nodes back within seconds.
 const SETTLE_MS: u64 = 10_000;
-/// A node that fails again within this time has to serve for twice as long the next time. So calls
-/// don't follow a node that comes and goes.
+/// If a node fails again within this time, its settling time doubles. This keeps checkouts from
+/// following a flapping node.
 const FLAP_WINDOW_MS: u64 = 300_000;
 /// The settling time is doubled at most five times, to about five minutes.
 const MAX_FLAP_COUNT: u32 = 5;
-/// After a longer pause between two checks, the time before that pause does not count.
+/// A longer gap between two checks ends a healthy period, because the node's state in the gap is
+/// unknown.
 const MAX_CHECK_GAP_MS: u64 = 15_000;
 
 impl NodeHealthTracker {
@@ -43,15 +50,15 @@ impl NodeHealthTracker {
     /// Records a failed request, or an answer that the node can't serve.
     pub(crate) fn on_unhealthy(&mut self, now_ms: u64) {
         let Some(HealthyPeriod { first_ms, .. }) = self.serving.take() else { return };
-        let is_relapse = now_ms < first_ms + self.settle_ms() + FLAP_WINDOW_MS;
-        self.flap_count = if is_relapse { (self.flap_count + 1).min(MAX_FLAP_COUNT) } else { 0 };
+        let is_flap = now_ms < first_ms + self.settle_ms() + FLAP_WINDOW_MS;
+        self.flap_count = if is_flap { (self.flap_count + 1).min(MAX_FLAP_COUNT) } else { 0 };
     }
 
-    /// Whether calls may move to the node.
+    /// Whether checkouts may move to the node.
     pub(crate) fn is_stable(&self, now_ms: u64) -> bool {
         self.serving.as_ref().is_some_and(|serving| {
-            serving.first_ms + self.settle_ms() <= serving.last_ms
-                && now_ms <= serving.last_ms + MAX_CHECK_GAP_MS
+            let has_settled = serving.first_ms + self.settle_ms() <= serving.last_ms;
+            has_settled && now_ms <= serving.last_ms + MAX_CHECK_GAP_MS
         })
     }
 
@@ -64,33 +71,34 @@ impl NodeHealthTracker {
 mod tests {
     use super::*;
 
-    /// Returns how long the node has to serve, from `from_ms` on, until calls may move to it.
+    /// Passes a health check every 5 s from `from_ms` on. Returns how long the node takes to become
+    /// stable.
     fn time_until_stable(health: &mut NodeHealthTracker, from_ms: u64) -> u64 {
         let mut checks = (from_ms..).step_by(5_000);
-        let steady_ms = checks.find(|now_ms| {
+        let stable_at_ms = checks.find(|now_ms| {
             health.on_serving(*now_ms);
             health.is_stable(*now_ms)
         });
-        steady_ms.unwrap() - from_ms
+        stable_at_ms.unwrap() - from_ms
     }
 
     #[test]
-    fn a_node_that_comes_and_goes_has_to_serve_for_longer_each_time() {
+    fn the_settling_time_doubles_each_time_a_node_flaps() {
         let mut health = NodeHealthTracker::default();
         let mut waits = Vec::new();
         for outage in 0..8 {
-            let back_ms = outage * 1_000_000;
-            let wait_ms = time_until_stable(&mut health, back_ms);
+            let recovered_ms = outage * 1_000_000;
+            let wait_ms = time_until_stable(&mut health, recovered_ms);
             waits.push(wait_ms / 1_000);
-            let lasts_ms = if outage == 6 { FLAP_WINDOW_MS } else { 1_000 };
-            health.on_unhealthy(back_ms + wait_ms + lasts_ms);
-            assert!(!health.is_stable(back_ms + wait_ms + lasts_ms));
+            let uptime_ms = if outage == 6 { FLAP_WINDOW_MS } else { 1_000 };
+            health.on_unhealthy(recovered_ms + wait_ms + uptime_ms);
+            assert!(!health.is_stable(recovered_ms + wait_ms + uptime_ms));
         }
         assert_eq!(waits, [10, 20, 40, 80, 160, 320, 320, 10]);
     }
 
     #[test]
-    fn checks_long_ago_say_nothing_about_a_node() {
+    fn stale_health_checks_do_not_make_a_node_stable() {
         let mut health = NodeHealthTracker::default();
         assert_eq!(time_until_stable(&mut health, 0), 10_000);
         assert!(health.is_stable(10_000 + MAX_CHECK_GAP_MS));

@@ -17,19 +17,21 @@
 //! * After the deadline, the guard is [`GuardState::Lapsed`], even if a late answer extends the
 //!   checkout. While the guard exists, the client tries to check the same features out again. It
 //!   reports the time without a license as overrun.
-//! * The client renews after a third of the lifetime, and sends all renewals for a node in one
-//!   message. If a node fails or reports that it can't serve, the client sends the renewals to
-//!   another node, preferably of the engine's own site.
-//! * While calls run at another site, the client checks the health of the nodes of its own site.
-//!   When such a node has served for a while, the calls move there, one after the other. If the
-//!   node does not take a call, the call stays where it is.
+//! * The client renews after a third of the lifetime, and batches all renewals for a node in one
+//!   message. If a node fails or reports that it can't serve, the client fails over to another
+//!   node, preferably of the engine's own site (data center).
+//! * While checkouts are held at another site, the client checks the health of the nodes of its own
+//!   site. When such a node has been healthy for a while, the checkouts move there gradually. If
+//!   the node does not accept a checkout, the checkout stays where it is.
 //! * The client reads its certificate files again for each new connection, and finds nodes that
 //!   join the cluster. So neither a renewed certificate nor a new node needs a restart of the
 //!   engine.
-//! * Renewals and the check-in report what the engine passed to [`Guard::usage`], each count at
-//!   most once. If a request fails although a node may have received it, the client drops the
-//!   counts in that request, because the node may have counted them.
-//! * Every request has a deadline. If a checkout gets no answer, the client repeats it with the
+//! * The client reports what the engine passed to [`Guard::usage`], and each count is billed at
+//!   most once. It sends numbered reports, which it retries and the cluster deduplicates. Older
+//!   nodes take the counts with renewals and check-ins instead. If such a request fails although a
+//!   node may have received it, the client drops its counts, because the node may have counted
+//!   them.
+//! * Every request has a deadline. If a checkout gets no answer, the client retries it with the
 //!   same request id, so that no node grants it twice.
 //!
 //! The client does not stop an engine whose license has expired. The engine may finish the running

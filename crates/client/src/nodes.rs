@@ -1,4 +1,8 @@
-//! The nodes that a client knows: the configured ones, and those that other nodes have listed.
+//! The client's connection pool, with node discovery.
+//!
+//! The pool starts with the configured nodes, and adds those that a node lists in its answer to
+//! `ListNodes`. The client's task takes a connection from here for each RPC. Discovery and DNS
+//! refresh have no timer: they run, when due, whenever a connection is taken.
 
 use std::collections::BTreeSet;
 
@@ -11,21 +15,24 @@ use crate::connection::{CallError, Connection, Dialer};
 /// How often the client asks for the list of nodes. At this rate, engines find a new node of their
 /// site within minutes, and a thousand engines cause little load.
 const DISCOVERY_INTERVAL_MS: u64 = 60_000;
-/// How long the client waits after a failed request for the list, before it asks again.
+/// How long the client waits before it retries a failed request for the list.
 const DISCOVERY_RETRY_DELAY_MS: u64 = 5_000;
-/// How often the client checks that it knows the addresses of all nodes, even of those that get no
-/// requests. So they are known if DNS fails together with the engine's own node.
+/// How often the client refreshes stale DNS addresses of all nodes, even of idle ones. This keeps
+/// failover working if DNS fails together with the node that the engine uses.
 const DNS_REFRESH_INTERVAL_MS: u64 = 5_000;
 
 pub(crate) struct NodeConnections {
     /// A connection's index is the index of its node in the router.
     connections: Vec<Connection>,
+    /// The addresses of `connections`, to skip nodes that are already known.
     addresses: BTreeSet<String>,
     dialer: Dialer,
+    /// The engine's own site. Empty if it is not configured.
     site: String,
-    /// When to ask for the list of nodes. `u64::MAX` if the configuration forbids that.
+    /// When to request the list of nodes. `u64::MAX` if discovery is disabled.
     next_discovery_ms: u64,
     next_dns_refresh_ms: u64,
+    /// The `ListNodes` request in flight. There is at most one.
     list_requests: JoinSet<Result<Vec<EngineNode>, CallError>>,
 }
 
@@ -61,8 +68,8 @@ impl NodeConnections {
         }
         if self.next_discovery_ms <= now_ms && self.list_requests.is_empty() {
             self.next_discovery_ms = now_ms + DISCOVERY_INTERVAL_MS;
-            let asked = connection.clone();
-            self.list_requests.spawn(async move { asked.list_nodes().await });
+            let list_connection = connection.clone();
+            self.list_requests.spawn(async move { list_connection.list_nodes().await });
         }
         Some(connection)
     }

@@ -1,5 +1,6 @@
-//! Lets a program keep its own record of the licenses in use, for tests and audits that must not
-//! trust the nodes.
+//! An observer hook: the client reports each grant, renewal, expiry and release of a license to an
+//! [`Observer`] that was passed to [`crate::Client::connect_with`]. With it, a program keeps its
+//! own record of the licenses in use, for tests and audits that must not trust the nodes.
 
 /// Gets every change in what the engine may use. The client's task calls `on_use` and waits for it,
 /// so `on_use` must return quickly.

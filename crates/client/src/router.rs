@@ -1,25 +1,32 @@
-//! Chooses the node for a request. Nodes of the engine's own site come first, and nodes that just
-//! failed are avoided. After a pause, a single request, the probe, goes to a node that failed, to
-//! see whether that node works again. If the node is still dead, only the probe has to wait until
-//! its deadline.
+//! Client-side load balancing and failover, with a circuit breaker for each node.
 //!
-//! Running calls stay at their node, unless a better one has served for a while ([`Router::move_target`]).
+//! The client's state machine asks the [`Router`] where to send each RPC, and reports the outcome.
+//!
+//! * **Order.** Nodes of the engine's own site (data center) come first. Each engine shuffles the
+//!   nodes, so that the engines of a site spread over its nodes.
+//! * **Backoff.** A node that failed is avoided for a random time: up to 100 ms after the first
+//!   failure, up to 200 ms after the second, and so on, up to 2 s.
+//! * **Probe.** Then a single request goes to that node (the breaker is half open). If the node is
+//!   still down, only this probe has to wait for its deadline.
+//! * **Affinity.** A running checkout stays at its node, unless a node that comes earlier in the
+//!   order has been healthy for a while ([`Router::move_target`]).
 
 use std::collections::BTreeMap;
 
 use crate::health::NodeHealthTracker;
 
-/// A node's index in the client: configured nodes first, then learned ones.
+/// A node's index in the client: configured nodes first, then discovered ones.
 pub type NodeIndex = usize;
 
 /// Where the next attempt goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RouteDecision {
     Node(NodeIndex),
-    /// No node may be asked before this time.
+    /// All nodes are backed off until this time.
     WaitUntil(u64),
 }
 
+/// Chooses the node for each request, and tracks which nodes have failed.
 #[derive(Debug)]
 pub struct Router {
     nodes: Vec<NodeRoutingState>,
@@ -27,8 +34,8 @@ pub struct Router {
     order: Vec<NodeIndex>,
     /// How many nodes are in the engine's site. They are the first in `order`.
     same_site_count: usize,
-    /// Nodes of the engine's site that joined the cluster lately, or whose address does not work.
-    /// They are the last ones of that site in `order`, until they first serve.
+    /// Discovered nodes of the engine's site that have not passed a health check yet. Their address
+    /// may not work from here, so they come last among that site's nodes in `order`.
     untried: Vec<NodeIndex>,
     /// After a probe was sent, its node gets no other request for this long, unless the node
     /// answers sooner.
@@ -65,37 +72,31 @@ const SLOW_PENALTY_MS: u64 = 5_000;
 const AVOID_MS_MIN: u64 = 250;
 
 impl Router {
-    /// `is_near` says for each node whether it is in the engine's site. `seed` is a random number.
-    /// It gives each engine another order of the nodes, so that the nodes of a site share the
-    /// engines. After a probe was sent, its node gets no other request for `probe_timeout_ms`, unless the
-    /// node answers sooner.
-    pub fn new(is_near: &[bool], probe_ms: u64, seed: u64) -> Self {
+    /// `is_same_site` says for each node whether it is in the engine's site. `seed` is a random
+    /// number. It gives each engine a different order of the nodes, so that the nodes of a site
+    /// share the load. After a probe was sent, its node gets no other request for
+    /// `probe_timeout_ms`, unless the node answers sooner.
+    pub fn new(is_same_site: &[bool], probe_timeout_ms: u64, seed: u64) -> Self {
         let mut rng = SeededRng(seed);
-        let mut order: Vec<NodeIndex> = (0..is_near.len()).collect();
-        // Shuffles the nodes. The sort below keeps this order within each of its two groups.
+        let mut order: Vec<NodeIndex> = (0..is_same_site.len()).collect();
+        // A Fisher-Yates shuffle. The sort below is stable, so each of its two groups stays
+        // shuffled.
         for last in (1..order.len()).rev() {
             let other = usize::try_from(rng.below(last as u64 + 1)).unwrap_or(last);
             order.swap(last, other);
         }
-        order.sort_by_key(|node| !is_near[*node]);
-        let near = is_near.iter().filter(|is_near| **is_near).count();
-        let nodes = vec![NodeRoutingState::default(); is_near.len()];
-        Self {
-            nodes,
-            order,
-            same_site_count: near,
-            untried: Vec::new(),
-            probe_timeout_ms: probe_ms,
-            rng,
-        }
+        order.sort_by_key(|node| !is_same_site[*node]);
+        let same_site_count = is_same_site.iter().filter(|is_same_site| **is_same_site).count();
+        let nodes = vec![NodeRoutingState::default(); is_same_site.len()];
+        Self { nodes, order, same_site_count, untried: Vec::new(), probe_timeout_ms, rng }
     }
 
     /// Adds a node and returns its index. A new node of the engine's site is tried after the other
     /// nodes of that site, until it is known to serve. Any other new node is tried last of all.
-    pub(crate) fn add(&mut self, is_near: bool) -> NodeIndex {
+    pub(crate) fn add(&mut self, is_same_site: bool) -> NodeIndex {
         let node = self.nodes.len();
         self.nodes.push(NodeRoutingState::default());
-        if is_near {
+        if is_same_site {
             self.order.insert(self.same_site_count, node);
             self.same_site_count += 1;
             self.untried.push(node);
@@ -105,39 +106,39 @@ impl Router {
         node
     }
 
-    /// Chooses a node: `preferred` if it may be asked, else the first node in the order that may be
-    /// asked. `denied` names the nodes that denied this request, each with the time before which a
-    /// retry there makes no sense.
+    /// Chooses a node: `preferred` if it is available, else the first available node in the order.
+    /// `denied_until` has the nodes that denied this request, each with the earliest time for a
+    /// retry there.
     pub(crate) fn route(
         &mut self,
         now_ms: u64,
         preferred: Option<NodeIndex>,
-        denied: &BTreeMap<NodeIndex, u64>,
+        denied_until: &BTreeMap<NodeIndex, u64>,
     ) -> RouteDecision {
         let ready_at = |node: &NodeIndex| {
-            let denied_until_ms = denied.get(node).copied().unwrap_or(0);
+            let denied_until_ms = denied_until.get(node).copied().unwrap_or(0);
             self.nodes[*node].avoid_until_ms.max(denied_until_ms)
         };
         let is_slow = |node: &NodeIndex| now_ms < self.nodes[*node].slow_until_ms;
         let are_all_slow = self.order.iter().all(is_slow);
-        let may_be_asked = |node: &&NodeIndex| are_all_slow || !is_slow(node);
-        let mut candidates = preferred.iter().chain(&self.order).filter(may_be_asked);
+        let is_eligible = |node: &&NodeIndex| are_all_slow || !is_slow(node);
+        let mut candidates = preferred.iter().chain(&self.order).filter(is_eligible);
         if let Some(node) = candidates.find(|node| ready_at(node) <= now_ms).copied() {
             self.on_request_sent(now_ms, node);
             return RouteDecision::Node(node);
         }
-        let soonest = self.order.iter().filter(may_be_asked).map(ready_at).min();
+        let soonest = self.order.iter().filter(is_eligible).map(ready_at).min();
         RouteDecision::WaitUntil(soonest.unwrap_or(now_ms + self.probe_timeout_ms))
     }
 
-    /// The nodes that come before `current` for this engine. All of them are in its own site.
+    /// The nodes of the engine's own site that come before `current` in this engine's order.
     pub(crate) fn better_than(&self, current: NodeIndex) -> impl Iterator<Item = NodeIndex> {
-        let near = self.order.iter().take(self.same_site_count).copied();
-        near.take_while(move |node| *node != current)
+        let same_site_nodes = self.order.iter().take(self.same_site_count).copied();
+        same_site_nodes.take_while(move |node| *node != current)
     }
 
-    /// The node to which a call that runs at `current` should move, if there is a better one that
-    /// has served for a while.
+    /// The node to which a checkout that is held at `current` should move, if there is a better one
+    /// that has been healthy for a while.
     pub(crate) fn move_target(&self, now_ms: u64, current: NodeIndex) -> Option<NodeIndex> {
         self.better_than(current).find(|node| {
             let node = &self.nodes[*node];
@@ -160,10 +161,12 @@ impl Router {
         self.nodes[node].health.on_serving(now_ms);
         if let Some(index) = self.untried.iter().position(|untried| *untried == node) {
             self.untried.remove(index);
-            let others = self.same_site_count - 1 - self.untried.len();
-            let place = usize::try_from(self.rng.below(others as u64 + 1)).unwrap_or(others);
+            // Any position among the site's tried nodes: before the first, up to after the last.
+            let tried_count = self.same_site_count - 1 - self.untried.len();
+            let position =
+                usize::try_from(self.rng.below(tried_count as u64 + 1)).unwrap_or(tried_count);
             self.order.retain(|other| *other != node);
-            self.order.insert(place, node);
+            self.order.insert(position, node);
         }
     }
 
@@ -179,17 +182,15 @@ impl Router {
     /// Records that an attempt sent at `sent_ms` failed. An attempt that was sent before the node's
     /// last failure is ignored, because it only shows the same failure again.
     pub(crate) fn on_failure(&mut self, now_ms: u64, node: NodeIndex, sent_ms: u64) {
-        let window_ms = {
-            let node = &mut self.nodes[node];
-            if node.failures > 0 && sent_ms < node.failed_at_ms {
-                return;
-            }
-            node.health.on_unhealthy(now_ms);
-            node.failures = node.failures.saturating_add(1);
-            node.failed_at_ms = now_ms;
-            (BACKOFF_BASE_MS << node.failures.min(10)).min(BACKOFF_MAX_MS)
-        };
         let node = &mut self.nodes[node];
+        if node.failures > 0 && sent_ms < node.failed_at_ms {
+            return;
+        }
+        node.health.on_unhealthy(now_ms);
+        node.failures = node.failures.saturating_add(1);
+        node.failed_at_ms = now_ms;
+        // Exponential backoff with full jitter.
+        let window_ms = (BACKOFF_BASE_MS << node.failures.min(10)).min(BACKOFF_MAX_MS);
         node.avoid_until_ms = now_ms + 1 + self.rng.below(window_ms);
         if sent_ms + SLOW_THRESHOLD_MS <= now_ms {
             node.slow_until_ms = now_ms + SLOW_PENALTY_MS;
@@ -202,6 +203,7 @@ impl Router {
         let node = &mut self.nodes[node];
         let has_recovered = node.failures > 0;
         if has_recovered {
+            // Reset the backoff, but keep the history of flaps.
             *node = NodeRoutingState { health: node.health.clone(), ..NodeRoutingState::default() };
         }
         has_recovered
@@ -219,9 +221,9 @@ impl Router {
         duration_ms - self.rng.below(duration_ms / 2 + 1)
     }
 
-    /// Returns a random number from 0 to `most`.
-    pub(crate) fn random_up_to(&mut self, most: u64) -> u64 {
-        self.rng.below(most + 1)
+    /// Returns a random number from 0 to `max`, inclusive.
+    pub(crate) fn random_up_to(&mut self, max: u64) -> u64 {
+        self.rng.below(max + 1)
     }
 }
 
@@ -248,29 +250,33 @@ mod tests {
 
     #[test]
     fn nodes_of_the_own_site_come_first_and_share_the_engines() {
-        let mut firsts = [0; 4];
+        let mut first_choice_counts = [0; 4];
         for seed in 0..200 {
             let mut router = Router::new(&[false, true, false, true], 1_000, seed);
             match router.route(0, None, &NO_DENIALS) {
-                RouteDecision::Node(node) => firsts[node] += 1,
+                RouteDecision::Node(node) => first_choice_counts[node] += 1,
                 RouteDecision::WaitUntil(_) => panic!("every node may be asked"),
             }
         }
-        assert_eq!((firsts[0], firsts[2]), (0, 0));
-        assert!(firsts[1] > 50 && firsts[3] > 50, "{firsts:?}");
+        assert_eq!((first_choice_counts[0], first_choice_counts[2]), (0, 0));
+        assert!(
+            first_choice_counts[1] > 50 && first_choice_counts[3] > 50,
+            "{first_choice_counts:?}"
+        );
     }
 
     #[test]
-    fn a_learned_node_of_the_own_site_comes_before_the_nodes_of_other_sites() {
+    fn a_discovered_node_of_the_own_site_comes_before_the_nodes_of_other_sites() {
         let mut router = Router::new(&[false, true], 1_000, 1);
         assert_eq!((router.add(false), router.add(true)), (2, 3));
         assert_eq!(router.order, [1, 3, 0, 2]);
     }
 
-    /// The address of a learned node may not work from here, so the node has to serve first.
+    /// The address of a discovered node may not work from here, so the node must first pass a
+    /// health check.
     #[test]
     fn nodes_that_join_a_site_get_their_share_of_its_engines_once_they_serve() {
-        let mut firsts = [0; 5];
+        let mut first_choice_counts = [0; 5];
         for seed in 0..300 {
             let mut router = Router::new(&[true, false], 1_000, seed);
             let joined = [router.add(true), router.add(true)];
@@ -278,9 +284,12 @@ mod tests {
             assert_eq!(router.order, [0, 2, 3, 1]);
             joined.iter().for_each(|node| router.on_health(1, *node, true));
             assert_eq!((router.order[3], router.untried()), (1, &[][..]));
-            firsts[router.order[0]] += 1;
+            first_choice_counts[router.order[0]] += 1;
         }
-        assert!([0, 2, 3].iter().all(|node| firsts[*node] > 70), "{firsts:?}");
+        assert!(
+            [0, 2, 3].iter().all(|node| first_choice_counts[*node] > 70),
+            "{first_choice_counts:?}"
+        );
     }
 
     #[test]
@@ -288,7 +297,7 @@ mod tests {
         let mut router = Router::new(&[true, false], 1_000, 1);
         router.on_failure(0, 0, 0);
         assert_eq!(router.route(0, Some(0), &NO_DENIALS), RouteDecision::Node(1));
-        let later = BACKOFF_MAX_MS + 1; // when the node is avoided no longer
+        let later = BACKOFF_MAX_MS + 1; // The backoff has ended by then.
         assert_eq!(router.route(later, None, &NO_DENIALS), RouteDecision::Node(0), "the probe");
         assert_eq!(
             router.route(later, None, &NO_DENIALS),

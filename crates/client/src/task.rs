@@ -1,5 +1,9 @@
-//! The client's task. It passes events to the [`ClientMachine`], which decides for all checkouts, and
-//! performs what the book decides.
+//! The client's background task: an actor that does the I/O for the [`ClientMachine`].
+//!
+//! The state machine makes all decisions about checkouts, and performs no I/O. This event loop
+//! feeds it one input at a time: a request from a [`crate::Client`] handle, a released [`Guard`], a
+//! completed RPC, or a timer. After each input, the task applies the machine's effects: it updates
+//! guards, wakes waiting callers, notifies the observer, and spawns RPCs.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,28 +20,29 @@ use crate::connection::{CallError, Connection};
 use crate::error::{CheckinError, CheckoutError};
 use crate::guard::{Guard, GuardRelease, GuardState, GuardStateSender};
 use crate::machine::{
-    CheckoutKey, CheckoutTerms, ClientMachine, ClientNotice, OutgoingRpc, ReportAnswer, RpcAnswers,
-    RpcFailure, RpcId, RpcItems,
+    CheckoutKey, CheckoutTerms, ClientMachine, ClientNotice, MAX_PENDING_CHECKOUTS, OutgoingRpc,
+    ReportAnswer, RpcAnswers, RpcFailure, RpcId, RpcItems,
 };
 use crate::nodes::NodeConnections;
 use crate::observer::{Observer, Use};
 
-/// The most requests in the task's mailbox. The task needs microseconds for each, so a full mailbox
-/// means that the engine's runtime is stalled.
+/// The capacity of the task's mailbox. The task needs microseconds for each request, so a full
+/// mailbox means that the engine's runtime is stalled.
 pub(crate) const MAILBOX_CAPACITY: usize = 4_096;
 /// The longest sleep. Tokio's clock stops while the machine is suspended, so the task must check
 /// its deadlines soon after the machine wakes.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
+/// A message from a `Client` handle, with the channel for its reply.
 #[derive(Debug)]
 pub(crate) enum ClientRequest {
-    Checkout { terms: CheckoutTerms, answer: oneshot::Sender<Result<Guard, CheckoutError>> },
-    Flush { answer: oneshot::Sender<bool> },
-    Status { answer: oneshot::Sender<ClientStatus> },
+    Checkout { terms: CheckoutTerms, reply: oneshot::Sender<Result<Guard, CheckoutError>> },
+    Flush { reply: oneshot::Sender<bool> },
+    Status { reply: oneshot::Sender<ClientStatus> },
 }
 
-/// A request that has ended, and its answers or its failure.
-type CallCompletion = (RpcId, Result<RpcAnswers, RpcFailure>);
+/// An RPC that has completed, with its answers or its failure.
+type RpcCompletion = (RpcId, Result<RpcAnswers, RpcFailure>);
 
 pub(crate) struct ClientTask {
     machine: ClientMachine,
@@ -49,15 +54,15 @@ pub(crate) struct ClientTask {
     releases: mpsc::UnboundedReceiver<GuardRelease>,
     /// Each guard gets a clone of this sender.
     release_sender: mpsc::UnboundedSender<GuardRelease>,
-    in_flight_calls: JoinSet<CallCompletion>,
+    in_flight_rpcs: JoinSet<RpcCompletion>,
     guards: HashMap<CheckoutKey, GuardEntry>,
     /// The callers of `Client::flush` that wait for an answer.
     flush_waiters: Vec<oneshot::Sender<bool>>,
-    /// A node has refused some work since the last flush.
+    /// Whether a node has rejected some usage since the last flush.
     has_uncounted_usage: bool,
 }
 
-/// Where to report what happens to the checkout of one guard.
+/// The channels through which the task reports on one checkout.
 struct GuardEntry {
     lines: Vec<CheckoutLine>,
     /// The caller of `Client::checkout`. `None` after it got its guard.
@@ -72,51 +77,55 @@ enum ClientTaskInput {
     /// `None` if all clones of the client are gone.
     Request(Option<ClientRequest>),
     Release(GuardRelease),
-    Completion(CallCompletion),
+    Completion(RpcCompletion),
+    /// A timer of the state machine may be due.
     Wake,
 }
 
 impl ClientTask {
     pub(crate) fn new(
-        book: ClientMachine,
+        machine: ClientMachine,
         nodes: NodeConnections,
         clock: Clock,
         observer: Option<Arc<dyn Observer>>,
         requests: mpsc::Receiver<ClientRequest>,
     ) -> Self {
-        let (departure_sender, departures) = mpsc::unbounded_channel();
+        let (release_sender, releases) = mpsc::unbounded_channel();
         Self {
-            machine: book,
+            machine,
             nodes,
             clock,
             observer,
             requests,
-            releases: departures,
-            release_sender: departure_sender,
-            in_flight_calls: JoinSet::new(),
+            releases,
+            release_sender,
+            in_flight_rpcs: JoinSet::new(),
             guards: HashMap::new(),
             flush_waiters: Vec::new(),
             has_uncounted_usage: false,
         }
     }
 
-    /// Runs until every client handle and guard is gone and every check-in is done or given up.
+    /// Runs until every client handle and guard is gone, and all check-ins and usage reports have
+    /// completed or timed out.
     pub(crate) async fn run(mut self) {
-        let mut is_open = true;
-        while is_open || !self.machine.is_empty() || self.machine.is_reporting(self.clock.now()) {
-            match self.next_input(is_open).await {
-                ClientTaskInput::Request(None) => is_open = false,
+        let mut has_handles = true;
+        while has_handles || !self.machine.is_empty() || self.machine.is_reporting(self.clock.now())
+        {
+            match self.next_input(has_handles).await {
+                ClientTaskInput::Request(None) => has_handles = false,
                 ClientTaskInput::Request(Some(request)) => self.handle_request(request),
-                ClientTaskInput::Release(departure) => self.handle_release(departure),
-                ClientTaskInput::Completion((call, result)) => {
-                    self.machine.on_call_ended(self.clock.now(), call, result);
+                ClientTaskInput::Release(release) => self.handle_release(release),
+                ClientTaskInput::Completion((rpc_id, result)) => {
+                    self.machine.on_call_ended(self.clock.now(), rpc_id, result);
                 }
                 ClientTaskInput::Wake => self.machine.tick(self.clock.now()),
             }
+            // Forget the callers of `flush` that have stopped waiting.
             self.flush_waiters.retain(|caller| !caller.is_closed());
-            // The end of the client and `Client::flush` wait for the last reports. When all check-ins
-            // are done, send these reports at once.
-            if (!is_open || !self.flush_waiters.is_empty()) && !self.machine.has_endings() {
+            // Shutdown and `Client::flush` wait for the last usage reports. So when all check-ins
+            // are done, send these reports without waiting for the next interval.
+            if (!has_handles || !self.flush_waiters.is_empty()) && !self.machine.has_endings() {
                 self.machine.hurry_reports(self.clock.now());
             }
             self.apply_effects();
@@ -128,59 +137,58 @@ impl ClientTask {
         }
     }
 
-    async fn next_input(&mut self, is_open: bool) -> ClientTaskInput {
+    async fn next_input(&mut self, has_handles: bool) -> ClientTaskInput {
         let now_ms = self.clock.now();
         let wake_at_ms = self.machine.next_wake();
-        let sleep = wake_at_ms.map_or(SLEEP_MAX, |at_ms| {
+        let sleep_duration = wake_at_ms.map_or(SLEEP_MAX, |at_ms| {
             Duration::from_millis(at_ms.saturating_sub(now_ms)).min(SLEEP_MAX)
         });
         tokio::select! {
             biased;
-            Some(departure) = self.releases.recv() => ClientTaskInput::Release(departure),
-            Some(Ok(completion)) = self.in_flight_calls.join_next() => ClientTaskInput::Completion(completion),
-            request = self.requests.recv(), if is_open => ClientTaskInput::Request(request),
-            () = tokio::time::sleep(sleep), if wake_at_ms.is_some() => ClientTaskInput::Wake,
+            Some(release) = self.releases.recv() => ClientTaskInput::Release(release),
+            Some(Ok(completion)) = self.in_flight_rpcs.join_next() => ClientTaskInput::Completion(completion),
+            request = self.requests.recv(), if has_handles => ClientTaskInput::Request(request),
+            () = tokio::time::sleep(sleep_duration), if wake_at_ms.is_some() => ClientTaskInput::Wake,
         }
     }
 
     fn handle_request(&mut self, request: ClientRequest) {
         match request {
-            ClientRequest::Checkout { terms, answer } => {
+            ClientRequest::Checkout { terms, reply } => {
                 let lines = terms.lines.clone();
                 match self.machine.checkout(self.clock.now(), terms) {
                     Some(key) => {
-                        let answer = Some(answer);
                         let entry = GuardEntry {
                             lines,
-                            checkout_waiter: answer,
+                            checkout_waiter: Some(reply),
                             state: None,
                             checkin_waiter: None,
                         };
                         self.guards.insert(key, entry);
                     }
                     None => {
-                        let most = crate::machine::MAX_PENDING_CHECKOUTS;
+                        let error = CheckoutError::Overloaded { most: MAX_PENDING_CHECKOUTS };
                         // An error means that the caller no longer waits.
-                        let _ = answer.send(Err(CheckoutError::Overloaded { most }));
+                        let _ = reply.send(Err(error));
                     }
                 }
             }
-            ClientRequest::Flush { answer } => self.flush_waiters.push(answer),
-            ClientRequest::Status { answer } => {
+            ClientRequest::Flush { reply } => self.flush_waiters.push(reply),
+            ClientRequest::Status { reply } => {
                 let [asking, active, lapsed, ending] = self.machine.counts();
-                let _ = answer.send(ClientStatus { asking, active, lapsed, ending });
+                let _ = reply.send(ClientStatus { asking, active, lapsed, ending });
             }
         }
     }
 
-    fn handle_release(&mut self, departure: GuardRelease) {
-        if let Some(entry) = self.guards.get_mut(&departure.key) {
-            entry.checkin_waiter = departure.answer;
+    fn handle_release(&mut self, release: GuardRelease) {
+        if let Some(entry) = self.guards.get_mut(&release.key) {
+            entry.checkin_waiter = release.reply;
         }
-        self.machine.depart(self.clock.now(), departure.key);
+        self.machine.depart(self.clock.now(), release.key);
     }
 
-    /// Performs what the book has decided.
+    /// Dispatches the state machine's notices, and sends its RPCs.
     fn apply_effects(&mut self) {
         // Notices come before requests, because observers must learn that a use has ended before
         // its check-in is sent.
@@ -191,24 +199,30 @@ impl ClientTask {
         for node in self.nodes.take_discovered(now_ms) {
             self.machine.add_node(node.is_same_site);
         }
-        for call in self.machine.take_calls() {
-            if let Some(connection) = self.nodes.connection(now_ms, call.node) {
-                self.in_flight_calls.spawn(send_call(connection, call));
+        for rpc in self.machine.take_calls() {
+            if let Some(connection) = self.nodes.connection(now_ms, rpc.node) {
+                self.in_flight_rpcs.spawn(send_rpc(connection, rpc));
             }
         }
-        if !self.flush_waiters.is_empty()
-            && !self.machine.has_endings()
-            && !self.machine.is_reporting(now_ms)
+        self.complete_flushes(now_ms);
+    }
+
+    /// Replies to the callers of `Client::flush`, once no check-in or usage report is pending.
+    fn complete_flushes(&mut self, now_ms: u64) {
+        if self.flush_waiters.is_empty()
+            || self.machine.has_endings()
+            || self.machine.is_reporting(now_ms)
         {
-            let is_billed = !std::mem::take(&mut self.has_uncounted_usage)
-                && !self.machine.has_unacknowledged_report();
-            for answer in self.flush_waiters.drain(..) {
-                let _ = answer.send(is_billed);
-            }
+            return;
+        }
+        let has_uncounted_usage = std::mem::take(&mut self.has_uncounted_usage);
+        let is_all_billed = !has_uncounted_usage && !self.machine.has_unacknowledged_report();
+        for waiter in self.flush_waiters.drain(..) {
+            let _ = waiter.send(is_all_billed);
         }
     }
 
-    /// Passes a notice of the book on to the guard, the waiting caller and the observer.
+    /// Passes a notice of the state machine on to the guard, the waiting caller and the observer.
     fn dispatch_notice(&mut self, notice: ClientNotice) {
         let at_ms = self.clock.now();
         match notice {
@@ -232,10 +246,10 @@ impl ClientTask {
                 }
             }
             ClientNotice::Refused { key, error } => {
-                if let Some(answer) =
+                if let Some(reply) =
                     self.guards.remove(&key).and_then(|entry| entry.checkout_waiter)
                 {
-                    let _ = answer.send(Err(error));
+                    let _ = reply.send(Err(error));
                 }
             }
             ClientNotice::Ended { key } => self.notify_observer(&Use::Ended { guard: key, at_ms }),
@@ -257,31 +271,32 @@ impl ClientTask {
         let Some(entry) = self.guards.get_mut(&key) else { return };
         let lines = entry.lines.iter().map(|line| (line.feature.clone(), line.units)).collect();
         let features = entry.lines.iter().map(|line| line.feature.clone()).collect();
-        let answer = entry.checkout_waiter.take();
+        let waiter = entry.checkout_waiter.take();
         let began = Use::Began { guard: key, lines, sent_ms, at_ms, valid_until_ms };
         // Only the first license creates a guard. Later ones are for a guard whose license had
         // lapsed.
-        if let Some(answer) = answer {
+        if let Some(waiter) = waiter {
             let sender = entry.state.insert(GuardStateSender::new(self.clock.clone(), state));
-            let (clock, departures) = (self.clock.clone(), self.release_sender.clone());
+            let clock = self.clock.clone();
+            let releases = self.release_sender.clone();
             let unreported = self.machine.unreported(key).unwrap_or_default();
-            let guard = Guard::new(key, clock, sender, departures, unreported, features);
+            let guard = Guard::new(key, clock, sender, releases, unreported, features);
             self.notify_observer(&began);
             // If the caller no longer waits, `send` returns the guard. Dropping it here checks it
             // in.
-            let _ = answer.send(Ok(guard));
+            let _ = waiter.send(Ok(guard));
         } else {
             self.notify_observer(&began);
         }
     }
 
     fn notify_checked_in(&mut self, key: CheckoutKey, result: Result<(), CheckinError>) {
-        // There is no caller if the guard was dropped, or if the book gives back a license that was
-        // granted too late for a guard.
-        let answer = self.guards.remove(&key).and_then(|entry| entry.checkin_waiter);
-        match (answer, result) {
-            (Some(answer), result) => {
-                let _ = answer.send(result);
+        // No caller waits if the guard was dropped, or if the state machine checks in a license
+        // whose grant arrived too late for a guard.
+        let waiter = self.guards.remove(&key).and_then(|entry| entry.checkin_waiter);
+        match (waiter, result) {
+            (Some(waiter), result) => {
+                let _ = waiter.send(result);
             }
             (None, Ok(())) => {}
             (None, Err(error)) => {
@@ -303,22 +318,23 @@ impl ClientTask {
     }
 }
 
-/// Sends a request to its node and waits for the answers.
-async fn send_call(connection: Connection, call: OutgoingRpc) -> CallCompletion {
-    let result = match call.items {
+/// Sends an RPC to its node and waits for the answers.
+async fn send_rpc(connection: Connection, rpc: OutgoingRpc) -> RpcCompletion {
+    let result = match rpc.items {
         RpcItems::Checkout(items) => connection
-            .checkout_with_deadline(items, call.deadline_ms)
+            .checkout_with_deadline(items, rpc.deadline_ms)
             .await
             .map(RpcAnswers::Checkout),
         RpcItems::Renew(items) => connection.renew(items).await.map(RpcAnswers::Renew),
         RpcItems::Checkin(items) => connection.checkin(items).await.map(RpcAnswers::Checkin),
         RpcItems::Health => {
-            let checked = connection.is_serving(call.deadline_ms).await;
-            checked.map(|is_serving| RpcAnswers::Health { is_serving })
+            let result = connection.is_serving(rpc.deadline_ms).await;
+            result.map(|is_serving| RpcAnswers::Health { is_serving })
         }
         RpcItems::Report { number, items, age_ms } => {
             match connection.report(number, items, age_ms).await {
                 Ok(response) => Ok(RpcAnswers::Report(ReportAnswer::Counted(response))),
+                // A retry can't repair an invalid report, so this counts as an answer.
                 Err(CallError { code: Code::InvalidArgument, detail, .. }) => {
                     Ok(RpcAnswers::Report(ReportAnswer::Refused { detail }))
                 }
@@ -326,10 +342,10 @@ async fn send_call(connection: Connection, call: OutgoingRpc) -> CallCompletion 
             }
         }
     };
-    (call.id, result.map_err(|error| to_call_failed(&error)))
+    (rpc.id, result.map_err(|error| to_rpc_failure(&error)))
 }
 
-fn to_call_failed(error: &CallError) -> RpcFailure {
+fn to_rpc_failure(error: &CallError) -> RpcFailure {
     tracing::debug!(%error, "request failed");
     RpcFailure { was_not_done: error.was_not_done, detail: error.to_string() }
 }

@@ -1,4 +1,8 @@
-//! Collects what an engine does under a checkout, until a request reports it to a node.
+//! Usage counters for billing: what an engine did under one checkout.
+//!
+//! The engine adds counts through [`crate::Guard::usage`]. They accumulate in [`Unreported`], which
+//! the guard shares with the client's state machine, until the machine drains them into a request
+//! to a node.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -17,15 +21,15 @@ pub struct Usage {
     pub cpa_results: u64,
 }
 
-/// The usage of each feature that no renewal or check-in has reported yet. The guard adds the
-/// counts, and the [book](crate::book) takes them for its requests.
+/// The usage of each feature that no request has reported yet. The guard adds the counts, and the
+/// [state machine](crate::machine) takes them for its requests.
 #[derive(Debug, Default)]
 pub struct Unreported(Mutex<BTreeMap<String, Usage>>);
 
 impl Unreported {
     pub fn add(&self, feature: &str, usage: Usage) {
-        let mut all = self.lock();
-        let sum = all.entry(feature.to_owned()).or_default();
+        let mut by_feature = self.lock();
+        let sum = by_feature.entry(feature.to_owned()).or_default();
         sum.recognitions = sum.recognitions.saturating_add(usage.recognitions);
         sum.syntheses = sum.syntheses.saturating_add(usage.syntheses);
         sum.cpa_results = sum.cpa_results.saturating_add(usage.cpa_results);
@@ -34,15 +38,15 @@ impl Unreported {
     /// Takes the counts for the next report, each up to the limit of one report. The rest stays for
     /// the report after that.
     pub(crate) fn take(&self) -> Vec<FeatureUsage> {
-        let mut all = self.lock();
-        let taken = all.iter_mut().map(|(feature, usage)| FeatureUsage {
+        let mut by_feature = self.lock();
+        let taken = by_feature.iter_mut().map(|(feature, usage)| FeatureUsage {
             feature: feature.clone(),
             recognitions: take_up_to_limit(&mut usage.recognitions),
             syntheses: take_up_to_limit(&mut usage.syntheses),
             cpa_results: take_up_to_limit(&mut usage.cpa_results),
         });
         let taken = taken.collect();
-        all.retain(|_, rest| *rest != Usage::default());
+        by_feature.retain(|_, rest| *rest != Usage::default());
         taken
     }
 
@@ -50,7 +54,7 @@ impl Unreported {
         self.lock().is_empty()
     }
 
-    /// Adds back the counts of a report that no node has counted.
+    /// Restores counts that were taken for a request that no node has counted.
     pub(crate) fn put_back(&self, taken: Vec<FeatureUsage>) {
         for FeatureUsage { feature, recognitions, syntheses, cpa_results } in taken {
             self.add(&feature, Usage { recognitions, syntheses, cpa_results });

@@ -1,7 +1,15 @@
-//! A client with a thread of its own. Any thread may call it.
+//! A blocking, thread-safe facade over the async `leasehold_client::Client`. The C and Python SDKs
+//! are built on it.
+//!
+//! [`EmbeddedClient::open`] starts the I/O thread `lh-io`, which runs a single-threaded tokio
+//! runtime. Each operation spawns a future there. Its result comes back through a
+//! [`PendingResult`], on which the caller blocks, or as an event in the client's [`EventQueue`].
+//!
+//! The client owns the guards (the RAII handles that keep licenses checked out), and a [`License`]
+//! only refers to its guard by number. So `close` can check in every license.
 
 use std::collections::HashMap;
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SendError, SyncSender};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -21,22 +29,24 @@ use crate::{
 
 /// How long a client that is dropped without `close` waits for the nodes.
 const DROP_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long `close` waits for checkouts that are under way, to check them in. Nodes answer within this
-/// time unless the checkout waits in their queue.
+/// How long `close` waits for checkouts in flight, so that it can check them in. A node answers
+/// within this time, unless the checkout waits in its queue.
 const CHECKOUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 const CHECKOUT_DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Names a checkout that was started. It is never 0.
+/// Identifies a checkout that was started. It is never 0.
 pub type CheckoutTicket = u64;
 
+/// A client with its own I/O thread. Any thread may call it.
 #[derive(Debug)]
 pub struct EmbeddedClient(ProcessLocal<Arc<EmbeddedClientState>>);
 
-/// An answer that the client's thread will give.
+/// A blocking future: a result that the I/O thread will deliver.
 #[derive(Debug)]
 #[must_use]
 pub struct PendingResult<T>(Receiver<Result<T, SdkError>>);
 
+/// The state that a client shares with its licenses.
 #[derive(Debug)]
 pub(crate) struct EmbeddedClientState {
     /// `None` when the client is closed.
@@ -47,12 +57,14 @@ pub(crate) struct EmbeddedClientState {
     build_date: Option<String>,
 }
 
+/// The part of the state that `close` takes away.
 #[derive(Debug)]
 pub(crate) struct OpenClient {
     client: Client,
     runtime: Handle,
+    /// The guard of each license, by its number. Removing a guard checks the license in.
     pub(crate) guards: HashMap<u64, Guard>,
-    /// Where the answer of each checkout goes. `None`: to the events.
+    /// Where to deliver the result of each checkout in flight. `None` means the event queue.
     pending_checkouts: HashMap<CheckoutTicket, Option<CheckoutResultSender>>,
     last_ticket: CheckoutTicket,
 }
@@ -80,17 +92,18 @@ impl EmbeddedClient {
             Client::connect_with(&config, Clock::Steady, Some(Arc::clone(&events) as _))
                 .map_err(|error| SdkError::Invalid(error.to_string()))?
         };
-        let (guards, asking) = Default::default();
         let open = OpenClient {
             client,
             runtime: runtime.handle().clone(),
-            guards,
-            pending_checkouts: asking,
+            guards: HashMap::new(),
+            pending_checkouts: HashMap::new(),
             last_ticket: 0,
         };
-        let ((stop, stopped), log_to) = (oneshot::channel(), Arc::clone(&events));
+        let (stop, stopped) = oneshot::channel();
+        let log_queue = Arc::clone(&events);
         let handle = spawn_without_signals("lh-io", move || {
-            log::redirect_to(log_to);
+            log::redirect_to(log_queue);
+            // This drives all spawned tasks until `stop` is dropped.
             let _ = runtime.block_on(stopped);
         })?;
         Ok(Self(ProcessLocal::new(Arc::new(EmbeddedClientState {
@@ -107,7 +120,8 @@ impl EmbeddedClient {
         Ok(&self.0.get()?.events)
     }
 
-    /// Checks out all of the units, or none. If the answer is dropped, the license is checked in.
+    /// Checks out all of the units, or none. If the caller drops the result, the license is checked
+    /// in.
     ///
     /// # Errors
     /// The request is outside its limits, or the client is closed.
@@ -116,12 +130,12 @@ impl EmbeddedClient {
         lines: &[(&str, u64)],
         wait_ms: u64,
     ) -> Result<PendingResult<License>, SdkError> {
-        let (answer, answered) = mpsc::sync_channel(1);
-        self.submit_checkout(lines, wait_ms, Some(answer))?;
-        Ok(PendingResult(answered))
+        let (sender, receiver) = mpsc::sync_channel(1);
+        self.submit_checkout(lines, wait_ms, Some(sender))?;
+        Ok(PendingResult(receiver))
     }
 
-    /// Like [`Self::checkout`], but the answer is an event.
+    /// Like [`Self::checkout`], but the result arrives as a [`ClientEvent::Answered`].
     ///
     /// # Errors
     /// Like [`Self::checkout`]. Then no event follows.
@@ -133,11 +147,11 @@ impl EmbeddedClient {
         self.submit_checkout(lines, wait_ms, None)
     }
 
-    /// Answers a started checkout with [`SdkError::Canceled`], unless it has its answer already. If a node
-    /// still grants it, the client checks it in at once.
+    /// Completes a started checkout with [`SdkError::Canceled`], unless it has completed already.
+    /// If a node still grants it, the client checks it in at once.
     pub fn cancel(&self, ticket: CheckoutTicket) {
-        if let Ok(shared) = self.0.get() {
-            shared.complete_checkout(ticket, Err(SdkError::Canceled));
+        if let Ok(state) = self.0.get() {
+            state.complete_checkout(ticket, Err(SdkError::Canceled));
         }
     }
 
@@ -153,8 +167,8 @@ impl EmbeddedClient {
         pending?.wait()
     }
 
-    /// Reports all work now. The answer says whether nodes have confirmed that, and all check-ins,
-    /// within `timeout`.
+    /// Reports all usage now. The result says whether nodes have acknowledged the usage and all
+    /// check-ins within `timeout`.
     ///
     /// # Errors
     /// The client is closed.
@@ -164,20 +178,22 @@ impl EmbeddedClient {
         })
     }
 
-    /// Checks all licenses in, reports all work, and ends the client's thread. A second call does nothing.
+    /// Checks all licenses in, reports all usage, and stops the I/O thread. A second call does
+    /// nothing.
     ///
     /// # Errors
     /// Nodes have not confirmed all of that within `timeout`. The client is closed anyway.
     pub fn close(&self, timeout: Duration) -> Result<(), SdkError> {
-        let shared = self.0.get()?;
-        let mut thread = locked(&shared.thread);
-        let open = locked(&shared.open).take();
+        let state = self.0.get()?;
+        let mut thread = locked(&state.thread);
+        let open = locked(&state.open).take();
         let Some((mut open, IoThread { handle, stop })) = open.zip(thread.take()) else {
             return Ok(());
         };
+        // Dropping the guards starts their check-ins.
         open.guards.clear();
-        for (ticket, to) in open.pending_checkouts.drain() {
-            shared.deliver(ticket, to, Err(SdkError::Closed));
+        for (ticket, recipient) in open.pending_checkouts.drain() {
+            state.deliver(ticket, recipient, Err(SdkError::Closed));
         }
         let flushed = open
             .spawn_with_timeout(timeout, FLUSH_DESCRIPTION, drain_and_flush(open.client.clone()))
@@ -185,9 +201,9 @@ impl EmbeddedClient {
         drop(stop);
         let _ = handle.join();
         if let Err(error) = &flushed {
-            shared.events.log(Severity::Error, format!("the client is closed, but {error}"));
+            state.events.log(Severity::Error, format!("the client is closed, but {error}"));
         }
-        shared.events.close();
+        state.events.close();
         flushed
     }
 
@@ -195,24 +211,24 @@ impl EmbeddedClient {
         &self,
         lines: &[(&str, u64)],
         wait_ms: u64,
-        to: Option<CheckoutResultSender>,
+        recipient: Option<CheckoutResultSender>,
     ) -> Result<CheckoutTicket, SdkError> {
-        let shared = self.0.get()?;
+        let state = self.0.get()?;
         check_limits(lines, wait_ms)?;
-        let lines: Vec<(String, u64)> =
-            lines.iter().map(|(it, units)| ((*it).to_owned(), *units)).collect();
-        let options = CheckoutOptions { wait_ms, build_date: shared.build_date.clone() };
-        shared.with_open(|open| {
+        let owned_lines: Vec<(String, u64)> =
+            lines.iter().map(|(feature, units)| ((*feature).to_owned(), *units)).collect();
+        let options = CheckoutOptions { wait_ms, build_date: state.build_date.clone() };
+        state.with_open(|open| {
             open.last_ticket += 1;
-            let (ticket, client, shared) =
-                (open.last_ticket, open.client.clone(), Arc::clone(shared));
-            open.pending_checkouts.insert(ticket, to);
+            let ticket = open.last_ticket;
+            let client = open.client.clone();
+            let state = Arc::clone(state);
+            open.pending_checkouts.insert(ticket, recipient);
             open.runtime.spawn(async move {
-                let lines: Vec<_> = lines.iter().map(|(it, units)| (it.as_str(), *units)).collect();
-                shared.complete_checkout(
-                    ticket,
-                    client.checkout_with(&lines, options).await.map_err(SdkError::from),
-                );
+                let lines: Vec<_> =
+                    owned_lines.iter().map(|(feature, units)| (feature.as_str(), *units)).collect();
+                let result = client.checkout_with(&lines, options).await.map_err(SdkError::from);
+                state.complete_checkout(ticket, result);
             });
             ticket
         })
@@ -222,22 +238,25 @@ impl EmbeddedClient {
 impl Drop for EmbeddedClient {
     fn drop(&mut self) {
         let _ = self.close(DROP_CLOSE_TIMEOUT);
-        // A license in an event would keep the queue alive, and the queue the license.
+        // Drain the queue to break a reference cycle: a license in a queued event keeps the queue
+        // alive, and the queue keeps the license alive.
         while let Ok(Ok(Some(_))) = self.events().map(|events| events.next(Duration::ZERO)) {}
     }
 }
 
 impl<T> PendingResult<T> {
+    /// Blocks until the operation has completed.
+    ///
     /// # Errors
-    /// What the work has failed with.
+    /// The operation's own error, or [`SdkError::Closed`] if the I/O thread has stopped.
     pub fn wait(self) -> Result<T, SdkError> {
         self.0.recv().unwrap_or(Err(SdkError::Closed))
     }
 
-    /// Like [`Self::wait`]. `None`: there was no answer within this time.
-    pub fn wait_for(&mut self, time: Duration) -> Option<Result<T, SdkError>> {
-        match self.0.recv_timeout(time) {
-            Ok(answer) => Some(answer),
+    /// Like [`Self::wait`], but returns `None` if there is no result within `timeout`.
+    pub fn wait_for(&mut self, timeout: Duration) -> Option<Result<T, SdkError>> {
+        match self.0.recv_timeout(timeout) {
+            Ok(result) => Some(result),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => Some(Err(SdkError::Closed)),
         }
@@ -245,7 +264,8 @@ impl<T> PendingResult<T> {
 }
 
 impl EmbeddedClientState {
-    /// `work` must not drop a [`License`], which takes the same lock.
+    /// Runs `work` under the client's lock, or fails if the client is closed. `work` must not drop
+    /// a [`License`], because that takes the same lock.
     pub(crate) fn with_open<T>(
         &self,
         work: impl FnOnce(&mut OpenClient) -> T,
@@ -253,34 +273,40 @@ impl EmbeddedClientState {
         locked(&self.open).as_mut().map(work).ok_or(SdkError::Closed)
     }
 
-    /// Gives a checkout its answer. If it has one already, the guard is dropped, which checks it in.
+    /// Delivers the result of a checkout. If the checkout has completed already, because it was
+    /// canceled or the client was closed, the guard is dropped, which checks it in.
     fn complete_checkout(
         self: &Arc<Self>,
         ticket: CheckoutTicket,
-        answer: Result<Guard, SdkError>,
+        result: Result<Guard, SdkError>,
     ) {
-        // The answer is delivered under the lock, so that it comes before the end of the events.
+        // Deliver under the lock, so that `close` can't close the event queue first.
         let undelivered = self.with_open(|open| {
-            let to = open.pending_checkouts.remove(&ticket)?;
-            let answer = answer.map(|guard| {
+            let recipient = open.pending_checkouts.remove(&ticket)?;
+            let result = result.map(|guard| {
                 let license = License::new(&guard, Arc::clone(self));
                 open.guards.insert(guard.number(), guard);
                 license
             });
-            self.deliver(ticket, to, answer)
+            self.deliver(ticket, recipient, result)
         });
+        // Dropping a license takes the lock, so this must happen outside of it.
         drop(undelivered);
     }
 
-    /// Returns the license if its caller no longer waits.
+    /// Sends a result to its blocked caller, or else to the event queue. Returns the license if the
+    /// caller has stopped waiting.
     fn deliver(
         &self,
         ticket: CheckoutTicket,
-        to: Option<CheckoutResultSender>,
+        recipient: Option<CheckoutResultSender>,
         answer: Result<License, SdkError>,
     ) -> Option<License> {
-        match to {
-            Some(caller) => caller.send(answer).err()?.0.ok(),
+        match recipient {
+            Some(caller) => match caller.send(answer) {
+                Ok(()) => None,
+                Err(SendError(undelivered)) => undelivered.ok(),
+            },
             None => {
                 self.events.push(ClientEvent::Answered { ticket, answer });
                 None
@@ -290,22 +316,24 @@ impl EmbeddedClientState {
 }
 
 impl OpenClient {
-    /// Runs work on the client's thread. `what` names it in the error after `limit`.
+    /// Runs `work` on the I/O thread, for at most `limit`. `description` names it in the timeout
+    /// error.
     pub(crate) fn spawn_with_timeout<T: Send + 'static>(
         &self,
         limit: Duration,
-        what: &'static str,
+        description: &'static str,
         work: impl Future<Output = Result<T, SdkError>> + Send + 'static,
     ) -> PendingResult<T> {
-        let (answer, answered) = mpsc::sync_channel(1);
+        let (sender, receiver) = mpsc::sync_channel(1);
         self.runtime.spawn(async move {
-            let done = timeout(limit, work).await.unwrap_or_else(|_| {
-                let text = format!("no node has confirmed {what} in {} ms", limit.as_millis());
+            let result = timeout(limit, work).await.unwrap_or_else(|_| {
+                let text =
+                    format!("no node has confirmed {description} in {} ms", limit.as_millis());
                 Err(SdkError::Unavailable(text))
             });
-            let _ = answer.send(done);
+            let _ = sender.send(result);
         });
-        PendingResult(answered)
+        PendingResult(receiver)
     }
 }
 
@@ -314,22 +342,25 @@ const FLUSH_DESCRIPTION: &str = "all check-ins and reports of work";
 async fn flush(client: Client) -> Result<(), SdkError> {
     let text =
         "a report of work was refused, or not confirmed for 30 s: the vendor's bill may lack it";
-    client.try_flush().await.then_some(()).ok_or_else(|| SdkError::Unavailable(text.to_owned()))
+    if client.try_flush().await { Ok(()) } else { Err(SdkError::Unavailable(text.to_owned())) }
 }
 
+/// Flushes until no checkout is in flight or active, or until `CHECKOUT_DRAIN_TIMEOUT` has passed.
+/// A checkout that is granted during `close` is checked in at once, and needs another flush.
 async fn drain_and_flush(client: Client) -> Result<(), SdkError> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
         let status = client.status().await;
         flush(client.clone()).await?;
-        if status.asking + status.active == 0 || began.elapsed() >= CHECKOUT_DRAIN_TIMEOUT {
+        if status.asking + status.active == 0 || started_at.elapsed() >= CHECKOUT_DRAIN_TIMEOUT {
             return Ok(());
         }
         sleep(CHECKOUT_DRAIN_POLL_INTERVAL).await;
     }
 }
 
-/// A node would refuse these, too. But a request that is far too large gets no clear answer.
+/// Validates a checkout before it is sent. A node would reject it, too, but a request that is far
+/// too large gets no clear error there.
 fn check_limits(lines: &[(&str, u64)], wait_ms: u64) -> Result<(), SdkError> {
     let malformed = lines.iter().find_map(|(feature, _)| feature.parse::<FeatureId>().err());
     let text = if !(1..=FEATURES_PER_CHECKOUT_MAX).contains(&lines.len()) {

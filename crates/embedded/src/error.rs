@@ -1,10 +1,12 @@
-//! Why a function of the SDK has failed.
+//! The single error type of the embedded SDK, and the conversions from the errors of
+//! `leasehold-client`. The C and Python wrappers translate it into status codes and exceptions.
 
 use leasehold_client::{CheckinError, CheckoutError, Denial};
 
 /// Each language has an error code or an exception for each variant.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SdkError {
+    /// A node rejected the request, with a reason.
     #[error("denied: {0}")]
     Denied(Denial),
     /// No node answered in time.
@@ -20,6 +22,7 @@ pub enum SdkError {
     Closed,
     #[error("the checkout was canceled")]
     Canceled,
+    /// A forked child used a client or a license of its parent.
     #[error("the client belongs to the process that forked this one: open a new client here")]
     Forked,
     /// The operating system refused something, or the SDK has a bug.

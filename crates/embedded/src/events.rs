@@ -1,4 +1,8 @@
-//! What a client has to tell the engine, until the engine takes it.
+//! The queue of events from the client's I/O thread to the engine (the program that embeds the
+//! SDK): results of checkouts, changes in the validity of licenses, and log lines.
+//!
+//! The I/O thread only enqueues, so it never runs the engine's code. The engine either blocks in
+//! [`EventQueue::next`], or polls a file descriptor in its own event loop (the self-pipe trick).
 
 use std::collections::{HashMap, VecDeque};
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
@@ -11,26 +15,18 @@ use rustix::fs::{OFlags, fcntl_setfl};
 
 use crate::{CheckoutTicket, License, SdkError, locked};
 
-/// If so many events wait, further lines of the log are dropped. The other events are never dropped:
-/// their number is limited by what the engine has asked for, and by the lifetime of a license.
+/// While this many events are queued, further log lines are dropped. Other events are never
+/// dropped: their number is bounded by the engine's own requests, and by the lifetime of a license.
 const LOG_DROP_THRESHOLD: usize = 1_000;
 
 #[derive(Debug)]
 pub enum ClientEvent {
     /// A started checkout has ended. Each ticket gets exactly one such event.
-    Answered {
-        ticket: CheckoutTicket,
-        answer: Result<License, SdkError>,
-    },
+    Answered { ticket: CheckoutTicket, answer: Result<License, SdkError> },
     /// A watched license has lapsed, or is valid again.
-    Changed {
-        license: u64,
-        is_valid: bool,
-    },
-    Logged {
-        level: Severity,
-        text: String,
-    },
+    Changed { license: u64, is_valid: bool },
+    /// A log line of the I/O thread.
+    Logged { level: Severity, text: String },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,51 +36,52 @@ pub enum Severity {
     Info = 3,
 }
 
-/// The events of one client, in their order. A thread can wait for them, and an event loop can poll a
-/// file descriptor.
+/// The events of one client, in FIFO order.
 #[derive(Debug)]
 pub struct EventQueue {
     state: Mutex<EventQueueState>,
     arrived: Condvar,
-    /// The pipe has a byte while events wait, and after the end.
-    pipe: (PipeReader, PipeWriter),
+    /// The pipe holds a byte while events are queued, and after the queue is closed.
+    pipe_reader: PipeReader,
+    pipe_writer: PipeWriter,
 }
 
 #[derive(Debug, Default)]
 struct EventQueueState {
     events: VecDeque<ClientEvent>,
-    /// The watched licenses, and whether the engine was last told that they are valid.
+    /// The watched licenses by number, each with the validity that was last reported to the engine.
     watched: HashMap<u64, bool>,
     is_closed: bool,
 }
 
 impl EventQueue {
     pub(crate) fn new() -> io::Result<Self> {
-        let pipe = io::pipe()?;
-        fcntl_setfl(&pipe.0, OFlags::NONBLOCK)?;
-        Ok(Self { state: Mutex::default(), arrived: Condvar::new(), pipe })
+        let (pipe_reader, pipe_writer) = io::pipe()?;
+        fcntl_setfl(&pipe_reader, OFlags::NONBLOCK)?;
+        Ok(Self { state: Mutex::default(), arrived: Condvar::new(), pipe_reader, pipe_writer })
     }
 
-    /// A file descriptor that is readable while events wait, and when the client is closed.
+    /// A file descriptor that is readable while events are queued, and once the client is closed.
     #[must_use]
     pub fn descriptor(&self) -> RawFd {
-        self.pipe.0.as_raw_fd()
+        self.pipe_reader.as_raw_fd()
     }
 
-    /// Takes the next event. `None`: there was none within `wait`.
+    /// Takes the next event. Returns `None` if none arrives within `wait`.
     ///
     /// # Errors
     /// [`SdkError::Closed`] if the client is closed and all events are taken.
     pub fn next(&self, wait: Duration) -> Result<Option<ClientEvent>, SdkError> {
-        let is_idle = |queued: &mut EventQueueState| queued.events.is_empty() && !queued.is_closed;
+        let is_idle = |state: &mut EventQueueState| state.events.is_empty() && !state.is_closed;
         let waited = self.arrived.wait_timeout_while(locked(&self.state), wait, is_idle);
-        let (mut queued, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        let event = queued.events.pop_front();
-        if is_idle(&mut queued) {
-            // An error means that the pipe is empty already.
-            let _ = (&self.pipe.0).read(&mut [0]);
+        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let event = state.events.pop_front();
+        if is_idle(&mut state) {
+            // Drain the pipe, so that it stops being readable. An error means that it is empty
+            // already.
+            let _ = (&self.pipe_reader).read(&mut [0]);
         }
-        if event.is_none() && queued.is_closed { Err(SdkError::Closed) } else { Ok(event) }
+        if event.is_none() && state.is_closed { Err(SdkError::Closed) } else { Ok(event) }
     }
 
     pub(crate) fn push(&self, event: ClientEvent) {
@@ -92,43 +89,49 @@ impl EventQueue {
     }
 
     pub(crate) fn log(&self, level: Severity, text: String) {
-        let mut queued = locked(&self.state);
-        if queued.events.len() < LOG_DROP_THRESHOLD && !queued.is_closed {
-            self.push_locked(&mut queued, ClientEvent::Logged { level, text });
+        let mut state = locked(&self.state);
+        if state.events.len() < LOG_DROP_THRESHOLD && !state.is_closed {
+            self.push_locked(&mut state, ClientEvent::Logged { level, text });
         }
     }
 
-    /// If the license has lapsed already, the engine is told so at once.
+    /// Subscribes to changes in a license's validity. If it has lapsed already, an event is queued
+    /// at once.
     pub(crate) fn watch(&self, license: u64, probe: &GuardProbe) {
-        let mut queued = locked(&self.state);
-        queued.watched.insert(license, true);
-        self.notify_validity_change(&mut queued, license, probe.is_valid());
+        let mut state = locked(&self.state);
+        state.watched.insert(license, true);
+        self.notify_validity_change(&mut state, license, probe.is_valid());
     }
 
-    /// No event follows those that wait.
+    /// Closes the queue. The engine can still take the events that are queued.
     pub(crate) fn close(&self) {
-        let mut queued = locked(&self.state);
-        self.wake(&queued);
-        queued.is_closed = true;
-        queued.watched.clear();
+        let mut state = locked(&self.state);
+        self.wake(&state);
+        state.is_closed = true;
+        state.watched.clear();
     }
 
-    fn notify_validity_change(&self, queued: &mut EventQueueState, license: u64, is_valid: bool) {
-        if let Some(told) = queued.watched.get_mut(&license).filter(|told| **told != is_valid) {
-            *told = is_valid;
-            self.push_locked(queued, ClientEvent::Changed { license, is_valid });
+    /// Queues an event if the license is watched and its validity differs from the last report.
+    fn notify_validity_change(&self, state: &mut EventQueueState, license: u64, is_valid: bool) {
+        if let Some(was_valid) = state.watched.get_mut(&license)
+            && *was_valid != is_valid
+        {
+            *was_valid = is_valid;
+            self.push_locked(state, ClientEvent::Changed { license, is_valid });
         }
     }
 
-    fn push_locked(&self, queued: &mut EventQueueState, event: ClientEvent) {
-        self.wake(queued);
-        queued.events.push_back(event);
+    fn push_locked(&self, state: &mut EventQueueState, event: ClientEvent) {
+        self.wake(state);
+        state.events.push_back(event);
     }
 
-    fn wake(&self, before: &EventQueueState) {
-        if before.events.is_empty() {
+    /// Wakes blocked threads and event loops. Call it before adding an event: if the queue is not
+    /// empty, they have been woken already.
+    fn wake(&self, state: &EventQueueState) {
+        if state.events.is_empty() {
             // This can't fail or block: the pipe is nearly empty, and its other end is open.
-            let _ = (&self.pipe.1).write(&[1]);
+            let _ = (&self.pipe_writer).write(&[1]);
             self.arrived.notify_all();
         }
     }
@@ -153,11 +156,11 @@ mod tests {
     use super::*;
 
     fn is_readable(queue: &EventQueue) -> bool {
-        rustix::io::ioctl_fionread(&queue.pipe.0).unwrap() > 0
+        rustix::io::ioctl_fionread(&queue.pipe_reader).unwrap() > 0
     }
 
     #[test]
-    fn the_descriptor_is_readable_while_events_wait_and_after_the_end() {
+    fn the_descriptor_is_readable_while_events_are_queued_and_after_close() {
         let queue = EventQueue::new().unwrap();
         (0..2 * LOG_DROP_THRESHOLD).for_each(|_| queue.log(Severity::Info, String::new()));
         for _ in 0..LOG_DROP_THRESHOLD {

@@ -1,17 +1,18 @@
-//! The engines' SDK for programs that have no tokio runtime. The libraries for C and Python wrap it.
+//! A blocking SDK for engines (programs that need licenses) without a tokio runtime. The libraries
+//! for C and Python wrap it.
 //!
-//! It adds no rule about licenses: those are in `leasehold-client`, which it runs on a thread of its
-//! own.
+//! It adds no licensing logic. That is all in `leasehold-client`, which it runs on a dedicated I/O
+//! thread.
 //!
 //! ```text
 //!  any thread ── EmbeddedClient, License ──▶ thread lh-io: leasehold-client ══▶ nodes
 //!      ▲                                          │
-//!      └───── Pending, or the EventQueue ◀────────┘
+//!      └── PendingResult, or the EventQueue ◀─────┘
 //! ```
 //!
 //! * The thread `lh-io` never runs code of the engine, so a slow engine delays no renewal.
-//! * That thread takes no signal, and the SDK installs no signal handler.
-//! * After `fork`, the child can't use or check in the parent's licenses. It opens a client of its own.
+//! * That thread blocks all signals, and the SDK installs no signal handler.
+//! * After `fork`, the child can't use or check in the parent's licenses. It opens its own client.
 
 mod client;
 mod error;
@@ -29,7 +30,7 @@ pub use license::License;
 pub use process::{ProcessLocal, locked, spawn_without_signals};
 pub use settings::ClientSettings;
 
-/// The name of a reason as the manual has it, such as `EXHAUSTED`.
+/// The name of a denial reason as the documentation spells it, such as `EXHAUSTED`.
 #[must_use]
 pub fn reason_name(reason: Reason) -> &'static str {
     reason.as_str_name().trim_start_matches("REASON_")

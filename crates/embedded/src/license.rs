@@ -1,4 +1,8 @@
-//! A license that an engine holds. Any thread may use it, also after its check-in.
+//! The license handle of the blocking SDK, which the C and Python libraries wrap.
+//!
+//! The `Guard` that keeps the license checked out stays in the client's table, and a [`License`]
+//! refers to it by number. So any thread may use the handle, even after the check-in or after the
+//! client was closed: the license is then not valid, and reporting usage returns an error.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +13,8 @@ use leasehold_types::limits::COUNT_PER_REPORT_MAX;
 use crate::client::{EmbeddedClientState, PendingResult};
 use crate::{ProcessLocal, SdkError};
 
-/// The client renews the license until it is checked in or dropped, or until the client is closed.
+/// A checked-out license. The client renews it until it is checked in or dropped, or until the
+/// client is closed.
 #[derive(Debug)]
 pub struct License {
     number: u64,
@@ -29,34 +34,36 @@ impl License {
         self.number
     }
 
-    /// Whether the engine may start work with this license. This takes no lock and does not allocate.
+    /// Whether the engine may start work with this license. This neither locks nor allocates.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         self.client.get().is_ok() && self.probe.is_valid()
     }
 
-    /// For how long the license stays valid without a renewal. 0: it is not valid.
+    /// How long the license stays valid without a renewal, or 0 if it is not valid.
     #[must_use]
     pub fn left_ms(&self) -> u64 {
         self.client.get().map_or(0, |_| self.probe.left_ms())
     }
 
-    /// Counts work for the bill.
+    /// Records usage for the vendor's bill.
     ///
     /// # Errors
-    /// The work is not counted: the license lacks the feature or is checked in, or a count is too large.
+    /// The usage is not counted: the license does not have the feature or is checked in, or a count
+    /// is too large.
     pub fn report(&self, feature: &str, usage: Usage) -> Result<(), SdkError> {
-        let most = usage.recognitions.max(usage.syntheses).max(usage.cpa_results);
-        if most > COUNT_PER_REPORT_MAX {
-            let text =
-                format!("the count {most} is out of range: expected 0 to {COUNT_PER_REPORT_MAX}");
+        let max_count = usage.recognitions.max(usage.syntheses).max(usage.cpa_results);
+        if max_count > COUNT_PER_REPORT_MAX {
+            let text = format!(
+                "the count {max_count} is out of range: expected 0 to {COUNT_PER_REPORT_MAX}"
+            );
             return Err(SdkError::Invalid(text));
         }
         self.with_guard(|guard| guard.report(feature, usage))?
             .map_err(|error| SdkError::Invalid(error.to_string()))
     }
 
-    /// From now on, the client has an event for each change of the license's validity.
+    /// Subscribes to the license: the client queues an event each time its validity changes.
     ///
     /// # Errors
     /// The license is checked in.
@@ -72,18 +79,15 @@ impl License {
         }
     }
 
-    /// Checks the license in. The answer says whether a node has confirmed that within `timeout`. If not,
-    /// the client keeps trying.
+    /// Checks the license in. The result says whether a node has acknowledged that within
+    /// `timeout`. If not, the client keeps retrying in the background.
     ///
     /// # Errors
     /// The license is checked in already.
     pub fn confirmed_checkin(&self, timeout: Duration) -> Result<PendingResult<()>, SdkError> {
         self.client.get()?.with_open(|open| {
-            let confirmed = open
-                .guards
-                .remove(&self.number)
-                .ok_or_else(already_checked_in_error)?
-                .start_checkin();
+            let guard = open.guards.remove(&self.number).ok_or_else(already_checked_in_error)?;
+            let confirmed = guard.start_checkin();
             Ok(open.spawn_with_timeout(timeout, "the check-in", async { Ok(confirmed.await?) }))
         })?
     }

@@ -1,4 +1,8 @@
-//! Turns the log lines of a client's thread into events of that client.
+//! A minimal `tracing` subscriber that forwards the SDK's log lines to the engine.
+//!
+//! The library prints nothing itself. One global subscriber formats each line, and pushes it to the
+//! event queue in a thread-local. Each client's I/O thread sets that to its own queue, so the lines
+//! of several clients in one process stay apart.
 
 use std::cell::OnceCell;
 use std::fmt::{Debug, Write};
@@ -15,10 +19,11 @@ thread_local! {
     static QUEUE: OnceCell<Arc<EventQueue>> = const { OnceCell::new() };
 }
 
-/// From now on, what this thread logs goes to `queue`.
+/// Sends all later log lines of the current thread to `queue`.
 pub(crate) fn redirect_to(queue: Arc<EventQueue>) {
-    // A subscriber for each thread would take a lock of `tracing`, which a forked child may find taken.
-    // The library has its own copy of `tracing`, so the global one concerns nobody else.
+    // The subscriber is global, because one for each thread would take a lock in `tracing`, which a
+    // forked child may find held. The library links its own copy of `tracing`, so this does not
+    // affect the host program.
     if !tracing::dispatcher::has_been_set() {
         let _ = tracing::subscriber::set_global_default(EventQueueSubscriber);
     }
@@ -39,7 +44,8 @@ impl Subscriber for EventQueueSubscriber {
     }
 
     fn event(&self, event: &Event<'_>) {
-        let (mut message, mut fields) = (String::new(), String::new());
+        let mut message = String::new();
+        let mut fields = String::new();
         event.record(&mut |field: &Field, value: &dyn Debug| {
             let _ = match field.name() {
                 "message" => write!(message, "{value:?}"),
@@ -51,7 +57,8 @@ impl Subscriber for EventQueueSubscriber {
             Level::WARN => Severity::Warning,
             _ => Severity::Info,
         };
-        let _ = QUEUE.try_with(|cell| cell.get().map(|it| it.log(level, message + &fields)));
+        // The line is dropped if this thread has no queue.
+        let _ = QUEUE.try_with(|cell| cell.get().map(|queue| queue.log(level, message + &fields)));
     }
 
     // No span is enabled.

@@ -1,4 +1,8 @@
-//! Keeps the SDK out of the way of the program that has loaded it: `fork`, signals and threads.
+//! Fork safety and signal safety, for a library that is loaded into another program.
+//!
+//! [`ProcessLocal`] keeps a forked child from using or dropping its parent's client and licenses.
+//! It detects a fork by a counter that a `pthread_atfork` handler increments.
+//! [`spawn_without_signals`] starts the SDK's threads with all signals blocked.
 
 #![allow(unsafe_code, reason = "only the C library knows about `fork` and signal masks")]
 
@@ -10,18 +14,21 @@ use std::{io, ptr};
 
 use crate::SdkError;
 
-/// Changes in the child with each `fork`. Unlike the process id, it is read without a system call.
+/// Incremented in the child on each `fork`. Unlike the process id, it can be read without a system
+/// call.
 static FORK_COUNT: AtomicU64 = AtomicU64::new(0);
 
-/// With a given size, the standard library does not read the environment.
+/// The stack size of the SDK's threads. With an explicit size, the standard library does not read
+/// the environment.
 const STACK_BYTES: usize = 8 << 20;
 
-/// A value that only the process that made it can use.
+/// A value that can be used only in the process that created it.
 ///
-/// A forked child has none of the parent's other threads, and one of them may have held a lock. So the
-/// child does not even drop the value.
+/// A forked child has none of the parent's other threads, and one of them may have held a lock. So
+/// the child leaks the value instead of dropping it.
 #[derive(Debug)]
 pub struct ProcessLocal<T> {
+    /// `FORK_COUNT` when the value was created.
     fork_count: u64,
     /// `None` only while it is dropped.
     value: Option<T>,
@@ -36,9 +43,9 @@ impl<T> ProcessLocal<T> {
     /// # Errors
     /// [`SdkError::Forked`] in a child.
     pub fn get(&self) -> Result<&T, SdkError> {
-        let is_own = self.fork_count == FORK_COUNT.load(Ordering::Relaxed);
+        let is_same_process = self.fork_count == FORK_COUNT.load(Ordering::Relaxed);
         match &self.value {
-            Some(value) if is_own => Ok(value),
+            Some(value) if is_same_process => Ok(value),
             Some(_) | None => Err(SdkError::Forked),
         }
     }
@@ -52,43 +59,45 @@ impl<T> Drop for ProcessLocal<T> {
     }
 }
 
-/// This uses no `Once`, because a child would wait forever for one that another thread was running. If
-/// two threads register the handler, each `fork` counts twice, which does no harm.
+/// Registers the handler that counts forks, unless that is done. This uses no `Once`, because a
+/// child would wait forever for one that another thread was running. If two threads register the
+/// handler, each `fork` counts twice, which does no harm.
 fn register_fork_handler() {
-    static IS_COUNTING: AtomicBool = AtomicBool::new(false);
+    static IS_REGISTERED: AtomicBool = AtomicBool::new(false);
     extern "C" fn in_child() {
         FORK_COUNT.fetch_add(1, Ordering::Relaxed);
     }
-    if !IS_COUNTING.load(Ordering::Acquire) {
+    if !IS_REGISTERED.load(Ordering::Acquire) {
         // SAFETY: the handler only changes an atomic number, which a child may do.
-        let failed = unsafe { libc::pthread_atfork(None, None, Some(in_child)) };
-        IS_COUNTING.store(failed == 0, Ordering::Release);
+        let error_code = unsafe { libc::pthread_atfork(None, None, Some(in_child)) };
+        IS_REGISTERED.store(error_code == 0, Ordering::Release);
     }
 }
 
-/// Starts a thread that takes no signal. So the program's handlers never run on it, and a write to a
-/// closed connection does not end the process with `SIGPIPE`.
+/// Starts a thread with all signals blocked. So the program's handlers never run on it, and a write
+/// to a closed connection does not kill the process with `SIGPIPE`.
 ///
 /// # Errors
-/// The operating system gives no thread.
+/// The operating system can't create the thread.
 pub fn spawn_without_signals(
     name: &str,
     work: impl FnOnce() + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    let (mut all, mut before) = (MaybeUninit::uninit(), MaybeUninit::uninit());
-    // SAFETY: the first call fills `all`, and the second one fills `before`.
+    let mut all_signals = MaybeUninit::uninit();
+    let mut previous_mask = MaybeUninit::uninit();
+    // SAFETY: the first call fills `all_signals`, and the second one fills `previous_mask`.
     unsafe {
-        libc::sigfillset(all.as_mut_ptr());
-        libc::pthread_sigmask(libc::SIG_SETMASK, all.as_ptr(), before.as_mut_ptr());
+        libc::sigfillset(all_signals.as_mut_ptr());
+        libc::pthread_sigmask(libc::SIG_SETMASK, all_signals.as_ptr(), previous_mask.as_mut_ptr());
     }
-    // A new thread has the mask of the thread that starts it.
+    // A new thread inherits the signal mask of the thread that starts it.
     let spawned = Builder::new().name(name.to_owned()).stack_size(STACK_BYTES).spawn(work);
-    // SAFETY: `before` was filled above.
-    unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, before.as_ptr(), ptr::null_mut()) };
+    // SAFETY: `previous_mask` was filled above.
+    unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, previous_mask.as_ptr(), ptr::null_mut()) };
     spawned
 }
 
-/// Takes a lock, even after a panic: a bug in the SDK must not end the engine's other calls.
+/// Locks a mutex and ignores poisoning: a panic in the SDK must not end the engine's other calls.
 pub fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,5 @@
-//! The settings of a client, as other languages give them: one by one, and most of them optional.
+//! The client's settings as flat, mostly optional fields, which the C and Python wrappers fill in.
+//! `EmbeddedClient::open` validates them and converts them to a [`ClientConfig`].
 
 use std::path::PathBuf;
 
@@ -12,7 +13,7 @@ pub struct ClientSettings {
     pub nodes: Vec<Endpoint>,
     pub learns_nodes: bool,
     pub site: String,
-    /// Without this file, connections are not encrypted.
+    /// The CA certificate file. Without it, connections are not encrypted.
     pub ca: Option<PathBuf>,
     pub certificate: Option<PathBuf>,
     pub key: Option<PathBuf>,
@@ -45,7 +46,9 @@ impl ClientSettings {
                 "the client has no node: name at least one, as host:port",
             ));
         }
-        if let Some(date) = self.build_date.as_ref().filter(|date| !has_date_format(date)) {
+        if let Some(date) = &self.build_date
+            && !has_date_format(date)
+        {
             return Err(invalid_settings_error(&format!(
                 "the build date `{date}` is not valid: expected YYYY-MM-DD"
             )));
@@ -59,6 +62,7 @@ impl ClientSettings {
         })
     }
 
+    /// Incomplete TLS settings are an error, so that they never fall back to plain text.
     fn security(&self) -> Result<Security, SdkError> {
         if self.certificate.is_some() != self.key.is_some() {
             return Err(invalid_settings_error(
@@ -77,7 +81,8 @@ impl ClientSettings {
     }
 }
 
-/// Nodes check whether the calendar has this day.
+/// Checks only the shape `YYYY-MM-DD`, by replacing each digit with 0. Nodes check whether the date
+/// exists.
 fn has_date_format(text: &str) -> bool {
     text.bytes().map(|byte| if byte.is_ascii_digit() { b'0' } else { byte }).eq(*b"0000-00-00")
 }

@@ -1,6 +1,8 @@
-//! The usual encoding of gRPC messages, but with small buffers. Each request keeps two buffers
-//! until it ends, and most messages have about a hundred bytes. Ten thousand requests may wait for
-//! units, so tonic's larger buffers would take much memory.
+//! tonic's standard protobuf codec, but with small initial buffers. All generated gRPC clients and
+//! servers use it.
+//!
+//! Each request keeps two buffers until it ends, and most messages have about a hundred bytes. Ten
+//! thousand requests may wait for licenses at a node, so tonic's larger buffers would waste memory.
 
 use std::marker::PhantomData;
 
@@ -15,10 +17,10 @@ pub(crate) struct SmallBuffers<T, U>(PhantomData<(T, U)>);
 /// The size of a new buffer. A buffer grows with its message.
 const BUFFER_BYTES: usize = 512;
 /// How much of a stream tonic collects before it sends it. This is tonic's default.
-const SENT_AT_ONCE_BYTES: usize = 32 << 10;
+const YIELD_THRESHOLD_BYTES: usize = 32 << 10;
 
 fn settings() -> BufferSettings {
-    BufferSettings::new(BUFFER_BYTES, SENT_AT_ONCE_BYTES)
+    BufferSettings::new(BUFFER_BYTES, YIELD_THRESHOLD_BYTES)
 }
 
 impl<T, U> Default for SmallBuffers<T, U> {

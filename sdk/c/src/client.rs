@@ -1,4 +1,9 @@
-//! `lh_client`, and checkouts.
+//! The C functions `lh_client_*` and `lh_checkout*`, which `include/leasehold.h` documents.
+//!
+//! An `lh_client` is an opaque pointer to a [`CClient`]: an `EmbeddedClient`, which does the work,
+//! and the callbacks that the engine (the calling program) has registered. Callbacks run on the
+//! thread `lh-call`, which this file starts, unless the engine dispatches them from its own event
+//! loop. A callback may call any function, even close or free the client.
 
 use std::ffi::{c_char, c_int};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -9,36 +14,39 @@ use leasehold_embedded::{
     ClientStatus, EmbeddedClient, ProcessLocal, SdkError, locked, spawn_without_signals,
 };
 
-use crate::callbacks::{Callback, Callbacks, OnAnswer, User};
+use crate::callbacks::{Callback, Callbacks, OnAnswer, UserData};
 use crate::config::Config;
-use crate::error::{Error, Out, Status, reported};
+use crate::error::{Error, Out, Status, ffi_call};
 use crate::license::CLicense;
-use crate::{c_text, given, utf8};
+use crate::{c_str, non_null, require_utf8};
 
-const CLOSE_ON_FREE: Duration = Duration::from_secs(5);
-/// More lines are refused before they are read, because such a count is probably not that of the array.
+/// How long `lh_client_free` waits for the nodes if the client is still open.
+const FREE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A larger `count` is rejected before the array is read, because it is probably not the array's
+/// length.
 const LINES_READ_MAX: usize = 1_000;
 
-/// A function clones the `Arc` before it runs callbacks, because one of them may free the client.
-type CClient = ProcessLocal<Arc<Parts>>;
+/// `lh_client`. A function clones the `Arc` before it runs callbacks, because a callback may free
+/// the client.
+type CClient = ProcessLocal<Arc<ClientState>>;
 
-struct Parts {
+struct ClientState {
     client: EmbeddedClient,
     callbacks: Arc<Callbacks>,
     uses_event_loop: bool,
-    /// The thread `lh-call`, until the client is closed.
-    caller: Mutex<Option<JoinHandle<()>>>,
-    caller_id: OnceLock<ThreadId>,
+    /// The thread `lh-call`, until the client is closed. `None` with an event loop.
+    callback_thread: Mutex<Option<JoinHandle<()>>>,
+    callback_thread_id: OnceLock<ThreadId>,
 }
 
-/// `lh_line`.
+/// `lh_line`: a feature, and how many units of it to check out.
 #[repr(C)]
 struct Line {
     feature: *const c_char,
     units: u64,
 }
 
-/// `lh_counts`.
+/// `lh_counts`: how many checkouts are in each state.
 #[repr(C)]
 struct Counts {
     asking: u64,
@@ -53,9 +61,11 @@ extern "C" fn lh_client_open(
     client: Out<'_, Option<Box<CClient>>>,
     error: Out<'_, Error>,
 ) -> Status {
-    reported(error, || {
-        let client = given("client", client)?.write(None);
-        *client = Some(Box::new(CClient::new(Parts::open(given("config", config)?)?)));
+    ffi_call(error, || {
+        // Write NULL first, so that the out parameter is defined if opening fails.
+        let client = non_null("client", client)?.write(None);
+        let state = ClientState::open(non_null("config", config)?)?;
+        *client = Some(Box::new(CClient::new(state)));
         Ok(())
     })
 }
@@ -66,8 +76,8 @@ extern "C" fn lh_client_flush(
     timeout_ms: u32,
     error: Out<'_, Error>,
 ) -> Status {
-    reported(error, || {
-        parts(client)?.client.flush(Duration::from_millis(timeout_ms.into()))?.wait()
+    ffi_call(error, || {
+        client_state(client)?.client.flush(Duration::from_millis(timeout_ms.into()))?.wait()
     })
 }
 
@@ -78,17 +88,19 @@ unsafe extern "C" fn lh_client_close(
     error: Out<'_, Error>,
 ) -> Status {
     // SAFETY: the client is NULL or not freed yet, and the reference ends before any callback runs.
-    let parts = parts(unsafe { client.as_ref() }).cloned();
-    reported(error, || parts?.close(Duration::from_millis(timeout_ms.into())))
+    let state = client_state(unsafe { client.as_ref() }).cloned();
+    ffi_call(error, || state?.close(Duration::from_millis(timeout_ms.into())))
 }
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn lh_client_free(client: *mut CClient) {
-    // SAFETY: the client is NULL or from `lh_client_open`. It is freed after its last callback, which may
-    // still use it.
+    // SAFETY: the client is NULL or from `lh_client_open`. It is freed after its last callback,
+    // which may still use it.
     unsafe {
-        reported(None, || parts(client.as_ref()).cloned()?.close(CLOSE_ON_FREE));
-        drop((!client.is_null()).then(|| Box::from_raw(client)));
+        ffi_call(None, || client_state(client.as_ref()).cloned()?.close(FREE_CLOSE_TIMEOUT));
+        if !client.is_null() {
+            drop(Box::from_raw(client));
+        }
     }
 }
 
@@ -98,17 +110,21 @@ extern "C" fn lh_client_counts(
     counts: Out<'_, Counts>,
     error: Out<'_, Error>,
 ) -> Status {
-    reported(error, || {
-        let ClientStatus { asking, active, lapsed, ending } = parts(client)?.client.status()?;
-        let [asking, valid, lapsed, ending] = [asking, active, lapsed, ending].map(|it| it as u64);
-        given("counts", counts)?.write(Counts { asking, valid, lapsed, ending });
+    ffi_call(error, || {
+        let ClientStatus { asking, active, lapsed, ending } =
+            client_state(client)?.client.status()?;
+        let [asking, valid, lapsed, ending] =
+            [asking, active, lapsed, ending].map(|count| count as u64);
+        non_null("counts", counts)?.write(Counts { asking, valid, lapsed, ending });
         Ok(())
     })
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn lh_client_event_fd(client: Option<&CClient>) -> c_int {
-    parts(client).and_then(|parts| parts.client.events()).map_or(-1, |events| events.descriptor())
+    client_state(client)
+        .and_then(|state| state.client.events())
+        .map_or(-1, |events| events.descriptor())
 }
 
 #[unsafe(no_mangle)]
@@ -118,14 +134,14 @@ unsafe extern "C" fn lh_client_dispatch(
     error: Out<'_, Error>,
 ) -> Status {
     // SAFETY: the client is NULL or not freed yet, and the reference ends before any callback runs.
-    let parts = parts(unsafe { client.as_ref() }).cloned();
-    reported(error, || {
-        let parts = parts?;
-        if !parts.uses_event_loop {
+    let state = client_state(unsafe { client.as_ref() }).cloned();
+    ffi_call(error, || {
+        let state = state?;
+        if !state.uses_event_loop {
             let text = "the client runs callbacks by itself: see lh_config_use_event_loop";
             return Err(SdkError::Invalid(text.to_owned()));
         }
-        parts.dispatch(Duration::from_millis(wait_ms.into()))
+        state.dispatch(Duration::from_millis(wait_ms.into()))
     })
 }
 
@@ -138,12 +154,13 @@ unsafe extern "C" fn lh_checkout(
     license: Out<'_, Option<Box<CLicense>>>,
     error: Out<'_, Error>,
 ) -> Status {
-    reported(error, || {
-        let license = given("license", license)?.write(None);
-        // SAFETY: the header says what lines are.
-        let (parts, lines) = (parts(client)?, unsafe { read_lines(lines, count) }?);
-        let granted = parts.client.checkout(&lines, wait_ms.into())?.wait()?;
-        *license = Some(CLicense::new(granted, &parts.callbacks));
+    ffi_call(error, || {
+        let license = non_null("license", license)?.write(None);
+        let state = client_state(client)?;
+        // SAFETY: the header requires that `lines` has `count` elements.
+        let lines = unsafe { read_lines(lines, count) }?;
+        let granted = state.client.checkout(&lines, wait_ms.into())?.wait()?;
+        *license = Some(CLicense::new(granted, &state.callbacks));
         Ok(())
     })
 }
@@ -155,72 +172,80 @@ unsafe extern "C" fn lh_checkout_start(
     count: usize,
     wait_ms: u32,
     on_answer: Option<OnAnswer>,
-    user: User,
+    user: UserData,
     ticket: *mut u64,
     error: Out<'_, Error>,
 ) -> Status {
-    reported(error, || {
-        // SAFETY: the header says what lines are.
-        let (parts, lines) = (parts(client)?, unsafe { read_lines(lines, count) }?);
-        let callback = Callback { function: given("on_answer", on_answer)?, user };
-        parts.callbacks.expect_answer(callback, || {
-            let started = parts.client.start_checkout(&lines, wait_ms.into())?;
+    ffi_call(error, || {
+        let state = client_state(client)?;
+        // SAFETY: the header requires that `lines` has `count` elements.
+        let lines = unsafe { read_lines(lines, count) }?;
+        let callback = Callback { function: non_null("on_answer", on_answer)?, user };
+        state.callbacks.register_checkout(callback, || {
+            let new_ticket = state.client.start_checkout(&lines, wait_ms.into())?;
             if !ticket.is_null() {
                 // SAFETY: the callback, which may free this memory, has not run yet.
-                unsafe { ticket.write(started) };
+                unsafe { ticket.write(new_ticket) };
             }
-            Ok(started)
+            Ok(new_ticket)
         })
     })
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn lh_checkout_cancel(client: Option<&CClient>, ticket: u64) {
-    reported(None, || parts(client).map(|parts| parts.client.cancel(ticket)));
+    ffi_call(None, || client_state(client).map(|state| state.client.cancel(ticket)));
 }
 
-impl Parts {
+impl ClientState {
     fn open(config: &Config) -> Result<Arc<Self>, SdkError> {
-        config.mistake.clone().map_or(Ok(()), Err)?;
-        let parts = Arc::new(Self {
+        if let Some(error) = &config.first_error {
+            return Err(error.clone());
+        }
+        let state = Arc::new(Self {
             client: EmbeddedClient::open(&config.settings)?,
             callbacks: Arc::new(Callbacks::new(config.log)),
             uses_event_loop: config.uses_event_loop,
-            caller: Mutex::default(),
-            caller_id: OnceLock::new(),
+            callback_thread: Mutex::default(),
+            callback_thread_id: OnceLock::new(),
         });
         if !config.uses_event_loop {
-            let own = Arc::clone(&parts);
-            let call = move || {
-                own.caller_id.get_or_init(|| thread::current().id());
-                while own.dispatch(Duration::MAX).is_ok() {}
+            let thread_state = Arc::clone(&state);
+            let run_callbacks = move || {
+                thread_state.callback_thread_id.get_or_init(|| thread::current().id());
+                while thread_state.dispatch(Duration::MAX).is_ok() {}
             };
-            *locked(&parts.caller) = Some(spawn_without_signals("lh-call", call)?);
+            *locked(&state.callback_thread) =
+                Some(spawn_without_signals("lh-call", run_callbacks)?);
         }
-        Ok(parts)
+        Ok(state)
     }
 
     fn dispatch(&self, wait: Duration) -> Result<(), SdkError> {
         self.callbacks.dispatch(&self.client, wait)
     }
 
-    /// When this returns, the last callback has run.
+    /// Closes the client. When this returns, the last callback has run.
     fn close(&self, timeout: Duration) -> Result<(), SdkError> {
         let closed = self.client.close(timeout);
-        if self.caller_id.get() != Some(&thread::current().id()) {
-            // The lock is held meanwhile, so that a second thread that closes waits, too.
-            let _ = locked(&self.caller).take().map(JoinHandle::join);
+        // A callback may close the client, and the callback thread can't join itself.
+        if self.callback_thread_id.get() != Some(&thread::current().id()) {
+            // The lock is held during the join, so that a second thread that closes waits, too.
+            let _ = locked(&self.callback_thread).take().map(JoinHandle::join);
         }
-        // This always ends with the error that the client is closed.
+        // Run the callbacks that are still queued. This always ends with `SdkError::Closed`.
         let _ = self.dispatch(Duration::ZERO);
         closed
     }
 }
 
-fn parts(client: Option<&CClient>) -> Result<&Arc<Parts>, SdkError> {
-    given("client", client)?.get()
+/// Fails if the pointer is NULL, or if the client belongs to the parent of this forked process.
+fn client_state(client: Option<&CClient>) -> Result<&Arc<ClientState>, SdkError> {
+    non_null("client", client)?.get()
 }
 
+/// Borrows a C array of `lh_line` as pairs of feature and units.
+///
 /// # Safety
 /// `lines` is NULL or has `count` lines, which live as long as the result.
 unsafe fn read_lines<'a>(
@@ -230,10 +255,11 @@ unsafe fn read_lines<'a>(
     if count > LINES_READ_MAX {
         return Err(SdkError::Invalid(format!("`count` is {count}: expected the number of lines")));
     }
-    let first = given("lines", (!lines.is_null()).then_some(lines))?;
-    // SAFETY: see above.
+    let first = non_null("lines", (!lines.is_null()).then_some(lines))?;
+    // SAFETY: the caller guarantees that `lines` has `count` elements.
     let lines = unsafe { std::slice::from_raw_parts(first, count) };
-    // SAFETY: see above.
-    let read = |line: &Line| Ok((utf8("feature", unsafe { c_text(line.feature) })?, line.units));
+    // SAFETY: the caller guarantees that the lines, and so their strings, outlive the result.
+    let read =
+        |line: &Line| Ok((require_utf8("feature", unsafe { c_str(line.feature) })?, line.units));
     lines.iter().map(read).collect()
 }

@@ -1,4 +1,8 @@
-//! `lh_config`.
+//! The C functions `lh_config_*`, which `include/leasehold.h` documents: a builder for the client's
+//! settings.
+//!
+//! The setters return no status. The builder stores the first error, and `lh_client_open` reports
+//! it. A setter ignores a NULL config.
 
 use std::ffi::{CStr, OsStr, c_char};
 use std::os::unix::ffi::OsStrExt;
@@ -6,16 +10,16 @@ use std::path::PathBuf;
 
 use leasehold_embedded::{ClientSettings, Endpoint, SdkError};
 
-use crate::callbacks::{Callback, OnLog, User};
-use crate::{c_text, given, utf8};
+use crate::callbacks::{Callback, OnLog, UserData};
+use crate::{c_str, non_null, require_utf8};
 
 #[derive(Default)]
 pub(crate) struct Config {
     pub(crate) settings: ClientSettings,
     pub(crate) log: Option<Callback<OnLog>>,
     pub(crate) uses_event_loop: bool,
-    /// The first mistake. `lh_client_open` reports it, so that the engine need not check each call.
-    pub(crate) mistake: Option<SdkError>,
+    /// `lh_client_open` reports this error, so that the caller need not check each setter.
+    pub(crate) first_error: Option<SdkError>,
 }
 
 #[unsafe(no_mangle)]
@@ -34,11 +38,11 @@ unsafe extern "C" fn lh_config_add_node(
     address: *const c_char,
     site: *const c_char,
 ) {
-    // SAFETY: the header says what texts are.
-    let [address, site] = unsafe { [c_text(address), c_text(site)] };
-    change(config, |config| {
-        let address = utf8("address", address)?.to_owned();
-        let site = optional("site", site)?.unwrap_or_default();
+    // SAFETY: the header requires NULL or a zero-terminated string.
+    let [address, site] = unsafe { [c_str(address), c_str(site)] };
+    apply_setter(config, |config| {
+        let address = require_utf8("address", address)?.to_owned();
+        let site = optional_string("site", site)?.unwrap_or_default();
         config.settings.nodes.push(Endpoint { address, site });
         Ok(())
     });
@@ -46,10 +50,10 @@ unsafe extern "C" fn lh_config_add_node(
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn lh_config_set_site(config: Option<&mut Config>, site: *const c_char) {
-    // SAFETY: the header says what texts are.
-    let site = unsafe { c_text(site) };
-    change(config, |config| {
-        config.settings.site = optional("site", site)?.unwrap_or_default();
+    // SAFETY: the header requires NULL or a zero-terminated string.
+    let site = unsafe { c_str(site) };
+    apply_setter(config, |config| {
+        config.settings.site = optional_string("site", site)?.unwrap_or_default();
         Ok(())
     });
 }
@@ -62,14 +66,15 @@ unsafe extern "C" fn lh_config_set_tls(
     key: *const c_char,
     server_name: *const c_char,
 ) {
-    // SAFETY: the header says what texts are.
+    // SAFETY: the header requires NULL or a zero-terminated string.
     let [ca, certificate, key, name] =
-        [ca, certificate, key, server_name].map(|it| unsafe { c_text(it) });
+        [ca, certificate, key, server_name].map(|pointer| unsafe { c_str(pointer) });
     let path = |text: &CStr| PathBuf::from(OsStr::from_bytes(text.to_bytes()));
-    change(config, |Config { settings, .. }| {
-        settings.ca = Some(path(given("ca", ca)?));
-        (settings.certificate, settings.key) = (certificate.map(path), key.map(path));
-        settings.server_name = optional("server_name", name)?;
+    apply_setter(config, |Config { settings, .. }| {
+        settings.ca = Some(path(non_null("ca", ca)?));
+        settings.certificate = certificate.map(path);
+        settings.key = key.map(path);
+        settings.server_name = optional_string("server_name", name)?;
         Ok(())
     });
 }
@@ -87,6 +92,7 @@ extern "C" fn lh_config_set_deadlines(
         (&mut deadlines.call_ms, request_ms),
         (&mut deadlines.checkout_ms, checkout_ms),
     ] {
+        // 0 leaves a value as it is.
         if ms > 0 {
             *deadline = ms.into();
         }
@@ -102,16 +108,20 @@ extern "C" fn lh_config_set_learns_nodes(config: Option<&mut Config>, learns_nod
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn lh_config_set_build_date(config: Option<&mut Config>, date: *const c_char) {
-    // SAFETY: the header says what texts are.
-    let date = unsafe { c_text(date) };
-    change(config, |config| {
-        config.settings.build_date = optional("date", date)?;
+    // SAFETY: the header requires NULL or a zero-terminated string.
+    let date = unsafe { c_str(date) };
+    apply_setter(config, |config| {
+        config.settings.build_date = optional_string("date", date)?;
         Ok(())
     });
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn lh_config_set_log(config: Option<&mut Config>, on_log: Option<OnLog>, user: User) {
+extern "C" fn lh_config_set_log(
+    config: Option<&mut Config>,
+    on_log: Option<OnLog>,
+    user: UserData,
+) {
     if let Some(config) = config {
         config.log = on_log.map(|function| Callback { function, user });
     }
@@ -124,14 +134,19 @@ extern "C" fn lh_config_use_event_loop(config: Option<&mut Config>) {
     }
 }
 
-fn change(config: Option<&mut Config>, work: impl FnOnce(&mut Config) -> Result<(), SdkError>) {
+/// Applies a setter, unless `config` is NULL. Stores its error if that is the first one.
+fn apply_setter(
+    config: Option<&mut Config>,
+    setter: impl FnOnce(&mut Config) -> Result<(), SdkError>,
+) {
     if let Some(config) = config
-        && let Err(mistake) = work(config)
+        && let Err(error) = setter(config)
     {
-        config.mistake.get_or_insert(mistake);
+        config.first_error.get_or_insert(error);
     }
 }
 
-fn optional(name: &str, text: Option<&CStr>) -> Result<Option<String>, SdkError> {
-    text.map(|text| utf8(name, Some(text)).map(str::to_owned)).transpose()
+/// Copies the string argument `name`, which may be NULL, but must otherwise be UTF-8.
+fn optional_string(name: &str, text: Option<&CStr>) -> Result<Option<String>, SdkError> {
+    text.map(|text| require_utf8(name, Some(text)).map(str::to_owned)).transpose()
 }

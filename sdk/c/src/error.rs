@@ -1,4 +1,6 @@
-//! Errors as C sees them.
+//! Error handling at the FFI boundary: converts an [`SdkError`] or a panic into the `lh_status`
+//! code and the `lh_error` struct of `include/leasehold.h`. The types here must have the same
+//! layout as those in the header.
 
 use std::ffi::{CStr, c_char};
 use std::mem::MaybeUninit;
@@ -35,9 +37,10 @@ pub(crate) struct Error {
     text: [u8; 512],
 }
 
-/// Where a function puts a result. The memory need not be initialized.
+/// An out parameter, which may be NULL. The memory need not be initialized.
 pub(crate) type Out<'a, T> = Option<&'a mut MaybeUninit<T>>;
 
+/// Indexed by [`Status`].
 const STATUS_NAMES: [&CStr; 9] = [
     c"OK",
     c"DENIED",
@@ -50,6 +53,7 @@ const STATUS_NAMES: [&CStr; 9] = [
     c"INTERNAL",
 ];
 
+/// Indexed by the number of the denial reason in the gRPC API.
 const REASON_NAMES: [&CStr; 16] = [
     c"UNSPECIFIED",
     c"EXHAUSTED",
@@ -79,10 +83,12 @@ extern "C" fn lh_reason_name(reason: u32) -> *const c_char {
     REASON_NAMES.get(reason as usize).unwrap_or(&REASON_NAMES[0]).as_ptr()
 }
 
-/// Does the work of a function, and returns its status.
-pub(crate) fn reported(out: Out<'_, Error>, work: impl FnOnce() -> Result<(), SdkError>) -> Status {
-    let bug = |_| Err(SdkError::Internal("the library has a bug: see standard error".to_owned()));
-    let Err(error) = catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(bug) else {
+/// Runs the body of a C function, and returns its status. On an error, also fills `out`, unless it
+/// is NULL. A panic is caught and becomes `Status::Internal`, because it must not unwind into C.
+pub(crate) fn ffi_call(out: Out<'_, Error>, body: impl FnOnce() -> Result<(), SdkError>) -> Status {
+    let on_panic =
+        |_| Err(SdkError::Internal("the library has a bug: see standard error".to_owned()));
+    let Err(error) = catch_unwind(AssertUnwindSafe(body)).unwrap_or_else(on_panic) else {
         return Status::Ok;
     };
     let error = Error::from(&error);
@@ -107,21 +113,25 @@ impl From<&SdkError> for Error {
         };
         Self {
             status,
-            reason: denial.map_or(0, |it| it.reason.into()),
-            retry_after_ms: denial.map_or(0, |it| it.retry_after_ms),
-            units_in_use: denial.map_or(0, |it| it.units_in_use),
-            units_frozen: denial.map_or(0, |it| it.units_frozen),
-            units_entitled: denial.map_or(0, |it| it.units_entitled),
+            reason: denial.map_or(0, |denial| denial.reason.into()),
+            retry_after_ms: denial.map_or(0, |denial| denial.retry_after_ms),
+            units_in_use: denial.map_or(0, |denial| denial.units_in_use),
+            units_frozen: denial.map_or(0, |denial| denial.units_frozen),
+            units_entitled: denial.map_or(0, |denial| denial.units_entitled),
             reserved: [0; 4],
-            feature: fitted(denial.and_then(|it| it.feature.as_deref()).unwrap_or_default()),
-            text: fitted(&error.to_string()),
+            feature: to_c_buffer(
+                denial.and_then(|denial| denial.feature.as_deref()).unwrap_or_default(),
+            ),
+            text: to_c_buffer(&error.to_string()),
         }
     }
 }
 
-/// As many whole characters as fit before a zero byte.
-fn fitted<const N: usize>(text: &str) -> [u8; N] {
-    let (mut bytes, length) = ([0; N], text.floor_char_boundary(N - 1));
+/// Copies `text` into a zero-terminated buffer, truncated at a character boundary if it is too
+/// long.
+fn to_c_buffer<const N: usize>(text: &str) -> [u8; N] {
+    let mut bytes = [0; N];
+    let length = text.floor_char_boundary(N - 1);
     bytes[..length].copy_from_slice(&text.as_bytes()[..length]);
     bytes
 }

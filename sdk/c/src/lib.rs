@@ -1,8 +1,8 @@
-//! The functions of `include/leasehold.h`, which documents them. They only translate: the work is done
-//! by `leasehold-embedded`.
+//! The C API of the SDK: FFI bindings for `include/leasehold.h`, which documents each function.
+//! They only convert arguments and errors. `leasehold-embedded` does the work.
 //!
-//! A pointer that may be NULL is an `Option` of a reference. A function is `unsafe` if it reads a text or
-//! an array, which must be as the header says. No panic leaves a function.
+//! A pointer that may be NULL is an `Option` of a reference. A function is `unsafe` if it reads a
+//! string or an array, which must be valid as the header specifies. No panic unwinds into C.
 
 mod callbacks;
 mod client;
@@ -24,18 +24,21 @@ extern "C" fn lh_abi_version() -> u32 {
     1
 }
 
-/// The argument `name`, unless it is NULL.
-fn given<T>(name: &str, argument: Option<T>) -> Result<T, SdkError> {
+/// Returns the argument, or an error that names it if it is NULL.
+fn non_null<T>(name: &str, argument: Option<T>) -> Result<T, SdkError> {
     argument.ok_or_else(|| SdkError::Invalid(format!("`{name}` is NULL")))
 }
 
+/// Borrows a C string. Returns `None` for NULL.
+///
 /// # Safety
 /// `text` is NULL, or has a zero byte at its end and lives as long as the result.
-unsafe fn c_text<'a>(text: *const c_char) -> Option<&'a CStr> {
-    // SAFETY: see above.
+unsafe fn c_str<'a>(text: *const c_char) -> Option<&'a CStr> {
+    // SAFETY: the pointer is not NULL, and the caller guarantees the rest.
     (!text.is_null()).then(|| unsafe { CStr::from_ptr(text) })
 }
 
-fn utf8<'a>(name: &str, text: Option<&'a CStr>) -> Result<&'a str, SdkError> {
-    given(name, text)?.to_str().map_err(|_| SdkError::Invalid(format!("`{name}` is not UTF-8")))
+/// Returns the string argument, or an error that names it if it is NULL or not UTF-8.
+fn require_utf8<'a>(name: &str, text: Option<&'a CStr>) -> Result<&'a str, SdkError> {
+    non_null(name, text)?.to_str().map_err(|_| SdkError::Invalid(format!("`{name}` is not UTF-8")))
 }

@@ -1,4 +1,8 @@
-//! Everything around the engine in a scenario: two nodes, certificates and a wall clock.
+//! The fixture of one conformance scenario: everything around the SDK under test.
+//!
+//! It has two fake license server nodes, `a` and `b`, which share one model of the cluster. It also
+//! issues TLS certificates, and can shift the wall clock of the SDK's process with libfaketime.
+//! `scenario.rs` creates one environment for each scenario, and calls it for the steps.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -24,33 +28,33 @@ use crate::scripted_node::ScriptedNode;
 pub struct ScenarioEnvironment {
     pub(crate) nodes: [ScriptedNode; 2],
     cluster_state: watch::Sender<ScriptedClusterState>,
-    home: TempDir,
+    /// Holds the engine's PEM files, and the file with the offset of the fake wall clock.
+    directory: TempDir,
 }
 
 impl ScenarioEnvironment {
     /// Starts the nodes `a` and `b`, which grant everything.
     ///
     /// # Errors
-    /// There is no port, or no temporary folder.
+    /// No port is free, or the temporary directory can't be created.
     pub fn new() -> Result<Self> {
-        // With a loopback address of its own, nothing takes the port of a node while it is dead.
-        static STAGES: AtomicU8 = AtomicU8::new(0);
-        let [low, high, ..] = std::process::id().to_le_bytes();
-        let host = [127, high | 0x80, low, STAGES.fetch_add(1, Ordering::Relaxed) % 250 + 1];
-        let books = watch::Sender::default();
-        let start = |name| ScriptedNode::start(name, SocketAddr::from((host, 0)), books.clone());
-        Ok(Self {
-            nodes: [start("a")?, start("b")?],
-            cluster_state: books,
-            home: tempfile::tempdir()?,
-        })
+        // Each environment has its own loopback address, made from the process id and a counter. So
+        // nothing else takes the port of a node while that node is down.
+        static ENVIRONMENT_COUNT: AtomicU8 = AtomicU8::new(0);
+        let [pid_low, pid_high, ..] = std::process::id().to_le_bytes();
+        let last_octet = ENVIRONMENT_COUNT.fetch_add(1, Ordering::Relaxed) % 250 + 1;
+        let address = SocketAddr::from(([127, pid_high | 0x80, pid_low, last_octet], 0));
+        let cluster_state = watch::Sender::default();
+        let start = |name| ScriptedNode::start(name, address, cluster_state.clone());
+        let nodes = [start("a")?, start("b")?];
+        Ok(Self { nodes, cluster_state, directory: tempfile::tempdir()? })
     }
 
     /// Replaces `$a`, `$b` and `$tls` by the addresses of the nodes and by the engine's files.
     #[must_use]
     pub fn expand_variables(&self, text: &str) -> String {
         let files = ["ca.pem", "engine.pem", "engine-key.pem"]
-            .map(|it| self.path(it).display().to_string());
+            .map(|name| self.path(name).display().to_string());
         let [a, b] = self.nodes.each_ref().map(|node| node.address.to_string());
         text.replace("$a", &a).replace("$b", &b).replace("$tls", &files.join(" "))
     }
@@ -59,35 +63,31 @@ impl ScenarioEnvironment {
         self.cluster_state.borrow().statistic(name).context("the cluster has no such figure")
     }
 
-    /// Gives the nodes and the engine certificates of a new authority, and trusts no other one.
+    /// Rotates the CA: gives the nodes and the engine certificates from a new CA, and makes them
+    /// trust only that CA.
     pub(crate) fn replace_certificates(&self) -> Result<()> {
         let validity = ValidityPeriod::days(1);
-        let authority = DevelopmentCa::create("Conformance", validity)?;
+        let ca = DevelopmentCa::create("Conformance", validity)?;
         let issue = |role, hosts| {
-            authority.issue(&CertificateSubject {
-                identity: Identity::new(role, "test"),
-                hosts,
-                validity,
-            })
+            ca.issue(&CertificateSubject { identity: Identity::new(role, "test"), hosts, validity })
         };
         let engine = issue(Role::Engine, Vec::new())?;
         for (name, text) in [
-            ("ca.pem", authority.pem()),
+            ("ca.pem", ca.pem()),
             ("engine.pem", engine.certificate),
             ("engine-key.pem", engine.key),
         ] {
             std::fs::write(self.path(name), text)?;
         }
         for node in &self.nodes {
-            node.set_tls(server_tls_config(
-                &authority,
-                &issue(Role::Peer, vec![node.address.ip().to_string()])?,
-            )?);
+            let certificate = issue(Role::Peer, vec![node.address.ip().to_string()])?;
+            node.set_tls(server_tls_config(&ca, &certificate)?);
         }
         Ok(())
     }
 
-    /// Lets [`Self::set_wall_clock`] move the wall clock of this command.
+    /// Preloads libfaketime into `command`, so that [`Self::set_wall_clock`] can move its wall
+    /// clock. The monotonic clock stays real.
     pub(crate) fn fake_wall_clock(&self, command: &mut Command) -> Result<()> {
         command.env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1");
         command.env("FAKETIME_TIMESTAMP_FILE", self.path("date"));
@@ -97,27 +97,28 @@ impl ScenarioEnvironment {
         self.set_wall_clock("+0")
     }
 
-    /// `offset` is such as `+400d`.
+    /// Shifts the wall clock by an `offset` in libfaketime's format, such as `+400d`.
     pub(crate) fn set_wall_clock(&self, offset: &str) -> Result<()> {
+        // Write and rename, so that libfaketime never reads a partial file.
         std::fs::write(self.path("next-date"), offset)?;
         Ok(std::fs::rename(self.path("next-date"), self.path("date"))?)
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.home.path().join(name)
+        self.directory.path().join(name)
     }
 }
 
 fn server_tls_config(
-    authority: &DevelopmentCa,
-    own: &IssuedCertificate,
+    ca: &DevelopmentCa,
+    node_certificate: &IssuedCertificate,
 ) -> Result<Arc<ServerConfig>> {
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(authority.pem().as_bytes())?)?;
-    let chain = vec![CertificateDer::from_pem_slice(own.certificate.as_bytes())?];
+    roots.add(CertificateDer::from_pem_slice(ca.pem().as_bytes())?)?;
+    let chain = vec![CertificateDer::from_pem_slice(node_certificate.certificate.as_bytes())?];
     let mut config = ServerConfig::builder()
         .with_client_cert_verifier(WebPkiClientVerifier::builder(roots.into()).build()?)
-        .with_single_cert(chain, PrivateKeyDer::from_pem_slice(own.key.as_bytes())?)?;
+        .with_single_cert(chain, PrivateKeyDer::from_pem_slice(node_certificate.key.as_bytes())?)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(config.into())
 }

@@ -1,5 +1,8 @@
-//! Checks an SDK from outside: a runner calls it, and scripted nodes answer it. `README.md` describes the
-//! scenarios and what a runner must do.
+//! A black-box conformance suite for the SDKs of all languages.
+//!
+//! A scenario is a text file of steps and expected results. A *runner*, a small program in the
+//! SDK's language, turns the steps into SDK calls, and scripted fake nodes answer the SDK.
+//! `README.md` describes the scenarios and what a runner must do.
 
 mod cluster_state;
 mod environment;

@@ -1,4 +1,6 @@
-//! The command line of the conformance suite.
+//! The command line of the SDK conformance suite. `play` runs scenario files in parallel against a
+//! runner, the small program that drives the SDK of one language. `with-node` runs any command
+//! against a fake node.
 
 #![allow(clippy::print_stdout)] // Results for people.
 
@@ -38,24 +40,28 @@ fn main() -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn run(task: ConformanceCommand) -> Result<()> {
-    match task {
+fn run(subcommand: ConformanceCommand) -> Result<()> {
+    match subcommand {
         ConformanceCommand::Play { jobs, scenarios, runner } => play_all(jobs, &scenarios, &runner),
         ConformanceCommand::WithNode { command } => {
-            let stage = ScenarioEnvironment::new()?;
-            let status = build_command(&command).arg(stage.expand_variables("$a")).status()?;
+            let environment = ScenarioEnvironment::new()?;
+            let status =
+                build_command(&command).arg(environment.expand_variables("$a")).status()?;
             ensure!(status.success(), "{} has ended with {status}", command.join(" "));
             Ok(())
         }
     }
 }
 
+/// Plays the scenarios on `jobs` worker threads, and reports all failures together.
 fn play_all(jobs: usize, scenarios: &[PathBuf], runner: &[String]) -> Result<()> {
-    let (next, failures, began) = (AtomicUsize::new(0), Mutex::new(Vec::new()), Instant::now());
+    let next_index = AtomicUsize::new(0);
+    let failures = Mutex::new(Vec::new());
+    let started_at = Instant::now();
     std::thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
             scope.spawn(|| {
-                while let Some(file) = scenarios.get(next.fetch_add(1, Ordering::Relaxed)) {
+                while let Some(file) = scenarios.get(next_index.fetch_add(1, Ordering::Relaxed)) {
                     if let (Err(failure), Ok(mut failures)) =
                         (play_file(file, runner), failures.lock())
                     {
@@ -65,25 +71,26 @@ fn play_all(jobs: usize, scenarios: &[PathBuf], runner: &[String]) -> Result<()>
             });
         }
     });
-    let (failures, runner) = (failures.into_inner()?, runner.join(" "));
+    let failures = failures.into_inner()?;
+    let runner = runner.join(" ");
     ensure!(failures.is_empty(), "{runner} fails:\n\n{}", failures.join("\n\n"));
-    println!("{runner}: {} scenarios passed in {:.0?}", scenarios.len(), began.elapsed());
+    println!("{runner}: {} scenarios passed in {:.0?}", scenarios.len(), started_at.elapsed());
     Ok(())
 }
 
-/// What the runner logs is shown only if the scenario fails.
+/// Plays one scenario file. The runner's standard error is shown only if the scenario fails.
 fn play_file(file: &Path, runner: &[String]) -> Result<()> {
-    let (mut command, log) = (build_command(runner), tempfile::NamedTempFile::new()?);
+    let mut command = build_command(runner);
+    let log = tempfile::NamedTempFile::new()?;
     command.stderr(log.reopen()?);
-    let played =
-        play_scenario(&std::fs::read_to_string(file).context("reading the scenario")?, command);
-    played.map_err(|failure| {
+    let scenario = std::fs::read_to_string(file).context("reading the scenario")?;
+    play_scenario(&scenario, command).map_err(|failure| {
         anyhow::anyhow!("{failure:#}\n{}", std::fs::read_to_string(log.path()).unwrap_or_default())
     })
 }
 
-fn build_command(words: &[String]) -> Command {
-    let mut command = Command::new(&words[0]);
-    command.args(&words[1..]);
+fn build_command(argv: &[String]) -> Command {
+    let mut command = Command::new(&argv[0]);
+    command.args(&argv[1..]);
     command
 }

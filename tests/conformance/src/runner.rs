@@ -1,4 +1,8 @@
-//! A process that calls an SDK: one line of input is one command, and gets one line of output.
+//! Controls a runner: the child process that drives the SDK under test, in that SDK's language.
+//!
+//! The protocol is line-based. The suite writes one command to the runner's standard input, and
+//! reads one line from its standard output. The process is killed when the [`SdkRunner`] is
+//! dropped.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
@@ -24,13 +28,16 @@ impl SdkRunner {
         let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut process = spawned.with_context(|| format!("starting {command:?}"))?;
         let output = BufReader::new(process.stdout.take().context("no pipe")?);
-        let (answer, answers) = mpsc::channel();
+        // A thread reads the output, so that waiting for a line can time out.
+        let (sender, responses) = mpsc::channel();
         std::thread::spawn(move || {
-            output.lines().map_while(Result::ok).try_for_each(|it| answer.send(it))
+            output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
         });
-        Ok(Self { process, responses: answers })
+        Ok(Self { process, responses })
     }
 
+    /// Sends one command, and returns the runner's response.
+    ///
     /// # Errors
     /// The runner has ended, or hangs.
     pub fn execute(&mut self, command: &str) -> Result<String> {
@@ -40,7 +47,7 @@ impl SdkRunner {
             .with_context(|| format!("no answer to `{command}`"))
     }
 
-    /// Closes the runner's input, and waits for its end.
+    /// Closes the runner's input, and waits for it to exit.
     ///
     /// # Errors
     /// The runner hangs, or ends with an error.
@@ -56,7 +63,7 @@ impl SdkRunner {
         Ok(())
     }
 
-    /// The runner's memory that is in RAM.
+    /// The runner's resident set size.
     ///
     /// # Errors
     /// The runner has ended.

@@ -1,4 +1,14 @@
-//! Plays a scenario: each line is a step, and its expected result.
+//! The interpreter for the scenario files of the SDK conformance suite.
+//!
+//! Each line is a step, and after `=>` its expected result, which is `ok` by default. The first
+//! word says who executes the step: the SDK's runner process (`engine`), a fake node (`a`, `b`), or
+//! the environment. A step after `eventually` is polled until its result matches.
+//!
+//! ```text
+//! a denies EXHAUSTED
+//! engine checkout call asr.tier1=1 => denied EXHAUSTED *
+//! eventually cluster held => 0
+//! ```
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -17,66 +27,79 @@ const EVENTUALLY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// # Errors
 /// The first step whose result is not the expected one.
 pub fn play_scenario(scenario: &str, mut command: Command) -> Result<()> {
-    let mut stage = ScenarioEnvironment::new()?;
+    let mut environment = ScenarioEnvironment::new()?;
+    // The fake clock must be preloaded before the runner starts.
     if scenario.contains("\nprocess sets its wall clock") {
-        stage.fake_wall_clock(&mut command)?;
+        environment.fake_wall_clock(&mut command)?;
     }
     let mut runner = SdkRunner::start(&mut command)?;
     for (number, line) in (1..).zip(scenario.lines()) {
         if !line.is_empty() && !line.starts_with('#') {
-            let checked = check_line(&stage.expand_variables(line), &mut stage, &mut runner);
+            let checked =
+                check_line(&environment.expand_variables(line), &mut environment, &mut runner);
             checked.with_context(|| format!("line {number}: {line}"))?;
         }
     }
     runner.finish()
 }
 
-fn check_line(line: &str, stage: &mut ScenarioEnvironment, runner: &mut SdkRunner) -> Result<()> {
+/// Runs the step of one line, and compares its result with the expected one.
+fn check_line(
+    line: &str,
+    environment: &mut ScenarioEnvironment,
+    runner: &mut SdkRunner,
+) -> Result<()> {
     let (step, expected) = line.split_once(" => ").unwrap_or((line, "ok"));
-    let (step, within) = match step.strip_prefix("eventually ") {
+    let (step, timeout) = match step.strip_prefix("eventually ") {
         Some(step) => (step, EVENTUALLY_TIMEOUT),
         None => (step, Duration::ZERO),
     };
-    let (words, began): (Vec<&str>, _) = (step.split_whitespace().collect(), Instant::now());
+    let tokens: Vec<&str> = step.split_whitespace().collect();
+    let started_at = Instant::now();
     loop {
-        let result = run_step(&words, stage, runner)?;
+        let result = run_step(&tokens, environment, runner)?;
         if matches_expected(&result, expected) {
             return Ok(());
         }
-        ensure!(began.elapsed() < within, "the result is `{result}`");
+        ensure!(started_at.elapsed() < timeout, "the result is `{result}`");
         std::thread::sleep(EVENTUALLY_POLL_INTERVAL);
     }
 }
 
 fn run_step(
-    words: &[&str],
-    stage: &mut ScenarioEnvironment,
+    tokens: &[&str],
+    environment: &mut ScenarioEnvironment,
     runner: &mut SdkRunner,
 ) -> Result<String> {
-    match words {
+    match tokens {
         ["engine", command @ ..] => return runner.execute(&command.join(" ")),
-        ["a", step @ ..] => return stage.nodes[0].run_step(step),
-        ["b", step @ ..] => return stage.nodes[1].run_step(step),
-        ["cluster", figure] => return stage.statistic(figure),
-        ["all", "get", "new", "certificates"] => stage.replace_certificates()?,
+        ["a", step @ ..] => return environment.nodes[0].run_step(step),
+        ["b", step @ ..] => return environment.nodes[1].run_step(step),
+        ["cluster", statistic] => return environment.statistic(statistic),
+        ["all", "get", "new", "certificates"] => environment.replace_certificates()?,
         ["process", "stops"] => runner.signal(Signal::STOP)?,
         ["process", "continues"] => runner.signal(Signal::CONT)?,
         ["process", "ends"] => runner.finish()?,
-        ["process", "sets", "its", "wall", "clock", offset] => stage.set_wall_clock(offset)?,
+        ["process", "sets", "its", "wall", "clock", offset] => {
+            environment.set_wall_clock(offset)?
+        }
         _ => bail!("there is no such step"),
     }
     Ok("ok".to_owned())
 }
 
-/// `expected` is a range of numbers such as `2..` or `1..500`, or a text in which `*` stands for anything.
+/// `expected` is an inclusive range of numbers such as `2..` or `1..500`, or a glob pattern in
+/// which `*` matches any text.
 fn matches_expected(result: &str, expected: &str) -> bool {
-    if let Some((least, most)) = expected.split_once("..") {
-        let range = least.parse().unwrap_or(0)..=most.parse().unwrap_or(u64::MAX);
+    if let Some((min, max)) = expected.split_once("..") {
+        let range = min.parse().unwrap_or(0)..=max.parse().unwrap_or(u64::MAX);
         return result.parse().is_ok_and(|number| range.contains(&number));
     }
-    let Some((first, others)) = expected.split_once('*') else { return result == expected };
-    let Some(rest) = result.strip_prefix(first) else { return false };
-    (0..=rest.len()).filter_map(|at| rest.get(at..)).any(|rest| matches_expected(rest, others))
+    let Some((prefix, rest_pattern)) = expected.split_once('*') else { return result == expected };
+    let Some(rest) = result.strip_prefix(prefix) else { return false };
+    // `*` may consume any number of characters, so try each suffix.
+    let mut suffixes = (0..=rest.len()).filter_map(|start| rest.get(start..));
+    suffixes.any(|suffix| matches_expected(suffix, rest_pattern))
 }
 
 #[cfg(test)]
@@ -84,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_result_fits_only_its_range_or_its_pattern() {
+    fn a_result_matches_only_its_range_or_its_pattern() {
         for (result, good, bad) in [
             ("2", "2..", "3.."),
             ("500", "1..500", "1..499"),

@@ -1,4 +1,9 @@
-//! A node that answers as a scenario says. It has a thread of its own, so that it can freeze and die.
+//! A fake license server node with fault injection, for the SDK conformance suite.
+//!
+//! It serves the real gRPC licensing API. Steps of a scenario, such as `a denies EXHAUSTED`, change
+//! its [`NodeScript`]: it can deny checkouts, and delay or drop responses. Each node has its own
+//! single-threaded runtime, so that it can crash (the runtime is dropped) or hang (its thread is
+//! blocked). The checkouts themselves are in the [`ScriptedClusterState`], which all nodes share.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -36,14 +41,15 @@ struct ScriptedService {
     cluster_state: watch::Sender<ScriptedClusterState>,
 }
 
+/// How the node answers, and what it has received.
 #[derive(Debug, Default)]
 struct NodeScript {
     lifetime_ms: u64,
     /// The reason with which checkouts are denied. It may be one that no SDK knows.
     denial_reason: Option<i32>,
-    /// Requests of this kind are done, but their answers wait.
+    /// Requests of this kind, such as "renewals", are executed, but their responses are held back.
     delayed_kind: String,
-    /// Requests of this kind are done, but their answers are lost.
+    /// Requests of this kind are executed, but the SDK gets an error instead of the response.
     dropped_kind: String,
     /// How many items of each kind have arrived.
     item_counts: BTreeMap<String, usize>,
@@ -54,13 +60,13 @@ impl ScriptedNode {
     pub(crate) fn start(
         name: &'static str,
         address: SocketAddr,
-        books: watch::Sender<ScriptedClusterState>,
+        cluster_state: watch::Sender<ScriptedClusterState>,
     ) -> Result<Self> {
         let script =
             watch::Sender::new(NodeScript { lifetime_ms: 60_000, ..NodeScript::default() });
         let mut node = Self {
             address,
-            service: ScriptedService { name, script, cluster_state: books },
+            service: ScriptedService { name, script, cluster_state },
             runtime: None,
             freeze_guard: None,
         };
@@ -68,29 +74,43 @@ impl ScriptedNode {
         Ok(node)
     }
 
-    /// For connections that are opened from now on.
+    /// Enables TLS with this configuration for new connections.
     pub(crate) fn set_tls(&self, tls: Arc<ServerConfig>) {
         self.service.script.send_modify(|script| script.tls = Some(tls));
     }
 
-    /// Does a step of a scenario, and returns its result.
-    pub(crate) fn run_step(&mut self, words: &[&str]) -> Result<String> {
+    /// Runs a step of a scenario, and returns its result.
+    pub(crate) fn run_step(&mut self, tokens: &[&str]) -> Result<String> {
         let script = self.service.script.clone();
-        match *words {
-            ["dies"] => (self.freeze_guard, self.runtime) = (None, None),
+        match *tokens {
+            ["dies"] => {
+                // Unfreeze first, because dropping the runtime waits for its thread.
+                self.freeze_guard = None;
+                self.runtime = None;
+            }
             ["starts"] => self.listen()?,
             ["freezes"] => self.freeze()?,
             ["grants", "for", ms, "ms"] => {
                 let lifetime_ms = ms.parse()?;
-                script.send_modify(|it| (it.lifetime_ms, it.denial_reason) = (lifetime_ms, None));
+                script.send_modify(|script| {
+                    script.lifetime_ms = lifetime_ms;
+                    script.denial_reason = None;
+                });
             }
             ["denies", reason] => {
-                let known = Reason::from_str_name(&format!("REASON_{reason}"));
-                let reason = known.map_or_else(|| reason.parse(), |it| Ok(it.into()))?;
-                script.send_modify(|it| it.denial_reason = Some(reason));
+                // The reason is a name, or a number for a reason that no SDK knows.
+                let reason = match Reason::from_str_name(&format!("REASON_{reason}")) {
+                    Some(named_reason) => named_reason.into(),
+                    None => reason.parse()?,
+                };
+                script.send_modify(|script| script.denial_reason = Some(reason));
             }
-            ["holds", kind] => script.send_modify(|it| kind.clone_into(&mut it.delayed_kind)),
-            ["loses", kind] => script.send_modify(|it| kind.clone_into(&mut it.dropped_kind)),
+            ["holds", kind] => {
+                script.send_modify(|script| kind.clone_into(&mut script.delayed_kind))
+            }
+            ["loses", kind] => {
+                script.send_modify(|script| kind.clone_into(&mut script.dropped_kind))
+            }
             ["got", kind] => {
                 return Ok(script.borrow().item_counts.get(kind).unwrap_or(&0).to_string());
             }
@@ -102,6 +122,7 @@ impl ScriptedNode {
     fn listen(&mut self) -> Result<()> {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let listener = runtime.block_on(TcpListener::bind(self.address))?;
+        // Keep the port, so that a restarted node has the same address.
         self.address = listener.local_addr()?;
         let service = self.service.clone();
         runtime.spawn(async move {
@@ -113,11 +134,15 @@ impl ScriptedNode {
         Ok(())
     }
 
-    /// Blocks the node's only thread. The kernel still accepts connections, as for a stopped process.
+    /// Blocks the node's only thread, and returns once it is blocked. The kernel still accepts
+    /// connections, as it does for a stopped process.
     fn freeze(&mut self) -> Result<()> {
-        let ((unfreeze, unfrozen), (froze, has_frozen)) = (mpsc::channel(), mpsc::channel());
+        let (unfreeze, unfrozen) = mpsc::channel();
+        let (froze, has_frozen) = mpsc::channel();
         self.runtime.as_ref().context("the node is dead")?.spawn(async move {
-            let _ = (froze.send(()), unfrozen.recv());
+            let _ = froze.send(());
+            // This blocks until `freeze_guard` is dropped.
+            let _ = unfrozen.recv();
         });
         self.freeze_guard = Some(unfreeze);
         Ok(has_frozen.recv()?)
@@ -126,7 +151,7 @@ impl ScriptedNode {
 
 impl Drop for ScriptedNode {
     fn drop(&mut self) {
-        // The runtime waits for its thread.
+        // Unfreeze first, because dropping the runtime waits for its thread.
         self.freeze_guard = None;
     }
 }
@@ -147,40 +172,39 @@ impl ScriptedService {
         }?)
     }
 
-    /// Does `work` for each item of a request, and returns the answers when the script allows it.
+    /// Runs `handle` for each item of a request. Then delays or drops the answers, if the script
+    /// says so for this `kind` of request.
     async fn handle_items<Item, Answer>(
         &self,
         kind: &str,
         items: &[Item],
-        work: impl Fn(&NodeScript, &mut ScriptedClusterState, &Item) -> Answer,
+        handle: impl Fn(&NodeScript, &mut ScriptedClusterState, &Item) -> Answer,
     ) -> Result<Vec<Answer>, Status> {
         let mut answers = Vec::new();
         self.script.send_modify(|script| {
             *script.item_counts.entry(kind.to_owned()).or_default() += items.len();
-            self.cluster_state.send_modify(|books| {
-                answers.extend(items.iter().map(|it| work(script, books, it)))
+            self.cluster_state.send_modify(|cluster_state| {
+                answers.extend(items.iter().map(|item| handle(script, cluster_state, item)))
             });
         });
-        let is_lost = self
-            .script
-            .subscribe()
-            .wait_for(|it| it.delayed_kind != kind)
+        let mut script_changes = self.script.subscribe();
+        let is_lost = script_changes
+            .wait_for(|script| script.delayed_kind != kind)
             .await
-            .is_ok_and(|it| it.dropped_kind == kind);
+            .is_ok_and(|script| script.dropped_kind == kind);
         if is_lost { Err(Status::unavailable("the answer is lost")) } else { Ok(answers) }
     }
 }
 
+/// A denial with fixed values, which scenarios expect the SDK to pass on.
 fn sample_denial(reason: i32) -> v1::Denied {
-    let (retry_after_ms, feature) = (250, "asr.tier1".to_owned());
-    let [units_in_use, units_frozen, units_entitled] = [7, 3, 10];
     v1::Denied {
         reason,
-        retry_after_ms,
-        feature,
-        units_in_use,
-        units_frozen,
-        units_entitled,
+        retry_after_ms: 250,
+        feature: "asr.tier1".to_owned(),
+        units_in_use: 7,
+        units_frozen: 3,
+        units_entitled: 10,
         ..Default::default()
     }
 }
@@ -194,12 +218,12 @@ impl Licensing for ScriptedService {
         request: Request<v1::CheckoutRequest>,
     ) -> ScriptedResponse<v1::CheckoutResponse> {
         let answers =
-            self.handle_items("checkouts", &request.get_ref().items, |script, books, item| {
+            self.handle_items("checkouts", &request.get_ref().items, |script, cluster, item| {
                 let lifetime = Duration::from_millis(script.lifetime_ms);
                 let answer = match script.denial_reason {
                     Some(reason) => checkout_answer::Answer::Denied(sample_denial(reason)),
                     None => checkout_answer::Answer::Granted(v1::Granted {
-                        receipt: books.check_out(self.name, &item.request_id, lifetime).into(),
+                        receipt: cluster.check_out(self.name, &item.request_id, lifetime).into(),
                         valid_for_ms: script.lifetime_ms,
                         takes_reports: true,
                     }),
@@ -214,13 +238,10 @@ impl Licensing for ScriptedService {
         request: Request<v1::RenewRequest>,
     ) -> ScriptedResponse<v1::RenewResponse> {
         let answers =
-            self.handle_items("renewals", &request.get_ref().items, |script, books, item| {
+            self.handle_items("renewals", &request.get_ref().items, |script, cluster, item| {
                 let valid_for_ms = script.lifetime_ms;
-                let answer = match books.renew(
-                    self.name,
-                    &item.receipt,
-                    Duration::from_millis(valid_for_ms),
-                ) {
+                let lifetime = Duration::from_millis(valid_for_ms);
+                let answer = match cluster.renew(self.name, &item.receipt, lifetime) {
                     Some(receipt) => renew_answer::Answer::Renewed(v1::Renewed {
                         receipt: receipt.into(),
                         valid_for_ms,
@@ -238,10 +259,13 @@ impl Licensing for ScriptedService {
         &self,
         request: Request<v1::CheckinRequest>,
     ) -> ScriptedResponse<v1::CheckinResponse> {
-        let answers = self.handle_items("check-ins", &request.get_ref().items, |_, books, item| {
-            books.check_in(&item.receipt);
-            v1::CheckinAnswer { answer: Some(checkin_answer::Answer::Accepted(v1::Accepted {})) }
-        });
+        let answers =
+            self.handle_items("check-ins", &request.get_ref().items, |_, cluster, item| {
+                cluster.check_in(&item.receipt);
+                v1::CheckinAnswer {
+                    answer: Some(checkin_answer::Answer::Accepted(v1::Accepted {})),
+                }
+            });
         Ok(Response::new(v1::CheckinResponse { answers: answers.await?, uncounted: Vec::new() }))
     }
 
@@ -249,8 +273,8 @@ impl Licensing for ScriptedService {
         &self,
         request: Request<v1::ReportRequest>,
     ) -> ScriptedResponse<v1::ReportResponse> {
-        self.handle_items("reports", &[request.into_inner()], |_, books, report| {
-            books.bill(report)
+        self.handle_items("reports", &[request.into_inner()], |_, cluster, report| {
+            cluster.bill(report)
         })
         .await?;
         Ok(Response::new(v1::ReportResponse { uncounted: Vec::new(), next_after_ms: 10_000 }))

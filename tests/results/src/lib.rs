@@ -1,5 +1,8 @@
-//! The files of `docs/testing/results`: one for each layer, written by the program that did the run.
-//! `docs/testing/README.md` describes every field.
+//! The schema of the JSON test reports in `docs/testing/results`.
+//!
+//! There is one file for each layer of testing, such as the simulator or the model checker. The
+//! program that ran the layer fills in a [`LayerResults`] and writes it. `docs/testing/README.md`
+//! describes every field.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,11 +13,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result};
 use serde::Serialize;
 
-/// What one layer has shown.
+/// The results of one run of a test layer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct LayerResults {
     pub layer: String,
-    /// The command that makes this file again.
+    /// The command that regenerates this file.
     pub command: String,
     pub revision: String,
     /// The day of the run, UTC.
@@ -22,13 +25,13 @@ pub struct LayerResults {
     pub machine: String,
     pub seconds: u64,
     pub volume: BTreeMap<String, u64>,
-    /// Every fault the layer can make, with its count: 0 is "not tested".
+    /// Every fault that the layer can inject, with its count. 0 means "not tested".
     pub faults: BTreeMap<String, u64>,
-    /// Every transition the layer can tell of, with its count.
+    /// Every state transition that the layer can observe, with its count.
     pub transitions: BTreeMap<String, u64>,
     pub checks: Vec<String>,
     pub violations: u64,
-    /// The most units in use beyond those entitled, at any time.
+    /// The peak number of units in use beyond the entitlement.
     pub over_issued_units: u64,
     /// Running calls lost where the design promises that none is.
     pub lost_calls: u64,
@@ -36,28 +39,30 @@ pub struct LayerResults {
     pub not_covered: Vec<String>,
 }
 
-/// A rule that was removed on purpose.
+/// The result of one mutation test: a rule was removed on purpose, to see whether the layer
+/// notices.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct MutationResult {
     pub name: String,
     pub caught: bool,
     /// Seeds run (or states seen, in the model) until it was caught.
     pub seeds: u64,
+    /// The check that caught the mutation.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub by: String,
 }
 
 impl LayerResults {
-    /// An empty result of a run that ends now on this machine.
+    /// Returns empty results for a run that has just ended on this machine.
     #[must_use]
-    pub fn new(layer: &str, command: &str, took: Duration) -> Self {
+    pub fn new(layer: &str, command: &str, duration: Duration) -> Self {
         Self {
             layer: layer.to_owned(),
             command: command.to_owned(),
             revision: revision(),
             date: today(),
             machine: machine(),
-            seconds: took.as_secs(),
+            seconds: duration.as_secs(),
             ..Self::default()
         }
     }
@@ -79,9 +84,10 @@ pub fn revision() -> String {
         String::from_utf8(text).ok().map(|text| text.trim().to_owned())
     };
     let commit = git(&["rev-parse", "--short", "HEAD"]);
-    // Changes of results don't count, because no test runs them.
+    // Changed result files don't count, because they are no input to any test.
     let changes = git(&["status", "--porcelain", "--", ".", ":!docs/testing"]);
-    let mark = if changes.is_some_and(|it| it.is_empty()) { "" } else { "+" };
+    let is_clean = changes.is_some_and(|changes| changes.is_empty());
+    let mark = if is_clean { "" } else { "+" };
     commit.map_or("unknown".to_owned(), |commit| commit + mark)
 }
 
@@ -93,15 +99,18 @@ fn machine() -> String {
 }
 
 fn today() -> String {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    date_of_day(since.as_secs() / 86_400)
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    date_of_day(since_epoch.as_secs() / 86_400)
 }
 
-/// The proleptic Gregorian date of a day after 1970-01-01.
+/// Formats a number of days since 1970-01-01 as a proleptic Gregorian date, `YYYY-MM-DD`. This is
+/// the `civil_from_days` algorithm.
 fn date_of_day(day: u64) -> String {
-    // Years that begin in March have their leap day at the end.
+    // Count from 0000-03-01, because years that begin in March have their leap day at the end. An
+    // era is the calendar's cycle of 400 years, or 146,097 days.
     let from_march = day + 719_468;
-    let (era, day_of_era) = (from_march / 146_097, from_march % 146_097);
+    let era = from_march / 146_097;
+    let day_of_era = from_march % 146_097;
     let year_of_era =
         (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);

@@ -1,53 +1,61 @@
-//! What an answer, or a missing answer, does to a session.
+//! The response handlers of the client's state machine: how the result of an RPC changes the
+//! sessions that it was sent for.
+//!
+//! A session is the state of one checkout: `Asking`, `Held`, `Lapsed` or `Ending` (see `mod.rs`).
+//! An RPC carries one item for each of its sessions, and the node answers the items in order. A
+//! grant or renewal comes with a receipt, the opaque token with which the client renews and checks
+//! in.
+//!
+//! An answer can be late: the license has expired meanwhile, or the session has stopped waiting for
+//! this RPC (`is_awaited` is false). A late answer never makes a license valid. But the node has
+//! reserved units for it, so the machine checks its receipt in as an *orphan*.
 
 use leasehold_proto::v1::{self, checkin_answer, checkout_answer, renew_answer};
 use leasehold_types::sdk_contract::RENEWALS_PER_TTL;
 
 use super::session::{HeldStage, SessionStage};
 use super::verdict::{self, CheckoutVerdict, RenewVerdict};
-use super::{
-    CheckoutKey, ClientMachine, ClientNotice, InFlightCall, RpcAnswers, RpcFailure, RpcId,
-};
+use super::{CheckoutKey, ClientMachine, ClientNotice, InFlightRpc, RpcAnswers, RpcFailure, RpcId};
 use crate::error::{CheckinError, CheckoutError, Denial};
 use crate::router::NodeIndex;
 
-/// The limits for the retry time that a node gives, and the default if it gives none.
+/// The bounds for the retry delay that a node asks for, and the default if it asks for none.
 const RETRY_MS_MIN: u64 = 250;
 const RETRY_MS_MAX: u64 = 5_000;
 const RETRY_MS_DEFAULT: u64 = 1_000;
 
-/// The request that an answer belongs to.
+/// The RPC that an answer belongs to.
 #[derive(Clone, Copy)]
-struct AnsweredRequest {
-    call: RpcId,
+struct CompletedRpc {
+    id: RpcId,
     node: NodeIndex,
     sent_ms: u64,
 }
 
 impl ClientMachine {
-    /// Handles the end of a request: its answers, or its failure.
+    /// Handles the completion of an RPC: its answers, or its failure.
     pub fn on_call_ended(
         &mut self,
         now_ms: u64,
-        call: RpcId,
+        rpc_id: RpcId,
         result: Result<RpcAnswers, RpcFailure>,
     ) {
-        let Some(InFlightCall { node, sent_ms, keys }) = self.in_flight.remove(&call) else {
+        let Some(InFlightRpc { node, sent_ms, keys }) = self.in_flight.remove(&rpc_id) else {
             return;
         };
-        let source = AnsweredRequest { call, node, sent_ms };
+        let rpc = CompletedRpc { id: rpc_id, node, sent_ms };
         match result {
             Ok(answers) => {
                 if self.router.on_success(node) {
                     self.retry_deferred_sessions(now_ms);
                 }
-                self.on_answers(now_ms, source, &keys, answers);
+                self.on_answers(now_ms, rpc, &keys, answers);
             }
             Err(failure) => {
                 self.router.on_failure(now_ms, node, sent_ms);
-                self.on_report_ended(now_ms, call, None);
+                self.on_report_ended(now_ms, rpc_id, None);
                 for key in keys {
-                    self.on_failed(now_ms, source, key, &failure);
+                    self.on_failed(now_ms, rpc, key, &failure);
                 }
             }
         }
@@ -57,65 +65,66 @@ impl ClientMachine {
     fn on_answers(
         &mut self,
         now_ms: u64,
-        source: AnsweredRequest,
+        rpc: CompletedRpc,
         keys: &[CheckoutKey],
         answers: RpcAnswers,
     ) {
-        let answered = match answers {
+        let answered_count = match answers {
             RpcAnswers::Checkout(answers) => for_each_answer(keys, answers, |key, answer| {
-                self.on_checkout_answer(now_ms, source, key, answer);
+                self.on_checkout_answer(now_ms, rpc, key, answer);
             }),
             RpcAnswers::Renew(answers) => for_each_answer(keys, answers, |key, answer| {
-                self.on_renew_answer(now_ms, source, key, answer);
+                self.on_renew_answer(now_ms, rpc, key, answer);
             }),
             RpcAnswers::Checkin(answers) => for_each_answer(keys, answers, |key, answer| {
-                self.on_checkin_answer(now_ms, source, key, answer);
+                self.on_checkin_answer(now_ms, rpc, key, answer);
             }),
+            // Health checks and usage reports are not sent for any session, so `keys` is empty.
             RpcAnswers::Health { is_serving } => {
-                self.router.on_health(now_ms, source.node, is_serving);
+                self.router.on_health(now_ms, rpc.node, is_serving);
                 0
             }
             RpcAnswers::Report(answer) => {
-                self.on_report_ended(now_ms, source.call, Some(answer));
+                self.on_report_ended(now_ms, rpc.id, Some(answer));
                 0
             }
         };
         // Items without an answer count as failed.
-        let detail = format!("the node answered {answered} of {} items", keys.len());
+        let detail = format!("the node answered {answered_count} of {} items", keys.len());
         let failure = RpcFailure { was_not_done: false, detail };
-        for key in &keys[answered..] {
-            self.on_failed(now_ms, source, *key, &failure);
+        for key in &keys[answered_count..] {
+            self.on_failed(now_ms, rpc, *key, &failure);
         }
     }
 
     fn on_checkout_answer(
         &mut self,
         now_ms: u64,
-        source: AnsweredRequest,
+        rpc: CompletedRpc,
         key: CheckoutKey,
         answer: v1::CheckoutAnswer,
     ) {
-        let is_awaited = self.clear_in_flight_call(key, source.call);
+        let is_awaited = self.clear_in_flight_rpc(key, rpc.id);
         match answer.answer {
             Some(checkout_answer::Answer::Granted(granted)) => {
-                let valid_until_ms = verdict::valid_until(source.sent_ms, granted.valid_for_ms);
+                let valid_until_ms = verdict::valid_until(rpc.sent_ms, granted.valid_for_ms);
                 if is_awaited && now_ms < valid_until_ms {
                     let takes_reports = granted.takes_reports;
-                    self.become_held(now_ms, source, key, granted.receipt.into(), valid_until_ms);
-                    if let Some(session) = self.sessions.get_mut(&key).filter(|_| takes_reports) {
+                    self.become_held(now_ms, rpc, key, granted.receipt.into(), valid_until_ms);
+                    if takes_reports && let Some(session) = self.sessions.get_mut(&key) {
                         session.has_numbered_reports = true;
                         self.reports.expect_usage();
                     }
                 } else {
-                    self.check_in_orphan(now_ms, granted.receipt.into(), source.node);
+                    self.check_in_orphan(now_ms, granted.receipt.into(), rpc.node);
                     self.on_late_grant(now_ms, key, is_awaited);
                 }
             }
             Some(checkout_answer::Answer::Denied(denied)) if is_awaited => {
-                self.on_checkout_denied(now_ms, source, key, denied.into());
+                self.on_checkout_denied(now_ms, rpc, key, denied.into());
             }
             None if is_awaited => {
-                self.on_checkout_denied(now_ms, source, key, Denial::unspecified());
+                self.on_checkout_denied(now_ms, rpc, key, Denial::unspecified());
             }
             Some(checkout_answer::Answer::Denied(_)) | None => {}
         }
@@ -123,11 +132,14 @@ impl ClientMachine {
     }
 
     /// Handles a license that had expired before its answer arrived. This happens if the engine was
-    /// stalled for a checkout's whole lifetime. If the session still waits for a license, it asks
-    /// again, with a new request id.
+    /// stalled for a checkout's whole lifetime. If the session still waits for a license, it
+    /// retries with a new request id.
     fn on_late_grant(&mut self, now_ms: u64, key: CheckoutKey, is_awaited: bool) {
         let request_id = self.new_request_id();
-        let Some(session) = self.sessions.get_mut(&key).filter(|_| is_awaited) else { return };
+        if !is_awaited {
+            return;
+        }
+        let Some(session) = self.sessions.get_mut(&key) else { return };
         session.set_next_attempt(now_ms + RETRY_MS_MIN);
         match &mut session.stage {
             SessionStage::Asking(asking) => {
@@ -140,10 +152,12 @@ impl ClientMachine {
         self.reschedule(key);
     }
 
+    /// Fails a session's first checkout if the denial is final. Otherwise schedules a retry. A
+    /// lapsed session always retries, because its guard still needs a license.
     fn on_checkout_denied(
         &mut self,
         now_ms: u64,
-        source: AnsweredRequest,
+        rpc: CompletedRpc,
         key: CheckoutKey,
         denial: Denial,
     ) {
@@ -157,10 +171,10 @@ impl ClientMachine {
         match verdict {
             CheckoutVerdict::Final => {}
             CheckoutVerdict::TryOtherNode => {
-                session.denied_until.insert(source.node, now_ms + retry_delay_ms(&denial));
+                session.denied_until.insert(rpc.node, now_ms + retry_delay_ms(&denial));
             }
             CheckoutVerdict::AvoidNode => {
-                self.router.avoid(now_ms, source.node, retry_delay_ms(&denial));
+                self.router.avoid(now_ms, rpc.node, retry_delay_ms(&denial));
             }
         }
         session.set_next_attempt(now_ms + pause_ms);
@@ -186,25 +200,27 @@ impl ClientMachine {
         self.reschedule(key);
     }
 
+    /// Moves a session to `Held` after a grant, and schedules its first renewal.
     fn become_held(
         &mut self,
         now_ms: u64,
-        source: AnsweredRequest,
+        rpc: CompletedRpc,
         key: CheckoutKey,
         receipt: Vec<u8>,
         valid_until_ms: u64,
     ) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
-        // If the guard is gone, `ClientMachine::depart` has counted the overrun already.
+        // The time since the lapse is overrun: use without a valid license. If the guard is gone,
+        // `ClientMachine::depart` has counted it already.
         if let SessionStage::Lapsed(lapsed) = &session.stage
             && !session.is_guard_dropped
         {
             session.overrun_ms += now_ms.saturating_sub(lapsed.since_ms);
         }
-        let sent_ms = source.sent_ms;
+        let sent_ms = rpc.sent_ms;
         session.stage = SessionStage::Held(HeldStage {
             receipt,
-            node: source.node,
+            node: rpc.node,
             extension_sent_ms: sent_ms,
             valid_until_ms,
             next_try_ms: renewal_time_ms(sent_ms, valid_until_ms),
@@ -220,20 +236,20 @@ impl ClientMachine {
     fn on_renew_answer(
         &mut self,
         now_ms: u64,
-        source: AnsweredRequest,
+        rpc: CompletedRpc,
         key: CheckoutKey,
         answer: v1::RenewAnswer,
     ) {
-        let is_awaited = self.clear_in_flight_call(key, source.call);
+        let is_awaited = self.clear_in_flight_rpc(key, rpc.id);
         match answer.answer {
             Some(renew_answer::Answer::Renewed(renewed)) => {
-                self.on_renewed(now_ms, source, key, is_awaited, renewed);
+                self.on_renewed(now_ms, rpc, key, is_awaited, renewed);
             }
             Some(renew_answer::Answer::Denied(denied)) if is_awaited => {
-                self.on_renewal_denied(now_ms, source, key, &denied.into());
+                self.on_renewal_denied(now_ms, rpc, key, &denied.into());
             }
             None if is_awaited => {
-                self.on_renewal_denied(now_ms, source, key, &Denial::unspecified());
+                self.on_renewal_denied(now_ms, rpc, key, &Denial::unspecified());
             }
             Some(renew_answer::Answer::Denied(_)) | None => {}
         }
@@ -243,95 +259,99 @@ impl ClientMachine {
     fn on_renewed(
         &mut self,
         now_ms: u64,
-        source: AnsweredRequest,
+        rpc: CompletedRpc,
         key: CheckoutKey,
         is_awaited: bool,
         renewed: v1::Renewed,
     ) {
-        let promised_until_ms = verdict::valid_until(source.sent_ms, renewed.valid_for_ms);
+        let promised_until_ms = verdict::valid_until(rpc.sent_ms, renewed.valid_for_ms);
         let has_new_receipt = !renewed.receipt.is_empty();
         let Some(session) = self.sessions.get_mut(&key) else {
-            return self.check_in_orphan_if_any(now_ms, source, renewed.receipt.into());
+            return self.check_in_orphan_if_any(now_ms, rpc, renewed.receipt.into());
         };
-        let is_departed = session.is_guard_dropped;
+        let is_guard_dropped = session.is_guard_dropped;
         match &mut session.stage {
             // A renewal counts if its answer arrived before the deadline. If the guard is gone, the
             // deadline does not matter: the receipt is needed only for the check-in.
             SessionStage::Held(held)
-                if is_awaited && (now_ms < held.valid_until_ms || is_departed) =>
+                if is_awaited && (now_ms < held.valid_until_ms || is_guard_dropped) =>
             {
                 if has_new_receipt {
                     held.receipt = renewed.receipt.into();
                 }
-                if held.node != source.node {
-                    (held.node, held.planned_move) = (source.node, None);
+                // Another node has taken the checkout over, by failover or by a planned move.
+                if held.node != rpc.node {
+                    held.node = rpc.node;
+                    held.planned_move = None;
                 }
-                held.extension_sent_ms = source.sent_ms;
+                held.extension_sent_ms = rpc.sent_ms;
                 held.valid_until_ms = held.valid_until_ms.max(promised_until_ms);
-                held.next_try_ms = renewal_time_ms(source.sent_ms, held.valid_until_ms);
+                held.next_try_ms = renewal_time_ms(rpc.sent_ms, held.valid_until_ms);
                 session.denied_until.clear();
                 let valid_until_ms = held.valid_until_ms;
-                if !is_departed {
+                if !is_guard_dropped {
                     self.notices.push(ClientNotice::Extended { key, valid_until_ms });
                 }
                 self.reschedule(key);
             }
-            // The answer arrived after the deadline. The node has extended the checkout all the
-            // same, so the book checks it in.
+            // The answer arrived after the deadline. The node has extended the checkout anyway, so
+            // check it in.
             SessionStage::Held(held) if is_awaited => {
-                let (since_ms, old) = (held.valid_until_ms, held.receipt.clone());
-                let receipt = if has_new_receipt { renewed.receipt.into() } else { old };
-                self.check_in_orphan_if_any(now_ms, source, receipt);
+                let since_ms = held.valid_until_ms;
+                let receipt =
+                    if has_new_receipt { renewed.receipt.into() } else { held.receipt.clone() };
+                self.check_in_orphan_if_any(now_ms, rpc, receipt);
                 self.become_lapsed(now_ms, key, since_ms);
             }
             // The answer arrived after the license had lapsed. The node has extended the old
-            // receipt, so the book checks that receipt in.
+            // receipt, so check that receipt in.
             SessionStage::Lapsed(lapsed) if !has_new_receipt => {
                 let receipt = lapsed.receipt.clone();
-                self.check_in_orphan_if_any(now_ms, source, receipt);
+                self.check_in_orphan_if_any(now_ms, rpc, receipt);
             }
-            // The session no longer waits for this answer. If there is a new receipt, the book
-            // checks it in.
+            // The session no longer waits for this answer. If there is a new receipt, check it in.
             SessionStage::Lapsed(_)
             | SessionStage::Held(_)
             | SessionStage::Asking(_)
             | SessionStage::Ending(_) => {
-                self.check_in_orphan_if_any(now_ms, source, renewed.receipt.into());
+                self.check_in_orphan_if_any(now_ms, rpc, renewed.receipt.into());
             }
         }
     }
 
-    fn check_in_orphan_if_any(&mut self, now_ms: u64, source: AnsweredRequest, receipt: Vec<u8>) {
+    fn check_in_orphan_if_any(&mut self, now_ms: u64, rpc: CompletedRpc, receipt: Vec<u8>) {
         if !receipt.is_empty() {
-            self.check_in_orphan(now_ms, receipt, source.node);
+            self.check_in_orphan(now_ms, receipt, rpc.node);
         }
     }
 
     fn on_renewal_denied(
         &mut self,
         now_ms: u64,
-        source: AnsweredRequest,
+        rpc: CompletedRpc,
         key: CheckoutKey,
         denial: &Denial,
     ) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
+        // A node that denies a renewal has not counted the usage in it.
         session.restore_in_flight_usage();
-        let is_departed = session.is_guard_dropped;
+        let is_guard_dropped = session.is_guard_dropped;
         let SessionStage::Held(held) = &mut session.stage else { return };
-        if held.is_moving(source.sent_ms) {
+        // A denied move says nothing about the checkout at its current node.
+        if held.is_moving(rpc.sent_ms) {
             held.on_move_denied(now_ms, denial.reason, retry_delay_ms(denial), &mut self.router);
             self.reschedule(key);
             return;
         }
         match verdict::for_renewal(denial.reason) {
-            // The guard is gone, so the caller goes on with the check-in.
-            RenewVerdict::CheckoutEnded if is_departed => {}
+            // The guard is gone, so `on_renew_answer` starts the check-in next.
+            RenewVerdict::CheckoutEnded if is_guard_dropped => {}
             RenewVerdict::CheckoutEnded => {
                 let since_ms = held.valid_until_ms.min(now_ms);
                 self.become_lapsed(now_ms, key, since_ms);
             }
             RenewVerdict::TryOtherNode => {
-                session.denied_until.insert(source.node, now_ms + retry_delay_ms(denial));
+                session.denied_until.insert(rpc.node, now_ms + retry_delay_ms(denial));
                 held.next_try_ms = now_ms;
                 self.reschedule(key);
             }
@@ -341,11 +361,11 @@ impl ClientMachine {
     fn on_checkin_answer(
         &mut self,
         now_ms: u64,
-        source: AnsweredRequest,
+        rpc: CompletedRpc,
         key: CheckoutKey,
         answer: v1::CheckinAnswer,
     ) {
-        self.clear_in_flight_call(key, source.call);
+        self.clear_in_flight_rpc(key, rpc.id);
         let Some(checkin_answer::Answer::Denied(denied)) = answer.answer else {
             return self.finish_checkin(key, Ok(()));
         };
@@ -357,7 +377,7 @@ impl ClientMachine {
         session.restore_in_flight_usage();
         if let SessionStage::Ending(ending) = &mut session.stage {
             session.denied_until.retain(|_, until_ms| *until_ms > now_ms);
-            session.denied_until.insert(source.node, now_ms + retry_delay_ms(&denial));
+            session.denied_until.insert(rpc.node, now_ms + retry_delay_ms(&denial));
             ending.next_try_ms = now_ms;
             ending.last_failure = denial.to_string();
         }
@@ -367,14 +387,15 @@ impl ClientMachine {
     fn on_failed(
         &mut self,
         now_ms: u64,
-        source: AnsweredRequest,
+        rpc: CompletedRpc,
         key: CheckoutKey,
         failure: &RpcFailure,
     ) {
-        if !self.clear_in_flight_call(key, source.call) {
+        if !self.clear_in_flight_rpc(key, rpc.id) {
             return;
         }
         let Some(session) = self.sessions.get_mut(&key) else { return };
+        // The retry is due at once. The router decides whether it has to wait for a node.
         session.set_next_attempt(now_ms);
         match &mut session.stage {
             SessionStage::Asking(asking) => asking.last_failure.clone_from(&failure.detail),
@@ -382,6 +403,7 @@ impl ClientMachine {
             SessionStage::Held(held) => held.cancel_due_move(now_ms),
             SessionStage::Lapsed(_) => {}
         }
+        // If the node may have counted the usage, sending it again could bill it twice.
         if failure.was_not_done {
             session.restore_in_flight_usage();
         }
@@ -389,21 +411,21 @@ impl ClientMachine {
         self.check_in_if_guard_dropped(now_ms, key);
     }
 
-    /// Records that the request has ended. Returns whether the session was still waiting for it.
-    fn clear_in_flight_call(&mut self, key: CheckoutKey, call: RpcId) -> bool {
+    /// Records that the RPC has completed. Returns whether the session was still waiting for it.
+    fn clear_in_flight_rpc(&mut self, key: CheckoutKey, rpc_id: RpcId) -> bool {
         let Some(session) = self.sessions.get_mut(&key) else { return false };
-        let is_awaited = session.in_flight_call == Some(call);
+        let is_awaited = session.in_flight_rpc == Some(rpc_id);
         if is_awaited {
-            session.in_flight_call = None;
+            session.in_flight_rpc = None;
             self.reschedule(key);
         }
         is_awaited
     }
 
-    /// Begins the check-in if the guard is gone and no request is in progress.
+    /// Starts the check-in if the guard is gone and no RPC is in flight.
     fn check_in_if_guard_dropped(&mut self, now_ms: u64, key: CheckoutKey) {
         let can_end =
-            |session: &super::Session| session.is_guard_dropped && session.in_flight_call.is_none();
+            |session: &super::Session| session.is_guard_dropped && session.in_flight_rpc.is_none();
         if self.sessions.get(&key).is_some_and(can_end) {
             self.become_ending(now_ms, key);
             self.reschedule(key);
@@ -412,10 +434,10 @@ impl ClientMachine {
 
     /// Retries at once all sessions that were waiting for a node, because a node has recovered.
     fn retry_deferred_sessions(&mut self, now_ms: u64) {
-        let waiting_key = |(key, session): (&CheckoutKey, &super::Session)| {
-            (session.is_deferred && session.in_flight_call.is_none()).then_some(*key)
+        let key_if_deferred = |(key, session): (&CheckoutKey, &super::Session)| {
+            (session.is_deferred && session.in_flight_rpc.is_none()).then_some(*key)
         };
-        let keys: Vec<CheckoutKey> = self.sessions.iter().filter_map(waiting_key).collect();
+        let keys: Vec<CheckoutKey> = self.sessions.iter().filter_map(key_if_deferred).collect();
         for key in keys {
             if let Some(session) = self.sessions.get_mut(&key) {
                 session.is_deferred = false;
@@ -426,19 +448,20 @@ impl ClientMachine {
     }
 }
 
-/// Calls `on` for each key with its answer. Returns how many keys have an answer.
+/// Calls `handle` for each key with its answer. Returns how many keys have an answer.
 fn for_each_answer<Answer>(
     keys: &[CheckoutKey],
     answers: Vec<Answer>,
-    mut on: impl FnMut(CheckoutKey, Answer),
+    mut handle: impl FnMut(CheckoutKey, Answer),
 ) -> usize {
-    let answered = keys.len().min(answers.len());
+    let answered_count = keys.len().min(answers.len());
     for (key, answer) in keys.iter().zip(answers) {
-        on(*key, answer);
+        handle(*key, answer);
     }
-    answered
+    answered_count
 }
 
+/// When to renew: after a third of the usable lifetime, such as 9.9 s of 29.7 s.
 fn renewal_time_ms(sent_ms: u64, valid_until_ms: u64) -> u64 {
     sent_ms + valid_until_ms.saturating_sub(sent_ms) / RENEWALS_PER_TTL
 }
@@ -446,6 +469,6 @@ fn renewal_time_ms(sent_ms: u64, valid_until_ms: u64) -> u64 {
 fn retry_delay_ms(denial: &Denial) -> u64 {
     match denial.retry_after_ms {
         0 => RETRY_MS_DEFAULT,
-        asked_ms => asked_ms.clamp(RETRY_MS_MIN, RETRY_MS_MAX),
+        requested_ms => requested_ms.clamp(RETRY_MS_MIN, RETRY_MS_MAX),
     }
 }

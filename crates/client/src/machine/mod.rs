@@ -1,5 +1,5 @@
-//! The engine's book of checkouts. It decides what to ask which node and when, and what an answer
-//! means. It performs no I/O: the current time and all random values are arguments.
+//! The client's logic as a sans-I/O state machine. It decides which RPC to send to which node and
+//! when, and what each answer means. The current time and all random seeds are arguments.
 //!
 //! A session is the checkout of one guard. These are its stages:
 //!
@@ -11,14 +11,25 @@
 //!  (error)              └─────▶ Ending ◀─────────────────── ┘ guard dropped
 //! ```
 //!
-//! [`crate::Client`] has a task that performs the book's decisions. A program with its own clock
-//! and network, such as the simulator, drives the book itself.
+//! The driver passes events in (`checkout`, `depart`, `on_call_ended`, `tick`), drains the effects
+//! (`take_calls`, `take_notices`), and sleeps until `next_wake`. The task of [`crate::Client`] is
+//! one driver. The simulator, which has its own clock and network, is another. In the names of this
+//! API, a *call* is an RPC.
+//!
+//! | file | job |
+//! |---|---|
+//! | `session.rs` | the state of one checkout |
+//! | `sending.rs` | builds and batches RPCs |
+//! | `answers.rs` | handles their results |
+//! | `verdict.rs` | the retry policy for each denial reason |
+//! | `moves.rs` | failback of running checkouts to a better node |
+//! | `reports.rs` | usage reports for billing |
 //!
 //! Invariants:
 //! * A license is valid only in `Held` and before its `valid_until_ms`.
 //! * An answer that arrives after that deadline extends nothing. If a node grants or renews a
-//!   checkout with such an answer, the book checks it in.
-//! * A session waits for the answer of at most one request at a time.
+//!   checkout with such an answer, the machine checks it in.
+//! * A session waits for at most one RPC at a time.
 
 mod answers;
 mod moves;
@@ -35,6 +46,7 @@ use std::sync::Arc;
 use leasehold_proto::v1;
 pub use reports::ReportAnswer;
 use reports::ReportOutbox;
+use sending::Batches;
 pub use session::CheckoutTerms;
 use session::{AskingStage, EndingStage, LapsedStage, Session, SessionStage};
 
@@ -57,6 +69,7 @@ pub struct OutgoingRpc {
     pub items: RpcItems,
 }
 
+/// The payload of an RPC. Checkouts, renewals and check-ins have one item for each session.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RpcItems {
     Checkout(Vec<v1::CheckoutItem>),
@@ -64,11 +77,11 @@ pub enum RpcItems {
     Checkin(Vec<v1::CheckinItem>),
     /// Asks whether the node grants licenses. This needs no checkout.
     Health,
-    /// Reports the work done under checkouts.
+    /// Reports the usage of checkouts.
     Report {
         number: u64,
         items: Vec<v1::ReportItem>,
-        /// How long ago the oldest of this work was done.
+        /// The age of the oldest usage in this report.
         age_ms: u64,
     },
 }
@@ -94,111 +107,96 @@ pub struct RpcFailure {
 /// An event for guards and observers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientNotice {
-    Granted {
-        key: CheckoutKey,
-        sent_ms: u64,
-        valid_until_ms: u64,
-    },
-    Extended {
-        key: CheckoutKey,
-        valid_until_ms: u64,
-    },
+    /// A node granted the first license, or a new one after a lapse.
+    Granted { key: CheckoutKey, sent_ms: u64, valid_until_ms: u64 },
+    /// A renewal has moved the deadline.
+    Extended { key: CheckoutKey, valid_until_ms: u64 },
     /// The license has expired. The first notice has no `denied`. The notice is repeated with
     /// `denied` each time a node denies a new license.
-    Lapsed {
-        key: CheckoutKey,
-        since_ms: u64,
-        denied: Option<Denial>,
-    },
+    Lapsed { key: CheckoutKey, since_ms: u64, denied: Option<Denial> },
     /// The first checkout has failed, so there is no guard.
-    Refused {
-        key: CheckoutKey,
-        error: CheckoutError,
-    },
+    Refused { key: CheckoutKey, error: CheckoutError },
     /// The guard is gone. Its check-in is not sent yet.
-    Ended {
-        key: CheckoutKey,
-    },
-    CheckedIn {
-        key: CheckoutKey,
-        result: Result<(), CheckinError>,
-    },
-    /// Reported work was not counted, because something is wrong with the engine. `feature` is empty
-    /// if that concerns the whole report.
-    Uncounted {
-        feature: String,
-        reason: String,
-    },
+    Ended { key: CheckoutKey },
+    /// The check-in has completed or failed, and the session is removed.
+    CheckedIn { key: CheckoutKey, result: Result<(), CheckinError> },
+    /// A node did not count some reported usage, because of a mistake in the engine. `feature` is
+    /// empty if the node rejected the whole report.
+    Uncounted { feature: String, reason: String },
 }
 
-/// How long to try a request. See `Deadlines` in the client's configuration.
+/// The timeouts for one attempt and for a whole checkout. See [`crate::Deadlines`].
 #[derive(Clone, Copy, Debug)]
 pub struct MachineTimeouts {
     pub call_ms: u64,
     pub checkout_ms: u64,
 }
 
+/// The state of all checkouts of one client.
 #[derive(Debug)]
 pub struct ClientMachine {
     timeouts: MachineTimeouts,
     router: Router,
     sessions: BTreeMap<CheckoutKey, Session>,
-    /// When each session is due: the time, then the session.
+    /// The timer queue: when each session is due, earliest first.
     schedule: BTreeSet<(u64, CheckoutKey)>,
-    in_flight: BTreeMap<RpcId, InFlightCall>,
+    in_flight: BTreeMap<RpcId, InFlightRpc>,
     next_key: CheckoutKey,
-    next_call: RpcId,
-    /// When to look next for better nodes for running calls.
+    next_rpc_id: RpcId,
+    /// When to check next whether running checkouts can move to a better node.
     next_health_check_ms: u64,
     /// Request ids count up from a random 128-bit number, so that no two engines use the same id.
     next_request_id: u128,
     reports: ReportOutbox,
-    calls: Vec<OutgoingRpc>,
+    /// RPCs that the driver has not taken yet.
+    outgoing_rpcs: Vec<OutgoingRpc>,
+    /// Notices that the driver has not taken yet.
     notices: Vec<ClientNotice>,
 }
 
-/// A request that has no answer yet.
+/// An RPC that has not completed yet.
 #[derive(Debug)]
-struct InFlightCall {
+struct InFlightRpc {
     node: NodeIndex,
     sent_ms: u64,
     /// The sessions that the request is for, in the order of its items.
     keys: Vec<CheckoutKey>,
 }
 
-/// The most checkouts that may wait for an answer. The queue of a node has the same limit.
+/// The maximum number of checkouts that wait for a grant. A node's queue has the same limit.
 pub(crate) const MAX_PENDING_CHECKOUTS: usize = 10_000;
 /// How long the client tries to check in. This is the default lifetime of a checkout, after which
 /// the units become free anyway.
 const CHECKIN_TIMEOUT_MS: u64 = 30_000;
 
 impl ClientMachine {
-    pub fn new(patience: MachineTimeouts, router: Router, first_request: u128) -> Self {
+    /// `first_request_id` must be random, because the ids of checkout requests count up from it.
+    pub fn new(timeouts: MachineTimeouts, router: Router, first_request_id: u128) -> Self {
         Self {
-            timeouts: patience,
+            timeouts,
             router,
             sessions: BTreeMap::new(),
             schedule: BTreeSet::new(),
             in_flight: BTreeMap::new(),
             next_key: 1,
-            next_call: 1,
+            next_rpc_id: 1,
             next_health_check_ms: 0,
-            next_request_id: first_request,
+            next_request_id: first_request_id,
             reports: ReportOutbox::default(),
-            calls: Vec::new(),
+            outgoing_rpcs: Vec::new(),
             notices: Vec::new(),
         }
     }
 
-    /// Adds a node and returns its index.
-    pub fn add_node(&mut self, is_near: bool) -> NodeIndex {
-        self.router.add(is_near)
+    /// Adds a node and returns its index. `is_same_site` says whether it is in the engine's site.
+    pub fn add_node(&mut self, is_same_site: bool) -> NodeIndex {
+        self.router.add(is_same_site)
     }
 
     /// Starts a checkout. Returns `None` if too many are already waiting.
     pub fn checkout(&mut self, now_ms: u64, terms: CheckoutTerms) -> Option<CheckoutKey> {
         let is_asking = |session: &&Session| matches!(session.stage, SessionStage::Asking(_));
-        // Counting visits all sessions, so it is done only if there are at least `MAX_PENDING_CHECKOUTS`.
+        // Counting scans all sessions, so the cheap check of their total number comes first.
         if self.sessions.len() >= MAX_PENDING_CHECKOUTS
             && self.sessions.values().filter(is_asking).count() >= MAX_PENDING_CHECKOUTS
         {
@@ -217,18 +215,19 @@ impl ClientMachine {
         Some(key)
     }
 
-    /// Returns where to add the usage of a checkout.
+    /// Returns the counters to which the guard adds the usage of its checkout.
     pub fn unreported(&self, key: CheckoutKey) -> Option<Arc<Unreported>> {
         self.sessions.get(&key).map(|session| Arc::clone(&session.unreported))
     }
 
-    /// Ends a session, because its guard is gone.
+    /// Ends a session and starts its check-in, because its guard was dropped or checked in.
     pub fn depart(&mut self, now_ms: u64, key: CheckoutKey) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
         if session.is_guard_dropped {
             return;
         }
-        // Time since the deadline is overrun. The deadline may have passed since the last `tick`.
+        // Time since the deadline is overrun: use without a valid license. The deadline may have
+        // passed since the last `tick`, so a `Held` session can have overrun, too.
         if let SessionStage::Held(held) = &session.stage
             && now_ms >= held.valid_until_ms
         {
@@ -239,8 +238,8 @@ impl ClientMachine {
         }
         session.is_guard_dropped = true;
         self.notices.push(ClientNotice::Ended { key });
-        // Otherwise, the check-in follows when the request in progress has ended.
-        if session.in_flight_call.is_none() {
+        // If an RPC is in flight, the check-in waits for it, because it may bring a new receipt.
+        if session.in_flight_rpc.is_none() {
             self.become_ending(now_ms, key);
         }
         self.reschedule(key);
@@ -250,8 +249,8 @@ impl ClientMachine {
     /// Does everything that is due. Call it at [`ClientMachine::next_wake`] at the latest.
     pub fn tick(&mut self, now_ms: u64) {
         self.check_better_nodes(now_ms);
-        let mut renewals = BTreeMap::<NodeIndex, Vec<(CheckoutKey, v1::RenewItem)>>::new();
-        let mut checkins = BTreeMap::<NodeIndex, Vec<(CheckoutKey, v1::CheckinItem)>>::new();
+        let mut renewals = Batches::new();
+        let mut checkins = Batches::new();
         let mut targets = BTreeMap::new();
         while let Some((due_ms, key)) = self.schedule.first().copied()
             && due_ms <= now_ms
@@ -282,23 +281,25 @@ impl ClientMachine {
         self.send_reports(now_ms);
     }
 
-    /// Returns when [`ClientMachine::tick`] has something to do next, or `None` if only a new event can
-    /// change that.
+    /// Returns when [`ClientMachine::tick`] has something to do next, or `None` if no timer is
+    /// pending.
     pub fn next_wake(&self) -> Option<u64> {
-        let session = self.schedule.first().map(|(due_ms, _)| *due_ms);
-        session.into_iter().chain(self.next_report_ms()).min()
+        let next_session_ms = self.schedule.first().map(|(due_ms, _)| *due_ms);
+        next_session_ms.into_iter().chain(self.next_report_ms()).min()
     }
 
     /// Takes the requests to send. Send them at once, because renewals contain the age of their
     /// receipts.
     pub fn take_calls(&mut self) -> Vec<OutgoingRpc> {
-        std::mem::take(&mut self.calls)
+        std::mem::take(&mut self.outgoing_rpcs)
     }
 
+    /// Takes the events for guards and observers, oldest first.
     pub fn take_notices(&mut self) -> Vec<ClientNotice> {
         std::mem::take(&mut self.notices)
     }
 
+    /// Whether there are no sessions. A usage report may still be pending.
     pub fn is_empty(&self) -> bool {
         self.sessions.is_empty()
     }
@@ -325,6 +326,7 @@ impl ClientMachine {
         counts
     }
 
+    /// Moves a `Held` session to `Lapsed`, and requests a new license at once.
     fn become_lapsed(&mut self, now_ms: u64, key: CheckoutKey, since_ms: u64) {
         let request_id = self.new_request_id();
         let Some(session) = self.sessions.get_mut(&key) else { return };
@@ -342,13 +344,14 @@ impl ClientMachine {
             next_try_ms: now_ms,
         });
         session.denied_until.clear();
-        // The session stops waiting for a renewal in progress, because its answer can't extend this
-        // license any more.
-        session.in_flight_call = None;
+        // Stop waiting for a renewal in flight, because its answer can't extend this license any
+        // more.
+        session.in_flight_rpc = None;
         self.notices.push(ClientNotice::Lapsed { key, since_ms, denied: None });
         self.send_checkout_after_lapse(now_ms, key);
     }
 
+    /// Moves a session to `Ending`, in which it sends its check-in.
     fn become_ending(&mut self, now_ms: u64, key: CheckoutKey) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
         let (receipt, node) = match &mut session.stage {
@@ -356,7 +359,8 @@ impl ClientMachine {
             SessionStage::Lapsed(lapsed) => (std::mem::take(&mut lapsed.receipt), lapsed.node),
             SessionStage::Asking(_) | SessionStage::Ending(_) => return,
         };
-        // From here on, the stage `EndingStage` says that the guard is gone.
+        // The flag only covers the wait for this transition. `Ending` implies that the guard is
+        // gone.
         session.is_guard_dropped = false;
         session.denied_until.clear();
         if session.has_numbered_reports {
@@ -365,8 +369,8 @@ impl ClientMachine {
         session.stage = SessionStage::Ending(EndingStage::new(now_ms, receipt, node));
     }
 
-    /// Checks in what a node granted or renewed in an answer that arrived too late. This takes a
-    /// session of its own, which has no guard.
+    /// Checks in an orphan: a checkout that a node granted or renewed in an answer that arrived too
+    /// late. The check-in gets its own session, which has no guard.
     fn check_in_orphan(&mut self, now_ms: u64, receipt: Vec<u8>, node: NodeIndex) {
         let terms = CheckoutTerms { lines: Vec::new(), wait_ms: 0, build_date: String::new() };
         let ending = EndingStage::new(now_ms, receipt, node);
@@ -397,17 +401,18 @@ impl ClientMachine {
         }
     }
 
+    /// Updates the session's entry in `schedule` after its state has changed.
     fn reschedule(&mut self, key: CheckoutKey) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
-        let wants_at = session.next_due_ms();
-        if session.due_ms == wants_at {
+        let next_due_ms = session.next_due_ms();
+        if session.due_ms == next_due_ms {
             return;
         }
         if let Some(due_ms) = session.due_ms {
             self.schedule.remove(&(due_ms, key));
         }
-        session.due_ms = wants_at;
-        if let Some(due_ms) = wants_at {
+        session.due_ms = next_due_ms;
+        if let Some(due_ms) = next_due_ms {
             self.schedule.insert((due_ms, key));
         }
     }

@@ -1,13 +1,20 @@
-//! Reports of the work that the vendor bills. The client sends a report again, at any node, until a
-//! node has answered it. The cluster counts each report once, by its number.
+//! An outbox for usage reports: the counts, such as recognitions, that the vendor bills.
+//!
+//! Delivery is at least once, with deduplication. The client retries a report, at any node, until a
+//! node has acknowledged it, and the cluster counts each report number once. Only one report is
+//! unacknowledged at a time. `ClientMachine::tick` calls `send_reports`, which starts a new report
+//! about every 10 s.
 //!
 //! ```text
-//!  guards ─▶ waiting: work that no report has ─▶ open: one report without an answer ─▶ counted
+//!  counters of the guards ─▶ pending_items ─▶ unacknowledged: one numbered report ─▶ counted
 //! ```
+//!
+//! Older nodes don't accept these reports. The usage of their checkouts goes with renewals and
+//! check-ins instead (see `Session::has_numbered_reports`).
 
 use std::collections::BTreeMap;
 
-use leasehold_proto::v1::{FeatureUsage, ReportItem, ReportResponse};
+use leasehold_proto::v1::{FeatureUsage, ReportItem, ReportResponse, UncountedWork};
 use leasehold_types::limits::ITEMS_PER_CALL_MAX;
 
 use super::session::{HeldStage, LapsedStage, Session, SessionStage, SessionUsage};
@@ -18,24 +25,25 @@ use crate::router::RouteDecision;
 #[derive(Clone, Debug)]
 pub enum ReportAnswer {
     Counted(ReportResponse),
-    /// No node accepts the report, because something is wrong with it.
+    /// The report is invalid, so no node would accept it.
     Refused {
         detail: String,
     },
 }
 
-/// What the client has to report.
+/// The usage that no node has acknowledged yet.
 #[derive(Debug, Default)]
 pub(super) struct ReportOutbox {
+    /// Usage that was collected from sessions, and is not in a report yet.
     pending_items: Vec<ReportItem>,
-    /// The earliest time at which the work without a report may have been done. This is when the
-    /// last report was made.
+    /// A lower bound for when the usage that is not in a report yet happened: the last time that
+    /// collecting left `pending_items` empty.
     oldest_usage_ms: u64,
     unacknowledged: Option<UnacknowledgedReport>,
     last_number: u64,
-    /// When to gather the work of running calls, and to make the next report.
+    /// When to collect the usage of running checkouts, and to start the next report.
     next_report_ms: u64,
-    /// Whether there may be something to report.
+    /// Whether there may be something to report. If not, the report timer does not wake the driver.
     may_have_usage: bool,
 }
 
@@ -43,22 +51,24 @@ pub(super) struct ReportOutbox {
 struct UnacknowledgedReport {
     number: u64,
     items: Vec<ReportItem>,
-    /// The earliest time at which this work may have been done.
+    /// A lower bound for when the usage in `items` happened.
     oldest_usage_ms: u64,
     created_ms: u64,
     next_try_ms: u64,
-    call: Option<RpcId>,
+    in_flight_rpc: Option<RpcId>,
 }
 
-/// The time from one report to the next, until a node asks for another pace.
+/// The default time between two reports. A node's answer sets the time until the next one.
 const REPORT_INTERVAL_MS: u64 = 10_000;
-/// The pause before an overloaded node, or the only node, is asked again.
+/// The delay before a failed report is retried, so that an overloaded node or the only node gets a
+/// pause.
 const REPORT_RETRY_DELAY_MS: u64 = 500;
-/// How long `Client::flush` and the end of the client wait for a node to answer the last reports.
+/// How long `Client::flush` and the client's shutdown wait for a node to acknowledge a report.
 const FLUSH_TIMEOUT_MS: u64 = 30_000;
 
 impl ClientMachine {
-    /// Makes a report if one is due, and sends the open one unless a node has it.
+    /// Starts a report if one is due, and sends the unacknowledged report unless it is in flight or
+    /// its retry is not due yet.
     pub(super) fn send_reports(&mut self, now_ms: u64) {
         if self.reports.next_report_ms <= now_ms {
             self.reports.may_have_usage = self.collect_usage();
@@ -68,33 +78,33 @@ impl ClientMachine {
                 self.reports.oldest_usage_ms = now_ms;
             }
         }
-        let Some(open) = self.reports.unacknowledged.as_mut().filter(|open| open.call.is_none())
-        else {
-            return;
-        };
-        if open.next_try_ms > now_ms {
+        let Some(report) = &mut self.reports.unacknowledged else { return };
+        if report.in_flight_rpc.is_some() || report.next_try_ms > now_ms {
             return;
         }
         match self.router.route(now_ms, None, &BTreeMap::new()) {
-            RouteDecision::WaitUntil(until_ms) => open.next_try_ms = until_ms.max(now_ms + 1),
+            RouteDecision::WaitUntil(until_ms) => report.next_try_ms = until_ms.max(now_ms + 1),
             RouteDecision::Node(node) => {
-                open.call = Some(self.next_call);
+                // `send` gives this id to the RPC.
+                report.in_flight_rpc = Some(self.next_rpc_id);
                 let items = RpcItems::Report {
-                    number: open.number,
-                    items: open.items.clone(),
-                    age_ms: now_ms - open.oldest_usage_ms,
+                    number: report.number,
+                    items: report.items.clone(),
+                    age_ms: now_ms - report.oldest_usage_ms,
                 };
                 self.send(now_ms, node, self.timeouts.call_ms, Vec::new(), items);
             }
         }
     }
 
-    /// Takes over the work of the running calls. Returns whether there are any.
+    /// Moves the usage of running checkouts into the outbox. Returns whether any session uses
+    /// numbered reports.
     fn collect_usage(&mut self) -> bool {
-        let mut has_calls = false;
+        let mut has_sessions = false;
         for session in self.sessions.values_mut().filter(|session| session.has_numbered_reports) {
-            has_calls = true;
-            // A call goes on after its license has lapsed, and an expired receipt is enough for a report.
+            has_sessions = true;
+            // A phone call continues after its license has lapsed, and nodes accept an expired
+            // receipt in a report.
             if let SessionStage::Held(HeldStage { receipt, .. })
             | SessionStage::Lapsed(LapsedStage { receipt, .. }) = &session.stage
             {
@@ -102,28 +112,27 @@ impl ClientMachine {
                 self.reports.add_session_usage(&receipt, session);
             }
         }
-        has_calls
+        has_sessions
     }
 
-    /// Handles the end of a request. `None`: the request has failed. Returns whether it was a report.
+    /// Handles the completion of an RPC, if it carried the unacknowledged report, and returns
+    /// whether it did. `answer` is `None` if the RPC failed.
     pub(super) fn on_report_ended(
         &mut self,
         now_ms: u64,
-        call: RpcId,
+        rpc_id: RpcId,
         answer: Option<ReportAnswer>,
     ) -> bool {
-        let Some(open) =
-            self.reports.unacknowledged.as_mut().filter(|open| open.call == Some(call))
-        else {
+        let Some(report) = &mut self.reports.unacknowledged else { return false };
+        if report.in_flight_rpc != Some(rpc_id) {
             return false;
-        };
-        open.call = None;
-        open.next_try_ms = now_ms + REPORT_RETRY_DELAY_MS;
+        }
+        report.in_flight_rpc = None;
+        report.next_try_ms = now_ms + REPORT_RETRY_DELAY_MS;
         let Some(answer) = answer else { return true };
         let next_ms = match answer {
             ReportAnswer::Counted(ReportResponse { uncounted, next_after_ms }) => {
-                for work in uncounted {
-                    let (feature, reason) = (work.feature, work.reason);
+                for UncountedWork { feature, reason, .. } in uncounted {
                     self.notices.push(ClientNotice::Uncounted { feature, reason });
                 }
                 now_ms + next_after_ms
@@ -135,13 +144,13 @@ impl ClientMachine {
             }
         };
         self.reports.unacknowledged = None;
-        // If the last report had no room for all work, the next one follows at once.
+        // If the pending items already fill another report, send it at once.
         let is_full = self.reports.pending_items.len() >= ITEMS_PER_CALL_MAX;
         self.reports.next_report_ms = if is_full { now_ms } else { next_ms };
         true
     }
 
-    /// Has all work reported now, and not with the next regular report.
+    /// Reports the pending usage now, without waiting for the next interval.
     pub fn hurry_reports(&mut self, now_ms: u64) {
         if self.reports.unacknowledged.is_none() && self.has_unreported_usage() {
             self.reports.next_report_ms = now_ms;
@@ -150,14 +159,15 @@ impl ClientMachine {
     }
 
     fn has_unreported_usage(&self) -> bool {
-        let mut held = self.sessions.values().filter(|session| session.has_numbered_reports);
-        !self.reports.pending_items.is_empty() || held.any(|session| session.has_unreported_usage())
+        let mut sessions = self.sessions.values().filter(|session| session.has_numbered_reports);
+        !self.reports.pending_items.is_empty() || sessions.any(Session::has_unreported_usage)
     }
 
-    /// Whether work is still being reported. After 30 s without an answer, this is `false`.
+    /// Whether usage is still being reported. Returns `false` once a report has been unacknowledged
+    /// for 30 s, so that a flush does not wait forever.
     pub fn is_reporting(&self, now_ms: u64) -> bool {
         match &self.reports.unacknowledged {
-            Some(open) => now_ms < open.created_ms + FLUSH_TIMEOUT_MS,
+            Some(report) => now_ms < report.created_ms + FLUSH_TIMEOUT_MS,
             None => self.has_unreported_usage(),
         }
     }
@@ -169,29 +179,31 @@ impl ClientMachine {
     /// When to send a report next.
     pub(super) fn next_report_ms(&self) -> Option<u64> {
         match &self.reports.unacknowledged {
-            Some(open) => open.call.is_none().then_some(open.next_try_ms),
+            Some(report) => report.in_flight_rpc.is_none().then_some(report.next_try_ms),
             None => self.reports.may_have_usage.then_some(self.reports.next_report_ms),
         }
     }
 }
 
 impl ReportOutbox {
-    /// Has the work of a new checkout reported.
+    /// Enables the report timer, because a new checkout may produce usage.
     pub(super) fn expect_usage(&mut self) {
         self.may_have_usage = true;
     }
 
-    /// Adds all work of a session. One item has room for only so much of it.
+    /// Drains all usage of a session. Each count in an item has a limit, so this may add several
+    /// items.
     pub(super) fn add_session_usage(&mut self, receipt: &[u8], session: &mut Session) {
         while session.has_unreported_usage() {
             self.add(receipt.to_vec(), session.take_usage());
         }
     }
 
-    fn add(&mut self, receipt: Vec<u8>, work: SessionUsage) {
-        let SessionUsage { mut usage, overrun_ms } = work;
-        usage.retain(|done: &FeatureUsage| {
-            done.recognitions > 0 || done.syntheses > 0 || done.cpa_results > 0
+    /// Adds one item, unless all its counts are zero.
+    fn add(&mut self, receipt: Vec<u8>, session_usage: SessionUsage) {
+        let SessionUsage { mut usage, overrun_ms } = session_usage;
+        usage.retain(|counts: &FeatureUsage| {
+            counts.recognitions > 0 || counts.syntheses > 0 || counts.cpa_results > 0
         });
         if !usage.is_empty() || overrun_ms > 0 {
             self.pending_items.push(ReportItem { receipt: receipt.into(), usage, overrun_ms });
@@ -199,6 +211,7 @@ impl ReportOutbox {
         }
     }
 
+    /// Puts as many pending items as fit into a new report, unless a report is unacknowledged.
     fn start_next_report(&mut self, now_ms: u64) {
         if self.unacknowledged.is_some() || self.pending_items.is_empty() {
             return;
@@ -212,7 +225,7 @@ impl ReportOutbox {
             oldest_usage_ms: self.oldest_usage_ms,
             created_ms: now_ms,
             next_try_ms: now_ms,
-            call: None,
+            in_flight_rpc: None,
         });
     }
 }

@@ -1,5 +1,10 @@
-//! Decides which requests to send: one for each checkout, and batches for the renewals and
-//! check-ins of each node.
+//! Builds the RPCs of the client's state machine: one for each checkout, and one batch per node for
+//! renewals and for check-ins.
+//!
+//! `ClientMachine::tick` calls these functions for each session (the state of one checkout) that is
+//! due. They ask the router for a node. If all nodes are backed off, the session is deferred.
+//! Nothing is sent here: the RPCs are queued until the driver takes them. A renewal or check-in
+//! identifies its checkout by the receipt, the opaque token that the node returned with the grant.
 
 use std::collections::BTreeMap;
 
@@ -7,15 +12,18 @@ use leasehold_proto::v1;
 use leasehold_types::limits::ITEMS_PER_CALL_MAX;
 
 use super::session::{CheckoutTerms, HeldStage, SessionStage, SessionUsage};
-use super::{CheckoutKey, ClientMachine, InFlightCall, OutgoingRpc, RpcItems};
+use super::{CheckoutKey, ClientMachine, InFlightRpc, OutgoingRpc, RpcItems};
 use crate::error::{CheckinError, CheckoutError};
 use crate::router::{NodeIndex, RouteDecision};
 
 /// How long before its time a renewal may be sent, so that it shares a message with others.
 const BATCH_WINDOW_MS: u64 = 1_000;
 
+/// The items to send to each node, each with the key of its session.
+pub(super) type Batches<Item> = BTreeMap<NodeIndex, Vec<(CheckoutKey, Item)>>;
+
 impl ClientMachine {
-    /// Sends the first checkout of a session, or gives up after its deadline.
+    /// Sends an attempt of a session's first checkout, or fails the checkout after its deadline.
     pub(super) fn send_checkout(&mut self, now_ms: u64, key: CheckoutKey) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
         let SessionStage::Asking(asking) = &mut session.stage else { return };
@@ -37,9 +45,10 @@ impl ClientMachine {
             }
             RouteDecision::Node(node) => {
                 let request_id = asking.request_id;
-                let left_ms = asking.deadline_ms - now_ms;
-                let deadline_ms = (self.timeouts.call_ms + session.request.wait_ms).min(left_ms);
-                let item = checkout_item(&session.request, request_id, session.request.wait_ms);
+                let remaining_ms = asking.deadline_ms - now_ms;
+                let wait_ms = session.terms.wait_ms;
+                let deadline_ms = (self.timeouts.call_ms + wait_ms).min(remaining_ms);
+                let item = checkout_item(&session.terms, request_id, wait_ms);
                 self.send(now_ms, node, deadline_ms, vec![key], RpcItems::Checkout(vec![item]));
             }
         }
@@ -57,7 +66,7 @@ impl ClientMachine {
             RouteDecision::Node(node) => {
                 // `wait_ms` is 0, because the nodes' queues are for phone calls that have not
                 // begun.
-                let item = checkout_item(&session.request, lapsed.request_id, 0);
+                let item = checkout_item(&session.terms, lapsed.request_id, 0);
                 let deadline_ms = self.timeouts.call_ms;
                 self.send(now_ms, node, deadline_ms, vec![key], RpcItems::Checkout(vec![item]));
             }
@@ -69,57 +78,57 @@ impl ClientMachine {
         &mut self,
         now_ms: u64,
         targets: &mut BTreeMap<NodeIndex, RouteDecision>,
-        renewals: &mut BTreeMap<NodeIndex, Vec<(CheckoutKey, v1::RenewItem)>>,
+        renewals: &mut Batches<v1::RenewItem>,
     ) {
-        let soon = (now_ms + 1, 0)..(now_ms + BATCH_WINDOW_MS, CheckoutKey::MAX);
-        let keys: Vec<CheckoutKey> = self.schedule.range(soon).map(|(_, key)| *key).collect();
+        let window = (now_ms + 1, 0)..(now_ms + BATCH_WINDOW_MS, CheckoutKey::MAX);
+        let keys: Vec<CheckoutKey> = self.schedule.range(window).map(|(_, key)| *key).collect();
         for key in keys {
-            let is_near = self.sessions.get(&key).is_some_and(|session| match &session.stage {
-                SessionStage::Held(held) => {
-                    !session.is_deferred && held.is_renewal_due_soon(now_ms)
-                }
-                SessionStage::Asking(_) | SessionStage::Lapsed(_) | SessionStage::Ending(_) => {
-                    false
-                }
-            });
-            if is_near {
+            if let Some(session) = self.sessions.get(&key)
+                && let SessionStage::Held(held) = &session.stage
+                && !session.is_deferred
+                && held.is_renewal_due_soon(now_ms)
+            {
                 self.batch_renewal(now_ms, key, targets, renewals);
             }
         }
     }
 
-    /// Adds a session's renewal to a batch. `targets` holds, for each node that granted checkouts,
-    /// the node that gets their renewals now. So these renewals stay together.
+    /// Adds a session's renewal to a batch. `targets` caches the routing decisions of this tick, by
+    /// the node that holds the checkout. So the renewals of one node stay in one batch, even if
+    /// they fail over.
     pub(super) fn batch_renewal(
         &mut self,
         now_ms: u64,
         key: CheckoutKey,
         targets: &mut BTreeMap<NodeIndex, RouteDecision>,
-        renewals: &mut BTreeMap<NodeIndex, Vec<(CheckoutKey, v1::RenewItem)>>,
+        renewals: &mut Batches<v1::RenewItem>,
     ) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
         let SessionStage::Held(held) = &mut session.stage else { return };
-        if session.in_flight_call.is_some() {
+        if session.in_flight_rpc.is_some() {
             return;
         }
-        if let Some(home) = held.due_move_target(now_ms, &self.router) {
-            // The move is optional, so it must not cost a report. The next renewal has the usage.
+        if let Some(better_node) = held.due_move_target(now_ms, &self.router) {
+            // The usage in a failed renewal may be lost. A move is optional and must not risk that,
+            // so it leaves the usage to the next renewal.
             let receipt = held.receipt.clone().into();
             let age_ms = now_ms.saturating_sub(held.extension_sent_ms);
             session.in_flight_usage = SessionUsage::default();
             let item = v1::RenewItem { receipt, age_ms, ..v1::RenewItem::default() };
-            renewals.entry(home).or_default().push((key, item));
+            renewals.entry(better_node).or_default().push((key, item));
             return;
         }
-        let denied = &mut session.denied_until;
-        denied.retain(|_, until_ms| *until_ms > now_ms);
-        let current = held.node;
-        // Sessions of the same node share a target, except those that some nodes have denied.
-        let target = if denied.is_empty() {
+        let denied_until = &mut session.denied_until;
+        denied_until.retain(|_, until_ms| *until_ms > now_ms);
+        let current_node = held.node;
+        // A session that some node has denied is routed by itself, because it avoids that node.
+        let target = if denied_until.is_empty() {
             let router = &mut self.router;
-            *targets.entry(current).or_insert_with(|| router.route(now_ms, Some(current), denied))
+            *targets
+                .entry(current_node)
+                .or_insert_with(|| router.route(now_ms, Some(current_node), denied_until))
         } else {
-            self.router.route(now_ms, Some(current), denied)
+            self.router.route(now_ms, Some(current_node), denied_until)
         };
         match target {
             RouteDecision::WaitUntil(until_ms) => {
@@ -136,11 +145,12 @@ impl ClientMachine {
         }
     }
 
+    /// Adds a session's check-in to a batch, or fails the check-in after its deadline.
     pub(super) fn batch_checkin(
         &mut self,
         now_ms: u64,
         key: CheckoutKey,
-        checkins: &mut BTreeMap<NodeIndex, Vec<(CheckoutKey, v1::CheckinItem)>>,
+        checkins: &mut Batches<v1::CheckinItem>,
     ) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
         let SessionStage::Ending(ending) = &mut session.stage else { return };
@@ -163,22 +173,24 @@ impl ClientMachine {
         }
     }
 
+    /// Queues each batch, split into RPCs of at most `ITEMS_PER_CALL_MAX` items.
     pub(super) fn send_batches<Item>(
         &mut self,
         now_ms: u64,
-        batches: BTreeMap<NodeIndex, Vec<(CheckoutKey, Item)>>,
-        items_of: fn(Vec<Item>) -> RpcItems,
+        batches: Batches<Item>,
+        to_rpc_items: fn(Vec<Item>) -> RpcItems,
     ) {
         for (node, mut batch) in batches {
             while !batch.is_empty() {
                 let rest = batch.split_off(batch.len().min(ITEMS_PER_CALL_MAX));
                 let (keys, items) = batch.into_iter().unzip();
-                self.send(now_ms, node, self.timeouts.call_ms, keys, items_of(items));
+                self.send(now_ms, node, self.timeouts.call_ms, keys, to_rpc_items(items));
                 batch = rest;
             }
         }
     }
 
+    /// Queues one RPC for the driver, and marks the sessions in `keys` as waiting for it.
     pub(super) fn send(
         &mut self,
         now_ms: u64,
@@ -187,22 +199,23 @@ impl ClientMachine {
         keys: Vec<CheckoutKey>,
         items: RpcItems,
     ) {
-        let id = self.next_call;
-        self.next_call += 1;
-        // A checkout reports no usage. If it fails, the book must not take an earlier report back.
-        let reports_nothing = matches!(items, RpcItems::Checkout(_));
+        let id = self.next_rpc_id;
+        self.next_rpc_id += 1;
+        // A checkout carries no usage. Clear `in_flight_usage`, or a failure of this RPC would
+        // restore the usage of an earlier one.
+        let is_checkout = matches!(items, RpcItems::Checkout(_));
         for key in &keys {
             if let Some(session) = self.sessions.get_mut(key) {
-                session.in_flight_call = Some(id);
-                if reports_nothing {
+                session.in_flight_rpc = Some(id);
+                if is_checkout {
                     session.in_flight_usage = SessionUsage::default();
                 }
                 session.is_deferred = false;
             }
             self.reschedule(*key);
         }
-        self.in_flight.insert(id, InFlightCall { node, sent_ms: now_ms, keys });
-        self.calls.push(OutgoingRpc { id, node, deadline_ms, items });
+        self.in_flight.insert(id, InFlightRpc { node, sent_ms: now_ms, keys });
+        self.outgoing_rpcs.push(OutgoingRpc { id, node, deadline_ms, items });
     }
 }
 

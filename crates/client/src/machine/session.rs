@@ -1,4 +1,12 @@
-//! One checkout as the engine sees it: what it holds, until when, and what to do next.
+//! The state of one checkout in the client's state machine.
+//!
+//! A [`Session`] starts in `Asking`, is `Held` while its license is valid, `Lapsed` if the license
+//! expires while the engine's guard exists, and `Ending` during the check-in. `mod.rs` has the
+//! diagram. This file has the data of each stage, the session's next timer, and the bookkeeping
+//! that keeps usage from being billed twice.
+//!
+//! A *receipt* is the opaque token from a node with which the client renews and checks in.
+//! *Overrun* is the time for which the engine kept using an expired license.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,18 +32,18 @@ pub struct CheckoutTerms {
 /// late.
 #[derive(Debug)]
 pub(super) struct Session {
-    pub(super) request: CheckoutTerms,
+    pub(super) terms: CheckoutTerms,
     pub(super) stage: SessionStage,
-    /// The request whose answer this session waits for.
-    pub(super) in_flight_call: Option<RpcId>,
+    /// The RPC whose answer this session waits for.
+    pub(super) in_flight_rpc: Option<RpcId>,
     /// The nodes that denied this session's request, each with the time until which this session
     /// avoids it. These nodes may still serve other sessions.
     pub(super) denied_until: BTreeMap<NodeIndex, u64>,
-    /// When this session is due next. The book's schedule has the same time.
+    /// The time of this session's entry in `ClientMachine::schedule`, if it has one.
     pub(super) due_ms: Option<u64>,
-    /// The guard is gone. The session is checked in as soon as no answer is outstanding.
+    /// The guard is gone. The check-in starts as soon as no RPC is in flight.
     pub(super) is_guard_dropped: bool,
-    /// The session waits, because no node may be asked now. It is retried as soon as a node
+    /// The session waits because all nodes are backed off. It is retried as soon as a node
     /// recovers.
     pub(super) is_deferred: bool,
     /// The guard adds usage here, and requests report it.
@@ -43,14 +51,14 @@ pub(super) struct Session {
     /// How long the engine used an expired license. Time that a request has reported is not
     /// included.
     pub(super) overrun_ms: u64,
-    /// The usage and the overrun that the request in progress carries.
+    /// The usage and the overrun that the RPC in flight carries.
     pub(super) in_flight_usage: SessionUsage,
-    /// Whether the client sends this checkout's usage in numbered `SessionUsage` requests, and not with
-    /// renewals and check-ins.
+    /// Whether the client sends this checkout's usage in numbered `Report` RPCs (`reports.rs`), and
+    /// not with renewals and check-ins. The node that grants the checkout decides this.
     pub(super) has_numbered_reports: bool,
 }
 
-/// What an engine reports with a receipt: everything since its last report.
+/// The usage and overrun of one session since they were last reported.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct SessionUsage {
     pub(super) usage: Vec<FeatureUsage>,
@@ -68,10 +76,12 @@ pub(super) enum SessionStage {
 /// The engine waits for the guard's first license.
 #[derive(Debug)]
 pub(super) struct AskingStage {
+    /// The idempotency key of the checkout. It stays the same if an attempt gets no answer.
     pub(super) request_id: [u8; 16],
     pub(super) started_ms: u64,
     pub(super) deadline_ms: u64,
     pub(super) next_try_ms: u64,
+    /// The error to return at the deadline. If no node has denied the checkout, `last_failure` is.
     pub(super) last_denial: Option<Denial>,
     pub(super) last_failure: String,
 }
@@ -80,6 +90,7 @@ pub(super) struct AskingStage {
 #[derive(Debug)]
 pub(super) struct HeldStage {
     pub(super) receipt: Vec<u8>,
+    /// The node that granted the checkout or last renewed it.
     pub(super) node: NodeIndex,
     /// When the attempt was sent that granted this license or last extended it.
     pub(super) extension_sent_ms: u64,
@@ -97,6 +108,7 @@ pub(super) struct LapsedStage {
     /// check-in, which reports the overrun.
     pub(super) receipt: Vec<u8>,
     pub(super) node: NodeIndex,
+    /// The idempotency key of the checkout that replaces the expired one.
     pub(super) request_id: [u8; 16],
     pub(super) next_try_ms: u64,
 }
@@ -105,6 +117,7 @@ pub(super) struct LapsedStage {
 #[derive(Debug)]
 pub(super) struct EndingStage {
     pub(super) receipt: Vec<u8>,
+    /// The node that held the checkout, which is tried first.
     pub(super) node: NodeIndex,
     pub(super) deadline_ms: u64,
     pub(super) next_try_ms: u64,
@@ -123,9 +136,9 @@ impl SessionStage {
 impl Session {
     pub(super) fn new(terms: CheckoutTerms, stage: SessionStage) -> Self {
         Self {
-            request: terms,
+            terms,
             stage,
-            in_flight_call: None,
+            in_flight_rpc: None,
             denied_until: BTreeMap::new(),
             due_ms: None,
             is_guard_dropped: false,
@@ -137,28 +150,28 @@ impl Session {
         }
     }
 
-    /// Takes the report for the request that is about to be sent. The report of an earlier request
-    /// is dropped, because a node may have counted it.
+    /// Takes the usage for a renewal or check-in that is about to be sent. The usage of an earlier
+    /// RPC is dropped, because a node may have counted it.
     pub(super) fn take_usage_for_request(&mut self) -> SessionUsage {
         self.in_flight_usage =
             if self.has_numbered_reports { SessionUsage::default() } else { self.take_usage() };
         self.in_flight_usage.clone()
     }
 
-    /// Takes what the engine did since this was last called.
+    /// Takes the accumulated usage, up to the limit of one item, and the overrun.
     pub(super) fn take_usage(&mut self) -> SessionUsage {
         let mut usage = self.unreported.take();
         // A report may contain only features of its own checkout.
-        usage.retain(|done| self.request.lines.iter().any(|line| line.feature == done.feature));
+        usage.retain(|counts| self.terms.lines.iter().any(|line| line.feature == counts.feature));
         SessionUsage { usage, overrun_ms: std::mem::take(&mut self.overrun_ms) }
     }
 
-    /// Whether there is work that no report has.
+    /// Whether there is usage or overrun that has not been taken for a request yet.
     pub(super) fn has_unreported_usage(&self) -> bool {
         self.overrun_ms > 0 || !self.unreported.is_empty()
     }
 
-    /// Takes back the last report, because the node has counted nothing of it. The next request
+    /// Restores the usage of the last RPC, because the node has not counted it. The next request
     /// reports it again.
     pub(super) fn restore_in_flight_usage(&mut self) {
         let SessionUsage { usage, overrun_ms } = std::mem::take(&mut self.in_flight_usage);
@@ -168,7 +181,7 @@ impl Session {
 
     /// Returns when this session is due next, or `None` if only an answer can change it.
     pub(super) fn next_due_ms(&self) -> Option<u64> {
-        let is_idle = self.in_flight_call.is_none();
+        let is_idle = self.in_flight_rpc.is_none();
         match &self.stage {
             SessionStage::Asking(asking) => {
                 is_idle.then(|| asking.next_try_ms.min(asking.deadline_ms))
@@ -178,7 +191,7 @@ impl Session {
                     held.planned_move.as_ref().map_or(u64::MAX, |planned| planned.at_ms);
                 Some(held.next_try_ms.min(held.valid_until_ms).min(move_at_ms))
             }
-            // While a renewal is in progress, the license can still expire.
+            // While a renewal is in flight, the license can still expire.
             SessionStage::Held(held) => (!self.is_guard_dropped).then_some(held.valid_until_ms),
             SessionStage::Lapsed(lapsed) => is_idle.then_some(lapsed.next_try_ms),
             SessionStage::Ending(ending) => {
@@ -187,12 +200,12 @@ impl Session {
         }
     }
 
+    /// Postpones the next attempt, because no node is available before `until_ms`.
     pub(super) fn defer_until(&mut self, until_ms: u64) {
         self.is_deferred = true;
         self.set_next_attempt(until_ms);
     }
 
-    /// Sets the time of the next attempt.
     pub(super) fn set_next_attempt(&mut self, at_ms: u64) {
         match &mut self.stage {
             SessionStage::Asking(asking) => asking.next_try_ms = at_ms,

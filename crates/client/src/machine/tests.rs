@@ -1,5 +1,9 @@
-//! Tests of the book with made-up times and answers: which requests the book sends, and what an
-//! answer changes.
+//! Unit tests of the client's state machine: which RPCs it sends, and what each answer changes.
+//!
+//! There is no clock and no network. A test passes each time in, takes the RPCs that the machine
+//! has queued (`only_call`, or `next_call` to advance to the next one), completes them with
+//! `on_call_ended`, and checks the notices. Node 0 is in the engine's own site. Receipts are short
+//! texts such as "first".
 
 use leasehold_proto::v1::{
     Accepted, CheckinAnswer, CheckoutAnswer, CheckoutLine, Denied, FeatureUsage, Granted, Reason,
@@ -24,10 +28,10 @@ const GRANTED_MS: u64 = 1_000;
 const DEADLINE_MS: u64 = GRANTED_MS + USABLE_MS;
 
 fn machine_with_nodes(nodes: usize) -> ClientMachine {
-    let patience = MachineTimeouts { call_ms: 2_000, checkout_ms: 5_000 };
+    let timeouts = MachineTimeouts { call_ms: 2_000, checkout_ms: 5_000 };
     // Only node 0 is in the engine's own site, so it gets the first requests.
-    let is_near: Vec<bool> = (0..nodes).map(|node| node == 0).collect();
-    ClientMachine::new(patience, Router::new(&is_near, 2_000, 1), 1)
+    let is_same_site: Vec<bool> = (0..nodes).map(|node| node == 0).collect();
+    ClientMachine::new(timeouts, Router::new(&is_same_site, 2_000, 1), 1)
 }
 
 fn checkout_request() -> CheckoutTerms {
@@ -72,9 +76,9 @@ fn checkin_denied(reason: Reason) -> RpcAnswers {
 }
 
 /// Adds recognitions to a checkout. Returns the usage that the next request must report.
-fn add_recognitions(book: &ClientMachine, key: CheckoutKey, recognitions: u64) -> FeatureUsage {
+fn add_recognitions(machine: &ClientMachine, key: CheckoutKey, recognitions: u64) -> FeatureUsage {
     let usage = Usage { recognitions, ..Usage::default() };
-    book.unreported(key).unwrap().add("asr.tier1", usage);
+    machine.unreported(key).unwrap().add("asr.tier1", usage);
     FeatureUsage { feature: "asr.tier1".to_owned(), recognitions, ..FeatureUsage::default() }
 }
 
@@ -87,24 +91,25 @@ fn not_sent() -> Result<RpcAnswers, RpcFailure> {
 }
 
 /// Returns the requests to send, except health checks.
-fn take_calls(book: &mut ClientMachine) -> Vec<OutgoingRpc> {
-    let mut calls = book.take_calls();
+fn take_calls(machine: &mut ClientMachine) -> Vec<OutgoingRpc> {
+    let mut calls = machine.take_calls();
     calls.retain(|call| call.items != RpcItems::Health);
     calls
 }
 
-fn only_call(book: &mut ClientMachine) -> OutgoingRpc {
-    let mut calls = take_calls(book);
+fn only_call(machine: &mut ClientMachine) -> OutgoingRpc {
+    let mut calls = take_calls(machine);
     assert_eq!(calls.len(), 1, "{calls:?}");
     calls.remove(0)
 }
 
-/// Wakes the book at its own times, until it sends a request. Returns that time and the request.
-fn next_call(book: &mut ClientMachine) -> (u64, OutgoingRpc) {
+/// Advances from timer to timer until the machine sends a request. Returns that time and the
+/// request.
+fn next_call(machine: &mut ClientMachine) -> (u64, OutgoingRpc) {
     loop {
-        let now_ms = book.next_wake().expect("the book has something to do");
-        book.tick(now_ms);
-        let mut calls = take_calls(book);
+        let now_ms = machine.next_wake().expect("the machine has a pending timer");
+        machine.tick(now_ms);
+        let mut calls = take_calls(machine);
         if !calls.is_empty() {
             assert_eq!(calls.len(), 1, "{calls:?}");
             return (now_ms, calls.remove(0));
@@ -127,58 +132,58 @@ fn checkins(call: &OutgoingRpc) -> &[v1::CheckinItem] {
     items
 }
 
-/// Returns a book with a valid license, and the key of its session.
+/// Returns a machine with a valid license, and the key of its session.
 fn machine_with_license(nodes: usize) -> (ClientMachine, CheckoutKey) {
-    let mut book = machine_with_nodes(nodes);
-    let key = book.checkout(GRANTED_MS, checkout_request()).unwrap();
-    let call = only_call(&mut book);
-    book.on_call_ended(GRANTED_MS, call.id, Ok(granted("first")));
-    let (sent_ms, valid_until_ms) = (GRANTED_MS, DEADLINE_MS);
-    assert_eq!(book.take_notices(), [ClientNotice::Granted { key, sent_ms, valid_until_ms }]);
-    (book, key)
+    let mut machine = machine_with_nodes(nodes);
+    let key = machine.checkout(GRANTED_MS, checkout_request()).unwrap();
+    let call = only_call(&mut machine);
+    machine.on_call_ended(GRANTED_MS, call.id, Ok(granted("first")));
+    let notice = ClientNotice::Granted { key, sent_ms: GRANTED_MS, valid_until_ms: DEADLINE_MS };
+    assert_eq!(machine.take_notices(), [notice]);
+    (machine, key)
 }
 
 #[test]
 fn a_lifetime_counts_from_when_the_answered_attempt_was_sent() {
-    let mut book = machine_with_nodes(1);
-    let key = book.checkout(1_000, checkout_request()).unwrap();
-    let first = only_call(&mut book);
-    book.on_call_ended(3_000, first.id, no_answer());
-    let (sent_ms, second) = next_call(&mut book);
+    let mut machine = machine_with_nodes(1);
+    let key = machine.checkout(1_000, checkout_request()).unwrap();
+    let first = only_call(&mut machine);
+    machine.on_call_ended(3_000, first.id, no_answer());
+    let (sent_ms, second) = next_call(&mut machine);
     assert_eq!(request_id(&first), request_id(&second), "a retry has the same request id");
-    book.on_call_ended(sent_ms + 400, second.id, Ok(granted("first")));
+    machine.on_call_ended(sent_ms + 400, second.id, Ok(granted("first")));
     let valid_until_ms = sent_ms + USABLE_MS;
-    assert_eq!(book.take_notices(), [ClientNotice::Granted { key, sent_ms, valid_until_ms }]);
-    assert_eq!(book.next_wake(), Some(sent_ms + RENEW_AFTER_MS));
+    assert_eq!(machine.take_notices(), [ClientNotice::Granted { key, sent_ms, valid_until_ms }]);
+    assert_eq!(machine.next_wake(), Some(sent_ms + RENEW_AFTER_MS));
 }
 
 #[test]
 fn a_license_that_expired_before_its_answer_came_is_checked_in_and_requested_again() {
-    let mut book = machine_with_nodes(1);
-    book.checkout(1_000, checkout_request()).unwrap();
-    let first = only_call(&mut book);
+    let mut machine = machine_with_nodes(1);
+    machine.checkout(1_000, checkout_request()).unwrap();
+    let first = only_call(&mut machine);
     let granted = Granted { receipt: "late".into(), valid_for_ms: 1_000, takes_reports: false };
     let answer = Some(checkout_answer::Answer::Granted(granted));
     let answers = RpcAnswers::Checkout(vec![CheckoutAnswer { answer }]);
-    book.on_call_ended(1_990, first.id, Ok(answers));
-    assert_eq!(book.take_notices(), []);
-    assert_eq!(&checkins(&only_call(&mut book))[0].receipt[..], b"late");
-    let (_, second) = next_call(&mut book);
+    machine.on_call_ended(1_990, first.id, Ok(answers));
+    assert_eq!(machine.take_notices(), []);
+    assert_eq!(&checkins(&only_call(&mut machine))[0].receipt[..], b"late");
+    let (_, second) = next_call(&mut machine);
     // The node would answer the old request id with the expired license again.
     assert_ne!(request_id(&first), request_id(&second));
 }
 
 #[test]
 fn renewals_that_are_due_within_a_second_share_one_message() {
-    let (mut book, _) = machine_with_license(1);
-    book.checkout(1_700, checkout_request()).unwrap();
-    let call = only_call(&mut book);
-    book.on_call_ended(1_800, call.id, Ok(granted("second")));
-    book.checkout(4_000, checkout_request()).unwrap();
-    let call = only_call(&mut book);
-    book.on_call_ended(4_000, call.id, Ok(granted("third")));
+    let (mut machine, _) = machine_with_license(1);
+    machine.checkout(1_700, checkout_request()).unwrap();
+    let call = only_call(&mut machine);
+    machine.on_call_ended(1_800, call.id, Ok(granted("second")));
+    machine.checkout(4_000, checkout_request()).unwrap();
+    let call = only_call(&mut machine);
+    machine.on_call_ended(4_000, call.id, Ok(granted("third")));
 
-    let (now_ms, call) = next_call(&mut book);
+    let (now_ms, call) = next_call(&mut machine);
     assert_eq!(now_ms, GRANTED_MS + RENEW_AFTER_MS);
     let ages: Vec<_> =
         renewals(&call).iter().map(|item| (&item.receipt[..], item.age_ms)).collect();
@@ -187,25 +192,26 @@ fn renewals_that_are_due_within_a_second_share_one_message() {
 
 #[test]
 fn a_renewal_extends_the_license_and_may_bring_a_new_receipt() {
-    let (mut book, key) = machine_with_license(1);
-    for (receipt, shown) in [("", "first"), ("second", "first"), ("", "second")] {
-        let (sent_ms, call) = next_call(&mut book);
-        assert_eq!(&renewals(&call)[0].receipt[..], shown.as_bytes());
-        book.on_call_ended(sent_ms + 50, call.id, Ok(RpcAnswers::Renew(vec![renewed(receipt)])));
+    let (mut machine, key) = machine_with_license(1);
+    // The receipt in each answer (empty: unchanged), and the one that the request must carry.
+    for (receipt, sent_receipt) in [("", "first"), ("second", "first"), ("", "second")] {
+        let (sent_ms, call) = next_call(&mut machine);
+        assert_eq!(&renewals(&call)[0].receipt[..], sent_receipt.as_bytes());
+        machine.on_call_ended(sent_ms + 50, call.id, Ok(RpcAnswers::Renew(vec![renewed(receipt)])));
         let valid_until_ms = sent_ms + USABLE_MS;
-        assert_eq!(book.take_notices(), [ClientNotice::Extended { key, valid_until_ms }]);
+        assert_eq!(machine.take_notices(), [ClientNotice::Extended { key, valid_until_ms }]);
     }
 }
 
 #[test]
 fn a_renewal_answered_after_the_deadline_extends_nothing_and_is_checked_in() {
-    let (mut book, key) = machine_with_license(1);
-    let (_, renewal) = next_call(&mut book);
-    // The process was paused, so the book gets the answer before it has noticed the deadline.
-    book.on_call_ended(DEADLINE_MS, renewal.id, Ok(RpcAnswers::Renew(vec![renewed("second")])));
+    let (mut machine, key) = machine_with_license(1);
+    let (_, renewal) = next_call(&mut machine);
+    // The process was paused, so the machine gets the answer before it has noticed the deadline.
+    machine.on_call_ended(DEADLINE_MS, renewal.id, Ok(RpcAnswers::Renew(vec![renewed("second")])));
     let since_ms = DEADLINE_MS;
-    assert_eq!(book.take_notices(), [ClientNotice::Lapsed { key, since_ms, denied: None }]);
-    let calls = book.take_calls();
+    assert_eq!(machine.take_notices(), [ClientNotice::Lapsed { key, since_ms, denied: None }]);
+    let calls = machine.take_calls();
     assert!(calls.iter().any(|call| matches!(call.items, RpcItems::Checkout(_))), "{calls:?}");
     let checkin = calls.iter().find(|call| matches!(call.items, RpcItems::Checkin(_))).unwrap();
     assert_eq!(&checkins(checkin)[0].receipt[..], b"second");
@@ -213,53 +219,53 @@ fn a_renewal_answered_after_the_deadline_extends_nothing_and_is_checked_in() {
 
 #[test]
 fn a_late_answer_to_a_renewal_does_not_revive_a_lapsed_license() {
-    let (mut book, key) = machine_with_license(1);
-    let (_, renewal) = next_call(&mut book);
-    book.tick(DEADLINE_MS);
+    let (mut machine, key) = machine_with_license(1);
+    let (_, renewal) = next_call(&mut machine);
+    machine.tick(DEADLINE_MS);
     let since_ms = DEADLINE_MS;
-    assert_eq!(book.take_notices(), [ClientNotice::Lapsed { key, since_ms, denied: None }]);
-    let checkout = only_call(&mut book);
+    assert_eq!(machine.take_notices(), [ClientNotice::Lapsed { key, since_ms, denied: None }]);
+    let checkout = only_call(&mut machine);
 
-    book.on_call_ended(DEADLINE_MS + 1, renewal.id, Ok(RpcAnswers::Renew(vec![renewed("")])));
-    assert_eq!(book.take_notices(), []);
+    machine.on_call_ended(DEADLINE_MS + 1, renewal.id, Ok(RpcAnswers::Renew(vec![renewed("")])));
+    assert_eq!(machine.take_notices(), []);
     // The node has extended the old checkout, so its receipt must be checked in.
-    let checkin = only_call(&mut book);
+    let checkin = only_call(&mut machine);
     assert_eq!(&checkins(&checkin)[0].receipt[..], b"first");
 
-    book.on_call_ended(DEADLINE_MS + 500, checkout.id, Ok(granted("new")));
+    machine.on_call_ended(DEADLINE_MS + 500, checkout.id, Ok(granted("new")));
     let valid_until_ms = DEADLINE_MS + USABLE_MS;
     let sent_ms = DEADLINE_MS;
-    assert_eq!(book.take_notices(), [ClientNotice::Granted { key, sent_ms, valid_until_ms }]);
+    assert_eq!(machine.take_notices(), [ClientNotice::Granted { key, sent_ms, valid_until_ms }]);
 }
 
 #[test]
 fn the_time_between_lapse_and_new_license_is_reported_once_as_overrun() {
-    let (mut book, _) = machine_with_license(1);
-    let (_, renewal) = next_call(&mut book);
-    book.tick(DEADLINE_MS);
-    let checkout = only_call(&mut book);
-    assert!(book.in_flight.contains_key(&renewal.id));
-    book.on_call_ended(DEADLINE_MS + 700, checkout.id, Ok(granted("new")));
+    let (mut machine, _) = machine_with_license(1);
+    let (_, renewal) = next_call(&mut machine);
+    machine.tick(DEADLINE_MS);
+    let checkout = only_call(&mut machine);
+    assert!(machine.in_flight.contains_key(&renewal.id));
+    machine.on_call_ended(DEADLINE_MS + 700, checkout.id, Ok(granted("new")));
 
-    let (sent_ms, call) = next_call(&mut book);
+    let (sent_ms, call) = next_call(&mut machine);
     assert_eq!(
         (&renewals(&call)[0].receipt[..], renewals(&call)[0].overrun_ms),
         (&b"new"[..], 700)
     );
-    book.on_call_ended(sent_ms, call.id, no_answer());
-    let (_, call) = next_call(&mut book);
+    machine.on_call_ended(sent_ms, call.id, no_answer());
+    let (_, call) = next_call(&mut machine);
     assert_eq!(renewals(&call)[0].overrun_ms, 0, "the node may have counted the first report");
 }
 
 #[test]
 fn a_guard_that_is_dropped_while_lapsed_reports_overrun_with_the_expired_receipt() {
-    let (mut book, key) = machine_with_license(1);
-    book.tick(DEADLINE_MS);
-    let checkout = only_call(&mut book);
-    book.on_call_ended(DEADLINE_MS + 10, checkout.id, Ok(checkout_denied(Reason::Exhausted)));
-    let usage = add_recognitions(&book, key, 3);
-    book.depart(DEADLINE_MS + 90, key);
-    let call = only_call(&mut book);
+    let (mut machine, key) = machine_with_license(1);
+    machine.tick(DEADLINE_MS);
+    let checkout = only_call(&mut machine);
+    machine.on_call_ended(DEADLINE_MS + 10, checkout.id, Ok(checkout_denied(Reason::Exhausted)));
+    let usage = add_recognitions(&machine, key, 3);
+    machine.depart(DEADLINE_MS + 90, key);
+    let call = only_call(&mut machine);
     let item = &checkins(&call)[0];
     assert_eq!((&item.receipt[..], item.overrun_ms), (&b"first"[..], 90));
     assert_eq!(item.usage, [usage]);
@@ -267,125 +273,127 @@ fn a_guard_that_is_dropped_while_lapsed_reports_overrun_with_the_expired_receipt
 
 #[test]
 fn a_lapsed_session_keeps_its_request_id_only_while_no_unit_is_free() {
-    let (mut book, key) = machine_with_license(1);
-    book.tick(DEADLINE_MS);
-    let first = only_call(&mut book);
-    book.take_notices();
-    book.on_call_ended(DEADLINE_MS + 10, first.id, Ok(checkout_denied(Reason::Exhausted)));
-    let notices = book.take_notices();
+    let (mut machine, key) = machine_with_license(1);
+    machine.tick(DEADLINE_MS);
+    let first = only_call(&mut machine);
+    machine.take_notices();
+    machine.on_call_ended(DEADLINE_MS + 10, first.id, Ok(checkout_denied(Reason::Exhausted)));
+    let notices = machine.take_notices();
     let [ClientNotice::Lapsed { denied: Some(denial), since_ms, .. }] = &notices[..] else {
         panic!("{notices:?}");
     };
     assert_eq!((denial.reason, *since_ms), (Reason::Exhausted, DEADLINE_MS));
-    let (now_ms, second) = next_call(&mut book);
+    let (now_ms, second) = next_call(&mut machine);
     assert_eq!(request_id(&first), request_id(&second));
     assert!((125..=260).contains(&(now_ms - DEADLINE_MS)), "{now_ms}");
-    book.on_call_ended(now_ms, second.id, Ok(checkout_denied(Reason::ReceiptExpired)));
-    book.take_notices();
-    let (now_ms, third) = next_call(&mut book);
+    machine.on_call_ended(now_ms, second.id, Ok(checkout_denied(Reason::ReceiptExpired)));
+    machine.take_notices();
+    let (now_ms, third) = next_call(&mut machine);
     assert_ne!(request_id(&second), request_id(&third));
-    book.on_call_ended(now_ms, third.id, Ok(granted("new")));
-    assert!(matches!(book.take_notices()[..], [ClientNotice::Granted { key: k, .. }] if k == key));
+    machine.on_call_ended(now_ms, third.id, Ok(granted("new")));
+    assert!(
+        matches!(machine.take_notices()[..], [ClientNotice::Granted { key: granted_key, .. }] if granted_key == key)
+    );
 }
 
 #[test]
 fn when_a_node_fails_its_renewals_move_together_to_another_node_and_stay_there() {
-    let (mut book, _) = machine_with_license(2);
-    book.checkout(1_000, checkout_request()).unwrap();
-    let call = only_call(&mut book);
-    book.on_call_ended(1_000, call.id, Ok(granted("second")));
+    let (mut machine, _) = machine_with_license(2);
+    machine.checkout(1_000, checkout_request()).unwrap();
+    let call = only_call(&mut machine);
+    machine.on_call_ended(1_000, call.id, Ok(granted("second")));
 
-    let (now_ms, call) = next_call(&mut book);
+    let (now_ms, call) = next_call(&mut machine);
     assert_eq!((call.node, renewals(&call).len()), (0, 2));
-    book.on_call_ended(now_ms + 5, call.id, not_sent());
-    let elsewhere = only_call(&mut book);
-    assert_eq!((elsewhere.node, renewals(&elsewhere).len()), (1, 2), "both go to node 1");
+    machine.on_call_ended(now_ms + 5, call.id, not_sent());
+    let failover = only_call(&mut machine);
+    assert_eq!((failover.node, renewals(&failover).len()), (1, 2), "both go to node 1");
     let answers = vec![renewed("first at 1"), renewed("second at 1")];
-    book.on_call_ended(now_ms + 6, elsewhere.id, Ok(RpcAnswers::Renew(answers)));
-    let (_, next) = next_call(&mut book);
+    machine.on_call_ended(now_ms + 6, failover.id, Ok(RpcAnswers::Renew(answers)));
+    let (_, next) = next_call(&mut machine);
     assert_eq!((next.node, &renewals(&next)[0].receipt[..]), (1, &b"first at 1"[..]));
 }
 
 #[test]
 fn renewals_are_retried_until_the_only_node_has_restarted() {
-    let (mut book, key) = machine_with_license(1);
-    let (mut now_ms, mut call) = next_call(&mut book);
-    let back_at_ms = now_ms + 3_000;
+    let (mut machine, key) = machine_with_license(1);
+    let (mut now_ms, mut call) = next_call(&mut machine);
+    let restarted_ms = now_ms + 3_000;
     let mut attempts = 0;
-    while now_ms < back_at_ms {
-        book.on_call_ended(now_ms, call.id, not_sent());
+    while now_ms < restarted_ms {
+        machine.on_call_ended(now_ms, call.id, not_sent());
         attempts += 1;
-        (now_ms, call) = next_call(&mut book);
+        (now_ms, call) = next_call(&mut machine);
     }
     assert!((3..40).contains(&attempts), "{attempts}");
-    book.on_call_ended(now_ms, call.id, Ok(renewal_denied(Reason::NotReady)));
-    let (later_ms, call) = next_call(&mut book);
+    machine.on_call_ended(now_ms, call.id, Ok(renewal_denied(Reason::NotReady)));
+    let (later_ms, call) = next_call(&mut machine);
     assert_eq!(later_ms, now_ms + 250, "the node has asked for a pause of 250 ms");
-    book.on_call_ended(
+    machine.on_call_ended(
         later_ms,
         call.id,
         Ok(RpcAnswers::Renew(vec![renewed("first at new epoch")])),
     );
     let valid_until_ms = later_ms + USABLE_MS;
-    assert_eq!(book.take_notices(), [ClientNotice::Extended { key, valid_until_ms }]);
+    assert_eq!(machine.take_notices(), [ClientNotice::Extended { key, valid_until_ms }]);
 }
 
 #[test]
 fn a_denied_renewal_goes_to_the_other_node_and_then_to_the_first_one_again() {
     for reason in [Reason::CutOff, Reason::NotReady, Reason::Draining, Reason::Exhausted] {
-        let (mut book, _) = machine_with_license(2);
-        let (now_ms, call) = next_call(&mut book);
-        book.on_call_ended(now_ms, call.id, Ok(renewal_denied(reason)));
-        let elsewhere = only_call(&mut book);
-        assert_eq!(elsewhere.node, 1, "{reason:?}");
-        book.on_call_ended(now_ms + 10, elsewhere.id, Ok(renewal_denied(reason)));
-        let (again_ms, again) = next_call(&mut book);
-        assert_eq!((again_ms, again.node), (now_ms + 250, 0), "{reason:?}");
-        assert_eq!(book.take_notices(), [], "a denial never shortens a license");
+        let (mut machine, _) = machine_with_license(2);
+        let (now_ms, call) = next_call(&mut machine);
+        machine.on_call_ended(now_ms, call.id, Ok(renewal_denied(reason)));
+        let failover = only_call(&mut machine);
+        assert_eq!(failover.node, 1, "{reason:?}");
+        machine.on_call_ended(now_ms + 10, failover.id, Ok(renewal_denied(reason)));
+        let (retry_ms, retry) = next_call(&mut machine);
+        assert_eq!((retry_ms, retry.node), (now_ms + 250, 0), "{reason:?}");
+        assert_eq!(machine.take_notices(), [], "a denial never shortens a license");
     }
 }
 
 #[test]
 fn receipt_expired_ends_a_license_and_receipt_invalid_does_not() {
     // A node of another cluster gives this reason, if the client's configuration lists such a node.
-    let (mut book, _) = machine_with_license(2);
-    let (now_ms, call) = next_call(&mut book);
-    book.on_call_ended(now_ms, call.id, Ok(renewal_denied(Reason::ReceiptInvalid)));
-    assert_eq!(book.take_notices(), []);
-    assert_eq!(only_call(&mut book).node, 1);
+    let (mut machine, _) = machine_with_license(2);
+    let (now_ms, call) = next_call(&mut machine);
+    machine.on_call_ended(now_ms, call.id, Ok(renewal_denied(Reason::ReceiptInvalid)));
+    assert_eq!(machine.take_notices(), []);
+    assert_eq!(only_call(&mut machine).node, 1);
 
-    let (mut book, key) = machine_with_license(1);
-    let (now_ms, call) = next_call(&mut book);
-    book.on_call_ended(now_ms, call.id, Ok(renewal_denied(Reason::ReceiptExpired)));
+    let (mut machine, key) = machine_with_license(1);
+    let (now_ms, call) = next_call(&mut machine);
+    machine.on_call_ended(now_ms, call.id, Ok(renewal_denied(Reason::ReceiptExpired)));
     let lapsed = ClientNotice::Lapsed { key, since_ms: now_ms, denied: None };
-    assert_eq!(book.take_notices(), [lapsed]);
+    assert_eq!(machine.take_notices(), [lapsed]);
     // `request_id` panics unless the next request is a checkout.
-    request_id(&only_call(&mut book));
+    request_id(&only_call(&mut machine));
 }
 
 /// After a request to a node got no answer in time, renewals go to other nodes for some seconds.
 /// Otherwise an engine waits for dead nodes again and again, until its license has expired.
 #[test]
 fn a_renewal_waits_only_once_for_a_dead_node() {
-    let (mut book, _) = machine_with_license(2);
-    let (mut now_ms, mut call) = next_call(&mut book);
-    let begun_ms = now_ms;
-    let mut asked = [0, 0];
-    while now_ms < begun_ms + 5_000 {
-        asked[call.node] += 1;
+    let (mut machine, _) = machine_with_license(2);
+    let (mut now_ms, mut call) = next_call(&mut machine);
+    let started_ms = now_ms;
+    let mut attempts_by_node = [0, 0];
+    while now_ms < started_ms + 5_000 {
+        attempts_by_node[call.node] += 1;
         if call.node == 0 {
             now_ms += 2_000;
-            book.on_call_ended(now_ms, call.id, no_answer());
+            machine.on_call_ended(now_ms, call.id, no_answer());
         } else {
             now_ms += 1;
-            book.on_call_ended(now_ms, call.id, Ok(renewal_denied(Reason::NotReady)));
+            machine.on_call_ended(now_ms, call.id, Ok(renewal_denied(Reason::NotReady)));
         }
-        (now_ms, call) = match take_calls(&mut book).pop() {
+        (now_ms, call) = match take_calls(&mut machine).pop() {
             Some(next) => (now_ms, next),
-            None => next_call(&mut book),
+            None => next_call(&mut machine),
         };
     }
-    assert!(asked[0] == 1 && asked[1] > 5, "{asked:?}");
+    assert!(attempts_by_node[0] == 1 && attempts_by_node[1] > 5, "{attempts_by_node:?}");
 }
 
 #[test]
@@ -402,18 +410,20 @@ fn a_checkout_with_a_definite_denial_fails_without_a_retry() {
         Reason::BadRequest,
         Reason::RequestReused,
     ] {
-        let mut book = machine_with_nodes(2);
-        let key = book.checkout(1_000, checkout_request()).unwrap();
-        let call = only_call(&mut book);
-        book.on_call_ended(1_020, call.id, Ok(checkout_denied(reason)));
-        let notices = book.take_notices();
+        let mut machine = machine_with_nodes(2);
+        let key = machine.checkout(1_000, checkout_request()).unwrap();
+        let call = only_call(&mut machine);
+        machine.on_call_ended(1_020, call.id, Ok(checkout_denied(reason)));
+        let notices = machine.take_notices();
         let [ClientNotice::Refused { key: refused, error: CheckoutError::Denied(denial) }] =
             &notices[..]
         else {
             panic!("{notices:?}");
         };
         assert_eq!((*refused, denial.reason), (key, reason));
-        assert!(book.is_empty() && book.take_calls().is_empty() && book.next_wake().is_none());
+        assert!(
+            machine.is_empty() && machine.take_calls().is_empty() && machine.next_wake().is_none()
+        );
     }
 }
 
@@ -428,30 +438,30 @@ fn a_checkout_that_a_node_cannot_serve_goes_to_another_node() {
         (Reason::Quarantined, true),
     ];
     for (reason, is_avoided) in cases {
-        let mut book = machine_with_nodes(2);
-        book.checkout(1_000, checkout_request()).unwrap();
-        let call = only_call(&mut book);
+        let mut machine = machine_with_nodes(2);
+        machine.checkout(1_000, checkout_request()).unwrap();
+        let call = only_call(&mut machine);
         assert_eq!(call.node, 0);
-        book.on_call_ended(1_010, call.id, Ok(checkout_denied(reason)));
-        assert_eq!(only_call(&mut book).node, 1, "{reason:?}");
-        book.checkout(1_020, checkout_request()).unwrap();
-        assert_eq!(only_call(&mut book).node, usize::from(is_avoided), "{reason:?}");
+        machine.on_call_ended(1_010, call.id, Ok(checkout_denied(reason)));
+        assert_eq!(only_call(&mut machine).node, 1, "{reason:?}");
+        machine.checkout(1_020, checkout_request()).unwrap();
+        assert_eq!(only_call(&mut machine).node, usize::from(is_avoided), "{reason:?}");
     }
 }
 
 #[test]
 fn a_checkout_that_no_node_can_serve_ends_at_its_deadline_with_the_last_denial() {
-    let mut book = machine_with_nodes(1);
-    let key = book.checkout(1_000, checkout_request()).unwrap();
-    let mut call = only_call(&mut book);
+    let mut machine = machine_with_nodes(1);
+    let key = machine.checkout(1_000, checkout_request()).unwrap();
+    let mut call = only_call(&mut machine);
     let mut now_ms = 1_000;
     let notices = loop {
-        book.on_call_ended(now_ms, call.id, Ok(checkout_denied(Reason::CutOff)));
-        now_ms = book.next_wake().unwrap();
-        book.tick(now_ms);
-        match book.take_calls().pop() {
+        machine.on_call_ended(now_ms, call.id, Ok(checkout_denied(Reason::CutOff)));
+        now_ms = machine.next_wake().unwrap();
+        machine.tick(now_ms);
+        match machine.take_calls().pop() {
             Some(next) => call = next,
-            None => break book.take_notices(),
+            None => break machine.take_notices(),
         }
     };
     assert_eq!(now_ms, 6_000);
@@ -465,21 +475,21 @@ fn a_checkout_that_no_node_can_serve_ends_at_its_deadline_with_the_last_denial()
 
 #[test]
 fn a_checkout_that_no_node_answers_ends_at_its_deadline_and_names_the_last_error() {
-    let mut book = machine_with_nodes(1);
-    book.checkout(1_000, checkout_request()).unwrap();
-    let mut call = only_call(&mut book);
+    let mut machine = machine_with_nodes(1);
+    machine.checkout(1_000, checkout_request()).unwrap();
+    let mut call = only_call(&mut machine);
     let mut now_ms = 1_000;
     let notices = loop {
-        book.on_call_ended(now_ms, call.id, not_sent());
+        machine.on_call_ended(now_ms, call.id, not_sent());
         let notices = loop {
-            now_ms = book.next_wake().unwrap_or(now_ms);
-            book.tick(now_ms);
-            match book.take_calls().pop() {
+            now_ms = machine.next_wake().unwrap_or(now_ms);
+            machine.tick(now_ms);
+            match machine.take_calls().pop() {
                 Some(next) => {
                     call = next;
                     break Vec::new();
                 }
-                None if book.is_empty() => break book.take_notices(),
+                None if machine.is_empty() => break machine.take_notices(),
                 None => {}
             }
         };
@@ -497,24 +507,24 @@ fn a_checkout_that_no_node_answers_ends_at_its_deadline_and_names_the_last_error
 
 #[test]
 fn the_deadline_of_a_request_includes_the_wait_for_units() {
-    let mut book = machine_with_nodes(1);
-    book.checkout(1_000, CheckoutTerms { wait_ms: 60_000, ..checkout_request() }).unwrap();
-    assert_eq!(only_call(&mut book).deadline_ms, 62_000);
+    let mut machine = machine_with_nodes(1);
+    machine.checkout(1_000, CheckoutTerms { wait_ms: 60_000, ..checkout_request() }).unwrap();
+    assert_eq!(only_call(&mut machine).deadline_ms, 62_000);
 }
 
 #[test]
-fn the_check_in_of_a_dropped_guard_is_repeated_until_a_node_acknowledges_it() {
-    let (mut book, key) = machine_with_license(1);
-    book.depart(2_000, key);
-    assert_eq!(book.take_notices(), [ClientNotice::Ended { key }]);
-    assert!(book.has_endings());
-    let call = only_call(&mut book);
+fn the_check_in_of_a_dropped_guard_is_retried_until_a_node_acknowledges_it() {
+    let (mut machine, key) = machine_with_license(1);
+    machine.depart(2_000, key);
+    assert_eq!(machine.take_notices(), [ClientNotice::Ended { key }]);
+    assert!(machine.has_endings());
+    let call = only_call(&mut machine);
     assert_eq!(&checkins(&call)[0].receipt[..], b"first");
-    book.on_call_ended(2_010, call.id, not_sent());
-    let (now_ms, call) = next_call(&mut book);
-    book.on_call_ended(now_ms, call.id, Ok(accepted()));
-    assert_eq!(book.take_notices(), [ClientNotice::CheckedIn { key, result: Ok(()) }]);
-    assert!(book.is_empty() && !book.has_endings());
+    machine.on_call_ended(2_010, call.id, not_sent());
+    let (now_ms, call) = next_call(&mut machine);
+    machine.on_call_ended(now_ms, call.id, Ok(accepted()));
+    assert_eq!(machine.take_notices(), [ClientNotice::CheckedIn { key, result: Ok(()) }]);
+    assert!(machine.is_empty() && !machine.has_endings());
 }
 
 /// If a request got no answer, the node may have counted the usage in it. A second report of this
@@ -522,14 +532,16 @@ fn the_check_in_of_a_dropped_guard_is_repeated_until_a_node_acknowledges_it() {
 #[test]
 fn usage_is_reported_again_only_if_no_node_can_have_counted_it() {
     let denied = || Ok(checkin_denied(Reason::CutOff));
-    for (end, is_repeated) in [(no_answer(), false), (not_sent(), true), (denied(), true)] {
-        let (mut book, key) = machine_with_license(2);
-        let usage = add_recognitions(&book, key, 1);
-        book.depart(2_000, key);
-        let first = only_call(&mut book);
+    // How the first check-in ends, and whether the second one repeats the usage.
+    for (first_result, is_repeated) in [(no_answer(), false), (not_sent(), true), (denied(), true)]
+    {
+        let (mut machine, key) = machine_with_license(2);
+        let usage = add_recognitions(&machine, key, 1);
+        machine.depart(2_000, key);
+        let first = only_call(&mut machine);
         assert_eq!(checkins(&first)[0].usage, std::slice::from_ref(&usage));
-        book.on_call_ended(2_100, first.id, end);
-        let second = only_call(&mut book);
+        machine.on_call_ended(2_100, first.id, first_result);
+        let second = only_call(&mut machine);
         assert_eq!(second.node, 1);
         assert_eq!(!checkins(&second)[0].usage.is_empty(), is_repeated);
     }
@@ -537,77 +549,82 @@ fn usage_is_reported_again_only_if_no_node_can_have_counted_it() {
 
 #[test]
 fn a_renewal_reports_the_usage_since_the_last_counted_report() {
-    let (mut book, key) = machine_with_license(1);
+    let (mut machine, key) = machine_with_license(1);
     for recognitions in [2, 3] {
-        let usage = add_recognitions(&book, key, recognitions);
-        let (now_ms, call) = next_call(&mut book);
+        let usage = add_recognitions(&machine, key, recognitions);
+        let (now_ms, call) = next_call(&mut machine);
         assert_eq!(renewals(&call)[0].usage, [usage]);
-        book.on_call_ended(now_ms, call.id, Ok(RpcAnswers::Renew(vec![renewed("")])));
+        machine.on_call_ended(now_ms, call.id, Ok(RpcAnswers::Renew(vec![renewed("")])));
     }
-    let usage = add_recognitions(&book, key, 5);
+    let usage = add_recognitions(&machine, key, 5);
     // Usage of features that the checkout does not have is not reported. A node would deny a
     // renewal with so many entries.
     let other = Usage { recognitions: 1, ..Usage::default() };
-    (0..10).for_each(|it| book.unreported(key).unwrap().add(&format!("asr.other{it}"), other));
-    let (now_ms, call) = next_call(&mut book);
-    book.on_call_ended(now_ms, call.id, Ok(renewal_denied(Reason::NotReady)));
-    let (now_ms, call) = next_call(&mut book);
+    for index in 0..10 {
+        machine.unreported(key).unwrap().add(&format!("asr.other{index}"), other);
+    }
+    let (now_ms, call) = next_call(&mut machine);
+    machine.on_call_ended(now_ms, call.id, Ok(renewal_denied(Reason::NotReady)));
+    let (now_ms, call) = next_call(&mut machine);
     assert_eq!(renewals(&call)[0].usage, [usage], "a node that denies a renewal counts nothing");
-    book.on_call_ended(now_ms, call.id, no_answer());
-    assert!(renewals(&next_call(&mut book).1)[0].usage.is_empty(), "the node may have counted it");
+    machine.on_call_ended(now_ms, call.id, no_answer());
+    assert!(
+        renewals(&next_call(&mut machine).1)[0].usage.is_empty(),
+        "the node may have counted it"
+    );
 }
 
 #[test]
 fn a_guard_that_is_dropped_during_a_renewal_is_checked_in_with_the_new_receipt() {
-    let (mut book, key) = machine_with_license(1);
-    let (now_ms, renewal) = next_call(&mut book);
-    book.depart(now_ms + 1, key);
-    assert!(book.take_calls().is_empty(), "the renewal may bring a new receipt");
-    book.on_call_ended(now_ms + 2, renewal.id, Ok(RpcAnswers::Renew(vec![renewed("second")])));
-    assert_eq!(&checkins(&only_call(&mut book))[0].receipt[..], b"second");
+    let (mut machine, key) = machine_with_license(1);
+    let (now_ms, renewal) = next_call(&mut machine);
+    machine.depart(now_ms + 1, key);
+    assert!(machine.take_calls().is_empty(), "the renewal may bring a new receipt");
+    machine.on_call_ended(now_ms + 2, renewal.id, Ok(RpcAnswers::Renew(vec![renewed("second")])));
+    assert_eq!(&checkins(&only_call(&mut machine))[0].receipt[..], b"second");
     // There is no `Extended`, because the guard is gone.
-    assert_eq!(book.take_notices(), [ClientNotice::Ended { key }]);
+    assert_eq!(machine.take_notices(), [ClientNotice::Ended { key }]);
 }
 
 #[test]
 fn a_check_in_is_given_up_after_the_lifetime_of_a_checkout() {
-    let (mut book, key) = machine_with_license(1);
-    book.depart(2_000, key);
-    let mut call = only_call(&mut book);
-    book.take_notices();
+    let (mut machine, key) = machine_with_license(1);
+    machine.depart(2_000, key);
+    let mut call = only_call(&mut machine);
+    machine.take_notices();
     let mut now_ms = 2_000;
     loop {
-        book.on_call_ended(now_ms, call.id, not_sent());
-        while let Some(wake_ms) = book.next_wake() {
+        machine.on_call_ended(now_ms, call.id, not_sent());
+        while let Some(wake_ms) = machine.next_wake() {
             now_ms = wake_ms;
-            book.tick(now_ms);
-            if let Some(next) = book.take_calls().pop() {
+            machine.tick(now_ms);
+            if let Some(next) = machine.take_calls().pop() {
                 call = next;
                 break;
             }
         }
-        if book.is_empty() {
+        if machine.is_empty() {
             break;
         }
     }
     assert_eq!(now_ms, 2_000 + CHECKIN_TIMEOUT_MS);
     let last = "connection refused".to_owned();
     let result = Err(CheckinError::Unavailable { last });
-    assert_eq!(book.take_notices(), [ClientNotice::CheckedIn { key, result }]);
+    assert_eq!(machine.take_notices(), [ClientNotice::CheckedIn { key, result }]);
 }
 
 #[test]
 fn when_the_only_node_recovers_all_waiting_requests_are_sent_at_once() {
-    let (mut book, _) = machine_with_license(1);
-    let (now_ms, renewal) = next_call(&mut book);
-    book.on_call_ended(now_ms, renewal.id, not_sent());
+    let (mut machine, _) = machine_with_license(1);
+    let (now_ms, renewal) = next_call(&mut machine);
+    machine.on_call_ended(now_ms, renewal.id, not_sent());
     for _ in 0..3 {
-        book.checkout(now_ms, checkout_request()).unwrap();
+        machine.checkout(now_ms, checkout_request()).unwrap();
     }
-    assert!(book.take_calls().is_empty());
-    let (probe_ms, probe) = next_call(&mut book);
-    book.tick(probe_ms + 10);
-    assert!(book.take_calls().is_empty(), "only one request goes to a node that has failed");
+    assert!(machine.take_calls().is_empty());
+    let (probe_ms, probe) = next_call(&mut machine);
+    machine.tick(probe_ms + 10);
+    assert!(machine.take_calls().is_empty(), "only one request goes to a node that has failed");
     let answer = match probe.items {
         RpcItems::Renew(_) => RpcAnswers::Renew(vec![renewed("")]),
         RpcItems::Checkout(_) => granted("second"),
@@ -615,36 +632,35 @@ fn when_the_only_node_recovers_all_waiting_requests_are_sent_at_once() {
             panic!("there is nothing else to send")
         }
     };
-    book.on_call_ended(probe_ms + 20, probe.id, Ok(answer));
-    assert_eq!(book.take_calls().len(), 3);
+    machine.on_call_ended(probe_ms + 20, probe.id, Ok(answer));
+    assert_eq!(machine.take_calls().len(), 3);
 }
 
 #[test]
-fn renewals_without_an_answer_are_sent_again() {
-    let (mut book, first) = machine_with_license(1);
-    book.checkout(1_000, checkout_request()).unwrap();
-    let call = only_call(&mut book);
-    book.on_call_ended(1_000, call.id, Ok(granted("second")));
-    book.take_notices();
-    let (now_ms, call) = next_call(&mut book);
-    book.on_call_ended(now_ms, call.id, Ok(RpcAnswers::Renew(vec![renewed("")])));
+fn renewals_that_a_response_leaves_unanswered_are_retried() {
+    let (mut machine, first) = machine_with_license(1);
+    machine.checkout(1_000, checkout_request()).unwrap();
+    let call = only_call(&mut machine);
+    machine.on_call_ended(1_000, call.id, Ok(granted("second")));
+    machine.take_notices();
+    let (now_ms, call) = next_call(&mut machine);
+    machine.on_call_ended(now_ms, call.id, Ok(RpcAnswers::Renew(vec![renewed("")])));
     let valid_until_ms = now_ms + USABLE_MS;
-    assert_eq!(book.take_notices(), [ClientNotice::Extended { key: first, valid_until_ms }]);
-    assert_eq!(&renewals(&only_call(&mut book))[0].receipt[..], b"second");
+    assert_eq!(machine.take_notices(), [ClientNotice::Extended { key: first, valid_until_ms }]);
+    assert_eq!(&renewals(&only_call(&mut machine))[0].receipt[..], b"second");
 }
 
 #[test]
 fn a_message_has_no_more_renewals_than_a_node_accepts() {
-    let mut book = machine_with_nodes(1);
+    const RENEWAL_COUNT: usize = 1_100;
+    let mut machine = machine_with_nodes(1);
     for _ in 0..RENEWAL_COUNT {
-        book.checkout(1_000, checkout_request()).unwrap();
+        machine.checkout(1_000, checkout_request()).unwrap();
     }
-    for call in book.take_calls() {
-        book.on_call_ended(1_000, call.id, Ok(granted("any")));
+    for call in machine.take_calls() {
+        machine.on_call_ended(1_000, call.id, Ok(granted("any")));
     }
-    book.tick(1_000 + RENEW_AFTER_MS);
-    let sizes: Vec<usize> = book.take_calls().iter().map(|call| renewals(call).len()).collect();
+    machine.tick(1_000 + RENEW_AFTER_MS);
+    let sizes: Vec<usize> = machine.take_calls().iter().map(|call| renewals(call).len()).collect();
     assert_eq!(sizes, [1024, 76]);
 }
-
-const RENEWAL_COUNT: usize = 1_100;

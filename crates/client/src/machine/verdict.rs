@@ -1,4 +1,6 @@
-//! What a node's denial means for the engine.
+//! The client's retry policy: a table from the reason of a denial to the client's next step, for
+//! checkouts, renewals and check-ins. The response handlers in `answers.rs` look it up. This file
+//! also computes when a granted license expires on the engine's clock.
 
 use leasehold_proto::v1::Reason;
 use leasehold_types::sdk_contract::usable_ms;
@@ -21,7 +23,7 @@ pub(crate) enum CheckoutVerdict {
     AvoidNode,
 }
 
-/// What to do after a denied renewal. Only `Dead` ends a license before its deadline.
+/// What to do after a denied renewal. Only `CheckoutEnded` ends a license before its deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RenewVerdict {
     /// The checkout has ended and can't be renewed: check out again.
@@ -39,7 +41,7 @@ struct DenialPolicy {
     checkin_may_be_retried: bool,
 }
 
-/// One row for each group of reasons, so that none is forgotten.
+/// The policy table. It has no wildcard arm, so a new reason must be added here to compile.
 fn denial_policy(reason: Reason) -> DenialPolicy {
     let (checkout, renewal, checkin_may_be_retried) = match reason {
         // With `CutOff`, the node can't reach the leader. It may still grant units of its own site
@@ -90,7 +92,7 @@ mod tests {
         assert_eq!(valid_until(1_000, 30_000), 1_000 + 29_700);
         assert_eq!(valid_until(1_000, 0), 1_000);
         assert_eq!(valid_until(7, 99), 7 + 98);
-        let most = u128::from(u64::MAX) * 99 / 100;
-        assert_eq!(u128::from(valid_until(1, u64::MAX)), 1 + most);
+        let max_usable_ms = u128::from(u64::MAX) * 99 / 100;
+        assert_eq!(u128::from(valid_until(1, u64::MAX)), 1 + max_usable_ms);
     }
 }

@@ -1,4 +1,9 @@
-//! Tests of checkouts, renewals and check-ins, also when nodes fail.
+//! Tests of the SDK over real gRPC: checkouts, renewals, check-ins and usage reports, also when
+//! nodes fail.
+//!
+//! Each test starts one or two [`FakeNode`]s, with a name and the lifetime of their checkouts in
+//! milliseconds. A node's script sets how it answers, and records the requests that it received.
+//! The first node of a client is in the engine's own site.
 
 use leasehold_client::{
     CheckoutError, CheckoutOptions, Connection, GuardState, Reason, Usage, Use,
@@ -24,10 +29,14 @@ async fn a_check_in_reports_the_usage_of_the_checkout() {
     guard.checkin().await.unwrap();
 
     let script = node.script();
-    let asked = &script.checkouts[0];
-    let lines: Vec<_> = asked.lines.iter().map(|l| (l.feature.as_str(), l.units)).collect();
+    let checkout = &script.checkouts[0];
+    let lines: Vec<_> =
+        checkout.lines.iter().map(|line| (line.feature.as_str(), line.units)).collect();
     assert_eq!(lines, CALL_FEATURES);
-    assert_eq!((asked.request_id.len(), asked.engine_build_date.as_str()), (16, "2026-11-25"));
+    assert_eq!(
+        (checkout.request_id.len(), checkout.engine_build_date.as_str()),
+        (16, "2026-11-25")
+    );
     let usage: Vec<_> = script.checkins[0]
         .usage
         .iter()
@@ -41,7 +50,7 @@ async fn a_check_in_reports_the_usage_of_the_checkout() {
 
 /// The first attempt may have been counted, so the client sends the same report again.
 #[tokio::test]
-async fn a_report_without_an_answer_is_repeated_with_its_number() {
+async fn an_unanswered_report_is_retried_with_the_same_number() {
     let node = FakeNode::start("first", 30_000).await;
     node.update_script(|script| script.reports_unanswered = Some(2));
     let (client, _) = client(&[&node]);
@@ -53,7 +62,7 @@ async fn a_report_without_an_answer_is_repeated_with_its_number() {
     guard.checkin().await.unwrap();
     client.flush().await;
     let mut script = node.script();
-    // Only the age of the work may differ.
+    // Only the age of the usage may differ between the attempts.
     script.reports.iter_mut().for_each(|report| report.age_ms = 0);
     let [first, second, third] = &script.reports[..] else { panic!("{:?}", script.reports) };
     assert!(first == second && second == third, "{:?}", script.reports);
@@ -70,8 +79,9 @@ async fn a_dropped_guard_and_an_abandoned_checkout_are_checked_in() {
     client.flush().await;
     assert_eq!(node.script().checkins.len(), 1);
 
-    let asking = client.clone();
-    let abandoned = tokio::spawn(async move { asking.checkout(CALL_FEATURES).await.map(drop) });
+    let other_handle = client.clone();
+    let abandoned =
+        tokio::spawn(async move { other_handle.checkout(CALL_FEATURES).await.map(drop) });
     node.wait_until(|script| script.checkouts.len() == 2).await;
     abandoned.abort();
     node.wait_until(|script| script.checkins.len() == 2).await;
@@ -137,13 +147,13 @@ async fn a_license_that_cannot_be_renewed_lapses_and_becomes_active_again() {
     let script = node.wait_until(|script| script.renewals.len() >= 2).await;
     let overrun_ms = script.renewals.last().unwrap()[0].overrun_ms;
     let events = recorder.events();
-    let [Use::Began { .. }, Use::Lapsed { at_ms, .. }, Use::Began { at_ms: again_ms, .. }, ..] =
+    let [Use::Began { .. }, Use::Lapsed { at_ms, .. }, Use::Began { at_ms: regranted_ms, .. }, ..] =
         events[..]
     else {
         panic!("{events:?}");
     };
     assert_eq!(at_ms, since_ms);
-    assert!(overrun_ms > 0 && overrun_ms.abs_diff(again_ms - since_ms) < 100, "{overrun_ms}");
+    assert!(overrun_ms > 0 && overrun_ms.abs_diff(regranted_ms - since_ms) < 100, "{overrun_ms}");
 }
 
 #[tokio::test]
@@ -207,13 +217,14 @@ async fn a_connection_sends_checkouts_renewals_and_check_ins_without_a_client() 
 /// replaced since the engine started.
 #[tokio::test]
 async fn the_client_finds_new_nodes_through_those_in_its_configuration() {
-    let (known, new) = (FakeNode::start("a", 30_000).await, FakeNode::start("b", 30_000).await);
-    known.update_script(|script| {
-        script.listed_nodes = vec![known.address.clone(), new.address.clone()]
+    let configured = FakeNode::start("a", 30_000).await;
+    let discovered = FakeNode::start("b", 30_000).await;
+    configured.update_script(|script| {
+        script.listed_nodes = vec![configured.address.clone(), discovered.address.clone()]
     });
-    let (client, _) = client(&[&known]);
+    let (client, _) = client(&[&configured]);
     client.checkout(&[("cpa", 1)]).await.unwrap().checkin().await.unwrap();
-    known.update_script(|script| script.is_down = true);
+    configured.update_script(|script| script.is_down = true);
     client.checkout(&[("cpa", 1)]).await.unwrap();
-    assert_eq!(new.script().checkouts.len(), 1);
+    assert_eq!(discovered.script().checkouts.len(), 1);
 }

@@ -1,7 +1,8 @@
-//! Tests of the SDK with fake nodes, which answer as each test tells them to.
+//! Integration tests of the SDK's public API, against fake nodes on loopback (`support.rs`).
 #![allow(clippy::unwrap_used)] // clippy.toml allows it in tests, but not in their support.
 
 mod calls;
 mod released;
+mod released_book;
 mod support;
 mod tls;

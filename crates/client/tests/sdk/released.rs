@@ -1,6 +1,6 @@
-//! A program written against the first release: it calls each function that the crate exports, builds each struct with all
-//! of its fields, and matches each enum without `_`. Programs like it must compile with every later version, so change
-//! nothing here.
+//! An API compatibility test: a program written against the first release. It calls each function
+//! that the crate exports, builds each struct with all of its fields, and matches each enum without
+//! `_`. Programs like it must compile with every later version, so change nothing here.
 
 use std::sync::Arc;
 

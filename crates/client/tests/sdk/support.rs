@@ -1,4 +1,8 @@
-//! A fake node, which answers as a test's [`FakeNodeScript`] says. It listens on a free loopback port.
+//! The fixture of the SDK's integration tests: a fake license server node on a free loopback port.
+//!
+//! A [`FakeNodeScript`] sets how the node answers, and records the requests that it received. Tests
+//! change it with `update_script`, and wait for requests with `wait_until`. The node keeps no
+//! checkouts: it renews and checks in any receipt.
 
 use std::sync::{Arc, Mutex};
 
@@ -17,14 +21,15 @@ use tonic::{Request, Response, Status};
 pub(crate) struct FakeNodeScript {
     pub(crate) is_down: bool,
     pub(crate) hangs_on_renew: bool,
+    /// If set, the node denies all checkouts with this reason.
     pub(crate) denies: Option<Reason>,
     pub(crate) valid_for_ms: u64,
     pub(crate) grant_count: u64,
     pub(crate) checkouts: Vec<CheckoutItem>,
     pub(crate) renewals: Vec<Vec<RenewItem>>,
     pub(crate) checkins: Vec<CheckinItem>,
-    /// How many numbered reports get no answer. `None`: the node grants checkouts as older nodes do,
-    /// which take no numbered reports.
+    /// How many usage reports fail before the node acknowledges one. With `None`, the node acts
+    /// like an older node, which takes no numbered reports.
     pub(crate) reports_unanswered: Option<usize>,
     pub(crate) reports: Vec<ReportRequest>,
     /// The addresses that the node lists if an engine asks for the cluster's nodes.
@@ -67,6 +72,7 @@ impl FakeNode {
         self.script.borrow().clone()
     }
 
+    /// Waits until the script meets a condition, and returns a snapshot of it.
     pub(crate) async fn wait_until(
         &self,
         is_met: impl FnMut(&FakeNodeScript) -> bool,
@@ -125,6 +131,7 @@ impl Licensing for FakeNode {
         let script = self.script_if_up()?;
         let items = request.into_inner().items;
         let answer = |item: &RenewItem| {
+            // A checkout of another node gets a new receipt. An empty receipt means "unchanged".
             let is_own = item.receipt.starts_with(self.name.as_bytes());
             let receipt =
                 if is_own { String::new() } else { format!("{}-{:?}", self.name, item.receipt) };
@@ -159,7 +166,7 @@ impl Licensing for FakeNode {
     ) -> Result<Response<ReportResponse>, Status> {
         let script = self.script_if_up()?;
         self.update_script(|script| script.reports.push(request.into_inner()));
-        // As if the connection broke when the node had kept the report.
+        // Simulates a connection that breaks after the node has stored the report.
         if script.reports.len() < script.reports_unanswered.unwrap_or(0) {
             return Err(Status::unavailable("no answer by script"));
         }
@@ -208,6 +215,7 @@ pub(crate) fn config(nodes: &[&FakeNode]) -> ClientConfig {
     }
 }
 
+/// Starts a client for these nodes, with an observer that records its events.
 pub(crate) fn client(nodes: &[&FakeNode]) -> (Client, RecordingObserver) {
     let recorder = RecordingObserver::default();
     let observer = Arc::new(recorder.clone());

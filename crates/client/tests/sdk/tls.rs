@@ -1,4 +1,5 @@
-//! Tests of the SDK over TLS: the certificates of node and engine, and errors that name the cause.
+//! Tests of the SDK with mutual TLS: the certificates of node and engine, and errors that name the
+//! cause. Each test creates its own CA, and writes the engine's PEM files to a temporary directory.
 
 use std::path::{Path, PathBuf};
 
@@ -16,24 +17,25 @@ fn new_ca() -> SelfSignedCa {
     CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
-fn issue_certificate(authority: &SelfSignedCa, name: &str) -> (String, String) {
+/// Returns a certificate for `name` and its key, both as PEM.
+fn issue_certificate(ca: &SelfSignedCa, name: &str) -> (String, String) {
     let key = KeyPair::generate().unwrap();
     let params = CertificateParams::new([name.to_owned()]).unwrap();
-    (params.signed_by(&key, authority).unwrap().pem(), key.serialize_pem())
+    (params.signed_by(&key, ca).unwrap().pem(), key.serialize_pem())
 }
 
-/// Starts a fake node that accepts only engines with a certificate of the same authority.
-async fn start_tls_node(authority: &SelfSignedCa) -> FakeNode {
-    let (certificate, key) = issue_certificate(authority, "127.0.0.1");
+/// Starts a fake node that accepts only engines with a certificate from the same CA.
+async fn start_tls_node(ca: &SelfSignedCa) -> FakeNode {
+    let (certificate, key) = issue_certificate(ca, "127.0.0.1");
     let tls = ServerTlsConfig::new()
         .identity(Identity::from_pem(certificate, key))
-        .client_ca_root(Certificate::from_pem(authority.pem()));
+        .client_ca_root(Certificate::from_pem(ca.pem()));
     FakeNode::start_with_server(Server::builder().tls_config(tls).unwrap(), "a", 30_000).await
 }
 
 fn write_tls_files(
     directory: &Path,
-    authority: &SelfSignedCa,
+    ca: &SelfSignedCa,
     engine: Option<(String, String)>,
 ) -> Security {
     let write = |name: &str, text: &str| -> PathBuf {
@@ -41,10 +43,10 @@ fn write_tls_files(
         std::fs::write(&path, text).unwrap();
         path
     };
-    let ca = write("ca.pem", &authority.pem());
+    let ca_path = write("ca.pem", &ca.pem());
     let identity = engine
         .map(|(certificate, key)| (write("engine.pem", &certificate), write("engine.key", &key)));
-    Security::Tls(TlsFiles { ca, identity, server_name: None })
+    Security::Tls(TlsFiles { ca: ca_path, identity, server_name: None })
 }
 
 fn config_with_security(node: &FakeNode, security: Security) -> ClientConfig {
@@ -53,23 +55,23 @@ fn config_with_security(node: &FakeNode, security: Security) -> ClientConfig {
 
 #[tokio::test]
 async fn an_engine_with_a_certificate_is_served() {
-    let authority = new_ca();
-    let node = start_tls_node(&authority).await;
+    let ca = new_ca();
+    let node = start_tls_node(&ca).await;
     let directory = tempfile::tempdir().unwrap();
-    let engine = issue_certificate(&authority, "engine");
-    let security = write_tls_files(directory.path(), &authority, Some(engine));
+    let engine = issue_certificate(&ca, "engine");
+    let security = write_tls_files(directory.path(), &ca, Some(engine));
     let client = Client::connect(&config_with_security(&node, security)).unwrap();
     client.checkout(&[("cpa", 1)]).await.unwrap().checkin().await.unwrap();
     assert_eq!(node.script().checkins.len(), 1);
 }
 
 #[tokio::test]
-async fn a_node_with_a_certificate_of_another_authority_is_rejected() {
+async fn a_node_with_a_certificate_from_another_ca_is_rejected() {
     let node = start_tls_node(&new_ca()).await;
-    let stranger = new_ca();
+    let other_ca = new_ca();
     let directory = tempfile::tempdir().unwrap();
-    let engine = issue_certificate(&stranger, "engine");
-    let security = write_tls_files(directory.path(), &stranger, Some(engine));
+    let engine = issue_certificate(&other_ca, "engine");
+    let security = write_tls_files(directory.path(), &other_ca, Some(engine));
     let client = Client::connect(&config_with_security(&node, security)).unwrap();
     let error = client.checkout(&[("cpa", 1)]).await.unwrap_err().to_string();
     assert!(error.contains("certificate"), "{error}");
@@ -78,10 +80,10 @@ async fn a_node_with_a_certificate_of_another_authority_is_rejected() {
 
 #[tokio::test]
 async fn the_error_for_a_missing_file_names_the_file() {
-    let authority = new_ca();
-    let node = start_tls_node(&authority).await;
+    let ca = new_ca();
+    let node = start_tls_node(&ca).await;
     let directory = tempfile::tempdir().unwrap();
-    let security = write_tls_files(directory.path(), &authority, None);
+    let security = write_tls_files(directory.path(), &ca, None);
     std::fs::remove_file(directory.path().join("ca.pem")).unwrap();
     let error = Client::connect(&config_with_security(&node, security)).unwrap_err();
     assert!(matches!(error, InvalidConfig::Tls(_)));

@@ -1,4 +1,9 @@
-//! Running calls move to a better node, and back to the engine's own site after an outage.
+//! Tests of failback: after an outage or a drain, the checkouts of running phone calls move back to
+//! the engine's own site.
+//!
+//! [`MoveScenario`] drives the state machine on a simulated clock, and plays two nodes. A test sets
+//! the state of the home node, advances the time, and checks where each checkout is held. The
+//! scenario fails if any license lapses.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +14,13 @@ struct MoveScenario {
     machine: ClientMachine,
     now_ms: u64,
     home: HomeNodeState,
-    /// For each call, by receipt, the node where it runs, and since when.
-    call_locations: BTreeMap<Vec<u8>, (NodeIndex, u64)>,
+    /// Where each checkout is held, by its receipt.
+    call_locations: BTreeMap<Vec<u8>, CallLocation>,
+}
+
+struct CallLocation {
+    node: NodeIndex,
+    arrived_ms: u64,
 }
 
 /// The state of node 0. Node 1 always serves.
@@ -26,21 +36,21 @@ enum HomeNodeState {
 
 impl MoveScenario {
     fn with_calls(calls: usize) -> Self {
-        let mut scene = Self {
+        let mut scenario = Self {
             machine: machine_with_nodes(2),
             now_ms: 1_000,
             home: HomeNodeState::Up,
             call_locations: BTreeMap::new(),
         };
         for _ in 0..calls {
-            scene.machine.checkout(scene.now_ms, checkout_request()).unwrap();
+            scenario.machine.checkout(scenario.now_ms, checkout_request()).unwrap();
         }
-        scene.advance(5_000);
-        assert_eq!(scene.arrival_times_at(0).len(), calls);
-        scene
+        scenario.advance(5_000);
+        assert_eq!(scenario.arrival_times_at(0).len(), calls);
+        scenario
     }
 
-    /// Wakes the book as the client's task does, at least once a second. Nodes answer at once.
+    /// Ticks the machine as the client's task does, at least once a second. Nodes answer at once.
     fn advance(&mut self, duration_ms: u64) {
         let until_ms = self.now_ms + duration_ms;
         while self.now_ms < until_ms {
@@ -57,19 +67,20 @@ impl MoveScenario {
     }
 
     fn answer(&mut self, call: &OutgoingRpc) -> Result<RpcAnswers, RpcFailure> {
-        let home = if call.node == 0 { self.home } else { HomeNodeState::Up };
+        let state = if call.node == 0 { self.home } else { HomeNodeState::Up };
         match &call.items {
-            _ if home == HomeNodeState::Down => not_sent(),
+            _ if state == HomeNodeState::Down => not_sent(),
             RpcItems::Health => {
-                Ok(RpcAnswers::Health { is_serving: home != HomeNodeState::Drained })
+                Ok(RpcAnswers::Health { is_serving: state != HomeNodeState::Drained })
             }
             RpcItems::Checkout(_) => {
                 let receipt = format!("call {}", self.call_locations.len());
-                self.call_locations.insert(receipt.clone().into(), (call.node, self.now_ms));
+                let location = CallLocation { node: call.node, arrived_ms: self.now_ms };
+                self.call_locations.insert(receipt.clone().into(), location);
                 Ok(granted(&receipt))
             }
             RpcItems::Renew(items) => {
-                let answers = items.iter().map(|item| self.renew(call.node, home, item));
+                let answers = items.iter().map(|item| self.renew(call.node, state, item));
                 Ok(RpcAnswers::Renew(answers.collect()))
             }
             RpcItems::Checkin(_) | RpcItems::Report { .. } => {
@@ -78,69 +89,74 @@ impl MoveScenario {
         }
     }
 
-    fn renew(&mut self, node: NodeIndex, home: HomeNodeState, item: &v1::RenewItem) -> RenewAnswer {
-        if let HomeNodeState::Denies(reason) = home {
+    fn renew(
+        &mut self,
+        node: NodeIndex,
+        state: HomeNodeState,
+        item: &v1::RenewItem,
+    ) -> RenewAnswer {
+        if let HomeNodeState::Denies(reason) = state {
             return RenewAnswer { answer: Some(renew_answer::Answer::Denied(denied(reason))) };
         }
-        let place = self.call_locations.get_mut(&item.receipt[..]).unwrap();
-        if place.0 != node {
-            *place = (node, self.now_ms);
+        let location = self.call_locations.get_mut(&item.receipt[..]).unwrap();
+        if location.node != node {
+            *location = CallLocation { node, arrived_ms: self.now_ms };
         }
         renewed("")
     }
 
-    /// When each call that runs at this node came there.
+    /// When each checkout that is held at `node` arrived there, in ascending order.
     fn arrival_times_at(&self, node: NodeIndex) -> Vec<u64> {
-        let mut since: Vec<u64> =
-            self.call_locations.values().filter(|it| it.0 == node).map(|it| it.1).collect();
-        since.sort_unstable();
-        since
+        let at_node = self.call_locations.values().filter(|location| location.node == node);
+        let mut times: Vec<u64> = at_node.map(|location| location.arrived_ms).collect();
+        times.sort_unstable();
+        times
     }
 }
 
 #[test]
 fn after_an_outage_calls_return_to_their_site_within_a_minute_and_not_all_at_once() {
-    let mut scene = MoveScenario::with_calls(100);
-    scene.home = HomeNodeState::Down;
-    scene.advance(60_000);
-    assert_eq!(scene.arrival_times_at(1).len(), 100);
-    scene.home = HomeNodeState::Up;
-    let back_ms = scene.now_ms;
-    scene.advance(60_000);
-    let returned = scene.arrival_times_at(0);
+    let mut scenario = MoveScenario::with_calls(100);
+    scenario.home = HomeNodeState::Down;
+    scenario.advance(60_000);
+    assert_eq!(scenario.arrival_times_at(1).len(), 100);
+    scenario.home = HomeNodeState::Up;
+    let recovered_ms = scenario.now_ms;
+    scenario.advance(60_000);
+    let returned = scenario.arrival_times_at(0);
     assert_eq!(returned.len(), 100);
-    assert!(returned[0] >= back_ms + 10_000, "the node has to serve for a while first");
+    assert!(returned[0] >= recovered_ms + 10_000, "the node has to serve for a while first");
     assert!(returned[89] - returned[10] > 15_000, "{returned:?}");
-    scene.advance(600_000);
-    assert_eq!(scene.arrival_times_at(0), returned, "they stay there");
+    scenario.advance(600_000);
+    assert_eq!(scenario.arrival_times_at(0), returned, "they stay there");
 }
 
 #[test]
 fn calls_return_to_a_drained_site_only_after_the_drain_has_ended() {
-    let mut scene = MoveScenario::with_calls(10);
-    scene.home = HomeNodeState::Down;
-    scene.advance(20_000);
-    scene.home = HomeNodeState::Drained;
-    scene.advance(600_000);
-    assert_eq!(scene.arrival_times_at(1).len(), 10);
-    scene.home = HomeNodeState::Up;
-    scene.advance(60_000);
-    assert_eq!(scene.arrival_times_at(0).len(), 10);
+    let mut scenario = MoveScenario::with_calls(10);
+    scenario.home = HomeNodeState::Down;
+    scenario.advance(20_000);
+    scenario.home = HomeNodeState::Drained;
+    scenario.advance(600_000);
+    assert_eq!(scenario.arrival_times_at(1).len(), 10);
+    scenario.home = HomeNodeState::Up;
+    scenario.advance(60_000);
+    assert_eq!(scenario.arrival_times_at(0).len(), 10);
 }
 
 /// Even a node that reports the checkout as ended can't end a call that runs at another node.
 #[test]
 fn a_call_that_its_own_site_does_not_take_keeps_running_elsewhere() {
     for reason in [Reason::NotReady, Reason::CutOff, Reason::ReceiptExpired] {
-        let mut scene = MoveScenario::with_calls(10);
-        scene.home = HomeNodeState::Down;
-        scene.advance(20_000);
-        scene.home = HomeNodeState::Denies(reason);
-        scene.advance(600_000);
-        assert_eq!(scene.arrival_times_at(1).len(), 10, "{reason:?}");
-        scene.home = HomeNodeState::Up;
-        scene.advance(130_000);
-        assert_eq!(scene.arrival_times_at(0).len(), 10, "{reason:?}");
+        let mut scenario = MoveScenario::with_calls(10);
+        scenario.home = HomeNodeState::Down;
+        scenario.advance(20_000);
+        scenario.home = HomeNodeState::Denies(reason);
+        scenario.advance(600_000);
+        assert_eq!(scenario.arrival_times_at(1).len(), 10, "{reason:?}");
+        scenario.home = HomeNodeState::Up;
+        scenario.advance(130_000);
+        assert_eq!(scenario.arrival_times_at(0).len(), 10, "{reason:?}");
     }
 }
 
@@ -148,19 +164,21 @@ fn a_call_that_its_own_site_does_not_take_keeps_running_elsewhere() {
 /// is optional, so it must not cost any usage.
 #[test]
 fn a_renewal_that_moves_a_call_reports_no_usage() {
-    let (mut book, key) = machine_with_license(2);
-    let (now_ms, call) = next_call(&mut book);
-    book.on_call_ended(now_ms, call.id, not_sent());
-    let elsewhere = only_call(&mut book);
-    book.on_call_ended(now_ms, elsewhere.id, Ok(RpcAnswers::Renew(vec![renewed("at 1")])));
-    let usage = add_recognitions(&book, key, 7);
-    let (mut moved, mut now_ms) = (None, now_ms);
-    let gives_up_ms = now_ms + 600_000;
+    // Fail over to node 1.
+    let (mut machine, key) = machine_with_license(2);
+    let (mut now_ms, call) = next_call(&mut machine);
+    machine.on_call_ended(now_ms, call.id, not_sent());
+    let failover = only_call(&mut machine);
+    machine.on_call_ended(now_ms, failover.id, Ok(RpcAnswers::Renew(vec![renewed("at 1")])));
+    let usage = add_recognitions(&machine, key, 7);
+    // Let node 0 pass its health checks, until a renewal goes there.
+    let mut moved = None;
+    let deadline_ms = now_ms + 600_000;
     while moved.is_none() {
         now_ms += 1_000;
-        assert!(now_ms < gives_up_ms, "the call never moves");
-        book.tick(now_ms);
-        for call in book.take_calls() {
+        assert!(now_ms < deadline_ms, "the call never moves");
+        machine.tick(now_ms);
+        for call in machine.take_calls() {
             let answers = match &call.items {
                 RpcItems::Health => RpcAnswers::Health { is_serving: true },
                 RpcItems::Renew(_) if call.node == 0 => {
@@ -171,17 +189,17 @@ fn a_renewal_that_moves_a_call_reports_no_usage() {
                 | RpcItems::Checkout(_)
                 | RpcItems::Checkin(_)
                 | RpcItems::Report { .. } => {
-                    // A regular renewal reports what there is. Add more for the next request.
-                    add_recognitions(&book, key, 7);
+                    // A regular renewal takes the usage, so add more for the next request.
+                    add_recognitions(&machine, key, 7);
                     RpcAnswers::Renew(vec![renewed("")])
                 }
             };
-            book.on_call_ended(now_ms, call.id, Ok(answers));
+            machine.on_call_ended(now_ms, call.id, Ok(answers));
         }
     }
     let moved = moved.unwrap();
     assert_eq!(renewals(&moved)[0].usage, []);
-    book.on_call_ended(now_ms + 2_000, moved.id, no_answer());
-    let next = only_call(&mut book);
+    machine.on_call_ended(now_ms + 2_000, moved.id, no_answer());
+    let next = only_call(&mut machine);
     assert_eq!((next.node, &renewals(&next)[0].usage), (1, &vec![usage]));
 }

@@ -1,4 +1,9 @@
-//! The runner of the Rust SDK. `tests/conformance/README.md` lists the commands.
+//! The conformance runner for the Rust SDK: a line-based command interpreter around the client.
+//!
+//! The conformance suite plays the same scenarios against the SDK of each language. It starts this
+//! program, writes one command per line to its standard input, and compares the line that it prints
+//! with the expected result. Commands refer to checkouts by names that the scenario chooses.
+//! `tests/conformance/README.md` lists the commands.
 
 #![allow(clippy::print_stdout, clippy::unwrap_used)] // A mistake in a scenario ends the runner.
 
@@ -8,8 +13,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use leasehold_client::{
-    CheckoutError, CheckoutOptions, Client, ClientConfig, Deadlines, Endpoint, Guard, GuardProbe,
-    Observer, Security, TlsFiles, Usage, Use,
+    CheckoutError, CheckoutOptions, Client, ClientConfig, ClientStatus, Deadlines, Endpoint, Guard,
+    GuardProbe, Observer, Security, TlsFiles, Usage, Use,
 };
 use leasehold_clock::Clock;
 use tokio::runtime::Builder;
@@ -20,11 +25,18 @@ struct RunnerEngine {
     client: Option<Client>,
     pending_checkouts: HashMap<String, JoinHandle<Result<Guard, CheckoutError>>>,
     guards: HashMap<String, Guard>,
-    /// These stay after the check-in.
-    probes: HashMap<String, (u64, Arc<GuardProbe>)>,
+    /// Unlike the guards, the probes stay after the check-in, so that `valid` and `left` still
+    /// work.
+    probes: HashMap<String, LicenseProbe>,
     changes: Arc<ValidityChanges>,
 }
 
+struct LicenseProbe {
+    guard_number: u64,
+    probe: Arc<GuardProbe>,
+}
+
+/// Records each change between "valid" and "lapsed", by the number of the guard.
 #[derive(Default)]
 struct ValidityChanges(Mutex<HashMap<u64, Vec<&'static str>>>);
 
@@ -43,16 +55,19 @@ fn main() {
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let mut engine = RunnerEngine::default();
     for line in std::io::stdin().lines().map(Result::unwrap) {
-        let words: Vec<&str> = line.split(' ').collect();
-        println!("{}", runtime.block_on(engine.execute(&words)).unwrap_or_else(|| "ok".to_owned()));
+        let tokens: Vec<&str> = line.split(' ').collect();
+        println!(
+            "{}",
+            runtime.block_on(engine.execute(&tokens)).unwrap_or_else(|| "ok".to_owned())
+        );
     }
     runtime.block_on(engine.close());
 }
 
 impl RunnerEngine {
-    /// `None` stands for `ok`.
-    async fn execute(&mut self, words: &[&str]) -> Option<String> {
-        match *words {
+    /// Runs one command, and returns the line to print. `None` stands for `ok`.
+    async fn execute(&mut self, tokens: &[&str]) -> Option<String> {
+        match *tokens {
             ["open", nodes, site, call_ms, checkout_ms, ref files @ ..] => {
                 let config = client_config(nodes, site, [call_ms, checkout_ms], files);
                 match Client::connect_with(&config, Clock::Steady, Some(self.changes.clone())) {
@@ -71,27 +86,22 @@ impl RunnerEngine {
             ["answer", name] => return Some(self.await_checkout(name).await),
             ["cancel", name] => self.pending_checkouts[name].abort(),
             ["valid", name] => {
-                return Some(if self.probes[name].1.is_valid() { "yes" } else { "no" }.to_owned());
+                let is_valid = self.probes[name].probe.is_valid();
+                return Some(if is_valid { "yes" } else { "no" }.to_owned());
             }
-            ["left", name] => return Some(self.probes[name].1.left_ms().to_string()),
+            ["left", name] => return Some(self.probes[name].probe.left_ms().to_string()),
             ["changes", name] => {
-                return Some(self.changes.0.lock().unwrap()[&self.probes[name].0].join(" "));
+                let guard_number = self.probes[name].guard_number;
+                return Some(self.changes.0.lock().unwrap()[&guard_number].join(" "));
             }
             ["report", name, feature, recognitions, syntheses, cpa_results] => {
-                let [recognitions, syntheses, cpa_results] =
-                    [recognitions, syntheses, cpa_results].map(parse_number);
-                let Some(guard) = self.guards.get(name) else {
-                    return Some("invalid checked in".to_owned());
-                };
-                let reported =
-                    guard.report(feature, Usage { recognitions, syntheses, cpa_results });
-                return reported.err().map(|error| format!("invalid {error}"));
+                return self.report(name, feature, [recognitions, syntheses, cpa_results]);
             }
             ["checkin", name] => drop(self.guards.remove(name)),
             ["checkin-wait", name] => self.guards.remove(name).unwrap().checkin().await.unwrap(),
             ["counts"] => {
-                let it = self.client().status().await;
-                return Some(format!("{} {} {} {}", it.asking, it.active, it.lapsed, it.ending));
+                let ClientStatus { asking, active, lapsed, ending } = self.client().status().await;
+                return Some(format!("{asking} {active} {lapsed} {ending}"));
             }
             ["flush"] => assert!(self.client().try_flush().await),
             ["close"] => self.close().await,
@@ -100,30 +110,44 @@ impl RunnerEngine {
                     (0..parse_number(calls)).map(|_| make_call(self.client())).collect();
                 calls.join_all().await;
             }
+            // For a language without `fork`, the suite only requires starting some program.
             ["fork", _] => assert!(std::process::Command::new("true").status().unwrap().success()),
             ["time-calls", times] => {
-                let began = Instant::now();
+                let started_at = Instant::now();
                 for _ in 0..parse_number(times) {
                     make_call(self.client()).await;
                 }
-                return Some(began.elapsed().as_nanos().to_string());
+                return Some(started_at.elapsed().as_nanos().to_string());
             }
             ["time-valid", name, times] => {
-                let (guard, began) = (&self.guards[name], Instant::now());
+                let guard = &self.guards[name];
+                let started_at = Instant::now();
                 assert!((0..parse_number(times)).all(|_| black_box(guard).is_valid()));
-                return Some(began.elapsed().as_nanos().to_string());
+                return Some(started_at.elapsed().as_nanos().to_string());
             }
             _ => return Some("unknown command".to_owned()),
         }
         None
     }
 
+    /// Reports usage. Returns the line to print if that fails.
+    fn report(&self, name: &str, feature: &str, counts: [&str; 3]) -> Option<String> {
+        let [recognitions, syntheses, cpa_results] = counts.map(parse_number);
+        let Some(guard) = self.guards.get(name) else {
+            return Some("invalid checked in".to_owned());
+        };
+        let result = guard.report(feature, Usage { recognitions, syntheses, cpa_results });
+        result.err().map(|error| format!("invalid {error}"))
+    }
+
     fn client(&self) -> Client {
         self.client.clone().unwrap()
     }
 
+    /// `lines` has the form `FEATURE=UNITS,...`.
     fn start_checkout(&mut self, name: &str, lines: &str) {
-        let (client, lines) = (self.client(), lines.to_owned());
+        let client = self.client();
+        let lines = lines.to_owned();
         let started = tokio::spawn(async move {
             let lines = lines.split(',').map(|line| line.split_once('=').unwrap());
             let lines: Vec<_> =
@@ -136,18 +160,19 @@ impl RunnerEngine {
     async fn await_checkout(&mut self, name: &str) -> String {
         match self.pending_checkouts.remove(name).unwrap().await {
             Ok(Ok(guard)) => {
-                self.probes.insert(name.to_owned(), (guard.number(), guard.probe()));
+                let probe = LicenseProbe { guard_number: guard.number(), probe: guard.probe() };
+                self.probes.insert(name.to_owned(), probe);
                 self.guards.insert(name.to_owned(), guard);
                 "granted".to_owned()
             }
-            Ok(Err(CheckoutError::Denied(it))) => format!(
+            Ok(Err(CheckoutError::Denied(denial))) => format!(
                 "denied {} {} {} {} {} {}",
-                it.reason.as_str_name().trim_start_matches("REASON_"),
-                it.retry_after_ms,
-                it.feature.unwrap_or_default(),
-                it.units_in_use,
-                it.units_frozen,
-                it.units_entitled,
+                denial.reason.as_str_name().trim_start_matches("REASON_"),
+                denial.retry_after_ms,
+                denial.feature.unwrap_or_default(),
+                denial.units_in_use,
+                denial.units_frozen,
+                denial.units_entitled,
             ),
             Ok(Err(error)) => format!("unavailable {error}"),
             Err(_) => "canceled".to_owned(),
@@ -162,12 +187,14 @@ impl RunnerEngine {
     }
 }
 
+/// Simulates one phone call: a checkout, one recognition, and the check-in.
 async fn make_call(client: Client) {
     let guard = client.checkout(&[("asr.tier1", 1)]).await.unwrap();
     guard.usage("asr.tier1", Usage { recognitions: 1, ..Usage::default() });
     guard.checkin().await.unwrap();
 }
 
+/// `nodes` has the form `HOST:PORT@SITE,...`. `files` is empty, or the CA, certificate and key.
 fn client_config(nodes: &str, site: &str, deadlines: [&str; 2], files: &[&str]) -> ClientConfig {
     let nodes = nodes.split(',').map(|node| node.split_once('@').unwrap());
     let nodes =
