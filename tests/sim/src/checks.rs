@@ -1,4 +1,11 @@
-//! Rules that must hold at any time. They are checked after every event that could break them.
+//! Invariants of the cluster simulation that count units. The main one is that engines never use
+//! more units of a pool (one feature of one license set) than the ledger has allocated to nodes.
+//! The event handlers call the safety checks after events that could break them, and `final_check`
+//! calls the liveness checks at the end.
+//!
+//! A pool's units are either in its reserve or allocated to a node, whose grantor grants them to
+//! engines. They are frozen for a while after that node's lease has ended. This file also counts
+//! committed commands for `coverage`.
 
 use std::collections::BTreeMap;
 
@@ -16,9 +23,9 @@ impl SimWorld {
     pub(crate) fn units_in_use(&self) -> BTreeMap<PoolId, u64> {
         let mut in_use: BTreeMap<PoolId, u64> = BTreeMap::new();
         for engine in &self.engines {
-            let EngineStage::Licensed(held) = &engine.stage else { continue };
-            if held.valid_until_true > self.now {
-                for (pool, units) in &held.units {
+            let EngineStage::Licensed(licensed) = &engine.stage else { continue };
+            if licensed.valid_until_true > self.now {
+                for (pool, units) in &licensed.units {
                     *in_use.entry(*pool).or_default() += units;
                 }
             }
@@ -26,20 +33,20 @@ impl SimWorld {
         in_use
     }
 
-    /// Safety: engines never use more units of a pool than the ledger has allocated to nodes. That
-    /// is the number of entitled units without the reserve. It can be higher only after a
-    /// reduction.
+    /// Safety: engines never use more units of a pool than the ledger has allocated to nodes, live
+    /// or frozen. That is the entitled units minus the reserve, so it exceeds the entitled units
+    /// only after a reduction.
     pub(crate) fn check_units(&mut self) {
         let totals = self.raft.ledger.all_pool_totals();
         for (pool, in_use) in self.units_in_use() {
             let total = totals.get(&pool).copied().unwrap_or_default();
-            let lent = total.live.get() + total.frozen.get();
-            if in_use > lent {
+            let allocated = total.live.get() + total.frozen.get();
+            if in_use > allocated {
                 let entitled = total.entitled;
-                self.over_issued = self.over_issued.max(in_use - lent);
+                self.over_issued = self.over_issued.max(in_use - allocated);
                 self.record_violation(format!(
-                    "over-issue: engines use {in_use} units of pool {pool}, {lent} of {entitled} \
-                     are lent out"
+                    "over-issue: engines use {in_use} units of pool {pool}, but only {allocated} \
+                     of {entitled} are allocated"
                 ));
             }
         }
@@ -51,8 +58,8 @@ impl SimWorld {
             return;
         }
         for (id, pool) in self.raft.ledger.pools() {
-            let was = before.pools().get(id).map_or(0, |pool| pool.reserve);
-            if pool.reserve < was.min(0) {
+            let reserve_before = before.pools().get(id).map_or(0, |pool| pool.reserve);
+            if pool.reserve < reserve_before.min(0) {
                 let reserve = pool.reserve;
                 self.record_violation(format!(
                     "{command:?} lowered the reserve of pool {id} to {reserve}"
@@ -70,34 +77,33 @@ impl SimWorld {
         // For this long after a move, an engine may hold a receipt from before the move. A receipt
         // that is valid for longer is a newer one.
         let timings = self.plan.timings;
-        let old = timings.extend_for_drift(timings.extend_for_drift(timings.checkout_ttl_ms)) * MS;
+        let old_receipt_lifetime =
+            timings.extend_for_drift(timings.extend_for_drift(timings.checkout_ttl_ms)) * MS;
         let mut in_use: BTreeMap<PoolId, u64> = BTreeMap::new();
         for engine in &self.engines {
-            let EngineStage::Licensed(held) = &engine.stage else { continue };
-            if held.valid_until_true <= self.now {
+            let EngineStage::Licensed(licensed) = &engine.stage else { continue };
+            if licensed.valid_until_true <= self.now {
                 continue;
             }
-            let Ok(receipt) = self.receipt_keys.open(&held.receipt) else { continue };
+            let Ok(receipt) = self.receipt_keys.open(&licensed.receipt) else { continue };
             let is_here = receipt.node == node && Some(receipt.epoch) == status.epoch;
             let moved_at = self.moved_at.get(&receipt.checkout);
-            if is_here && moved_at.is_none_or(|at| at + old < self.now) {
-                // Allocations that were frozen meanwhile are left out. The grantor stops counting them
-                // when it learns of the freeze.
-                let lines = receipt
-                    .lines
-                    .iter()
-                    .filter(|it| !self.ended_allocations.contains(&it.allocation));
-                for line in lines {
-                    *in_use.entry(line.pool).or_default() += line.units.get();
+            if is_here && moved_at.is_none_or(|at| at + old_receipt_lifetime < self.now) {
+                // Allocations that were frozen meanwhile are left out. The grantor stops counting
+                // them when it learns of the freeze.
+                for line in receipt.lines.iter() {
+                    if !self.ended_allocations.contains(&line.allocation) {
+                        *in_use.entry(line.pool).or_default() += line.units.get();
+                    }
                 }
             }
         }
         for (pool, units) in in_use {
-            let lent = status.report.pools.get_or_default(pool).in_use;
-            if lent < units {
+            let granted = status.report.pools.get_or_default(pool).in_use;
+            if granted < units {
                 self.record_violation(format!(
-                    "engines may use {units} units of pool {pool} lent by node {node}, which \
-                     counts {lent} as lent"
+                    "engines may use {units} units of pool {pool} granted by node {node}, which \
+                     counts {granted} as in use"
                 ));
                 return;
             }
@@ -106,28 +112,31 @@ impl SimWorld {
 
     /// Checks that a grantor has granted no more units than the ledger has allocated to its node.
     pub(crate) fn check_grantor(&mut self, process: ProcessIndex) {
-        let checked = &self.processes[process];
+        let state = &self.processes[process];
+        // Grantor and ledger can be compared only if neither has a change that the other is
+        // missing.
         let is_settled =
-            checked.operation_in_flight.is_none() && checked.applied == self.raft.committed;
+            state.operation_in_flight.is_none() && state.applied == self.raft.committed;
         // This check takes longer than most events, so only some events are checked.
-        if !is_settled || !self.rng.chance(100) {
+        if !is_settled || !self.rng.chance_per_mille(100) {
             return;
         }
-        let status = checked.grantor.status();
-        let view = self.raft.ledger.view(checked.node);
+        let status = state.grantor.status();
+        let view = self.raft.ledger.view(state.node);
         // If units were frozen while the node was isolated, the grantor learns that from its next
         // view.
-        let is_known = view.partial_freeze_version <= checked.grantor.synced_version();
-        if !view.live || !is_known || status.epoch != Some(view.newest_epoch) {
+        let knows_of_freezes = view.partial_freeze_version <= state.grantor.synced_version();
+        if !view.live || !knows_of_freezes || status.epoch != Some(view.newest_epoch) {
             return;
         }
         for (pool, pool_use) in status.report.pools.iter() {
-            let held = view.allocations.iter().filter(|held| held.pool == *pool);
-            let units: u64 = held.map(|held| held.units.get()).sum();
+            let allocations = view.allocations.iter().filter(|allocation| allocation.pool == *pool);
+            let units: u64 = allocations.map(|allocation| allocation.units.get()).sum();
             if pool_use.in_use > units {
-                let lent = pool_use.in_use;
+                let granted = pool_use.in_use;
                 self.record_violation(format!(
-                    "process {process} has lent {lent} units of pool {pool}, but holds only {units}"
+                    "process {process} has granted {granted} units of pool {pool}, but holds only \
+                     {units}"
                 ));
                 return;
             }
@@ -145,95 +154,85 @@ impl SimWorld {
         }
     }
 
-    /// Liveness: no promise from before a change of the timings is still waited for.
+    /// Liveness: every change of the timings is complete, so nothing waits by the old timings.
     pub(crate) fn check_timings_settled(&mut self) {
-        if let Some((_, promised)) = self.raft.ledger.pending_timings_change() {
+        if let Some((_, old_timings)) = self.raft.ledger.pending_timings_change() {
             self.record_violation(format!(
-                "still waiting for {promised:?} long after the last fault"
+                "still waiting for {old_timings:?} long after the last fault"
             ));
         }
     }
 
-    /// Liveness: the grantors count exactly the units as in use that engines use, and hold all units
-    /// that the ledger has allocated to them.
+    /// Liveness: the grantors count exactly the units as in use that engines use, and hold all
+    /// units that the ledger has allocated to them.
     pub(crate) fn check_no_leaks(&mut self) {
-        let in_use = self.units_in_use();
-        let mut lent: BTreeMap<PoolId, u64> = BTreeMap::new();
-        let mut allocated: BTreeMap<PoolId, u64> = BTreeMap::new();
+        let used_by_engines = self.units_in_use();
+        let mut granted_by_pool: BTreeMap<PoolId, u64> = BTreeMap::new();
+        let mut held_by_pool: BTreeMap<PoolId, u64> = BTreeMap::new();
         for machine in self.members() {
             let Some(process) = self.machines[machine].process else { continue };
             let status = self.processes[process].grantor.status();
             for (pool, pool_use) in status.report.pools.iter() {
-                *lent.entry(*pool).or_default() += pool_use.in_use;
-                *allocated.entry(*pool).or_default() += pool_use.in_use + pool_use.free;
+                *granted_by_pool.entry(*pool).or_default() += pool_use.in_use;
+                *held_by_pool.entry(*pool).or_default() += pool_use.in_use + pool_use.free;
             }
         }
         for (pool, total) in self.raft.ledger.all_pool_totals() {
-            let of = |units: &BTreeMap<PoolId, u64>| units.get(&pool).copied().unwrap_or(0);
-            if of(&lent) != of(&in_use) {
-                let (lent, in_use) = (of(&lent), of(&in_use));
+            let granted = granted_by_pool.get(&pool).copied().unwrap_or(0);
+            let in_use = used_by_engines.get(&pool).copied().unwrap_or(0);
+            if granted != in_use {
                 self.record_violation(format!(
-                    "leak: desks count {lent} units of pool {pool} as lent, engines use {in_use}"
+                    "leak: grantors count {granted} units of pool {pool} as in use, engines use \
+                     {in_use}"
                 ));
                 return;
             }
-            if of(&allocated) != total.live.get() && total.reserve >= 0 {
-                let (allocated, live) = (of(&allocated), total.live);
+            let held = held_by_pool.get(&pool).copied().unwrap_or(0);
+            if held != total.live.get() && total.reserve >= 0 {
+                let allocated = total.live;
                 self.record_violation(format!(
-                    "leak: desks know of {allocated} units of pool {pool}, {live} are lent to them"
+                    "leak: grantors hold {held} units of pool {pool}, {allocated} are allocated to \
+                     them"
                 ));
                 return;
             }
         }
     }
 
+    /// Counts a committed command by its kind and its outcome.
     pub(crate) fn count_command(&mut self, command: &Command, outcome: &CommandOutcome) {
-        match (command, outcome) {
+        let kind = match (command, outcome) {
             (Command::Freeze { node, .. }, CommandOutcome::Done) => {
                 let lease = self.raft.ledger.node(*node).and_then(|node| node.lease.as_ref());
                 let is_isolated = lease.is_some_and(|lease| lease.is_isolated);
-                self.usage_counts.count(if is_isolated {
-                    "node left alone"
-                } else {
-                    "lease ended"
-                });
+                if is_isolated { "node marked as isolated" } else { "lease ended" }
             }
-            (Command::Allocate { .. }, _) => {
-                self.usage_counts.count("units put where their home is")
-            }
-            (Command::Freeze { .. }, _) => {
-                self.usage_counts.count("freeze refused, a beat came first")
-            }
+            (Command::Allocate { .. }, _) => "units preallocated at their home site",
+            (Command::Freeze { .. }, _) => "freeze refused, a heartbeat came first",
             (Command::OpenLease { after, .. }, CommandOutcome::Opened { .. }) => {
                 let is_first = after.0 == 0;
-                self.usage_counts.count(if is_first {
-                    "epoch opened"
-                } else {
-                    "epoch opened anew"
-                });
+                if is_first { "epoch opened" } else { "epoch reopened" }
             }
             (Command::OpenLease { .. }, CommandOutcome::LeaseHeld { .. }) => {
-                self.usage_counts.count("opening held off by another process of the node");
+                "lease opening blocked by a competing process"
             }
-            (Command::OpenLease { .. }, _) => self.usage_counts.count("opening refused"),
-            (Command::SetTimings { .. }, CommandOutcome::Done) => {
-                self.usage_counts.count("fault timings changed")
-            }
-            (Command::FinishTimingsChange { .. }, _) => {
-                self.usage_counts.count("earlier promises over")
-            }
-            (Command::ConfirmLeaseEnd { .. }, _) => self.usage_counts.count("allotments lapsed"),
-            (Command::Unfreeze { .. }, _) => self.usage_counts.count("allotments thawed"),
+            (Command::OpenLease { .. }, _) => "lease opening refused",
+            (Command::SetTimings { .. }, CommandOutcome::Done) => "fault timings changed",
+            (Command::FinishTimingsChange { .. }, _) => "timings change finished",
+            (Command::ConfirmLeaseEnd { .. }, _) => "lease end confirmed for frozen allocations",
+            (Command::Unfreeze { .. }, _) => "allocations unfrozen",
             (Command::Heartbeat { .. }, CommandOutcome::LeasesRenewed(live)) => {
-                let dead = live.iter().filter(|live| !**live).count();
-                self.usage_counts.add("beat of an ended lease", dead as u64);
+                let ended = live.iter().filter(|is_live| !**is_live).count();
+                self.event_counts.add("heartbeat of an ended lease", ended as u64);
+                return;
             }
             (Command::Operate { actions, .. }, CommandOutcome::Operated(outcomes)) => {
                 for (action, outcome) in actions.iter().zip(outcomes) {
                     self.count_action(action, outcome);
                 }
+                return;
             }
-            (Command::Operate { .. }, _) => self.usage_counts.count("operation refused"),
+            (Command::Operate { .. }, _) => "operation refused",
             (
                 Command::Bootstrap(_)
                 | Command::Admit { .. }
@@ -260,12 +259,14 @@ impl SimWorld {
                 | Command::Cloud(_)
                 | Command::SetDay { .. },
                 _,
-            ) => {}
-        }
+            ) => return,
+        };
+        self.event_counts.count(kind);
     }
 
+    /// Counts one action of a grantor's operation. An outcome that must never occur is a violation.
     fn count_action(&mut self, action: &AllocationAction, outcome: &ActionOutcome) {
-        let what = match (action, outcome) {
+        let kind = match (action, outcome) {
             (AllocationAction::Draw { .. }, ActionOutcome::Drawn { units }) if !units.is_zero() => {
                 "units drawn"
             }
@@ -278,28 +279,23 @@ impl SimWorld {
             }
             (AllocationAction::Return { .. }, _) => {
                 self.record_violation(format!(
-                    "a desk returned units that it did not hold: {action:?}"
+                    "a grantor returned units that it did not hold: {action:?}"
                 ));
                 return;
             }
             (AllocationAction::Reclaim { .. }, ActionOutcome::Done) => "checkout reclaimed",
             (AllocationAction::Reclaim { .. }, ActionOutcome::LiveAt { .. }) => {
-                "reclaim while it lives"
+                "reclaim from a node with a live lease"
             }
-            (AllocationAction::Reclaim { .. }, ActionOutcome::Withheld { allocations }) => {
-                let lines = if let AllocationAction::Reclaim { lines, .. } = action {
-                    lines.len()
+            (AllocationAction::Reclaim { lines, .. }, ActionOutcome::Withheld { allocations }) => {
+                if allocations.len() < lines.len() {
+                    "reclaim of a checkout whose units are partly withheld"
                 } else {
-                    0
-                };
-                if allocations.len() < lines {
-                    "reclaim of a call of which a lone node may lend a part"
-                } else {
-                    "reclaim of what a lone node may lend"
+                    "reclaim of a checkout whose units are all withheld"
                 }
             }
             (AllocationAction::Reclaim { .. }, ActionOutcome::Refused(refusal)) => {
-                self.usage_counts.count(&format!("reclaim refused: {refusal}"));
+                self.event_counts.count(&format!("reclaim refused: {refusal}"));
                 return;
             }
             (
@@ -317,31 +313,31 @@ impl SimWorld {
             (AllocationAction::Merge { .. }, ActionOutcome::Merged { .. }) => "moved units merged",
             (AllocationAction::Merge { .. }, _) => "merge refused",
         };
-        self.usage_counts.count(what);
+        self.event_counts.count(kind);
     }
 
-    /// Adds a grantor's counters to the tally when its process ends.
+    /// Adds a grantor's counters to the event counts, when its process or the run ends.
     pub(crate) fn collect_grantor_counters(&mut self, process: ProcessIndex) {
         let counters = self.processes[process].grantor.status().counters;
         for (reason, times) in &counters.denied {
-            self.usage_counts.add(&format!("denied {}", reason.as_str()), *times);
+            self.event_counts.add(&format!("denied {}", reason.as_str()), *times);
         }
-        self.usage_counts.add("desk granted", counters.granted);
-        self.usage_counts.add("desk renewed", counters.renewed);
-        self.usage_counts.add("desk let expire", counters.expired);
-        self.usage_counts.add("desk took in a moved checkout", counters.reclaimed);
-        self.usage_counts.add("desk covered", counters.substituted);
-        self.usage_counts.add("desk handed over", counters.handed_over);
+        self.event_counts.add("grantor granted", counters.granted);
+        self.event_counts.add("grantor renewed", counters.renewed);
+        self.event_counts.add("grantor expired a checkout", counters.expired);
+        self.event_counts.add("grantor accepted a moved checkout", counters.reclaimed);
+        self.event_counts.add("grantor substituted units", counters.substituted);
+        self.event_counts.add("grantor handed over", counters.handed_over);
     }
 
     /// Units of a pool that no engine uses. After the last fault, a node can draw them.
     pub(crate) fn free_units(&self, pool: PoolId) -> u64 {
-        let reference = &self.raft.ledger;
-        let Some(total) = reference.all_pool_totals().get(&pool).copied() else { return 0 };
+        let ledger = &self.raft.ledger;
+        let Some(total) = ledger.all_pool_totals().get(&pool).copied() else { return 0 };
         let Ok(reserve) = u64::try_from(total.reserve) else { return 0 };
         let in_use = self.units_in_use().get(&pool).copied().unwrap_or(0);
         debug_assert!(
-            reference.allocations().all(|(_, it)| it.state == AllocationState::Live),
+            ledger.allocations().all(|(_, allocation)| allocation.state == AllocationState::Live),
             "the accounts are checked before this"
         );
         (reserve + total.live.get()).saturating_sub(in_use)

@@ -1,4 +1,6 @@
-//! True time, which only the simulator knows, and the clocks of machines and engines.
+//! Simulated clocks with drift. Only the simulator knows the true time. Each machine and each
+//! engine reads a [`LocalClock`] of its own: a steady (monotonic) clock that runs too fast or too
+//! slow, and a wall clock. Faults can freeze the first and step the second.
 
 use leasehold_core::time::{Moment, Now};
 
@@ -17,8 +19,9 @@ const PPM: i64 = 1_000_000;
 /// A steady clock whose rate has a fixed error, and the wall clock of the same machine.
 #[derive(Clone, Debug)]
 pub(crate) struct LocalClock {
+    /// The error of the steady clock's rate, in parts per million.
     rate_ppm: i64,
-    /// The steady clock stands at `base_steady` until `base_true`, then runs.
+    /// The steady clock shows `base_steady` until the true time `base_true`, and runs from then on.
     base_true: TrueTime,
     base_steady: TrueTime,
     wall_offset_ms: i64,
@@ -30,10 +33,11 @@ impl LocalClock {
         Self { rate_ppm, base_true: 0, base_steady: offset, wall_offset_ms: 0 }
     }
 
+    /// What the steady clock shows at the true time `at`, in microseconds.
     fn steady(&self, at: TrueTime) -> TrueTime {
-        let passed = i128::from(at.saturating_sub(self.base_true));
-        let counted = passed * i128::from(PPM + self.rate_ppm) / i128::from(PPM);
-        self.base_steady + TrueTime::try_from(counted).unwrap_or(0)
+        let true_elapsed = i128::from(at.saturating_sub(self.base_true));
+        let local_elapsed = true_elapsed * i128::from(PPM + self.rate_ppm) / i128::from(PPM);
+        self.base_steady + TrueTime::try_from(local_elapsed).unwrap_or(0)
     }
 
     pub(crate) fn moment(&self, at: TrueTime) -> Moment {
@@ -49,25 +53,27 @@ impl LocalClock {
     /// The first true time at which this clock shows `moment`, but not before `at`.
     pub(crate) fn true_time_of(&self, moment: Moment, at: TrueTime) -> TrueTime {
         let target = moment.0.saturating_mul(MS);
-        let ahead = i128::from(target.saturating_sub(self.base_steady));
+        let local_elapsed = i128::from(target.saturating_sub(self.base_steady));
         let rate = i128::from(PPM + self.rate_ppm);
-        let needed = (ahead * i128::from(PPM) + rate - 1) / rate;
-        let mut when =
-            self.base_true.saturating_add(TrueTime::try_from(needed).unwrap_or(TrueTime::MAX));
+        // Convert clock time to true time, rounding up.
+        let true_elapsed = (local_elapsed * i128::from(PPM) + rate - 1) / rate;
+        let mut true_time = self
+            .base_true
+            .saturating_add(TrueTime::try_from(true_elapsed).unwrap_or(TrueTime::MAX));
         // Rounding of the two divisions differs by a microsecond at most.
-        while when < TrueTime::MAX && self.steady(when) < target {
-            when += 1;
+        while true_time < TrueTime::MAX && self.steady(true_time) < target {
+            true_time += 1;
         }
-        when.max(at)
+        true_time.max(at)
     }
 
-    /// The steady clock stands still from `at` for `duration`; the wall clock runs on.
+    /// Stops the steady clock at `at` for `duration`. The wall clock keeps running.
     pub(crate) fn freeze(&mut self, at: TrueTime, duration: TrueTime) {
         self.base_steady = self.steady(at);
         self.base_true = at + duration;
     }
 
-    /// If the steady clock stands still, it continues at `at`.
+    /// Ends a freeze early: if the steady clock is stopped, it continues at `at`.
     pub(crate) fn unfreeze(&mut self, at: TrueTime) {
         self.base_true = self.base_true.min(at);
     }
@@ -82,13 +88,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_is_reached_when_the_clock_says_so_and_not_before() {
+    fn true_time_of_returns_the_first_time_at_which_the_clock_shows_a_moment() {
         for rate_ppm in [-100_000, -9_999, 0, 7, 10_000, 100_000] {
             let clock = LocalClock::new(rate_ppm, 12_345_678);
             for ms in [12_346, 12_400, 99_999, 1_234_567] {
-                let when = clock.true_time_of(Moment(ms), 0);
-                assert!(clock.moment(when) >= Moment(ms), "{rate_ppm} ppm, {ms} ms");
-                assert!(clock.moment(when - 1) < Moment(ms), "{rate_ppm} ppm, {ms} ms");
+                let true_time = clock.true_time_of(Moment(ms), 0);
+                assert!(clock.moment(true_time) >= Moment(ms), "{rate_ppm} ppm, {ms} ms");
+                assert!(clock.moment(true_time - 1) < Moment(ms), "{rate_ppm} ppm, {ms} ms");
             }
         }
     }

@@ -1,5 +1,8 @@
-//! Every fault and every transition that the simulator can count, by name. If one of them never
-//! occurs, the results list it as not tested.
+//! Coverage goals of the simulator: the names of all faults and state transitions that it counts in
+//! `EventCounts`. A run of many seeds fails if a required kind never occurs, because then that kind
+//! is not tested. It also fails if it counts a kind that is not listed here.
+//!
+//! The name of an injected fault begins with `fault`.
 
 use crate::runner::SeedsSummary;
 
@@ -10,11 +13,11 @@ const REQUIRED_KINDS: [(u64, &[&str]); 3] = [(300, &FREQUENT), (2_000, &RARE), (
 /// Kinds that occur within some hundred seeds.
 const FREQUENT: [&str; 140] = [
     "all free units drawn in one place",
-    "allotments lapsed",
-    "allotments thawed",
-    "beat of an ended lease",
+    "lease end confirmed for frozen allocations",
+    "allocations unfrozen",
+    "heartbeat of an ended lease",
     "call begun",
-    "check-in passed on",
+    "check-in forwarded",
     "checkout given up",
     "checkout handed over",
     "checkout moved with its engine",
@@ -31,15 +34,15 @@ const FREQUENT: [&str; 140] = [
     "denied quarantined",
     "denied receipt_expired",
     "denied receipt_invalid",
-    "desk covered",
-    "desk granted",
-    "desk handed over",
-    "desk let expire",
-    "desk renewed",
-    "desk took in a moved checkout",
-    "earlier promises over",
+    "grantor substituted units",
+    "grantor granted",
+    "grantor handed over",
+    "grantor expired a checkout",
+    "grantor renewed",
+    "grantor accepted a moved checkout",
+    "timings change finished",
     "epoch opened",
-    "epoch opened anew",
+    "epoch reopened",
     "fault metering answer lost",
     "fault metering disk set back",
     "fault metering node copied",
@@ -51,21 +54,21 @@ const FREQUENT: [&str; 140] = [
     "fault backup set activated by an operator",
     "fault check-in at another node",
     "fault check-in sent twice",
-    "fault checkout asked for again at another node",
-    "fault checkout asked for again at the same node",
-    "fault clock as fast as may be",
-    "fault clock as slow as may be",
+    "fault checkout retried at another node",
+    "fault checkout retried at the same node",
+    "fault clock at its fastest allowed rate",
+    "fault clock at its slowest allowed rate",
     "fault commit whose answer was lost",
     "fault commits late by seconds",
-    "fault contract ended while units were lent",
+    "fault contract ended while units were allocated",
     "fault disk lost, back as a new node",
-    "fault engine crashed, asking",
+    "fault engine crashed, requesting",
     "fault engine crashed, idle",
     "fault engine crashed, in a call",
     "fault engine gone without check-in",
     "fault engine renewed late",
     "fault entitled units became fewer",
-    "fault entitled units became fewer than were lent",
+    "fault entitled units became fewer than were allocated",
     "fault entitled units became more",
     "fault entitlement replaced",
     "fault leader killed",
@@ -77,7 +80,7 @@ const FREQUENT: [&str; 140] = [
     "fault message lost",
     "fault message overtook another",
     "fault message sent twice",
-    "fault nobody elected",
+    "fault no leader elected",
     "fault node applies the log late",
     "fault node back without proof that its predecessor is gone",
     "fault node drained and restarted",
@@ -91,8 +94,8 @@ const FREQUENT: [&str; 140] = [
     "fault partition, engine from node",
     "fault partition, engine from node, one way",
     "fault partition, node from engines",
-    "fault partition, one way, node deaf",
-    "fault partition, one way, node not heard",
+    "fault partition, one way, node can't receive",
+    "fault partition, one way, node can't send",
     "fault partition, site with its engines",
     "fault proposal committed by a later leader",
     "fault proposal lost with its leader",
@@ -106,35 +109,35 @@ const FREQUENT: [&str; 140] = [
     "fault two processes under one node id",
     "fault wall clock stepped back",
     "fault wall clock stepped forward",
-    "freeze refused, a beat came first",
+    "freeze refused, a heartbeat came first",
     "grant given back",
     "granted after waiting",
     "late renewal, nothing extended",
     "leader elected",
-    "leader told that it leads no more",
+    "deposed leader stepped down",
     "lease ended",
     "merge refused",
     "moved units merged",
     "moves forgotten",
-    "node left alone",
+    "node marked as isolated",
     "nothing to draw",
-    "opening held off by another process of the node",
-    "opening refused",
+    "lease opening blocked by a competing process",
+    "lease opening refused",
     "operation refused",
     "process started again",
-    "reclaim of a call of which a lone node may lend a part",
-    "reclaim of what a lone node may lend",
-    "reclaim while it lives",
+    "reclaim of a checkout whose units are partly withheld",
+    "reclaim of a checkout whose units are all withheld",
+    "reclaim from a node with a live lease",
     "renewal failed: a message between nodes was lost",
     "renewal failed: a node applied the log late",
     "renewal failed: its message was late",
     "renewal failed: its message was lost",
     "renewal failed: its node lived, could not be reached, and no unit was free",
-    "renewal failed: no leader had a majority",
+    "renewal failed: no leader had a quorum",
     "renewal failed: the engine was cut off from the node",
-    "renewal failed: a node that nobody could ask might lend its units, and no unit was free",
-    "renewal failed: the log stood still",
-    "renewal failed: the node had not heard of the leader",
+    "renewal failed: an unreachable node might grant its units, and no unit was free",
+    "renewal failed: commits were stalled",
+    "renewal failed: the node did not know the leader",
     "renewal failed: the node was cut off from the leader",
     "renewal failed: the node was down",
     "renewal failed: the node was fenced, or not admitted yet",
@@ -143,9 +146,9 @@ const FREQUENT: [&str; 140] = [
     "renewal failed: two processes ran under one node id",
     "renewed",
     "snapshot installed",
-    "steward started",
+    "allocator started",
     "units drawn",
-    "units put where their home is",
+    "units preallocated at their home site",
     "units recalled",
     "units returned",
     "wait of longer than half a lifetime",
@@ -160,8 +163,8 @@ const RARE: [&str; 9] = [
     "renewal failed: its wall clock was set",
     "renewal failed: the engine showed a forged receipt",
     "renewal failed: the lease of its node had just ended",
-    "renewal failed: the network was slower than a claim allows",
-    "somebody passed over by one at another node",
+    "renewal failed: the network was too slow for a checkout move",
+    "request overtaken by one at another node",
 ];
 
 /// Kinds that need as many seeds as `make sim` runs.
@@ -173,71 +176,72 @@ const RAREST: [&str; 5] = [
     "renewal failed: the checkout was moving between nodes",
 ];
 
-/// Kinds that need not occur. The same holds for each reason of [`FAILURE_EXPLANATIONS`] why a renewal failed or
-/// a call was lost.
+/// Kinds that need not occur. The same holds for "renewal failed: X" and "call lost: X", for each X
+/// of [`FAILURE_EXPLANATIONS`].
 const OPTIONAL_KINDS: [&str; 7] = [
     "a free unit went to a running call",
     "a backup set went on standby while a request waited for it",
     "call lost",
     "call lost: the engine renewed late",
-    "late grant of a request that is asked for again",
+    "late grant of a request that is being retried",
     "reclaim refused: the node sent no heartbeat for longer than a lease: try again after its next heartbeat",
     "units returned that were frozen meanwhile",
 ];
 
-/// Reasons why a renewal may fail.
+/// The faults that `renewal_failures` and `health` accept as the reason of a failed renewal.
 const FAILURE_EXPLANATIONS: [&str; 27] = [
     "a message between nodes was lost",
     "a node applied the log late",
     "its message was late",
     "its message was lost",
     "its node lived, could not be reached, and no unit was free",
-    "its node may lend alone for as long as its autonomy, and no unit was free",
+    "its isolated node may grant for as long as its autonomy, and no unit was free",
     "its units had moved with an older receipt, and no unit was free",
     "its wall clock was set",
-    "messages of before the healing were still on their way",
-    "no leader had a majority",
+    "messages from before the healing were still in flight",
+    "no leader had a quorum",
     "the checkout was moving between nodes",
     "the engine showed a forged receipt",
     "the engine was cut off from the node",
     "the lease of its node had just ended",
-    "a node that nobody could ask might lend its units, and no unit was free",
+    "an unreachable node might grant its units, and no unit was free",
     "its old receipts led from that node to another",
-    "the log stood still",
-    "the network was slower than a claim allows",
-    "the node had not heard of the leader",
+    "commits were stalled",
+    "the network was too slow for a checkout move",
+    "the node did not know the leader",
     "the node was cut off from the leader",
     "the node was down",
     "the node was fenced, or not admitted yet",
     "the node was paused",
     "the node was removed or replaced",
-    "the process before it, not known to be gone, had the lease still",
+    "its predecessor, not known to have ended, still had the lease",
     "two processes ran under one node id",
     "units became free while it was asked",
 ];
 
 /// All known kinds.
 pub(crate) fn known_kinds() -> impl Iterator<Item = String> {
-    let named = REQUIRED_KINDS.into_iter().flat_map(|(_, kinds)| kinds).chain(&OPTIONAL_KINDS);
-    let named = named.map(|kind| (*kind).to_owned());
-    let excused =
-        |outcome: &'static str| FAILURE_EXPLANATIONS.map(|excuse| format!("{outcome}: {excuse}"));
-    named.chain(excused("renewal failed")).chain(excused("call lost"))
+    let listed = REQUIRED_KINDS.into_iter().flat_map(|(_, kinds)| kinds).chain(&OPTIONAL_KINDS);
+    let listed = listed.map(|kind| (*kind).to_owned());
+    let with_explanations = |outcome: &'static str| {
+        FAILURE_EXPLANATIONS.map(|explanation| format!("{outcome}: {explanation}"))
+    };
+    listed.chain(with_explanations("renewal failed")).chain(with_explanations("call lost"))
 }
 
-/// Kinds that should have occurred in as many seeds as these, and did not.
+/// Kinds that should have occurred in a run with this many seeds, and did not.
 #[must_use]
 pub fn missing_kinds(summary: &SeedsSummary) -> Vec<&'static str> {
-    let expected = REQUIRED_KINDS.into_iter().filter(|(seeds, _)| *seeds <= summary.seeds);
+    let expected = REQUIRED_KINDS.into_iter().filter(|(min_seeds, _)| *min_seeds <= summary.seeds);
     let kinds = expected.flat_map(|(_, kinds)| kinds).copied();
-    kinds.filter(|kind| summary.usage_counts.get(kind) == 0).collect()
+    kinds.filter(|kind| summary.event_counts.get(kind) == 0).collect()
 }
 
 /// Kinds that occurred but are not listed here. They must be listed, so that the results show if
 /// they never occur.
 #[must_use]
 pub fn unknown_kinds(summary: &SeedsSummary) -> Vec<String> {
-    let counted = summary.usage_counts.iter().map(|(what, _)| what);
-    let unknown = counted.filter(|what| known_kinds().all(|kind| kind != *what));
+    let counted = summary.event_counts.iter().map(|(counted_kind, _)| counted_kind);
+    let unknown = counted.filter(|counted_kind| known_kinds().all(|kind| kind != *counted_kind));
     unknown.map(str::to_owned).collect()
 }

@@ -1,6 +1,10 @@
-//! An honest engine. It checks out, renews at a third of the lifetime, moves to another node when
-//! one fails, and checks in. It never uses a unit after the deadline, which it counts from the
-//! moment when it sent its own request.
+//! A simulated engine: a client that needs licenses for its calls. It is a state machine that
+//! cycles through [`EngineStage`]: it checks out units, renews after a third of the lifetime, fails
+//! over to another node when one fails, and checks in. It never uses a unit after the deadline,
+//! which it counts from the moment when it sent its own request.
+//!
+//! This file has the timers and the requests, including some faulty ones. `engine_responses`
+//! handles the responses.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +14,16 @@ use leasehold_core::limits::WAIT_MS_MAX;
 use leasehold_core::time::Moment;
 
 use crate::clock::{LocalClock, MS, SECOND, TrueTime};
-use crate::event::{CallId, EngineIndex, MachineIndex, SimEngineRequest, SimEvent};
+use crate::event::{EngineIndex, MachineIndex, RpcId, SimEngineRequest, SimEvent};
 use crate::mutation::Mutation;
 use crate::network::DeliveryOutcome;
 use crate::plan::{FaultProfile, REQUEST_TIMEOUT};
 use crate::renewal_failures::FailedRenewal;
 use crate::trace::debug_line;
 use crate::world::SimWorld;
+
+/// An index into [`SimEngine::nodes`].
+pub(crate) type NodeSlot = usize;
 
 #[derive(Debug)]
 pub(crate) struct SimEngine {
@@ -26,12 +33,14 @@ pub(crate) struct SimEngine {
     /// For each node: until when the engine avoids it, because it did not answer.
     pub(crate) avoid_until: Vec<Moment>,
     pub(crate) stage: EngineStage,
-    pub(crate) calls: BTreeMap<CallId, EngineCall>,
-    /// Whether the engine gets answers that arrive after the request's deadline.
+    /// The requests for which the engine would still accept a response.
+    pub(crate) rpcs_in_flight: BTreeMap<RpcId, EngineRpc>,
+    /// Whether the engine handles responses that arrive after the request has timed out.
     pub(crate) accepts_late_responses: bool,
     pub(crate) wake_at: Option<TrueTime>,
     /// The last checkout that lapsed. Only the mutation `EngineResurrects` uses it.
     pub(crate) lapsed: Option<LicensedCall>,
+    /// Whether the engine starts no more checkouts of its own.
     pub(crate) is_done: bool,
     /// Whether the engine renews late. It does so until all faults are healed.
     pub(crate) renews_late: bool,
@@ -46,15 +55,20 @@ pub(crate) enum EngineStage {
     Licensed(LicensedCall),
 }
 
+/// A checkout that the engine tries to get, with retries.
 #[derive(Debug)]
 pub(crate) struct CheckoutAttempt {
     pub(crate) item: CheckoutItem,
-    pub(crate) node: usize,
+    pub(crate) node: NodeSlot,
+    /// When the engine sends the next request.
     pub(crate) try_at: Moment,
+    /// When the engine gives up.
     pub(crate) deadline: Moment,
-    pub(crate) call: Option<CallId>,
+    /// The request in flight, if any.
+    pub(crate) rpc_id: Option<RpcId>,
 }
 
+/// A running call, and the checkout that licenses it.
 #[derive(Clone, Debug)]
 pub(crate) struct LicensedCall {
     pub(crate) receipt: Vec<u8>,
@@ -62,7 +76,7 @@ pub(crate) struct LicensedCall {
     pub(crate) earlier_receipts: Vec<Vec<u8>>,
     /// The units of the receipt. A real engine can't read them.
     pub(crate) units: BTreeMap<PoolId, u64>,
-    pub(crate) node: usize,
+    pub(crate) node: NodeSlot,
     /// When the engine sent the newest request that was granted or renewed.
     pub(crate) sent: Moment,
     pub(crate) valid_until: Moment,
@@ -71,27 +85,32 @@ pub(crate) struct LicensedCall {
     pub(crate) renew_at: Moment,
     /// Whether the current renewal is later than after a third of the lifetime.
     pub(crate) is_late: bool,
-    pub(crate) call: Option<CallId>,
+    /// The renewal in flight, if any.
+    pub(crate) rpc_id: Option<RpcId>,
+    /// When the call ends, so that the engine checks in.
     pub(crate) ends_at: TrueTime,
     /// Failed renewals since the last success.
     pub(crate) failed_renewals: Vec<FailedRenewal>,
 }
 
+/// A request that an engine has sent.
 #[derive(Clone, Debug)]
-pub(crate) struct EngineCall {
+pub(crate) struct EngineRpc {
+    /// When it was sent, on the engine's clock.
     pub(crate) sent: Moment,
-    pub(crate) node: usize,
-    pub(crate) kind: CallKind,
+    pub(crate) node: NodeSlot,
+    pub(crate) kind: RpcKind,
     pub(crate) has_timed_out: bool,
     /// The machine that the request went to, and when it was sent in true time.
     pub(crate) machine: MachineIndex,
     pub(crate) sent_at: TrueTime,
     pub(crate) delivery: DeliveryOutcome,
+    /// Whether the engine has corrupted the receipt on purpose.
     pub(crate) is_forged: bool,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum CallKind {
+pub(crate) enum RpcKind {
     Checkout { request: RequestId },
     Renew { receipt: Vec<u8> },
     Checkin { receipt: Vec<u8>, tries: u32 },
@@ -108,14 +127,14 @@ const MAX_CHECKIN_ATTEMPTS: u32 = 4;
 impl SimEngine {
     /// The node to ask after `node`: the next one that the engine does not avoid. If it avoids all,
     /// simply the next one.
-    pub(crate) fn node_after(&self, node: usize, moment: Moment) -> usize {
+    pub(crate) fn node_after(&self, node: NodeSlot, moment: Moment) -> NodeSlot {
         let count = self.nodes.len();
-        let others = (1..=count).map(|step| (node + step) % count);
+        let mut others = (1..=count).map(|step| (node + step) % count);
         let next = (node + 1) % count;
-        others.into_iter().find(|other| self.avoid_until[*other] <= moment).unwrap_or(next)
+        others.find(|other| self.avoid_until[*other] <= moment).unwrap_or(next)
     }
 
-    pub(crate) fn avoid(&mut self, node: usize, moment: Moment) {
+    pub(crate) fn avoid(&mut self, node: NodeSlot, moment: Moment) {
         self.avoid_until[node] = moment + AVOID_MS;
     }
 }
@@ -125,31 +144,39 @@ impl SimWorld {
         self.engines[engine].clock.moment(self.now)
     }
 
+    /// Takes the step that is due in the engine's stage, if any.
     pub(crate) fn on_engine_wake(&mut self, engine: EngineIndex) {
-        let woken = &mut self.engines[engine];
-        if woken.wake_at.is_some_and(|at| at > self.now) {
+        let state = &mut self.engines[engine];
+        if state.wake_at.is_some_and(|at| at > self.now) {
+            // This event is stale: the timer was set again after it was scheduled.
             return;
         }
-        woken.wake_at = None;
-        let moment = woken.clock.moment(self.now);
+        state.wake_at = None;
+        let moment = state.clock.moment(self.now);
         match &self.engines[engine].stage {
             EngineStage::Idle { until } if *until <= self.now && !self.engines[engine].is_done => {
                 self.start_random_checkout(engine);
             }
             EngineStage::Idle { .. } => {}
-            EngineStage::Requesting(asking) if asking.deadline <= moment => {
-                self.usage_counts.count("checkout given up");
+            EngineStage::Requesting(attempt) if attempt.deadline <= moment => {
+                self.event_counts.count("checkout given up");
                 self.become_idle(engine);
             }
-            EngineStage::Requesting(asking) if asking.call.is_none() && asking.try_at <= moment => {
+            EngineStage::Requesting(attempt)
+                if attempt.rpc_id.is_none() && attempt.try_at <= moment =>
+            {
                 self.send_checkout(engine);
             }
             EngineStage::Requesting(_) => {}
-            EngineStage::Licensed(held) if held.valid_until <= moment => {
+            EngineStage::Licensed(licensed) if licensed.valid_until <= moment => {
                 self.lapse(engine, "in time")
             }
-            EngineStage::Licensed(held) if held.ends_at <= self.now => self.end_call(engine),
-            EngineStage::Licensed(held) if held.call.is_none() && held.renew_at <= moment => {
+            EngineStage::Licensed(licensed) if licensed.ends_at <= self.now => {
+                self.end_call(engine)
+            }
+            EngineStage::Licensed(licensed)
+                if licensed.rpc_id.is_none() && licensed.renew_at <= moment =>
+            {
                 self.send_renewal(engine);
             }
             EngineStage::Licensed(_) => {}
@@ -157,25 +184,31 @@ impl SimWorld {
         self.set_engine_wake(engine);
     }
 
+    /// Schedules the engine's next step, unless an earlier wake is pending.
     pub(crate) fn set_engine_wake(&mut self, engine: EngineIndex) {
         let now = self.now;
-        let set = &mut self.engines[engine];
-        let clock = &set.clock;
-        let at = match &set.stage {
-            EngineStage::Idle { .. } if set.is_done => return,
+        let state = &mut self.engines[engine];
+        let clock = &state.clock;
+        let at = match &state.stage {
+            EngineStage::Idle { .. } if state.is_done => return,
             EngineStage::Idle { until } => *until,
-            EngineStage::Requesting(asking) => {
-                let try_at = if asking.call.is_none() { asking.try_at } else { asking.deadline };
-                clock.true_time_of(try_at.min(asking.deadline), now)
+            EngineStage::Requesting(attempt) => {
+                let try_at =
+                    if attempt.rpc_id.is_none() { attempt.try_at } else { attempt.deadline };
+                clock.true_time_of(try_at.min(attempt.deadline), now)
             }
-            EngineStage::Licensed(held) => {
-                let try_at = if held.call.is_none() { held.renew_at } else { held.valid_until };
-                clock.true_time_of(try_at.min(held.valid_until), now).min(held.ends_at)
+            EngineStage::Licensed(licensed) => {
+                let try_at = if licensed.rpc_id.is_none() {
+                    licensed.renew_at
+                } else {
+                    licensed.valid_until
+                };
+                clock.true_time_of(try_at.min(licensed.valid_until), now).min(licensed.ends_at)
             }
         };
         let at = at.max(now + MS / 4);
-        if set.wake_at.is_none_or(|set_at| set_at <= now || set_at > at) {
-            set.wake_at = Some(at);
+        if state.wake_at.is_none_or(|pending| pending <= now || pending > at) {
+            state.wake_at = Some(at);
             self.queue.push(at, SimEvent::EngineWake { engine });
         }
     }
@@ -186,116 +219,128 @@ impl SimWorld {
         self.engines[engine].stage = EngineStage::Idle { until };
     }
 
+    /// Requests up to three features. A few requests are for features or builds that must be
+    /// denied.
     fn start_random_checkout(&mut self, engine: EngineIndex) {
         let features = self.features.clone();
         let mut lines: Vec<FeatureUnits> = Vec::new();
         for _ in 0..self.rng.between(1, 3) {
             let mut feature = &features[self.rng.index(features.len())];
-            if self.rng.chance(20) {
+            if self.rng.chance_per_mille(20) {
                 feature = &self.denied_features[self.rng.index(self.denied_features.len())];
             }
             if lines.iter().all(|line| line.feature != *feature) {
-                let units = if self.rng.chance(150) { 2 } else { 1 };
+                let units = if self.rng.chance_per_mille(150) { 2 } else { 1 };
                 lines.push(FeatureUnits { feature: feature.clone(), units });
             }
         }
-        let waits = self.plan.profile == FaultProfile::LongPartitions || self.rng.chance(500);
-        let mut wait_ms = if waits { self.rng.below(1_500) } else { 0 };
+        let may_wait =
+            self.plan.profile == FaultProfile::LongPartitions || self.rng.chance_per_mille(500);
+        let mut wait_ms = if may_wait { self.rng.below(1_500) } else { 0 };
         // The wait must end before all faults are healed. Otherwise the units would be in use when
         // the final check expects them to be free.
-        let longest_ms = (self.plan.heal_at.saturating_sub(self.now) / MS).min(WAIT_MS_MAX);
-        let half_ms = self.plan.timings.checkout_ttl_ms / 2;
+        let max_wait_ms = (self.plan.heal_at.saturating_sub(self.now) / MS).min(WAIT_MS_MAX);
+        let half_ttl_ms = self.plan.timings.checkout_ttl_ms / 2;
         if self.plan.profile == FaultProfile::Overlapping
-            && longest_ms > half_ms
-            && self.rng.chance(30)
+            && max_wait_ms > half_ttl_ms
+            && self.rng.chance_per_mille(30)
         {
-            self.usage_counts.count("wait of longer than half a lifetime");
-            wait_ms = self.rng.between(half_ms, longest_ms);
+            self.event_counts.count("wait of longer than half a lifetime");
+            wait_ms = self.rng.between(half_ttl_ms, max_wait_ms);
         }
-        if self.rng.chance(100) {
-            wait_ms = self.rng.between(1_500, 9_000).min(longest_ms);
+        if self.rng.chance_per_mille(100) {
+            wait_ms = self.rng.between(1_500, 9_000).min(max_wait_ms);
         }
-        let engine_build = self.rng.chance(10).then_some(self.unmaintained_build);
+        let engine_build = self.rng.chance_per_mille(10).then_some(self.unmaintained_build);
         let request = RequestId(self.rng.bytes16());
         let client = ClientId(engine as u64);
         let item = CheckoutItem { request, client, lines, wait_ms, engine_build };
         self.start_checkout(engine, item, 0);
     }
 
-    pub(crate) fn start_checkout(&mut self, engine: EngineIndex, item: CheckoutItem, node: usize) {
+    pub(crate) fn start_checkout(
+        &mut self,
+        engine: EngineIndex,
+        item: CheckoutItem,
+        node: NodeSlot,
+    ) {
         let moment = self.engine_moment(engine);
         let give_up_at = moment + item.wait_ms + CHECKOUT_TIMEOUT_MS;
-        let asking =
-            CheckoutAttempt { item, node, try_at: moment, deadline: give_up_at, call: None };
-        self.engines[engine].stage = EngineStage::Requesting(asking);
+        let attempt =
+            CheckoutAttempt { item, node, try_at: moment, deadline: give_up_at, rpc_id: None };
+        self.engines[engine].stage = EngineStage::Requesting(attempt);
         self.send_checkout(engine);
     }
 
     fn send_checkout(&mut self, engine: EngineIndex) {
-        let EngineStage::Requesting(asking) = &self.engines[engine].stage else { return };
-        let (mut item, node) = (asking.item.clone(), asking.node);
+        let EngineStage::Requesting(attempt) = &self.engines[engine].stage else { return };
+        let mut item = attempt.item.clone();
+        let node = attempt.node;
         if !self.is_healed {
             // Some engines are careless: they use a request id twice, or ask for no feature.
             match self.rng.below(200) {
                 0..=2 => {
-                    self.usage_counts.count("fault request id may be used twice");
+                    self.event_counts.count("fault request id may be used twice");
                     item.lines[0].units += 1;
                 }
                 3 => {
-                    self.usage_counts.count("fault request for nothing");
+                    self.event_counts.count("fault request for nothing");
                     item.lines.clear();
                 }
                 _ => {}
             }
         }
         let wait = item.wait_ms * MS;
-        let kind = CallKind::Checkout { request: item.request };
-        let call = self.send_engine_request(
+        let kind = RpcKind::Checkout { request: item.request };
+        let rpc_id = self.send_engine_request(
             engine,
             node,
             kind,
             SimEngineRequest::Checkout(item),
             REQUEST_TIMEOUT + wait,
         );
-        if let EngineStage::Requesting(asking) = &mut self.engines[engine].stage {
-            asking.call = Some(call);
+        if let EngineStage::Requesting(attempt) = &mut self.engines[engine].stage {
+            attempt.rpc_id = Some(rpc_id);
         }
     }
 
     fn send_renewal(&mut self, engine: EngineIndex) {
         let moment = self.engine_moment(engine);
-        let EngineStage::Licensed(held) = &self.engines[engine].stage else { return };
-        let (mut receipt, node) = (held.receipt.clone(), held.node);
-        let age_ms = moment.since(held.sent);
-        let kind = CallKind::Renew { receipt: receipt.clone() };
-        let is_forged =
-            !self.is_healed && self.plan.profile == FaultProfile::Overlapping && self.rng.chance(3);
+        let EngineStage::Licensed(licensed) = &self.engines[engine].stage else { return };
+        let mut receipt = licensed.receipt.clone();
+        let node = licensed.node;
+        let age_ms = moment.since(licensed.sent);
+        let kind = RpcKind::Renew { receipt: receipt.clone() };
+        let is_forged = !self.is_healed
+            && self.plan.profile == FaultProfile::Overlapping
+            && self.rng.chance_per_mille(3);
         if is_forged {
-            self.usage_counts.count("fault receipt forged");
+            self.event_counts.count("fault receipt forged");
             let last = receipt.len() - 1;
             receipt[last] ^= 1;
         }
-        let asked = SimEngineRequest::Renew { receipt, age_ms };
-        let call = self.send_engine_request(engine, node, kind, asked, REQUEST_TIMEOUT);
-        if let Some(call) = self.engines[engine].calls.get_mut(&call) {
-            call.is_forged = is_forged;
+        let request = SimEngineRequest::Renew { receipt, age_ms };
+        let rpc_id = self.send_engine_request(engine, node, kind, request, REQUEST_TIMEOUT);
+        if let Some(rpc) = self.engines[engine].rpcs_in_flight.get_mut(&rpc_id) {
+            rpc.is_forged = is_forged;
         }
-        if let EngineStage::Licensed(held) = &mut self.engines[engine].stage {
-            held.call = Some(call);
+        if let EngineStage::Licensed(licensed) = &mut self.engines[engine].stage {
+            licensed.rpc_id = Some(rpc_id);
         }
     }
 
+    /// Sends a check-in, unless too many attempts have failed. `tries` is their number so far.
     pub(crate) fn check_in(
         &mut self,
         engine: EngineIndex,
         receipt: Vec<u8>,
-        node: usize,
+        node: NodeSlot,
         tries: u32,
     ) {
         if tries >= MAX_CHECKIN_ATTEMPTS {
             return;
         }
-        let kind = CallKind::Checkin { receipt: receipt.clone(), tries };
+        let kind = RpcKind::Checkin { receipt: receipt.clone(), tries };
         self.send_engine_request(
             engine,
             node,
@@ -308,18 +353,18 @@ impl SimWorld {
     fn send_engine_request(
         &mut self,
         engine: EngineIndex,
-        node: usize,
-        kind: CallKind,
-        asked: SimEngineRequest,
-        deadline: TrueTime,
-    ) -> CallId {
-        let call = self.next_call_id();
-        let at = self.engines[engine].nodes[node];
+        node: NodeSlot,
+        kind: RpcKind,
+        request: SimEngineRequest,
+        timeout: TrueTime,
+    ) -> RpcId {
+        let rpc_id = self.next_rpc_id();
+        let node_id = self.engines[engine].nodes[node];
         self.trace(|| {
-            format!("engine {engine} asks node {at}, call {call}: {}", debug_line(&asked))
+            format!("engine {engine} asks node {node_id}, call {rpc_id}: {}", debug_line(&request))
         });
         let machine = self.machine_for(engine, node);
-        let made = EngineCall {
+        let rpc = EngineRpc {
             sent: self.engine_moment(engine),
             node,
             kind,
@@ -329,61 +374,62 @@ impl SimWorld {
             delivery: DeliveryOutcome::Delivered,
             is_forged: false,
         };
-        self.engines[engine].calls.insert(call, made);
-        self.queue.push(self.now + deadline, SimEvent::EngineTimeout { engine, call });
-        self.send_to_machine(engine, machine, call, asked);
-        call
+        self.engines[engine].rpcs_in_flight.insert(rpc_id, rpc);
+        self.queue.push(self.now + timeout, SimEvent::EngineTimeout { engine, rpc_id });
+        self.send_to_machine(engine, machine, rpc_id, request);
+        rpc_id
     }
 
-    /// Ends the call of this checkout, and checks in. Some engines fail to check in, or do it twice
-    /// or at another node.
+    /// Ends the engine's call, and checks in. Sometimes the engine fails to check in, or does it
+    /// twice or at another node.
     fn end_call(&mut self, engine: EngineIndex) {
         let idle = EngineStage::Idle { until: self.now + self.rng.below(SECOND) };
-        let EngineStage::Licensed(held) = std::mem::replace(&mut self.engines[engine].stage, idle)
+        let EngineStage::Licensed(licensed) =
+            std::mem::replace(&mut self.engines[engine].stage, idle)
         else {
             return;
         };
         self.trace(|| format!("engine {engine} ends its call"));
         match self.rng.below(20) {
-            0 => self.usage_counts.count("fault engine gone without check-in"),
+            0 => self.event_counts.count("fault engine gone without check-in"),
             1 => {
-                self.usage_counts.count("fault check-in sent twice");
-                self.check_in(engine, held.receipt.clone(), held.node, 0);
-                self.check_in(engine, held.receipt, held.node, 0);
+                self.event_counts.count("fault check-in sent twice");
+                self.check_in(engine, licensed.receipt.clone(), licensed.node, 0);
+                self.check_in(engine, licensed.receipt, licensed.node, 0);
             }
             2 => {
-                self.usage_counts.count("fault check-in at another node");
-                let other = (held.node + 1) % self.engines[engine].nodes.len();
-                self.check_in(engine, held.receipt, other, 0);
+                self.event_counts.count("fault check-in at another node");
+                let other = (licensed.node + 1) % self.engines[engine].nodes.len();
+                self.check_in(engine, licensed.receipt, other, 0);
             }
-            _ => self.check_in(engine, held.receipt, held.node, 0),
+            _ => self.check_in(engine, licensed.receipt, licensed.node, 0),
         }
     }
 
     /// Restarts an engine. It forgets its checkout and its requests, so it ignores the answers.
     pub(crate) fn crash_engine(&mut self, engine: EngineIndex) {
-        let name = match &self.engines[engine].stage {
+        let kind = match &self.engines[engine].stage {
             EngineStage::Idle { .. } => "fault engine crashed, idle",
-            EngineStage::Requesting(_) => "fault engine crashed, asking",
+            EngineStage::Requesting(_) => "fault engine crashed, requesting",
             EngineStage::Licensed(_) => "fault engine crashed, in a call",
         };
-        self.usage_counts.count(name);
-        self.engines[engine].calls.clear();
+        self.event_counts.count(kind);
+        self.engines[engine].rpcs_in_flight.clear();
         self.become_idle(engine);
         self.set_engine_wake(engine);
     }
 
-    /// Handles a license that ends during a call. That counts as a lost call.
+    /// Handles a checkout that ends while its call is still running. That counts as a lost call.
     pub(crate) fn lapse(&mut self, engine: EngineIndex, cause: &str) {
-        let EngineStage::Licensed(held) = &self.engines[engine].stage else { return };
-        let held = held.clone();
+        let EngineStage::Licensed(licensed) = &self.engines[engine].stage else { return };
+        let licensed = licensed.clone();
         self.trace(|| format!("engine {engine} lost its call: {cause}"));
-        self.record_lost_call(engine, &held, cause);
+        self.record_lost_call(engine, &licensed, cause);
         let until = self.now + self.rng.below(SECOND);
         self.engines[engine].stage = EngineStage::Idle { until };
-        self.check_in(engine, held.receipt.clone(), held.node, 0);
+        self.check_in(engine, licensed.receipt.clone(), licensed.node, 0);
         if self.mutation == Some(Mutation::EngineResurrects) {
-            self.engines[engine].lapsed = Some(held);
+            self.engines[engine].lapsed = Some(licensed);
         }
     }
 }

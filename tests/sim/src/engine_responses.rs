@@ -1,4 +1,7 @@
-//! How an engine handles the answer to a request, or the end of its wait for one.
+//! How a simulated engine (a client that checks out licenses for its calls) handles responses and
+//! timeouts: it starts or extends its call, retries, or fails over to another node. Responses may
+//! be late, duplicated or out of order, so each handler first finds out whether the engine still
+//! needs this one. `engine` has the engine's state, and sends the requests.
 
 use std::collections::BTreeMap;
 
@@ -7,15 +10,15 @@ use leasehold_core::id::{PoolId, RequestId};
 use leasehold_core::time::{ENGINE_DRIFT_PPM, Moment, shorten_for_drift};
 
 use crate::clock::{MS, TrueTime};
-use crate::engine::{CallKind, EngineCall, EngineStage, LicensedCall};
-use crate::event::{CallId, EngineIndex, SimEngineResponse};
+use crate::engine::{EngineRpc, EngineStage, LicensedCall, NodeSlot, RpcKind};
+use crate::event::{EngineIndex, MachineIndex, RpcId, SimEngineResponse};
 use crate::mutation::Mutation;
 use crate::network::DeliveryOutcome;
 use crate::plan::FaultProfile;
 use crate::trace::debug_line;
 use crate::world::SimWorld;
 
-/// The pause before the next attempt, if a node denied the request or no process was listening.
+/// The pause before a retry.
 const RETRY_DELAY_MS: u64 = 60;
 const NO_ANSWER: &str = "no answer";
 const CONNECTION_REFUSED: &str = "nobody there";
@@ -23,67 +26,67 @@ const CONNECTION_REFUSED: &str = "nobody there";
 const FOREVER: TrueTime = TrueTime::MAX / 2;
 
 impl SimWorld {
-    pub(crate) fn on_engine_timeout(&mut self, engine: EngineIndex, call: CallId) {
-        let takes_late_answers = self.engines[engine].accepts_late_responses;
-        let Some(ended) = self.engines[engine].calls.get_mut(&call) else { return };
-        if ended.has_timed_out {
+    pub(crate) fn on_engine_timeout(&mut self, engine: EngineIndex, rpc_id: RpcId) {
+        let accepts_late_responses = self.engines[engine].accepts_late_responses;
+        let Some(rpc) = self.engines[engine].rpcs_in_flight.get_mut(&rpc_id) else { return };
+        if rpc.has_timed_out {
             return;
         }
-        ended.has_timed_out = true;
-        let ended = ended.clone();
-        if !takes_late_answers {
-            self.engines[engine].calls.remove(&call);
+        rpc.has_timed_out = true;
+        let rpc = rpc.clone();
+        if !accepts_late_responses {
+            self.engines[engine].rpcs_in_flight.remove(&rpc_id);
         }
-        self.on_request_failed(engine, call, &ended, NO_ANSWER);
+        self.on_request_failed(engine, rpc_id, &rpc, NO_ANSWER);
         self.set_engine_wake(engine);
     }
 
     pub(crate) fn on_engine_response(
         &mut self,
         engine: EngineIndex,
-        call: CallId,
-        reply: SimEngineResponse,
+        rpc_id: RpcId,
+        response: SimEngineResponse,
     ) {
         // A request may be answered twice. The first answer removes it, and the second one is
         // ignored.
-        let Some(ended) = self.engines[engine].calls.remove(&call) else {
-            self.record_abandoned_grant(&reply);
+        let Some(rpc) = self.engines[engine].rpcs_in_flight.remove(&rpc_id) else {
+            self.record_abandoned_grant(&response);
             return;
         };
-        self.trace(|| format!("engine {engine} hears on call {call}: {}", debug_line(&reply)));
-        match (&ended.kind, reply) {
+        self.trace(|| format!("engine {engine} hears on call {rpc_id}: {}", debug_line(&response)));
+        match (&rpc.kind, response) {
             (_, SimEngineResponse::Refused) => {
-                self.on_request_failed(engine, call, &ended, CONNECTION_REFUSED)
+                self.on_request_failed(engine, rpc_id, &rpc, CONNECTION_REFUSED)
             }
             (
-                CallKind::Checkout { request },
+                RpcKind::Checkout { request },
                 SimEngineResponse::Granted { receipt, valid_for_ms },
             ) => {
-                self.on_granted(engine, call, &ended, *request, receipt, valid_for_ms);
+                self.on_granted(engine, rpc_id, &rpc, *request, receipt, valid_for_ms);
             }
             (
-                CallKind::Renew { receipt: shown },
+                RpcKind::Renew { receipt: sent_receipt },
                 SimEngineResponse::Renewed { receipt, valid_for_ms },
             ) => {
-                self.on_renewed(engine, call, &ended, shown, receipt, valid_for_ms);
+                self.on_renewed(engine, rpc_id, &rpc, sent_receipt, receipt, valid_for_ms);
             }
-            (CallKind::Checkout { .. }, SimEngineResponse::Denied(denial)) => {
+            (RpcKind::Checkout { .. }, SimEngineResponse::Denied(denial)) => {
                 if denial.reason == DenialKind::Exhausted {
-                    self.check_exhausted_denial(engine, call, &ended);
+                    self.check_exhausted_denial(engine, rpc_id, &rpc);
                 }
-                self.on_checkout_denied(engine, call, ended.node, &denial);
+                self.on_checkout_denied(engine, rpc_id, rpc.node, &denial);
             }
-            (CallKind::Renew { .. }, SimEngineResponse::Denied(denial)) => {
-                self.check_current_renewal_failure(engine, call, &ended, denial.reason.as_str());
-                self.on_renewal_denied(engine, call, ended.node, &denial);
+            (RpcKind::Renew { .. }, SimEngineResponse::Denied(denial)) => {
+                self.check_current_renewal_failure(engine, rpc_id, &rpc, denial.reason.as_str());
+                self.on_renewal_denied(engine, rpc_id, rpc.node, &denial);
             }
-            (CallKind::Checkin { .. }, SimEngineResponse::Denied(denial))
+            (RpcKind::Checkin { .. }, SimEngineResponse::Denied(denial))
                 if denial.retry_after_ms > 0 =>
             {
-                self.on_request_failed(engine, call, &ended, "not now");
+                self.on_request_failed(engine, rpc_id, &rpc, "not now");
             }
             (
-                CallKind::Checkout { .. } | CallKind::Renew { .. } | CallKind::Checkin { .. },
+                RpcKind::Checkout { .. } | RpcKind::Renew { .. } | RpcKind::Checkin { .. },
                 SimEngineResponse::Granted { .. }
                 | SimEngineResponse::Renewed { .. }
                 | SimEngineResponse::Accepted
@@ -93,9 +96,10 @@ impl SimWorld {
         self.set_engine_wake(engine);
     }
 
-    /// Notes a grant that no engine uses or gives back. Its units stay in use until it has expired.
-    fn record_abandoned_grant(&mut self, reply: &SimEngineResponse) {
-        if matches!(reply, SimEngineResponse::Granted { .. }) {
+    /// Records a grant that no engine uses or checks in. Its units stay in use until it has
+    /// expired, so the final check must wait for that.
+    fn record_abandoned_grant(&mut self, response: &SimEngineResponse) {
+        if matches!(response, SimEngineResponse::Granted { .. }) {
             self.grant_abandoned_at = self.now;
         }
     }
@@ -104,53 +108,55 @@ impl SimWorld {
     fn check_current_renewal_failure(
         &mut self,
         engine: EngineIndex,
-        call: CallId,
-        at: &EngineCall,
-        said: &str,
+        rpc_id: RpcId,
+        rpc: &EngineRpc,
+        failure: &str,
     ) {
         let moment = self.engine_moment(engine);
-        if let EngineStage::Licensed(held) = &self.engines[engine].stage
-            && held.call == Some(call)
-            && moment < held.valid_until
+        if let EngineStage::Licensed(licensed) = &self.engines[engine].stage
+            && licensed.rpc_id == Some(rpc_id)
+            && moment < licensed.valid_until
         {
-            self.check_failed_renewal(engine, at, said);
+            self.check_failed_renewal(engine, rpc, failure);
         }
     }
 
+    /// Retries a request that timed out or was refused. A renewal or check-in goes to the next
+    /// node. A checkout goes to the same node in half of the cases.
     fn on_request_failed(
         &mut self,
         engine: EngineIndex,
-        call: CallId,
-        ended: &EngineCall,
-        why: &str,
+        rpc_id: RpcId,
+        rpc: &EngineRpc,
+        failure: &str,
     ) {
         let moment = self.engine_moment(engine);
-        self.check_current_renewal_failure(engine, call, ended, why);
-        if why == NO_ANSWER || why == CONNECTION_REFUSED {
-            self.engines[engine].avoid(ended.node, moment);
+        self.check_current_renewal_failure(engine, rpc_id, rpc, failure);
+        if failure == NO_ANSWER || failure == CONNECTION_REFUSED {
+            self.engines[engine].avoid(rpc.node, moment);
         }
-        let next = self.engines[engine].node_after(ended.node, moment);
-        let is_loyal = self.rng.chance(500);
+        let next_node = self.engines[engine].node_after(rpc.node, moment);
+        let retries_same_node = self.rng.chance_per_mille(500);
         match &mut self.engines[engine].stage {
-            EngineStage::Requesting(asking) if asking.call == Some(call) => {
-                asking.call = None;
-                if is_loyal {
-                    self.usage_counts.count("fault checkout asked for again at the same node");
+            EngineStage::Requesting(attempt) if attempt.rpc_id == Some(rpc_id) => {
+                attempt.rpc_id = None;
+                if retries_same_node {
+                    self.event_counts.count("fault checkout retried at the same node");
                 } else {
-                    self.usage_counts.count("fault checkout asked for again at another node");
-                    asking.node = next;
+                    self.event_counts.count("fault checkout retried at another node");
+                    attempt.node = next_node;
                 }
-                asking.try_at = moment + RETRY_DELAY_MS;
+                attempt.try_at = moment + RETRY_DELAY_MS;
             }
-            EngineStage::Licensed(held) if held.call == Some(call) => {
-                held.call = None;
-                held.node = next;
-                held.renew_at = moment + RETRY_DELAY_MS;
+            EngineStage::Licensed(licensed) if licensed.rpc_id == Some(rpc_id) => {
+                licensed.rpc_id = None;
+                licensed.node = next_node;
+                licensed.renew_at = moment + RETRY_DELAY_MS;
             }
             EngineStage::Idle { .. } | EngineStage::Requesting(_) | EngineStage::Licensed(_) => {}
         }
-        if let CallKind::Checkin { receipt, tries } = &ended.kind {
-            self.check_in(engine, receipt.clone(), next, tries + 1);
+        if let RpcKind::Checkin { receipt, tries } = &rpc.kind {
+            self.check_in(engine, receipt.clone(), next_node, tries + 1);
         }
     }
 
@@ -168,89 +174,95 @@ impl SimWorld {
     fn on_granted(
         &mut self,
         engine: EngineIndex,
-        call: CallId,
-        ended: &EngineCall,
+        rpc_id: RpcId,
+        rpc: &EngineRpc,
         request: RequestId,
         receipt: Vec<u8>,
         valid_for_ms: u64,
     ) {
         let moment = self.engine_moment(engine);
-        let valid_until = self.license_deadline(engine, ended.sent, valid_for_ms);
+        let valid_until = self.license_deadline(engine, rpc.sent, valid_for_ms);
+        // A grant with most of its TTL left can't expire in transit, unless a fault delayed it.
         let is_fresh = valid_for_ms > self.plan.timings.checkout_ttl_ms / 2;
-        let is_late = valid_until <= moment && ended.delivery == DeliveryOutcome::Delivered;
-        if is_fresh && is_late && self.unready_reason_since(ended.machine, ended.sent_at).is_none()
+        let has_expired = valid_until <= moment && rpc.delivery == DeliveryOutcome::Delivered;
+        if is_fresh && has_expired && self.unready_reason_since(rpc.machine, rpc.sent_at).is_none()
         {
             self.record_violation(format!("engine {engine} got a grant that had already expired"));
         }
         match &self.engines[engine].stage {
-            EngineStage::Requesting(asking)
-                if asking.item.request == request
-                    && (asking.call == Some(call) || ended.has_timed_out)
+            // The engine waits for this grant, and it is still valid.
+            EngineStage::Requesting(attempt)
+                if attempt.item.request == request
+                    && (attempt.rpc_id == Some(rpc_id) || rpc.has_timed_out)
                     && moment < valid_until =>
             {
-                self.become_licensed(engine, ended, receipt, valid_until);
+                self.become_licensed(engine, rpc, receipt, valid_until);
             }
             // This answer is too late. Another attempt is in progress, and will get the same
             // answer.
-            EngineStage::Requesting(asking)
-                if asking.item.request == request
-                    && asking.call.is_some_and(|current| current != call) =>
+            EngineStage::Requesting(attempt)
+                if attempt.item.request == request
+                    && attempt.rpc_id.is_some_and(|current| current != rpc_id) =>
             {
-                self.usage_counts.count("late grant of a request that is asked for again");
+                self.event_counts.count("late grant of a request that is being retried");
             }
             // The engine uses this checkout already. A check-in would end it, wherever it runs by
             // now.
-            EngineStage::Licensed(held)
-                if held.receipt == receipt || held.earlier_receipts.contains(&receipt) => {}
+            EngineStage::Licensed(licensed)
+                if licensed.receipt == receipt || licensed.earlier_receipts.contains(&receipt) => {}
+            // The engine can't use this grant. It usually checks it in, but sometimes abandons it.
             EngineStage::Idle { .. } | EngineStage::Requesting(_) | EngineStage::Licensed(_) => {
-                self.usage_counts.count("grant given back");
-                if let EngineStage::Requesting(asking) = &mut self.engines[engine].stage
-                    && asking.call == Some(call)
+                self.event_counts.count("grant given back");
+                if let EngineStage::Requesting(attempt) = &mut self.engines[engine].stage
+                    && attempt.rpc_id == Some(rpc_id)
                 {
-                    asking.call = None;
-                    asking.item.request = RequestId(self.rng.bytes16());
+                    attempt.rpc_id = None;
+                    // A retry with the same id would get the same grant.
+                    attempt.item.request = RequestId(self.rng.bytes16());
                 }
-                if self.rng.chance(200) {
+                if self.rng.chance_per_mille(200) {
                     self.grant_abandoned_at = self.now;
                 } else {
-                    self.check_in(engine, receipt, ended.node, 0);
+                    self.check_in(engine, receipt, rpc.node, 0);
                 }
             }
         }
     }
 
+    /// Starts a call of random length under a granted checkout.
     fn become_licensed(
         &mut self,
         engine: EngineIndex,
-        ended: &EngineCall,
+        rpc: &EngineRpc,
         receipt: Vec<u8>,
         valid_until: Moment,
     ) {
         let lease = self.plan.timings.lease_ms * MS;
         let units = self.receipt_units(&receipt);
-        let longest = if self.plan.profile == FaultProfile::LongPartitions { 16 } else { 8 };
-        let lasts = self.rng.between(lease / 4, longest * lease);
-        let ends_at = if self.is_healed { FOREVER } else { self.now + lasts };
+        let max_leases = if self.plan.profile == FaultProfile::LongPartitions { 16 } else { 8 };
+        let duration = self.rng.between(lease / 4, max_leases * lease);
+        let ends_at = if self.is_healed { FOREVER } else { self.now + duration };
         self.trace(|| format!("engine {engine} holds {units:?} until {ends_at}"));
-        let (try_at, is_late) = self.next_renewal_at(engine, ended.sent, valid_until);
+        let (renew_at, is_late) = self.next_renewal_at(engine, rpc.sent, valid_until);
         self.engines[engine].stage = EngineStage::Licensed(LicensedCall {
             receipt,
             earlier_receipts: Vec::new(),
             units,
-            node: ended.node,
-            sent: ended.sent,
+            node: rpc.node,
+            sent: rpc.sent,
             valid_until,
             valid_until_true: self.engines[engine].clock.true_time_of(valid_until, self.now),
-            renew_at: try_at,
+            renew_at,
             is_late,
-            call: None,
+            rpc_id: None,
             ends_at,
             failed_renewals: Vec::new(),
         });
-        self.usage_counts.count("call begun");
+        self.event_counts.count("call begun");
         self.check_units();
     }
 
+    /// The units of each pool that a receipt names. Empty if the receipt is invalid.
     pub(crate) fn receipt_units(&self, receipt: &[u8]) -> BTreeMap<PoolId, u64> {
         let mut units = BTreeMap::new();
         if let Ok(receipt) = self.receipt_keys.open(receipt) {
@@ -261,58 +273,69 @@ impl SimWorld {
         units
     }
 
+    /// Handles a successful renewal of the receipt `sent_receipt`. `new_receipt` replaces it, if
+    /// the node has issued a new one.
     fn on_renewed(
         &mut self,
         engine: EngineIndex,
-        call: CallId,
-        ended: &EngineCall,
-        shown: &[u8],
-        receipt: Option<Vec<u8>>,
+        rpc_id: RpcId,
+        rpc: &EngineRpc,
+        sent_receipt: &[u8],
+        new_receipt: Option<Vec<u8>>,
         valid_for_ms: u64,
     ) {
-        self.revive(engine, shown);
+        self.revive(engine, sent_receipt);
         let moment = self.engine_moment(engine);
-        let promised = self.license_deadline(engine, ended.sent, valid_for_ms);
-        let units = receipt.as_ref().map(|receipt| self.receipt_units(receipt));
-        let node = ended.node;
-        let (try_at, is_late) = match &self.engines[engine].stage {
-            EngineStage::Licensed(held) => {
-                let (sent, until) = (held.sent.max(ended.sent), held.valid_until.max(promised));
+        let new_deadline = self.license_deadline(engine, rpc.sent, valid_for_ms);
+        let units = new_receipt.as_ref().map(|receipt| self.receipt_units(receipt));
+        let node = rpc.node;
+        let (renew_at, is_late) = match &self.engines[engine].stage {
+            EngineStage::Licensed(licensed) => {
+                let sent = licensed.sent.max(rpc.sent);
+                let until = licensed.valid_until.max(new_deadline);
                 self.next_renewal_at(engine, sent, until)
             }
             EngineStage::Idle { .. } | EngineStage::Requesting(_) => (moment, false),
         };
-        let extended = &mut self.engines[engine];
-        match &mut extended.stage {
-            EngineStage::Licensed(held) if held.receipt == shown && moment < held.valid_until => {
-                if held.call == Some(call) || ended.has_timed_out {
-                    held.call = None;
+        let state = &mut self.engines[engine];
+        match &mut state.stage {
+            EngineStage::Licensed(licensed)
+                if licensed.receipt == sent_receipt && moment < licensed.valid_until =>
+            {
+                if licensed.rpc_id == Some(rpc_id) || rpc.has_timed_out {
+                    licensed.rpc_id = None;
                 }
-                if let (Some(receipt), Some(units)) = (receipt, units) {
-                    held.earlier_receipts.push(std::mem::replace(&mut held.receipt, receipt));
-                    held.units = units;
-                    self.usage_counts.count("checkout moved with its engine");
+                if let (Some(new_receipt), Some(units)) = (new_receipt, units) {
+                    licensed
+                        .earlier_receipts
+                        .push(std::mem::replace(&mut licensed.receipt, new_receipt));
+                    licensed.units = units;
+                    self.event_counts.count("checkout moved with its engine");
                 }
-                held.node = node;
-                held.sent = held.sent.max(ended.sent);
-                held.valid_until = held.valid_until.max(promised);
-                held.valid_until_true = extended.clock.true_time_of(held.valid_until, self.now);
-                (held.renew_at, held.is_late) = (try_at, is_late);
-                held.failed_renewals.clear();
-                self.usage_counts.count("renewed");
+                licensed.node = node;
+                // Responses may arrive out of order, so these times only move forward.
+                licensed.sent = licensed.sent.max(rpc.sent);
+                licensed.valid_until = licensed.valid_until.max(new_deadline);
+                licensed.valid_until_true =
+                    state.clock.true_time_of(licensed.valid_until, self.now);
+                licensed.renew_at = renew_at;
+                licensed.is_late = is_late;
+                licensed.failed_renewals.clear();
+                self.event_counts.count("renewed");
                 self.check_units();
             }
             // The checkout has moved on since. A check-in with this answer's receipt would end it.
-            EngineStage::Licensed(held)
-                if held.earlier_receipts.iter().any(|earlier| earlier == shown) =>
+            EngineStage::Licensed(licensed)
+                if licensed.earlier_receipts.iter().any(|earlier| earlier == sent_receipt) =>
             {
-                held.call = held.call.filter(|current| *current != call);
-                self.usage_counts.count("late renewal of a checkout that has moved on");
+                licensed.rpc_id = licensed.rpc_id.filter(|current| *current != rpc_id);
+                self.event_counts.count("late renewal of a checkout that has moved on");
             }
             EngineStage::Idle { .. } | EngineStage::Requesting(_) | EngineStage::Licensed(_) => {
-                self.usage_counts.count("late renewal, nothing extended");
-                if let Some(receipt) = receipt {
-                    self.check_in(engine, receipt, node, 0);
+                // The call has ended or expired. If the node has issued a new receipt, check it in.
+                self.event_counts.count("late renewal, nothing extended");
+                if let Some(new_receipt) = new_receipt {
+                    self.check_in(engine, new_receipt, node, 0);
                 }
             }
         }
@@ -320,39 +343,43 @@ impl SimWorld {
 
     /// Under the mutation `EngineResurrects`, a late answer makes the engine use a lapsed checkout
     /// again.
-    fn revive(&mut self, engine: EngineIndex, shown: &[u8]) {
+    fn revive(&mut self, engine: EngineIndex, sent_receipt: &[u8]) {
         let moment = self.engine_moment(engine);
-        let revived = &mut self.engines[engine];
-        if let Some(mut held) = revived.lapsed.take().filter(|held| held.receipt == shown) {
-            held.valid_until = moment + 1;
-            held.call = None;
-            revived.stage = EngineStage::Licensed(held);
+        let state = &mut self.engines[engine];
+        if let Some(mut licensed) =
+            state.lapsed.take().filter(|licensed| licensed.receipt == sent_receipt)
+        {
+            licensed.valid_until = moment + 1;
+            licensed.rpc_id = None;
+            state.stage = EngineStage::Licensed(licensed);
         }
     }
 
+    /// Retries at the next node, with a new request id, if only this node can't grant now. Any
+    /// other denial is final.
     fn on_checkout_denied(
         &mut self,
         engine: EngineIndex,
-        call: CallId,
-        node: usize,
+        rpc_id: RpcId,
+        node: NodeSlot,
         denial: &Denial,
     ) {
         let moment = self.engine_moment(engine);
         let request = RequestId(self.rng.bytes16());
-        let next = self.engines[engine].node_after(node, moment);
-        let EngineStage::Requesting(asking) = &mut self.engines[engine].stage else { return };
-        if asking.call != Some(call) {
+        let next_node = self.engines[engine].node_after(node, moment);
+        let EngineStage::Requesting(attempt) = &mut self.engines[engine].stage else { return };
+        if attempt.rpc_id != Some(rpc_id) {
             return;
         }
-        asking.call = None;
+        attempt.rpc_id = None;
         match denial.reason {
             DenialKind::CutOff
             | DenialKind::Draining
             | DenialKind::Quarantined
             | DenialKind::NotReady => {
-                asking.item.request = request;
-                asking.node = next;
-                asking.try_at = moment + RETRY_DELAY_MS;
+                attempt.item.request = request;
+                attempt.node = next_node;
+                attempt.try_at = moment + RETRY_DELAY_MS;
             }
             DenialKind::Exhausted
             | DenialKind::Quota
@@ -368,31 +395,39 @@ impl SimWorld {
         }
     }
 
+    /// Retries at the next node, unless the checkout has expired.
     fn on_renewal_denied(
         &mut self,
         engine: EngineIndex,
-        call: CallId,
-        node: usize,
+        rpc_id: RpcId,
+        node: NodeSlot,
         denial: &Denial,
     ) {
         let moment = self.engine_moment(engine);
-        let next = self.engines[engine].node_after(node, moment);
-        let EngineStage::Licensed(held) = &mut self.engines[engine].stage else { return };
-        if held.call != Some(call) {
+        let next_node = self.engines[engine].node_after(node, moment);
+        let EngineStage::Licensed(licensed) = &mut self.engines[engine].stage else { return };
+        if licensed.rpc_id != Some(rpc_id) {
             return;
         }
-        held.call = None;
+        licensed.rpc_id = None;
         if denial.reason == DenialKind::ReceiptExpired {
             self.lapse(engine, "told that it has ended");
             return;
         }
-        held.node = next;
-        held.renew_at = moment + RETRY_DELAY_MS;
+        licensed.node = next_node;
+        licensed.renew_at = moment + RETRY_DELAY_MS;
     }
 
-    pub(crate) fn refuse_connection(&mut self, engine: EngineIndex, call: CallId, from: usize) {
-        if self.rng.chance(700) {
-            self.send_to_engine(from, engine, call, SimEngineResponse::Refused);
+    /// Handles a request to a machine without a process. Usually the connection is refused.
+    /// Otherwise the request times out.
+    pub(crate) fn refuse_connection(
+        &mut self,
+        engine: EngineIndex,
+        rpc_id: RpcId,
+        from: MachineIndex,
+    ) {
+        if self.rng.chance_per_mille(700) {
+            self.send_to_engine(from, engine, rpc_id, SimEngineResponse::Refused);
         }
     }
 
@@ -404,22 +439,22 @@ impl SimWorld {
         sent: Moment,
         valid_until: Moment,
     ) -> (Moment, bool) {
-        let span_ms = valid_until.since(sent);
+        let lifetime_ms = valid_until.since(sent);
         if self.engines[engine].renews_late && !self.is_healed {
-            self.usage_counts.count("fault engine renewed late");
-            return (sent + span_ms * self.rng.between(60, 101) / 100, true);
+            self.event_counts.count("fault engine renewed late");
+            return (sent + lifetime_ms * self.rng.between(60, 101) / 100, true);
         }
-        (sent + span_ms / 3, false)
+        (sent + lifetime_ms / 3, false)
     }
 
-    /// The engine makes no new checkouts from now on. Half of the engines keep the checkout that
-    /// they have.
+    /// Prepares an engine for the final check: it makes no new checkouts. Half of the engines keep
+    /// their call running, and the others end it within a second.
     pub(crate) fn wind_down_engine(&mut self, engine: EngineIndex) {
         self.engines[engine].is_done = true;
-        let goes_on = self.rng.chance(500);
-        let ends_at = if goes_on { FOREVER } else { self.now + self.rng.below(1_000 * MS) };
+        let keeps_running = self.rng.chance_per_mille(500);
+        let ends_at = if keeps_running { FOREVER } else { self.now + self.rng.below(1_000 * MS) };
         match &mut self.engines[engine].stage {
-            EngineStage::Licensed(held) => held.ends_at = ends_at,
+            EngineStage::Licensed(licensed) => licensed.ends_at = ends_at,
             EngineStage::Idle { .. } | EngineStage::Requesting(_) => {}
         }
         self.set_engine_wake(engine);

@@ -1,5 +1,6 @@
-//! The entitlements of a run. A new one may have more units, fewer units, or lack a set. Also the
-//! founding of the cluster.
+//! Random entitlements for the simulator, and the commands that bootstrap its cluster. An
+//! entitlement is the vendor's signed list of a cluster's license sets. Each new one may have more
+//! units, fewer units, or lack a set. They have these sets:
 //!
 //! | set | kind | home | features |
 //! |---|---|---|---|
@@ -34,15 +35,15 @@ pub(crate) struct EntitlementGenerator {
 }
 
 const CLUSTER: ClusterId = ClusterId([0x5a; 16]);
-const SECRET: [u8; 32] = [9; 32];
+/// The first key that authenticates receipts.
+const FIRST_RECEIPT_KEY: [u8; 32] = [9; 32];
 const SITES: [&str; 2] = ["east", "west"];
 
 impl EntitlementGenerator {
     pub(crate) fn new(plan: &RunPlan) -> Self {
         let key = SigningKey::from_bytes(&[7; 32]);
         let is_last_day = plan.midnight_at.is_some();
-        let (units_most, autonomy_s) = (plan.max_units, plan.autonomy_s);
-        Self { key, serial: 0, max_units: units_most, autonomy_s, is_last_day }
+        Self { key, serial: 0, max_units: plan.max_units, autonomy_s: plan.autonomy_s, is_last_day }
     }
 
     pub(crate) fn site(&self, index: usize) -> SiteName {
@@ -61,7 +62,7 @@ impl EntitlementGenerator {
         ["tts.anna", "asr.tier4", "video"].into_iter().map(parse).collect()
     }
 
-    /// The backup set.
+    /// The name of the backup set.
     pub(crate) fn backup_set(&self) -> SetName {
         parse("backup")
     }
@@ -71,6 +72,8 @@ impl EntitlementGenerator {
         parse("2029-01-01")
     }
 
+    /// The first log entry: it creates the cluster, admits its nodes, and usually installs an
+    /// entitlement.
     pub(crate) fn bootstrap_commands(
         &mut self,
         plan: &RunPlan,
@@ -88,30 +91,31 @@ impl EntitlementGenerator {
             name: node_name(machine.node),
         }));
         // Some clusters start without an entitlement.
-        if rng.chance(900) {
+        if rng.chance_per_mille(900) {
             commands.push(self.next_entitlement(rng));
         }
         commands
     }
 
+    /// The command that installs an entitlement with the next serial number and random units.
     pub(crate) fn next_entitlement(&mut self, rng: &mut SeededRng) -> Command {
         self.serial += 1;
-        let mut sets = vec![
-            self.random_set("floating", None, &["asr.tier1", "tts.chris"], rng),
-            self.random_set("second", None, &["asr.tier1"], rng),
-            self.random_set("eastern", Some("east"), &["asr.tier1", "cpa"], rng),
-        ];
-        sets[2].autonomy_s = match self.serial % 3 {
+        let floating = self.random_set("floating", None, &["asr.tier1", "tts.chris"], rng);
+        let mut second = self.random_set("second", None, &["asr.tier1"], rng);
+        let mut eastern = self.random_set("eastern", Some("east"), &["asr.tier1", "cpa"], rng);
+        // From one entitlement to the next, the autonomy goes from full to half to none.
+        eastern.autonomy_s = match self.serial % 3 {
             0 => None,
             1 => self.autonomy_s,
-            _ => self.autonomy_s.map(|s| s.div_ceil(2)),
+            _ => self.autonomy_s.map(|seconds| seconds.div_ceil(2)),
         };
         if self.is_last_day {
-            sets[1].contract_end = parse("2026-11-25");
-            sets[1].maintenance_until = parse("2026-11-25");
+            second.contract_end = parse("2026-11-25");
+            second.maintenance_until = parse("2026-11-25");
         }
+        let mut sets = vec![floating, second, eastern];
         // A set may vanish for a while.
-        if self.serial > 1 && rng.chance(200) {
+        if self.serial > 1 && rng.chance_per_mille(200) {
             sets.remove(rng.index(3));
         }
         let backup = self.random_set("backup", None, &["asr.tier1", "tts.anna"], rng);
@@ -143,7 +147,7 @@ pub(crate) fn bootstrap_command(key: &SigningKey, timings: Timings, level: Level
     Command::Bootstrap(BootstrapConfig {
         cluster: CLUSTER,
         timings,
-        receipt_key: SECRET,
+        receipt_key: FIRST_RECEIPT_KEY,
         trusted_keys: vec![key.verifying_key().to_bytes()],
         level,
         contact_day_ms: leasehold_core::ledger::cloud::DAY_MS,
@@ -198,12 +202,12 @@ pub(crate) fn removal_commands(node: NodeId) -> [Command; 2] {
 /// All keys that receipts of this cluster may ever be made with.
 pub(crate) fn receipt_keys() -> ReceiptKeyring {
     let removals = (1..=u64::from(u8::MAX)).map(|node| secret_after_removal(NodeId(node)));
-    let secrets: Vec<_> = std::iter::once(SECRET).chain(removals).collect();
+    let secrets: Vec<_> = std::iter::once(FIRST_RECEIPT_KEY).chain(removals).collect();
     let mut keys = ReceiptKeyring::default();
     keys.update(CLUSTER, &secrets, Moment::default());
     keys
 }
 
 fn secret_after_removal(removed: NodeId) -> [u8; 32] {
-    [u8::try_from(removed.0).unwrap_or(u8::MAX).wrapping_add(SECRET[0]); 32]
+    [u8::try_from(removed.0).unwrap_or(u8::MAX).wrapping_add(FIRST_RECEIPT_KEY[0]); 32]
 }

@@ -1,5 +1,6 @@
-//! The events of a run, in one queue. They are ordered by true time, and then by the order in which
-//! they were added.
+//! The event queue of the discrete-event simulation, and the messages that events carry.
+//! `SimWorld::run` pops the events in the order of their true time. Events with the same time keep
+//! the order in which they were pushed, so a run is deterministic.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -18,37 +19,44 @@ pub(crate) type ProcessIndex = usize;
 /// The index of a machine. It stays the same when another process starts on the machine.
 pub(crate) type MachineIndex = usize;
 pub(crate) type EngineIndex = usize;
-pub(crate) type CallId = u64;
+/// Matches a response to its request. It is unique within a run.
+pub(crate) type RpcId = u64;
 
+/// Something that happens at one point in true time.
 #[derive(Clone, Debug)]
 pub(crate) enum SimEvent {
-    /// A message arrives at the process that runs on the machine at this moment.
+    /// An engine's request arrives at whichever process runs on the machine at this moment.
     AtMachine {
         machine: MachineIndex,
         from: EngineIndex,
         message: EngineEnvelope,
     },
+    /// A message of another node's process arrives.
     AtProcess {
         process: ProcessIndex,
         message: SimPeerMessage,
     },
+    /// A node's response arrives at an engine.
     AtEngine {
         engine: EngineIndex,
-        call: CallId,
-        reply: SimEngineResponse,
+        rpc_id: RpcId,
+        response: SimEngineResponse,
     },
-    /// A process stops waiting for the answer to a call.
+    /// A process stops waiting for the response to an RPC.
     PeerTimeout {
         process: ProcessIndex,
-        call: CallId,
+        rpc_id: RpcId,
     },
+    /// An engine stops waiting for the response to an RPC.
     EngineTimeout {
         engine: EngineIndex,
-        call: CallId,
+        rpc_id: RpcId,
     },
+    /// The timer of a process fires.
     ProcessWake {
         process: ProcessIndex,
     },
+    /// The timer of an engine fires.
     EngineWake {
         engine: EngineIndex,
     },
@@ -56,11 +64,14 @@ pub(crate) enum SimEvent {
     Resume {
         process: ProcessIndex,
     },
+    /// The periodic check of leadership and replication.
     RaftTick,
+    /// The leader of `term` tries to commit the first `index` log entries.
     Commit {
         term: u64,
         index: usize,
     },
+    /// A process applies the first `up_to` log entries, or installs a snapshot instead.
     Apply {
         process: ProcessIndex,
         up_to: usize,
@@ -79,6 +90,7 @@ pub(crate) enum SimEvent {
         index: Option<usize>,
     },
     Fault(SimFault),
+    /// A new process starts on the machine, unless one runs there.
     Restart {
         machine: MachineIndex,
     },
@@ -97,25 +109,23 @@ pub(crate) enum SimEvent {
 /// The steps of the final check, after the last fault.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum FinalCheckStep {
-    /// All faults are healed, and engines make no new checkouts.
+    /// All faults end, and engines make no new checkouts.
     Heal,
     /// Operators undo their orders, such as fences.
     UndoOverrides,
-    /// Checks that all units are accounted for: none is frozen, and grantors count only the units that
-    /// engines use.
+    /// Checks that all units are accounted for: none is frozen, and grantors count only the units
+    /// that engines use.
     CheckAccounting,
     /// An engine asks for all free units at once.
-    RequestAllFree {
-        pass: usize,
-    },
-    CheckAllGranted {
-        pass: usize,
-    },
+    RequestAllFree { pass: usize },
+    /// Checks that this engine got the units.
+    CheckAllGranted { pass: usize },
 }
 
+/// An engine's request on the network.
 #[derive(Clone, Debug)]
 pub(crate) struct EngineEnvelope {
-    pub(crate) call: CallId,
+    pub(crate) rpc_id: RpcId,
     pub(crate) request: SimEngineRequest,
 }
 
@@ -144,8 +154,8 @@ pub(crate) enum SimEngineResponse {
 
 #[derive(Clone, Debug)]
 pub(crate) enum SimPeerMessage {
-    Request { from: ProcessIndex, call: CallId, request: SimPeerRequest },
-    Response { call: CallId, response: SimPeerResponse },
+    Request { from: ProcessIndex, rpc_id: RpcId, request: SimPeerRequest },
+    Response { rpc_id: RpcId, response: SimPeerResponse },
 }
 
 #[derive(Clone, Debug)]
@@ -159,7 +169,7 @@ pub(crate) enum SimPeerRequest {
 }
 
 impl SimPeerRequest {
-    /// How long the real node's peers wait for an answer.
+    /// How long the sender waits for a response, as a real node does.
     pub(crate) fn timeout(&self) -> TrueTime {
         match self {
             SimPeerRequest::Open(_)
@@ -174,26 +184,28 @@ impl SimPeerRequest {
 #[derive(Clone, Debug)]
 pub(crate) enum SimPeerResponse {
     ToGrantor(PeerResponse),
+    /// The response to a recall: how many units of each pool the node is returning.
     Recalled(Vec<(PoolId, u64)>),
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct SimEventQueue {
     heap: BinaryHeap<ScheduledEvent>,
-    count: u64,
+    last_number: u64,
 }
 
 #[derive(Debug)]
 struct ScheduledEvent {
     at: TrueTime,
+    /// Orders events with the same time.
     number: u64,
     event: SimEvent,
 }
 
 impl SimEventQueue {
     pub(crate) fn push(&mut self, at: TrueTime, event: SimEvent) {
-        self.count += 1;
-        self.heap.push(ScheduledEvent { at, number: self.count, event });
+        self.last_number += 1;
+        self.heap.push(ScheduledEvent { at, number: self.last_number, event });
     }
 
     pub(crate) fn pop(&mut self) -> Option<(TrueTime, SimEvent)> {

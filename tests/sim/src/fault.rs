@@ -1,4 +1,6 @@
-//! The faults of a run. They are drawn before the run begins, and happen at their time.
+//! The kinds of faults that the simulator injects, and their random schedule. [`schedule`] draws
+//! the faults of a run before it begins, according to the run's [`FaultProfile`]. `fault_injection`
+//! carries each of them out at its time.
 
 use leasehold_core::time::Timings;
 
@@ -15,10 +17,11 @@ pub(crate) enum FaultTarget {
     Leader,
 }
 
+/// A fault, or an operator's action that disturbs the cluster. `lasts` is its duration.
 #[derive(Clone, Debug)]
 pub(crate) enum SimFault {
-    /// The process dies, and another one starts `down` later. `is_proven`: the new process knows
-    /// that its predecessor has ended.
+    /// The process dies, and another one starts `downtime` later. If `is_proven`, the new process
+    /// knows that its predecessor has ended.
     Crash {
         victim: FaultTarget,
         downtime: TrueTime,
@@ -40,6 +43,7 @@ pub(crate) enum SimFault {
         victim: FaultTarget,
         lasts: TrueTime,
     },
+    /// The wall clock jumps forward or back.
     WallStep {
         victim: FaultTarget,
         by_ms: i64,
@@ -82,13 +86,13 @@ pub(crate) enum SimFault {
         lasts: TrueTime,
         is_cut_off: bool,
     },
-    /// The machines form two groups that can't reach each other. `ones` has a bit for each machine
-    /// of the first group.
+    /// The machines form two groups that can't reach each other. `group_mask` has a bit for each
+    /// machine of the first group.
     Split {
         group_mask: u64,
         lasts: TrueTime,
     },
-    /// The steady clock stands still again and again, each time for less than the margin m.
+    /// The machine is suspended `times` times, each time for less than the timings' safety margin.
     Stutter {
         victim: FaultTarget,
         times: u64,
@@ -144,17 +148,16 @@ pub(crate) enum MembershipFault {
     },
 }
 
+/// Draws all faults of a run, each with its time. They are not sorted.
 pub(crate) fn schedule(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueTime, SimFault)> {
     let mut faults = match plan.profile {
         FaultProfile::SingleFault => sequential_faults(plan, rng),
         FaultProfile::Overlapping => overlapping_faults(plan, rng),
         FaultProfile::LongPartitions => {
             let mut faults = site_partitions(plan, rng);
-            let cuts = plan
-                .timing_changes
-                .iter()
-                .flat_map(|(at, _)| partition_at_timings_change(*at, plan, rng));
-            faults.extend(cuts.collect::<Vec<_>>());
+            for (changed_at, _) in &plan.timing_changes {
+                faults.extend(partition_at_timings_change(*changed_at, plan, rng));
+            }
             faults.extend(partition_at_autonomy_change(plan, rng));
             faults
         }
@@ -165,8 +168,8 @@ pub(crate) fn schedule(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueTime, Si
     faults
 }
 
-/// The timings change at `at`, but a site with its engines, or a single engine, is cut off and does
-/// not learn that. It still relies on the old promises.
+/// Partitions a site with its engines, or a single engine, shortly before the timings change at
+/// `at`. So it does not learn of the change, and still relies on the old timings.
 fn partition_at_timings_change(
     at: TrueTime,
     plan: &RunPlan,
@@ -175,17 +178,20 @@ fn partition_at_timings_change(
     let lease = plan.timings.lease_ms * MS;
     let at = at.saturating_sub(rng.below(lease));
     let lasts = lease + plan.timings.unfreeze_after_ms() * MS;
-    if rng.chance(500) {
+    if rng.chance_per_mille(500) {
         let victim = FaultTarget::Machine(rng.index(plan.machines));
         return vec![(at, SimFault::PartitionSite { victim, lasts })];
     }
-    let (engine, is_one_way) = (rng.index(plan.engines), rng.chance(500));
-    let cut = |machine| (at, SimFault::PartitionEngine { engine, machine, lasts, is_one_way });
-    (0..plan.machines).map(cut).collect()
+    let engine = rng.index(plan.engines);
+    let is_one_way = rng.chance_per_mille(500);
+    let partition_from =
+        |machine| (at, SimFault::PartitionEngine { engine, machine, lasts, is_one_way });
+    (0..plan.machines).map(partition_from).collect()
 }
 
-/// An entitlement changes the autonomy of a site, and the site is cut off just after that. So the
-/// ledger knows of the change, but the site does not.
+/// Installs entitlements, which change the autonomy (how long an isolated site may keep granting),
+/// and partitions a machine just after each. So the ledger knows of the change, but the machine may
+/// not.
 fn partition_at_autonomy_change(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueTime, SimFault)> {
     let Some(autonomy_s) = plan.autonomy_s else { return Vec::new() };
     let lasts = autonomy_s * SECOND + plan.timings.unfreeze_after_ms() * MS;
@@ -194,12 +200,13 @@ fn partition_at_autonomy_change(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(Tru
         let at = rng.between(SECOND, plan.heal_at - SECOND);
         let victim = FaultTarget::Machine(rng.index(plan.machines));
         faults.push((at, SimFault::NewEntitlement));
-        let cut_at = at + rng.below(2 * plan.initial_timings.heartbeat_ms * MS);
-        faults.push((cut_at, SimFault::PartitionSite { victim, lasts }));
+        let partition_at = at + rng.below(2 * plan.initial_timings.heartbeat_ms * MS);
+        faults.push((partition_at, SimFault::PartitionSite { victim, lasts }));
     }
     faults
 }
 
+/// One fault at a time, with enough time in between for the cluster to recover.
 fn sequential_faults(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueTime, SimFault)> {
     let lease = plan.timings.lease_ms * MS;
     let mut faults = Vec::new();
@@ -214,11 +221,12 @@ fn sequential_faults(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueTime, SimF
     faults
 }
 
+/// A fault that the cluster must survive without losing a call, and its duration.
 fn random_single_fault(plan: &RunPlan, rng: &mut SeededRng) -> (SimFault, TrueTime) {
     let lease = plan.timings.lease_ms * MS;
     let victim = random_victim(plan, rng);
     let lasts = rng.between(lease / 10, 2 * lease);
-    let with_engines = rng.chance(500);
+    let with_engines = rng.chance_per_mille(500);
     match rng.below(8) {
         0 | 1 => (SimFault::Crash { victim, downtime: lasts, is_proven: true }, lasts),
         2 => (SimFault::Crash { victim, downtime: lasts, is_proven: false }, lasts),
@@ -230,16 +238,17 @@ fn random_single_fault(plan: &RunPlan, rng: &mut SeededRng) -> (SimFault, TrueTi
     }
 }
 
+/// Faults of any kind, at intervals so short that they overlap.
 fn overlapping_faults(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueTime, SimFault)> {
     let mut faults = Vec::new();
-    let is_stormy = rng.chance(400);
-    let gap = plan.timings.lease_ms * MS / if is_stormy { 2 } else { 1 };
+    let is_frequent = rng.chance_per_mille(400);
+    let gap = plan.timings.lease_ms * MS / if is_frequent { 2 } else { 1 };
     let mut at = rng.below(2 * gap);
     while at < plan.heal_at {
         faults.push((at, random_fault(plan, rng)));
         at += rng.between(gap / 10, 2 * gap);
     }
-    if plan.machines > 3 && rng.chance(300) {
+    if plan.machines > 3 && rng.chance_per_mille(300) {
         let machine = rng.index(plan.machines);
         let removal = SimFault::Members(MembershipFault::Remove { machine });
         faults.push((rng.between(SECOND, plan.heal_at), removal));
@@ -251,48 +260,49 @@ fn overlapping_faults(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueTime, Sim
 /// earlier one has ended.
 fn site_partitions(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueTime, SimFault)> {
     let lease = plan.timings.lease_ms * MS;
-    let unfreeze = plan.timings.unfreeze_after_ms() * MS;
+    let unfreeze_delay = plan.timings.unfreeze_after_ms() * MS;
     let mut faults = Vec::new();
     let mut at = lease + rng.below(lease);
     while at < plan.heal_at {
         let machine = rng.index(plan.machines);
         let victim = FaultTarget::Machine(machine);
-        let lasts = lease + unfreeze + rng.below(2 * lease);
+        let lasts = lease + unfreeze_delay + rng.below(2 * lease);
         match rng.below(6) {
             0 => faults.push((at, SimFault::DuplicateProcess { machine, lasts, is_cut_off: true })),
             1 | 2 => {
                 // The machine's heartbeats arrive again just when the leader is about to end its
                 // lease.
-                let waited = plan.timings.end_lease_after_ms() * MS;
-                let first = waited - rng.below((plan.timings.heartbeat_ms + 400) * MS);
-                faults.push((at, SimFault::PartitionSite { victim, lasts: first }));
-                at += first + rng.between(20, 400) * MS;
+                let lease_ends_after = plan.timings.end_lease_after_ms() * MS;
+                let first_duration =
+                    lease_ends_after - rng.below((plan.timings.heartbeat_ms + 400) * MS);
+                faults.push((at, SimFault::PartitionSite { victim, lasts: first_duration }));
+                at += first_duration + rng.between(20, 400) * MS;
                 faults.push((at, SimFault::PartitionSite { victim, lasts }));
             }
             3 => {
+                // One engine gets no responses from any machine until its checkout has expired.
                 let engine = rng.index(plan.engines);
-                let (is_one_way, lasts) = (rng.chance(700), unfreeze);
+                let is_one_way = rng.chance_per_mille(700);
+                let lasts = unfreeze_delay;
                 for machine in 0..plan.machines {
-                    faults.push((
-                        at,
-                        SimFault::PartitionEngine { engine, machine, lasts, is_one_way },
-                    ));
+                    let fault = SimFault::PartitionEngine { engine, machine, lasts, is_one_way };
+                    faults.push((at, fault));
                 }
                 at += lease / 2;
                 continue;
             }
             4 => {
-                // The machine is cut off, and then halted just before its lease ends.
-                let halted = at + lease * 3 / 4;
-                let times = if rng.chance(600) { 1 } else { rng.between(2, 40) };
-                if rng.chance(300) {
-                    // Just before, the wall clock is set back by exactly as much as the halt lasts,
-                    // which could hide the halt.
+                // The machine is partitioned, and then suspended shortly before its lease ends.
+                let suspend_at = at + lease * 3 / 4;
+                let times = if rng.chance_per_mille(600) { 1 } else { rng.between(2, 40) };
+                if rng.chance_per_mille(300) {
+                    // Just before, the wall clock is set back by exactly as much as one suspension
+                    // lasts, which could hide the suspension.
                     let by_ms = i64::try_from(stutter_ms(&plan.initial_timings)).unwrap_or(0);
                     let fault = SimFault::WallStep { victim, by_ms: -by_ms };
-                    faults.push((halted.saturating_sub(SECOND), fault));
+                    faults.push((suspend_at.saturating_sub(SECOND), fault));
                 }
-                faults.push((halted, SimFault::Stutter { victim, times }));
+                faults.push((suspend_at, SimFault::Stutter { victim, times }));
                 faults.push((at, SimFault::PartitionSite { victim, lasts }));
             }
             _ => faults.push((at, SimFault::PartitionSite { victim, lasts })),
@@ -302,20 +312,21 @@ fn site_partitions(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueTime, SimFau
     faults
 }
 
-/// How long the steady clock stands still each time in a stutter. It is less than the margin m.
+/// How long the steady clock stops each time in a stutter: 90 % of the safety margin.
 pub(crate) fn stutter_ms(timings: &Timings) -> u64 {
     (timings.margin_ms * 9 / 10).max(1)
 }
 
+/// Any fault. A kind with several numbers in the `match` is that much more likely.
 fn random_fault(plan: &RunPlan, rng: &mut SeededRng) -> SimFault {
     let lease = plan.timings.lease_ms * MS;
     let victim = random_victim(plan, rng);
     let machine = rng.index(plan.machines);
     let engine = rng.index(plan.engines);
     let lasts = rng.between(lease / 20, 3 * lease);
-    let is_one_way = rng.chance(400);
+    let is_one_way = rng.chance_per_mille(400);
     let by_ms = i64::try_from(rng.between(0, 20_000)).unwrap_or(0) - 10_000;
-    let for_ms = rng.chance(500).then_some(lasts / MS);
+    let for_ms = rng.chance_per_mille(500).then_some(lasts / MS);
     let site = rng.index(plan.sites);
     match rng.below(31) {
         0..=2 => SimFault::Crash { victim, downtime: lasts, is_proven: true },
@@ -324,12 +335,14 @@ fn random_fault(plan: &RunPlan, rng: &mut SeededRng) -> SimFault {
         5 | 6 => SimFault::Pause { victim, lasts },
         7 => SimFault::Suspend { victim, lasts },
         8 => SimFault::WallStep { victim, by_ms },
-        9 | 10 => SimFault::Isolate { victim, lasts, with_engines: rng.chance(300), is_one_way },
+        9 | 10 => {
+            SimFault::Isolate { victim, lasts, with_engines: rng.chance_per_mille(300), is_one_way }
+        }
         11 => SimFault::PartitionEngines { victim, lasts },
         12 => SimFault::PartitionEngine { engine, machine, lasts, is_one_way },
         13 | 14 => SimFault::LeaderChange,
         15 => SimFault::NoLeader { lasts: lasts / 2 },
-        16 => SimFault::DuplicateProcess { machine, lasts, is_cut_off: rng.chance(300) },
+        16 => SimFault::DuplicateProcess { machine, lasts, is_cut_off: rng.chance_per_mille(300) },
         17 => SimFault::Members(MembershipFault::Wipe { victim, downtime: lasts }),
         18 => SimFault::Split { group_mask: rng.between(1, 6), lasts },
         19 => SimFault::Stutter { victim, times: rng.between(5, 40) },
@@ -353,7 +366,7 @@ fn random_fault(plan: &RunPlan, rng: &mut SeededRng) -> SimFault {
 }
 
 fn random_victim(plan: &RunPlan, rng: &mut SeededRng) -> FaultTarget {
-    if rng.chance(350) {
+    if rng.chance_per_mille(350) {
         FaultTarget::Leader
     } else {
         FaultTarget::Machine(rng.index(plan.machines))

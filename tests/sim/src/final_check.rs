@@ -1,16 +1,22 @@
-//! The final check of a run. All faults are healed, and then all units must be available again.
+//! The liveness check at the end of a simulated run: after the last fault, all units must become
+//! available again. It runs as a sequence of [`FinalCheckStep`] events:
+//!
+//! * `Heal` ends all faults, and `UndoOverrides` takes back the operators' orders.
+//! * After the recovery time, `CheckAccounting` checks that no unit is frozen or leaked.
+//! * In `RequestAllFree`, an extra engine (the prober) requests all free units at one node, and
+//!   `CheckAllGranted` checks that it got them. This is done at each site.
 
 use std::collections::BTreeMap;
 
 use leasehold_core::grantor::message::{CheckoutItem, FeatureUnits};
-use leasehold_core::id::{ClientId, FeatureId, RequestId};
+use leasehold_core::id::{ClientId, FeatureId, NodeId, RequestId};
 use leasehold_core::ledger::command::Command;
 
-use crate::clock::{MS, SECOND};
+use crate::clock::{MS, SECOND, TrueTime};
 use crate::engine::EngineStage;
 use crate::entitlements::{node_name, removal_commands};
 use crate::event::{FinalCheckStep, SimEvent};
-use crate::plan::FaultProfile;
+use crate::plan::{DelayRange, FaultProfile};
 use crate::world::SimWorld;
 
 /// The beginning of the violation for running calls that were lost in a run with one fault at a
@@ -23,8 +29,12 @@ const WAIT_MS: u64 = 5_000;
 const PASSES: usize = 2;
 
 impl SimWorld {
-    pub(crate) fn on_final_check(&mut self, probe: FinalCheckStep) {
-        match probe {
+    fn schedule_final_check(&mut self, at: TrueTime, step: FinalCheckStep) {
+        self.queue.push(at, SimEvent::FinalCheck(step));
+    }
+
+    pub(crate) fn on_final_check(&mut self, step: FinalCheckStep) {
+        match step {
             FinalCheckStep::Heal => self.heal(),
             FinalCheckStep::UndoOverrides => self.undo_overrides(),
             FinalCheckStep::CheckAccounting => self.check_accounting(),
@@ -33,13 +43,15 @@ impl SimWorld {
         }
     }
 
+    /// Ends all faults: heals partitions, resumes paused processes, and restarts dead and draining
+    /// ones. Machines that are no longer members stop.
     fn heal(&mut self) {
         self.trace(|| "everything is healed".to_owned());
         self.is_healed = true;
         self.partitions.heal(self.now);
         let network = &mut self.plan.network;
-        network.peer_delay = (MS / 2, network.peer_delay.1.min(40 * MS));
-        network.engine_delay = (MS / 2, network.engine_delay.1.min(20 * MS));
+        network.peer_delay = DelayRange::new(MS / 2, network.peer_delay.max.min(40 * MS));
+        network.engine_delay = DelayRange::new(MS / 2, network.engine_delay.max.min(20 * MS));
         self.raft.no_leader_until = 0;
         self.raft.stalled_until = 0;
         for machine in 0..self.machines.len() {
@@ -53,10 +65,10 @@ impl SimWorld {
             machine.apply_stalled_until = 0;
         }
         for process in 0..self.processes.len() {
-            let paused = &mut self.processes[process];
-            paused.paused_until = paused.paused_until.min(self.now);
-            if paused.is_draining && paused.is_running {
-                let machine = paused.machine;
+            let state = &mut self.processes[process];
+            state.paused_until = state.paused_until.min(self.now);
+            if state.is_draining && state.is_running {
+                let machine = state.machine;
                 if self.machines[machine].process == Some(process) {
                     self.crash(machine);
                 }
@@ -69,32 +81,32 @@ impl SimWorld {
         for engine in 0..self.plan.engines {
             self.wind_down_engine(engine);
         }
-        self.queue.push(
-            self.now + self.plan.recovery_time(),
-            SimEvent::FinalCheck(FinalCheckStep::CheckAccounting),
-        );
+        let recovered_at = self.now + self.plan.recovery_time();
+        self.schedule_final_check(recovered_at, FinalCheckStep::CheckAccounting);
     }
 
-    /// Unfences all fenced nodes, and completes the removal of others, as soon as there is a
-    /// leader. Earlier commands may still be committed, and new ones may be lost. So this is
-    /// repeated for some seconds.
+    /// Unfences all fenced nodes, completes removals and admissions, and takes back failover
+    /// orders, as soon as there is a leader. Earlier commands may still be committed, and new ones
+    /// may be lost. So this is repeated for some seconds.
     fn undo_overrides(&mut self) {
         if self.now < self.plan.heal_at + 5 * SECOND {
-            self.queue
-                .push(self.now + SECOND / 2, SimEvent::FinalCheck(FinalCheckStep::UndoOverrides));
+            self.schedule_final_check(self.now + SECOND / 2, FinalCheckStep::UndoOverrides);
         }
         let ledger = &self.raft.ledger;
         let fenced = ledger.nodes().filter(|(_, node)| node.fence.is_some() && !node.removed);
         let mut commands: Vec<Command> =
             fenced.map(|(node, _)| Command::Unfence { node }).collect();
-        let removed = self.machines.iter().filter(|it| it.is_removed).map(|it| it.node);
-        let removed = removed.filter(|node| ledger.node(*node).is_some_and(|it| !it.removed));
-        commands.extend(removed.flat_map(removal_commands));
+        for machine in self.machines.iter().filter(|machine| machine.is_removed) {
+            if ledger.node(machine.node).is_some_and(|record| !record.removed) {
+                commands.extend(removal_commands(machine.node));
+            }
+        }
         for machine in self.members() {
-            let at = &self.machines[machine];
-            if ledger.node(at.node).is_none() {
-                let (node, name) = (at.node, node_name(at.node));
-                commands.push(Command::Admit { node, site: at.site.clone(), name });
+            let host = &self.machines[machine];
+            if ledger.node(host.node).is_none() {
+                let node = host.node;
+                let name = node_name(host.node);
+                commands.push(Command::Admit { node, site: host.site.clone(), name });
             }
         }
         commands.extend(self.undo_order_commands());
@@ -103,49 +115,48 @@ impl SimWorld {
         }
     }
 
+    /// Checks that all units are accounted for. If the cluster may still be recovering, the check
+    /// is postponed, but only for a limited time.
     fn check_accounting(&mut self) {
-        let due = self.plan.heal_at.max(self.grant_abandoned_at) + self.plan.recovery_time();
-        if due > self.now {
-            self.queue.push(due, SimEvent::FinalCheck(FinalCheckStep::CheckAccounting));
+        let recovered_at =
+            self.plan.heal_at.max(self.grant_abandoned_at) + self.plan.recovery_time();
+        if recovered_at > self.now {
+            self.schedule_final_check(recovered_at, FinalCheckStep::CheckAccounting);
             return;
         }
         // How long a site must be healthy before its outage is over: a checkout's lifetime, on a
         // clock that may be slow.
-        let steady = self
-            .plan
-            .timings
-            .extend_for_drift(self.plan.timings.extend_for_drift(self.ledger_steady_ms()))
-            * MS;
-        let is_active = self.is_backup_active() && !self.is_any_unit_away();
-        if (is_active || self.has_recent_pool_switch()) && self.now < due + 2 * steady + 5 * SECOND
-        {
-            self.queue
-                .push(self.now + SECOND, SimEvent::FinalCheck(FinalCheckStep::CheckAccounting));
+        let timings = self.plan.timings;
+        let steady_ms = timings.extend_for_drift(timings.extend_for_drift(self.ledger_steady_ms()));
+        let give_up_at = recovered_at + 2 * steady_ms * MS + 5 * SECOND;
+        // A backup set rightly stays active while units are away from their home site.
+        let is_backup_overdue = self.is_backup_active() && !self.is_any_unit_away();
+        if (is_backup_overdue || self.has_recent_pool_switch()) && self.now < give_up_at {
+            self.schedule_final_check(self.now + SECOND, FinalCheckStep::CheckAccounting);
             return;
         }
-        if is_active {
+        if is_backup_overdue {
             self.record_violation("a backup set is active long after the last fault".to_owned());
         }
         self.check_nothing_frozen();
         self.check_timings_settled();
         // A grantor may not have the answer to its last operation yet. That is no leak, so wait for
         // it.
-        let from = *self.accounting_started_at.get_or_insert(self.now);
-        if self.has_operation_in_flight() && from + SECOND > self.now {
-            self.queue
-                .push(self.now + 10 * MS, SimEvent::FinalCheck(FinalCheckStep::CheckAccounting));
+        let started_at = *self.accounting_started_at.get_or_insert(self.now);
+        if self.has_operation_in_flight() && started_at + SECOND > self.now {
+            self.schedule_final_check(self.now + 10 * MS, FinalCheckStep::CheckAccounting);
             return;
         }
         self.check_no_leaks();
-        self.queue.push(self.now, SimEvent::FinalCheck(FinalCheckStep::RequestAllFree { pass: 0 }));
+        self.schedule_final_check(self.now, FinalCheckStep::RequestAllFree { pass: 0 });
     }
 
-    /// Whether calls are still being put on other units. That takes about a lifetime, and may not
-    /// go on forever.
+    /// Whether running calls are still being switched to the units of other pools. That takes about
+    /// a checkout's lifetime, and may not go on forever.
     fn is_switching_pools(&self) -> bool {
         let lifetime = self.plan.timings.extend_for_drift(self.ledger_steady_ms()) * MS;
-        let from = self.accounting_started_at.unwrap_or(self.now);
-        self.has_recent_pool_switch() && self.now < from + 4 * lifetime
+        let started_at = self.accounting_started_at.unwrap_or(self.now);
+        self.has_recent_pool_switch() && self.now < started_at + 4 * lifetime
     }
 
     fn ledger_steady_ms(&self) -> u64 {
@@ -153,31 +164,34 @@ impl SimWorld {
     }
 
     fn has_operation_in_flight(&self) -> bool {
-        let mut running = self.processes.iter().filter(|it| it.is_running);
-        running.any(|it| it.operation_in_flight.is_some())
+        let mut running = self.processes.iter().filter(|process| process.is_running);
+        running.any(|process| process.operation_in_flight.is_some())
     }
 
+    /// Makes the prober request all free units that the site of this pass may draw, at a node of
+    /// that site.
     fn request_all_free(&mut self, pass: usize) {
         let prober = self.plan.engines;
         let site = self.entitlements.site(pass % self.plan.sites);
-        let Some(node) = self.engines[prober].nodes.iter().position(|node| {
+        let is_at_site = |node: &NodeId| {
             let machine = self.machines.iter().rev().find(|machine| machine.node == *node);
             machine.is_some_and(|machine| machine.site == site && !machine.is_removed)
-        }) else {
+        };
+        let Some(node) = self.engines[prober].nodes.iter().position(is_at_site) else {
             self.finish();
             return;
         };
         let mut free: BTreeMap<FeatureId, u64> = BTreeMap::new();
-        for (pool, it) in self.raft.ledger.pools() {
-            if self.raft.ledger.sets().check_draw(&it.spec, &site).is_ok() {
-                *free.entry(it.spec.feature.clone()).or_default() += self.free_units(*pool);
+        for (pool_id, pool) in self.raft.ledger.pools() {
+            if self.raft.ledger.sets().check_draw(&pool.spec, &site).is_ok() {
+                *free.entry(pool.spec.feature.clone()).or_default() += self.free_units(*pool_id);
             }
         }
         let lines = free.into_iter().filter(|(_, units)| *units > 0);
         let lines: Vec<FeatureUnits> =
             lines.map(|(feature, units)| FeatureUnits { feature, units }).collect();
         if lines.is_empty() {
-            self.usage_counts.count("nothing free to ask for");
+            self.event_counts.count("nothing free to ask for");
             self.finish_pass(pass);
             return;
         }
@@ -189,35 +203,36 @@ impl SimWorld {
         self.start_checkout(prober, item, node);
         self.set_engine_wake(prober);
         let at = self.now + (WAIT_MS + 2_000) * MS;
-        self.queue.push(at, SimEvent::FinalCheck(FinalCheckStep::CheckAllGranted { pass }));
+        self.schedule_final_check(at, FinalCheckStep::CheckAllGranted { pass });
     }
 
     fn check_all_granted(&mut self, pass: usize) {
         let prober = self.plan.engines;
         let idle = EngineStage::Idle { until: u64::MAX };
         match std::mem::replace(&mut self.engines[prober].stage, idle) {
-            EngineStage::Licensed(held) => {
-                self.usage_counts.count("all free units drawn in one place");
-                self.check_in(prober, held.receipt, held.node, 0);
+            EngineStage::Licensed(licensed) => {
+                self.event_counts.count("all free units drawn in one place");
+                self.check_in(prober, licensed.receipt, licensed.node, 0);
                 self.finish_pass(pass);
             }
             // A running call has got some of the free units. Its own units are about to become free
-            // instead, so ask again.
+            // instead, so retry.
             EngineStage::Idle { .. } | EngineStage::Requesting(_) if self.is_switching_pools() => {
-                self.usage_counts.count("a free unit went to a running call");
-                self.queue.push(
+                self.event_counts.count("a free unit went to a running call");
+                self.schedule_final_check(
                     self.now + SECOND,
-                    SimEvent::FinalCheck(FinalCheckStep::RequestAllFree { pass }),
+                    FinalCheckStep::RequestAllFree { pass },
                 );
             }
+            // The pools that may be drawn from have changed since the request, so retry.
             EngineStage::Idle { .. } | EngineStage::Requesting(_)
                 if self.count_drawable_pools() != self.drawable_pools_at_request =>
             {
-                self.usage_counts
+                self.event_counts
                     .count("a backup set went on standby while a request waited for it");
-                self.queue.push(
+                self.schedule_final_check(
                     self.now + SECOND,
-                    SimEvent::FinalCheck(FinalCheckStep::RequestAllFree { pass }),
+                    FinalCheckStep::RequestAllFree { pass },
                 );
             }
             EngineStage::Idle { .. } | EngineStage::Requesting(_) => {
@@ -229,13 +244,14 @@ impl SimWorld {
 
     fn finish_pass(&mut self, pass: usize) {
         if pass + 1 < PASSES {
-            let probe = FinalCheckStep::RequestAllFree { pass: pass + 1 };
-            self.queue.push(self.now + SECOND, SimEvent::FinalCheck(probe));
+            let step = FinalCheckStep::RequestAllFree { pass: pass + 1 };
+            self.schedule_final_check(self.now + SECOND, step);
         } else {
             self.finish();
         }
     }
 
+    /// Ends the run. With one fault at a time, only an autonomy may have cost a running call.
     fn finish(&mut self) {
         for process in 0..self.processes.len() {
             if self.processes[process].is_running {

@@ -1,7 +1,12 @@
-//! Checks leases in true time. No node grants under a lease that the ledger knows to be over, and
-//! no units are released while a checkout may still use them. These checks find more than adding up
-//! the units in use, because idle units can hide a fault there.
+//! Safety checks of leases, in true time. No node grants under a lease that the ledger knows to be
+//! over, and no frozen units are unfrozen while a checkout may still use them. These checks find
+//! more than adding up the units in use (see `checks`), because idle units can hide a bug there.
+//!
+//! The simulator calls `record_command` after commits, and `check_answer` for each answer of a
+//! grantor, the part of a node that grants units to engines. An allocation is a node's share of a
+//! pool for one epoch of its lease. It is frozen when that lease ends.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use leasehold_core::analysis::explain::check_denial;
@@ -25,7 +30,7 @@ use crate::world::SimWorld;
 const POOL_CLOSE_DELAY: TrueTime = 3 * SECOND;
 
 impl SimWorld {
-    /// Records the effects of a command, and checks them.
+    /// Records what a committed command has changed, for later checks, and checks its effects.
     pub(crate) fn record_command(
         &mut self,
         command: &Command,
@@ -33,8 +38,8 @@ impl SimWorld {
         before: &Ledger,
     ) {
         self.record_moves(command, outcome, before);
-        let reserve = |id| before.pools().get(id).map_or(0, |pool| pool.reserve);
-        if self.raft.ledger.pools().iter().any(|(id, pool)| pool.reserve > reserve(id)) {
+        let reserve_before = |id| before.pools().get(id).map_or(0, |pool| pool.reserve);
+        if self.raft.ledger.pools().iter().any(|(id, pool)| pool.reserve > reserve_before(id)) {
             self.freed_at = self.now;
         }
         match command {
@@ -71,36 +76,47 @@ impl SimWorld {
             | Command::CloseLease { .. } => self.record_ended_leases(),
         }
         self.count_entitlement_changes(before);
+        self.record_closed_pools();
+    }
+
+    /// Tracks since when each pool may not be granted from: it is overdrawn after a reduction, or
+    /// its license set is not grantable.
+    fn record_closed_pools(&mut self) {
         let ledger = &self.raft.ledger;
-        let lends = |it: &Pool| ledger.sets().check_grantable(&it.spec).is_ok();
-        let cut = ledger.pools().iter().filter(|(_, it)| it.reserve < 0 || !lends(it));
-        let cut: Vec<PoolId> = cut.map(|(id, _)| *id).collect();
-        self.pool_closed_since.retain(|pool, _| cut.contains(pool));
-        for pool in cut {
+        let is_grantable = |pool: &Pool| ledger.sets().check_grantable(&pool.spec).is_ok();
+        let closed =
+            ledger.pools().iter().filter(|(_, pool)| pool.reserve < 0 || !is_grantable(pool));
+        let closed: Vec<PoolId> = closed.map(|(id, _)| *id).collect();
+        self.pool_closed_since.retain(|pool, _| closed.contains(pool));
+        for pool in closed {
             self.pool_closed_since.entry(pool).or_insert(self.now);
         }
     }
 
     /// Counts changes of the entitled units.
     fn count_entitlement_changes(&mut self, before: &Ledger) {
-        let mut seen = Vec::new();
-        for (id, now) in self.raft.ledger.pools() {
-            let Some(was) = before.pools().get(id) else { continue };
-            match (was.spec.entitled, now.spec.entitled) {
-                (more, less) if more > less => seen.push("fault entitled units became fewer"),
-                (less, more) if more > less => seen.push("fault entitled units became more"),
-                _ => {}
+        let mut kinds = Vec::new();
+        for (id, new_pool) in self.raft.ledger.pools() {
+            let Some(old_pool) = before.pools().get(id) else { continue };
+            match new_pool.spec.entitled.cmp(&old_pool.spec.entitled) {
+                Ordering::Less => kinds.push("fault entitled units became fewer"),
+                Ordering::Greater => kinds.push("fault entitled units became more"),
+                Ordering::Equal => {}
             }
-            if now.reserve < 0 && was.reserve >= 0 {
-                seen.push("fault entitled units became fewer than were lent");
+            if new_pool.reserve < 0 && old_pool.reserve >= 0 {
+                kinds.push("fault entitled units became fewer than were allocated");
             }
-            let is_lent = i128::from(was.reserve) < i128::from(was.spec.entitled.get());
-            let lent_before = before.sets().check_grantable(&was.spec).is_ok();
-            match self.raft.ledger.sets().check_grantable(&now.spec).err().filter(|_| lent_before) {
-                Some(NotServedReason::ContractEnded) if is_lent => {
-                    seen.push("fault contract ended while units were lent");
+            let has_allocated_units =
+                i128::from(old_pool.reserve) < i128::from(old_pool.spec.entitled.get());
+            let was_grantable = before.sets().check_grantable(&old_pool.spec).is_ok();
+            if !was_grantable {
+                continue;
+            }
+            match self.raft.ledger.sets().check_grantable(&new_pool.spec).err() {
+                Some(NotServedReason::ContractEnded) if has_allocated_units => {
+                    kinds.push("fault contract ended while units were allocated");
                 }
-                Some(NotServedReason::NotEntitled) => seen.push("fault set no longer entitled"),
+                Some(NotServedReason::NotEntitled) => kinds.push("fault set no longer entitled"),
                 Some(
                     NotServedReason::OtherSites
                     | NotServedReason::AwayFromHome
@@ -113,55 +129,68 @@ impl SimWorld {
                 | None => {}
             }
         }
-        seen.into_iter().for_each(|what| self.usage_counts.count(what));
+        for kind in kinds {
+            self.event_counts.count(kind);
+        }
     }
 
+    /// Records the allocations whose lease has just ended, and checks that their nodes have stopped
+    /// granting from them.
     fn record_ended_leases(&mut self) {
-        let ended = AllocationState::Frozen(FrozenLease::Ended);
-        let over = self.raft.ledger.allocations().filter(|(_, it)| it.state == ended);
-        let over: Vec<_> = over.map(|(id, it)| (*id, it.node, it.epoch, it.units)).collect();
-        let mut is_any = false;
-        for (allocation, node, epoch, units) in over {
-            if !self.ended_allocations.insert(allocation) {
+        let ended_state = AllocationState::Frozen(FrozenLease::Ended);
+        let maybe_live_state = AllocationState::Frozen(FrozenLease::MaybeLive);
+        let ended: Vec<_> = self
+            .raft
+            .ledger
+            .allocations()
+            .filter(|(_, allocation)| allocation.state == ended_state)
+            .map(|(id, allocation)| (*id, allocation.node, allocation.epoch, allocation.units))
+            .collect();
+        let mut has_new_end = false;
+        for (id, node, epoch, units) in ended {
+            if !self.ended_allocations.insert(id) {
                 continue;
             }
-            is_any = true;
-            let lease = self.raft.ledger.node(node).and_then(|node| node.lease.as_ref());
+            has_new_end = true;
             // The epoch is over only when the node may grant none of its units any more. It may
             // keep some for longer, because of an autonomy.
-            let may_run = AllocationState::Frozen(FrozenLease::MaybeLive);
-            let mut rest = self.raft.ledger.allocations();
-            let is_any_left = rest.any(|(_, it)| it.epoch == epoch && it.state == may_run);
-            drop(rest);
-            if !is_any_left && !lease.is_some_and(|it| it.live && it.epoch == epoch) {
+            let ledger = &self.raft.ledger;
+            let lease = ledger.node(node).and_then(|node| node.lease.as_ref());
+            let is_epoch_live = lease.is_some_and(|lease| lease.live && lease.epoch == epoch);
+            let may_still_grant = ledger
+                .allocations()
+                .any(|(_, other)| other.epoch == epoch && other.state == maybe_live_state);
+            if !may_still_grant && !is_epoch_live {
                 self.ended_epochs.insert(epoch);
             }
             // An allocation without units has no holder that could grant from it.
             if !units.is_zero() {
-                self.check_holders(allocation, epoch);
+                self.check_holders(id, epoch);
             }
         }
-        if is_any {
+        if has_new_end {
             self.lease_ended_at = self.now;
         }
     }
 
     /// Checks that no grantor would grant from this allocation if an engine asked now.
     fn check_holders(&mut self, allocation: AllocationId, epoch: Epoch) {
-        let is_over = self.ended_epochs.contains(&epoch);
+        let is_epoch_over = self.ended_epochs.contains(&epoch);
         for process in 0..self.processes.len() {
             let now = self.clock_of(process);
-            let it = &self.processes[process];
-            let is_awake = it.is_running && it.paused_until <= self.now;
-            let would_lend = || {
-                it.grantor.would_grant_from(now, allocation)
-                    || (is_over && it.grantor.would_grant(now))
+            let state = &self.processes[process];
+            let is_awake = state.is_running && state.paused_until <= self.now;
+            let would_grant = || {
+                state.grantor.would_grant_from(now, allocation)
+                    || (is_epoch_over && state.grantor.would_grant(now))
             };
-            if is_awake && it.grantor.status().epoch == Some(epoch) && would_lend() {
-                let (node, status) = (it.node, it.grantor.status());
+            if is_awake && state.grantor.status().epoch == Some(epoch) && would_grant() {
+                let node = state.node;
+                let status = state.grantor.status();
                 self.record_violation(format!(
-                    "node {node} would lend though its lease, epoch {epoch}, is over for \
-                     {allocation}: its clock shows {:?}, and it lends until {:?}, alone until {:?}",
+                    "node {node} would grant although its lease, epoch {epoch}, is over for \
+                     {allocation}: its clock shows {:?}, and it grants until {:?}, or until {:?} \
+                     if isolated",
                     now.steady, status.grant_until, status.grant_isolated_until
                 ));
                 return;
@@ -169,10 +198,14 @@ impl SimWorld {
         }
     }
 
+    /// Records the checkouts that a command has moved to another node: by a hand-over from a live
+    /// node, or by a reclaim from one whose lease has ended.
     fn record_moves(&mut self, command: &Command, outcome: &CommandOutcome, before: &Ledger) {
         let Command::Operate { actions, .. } = command else { return };
         let CommandOutcome::Operated(outcomes) = outcome else { return };
-        let mut due: BTreeMap<AllocationId, u64> = BTreeMap::new();
+        // How many units the reclaims may take out of each allocation. A repeated reclaim may take
+        // none.
+        let mut reclaimable: BTreeMap<AllocationId, u64> = BTreeMap::new();
         for (action, outcome) in actions.iter().zip(outcomes) {
             if let AllocationAction::Reclaim { checkout, .. }
             | AllocationAction::HandOver { checkout, .. } = action
@@ -184,51 +217,53 @@ impl SimWorld {
             if let AllocationAction::Reclaim { checkout, lines } = action
                 && *outcome == ActionOutcome::Done
             {
-                let own_name = self.aliases.get(checkout).copied().unwrap_or(*checkout);
+                let real_id = self.aliases.get(checkout).copied().unwrap_or(*checkout);
                 for AllocationLine { allocation, units } in lines {
-                    let place = merged_into(before, *checkout, *allocation).unwrap_or(*allocation);
-                    let is_first = self.reclaimed.insert((own_name, place));
+                    let source = merged_into(before, *checkout, *allocation).unwrap_or(*allocation);
+                    let is_first = self.reclaimed.insert((real_id, source));
                     let units = if is_first { units.get() } else { 0 };
-                    *due.entry(place).or_default() += units;
+                    *reclaimable.entry(source).or_default() += units;
                 }
             }
         }
-        self.check_reclaims(&due, before);
+        self.check_reclaims(&reclaimable, before);
     }
 
     /// Checks that a checkout takes its units out of an allocation only once.
-    fn check_reclaims(&mut self, due: &BTreeMap<AllocationId, u64>, before: &Ledger) {
-        for (allocation, due) in due {
-            let units =
-                |ledger: &Ledger| ledger.allocation(*allocation).map_or(0, |it| it.units.get());
+    fn check_reclaims(&mut self, reclaimable: &BTreeMap<AllocationId, u64>, before: &Ledger) {
+        for (allocation, max_units) in reclaimable {
+            let units = |ledger: &Ledger| {
+                ledger.allocation(*allocation).map_or(0, |source| source.units.get())
+            };
             let taken = units(before).saturating_sub(units(&self.raft.ledger));
-            if taken > *due {
+            if taken > *max_units {
                 self.record_violation(format!(
-                    "double use: {taken} units were reclaimed from allotment {allocation}, {due} \
-                     of them for the first time"
+                    "double use: {taken} units were reclaimed from allocation {allocation}, \
+                     {max_units} of them for the first time"
                 ));
             }
         }
     }
 
-    /// Checks that every checkout that uses released units has ended.
+    /// Checks that every checkout that used the unfrozen units has ended.
     fn check_unfreeze(&mut self, unfrozen: &[AllocationId], before: &Ledger) {
         let is_unfrozen = |id: &AllocationId| {
             unfrozen.contains(id)
                 && before.allocation(*id).is_some()
                 && self.raft.ledger.allocation(*id).is_none()
         };
-        for (engine, it) in self.engines.iter().enumerate() {
-            let EngineStage::Licensed(held) = &it.stage else { continue };
-            if held.valid_until_true <= self.now {
+        for (engine, state) in self.engines.iter().enumerate() {
+            let EngineStage::Licensed(licensed) = &state.stage else { continue };
+            if licensed.valid_until_true <= self.now {
                 continue;
             }
-            let Ok(receipt) = self.receipt_keys.open(&held.receipt) else { continue };
+            let Ok(receipt) = self.receipt_keys.open(&licensed.receipt) else { continue };
             if let Some(line) = receipt.lines.iter().find(|line| is_unfrozen(&line.allocation)) {
-                let left_ms = (held.valid_until_true - self.now) / MS;
+                let left_ms = (licensed.valid_until_true - self.now) / MS;
                 let pool = line.pool;
                 self.record_violation(format!(
-                    "units of pool {pool} thawed that engine {engine} may use for {left_ms} ms"
+                    "units of pool {pool} were unfrozen while engine {engine} may use them for \
+                     {left_ms} ms"
                 ));
                 return;
             }
@@ -237,29 +272,29 @@ impl SimWorld {
 
     /// Whether an answer grants or renews units now. The answer to a repeated request does not, and
     /// neither does one whose checkout has ended.
-    pub(crate) fn is_new_grant(&self, process: ProcessIndex, life: CheckoutLifetime) -> bool {
-        life.ttl_ms > 0 && life.starts_at >= self.clock_of(process).steady
+    pub(crate) fn is_new_grant(&self, process: ProcessIndex, lifetime: CheckoutLifetime) -> bool {
+        lifetime.ttl_ms > 0 && lifetime.starts_at >= self.clock_of(process).steady
     }
 
     /// Checks that a grantor which grants or renews has a lease, and that the pool may be granted
     /// from.
     pub(crate) fn check_answer(&mut self, process: ProcessIndex, effect: &GrantorEffect) {
         let GrantorEffect::Answer { answer, .. } = effect else { return };
-        let life = match answer {
-            GrantorResponse::Granted { lifetime: life, .. }
-            | GrantorResponse::Renewed { lifetime: life, .. } => life,
+        let lifetime = match answer {
+            GrantorResponse::Granted { lifetime, .. }
+            | GrantorResponse::Renewed { lifetime, .. } => lifetime,
             GrantorResponse::Accepted
             | GrantorResponse::Denied(_)
             | GrantorResponse::HandOver(_) => return,
         };
-        if !self.is_new_grant(process, *life) {
+        if !self.is_new_grant(process, *lifetime) {
             return;
         }
         let epoch = self.processes[process].grantor.status().epoch;
         if let Some(epoch) = epoch.filter(|epoch| self.ended_epochs.contains(epoch)) {
             let node = self.processes[process].node;
             self.record_violation(format!(
-                "node {node} lends though its lease, epoch {epoch}, is over"
+                "node {node} grants although its lease, epoch {epoch}, is over"
             ));
         }
         if let GrantorResponse::Granted { receipt, .. }
@@ -272,60 +307,75 @@ impl SimWorld {
         }
     }
 
-    /// Checks that a denial agrees with what the node's ledger says of the sets.
+    /// Checks that the reason of a denial agrees with the license sets in the node's ledger.
     pub(crate) fn check_denial_reason(
         &mut self,
         process: ProcessIndex,
-        asker: &ReceivedRequest,
+        received: &ReceivedRequest,
         denial: &Denial,
     ) {
-        let it = &self.processes[process];
-        let (ledger, site) = (&it.replica.ledger, &self.machines[it.machine].site);
-        if it.grantor.catalog_version() < ledger.catalog_version() {
+        let state = &self.processes[process];
+        let ledger = &state.replica.ledger;
+        let site = &self.machines[state.machine].site;
+        // The grantor has not received the newest license sets yet, so its reason may differ.
+        if state.grantor.catalog_version() < ledger.catalog_version() {
             return;
         }
-        let agrees = check_denial(ledger, site, &asker.lines, asker.engine_build, denial);
-        if let Err(difference) = agrees {
+        let verdict = check_denial(ledger, site, &received.lines, received.engine_build, denial);
+        if let Err(difference) = verdict {
             self.record_violation(format!("a denial is not true: {difference}"));
         }
     }
 
-    /// Checks that an isolated grantor grants the units of its own site's sets that it may still
-    /// grant.
-    pub(crate) fn check_isolated_denial(&mut self, process: ProcessIndex, asker: &ReceivedRequest) {
-        let (now, it) = (self.clock_of(process), &self.processes[process]);
-        let (ledger, site) = (&it.replica.ledger, &self.machines[it.machine].site);
-        let knows_as_much = it.grantor.catalog_version() >= ledger.catalog_version()
-            && it.grantor.synced_version() <= ledger.version();
+    /// Checks a `CutOff` denial. An isolated grantor must keep granting the free units that an
+    /// autonomy still allows it to grant.
+    pub(crate) fn check_isolated_denial(
+        &mut self,
+        process: ProcessIndex,
+        received: &ReceivedRequest,
+    ) {
+        let now = self.clock_of(process);
+        let state = &self.processes[process];
+        let ledger = &state.replica.ledger;
+        let site = &self.machines[state.machine].site;
+        let is_in_sync = state.grantor.catalog_version() >= ledger.catalog_version()
+            && state.grantor.synced_version() <= ledger.version();
         // If its clock stood still, the grantor can't tell how long the first answer to a repeated
         // request is still valid. Then it may deny the repeat.
-        let is_repeat = self.machines[it.machine].has_jumped
-            && asker.request.is_some_and(|request| it.granted.contains(&request));
-        if asker.lines.is_empty() || !knows_as_much || is_repeat {
+        let is_repeat = self.machines[state.machine].has_jumped
+            && received.request.is_some_and(|request| state.granted.contains(&request));
+        if received.lines.is_empty() || !is_in_sync || is_repeat {
             return;
         }
-        let (status, view) = (it.grantor.status(), ledger.view(it.node));
+        let status = state.grantor.status();
+        let view = ledger.view(state.node);
         if !status.is_isolated(now.steady) {
             return;
         }
         let mut free: BTreeMap<&FeatureId, u64> = BTreeMap::new();
-        for held in view.allocations.iter().filter(|held| held.bound.is_none()) {
-            let Some(pool) = ledger.pools().get(&held.pool) else { continue };
+        // Bound units belong to a checkout that moved here, so no other engine can get them.
+        for allocation in view.allocations.iter().filter(|allocation| allocation.bound.is_none()) {
+            let Some(pool) = ledger.pools().get(&allocation.pool) else { continue };
             let is_open = ledger.sets().check_draw(&pool.spec, site).is_ok() && pool.reserve >= 0;
-            // An isolated node answers `CutOff` also to an engine that is too new for its sets.
+            // An isolated node answers `CutOff` even if the engine is too new for its sets.
             let set = ledger.sets().get(&pool.spec.set);
             let is_maintained =
-                set.is_some_and(|set| asker.engine_build <= Some(set.maintenance_until));
-            if is_open && is_maintained && it.grantor.would_grant_from(now, held.allocation) {
-                let units = status.report.pools.get_or_default(held.pool).free;
+                set.is_some_and(|set| received.engine_build <= Some(set.maintenance_until));
+            if is_open
+                && is_maintained
+                && state.grantor.would_grant_from(now, allocation.allocation)
+            {
+                let units = status.report.pools.get_or_default(allocation.pool).free;
                 *free.entry(&pool.spec.feature).or_default() += units;
             }
         }
-        let has = |line: &FeatureUnits| free.get(&line.feature).is_some_and(|it| *it >= line.units);
-        if asker.lines.iter().all(has) {
-            let (node, lines) = (it.node, &asker.lines);
+        let is_available =
+            |line: &FeatureUnits| free.get(&line.feature).is_some_and(|units| *units >= line.units);
+        if received.lines.iter().all(is_available) {
+            let node = state.node;
+            let lines = &received.lines;
             self.record_violation(format!(
-                "node {node} is cut off, and denied {lines:?} though it has that"
+                "node {node} is isolated, and denied {lines:?} although it has these units"
             ));
         }
     }
@@ -336,25 +386,30 @@ impl SimWorld {
         if let Some(line) =
             receipt.lines.iter().find(|line| self.ended_allocations.contains(&line.allocation))
         {
-            let (node, allocation) = (self.processes[process].node, line.allocation);
+            let node = self.processes[process].node;
+            let allocation = line.allocation;
             self.record_violation(format!(
-                "node {node} lends though its lease of {allocation} is over"
+                "node {node} grants although its lease of {allocation} is over"
             ));
         }
     }
 
+    /// Checks that a healthy node makes no new grant from a pool that was closed some time ago.
     fn check_pool_open(&mut self, process: ProcessIndex, receipt: &[u8]) {
         let Ok(receipt) = self.receipt_keys.open(receipt) else { return };
         let machine = self.processes[process].machine;
-        let Ok((fit, _)) = self.ready_since(machine) else { return };
+        let Ok((ready_since, _)) = self.ready_since(machine) else { return };
         for line in receipt.lines.iter() {
-            let Some(since) = self.pool_closed_since.get(&line.pool).copied() else { continue };
-            if fit <= since && since + POOL_CLOSE_DELAY < self.now {
-                let (node, pool) = (self.processes[process].node, line.pool);
-                let ago_ms = (self.now - since) / MS;
+            let Some(closed_since) = self.pool_closed_since.get(&line.pool).copied() else {
+                continue;
+            };
+            if ready_since <= closed_since && closed_since + POOL_CLOSE_DELAY < self.now {
+                let node = self.processes[process].node;
+                let pool = line.pool;
+                let ago_ms = (self.now - closed_since) / MS;
                 self.record_violation(format!(
-                    "node {node} lent units of pool {pool} anew, which ended or was cut below what \
-                     is lent {ago_ms} ms ago"
+                    "node {node} granted units of pool {pool}, which was closed or overdrawn \
+                     {ago_ms} ms ago"
                 ));
                 return;
             }
@@ -365,5 +420,5 @@ impl SimWorld {
 /// The allocation that now has the units of a moved checkout, if they were merged.
 fn merged_into(ledger: &Ledger, checkout: CheckoutId, from: AllocationId) -> Option<AllocationId> {
     let (_, to) = ledger.forwarding_records().find(|(key, _)| **key == (from, checkout))?;
-    ledger.allocation(*to).is_some_and(|it| it.bound.is_none()).then_some(*to)
+    ledger.allocation(*to).is_some_and(|target| target.bound.is_none()).then_some(*to)
 }

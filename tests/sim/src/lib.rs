@@ -1,6 +1,7 @@
-//! A deterministic simulator of a whole cluster with its engines. It drives the real machines of
-//! `core`: ledger, grantors and allocators. Everything runs in one thread. Only the simulator knows the
-//! true time.
+//! Deterministic simulation testing of a whole cluster with its engines (the programs that check
+//! out licenses). The simulator drives the real state machines of `core`: the replicated ledger,
+//! the grantors that grant units to engines, and the leader's allocator, which allocates units to
+//! nodes. Everything runs in one thread. Only the simulator knows the true time.
 //!
 //! The seed determines everything: the cluster, its clocks, its network and its faults. Equal seeds
 //! give equal runs.
@@ -12,15 +13,15 @@
 //! | `clock` | true time, and the clocks that machines read |
 //! | `network`, `raft` | messages; an abstract replicated log |
 //! | `process`, `leader`, `wake` | a node: grantor, replica and allocator |
-//! | `engine`, `answers` | an honest engine |
-//! | `fault_injection`, `probe` | how faults are carried out; the final check after the last fault |
-//! | `members`, `market` | changes of the members; entitlements |
-//! | `checks`, `lease_checks` | rules that must hold at any time |
+//! | `engine`, `engine_responses` | an engine that respects its deadlines |
+//! | `fault_injection`, `final_check` | injecting faults; the final check after the last fault |
+//! | `members`, `entitlements` | membership changes; entitlements |
+//! | `checks`, `lease_checks` | invariants that must hold at any time |
 //! | `renewal_failures`, `health` | faults that may explain a failed renewal |
 //! | `failover` | operators' orders for sites and backup sets, and when a set must be active |
 //! | `waiters` | waiting requests, which must not be denied idle units |
-//! | `tally`, `known` | how often each kind of event occurred, and all kinds that can occur |
-//! | `mutation`, `forgery` | rules that are removed to test the simulator |
+//! | `event_counts`, `coverage` | counts of each kind of event, and the kinds that must occur |
+//! | `mutation`, `message_mutations` | rules that are removed to test the simulator |
 //! | `metering` | a simulation of billed usage, which must be counted once |
 //! | `vendor` | a simulation of 200 days with a vendor that can't always be reached |
 //! | `crowd` | a simulation of many features and calls, with the real SDK in the engines |

@@ -1,5 +1,10 @@
-//! Mutations that change messages between the machines: commands before they are committed, views,
-//! answers and snapshots.
+//! Mutations that tamper with messages between the state machines: commands before they are
+//! committed, views (what the ledger tells a node about its allocations), responses and snapshots.
+//! A mutation removes one rule of the design, to test that the simulator detects that. `mutation`
+//! lists and describes them all.
+//!
+//! The simulator passes each such message through a function of this file. Unless the run has the
+//! matching mutation, the message stays unchanged.
 
 use leasehold_core::grantor::message::{
     LedgerOperation, OpenLeaseOutcome, OpenLeaseResponse, OperationResponse, PeerResponse,
@@ -25,19 +30,21 @@ impl SimWorld {
                     *elapsed_ms = 0;
                 }
             }
-            // Format level 1 has the old rule.
+            // Format level 1 lacks the rule, so bootstrap the cluster at that level.
             Some(Mutation::ActiveForHealthySite) => {
-                if let Command::Bootstrap(founding) = command {
-                    founding.level = SupportedLevels::THIS_BUILD.lowest;
+                if let Command::Bootstrap(config) = command {
+                    config.level = SupportedLevels::THIS_BUILD.lowest;
                 }
             }
             Some(Mutation::AutonomyEndsWithLease) => {
                 if let Command::Freeze { silent_ms, .. } = command {
+                    // The node counts as silent for longer than any autonomy.
                     *silent_ms = u64::MAX;
                 }
             }
             Some(Mutation::AutonomyShortenedUnconfirmed) => {
                 if let Command::Heartbeat { heartbeats, .. } = command {
+                    // Each node seems to have seen the newest view.
                     heartbeats.iter_mut().for_each(|heartbeat| heartbeat.view_version = u64::MAX);
                 }
             }
@@ -64,8 +71,8 @@ impl SimWorld {
         }
     }
 
-    /// Gives the checkout another id in each reclaim. So the ledger never finds a trace of its
-    /// earlier moves.
+    /// Gives the checkout another id in each reclaim. So the ledger never finds a forwarding record
+    /// of its earlier moves.
     fn bypass_forwarding_records(&mut self, command: &mut Command) {
         let Command::Operate { actions, .. } = command else { return };
         for action in actions {
@@ -80,37 +87,48 @@ impl SimWorld {
     pub(crate) fn mutated_view(&self, mut view: NodeView) -> NodeView {
         match self.mutation {
             Some(Mutation::ReclaimedTwice) => {
-                for held in &mut view.allocations {
-                    let bound = held.bound.map(|it| self.aliases.get(&it).copied().unwrap_or(it));
-                    held.bound = bound;
+                // The grantor knows the checkout by its real id, so undo the alias.
+                let real_id = |id| self.aliases.get(&id).copied().unwrap_or(id);
+                for allocation in &mut view.allocations {
+                    allocation.bound = allocation.bound.map(real_id);
                 }
             }
-            Some(Mutation::ReclaimedUnitsAreFree) => view.allocations.iter_mut().for_each(|held| {
-                held.bound = None;
-            }),
-            Some(Mutation::OldAutonomySent) => view.allocations.iter_mut().for_each(|held| {
-                let written = self.raft.ledger.allocation(held.allocation);
-                held.autonomy_ms = written.map_or(held.autonomy_ms, |it| it.autonomy_ms);
-            }),
+            Some(Mutation::ReclaimedUnitsAreFree) => {
+                for allocation in &mut view.allocations {
+                    allocation.bound = None;
+                }
+            }
+            Some(Mutation::OldAutonomySent) => {
+                for allocation in &mut view.allocations {
+                    if let Some(stored) = self.raft.ledger.allocation(allocation.allocation) {
+                        allocation.autonomy_ms = stored.autonomy_ms;
+                    }
+                }
+            }
             Some(Mutation::FrozenRenewed) => view.partial_freeze_version = 0,
             Some(Mutation::ReductionIgnored) => view.overdrawn.clear(),
             Some(Mutation::GrantorHoldsByNewTimings) => view.wait_timings = None,
             Some(Mutation::SameEpochAfterRestart) => view.operation = 0,
             Some(Mutation::DrawnBeyondReserve) if view.version > MIN_MUTATED_VERSION => {
-                view.allocations.iter_mut().filter(|held| held.bound.is_none()).for_each(|held| {
-                    held.units = held.units.checked_add(Units::ONE).unwrap_or(held.units);
-                });
+                for allocation in &mut view.allocations {
+                    if allocation.bound.is_none() {
+                        let units = allocation.units;
+                        allocation.units = units.checked_add(Units::ONE).unwrap_or(units);
+                    }
+                }
             }
             Some(_) | None => {}
         }
         view
     }
 
-    pub(crate) fn mutated_response(&self, reply: PeerResponse) -> PeerResponse {
+    /// Mutates the view in a response of the leader. The response to an operation keeps its
+    /// operation number.
+    pub(crate) fn mutated_response(&self, response: PeerResponse) -> PeerResponse {
         if self.mutation.is_none() {
-            return reply;
+            return response;
         }
-        match reply {
+        match response {
             PeerResponse::Heartbeat(mut heartbeat) => {
                 heartbeat.view = self.mutated_view(heartbeat.view);
                 PeerResponse::Heartbeat(heartbeat)
@@ -119,75 +137,63 @@ impl SimWorld {
                 open.view = self.mutated_view(open.view);
                 PeerResponse::OpenLease(open)
             }
-            PeerResponse::Operated(OperationResponse::Applied {
-                outcomes,
-                results: supplies,
-                view,
-            }) => {
-                let number = view.operation;
-                let view = NodeView { operation: number, ..self.mutated_view(view) };
-                PeerResponse::Operated(OperationResponse::Applied {
-                    outcomes,
-                    results: supplies,
-                    view,
-                })
+            PeerResponse::Operated(OperationResponse::Applied { outcomes, results, view }) => {
+                let operation = view.operation;
+                let view = NodeView { operation, ..self.mutated_view(view) };
+                PeerResponse::Operated(OperationResponse::Applied { outcomes, results, view })
             }
-            PeerResponse::Operated(OperationResponse::InquiryAnswered {
-                results: supplies,
-                view,
-            }) => {
-                let number = view.operation;
-                let view = NodeView { operation: number, ..self.mutated_view(view) };
-                PeerResponse::Operated(OperationResponse::InquiryAnswered {
-                    results: supplies,
-                    view,
-                })
+            PeerResponse::Operated(OperationResponse::InquiryAnswered { results, view }) => {
+                let operation = view.operation;
+                let view = NodeView { operation, ..self.mutated_view(view) };
+                PeerResponse::Operated(OperationResponse::InquiryAnswered { results, view })
             }
             PeerResponse::Operated(_)
             | PeerResponse::HandOver(_)
             | PeerResponse::ForwardCheckin(_)
-            | PeerResponse::NoResponse => reply,
+            | PeerResponse::NoResponse => response,
         }
     }
 
-    /// Answers a request for a lease with the lease of the previous process.
-    pub(crate) fn reuse_previous_epoch(&self, question: &SimPeerRequest) -> Option<PeerResponse> {
+    /// Under the mutation `SameEpochAfterRestart`, answers a request for a lease with the lease of
+    /// the previous process.
+    pub(crate) fn reuse_previous_epoch(&self, request: &SimPeerRequest) -> Option<PeerResponse> {
         if self.mutation != Some(Mutation::SameEpochAfterRestart) {
             return None;
         }
-        let SimPeerRequest::Open(asked) = question else { return None };
-        let lease = self.raft.ledger.node(asked.node)?.lease.as_ref()?;
-        if !lease.live || lease.process == asked.process {
+        let SimPeerRequest::Open(open) = request else { return None };
+        let lease = self.raft.ledger.node(open.node)?.lease.as_ref()?;
+        if !lease.live || lease.process == open.process {
             return None;
         }
-        let view = self.raft.ledger.view(asked.node);
+        let view = self.raft.ledger.view(open.node);
         Some(PeerResponse::OpenLease(OpenLeaseResponse {
             outcome: OpenLeaseOutcome::Opened(lease.epoch),
             view,
         }))
     }
 
-    /// Under two mutations, changes a grantor's operation: it returns all units of an allocation, or it
-    /// hides how long requests have waited.
+    /// Changes a grantor's operation. Under `WaitTimesNotReported`, it hides how long requests have
+    /// waited. Under `UsedUnitsReturned`, it returns all units of an allocation.
     pub(crate) fn mutated_operation(&self, mut operation: LedgerOperation) -> LedgerOperation {
         if self.mutation == Some(Mutation::WaitTimesNotReported) {
-            operation.requests.iter_mut().for_each(|want| want.waited_ms = 0);
+            operation.requests.iter_mut().for_each(|request| request.waited_ms = 0);
         }
         if self.mutation != Some(Mutation::UsedUnitsReturned) {
             return operation;
         }
         for action in &mut operation.actions {
             if let AllocationAction::Return { allocation, units } = action
-                && let Some(it) = self.raft.ledger.allocation(*allocation)
-                && it.state == AllocationState::Live
+                && let Some(stored) = self.raft.ledger.allocation(*allocation)
+                && stored.state == AllocationState::Live
             {
-                *units = it.units.max(Units::ONE);
+                *units = stored.units.max(Units::ONE);
             }
         }
         operation
     }
 
-    /// Under a mutation, a node that stops says that none of its units are in use.
+    /// Under the mutation `UsedUnitsClosed`, a node that stops reports that none of its units are
+    /// in use.
     pub(crate) fn mutated_close(&self, mut close: Command) -> Command {
         if let Command::CloseLease { used, .. } = &mut close
             && self.mutation == Some(Mutation::UsedUnitsClosed)
@@ -197,7 +203,8 @@ impl SimWorld {
         close
     }
 
-    /// Under a mutation, replaces the newest snapshot by an older one.
+    /// Under the mutation `StaleSnapshotRestored`, replaces the newest snapshot with the previous
+    /// one.
     pub(crate) fn mutated_snapshot(&mut self, newest: Ledger) -> Ledger {
         if self.mutation != Some(Mutation::StaleSnapshotRestored) {
             return newest;
@@ -206,13 +213,14 @@ impl SimWorld {
     }
 }
 
-/// Adds an action that makes the ledger forget the traces of these checkouts at once.
+/// Adds an action that makes the ledger forget at once where some checkouts have moved.
+/// `moved_checkout` selects them from the command's actions.
 fn drop_forwarding_records(
     command: &mut Command,
-    traced: impl Fn(&AllocationAction) -> Option<CheckoutId>,
+    moved_checkout: impl Fn(&AllocationAction) -> Option<CheckoutId>,
 ) {
     let Command::Operate { actions, .. } = command else { return };
-    let checkouts: Vec<CheckoutId> = actions.iter().filter_map(traced).collect();
+    let checkouts: Vec<CheckoutId> = actions.iter().filter_map(moved_checkout).collect();
     if !checkouts.is_empty() {
         // The action comes last, because the outcomes are matched by their position.
         actions.push(AllocationAction::Forget { checkouts });

@@ -1,9 +1,17 @@
-//! Rules of the design that are removed one at a time, to test the simulator: if it does not notice
-//! a missing rule, it proves nothing about it. The changes are made where machines are connected,
-//! so no machine knows of them. The mutations that change messages are in `forgery`.
+//! Mutation testing of the simulator. A mutation removes one rule of the design, and some check
+//! must then report a violation. If the simulator does not detect a missing rule, it proves nothing
+//! about that rule.
+//!
+//! The state machines of `core` (the ledger, each node's grantor and the leader's allocator) stay
+//! unchanged. The simulator tampers with their inputs and outputs instead. This file lists all
+//! mutations, and implements those that falsify timings or forge the leader's proposals. Those that
+//! change messages are in `message_mutations`.
+//!
+//! T is the duration of a node's lease, TTL the lifetime of a checkout without a renewal, and ρ the
+//! largest error of a clock's rate. An autonomy is how long an isolated site may keep granting.
 
 use leasehold_core::grantor::message::PeerRequestKey;
-use leasehold_core::id::ProcessId;
+use leasehold_core::id::{AllocationId, ProcessId};
 use leasehold_core::ledger::command::Command;
 use leasehold_core::ledger::{AllocationState, Catalog, FrozenLease, SetState};
 use leasehold_core::time::{Moment, Timings};
@@ -12,11 +20,13 @@ use crate::event::ProcessIndex;
 use crate::process::AwaitedResponse;
 use crate::world::SimWorld;
 
+/// Defines [`Mutation`] from rows of `Variant = (name, known seed)`. The doc comment of a row is
+/// also its description.
 macro_rules! mutations {
-    ($($(#[doc = $story:literal])+ $mutation:ident = ($name:literal, $seed:literal),)+) => {
+    ($($(#[doc = $description:literal])+ $mutation:ident = ($name:literal, $seed:literal),)+) => {
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Mutation {
-            $($(#[doc = $story])+ $mutation,)+
+            $($(#[doc = $description])+ $mutation,)+
         }
 
         impl Mutation {
@@ -32,13 +42,13 @@ macro_rules! mutations {
 
             /// The missing rule in a sentence.
             #[must_use]
-            pub fn story(self) -> &'static str {
+            pub fn description(self) -> &'static str {
                 match self {
-                    $(Mutation::$mutation => concat!($($story),+).trim_ascii(),)+
+                    $(Mutation::$mutation => concat!($($description),+).trim_ascii(),)+
                 }
             }
 
-            /// A seed that notices the missing rule, so that the tests need not search for one. The
+            /// A seed that detects the missing rule, so that the tests need not search for one. The
             /// seed changes when the simulator or `core` does.
             #[must_use]
             pub fn known_seed(self) -> u64 {
@@ -51,56 +61,60 @@ macro_rules! mutations {
 }
 
 mutations! {
-    /// Rule 1: the holder of a lease ignores that its clock may be slow.
+    /// Leases: the holder of a lease ignores that its clock may be slow.
     HolderIgnoresDrift = ("a node ignores that its clock may be slow", 39),
-    /// Rule 1: the holder of a lease keeps no margin.
+    /// Leases: the holder of a lease keeps no margin.
     HolderKeepsNoMargin = ("a node keeps no margin before its lease ends", 259),
-    /// Rule 1: the holder of a lease counts from its newest heartbeat, even if an older one was
-    /// acknowledged.
+    /// Leases: the holder of a lease counts from its newest heartbeat, even if an older one
+    /// was acknowledged.
     HolderCountsFromAnswer = ("a node counts its lease from a later heartbeat", 194),
-    /// Rule 1: the holder of a lease keeps granting and renewing after the end of the lease.
+    /// Leases: the holder of a lease keeps granting and renewing after the end of the lease.
     HolderKeepsGranting = ("a node grants and renews after its lease has ended", 3),
-    /// Rule 2: a process that believes to be the leader acknowledges heartbeats at once.
+    /// Heartbeats: a process that believes it is the leader acknowledges heartbeats at once.
     HeartbeatsAcknowledgedFromMemory = ("a leader confirms uncommitted heartbeats", 0),
-    /// Rule 3: the leader ends leases after half of their time.
+    /// Lease end: the leader ends leases after half of their time.
     LeaseEndedEarly = ("the leader ends a lease after half its time", 5),
-    /// Rule 3: a freeze does not check that it names the newest heartbeat.
+    /// Lease end: a freeze does not check that it names the newest heartbeat.
     FreezeWithoutCompare = ("a freeze ignores a newer heartbeat", 434),
-    /// Rule 3: a leader counts from its election, and not from the heartbeats that it has noted.
+    /// Lease end: a leader counts from its election, and not from the heartbeats that it has
+    /// applied.
     TimersFromElection = ("a leader counts leases from its election", 0),
-    /// Rule 4: frozen units are released although checkouts may still use them.
+    /// Unfreezing: frozen units are released although checkouts may still use them.
     UnfreezeAtOnce = ("frozen units are released without waiting for TTL", 0),
-    /// Rule 5: the engine counts from the answer, and not from when it sent the request.
+    /// Checkout lifetime: the engine counts from the answer, and not from when it sent the request.
     EngineCountsFromAnswer = ("an engine counts its license from the answer", 151),
-    /// Rule 5: the engine uses a checkout again if an answer arrives after the deadline.
+    /// Checkout lifetime: the engine uses a checkout again if an answer arrives after the deadline.
     EngineResurrects = ("a late answer revives an expired license", 139),
-    /// Rule 5, ADR 7: the grantor grants the units of an expired checkout again after exactly one TTL.
+    /// Checkout lifetime (ADR 7): the grantor grants the units of an expired checkout again after
+    /// exactly one TTL.
     GrantorHoldsForTtlOnly = ("a node ignores that an engine's clock may be slow", 23),
-    /// Rule 5: if ρ is above the 1 % that engines subtract, the grantor does not subtract the rest.
+    /// Checkout lifetime: if ρ is above the 1 % that engines subtract, the grantor does not
+    /// subtract the rest.
     PromiseIgnoresDrift = ("a node promises too much time if ρ is above 1 %", 23),
-    /// Rule 5: the answer to a repeated request promises a full lifetime again.
+    /// Checkout lifetime: the answer to a repeated request promises a full lifetime again.
     RetryGetsFullTtl = ("a repeated request gets a full TTL again", 31),
-    /// Rule 6: a process says that its predecessor has ended, although it still runs.
+    /// Restarts: a process says that its predecessor has ended, although it still runs.
     PredecessorDeclaredEnded = ("a process reports a running predecessor as ended", 5),
-    /// Rule 6: the leader does not wait for the end of a lease that may still run.
+    /// Restarts: the leader does not wait for the end of a lease that may still run.
     LapseAtOnce = ("the leader does not wait for a lease that may still run", 5),
-    /// Rule 6: a new process continues the epoch of its predecessor.
+    /// Restarts: a new process continues the epoch of its predecessor.
     SameEpochAfterRestart = ("a restarted node keeps its epoch", 23),
-    /// Rule 7: each time a receipt is shown, it moves units.
+    /// Checkout moves: each time a receipt is shown, it moves units.
     ReclaimedTwice = ("one receipt moves units twice", 78),
-    /// Rule 7: units that moved with a checkout may be granted to other engines.
+    /// Checkout moves: units that moved with a checkout may be granted to other engines.
     ReclaimedUnitsAreFree = ("units that moved with a call go to another engine", 5),
-    /// ADR 6: the ledger forgets where a checkout went while engines may still show its old
-    /// receipt.
+    /// Checkout moves (ADR 6): the ledger forgets where a checkout went while engines may still
+    /// show its old receipt.
     ForwardingRecordDroppedAtOnce = ("the ledger forgets where a checkout has moved", 614),
-    /// ADR 12: the ledger forgets where merged units were while receipts still name that place.
+    /// Checkout moves (ADR 12): the ledger forgets where merged units were while receipts still
+    /// name that place.
     MergeRecordDroppedAtOnce = ("the ledger forgets where merged units were", 115),
-    /// Rule 8: a grantor keeps granting from a pool that has lost units in a reduction.
+    /// Reductions: a grantor keeps granting from a pool that has lost units in a reduction.
     ReductionIgnored = ("a node ignores a reduction", 28),
     /// Heartbeats of a node that receives no answers are committed.
     OneWayHeartbeatsCommitted = ("a node that receives no answers keeps its lease", 1030),
     /// Conservation: a grantor takes more units than the ledger has allocated to its node.
-    DrawnBeyondReserve = ("a node takes more units than it was allotted", 0),
+    DrawnBeyondReserve = ("a node takes more units than it was allocated", 0),
     /// After a recall, a grantor returns units in use, too.
     UsedUnitsReturned = ("a node returns units in use after a recall", 0),
     /// A grantor that gives up its lease returns units in use, too.
@@ -115,9 +129,9 @@ mutations! {
     GrantorHoldsByNewTimings = ("older checkouts are ended by a changed TTL", 467),
     /// Changed timings: earlier promises count as expired at once.
     PromisesForgottenAtOnce = ("the old timings end at once after a change", 194),
-    /// ADR 14: a node ignores recalls of its idle units.
+    /// Waiting requests (ADR 14): a node ignores recalls of its idle units.
     RecallsIgnored = ("a node ignores recalls of idle units", 84),
-    /// ADR 14: no node learns how long requests at other nodes have waited.
+    /// Waiting requests (ADR 14): no node learns how long requests at other nodes have waited.
     WaitTimesNotReported = ("a node ignores requests that wait at other nodes", 792),
     /// Failover: no leader reports the time to the ledger's clock.
     LedgerClockStopped = ("the ledger's clock stops", 37),
@@ -156,15 +170,17 @@ mutations! {
     ReportAnsweredUnsaved = ("an engine's report is confirmed before it is saved", 0),
     /// Metering: an engine gives a report a new number when it sends it again.
     ReportRenumbered = ("an engine repeats a report under a new number", 0),
-    /// Metering: an engine that reports without numbers repeats its work if a renewal was not answered.
+    /// Metering: an engine that reports without numbers repeats its work if a renewal was not
+    /// answered.
     UnansweredWorkRepeated = ("an engine repeats unanswered work without a number", 0),
 }
 
 impl Mutation {
-    /// Whether this violation shows the missing rule itself, and not only a consequence of how it
-    /// was removed.
+    /// Whether this violation shows the missing rule itself, and not only a side effect of how it
+    /// was removed. The violation is recognized by a part of its text, so keep these patterns in
+    /// step with the texts of the checks.
     pub(crate) fn is_detected_by(self, violation: &str) -> bool {
-        let signs: &[&str] = match self {
+        let patterns: &[&str] = match self {
             Mutation::HolderIgnoresDrift
             | Mutation::HolderKeepsNoMargin
             | Mutation::HolderCountsFromAnswer
@@ -179,10 +195,10 @@ impl Mutation {
             | Mutation::AutonomyShortenedUnconfirmed
             | Mutation::OldAutonomySent
             | Mutation::FrozenRenewed
-            | Mutation::LapseAtOnce => &["though its lease"],
-            Mutation::UnfreezeAtOnce | Mutation::UnfreezeByNewTimings => &["thawed that"],
+            | Mutation::LapseAtOnce => &["although its lease"],
+            Mutation::UnfreezeAtOnce | Mutation::UnfreezeByNewTimings => &["unfrozen while"],
             Mutation::PromisesForgottenAtOnce => {
-                &["though its lease", "thawed that", "engines may use"]
+                &["although its lease", "unfrozen while", "engines may use"]
             }
             Mutation::EngineCountsFromAnswer
             | Mutation::EngineResurrects
@@ -195,18 +211,18 @@ impl Mutation {
             | Mutation::UsedUnitsClosed => &["engines may use"],
             Mutation::ReclaimedTwice => &["double use"],
             Mutation::ForwardingRecordDroppedAtOnce | Mutation::MergeRecordDroppedAtOnce => {
-                &["nothing stood in the way", "engines may use"]
+                &["no fault explains", "engines may use"]
             }
             Mutation::ReductionIgnored | Mutation::DrainingSetGranted => {
-                &["which ended or was cut"]
+                &["which was closed or overdrawn"]
             }
-            Mutation::LedgerClockStopped => &["its backup set stands by"],
+            Mutation::LedgerClockStopped => &["its backup set is still on standby"],
             Mutation::ActiveForHealthySite => &["for a healthy site"],
             Mutation::DenialsByOldSets => &["a denial is not true"],
-            Mutation::OneWayHeartbeatsCommitted => &["is deaf"],
-            Mutation::DrawnBeyondReserve | Mutation::UsedUnitsReturned => &["has lent"],
-            Mutation::RecallsIgnored => &["though it had been idle"],
-            Mutation::WaitTimesNotReported => &["was passed over"],
+            Mutation::OneWayHeartbeatsCommitted => &["receives no messages"],
+            Mutation::DrawnBeyondReserve | Mutation::UsedUnitsReturned => &["has granted"],
+            Mutation::RecallsIgnored => &["the units had been idle"],
+            Mutation::WaitTimesNotReported => &["was overtaken"],
             Mutation::StaleSnapshotRestored => &["applied entry", "differs from its peers'"],
             Mutation::UsageWithoutCursor
             | Mutation::UsageSentUnsaved
@@ -218,9 +234,11 @@ impl Mutation {
             | Mutation::ReportRenumbered
             | Mutation::UnansweredWorkRepeated => &["metering"],
         };
-        signs.iter().chain(&["over-issue"]).any(|sign| violation.contains(sign))
+        // Over-issue, more units in use than are allocated, detects any mutation.
+        patterns.iter().chain(&["over-issue"]).any(|pattern| violation.contains(pattern))
     }
 
+    /// Whether the mutation belongs to the metering simulation, and not to that of the cluster.
     pub(crate) fn affects_metering(self) -> bool {
         self.is_detected_by("metering")
     }
@@ -230,24 +248,27 @@ impl Mutation {
 const FORGED_TOKEN: u64 = u64::MAX;
 
 impl SimWorld {
-    /// The catalog that grantors get in this run.
+    /// The catalog (timings, pools and license sets) as grantors get it under this run's mutation.
     pub(crate) fn mutated_catalog(&self, mut catalog: Catalog) -> Catalog {
         let timings = catalog.timings;
         match self.mutation {
             Some(Mutation::HolderIgnoresDrift) => {
                 let clock_drift_ppm = timings.clock_drift_ppm;
-                // `lend_for_ms` subtracts the drift, so this adds it before.
-                let lease_ms = undo_shrink(timings.lease_ms, clock_drift_ppm);
+                // `Timings::grant_window_ms` subtracts the drift, so adding it here cancels that.
+                let lease_ms = undo_drift_allowance(timings.lease_ms, clock_drift_ppm);
                 catalog.timings = Timings { lease_ms, ..timings };
             }
             Some(Mutation::HolderKeepsNoMargin) => {
-                let unkept_ms = undo_shrink(timings.margin_ms, timings.clock_drift_ppm);
-                catalog.timings = Timings { lease_ms: timings.lease_ms + unkept_ms, ..timings };
+                // Likewise, a longer lease cancels the margin.
+                let margin_ms = undo_drift_allowance(timings.margin_ms, timings.clock_drift_ppm);
+                catalog.timings = Timings { lease_ms: timings.lease_ms + margin_ms, ..timings };
             }
             Some(Mutation::HolderKeepsGranting) => {
                 catalog.timings = Timings { lease_ms: 2 * timings.lease_ms, ..timings };
             }
             Some(Mutation::GrantorHoldsForTtlOnly) => {
+                // The grantor ignores drift. Its lease is shortened to make up for that, so that
+                // only checkouts are affected.
                 catalog.timings = Timings {
                     clock_drift_ppm: 0,
                     lease_ms: timings.shorten_for_drift(timings.lease_ms),
@@ -256,9 +277,9 @@ impl SimWorld {
             }
             Some(Mutation::GrantorHoldsByNewTimings) => catalog.wait_timings = None,
             Some(Mutation::DrainingSetGranted) => {
-                let known = catalog.sets.get(&self.entitlements.backup_set());
-                let is_draining = known.is_some_and(|set| set.state == SetState::Draining);
-                if let Some(sets) = self.stale_sets.as_ref().filter(|_| is_draining) {
+                let backup = catalog.sets.get(&self.entitlements.backup_set());
+                let is_draining = backup.is_some_and(|set| set.state == SetState::Draining);
+                if is_draining && let Some(sets) = &self.stale_sets {
                     catalog.sets = sets.clone();
                 }
             }
@@ -277,38 +298,42 @@ impl SimWorld {
     pub(crate) fn mutated_heartbeat(
         &self,
         process: ProcessIndex,
-        asked: PeerRequestKey,
+        key: PeerRequestKey,
     ) -> PeerRequestKey {
-        let PeerRequestKey::Heartbeat { epoch: its, seq } = asked else { return asked };
+        let PeerRequestKey::Heartbeat { epoch, seq } = key else { return key };
         if self.mutation != Some(Mutation::HolderCountsFromAnswer) {
-            return asked;
+            return key;
         }
-        let sent = self.processes[process].calls.values().filter_map(|call| {
-            if let AwaitedResponse::ByGrantor(PeerRequestKey::Heartbeat { epoch, seq }) = call {
-                Some((*epoch, *seq))
-            } else {
-                None
+        let mut newest_seq = seq;
+        for awaited in self.processes[process].rpcs_in_flight.values() {
+            if let AwaitedResponse::ByGrantor(sent) = awaited
+                && let PeerRequestKey::Heartbeat { epoch: sent_epoch, seq: sent_seq } = *sent
+                && sent_epoch == epoch
+            {
+                newest_seq = newest_seq.max(sent_seq);
             }
-        });
-        let newest =
-            sent.filter(|(epoch, _)| *epoch == its).map(|(_, seq)| seq).fold(seq, u64::max);
-        PeerRequestKey::Heartbeat { epoch: its, seq: newest }
+        }
+        PeerRequestKey::Heartbeat { epoch, seq: newest_seq }
     }
 
+    /// Under the mutation `PredecessorDeclaredEnded`, a process reports the holder of its node's
+    /// lease as ended, even if that one still runs.
     pub(crate) fn mutated_predecessors(
         &self,
         process: ProcessIndex,
-        gone: Vec<ProcessId>,
+        ended_processes: Vec<ProcessId>,
     ) -> Vec<ProcessId> {
         if self.mutation != Some(Mutation::PredecessorDeclaredEnded) {
-            return gone;
+            return ended_processes;
         }
-        let Some(lease) = self.raft.ledger.node(self.processes[process].node) else {
-            return gone;
+        let Some(node) = self.raft.ledger.node(self.processes[process].node) else {
+            return ended_processes;
         };
-        lease.lease.iter().map(|lease| lease.process).collect()
+        node.lease.iter().map(|lease| lease.process).collect()
     }
 
+    /// Proposes commands in the leader's name that its allocator would propose only later, or
+    /// never.
     pub(crate) fn mutate_after_allocator_tick(&mut self, process: ProcessIndex) {
         let commands = match self.mutation {
             Some(Mutation::LeaseEndedEarly) => {
@@ -330,23 +355,26 @@ impl SimWorld {
             Some(Mutation::UnfreezeByNewTimings) => self.unfreezes_by_new_timings(process),
             Some(Mutation::LeaseEndedByNewTimings) => {
                 let ledger = &self.processes[process].replica.ledger;
-                let timings =
-                    ledger.timings().filter(|_| ledger.pending_timings_change().is_some());
-                timings
-                    .map_or(Vec::new(), |it| self.freezes_after(process, it.end_lease_after_ms()))
+                if ledger.pending_timings_change().is_none() {
+                    return;
+                }
+                let Some(new_timings) = ledger.timings() else { return };
+                self.freezes_after(process, new_timings.end_lease_after_ms())
             }
             Some(Mutation::PromisesForgottenAtOnce) => {
-                let unsettled = self.processes[process].replica.ledger.pending_timings_change();
-                let settle = unsettled.map(|(change, _)| Command::FinishTimingsChange { change });
-                settle.into_iter().collect()
+                let pending_change =
+                    self.processes[process].replica.ledger.pending_timings_change();
+                let finish =
+                    pending_change.map(|(change, _)| Command::FinishTimingsChange { change });
+                finish.into_iter().collect()
             }
             Some(_) | None => return,
         };
         if commands.is_empty() {
             return;
         }
-        if let Some(lead) = &self.processes[process].leader_state {
-            let term = lead.term;
+        if let Some(leader_state) = &self.processes[process].leader_state {
+            let term = leader_state.term;
             self.propose(process, term, FORGED_TOKEN, commands);
         }
     }
@@ -357,50 +385,62 @@ impl SimWorld {
         let now = self.clock_of(process).steady;
         let replica = &self.processes[process].replica;
         let Some(timings) = replica.ledger.timings() else { return Vec::new() };
-        let is_due = |from: Moment| from + timings.unfreeze_after_ms() <= now;
+        let is_due = |frozen_since: Moment| frozen_since + timings.unfreeze_after_ms() <= now;
         let mut allocations = self.frozen_allocations(process, FrozenLease::Ended);
         allocations.retain(|id| replica.applied_times.frozen_since(*id).is_some_and(is_due));
         if allocations.is_empty() { Vec::new() } else { vec![Command::Unfreeze { allocations }] }
     }
 
+    /// Commands that end every live lease whose last heartbeat was applied at least `after_ms` ago.
     fn freezes_after(&self, process: ProcessIndex, after_ms: u64) -> Vec<Command> {
         let now = self.clock_of(process).steady;
         let replica = &self.processes[process].replica;
-        let live = replica.ledger.leases().filter(|(_, lease)| lease.live);
-        live.filter_map(|(node, lease)| {
-            let (seq, at) = replica.applied_times.last_heartbeat(node, lease.epoch)?;
-            let silent_ms = self.plan.timings.lease_ms;
-            let freeze = Command::Freeze { node, epoch: lease.epoch, seq, silent_ms };
-            (at + after_ms <= now).then_some(freeze)
-        })
-        .collect()
-    }
-
-    fn freezes_since_election(&self, process: ProcessIndex) -> Vec<Command> {
-        let now = self.clock_of(process).steady;
-        let it = &self.processes[process];
-        let wait_ms = self.plan.timings.end_lease_after_ms();
-        if it.leader_state.as_ref().is_none_or(|lead| lead.started_at + wait_ms > now) {
-            return Vec::new();
-        }
-        let live = it.replica.ledger.leases().filter(|(_, lease)| lease.live);
-        let silent_ms = self.plan.timings.lease_ms;
-        live.map(|(node, it)| Command::Freeze { node, epoch: it.epoch, seq: it.seq, silent_ms })
+        let live_leases = replica.ledger.leases().filter(|(_, lease)| lease.live);
+        live_leases
+            .filter_map(|(node, lease)| {
+                let (seq, applied_at) = replica.applied_times.last_heartbeat(node, lease.epoch)?;
+                let silent_ms = self.plan.timings.lease_ms;
+                let freeze = Command::Freeze { node, epoch: lease.epoch, seq, silent_ms };
+                (applied_at + after_ms <= now).then_some(freeze)
+            })
             .collect()
     }
 
-    fn frozen_allocations(
-        &self,
-        process: ProcessIndex,
-        state: FrozenLease,
-    ) -> Vec<leasehold_core::id::AllocationId> {
+    /// Commands that end all live leases once the leader has led for as long as a lease lasts,
+    /// however recent their heartbeats are.
+    fn freezes_since_election(&self, process: ProcessIndex) -> Vec<Command> {
+        let now = self.clock_of(process).steady;
+        let leader = &self.processes[process];
+        let wait_ms = self.plan.timings.end_lease_after_ms();
+        if leader
+            .leader_state
+            .as_ref()
+            .is_none_or(|leader_state| leader_state.started_at + wait_ms > now)
+        {
+            return Vec::new();
+        }
+        let live_leases = leader.replica.ledger.leases().filter(|(_, lease)| lease.live);
+        let silent_ms = self.plan.timings.lease_ms;
+        live_leases
+            .map(|(node, lease)| Command::Freeze {
+                node,
+                epoch: lease.epoch,
+                seq: lease.seq,
+                silent_ms,
+            })
+            .collect()
+    }
+
+    fn frozen_allocations(&self, process: ProcessIndex, state: FrozenLease) -> Vec<AllocationId> {
         let ledger = &self.processes[process].replica.ledger;
-        let frozen =
-            ledger.allocations().filter(|(_, it)| it.state == AllocationState::Frozen(state));
+        let frozen = ledger
+            .allocations()
+            .filter(|(_, allocation)| allocation.state == AllocationState::Frozen(state));
         frozen.map(|(id, _)| *id).collect()
     }
 }
 
-fn undo_shrink(ms: u64, drift_ppm: u64) -> u64 {
+/// The inverse of `shorten_for_drift`, except for rounding.
+fn undo_drift_allowance(ms: u64, drift_ppm: u64) -> u64 {
     ms * 1_000_000 / (1_000_000 - drift_ppm)
 }

@@ -1,13 +1,18 @@
-//! The network. It delays messages, loses and repeats them, changes their order, and can be cut in
-//! one direction or both.
+//! The simulator's unreliable network, between nodes and between engines and nodes. It delays,
+//! loses, duplicates and reorders messages, and can be partitioned in one direction or both. To
+//! send a message is to schedule its arrival in the event queue.
+//!
+//! Each message fault is recorded, because the checks later need to know whether a fault explains a
+//! failed request.
 
 use std::collections::BTreeMap;
 
 use crate::clock::{MS, SECOND, TrueTime};
 use crate::event::{
-    CallId, EngineEnvelope, EngineIndex, MachineIndex, ProcessIndex, SimEngineRequest,
+    EngineEnvelope, EngineIndex, MachineIndex, ProcessIndex, RpcId, SimEngineRequest,
     SimEngineResponse, SimEvent, SimPeerMessage,
 };
+use crate::plan::DelayRange;
 use crate::world::SimWorld;
 
 /// A sender or receiver of messages.
@@ -17,7 +22,8 @@ pub(crate) enum NetworkPeer {
     Engine(EngineIndex),
 }
 
-/// What happened to a message. A request and its answer have one fate, the worse one.
+/// What happened to a message, ordered from best to worst. An RPC has the worse outcome of its
+/// request and its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum DeliveryOutcome {
     Delivered,
@@ -26,26 +32,33 @@ pub(crate) enum DeliveryOutcome {
     Lost,
 }
 
-/// Connections that are cut, by sender and receiver, and until when.
+impl DeliveryOutcome {
+    fn is_late_or_lost(self) -> bool {
+        matches!(self, Self::Late | Self::Lost)
+    }
+}
+
+/// For each pair of sender and receiver: until when their link is partitioned.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PartitionTable(BTreeMap<(NetworkPeer, NetworkPeer), TrueTime>);
 
 impl PartitionTable {
     pub(crate) fn partition(&mut self, from: NetworkPeer, to: NetworkPeer, until: TrueTime) {
-        let cut_until = self.0.entry((from, to)).or_default();
-        *cut_until = (*cut_until).max(until);
+        let partitioned_until = self.0.entry((from, to)).or_default();
+        *partitioned_until = (*partitioned_until).max(until);
     }
 
     pub(crate) fn is_partitioned(&self, from: NetworkPeer, to: NetworkPeer, now: TrueTime) -> bool {
         from != to && self.0.get(&(from, to)).is_some_and(|until| *until > now)
     }
 
-    /// When the last cut between two places ended or will end, in either direction.
-    pub(crate) fn partitioned_until(&self, one: NetworkPeer, other: NetworkPeer) -> TrueTime {
-        let until = |ends| self.0.get(&ends).copied().unwrap_or(0);
-        until((one, other)).max(until((other, one)))
+    /// When the last partition between two peers ended or will end, in either direction.
+    pub(crate) fn partitioned_until(&self, first: NetworkPeer, second: NetworkPeer) -> TrueTime {
+        let until = |link| self.0.get(&link).copied().unwrap_or(0);
+        until((first, second)).max(until((second, first)))
     }
 
+    /// Ends all partitions.
     pub(crate) fn heal(&mut self, now: TrueTime) {
         for until in self.0.values_mut() {
             *until = (*until).min(now);
@@ -60,19 +73,24 @@ impl SimWorld {
         to: ProcessIndex,
         message: SimPeerMessage,
     ) {
-        let (from, to_machine) = (self.processes[from].machine, self.processes[to].machine);
+        let from_machine = self.processes[from].machine;
+        let to_machine = self.processes[to].machine;
         let event = SimEvent::AtProcess { process: to, message };
-        if from == to_machine {
+        if from_machine == to_machine {
             // Messages within a machine are never lost, but they take some time.
             let at = self.now + self.rng.below(MS);
             self.queue.push(at, event);
             return;
         }
         let delay = self.plan.network.peer_delay;
-        let fate =
-            self.send(NetworkPeer::Machine(from), NetworkPeer::Machine(to_machine), delay, &event);
-        if fate > DeliveryOutcome::Partitioned {
-            for machine in [from, to_machine] {
+        let outcome = self.send(
+            NetworkPeer::Machine(from_machine),
+            NetworkPeer::Machine(to_machine),
+            delay,
+            &event,
+        );
+        if outcome.is_late_or_lost() {
+            for machine in [from_machine, to_machine] {
                 self.machines[machine].health.last_message_fault_at = Some(self.now);
             }
         }
@@ -82,79 +100,80 @@ impl SimWorld {
         &mut self,
         from: EngineIndex,
         to: MachineIndex,
-        call: CallId,
-        asked: SimEngineRequest,
+        rpc_id: RpcId,
+        request: SimEngineRequest,
     ) {
-        let message = EngineEnvelope { call, request: asked };
+        let message = EngineEnvelope { rpc_id, request };
         let event = SimEvent::AtMachine { machine: to, from, message };
         let delay = self.plan.network.engine_delay;
-        let fate = self.send(NetworkPeer::Engine(from), NetworkPeer::Machine(to), delay, &event);
-        self.record_delivery(from, call, fate);
+        let outcome = self.send(NetworkPeer::Engine(from), NetworkPeer::Machine(to), delay, &event);
+        self.record_delivery(from, rpc_id, outcome);
     }
 
     pub(crate) fn send_to_engine(
         &mut self,
         from: MachineIndex,
         to: EngineIndex,
-        call: CallId,
-        reply: SimEngineResponse,
+        rpc_id: RpcId,
+        response: SimEngineResponse,
     ) {
-        let event = SimEvent::AtEngine { engine: to, call, reply };
+        let event = SimEvent::AtEngine { engine: to, rpc_id, response };
         let delay = self.plan.network.engine_delay;
-        let fate = self.send(NetworkPeer::Machine(from), NetworkPeer::Engine(to), delay, &event);
-        self.record_delivery(to, call, fate);
+        let outcome = self.send(NetworkPeer::Machine(from), NetworkPeer::Engine(to), delay, &event);
+        self.record_delivery(to, rpc_id, outcome);
     }
 
-    fn record_delivery(&mut self, engine: EngineIndex, call: CallId, fate: DeliveryOutcome) {
-        if fate > DeliveryOutcome::Partitioned {
+    /// Records what happened to the request or the response of an engine's RPC.
+    fn record_delivery(&mut self, engine: EngineIndex, rpc_id: RpcId, outcome: DeliveryOutcome) {
+        if outcome.is_late_or_lost() {
             self.engines[engine].last_message_fault_at = Some(self.now);
         }
-        if let Some(call) = self.engines[engine].calls.get_mut(&call) {
-            call.delivery = call.delivery.max(fate);
+        if let Some(rpc) = self.engines[engine].rpcs_in_flight.get_mut(&rpc_id) {
+            rpc.delivery = rpc.delivery.max(outcome);
         }
     }
 
+    /// Schedules `event`, the arrival of a message: never, once or twice.
     fn send(
         &mut self,
         from: NetworkPeer,
         to: NetworkPeer,
-        delay: (TrueTime, TrueTime),
+        delay: DelayRange,
         event: &SimEvent,
     ) -> DeliveryOutcome {
         if self.partitions.is_partitioned(from, to, self.now) {
-            self.usage_counts.count("fault message cut off");
+            self.event_counts.count("fault message cut off");
             return DeliveryOutcome::Partitioned;
         }
-        let mut fate = DeliveryOutcome::Delivered;
+        let mut outcome = DeliveryOutcome::Delivered;
         let copies = if self.is_healed {
             1
-        } else if self.rng.chance(self.plan.network.loss_per_mille) {
-            self.usage_counts.count("fault message lost");
-            fate = DeliveryOutcome::Lost;
+        } else if self.rng.chance_per_mille(self.plan.network.loss_per_mille) {
+            self.event_counts.count("fault message lost");
+            outcome = DeliveryOutcome::Lost;
             0
-        } else if self.rng.chance(self.plan.network.duplicate_per_mille) {
-            self.usage_counts.count("fault message sent twice");
+        } else if self.rng.chance_per_mille(self.plan.network.duplicate_per_mille) {
+            self.event_counts.count("fault message sent twice");
             2
         } else {
             1
         };
         for _ in 0..copies {
-            let mut at = self.now + self.rng.between(delay.0, delay.1);
-            if !self.is_healed && self.rng.chance(self.plan.network.late_per_mille) {
-                self.usage_counts.count("fault message late by seconds");
-                fate = DeliveryOutcome::Late;
+            let mut at = self.now + self.rng.between(delay.min, delay.max);
+            if !self.is_healed && self.rng.chance_per_mille(self.plan.network.late_per_mille) {
+                self.event_counts.count("fault message late by seconds");
+                outcome = DeliveryOutcome::Late;
                 at += self.rng.below(12 * SECOND);
-                // Delays are faults, too. When all faults are healed, delayed messages arrive at
-                // once.
-                at = at.min(self.plan.heal_at.max(self.now + delay.1));
+                // A long delay is a fault, too, so it ends when all faults are healed.
+                at = at.min(self.plan.heal_at.max(self.now + delay.max));
             }
-            let newest = self.last_arrival.entry((from, to)).or_default();
-            if at < *newest {
-                self.usage_counts.count("fault message overtook another");
+            let latest_arrival = self.last_arrival.entry((from, to)).or_default();
+            if at < *latest_arrival {
+                self.event_counts.count("fault message overtook another");
             }
-            *newest = at.max(*newest);
+            *latest_arrival = at.max(*latest_arrival);
             self.queue.push(at, event.clone());
         }
-        fate
+        outcome
     }
 }

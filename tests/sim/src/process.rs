@@ -1,6 +1,9 @@
-//! A node's process: a grantor, a replica of the ledger and, at the leader, an allocator. This file
-//! handles the messages that arrive at a process, and performs the effects of its grantor, as the
-//! actors of a real node do.
+//! A simulated node process. It hosts the real state machines: a grantor, which grants units to
+//! engines, a replica of the ledger and, at the leader, an allocator (see `leader`). This file
+//! plays the part of a real node's actors: it passes incoming messages to the grantor, and performs
+//! the effects that the grantor returns.
+//!
+//! Each request gets a ticket, which the grantor names in its answer, at once or later.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +20,7 @@ use leasehold_core::time::{Moment, Now, Timings};
 
 use crate::clock::{MS, TrueTime};
 use crate::event::{
-    CallId, EngineEnvelope, EngineIndex, MachineIndex, ProcessIndex, SimEngineRequest,
+    EngineEnvelope, EngineIndex, MachineIndex, ProcessIndex, RpcId, SimEngineRequest,
     SimEngineResponse, SimEvent, SimPeerMessage, SimPeerRequest, SimPeerResponse,
 };
 use crate::leader::SimLeaderState;
@@ -30,10 +33,11 @@ pub(crate) struct SimProcess {
     pub(crate) machine: MachineIndex,
     pub(crate) node: NodeId,
     pub(crate) id: ProcessId,
+    /// Earlier processes of this node that this one knows to have ended.
     pub(crate) ended_predecessors: Vec<ProcessId>,
     pub(crate) is_running: bool,
     pub(crate) paused_until: TrueTime,
-    /// What arrived during the pause.
+    /// The events that arrived during the pause.
     pub(crate) backlog: Vec<SimEvent>,
     /// Effects that were not performed yet when the process was paused.
     pub(crate) deferred_effects: Vec<GrantorEffect>,
@@ -44,23 +48,26 @@ pub(crate) struct SimProcess {
     pub(crate) is_apply_scheduled: bool,
     pub(crate) grantor: Grantor,
     /// Set when the process has been elected: the term, and how many log entries it must apply
-    /// first.
+    /// before its allocator starts.
     pub(crate) elected: Option<(u64, usize)>,
     pub(crate) leader_state: Option<SimLeaderState>,
-    /// The process that this one takes for the leader.
+    /// The process that this one believes to be the leader.
     pub(crate) leader: Option<ProcessIndex>,
-    pub(crate) calls: BTreeMap<CallId, AwaitedResponse>,
+    /// Requests to other processes that have no response yet.
+    pub(crate) rpcs_in_flight: BTreeMap<RpcId, AwaitedResponse>,
+    /// Requests that the grantor has not answered yet.
     pub(crate) requests: BTreeMap<ResponseTicket, ReceivedRequest>,
+    /// The checkout requests that this process has granted.
     pub(crate) granted: BTreeSet<RequestId>,
     last_ticket: ResponseTicket,
     pub(crate) wake_at: Option<TrueTime>,
     /// How often in a row the grantor asked to be woken again at once.
     pub(crate) idle_wakes: u32,
-    /// The operation whose answer the grantor waits for.
+    /// The epoch and number of the ledger operation whose response the grantor waits for.
     pub(crate) operation_in_flight: Option<(Epoch, u64)>,
 }
 
-/// The sender of a request to the grantor, who gets the answer.
+/// A request that waits for the grantor's answer.
 #[derive(Clone, Debug)]
 pub(crate) struct ReceivedRequest {
     reply_to: SimReplyTo,
@@ -75,19 +82,25 @@ pub(crate) struct ReceivedRequest {
 
 #[derive(Clone, Copy, Debug)]
 enum SimReplyTo {
-    Engine { engine: EngineIndex, call: CallId },
-    Peer { process: ProcessIndex, call: CallId },
+    Engine { engine: EngineIndex, rpc_id: RpcId },
+    Peer { process: ProcessIndex, rpc_id: RpcId },
 }
 
-/// The purpose of a request to another process.
+/// Who waits for the response to a request to another process.
 #[derive(Clone, Debug)]
 pub(crate) enum AwaitedResponse {
     ByGrantor(PeerRequestKey),
-    Recalled { term: u64, node: NodeId, pools: Vec<PoolId> },
+    /// The allocator of `term` has asked `node` to return idle units of `pools`.
+    Recalled {
+        term: u64,
+        node: NodeId,
+        pools: Vec<PoolId>,
+    },
 }
 
-/// How long a grantor may take to answer. These are `DECIDE_MS_MAX` and `CLAIM_MS_MAX` of the grantor.
+/// How long a grantor may take to answer a checkout that does not wait: its `NO_WAIT_TIMEOUT_MS`.
 const DECISION_TIMEOUT_MS: u64 = 450;
+/// How long it may take to answer a renewal or a check-in: its `MOVE_RESPONSE_TIMEOUT_MS`.
 const MOVE_TIMEOUT_MS: u64 = 1_000;
 
 impl SimProcess {
@@ -109,7 +122,7 @@ impl SimProcess {
             elected: None,
             leader_state: None,
             leader: None,
-            calls: BTreeMap::new(),
+            rpcs_in_flight: BTreeMap::new(),
             requests: BTreeMap::new(),
             granted: BTreeSet::new(),
             last_ticket: 0,
@@ -125,27 +138,25 @@ impl SimWorld {
         self.machines[self.processes[process].machine].clock.now(self.now)
     }
 
+    /// Registers a request that the grantor must answer within `wait_ms`.
     fn new_ticket(
         &mut self,
         process: ProcessIndex,
         reply_to: SimReplyTo,
         wait_ms: u64,
     ) -> ResponseTicket {
-        let due = self.clock_of(process).steady + wait_ms;
-        let asked_at = self.now;
-        let asked = &mut self.processes[process];
-        asked.last_ticket += 1;
-        let ticket = asked.last_ticket;
-        let (lines, request, engine_build) = (Vec::new(), None, None);
-        let asker = ReceivedRequest {
+        let received = ReceivedRequest {
             reply_to,
-            received_at: asked_at,
-            lines,
-            request,
-            engine_build,
-            deadline: due,
+            received_at: self.now,
+            lines: Vec::new(),
+            request: None,
+            engine_build: None,
+            deadline: self.clock_of(process).steady + wait_ms,
         };
-        asked.requests.insert(ticket, asker);
+        let receiver = &mut self.processes[process];
+        receiver.last_ticket += 1;
+        let ticket = receiver.last_ticket;
+        receiver.requests.insert(ticket, received);
         ticket
     }
 
@@ -155,16 +166,18 @@ impl SimWorld {
         engine: EngineIndex,
         message: EngineEnvelope,
     ) {
-        let (now, by, none) = (self.clock_of(process), ClientId::ANYONE, EngineUsage::default());
-        let reply_to = SimReplyTo::Engine { engine, call: message.call };
+        let now = self.clock_of(process);
+        let client = ClientId::ANYONE;
+        let no_usage = EngineUsage::default();
+        let reply_to = SimReplyTo::Engine { engine, rpc_id: message.rpc_id };
         match message.request {
             SimEngineRequest::Checkout(item) => {
                 let ticket =
                     self.new_ticket(process, reply_to, item.wait_ms.max(DECISION_TIMEOUT_MS));
-                if let Some(asker) = self.processes[process].requests.get_mut(&ticket) {
-                    asker.lines.clone_from(&item.lines);
-                    asker.request = Some(item.request);
-                    asker.engine_build = item.engine_build;
+                if let Some(received) = self.processes[process].requests.get_mut(&ticket) {
+                    received.lines.clone_from(&item.lines);
+                    received.request = Some(item.request);
+                    received.engine_build = item.engine_build;
                 }
                 self.processes[process].grantor.handle_checkout(now, item, ticket);
             }
@@ -172,11 +185,13 @@ impl SimWorld {
                 let ticket = self.new_ticket(process, reply_to, MOVE_TIMEOUT_MS);
                 self.processes[process]
                     .grantor
-                    .handle_renew(now, by, &receipt, age_ms, &none, ticket);
+                    .handle_renew(now, client, &receipt, age_ms, &no_usage, ticket);
             }
             SimEngineRequest::Checkin { receipt } => {
                 let ticket = self.new_ticket(process, reply_to, MOVE_TIMEOUT_MS);
-                self.processes[process].grantor.handle_checkin(now, by, &receipt, &none, ticket);
+                self.processes[process]
+                    .grantor
+                    .handle_checkin(now, client, &receipt, &no_usage, ticket);
             }
         }
         self.run_until_idle(process);
@@ -184,16 +199,16 @@ impl SimWorld {
 
     pub(crate) fn on_peer_message(&mut self, process: ProcessIndex, message: SimPeerMessage) {
         match message {
-            SimPeerMessage::Request { from, call, request: question } => {
-                self.on_peer_request(process, from, call, question);
+            SimPeerMessage::Request { from, rpc_id, request } => {
+                self.on_peer_request(process, from, rpc_id, request);
             }
-            SimPeerMessage::Response { call, response: answer } => {
-                // This message may have been sent before the connection was cut. So the node is not
-                // deaf yet.
+            SimPeerMessage::Response { rpc_id, response } => {
+                // This response may have been sent before a partition began. The node has received
+                // it all the same, so the timer of the one-way partition check starts again.
                 let machine = self.processes[process].machine;
                 self.machines[machine].health.one_way_partition = None;
-                if let Some(awaited) = self.processes[process].calls.remove(&call) {
-                    self.on_peer_response(process, awaited, Some(answer));
+                if let Some(awaited) = self.processes[process].rpcs_in_flight.remove(&rpc_id) {
+                    self.on_peer_response(process, awaited, Some(response));
                 }
             }
         }
@@ -204,56 +219,52 @@ impl SimWorld {
         &mut self,
         process: ProcessIndex,
         from: ProcessIndex,
-        call: CallId,
-        question: SimPeerRequest,
+        rpc_id: RpcId,
+        request: SimPeerRequest,
     ) {
         let now = self.clock_of(process);
-        match question {
+        match request {
             SimPeerRequest::Open(_)
             | SimPeerRequest::Heartbeat(_)
             | SimPeerRequest::Operate { .. } => {
-                self.on_allocator_request(process, from, call, question);
+                self.on_allocator_request(process, from, rpc_id, request);
             }
             SimPeerRequest::HandOver { receipt, to } => {
-                let reply_to = SimReplyTo::Peer { process: from, call };
+                let reply_to = SimReplyTo::Peer { process: from, rpc_id };
                 let ticket = self.new_ticket(process, reply_to, u64::MAX);
                 self.processes[process].grantor.handle_hand_over(now, &receipt, to, ticket);
             }
             SimPeerRequest::Recall { recalls } => {
-                let is_heard = self.mutation != Some(Mutation::RecallsIgnored);
-                let recalls = if is_heard { recalls } else { Vec::new() };
+                let is_ignored = self.mutation == Some(Mutation::RecallsIgnored);
+                let recalls = if is_ignored { Vec::new() } else { recalls };
                 let returning = self.processes[process].grantor.handle_recall(now, &recalls);
-                let answer = SimPeerResponse::Recalled(returning);
-                self.send_to_process(
-                    process,
-                    from,
-                    SimPeerMessage::Response { call, response: answer },
-                );
+                let response = SimPeerResponse::Recalled(returning);
+                self.send_to_process(process, from, SimPeerMessage::Response { rpc_id, response });
             }
             SimPeerRequest::Checkin { receipt } => {
-                let reply_to = SimReplyTo::Peer { process: from, call };
+                let reply_to = SimReplyTo::Peer { process: from, rpc_id };
                 let ticket = self.new_ticket(process, reply_to, 0);
                 self.processes[process].grantor.handle_forwarded_checkin(now, &receipt, ticket);
             }
         }
     }
 
-    /// Handles the answer to a request. `None`: none arrived in time.
+    /// Handles the response to a request. `response` is `None` if the request timed out.
     fn on_peer_response(
         &mut self,
         process: ProcessIndex,
         awaited: AwaitedResponse,
-        answer: Option<SimPeerResponse>,
+        response: Option<SimPeerResponse>,
     ) {
-        match (awaited, answer) {
-            (AwaitedResponse::ByGrantor(asked), Some(SimPeerResponse::ToGrantor(reply))) => {
-                self.on_grantor_response(process, asked, reply);
+        match (awaited, response) {
+            (AwaitedResponse::ByGrantor(key), Some(SimPeerResponse::ToGrantor(response))) => {
+                self.on_grantor_response(process, key, response);
             }
-            (AwaitedResponse::ByGrantor(asked), _) => {
-                self.on_grantor_response(process, asked, PeerResponse::NoResponse)
+            (AwaitedResponse::ByGrantor(key), _) => {
+                self.on_grantor_response(process, key, PeerResponse::NoResponse)
             }
-            (AwaitedResponse::Recalled { term, node, pools }, answer) => {
-                let returning = match answer {
+            (AwaitedResponse::Recalled { term, node, pools }, response) => {
+                let returning = match response {
                     Some(SimPeerResponse::Recalled(returning)) => Some(returning),
                     Some(_) | None => None,
                 };
@@ -265,60 +276,65 @@ impl SimWorld {
     fn on_grantor_response(
         &mut self,
         process: ProcessIndex,
-        asked: PeerRequestKey,
-        reply: PeerResponse,
+        key: PeerRequestKey,
+        response: PeerResponse,
     ) {
         let now = self.clock_of(process);
-        if matches!(reply, PeerResponse::Operated(_)) {
+        if matches!(response, PeerResponse::Operated(_)) {
             let in_flight = &mut self.processes[process].operation_in_flight;
-            *in_flight = in_flight.filter(|(epoch, number)| {
-                asked != PeerRequestKey::Operate { epoch: *epoch, number: *number }
-            });
+            if let Some((epoch, number)) = *in_flight
+                && key == (PeerRequestKey::Operate { epoch, number })
+            {
+                *in_flight = None;
+            }
         }
-        let asked = self.mutated_heartbeat(process, asked);
-        let reply = self.mutated_response(reply);
+        let key = self.mutated_heartbeat(process, key);
+        let response = self.mutated_response(response);
         if let PeerResponse::OpenLease(OpenLeaseResponse {
             outcome: OpenLeaseOutcome::Opened(_),
             ..
-        }) = &reply
+        }) = &response
         {
             // A real node records the new lease in its data directory, and forgets the processes
             // before it.
             let SimProcess { machine, id, .. } = self.processes[process];
             self.machines[machine].predecessors = vec![id];
         }
-        self.processes[process].grantor.on_peer_response(now, asked, reply);
+        self.processes[process].grantor.on_peer_response(now, key, response);
     }
 
-    pub(crate) fn on_peer_timeout(&mut self, process: ProcessIndex, call: CallId) {
-        if let Some(awaited) = self.processes[process].calls.remove(&call) {
+    pub(crate) fn on_peer_timeout(&mut self, process: ProcessIndex, rpc_id: RpcId) {
+        if let Some(awaited) = self.processes[process].rpcs_in_flight.remove(&rpc_id) {
             self.on_peer_response(process, awaited, None);
             self.run_until_idle(process);
         }
     }
 
-    /// Sends a request to another process. If `to` is `None`, the request fails soon.
+    /// Sends a request to another process. If `to` is `None`, because the receiver is unknown or
+    /// down, the request times out after 10 ms.
     pub(crate) fn send_peer_request(
         &mut self,
         process: ProcessIndex,
         to: Option<ProcessIndex>,
-        question: SimPeerRequest,
+        request: SimPeerRequest,
         awaited: AwaitedResponse,
     ) {
-        let call = self.next_call_id();
-        self.processes[process].calls.insert(call, awaited);
-        let deadline = if to.is_some() { question.timeout() } else { 10 * MS };
-        self.queue.push(self.now + deadline, SimEvent::PeerTimeout { process, call });
+        let rpc_id = self.next_rpc_id();
+        self.processes[process].rpcs_in_flight.insert(rpc_id, awaited);
+        let timeout = if to.is_some() { request.timeout() } else { 10 * MS };
+        self.queue.push(self.now + timeout, SimEvent::PeerTimeout { process, rpc_id });
         if let Some(to) = to {
-            let question = SimPeerMessage::Request { from: process, call, request: question };
-            self.send_to_process(process, to, question);
+            let message = SimPeerMessage::Request { from: process, rpc_id, request };
+            self.send_to_process(process, to, message);
         }
     }
 
-    /// Performs all effects, sets the time of the next wake, and checks the grantor.
+    /// Performs the effects of the grantor and the allocator until there are none left. Then checks
+    /// the grantor, and sets the timer.
     pub(crate) fn run_until_idle(&mut self, process: ProcessIndex) {
         loop {
             let effects = self.processes[process].grantor.take_effects();
+            // The allocator's effects are performed once the grantor has none.
             let is_done = effects.is_empty()
                 && (self.is_paused(process) || !self.perform_allocator_effects(process));
             for effect in effects {
@@ -335,7 +351,9 @@ impl SimWorld {
             }
         }
         if let Err(broken) = self.processes[process].grantor.check_invariants() {
-            self.record_violation(format!("the books of process {process} are wrong: {broken}"));
+            self.record_violation(format!(
+                "the grantor of process {process} is inconsistent: {broken}"
+            ));
         }
         self.check_grantor(process);
         self.set_wake(process);
@@ -345,48 +363,41 @@ impl SimWorld {
         self.processes[process].paused_until > self.now
     }
 
+    /// Sends an answer or a request of the grantor.
     pub(crate) fn perform_grantor_effect(&mut self, process: ProcessIndex, effect: GrantorEffect) {
         let SimProcess { node, id, leader, .. } = self.processes[process];
-        if let GrantorEffect::SendRequest(question) = &effect
-            && !matches!(question, PeerRequest::Heartbeat { .. })
+        // Heartbeats are left out of the trace.
+        if let GrantorEffect::SendRequest(request) = &effect
+            && !matches!(request, PeerRequest::Heartbeat { .. })
         {
-            self.trace(|| format!("process {process}: {}", debug_line(question)));
+            self.trace(|| format!("process {process}: {}", debug_line(request)));
         }
-        let question = match effect {
+        let request = match effect {
             GrantorEffect::Answer { ticket, answer } => {
                 return self.send_answer(process, ticket, answer);
             }
-            GrantorEffect::SendRequest(question) => question,
+            GrantorEffect::SendRequest(request) => request,
         };
-        let asked = question.key();
-        let (to, question) = match question {
+        let key = request.key();
+        let (to, request) = match request {
             PeerRequest::OpenLease { after } => {
-                let gone = self.mutated_predecessors(
-                    process,
-                    self.processes[process].ended_predecessors.clone(),
-                );
-                (
-                    leader,
-                    SimPeerRequest::Open(OpenLeaseRequest {
-                        node,
-                        process: id,
-                        after,
-                        ended_processes: gone,
-                    }),
-                )
+                let predecessors = self.processes[process].ended_predecessors.clone();
+                let ended_processes = self.mutated_predecessors(process, predecessors);
+                let open = OpenLeaseRequest { node, process: id, after, ended_processes };
+                (leader, SimPeerRequest::Open(open))
             }
-            PeerRequest::Heartbeat { epoch, seq, last_answered_seq: heard, since, report } => {
+            PeerRequest::Heartbeat { epoch, seq, last_answered_seq, since, report } => {
                 let applied = Some(self.processes[process].replica.ledger.checkpoint());
-                let request = HeartbeatRequest {
+                let heartbeat = HeartbeatRequest {
                     node,
                     epoch,
                     seq,
-                    last_answered_seq: heard,
+                    last_answered_seq,
                     since,
                     applied,
                     report: *report,
                 };
-                (leader, SimPeerRequest::Heartbeat(Box::new(request)))
+                (leader, SimPeerRequest::Heartbeat(Box::new(heartbeat)))
             }
             PeerRequest::Operate(operation) => {
                 let operation = self.mutated_operation(operation);
@@ -398,53 +409,51 @@ impl SimWorld {
                 (self.process_of(from), SimPeerRequest::HandOver { receipt, to: node })
             }
             PeerRequest::ForwardCheckin { to, receipt, .. } => {
-                self.usage_counts.count("check-in passed on");
+                self.event_counts.count("check-in forwarded");
                 (self.process_of(to), SimPeerRequest::Checkin { receipt })
             }
         };
-        self.send_peer_request(process, to, question, AwaitedResponse::ByGrantor(asked));
+        self.send_peer_request(process, to, request, AwaitedResponse::ByGrantor(key));
     }
 
+    /// Sends the grantor's answer to the sender of the request. An answer to an engine is checked
+    /// first.
     fn send_answer(
         &mut self,
         process: ProcessIndex,
         ticket: ResponseTicket,
         answer: GrantorResponse,
     ) {
-        let Some(asker) = self.processes[process].requests.remove(&ticket) else {
+        let Some(received) = self.processes[process].requests.remove(&ticket) else {
             self.record_violation(format!("process {process} answered ticket {ticket} twice"));
             return;
         };
-        match asker.reply_to {
-            SimReplyTo::Peer { process: peer, call } => {
-                let answer =
+        match received.reply_to {
+            SimReplyTo::Peer { process: peer, rpc_id } => {
+                let response =
                     SimPeerResponse::ToGrantor(PeerResponse::from_grantor_response(&answer));
-                self.send_to_process(
-                    process,
-                    peer,
-                    SimPeerMessage::Response { call, response: answer },
-                );
+                self.send_to_process(process, peer, SimPeerMessage::Response { rpc_id, response });
             }
-            SimReplyTo::Engine { engine, call } => {
+            SimReplyTo::Engine { engine, rpc_id } => {
                 if let GrantorResponse::Denied(denial) = &answer {
                     if denial.reason == DenialKind::CutOff {
-                        self.check_isolated_denial(process, &asker);
+                        self.check_isolated_denial(process, &received);
                     }
-                    self.check_denial_reason(process, &asker, denial);
+                    self.check_denial_reason(process, &received, denial);
                 }
-                if let GrantorResponse::Granted { receipt, lifetime: life } = &answer {
-                    self.processes[process].granted.extend(asker.request);
-                    if self.now - asker.received_at > MS {
-                        self.usage_counts.count("granted after waiting");
+                if let GrantorResponse::Granted { receipt, lifetime } = &answer {
+                    self.processes[process].granted.extend(received.request);
+                    if self.now - received.received_at > MS {
+                        self.event_counts.count("granted after waiting");
                     }
-                    if self.is_new_grant(process, *life) {
+                    if self.is_new_grant(process, *lifetime) {
                         let pools: Vec<_> = self.receipt_units(receipt).into_keys().collect();
-                        self.record_served(process, &asker, &pools);
+                        self.record_served(process, &received, &pools);
                     }
                 }
-                let reply = self.to_engine_response(process, answer);
+                let response = self.to_engine_response(process, answer);
                 let machine = self.processes[process].machine;
-                self.send_to_engine(machine, engine, call, reply);
+                self.send_to_engine(machine, engine, rpc_id, response);
             }
         }
     }
@@ -456,25 +465,28 @@ impl SimWorld {
         answer: GrantorResponse,
     ) -> SimEngineResponse {
         let now = self.clock_of(process).steady;
-        let valid_for_ms = |life: CheckoutLifetime| match self.mutation {
+        let valid_for_ms = |lifetime: CheckoutLifetime| match self.mutation {
             Some(Mutation::PromiseIgnoresDrift) => {
-                let stretched =
-                    Timings { clock_drift_ppm: life.clock_drift_ppm, ..Timings::default() };
-                life.ttl_ms.saturating_sub(stretched.extend_for_drift(now.since(life.starts_at)))
+                // Only the time since the grant is corrected for drift, and not the TTL.
+                let timings =
+                    Timings { clock_drift_ppm: lifetime.clock_drift_ppm, ..Timings::default() };
+                lifetime
+                    .ttl_ms
+                    .saturating_sub(timings.extend_for_drift(now.since(lifetime.starts_at)))
             }
-            Some(_) | None => life.valid_for_ms(now),
+            Some(_) | None => lifetime.valid_for_ms(now),
         };
         match answer {
-            GrantorResponse::Granted { receipt, lifetime: life }
-                if self.mutation == Some(Mutation::RetryGetsFullTtl) && life.ttl_ms > 0 =>
+            GrantorResponse::Granted { receipt, lifetime }
+                if self.mutation == Some(Mutation::RetryGetsFullTtl) && lifetime.ttl_ms > 0 =>
             {
-                SimEngineResponse::Granted { receipt, valid_for_ms: life.ttl_ms }
+                SimEngineResponse::Granted { receipt, valid_for_ms: lifetime.ttl_ms }
             }
-            GrantorResponse::Granted { receipt, lifetime: life } => {
-                SimEngineResponse::Granted { receipt, valid_for_ms: valid_for_ms(life) }
+            GrantorResponse::Granted { receipt, lifetime } => {
+                SimEngineResponse::Granted { receipt, valid_for_ms: valid_for_ms(lifetime) }
             }
-            GrantorResponse::Renewed { receipt, lifetime: life } => {
-                SimEngineResponse::Renewed { receipt, valid_for_ms: valid_for_ms(life) }
+            GrantorResponse::Renewed { receipt, lifetime } => {
+                SimEngineResponse::Renewed { receipt, valid_for_ms: valid_for_ms(lifetime) }
             }
             GrantorResponse::Accepted | GrantorResponse::HandOver(_) => SimEngineResponse::Accepted,
             GrantorResponse::Denied(denial) => SimEngineResponse::Denied(denial),

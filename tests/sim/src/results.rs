@@ -1,8 +1,12 @@
-//! Turns the results of runs into the files of docs/testing/results.
+//! Turns the summaries of simulation runs into the files of docs/testing/results, when
+//! `leasehold-sim` is given `--results`. Each file tells how much was simulated, which faults
+//! occurred, what was checked, and what the simulation does not cover.
+//!
+//! In each function, `header` has the date, the machine and the version of the run.
 
 use std::collections::BTreeMap;
 
-use leasehold_results::{LayerResults, MutationResult as Caught};
+use leasehold_results::{LayerResults, MutationResult};
 
 use crate::clock::SECOND;
 use crate::coverage::known_kinds;
@@ -12,16 +16,18 @@ use crate::renewal_failures::LOST_CALL_PREFIX;
 use crate::runner::{MAX_SEEDS, SeedReport, SeedsSummary};
 use crate::vendor;
 
+/// Tells the counts of injected faults from those of state transitions.
 const FAULT_PREFIX: &str = "fault ";
 
 /// The rules that the simulator checks. Each text ends with the moments at which the rule is
 /// checked.
 const CHECKS: [&str; 21] = [
-    "units in valid checkouts <= allotted units, in true time, after each grant, renewal and commit",
+    "units in valid checkouts <= allocated units, in true time, after each grant, renewal and \
+     commit",
     "per pool reserve + live + frozen = entitled units, after every command",
     "only a new entitlement makes a reserve negative, after every command and some heartbeats",
-    "a node counts every unit that an engine may still use as in use, each time its desk wakes",
-    "a node never has more units in use than the ledger allots to it, in a sample of its events",
+    "a node counts every unit that an engine may still use as in use, each time its grantor wakes",
+    "a node never has more units in use than the ledger allocates to it, in a sample of its events",
     "no node grants under a lease that the ledger knows to be over, or would do so if asked, at \
      each grant and renewal, and each time a lease is over",
     "no frozen units are released while an engine may still use them, at each release",
@@ -34,8 +40,8 @@ const CHECKS: [&str; 21] = [
      each grant",
     "each failed renewal and each lost call has a reason in true time; with one fault at a time no \
      call is lost, unless an autonomy withholds its units and no others are free",
-    "every request of an engine is answered in time, and no desk wakes without end, each time a \
-     desk wakes",
+    "every request of an engine is answered in time, and no grantor is in a busy loop, each time \
+     a grantor wakes",
     "a node that receives no messages loses its lease, every 50 ms",
     "a node returns only units that it holds, at each return",
     "while there is a leader, no request is denied units that have been idle at any healthy node, \
@@ -60,17 +66,18 @@ const NOT_COVERED: [&str; 7] = [
     "restoring a disk or a whole cluster from a backup",
 ];
 
-/// The results of the simulation. `begun` has the time, the machine and the version of the run.
+/// The results of the simulation of whole clusters.
 #[must_use]
-pub fn simulation(begun: LayerResults, summary: &SeedsSummary) -> LayerResults {
+pub fn simulation(header: LayerResults, summary: &SeedsSummary) -> LayerResults {
     let mut faults: BTreeMap<String, u64> = BTreeMap::new();
     let mut transitions = faults.clone();
-    let known = known_kinds().map(|what| (what, 0));
-    let counted = summary.usage_counts.iter().map(|(what, times)| (what.to_owned(), times));
-    for (what, times) in known.chain(counted) {
-        match what.strip_prefix(FAULT_PREFIX) {
+    // Known kinds start at 0, so that the results also list those that never occurred.
+    let known = known_kinds().map(|kind| (kind, 0));
+    let counted = summary.event_counts.iter().map(|(kind, times)| (kind.to_owned(), times));
+    for (kind, times) in known.chain(counted) {
+        match kind.strip_prefix(FAULT_PREFIX) {
             Some(fault) => *faults.entry(fault.to_owned()).or_default() += times,
-            None => *transitions.entry(what).or_default() += times,
+            None => *transitions.entry(kind).or_default() += times,
         }
     }
     LayerResults {
@@ -82,15 +89,15 @@ pub fn simulation(begun: LayerResults, summary: &SeedsSummary) -> LayerResults {
         over_issued_units: summary.over_issued,
         lost_calls: summary.failures.iter().map(lost_calls).sum(),
         not_covered: NOT_COVERED.map(str::to_owned).to_vec(),
-        ..begun
+        ..header
     }
 }
 
 /// The results of the simulation of billed usage.
 #[must_use]
-pub fn metering(begun: LayerResults, summary: &SeedsSummary) -> LayerResults {
-    let faults = summary.usage_counts.iter().filter_map(|(what, times)| {
-        Some((what.strip_prefix(FAULT_PREFIX)?.strip_prefix("metering ")?.to_owned(), times))
+pub fn metering(header: LayerResults, summary: &SeedsSummary) -> LayerResults {
+    let faults = summary.event_counts.iter().filter_map(|(kind, times)| {
+        Some((kind.strip_prefix(FAULT_PREFIX)?.strip_prefix("metering ")?.to_owned(), times))
     });
     LayerResults {
         volume: BTreeMap::from([("seeds".to_owned(), summary.seeds)]),
@@ -100,20 +107,21 @@ pub fn metering(begun: LayerResults, summary: &SeedsSummary) -> LayerResults {
         not_covered: vec![
             "how a node counts work: the tests of core and real processes cover that".to_owned(),
         ],
-        ..begun
+        ..header
     }
 }
 
+/// The results of the simulation with a vendor that can't always be reached.
 #[must_use]
-pub fn vendor(begun: LayerResults, summary: &SeedsSummary) -> LayerResults {
-    let faults = summary.usage_counts.iter().filter_map(|(what, times)| {
-        Some((what.strip_prefix(FAULT_PREFIX)?.strip_prefix("vendor ")?.to_owned(), times))
+pub fn vendor(header: LayerResults, summary: &SeedsSummary) -> LayerResults {
+    let faults = summary.event_counts.iter().filter_map(|(kind, times)| {
+        Some((kind.strip_prefix(FAULT_PREFIX)?.strip_prefix("vendor ")?.to_owned(), times))
     });
     LayerResults {
         volume: BTreeMap::from([
             ("seeds".to_owned(), summary.seeds),
             ("virtual days".to_owned(), summary.seeds * vendor::DAYS),
-            ("replies settled".to_owned(), summary.usage_counts.get("vendor reply settled")),
+            ("replies settled".to_owned(), summary.event_counts.get("vendor reply settled")),
         ]),
         faults: faults.collect(),
         checks: VENDOR_CHECKS.map(str::to_owned).to_vec(),
@@ -122,7 +130,7 @@ pub fn vendor(begun: LayerResults, summary: &SeedsSummary) -> LayerResults {
             "the License Node itself: here it is a model; real ones are shown with real clusters"
                 .to_owned(),
         ],
-        ..begun
+        ..header
     }
 }
 
@@ -136,8 +144,8 @@ const VENDOR_CHECKS: [&str; 6] = [
 ];
 
 const METERING_CHECKS: [&str; 5] = [
-    "no piece of work counts twice, after every command",
-    "each piece is in the totals of the series in which it was counted, after every command",
+    "no work item counts twice, after every command",
+    "each item is in the totals of the series in which it was counted, after every command",
     "totals and the numbers of nodes' last segments only rise, after every command",
     "if no disk was set back or copied, no node drops usage that it has counted, at each refusal",
     "all usage that was not lost with a killed process, a disk or a renewal is in the totals, at the \
@@ -148,47 +156,52 @@ const METERING_CHECKS: [&str; 5] = [
 /// seed reports such calls.
 fn lost_calls(report: &SeedReport) -> u64 {
     match report.violation.as_deref() {
-        Some(it) if it.starts_with(LOST_TO_ONE_FAULT) => report.lost_calls.len() as u64,
-        Some(it) if it.starts_with(LOST_CALL_PREFIX) => 1,
+        Some(violation) if violation.starts_with(LOST_TO_ONE_FAULT) => {
+            report.lost_calls.len() as u64
+        }
+        Some(violation) if violation.starts_with(LOST_CALL_PREFIX) => 1,
         Some(_) | None => 0,
     }
 }
 
 fn volume(summary: &SeedsSummary) -> BTreeMap<String, u64> {
-    let usage_counts = |what| summary.usage_counts.get(what);
+    let count_of = |kind| summary.event_counts.get(kind);
     BTreeMap::from([
         ("seeds".to_owned(), summary.seeds),
         ("simulated hours".to_owned(), summary.duration / SECOND / 3_600),
-        ("calls begun".to_owned(), usage_counts("call begun")),
-        ("renewals".to_owned(), usage_counts("renewed")),
+        ("calls begun".to_owned(), count_of("call begun")),
+        ("renewals".to_owned(), count_of("renewed")),
     ])
 }
 
-/// Which seed noticed each mutation, if one of the first [`MAX_SEEDS`] did.
+/// For each mutation, the first seed that detected it, if one of the first [`MAX_SEEDS`] did.
 #[must_use]
-pub fn mutations(begun: LayerResults, found: &[(Mutation, Option<SeedReport>)]) -> LayerResults {
-    let caught = |(mutation, report): &(Mutation, Option<SeedReport>)| {
-        let by = report.as_ref().map(|report| {
+pub fn mutations(
+    header: LayerResults,
+    searches: &[(Mutation, Option<SeedReport>)],
+) -> LayerResults {
+    let to_result = |(mutation, report): &(Mutation, Option<SeedReport>)| {
+        let detected_by = report.as_ref().map(|report| {
             format!("seed {}: {}", report.seed, report.violation.as_deref().unwrap_or_default())
         });
-        Caught {
+        MutationResult {
             name: mutation.name().to_owned(),
-            caught: by.is_some(),
+            caught: detected_by.is_some(),
             seeds: report.as_ref().map_or(MAX_SEEDS, |report| report.seed + 1),
-            by: by.unwrap_or_default(),
+            by: detected_by.unwrap_or_default(),
         }
     };
-    let mutations: Vec<Caught> = found.iter().map(caught).collect();
-    let seeds = mutations.iter().map(|it| it.seeds).sum();
+    let mutations: Vec<MutationResult> = searches.iter().map(to_result).collect();
+    let seeds = mutations.iter().map(|result| result.seeds).sum();
     LayerResults {
         volume: BTreeMap::from([("seeds".to_owned(), seeds)]),
         checks: vec![
-            "each rule, removed alone, is noticed by a check of the simulation".to_owned(),
+            "each rule, removed by itself, is detected by a check of the simulation".to_owned(),
         ],
         mutations,
         not_covered: vec![
             "rules inside one state machine: the tests of core cover them".to_owned(),
         ],
-        ..begun
+        ..header
     }
 }

@@ -1,5 +1,6 @@
-//! The only source of random numbers in a run: xoshiro256** (Blackman and Vigna, 2018), seeded by
-//! splitmix64 (Steele, Lea and Flood, 2014).
+//! A seeded pseudo-random number generator: xoshiro256** (Blackman and Vigna, 2018), seeded by
+//! splitmix64 (Steele, Lea and Flood, 2014). It is the simulator's only source of randomness, so a
+//! seed reproduces a run. An added, removed or reordered draw changes the run of every seed.
 
 #[derive(Clone, Debug)]
 pub(crate) struct SeededRng([u64; 4]);
@@ -23,23 +24,23 @@ impl SeededRng {
         result
     }
 
-    /// A number below `bound`, or 0 if `bound` is 0. The bias of the remainder does not matter
-    /// here.
+    /// A number below `bound`, or 0 if `bound` is 0. The modulo bias does not matter here.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.next() % bound.max(1)
     }
 
+    /// A random index into a list of `length` elements.
     pub(crate) fn index(&mut self, length: usize) -> usize {
         usize::try_from(self.below(length as u64)).unwrap_or(0)
     }
 
-    /// From `least` to `most`, both included.
-    pub(crate) fn between(&mut self, least: u64, most: u64) -> u64 {
-        least + self.below(most.saturating_sub(least) + 1)
+    /// A number from `min` to `max`, both included.
+    pub(crate) fn between(&mut self, min: u64, max: u64) -> u64 {
+        min + self.below(max.saturating_sub(min) + 1)
     }
 
-    /// True in `per_mille` of a thousand cases.
-    pub(crate) fn chance(&mut self, per_mille: u64) -> bool {
+    /// True with a probability of `per_mille` / 1,000.
+    pub(crate) fn chance_per_mille(&mut self, per_mille: u64) -> bool {
         self.below(1_000) < per_mille
     }
 
@@ -50,7 +51,8 @@ impl SeededRng {
     }
 
     pub(crate) fn bytes16(&mut self) -> [u8; 16] {
-        let (high, low) = (u128::from(self.next()), u128::from(self.next()));
+        let high = u128::from(self.next());
+        let low = u128::from(self.next());
         (high << 64 | low).to_be_bytes()
     }
 }

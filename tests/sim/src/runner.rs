@@ -1,5 +1,6 @@
-//! Runs seeds: one with a trace, or many on all cores. Also searches for a seed that notices a
-//! mutation.
+//! Runs the simulator: one seed with a trace, or many seeds on all cores. It also searches for a
+//! seed that detects a mutation, which is a rule of the design that was removed on purpose. The
+//! program `leasehold-sim` and the tests call these functions.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
@@ -22,10 +23,10 @@ pub struct SeedReport {
     pub seed: u64,
     /// The first broken rule, if any.
     pub violation: Option<String>,
-    pub usage_counts: EventCounts,
+    pub event_counts: EventCounts,
     /// Running calls that ended because no renewal succeeded, each with the reasons.
     pub lost_calls: Vec<String>,
-    /// The most units of a pool in use beyond those lent out.
+    /// The largest excess of a pool's units in use over its allocated units.
     pub over_issued: u64,
     /// How long the run lasted in true time, in microseconds.
     pub duration: TrueTime,
@@ -36,7 +37,7 @@ pub struct SeedReport {
 #[derive(Clone, Debug, Default)]
 pub struct SeedsSummary {
     pub seeds: u64,
-    pub usage_counts: EventCounts,
+    pub event_counts: EventCounts,
     pub over_issued: u64,
     pub duration: TrueTime,
     /// The failures, lowest seed first.
@@ -46,7 +47,7 @@ pub struct SeedsSummary {
 /// Called after each seed, with its report and the summary of all seeds so far.
 pub(crate) type SeedProgressFn<'a> = &'a (dyn Fn(&SeedReport, &SeedsSummary) + Sync);
 
-/// If this many seeds don't notice a mutation, it has survived. All known mutations need far fewer.
+/// If this many seeds don't detect a mutation, it has survived. All known mutations need far fewer.
 pub const MAX_SEEDS: u64 = 2_000;
 /// After this many failures, the remaining seeds are not run.
 const MAX_FAILURES: usize = 20;
@@ -68,7 +69,7 @@ impl SeedReport {
 impl SeedsSummary {
     fn add(&mut self, report: &SeedReport) {
         self.seeds += 1;
-        self.usage_counts.merge(&report.usage_counts);
+        self.event_counts.merge(&report.event_counts);
         self.over_issued = self.over_issued.max(report.over_issued);
         self.duration += report.duration;
         if report.violation.is_some() {
@@ -78,40 +79,46 @@ impl SeedsSummary {
     }
 }
 
+/// Runs one seed.
 #[must_use]
 pub fn run(seed: u64, mutation: Option<Mutation>) -> SeedReport {
     run_world(seed, mutation, false)
 }
 
+/// Like [`run`], but the report includes the trace.
 #[must_use]
 pub fn run_traced(seed: u64, mutation: Option<Mutation>) -> SeedReport {
     run_world(seed, mutation, true)
 }
 
+/// Runs the metering simulation and then that of the cluster. With a mutation, runs only the one
+/// that the mutation affects.
 fn run_world(seed: u64, mutation: Option<Mutation>, is_traced: bool) -> SeedReport {
     let mut world = SimWorld::new(seed, mutation, is_traced);
-    let is_of_metering = mutation.is_some_and(Mutation::affects_metering);
-    // A failed assertion of a machine counts as a violation, too.
-    let panicked = catch_unwind(AssertUnwindSafe(|| {
-        if is_of_metering || mutation.is_none() {
-            world.violation = metering::run(seed, mutation, &mut world.usage_counts);
+    let is_metering_mutation = mutation.is_some_and(Mutation::affects_metering);
+    // A failed assertion in a state machine counts as a violation, too.
+    let panic = catch_unwind(AssertUnwindSafe(|| {
+        if is_metering_mutation || mutation.is_none() {
+            world.violation = metering::run(seed, mutation, &mut world.event_counts);
         }
-        if !is_of_metering && world.violation.is_none() {
+        if !is_metering_mutation && world.violation.is_none() {
             world.run();
         }
     }))
     .err();
-    // With a mutation, a panic does not count: only a broken rule of safety shows that the mutation
-    // was noticed.
-    let panicked = panicked.filter(|_| mutation.is_none()).map(|panic| {
+    // With a mutation, a panic does not count: only a broken safety rule shows that the mutation
+    // was detected.
+    if mutation.is_none()
+        && let Some(panic) = panic
+    {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-        format!("panic: {}", text.unwrap_or_default())
-    });
+        world.violation = Some(format!("panic: {}", text.unwrap_or_default()));
+    }
     SeedReport {
         seed,
-        violation: panicked.or(world.violation),
-        usage_counts: world.usage_counts,
+        violation: world.violation,
+        event_counts: world.event_counts,
         lost_calls: world.lost_calls.into_iter().map(|loss| loss.description).collect(),
         over_issued: world.over_issued,
         duration: world.now,
@@ -119,7 +126,7 @@ fn run_world(seed: u64, mutation: Option<Mutation>, is_traced: bool) -> SeedRepo
     }
 }
 
-/// Runs seeds in turn, on all cores.
+/// Runs a range of seeds on all cores.
 #[must_use]
 pub fn run_many(seeds: Range<u64>, on_progress: SeedProgressFn<'_>) -> SeedsSummary {
     run_each(seeds, |seed| run(seed, None), on_progress)
@@ -128,14 +135,15 @@ pub fn run_many(seeds: Range<u64>, on_progress: SeedProgressFn<'_>) -> SeedsSumm
 /// Runs only the simulation of billed usage, on all cores.
 #[must_use]
 pub fn run_metering_many(seeds: Range<u64>, on_progress: SeedProgressFn<'_>) -> SeedsSummary {
-    let meter = |seed| {
-        let mut usage_counts = EventCounts::default();
-        let violation = metering::run(seed, None, &mut usage_counts);
-        SeedReport { seed, violation, usage_counts, ..SeedReport::default() }
+    let run_metering = |seed| {
+        let mut event_counts = EventCounts::default();
+        let violation = metering::run(seed, None, &mut event_counts);
+        SeedReport { seed, violation, event_counts, ..SeedReport::default() }
     };
-    run_each(seeds, meter, on_progress)
+    run_each(seeds, run_metering, on_progress)
 }
 
+/// Calls `run` for a range of seeds on all cores, and sums up the reports.
 pub(crate) fn run_each(
     seeds: Range<u64>,
     run: impl Fn(u64) -> SeedReport + Sync,
@@ -152,8 +160,9 @@ pub(crate) fn run_each(
     summary.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A hash of everything that happens in these seeds. Two versions of the machines that behave the
-/// same have the same digest. Compare it only between builds of one compiler, and don't store it.
+/// A hash of everything that happens in these seeds. Two versions of the state machines that behave
+/// the same have the same digest. Compare it only between builds of one compiler, and don't store
+/// it.
 #[must_use]
 pub fn digest(seeds: Range<u64>) -> u64 {
     let sum = AtomicU64::new(0);
@@ -171,10 +180,10 @@ pub fn digest(seeds: Range<u64>) -> u64 {
 /// Calls `work` for one seed after the other, on all cores, until none is left or `work` returns
 /// `false`.
 fn on_all_cores(seeds: Range<u64>, work: impl Fn(u64) -> bool + Sync) {
-    let next = AtomicU64::new(seeds.start);
-    let work_on = || {
+    let next_seed = AtomicU64::new(seeds.start);
+    let worker = || {
         loop {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
+            let seed = next_seed.fetch_add(1, Ordering::Relaxed);
             if seed >= seeds.end || !work(seed) {
                 break;
             }
@@ -182,13 +191,13 @@ fn on_all_cores(seeds: Range<u64>, work: impl Fn(u64) -> bool + Sync) {
     };
     let workers = thread::available_parallelism().map_or(1, usize::from);
     thread::scope(|scope| {
-        (0..workers).for_each(|_| {
-            scope.spawn(work_on);
-        });
+        for _ in 0..workers {
+            scope.spawn(worker);
+        }
     });
 }
 
-/// Runs seeds in turn, at most [`MAX_SEEDS`], until one of them notices that a rule is missing.
+/// Runs the seeds from 0 on, at most [`MAX_SEEDS`], until one of them detects the mutation.
 #[must_use]
 pub fn find_detecting_seed(mutation: Mutation) -> Option<SeedReport> {
     (0..MAX_SEEDS).map(|seed| run(seed, Some(mutation))).find(|report| report.violation.is_some())

@@ -1,4 +1,6 @@
-//! Wakes processes at their time, and checks that they answer requests in time.
+//! The timers of simulated processes. A node's grantor (which grants units to engines) and the
+//! leader's allocator each say when they need their next tick. This file schedules that tick, and
+//! delivers it. It also checks that a grantor does not spin, and answers each request in time.
 
 use leasehold_core::time::Moment;
 
@@ -10,51 +12,52 @@ use crate::world::{SimWorld, UnobservedClockFaults};
 const MAX_IDLE_WAKES: u32 = 50;
 
 impl SimWorld {
+    /// Schedules the next tick of a process, unless an earlier one is pending.
     pub(crate) fn set_wake(&mut self, process: ProcessIndex) {
         let now = self.now;
         let machine = self.processes[process].machine;
-        let asked = &mut self.processes[process];
-        let mut moment = asked.grantor.next_wake();
-        if let Some(lead) = &asked.leader_state {
-            moment = moment.min(lead.allocator.next_wake());
+        let state = &mut self.processes[process];
+        let mut next_wake = state.grantor.next_wake();
+        if let Some(leader_state) = &state.leader_state {
+            next_wake = next_wake.min(leader_state.allocator.next_wake());
         }
-        if moment == Moment(u64::MAX) {
+        if next_wake == Moment(u64::MAX) {
             // A retired grantor has nothing more to do.
             return;
         }
         // Timers have a resolution of a millisecond.
-        let at = self.machines[machine].clock.true_time_of(moment, now).max(now + MS);
-        if asked.wake_at.is_none_or(|set| set <= now || set > at) {
-            asked.wake_at = Some(at);
+        let at = self.machines[machine].clock.true_time_of(next_wake, now).max(now + MS);
+        if state.wake_at.is_none_or(|pending| pending <= now || pending > at) {
+            state.wake_at = Some(at);
             self.queue.push(at, SimEvent::ProcessWake { process });
         }
     }
 
     pub(crate) fn on_process_wake(&mut self, process: ProcessIndex) {
         let now = self.clock_of(process);
-        let woken = &mut self.processes[process];
-        if woken.wake_at.is_some_and(|at| at > self.now) {
-            // A later event set an earlier wake, and this is the one that it replaced.
+        let state = &mut self.processes[process];
+        if state.wake_at.is_some_and(|at| at > self.now) {
+            // This event is stale: the timer was set again after it was scheduled.
             return;
         }
-        woken.wake_at = None;
-        let mut is_ticked = false;
-        if woken.grantor.next_wake() <= now.steady {
-            woken.grantor.on_tick(now);
-            self.machines[woken.machine].clock_faults = UnobservedClockFaults::default();
-            let is_idle = woken.grantor.next_wake() <= now.steady;
-            woken.idle_wakes = if is_idle { woken.idle_wakes + 1 } else { 0 };
-            if woken.idle_wakes > MAX_IDLE_WAKES {
+        state.wake_at = None;
+        let mut has_ticked = false;
+        if state.grantor.next_wake() <= now.steady {
+            state.grantor.on_tick(now);
+            self.machines[state.machine].clock_faults = UnobservedClockFaults::default();
+            let is_due_again = state.grantor.next_wake() <= now.steady;
+            state.idle_wakes = if is_due_again { state.idle_wakes + 1 } else { 0 };
+            if state.idle_wakes > MAX_IDLE_WAKES {
                 self.record_violation(format!(
-                    "the desk of process {process} asks to be woken at once"
+                    "the grantor of process {process} is in a busy loop"
                 ));
                 return;
             }
-            is_ticked = true;
+            has_ticked = true;
         }
         self.tick_allocator(process);
         self.run_until_idle(process);
-        if is_ticked {
+        if has_ticked {
             self.check_checkout_table(process);
             self.check_request_deadlines(process);
         }
@@ -67,9 +70,10 @@ impl SimWorld {
             return;
         }
         let now = self.clock_of(process).steady;
-        let late = self.processes[process].requests.iter().find(|(_, asker)| asker.deadline < now);
-        if let Some((ticket, asker)) = late {
-            let late_ms = now.since(asker.deadline);
+        let overdue =
+            self.processes[process].requests.iter().find(|(_, request)| request.deadline < now);
+        if let Some((ticket, request)) = overdue {
+            let late_ms = now.since(request.deadline);
             self.record_violation(format!(
                 "process {process}: ticket {ticket} is {late_ms} ms overdue"
             ));

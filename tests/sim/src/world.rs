@@ -1,4 +1,10 @@
-//! The state of one run, and the loop over its events.
+//! The state of one run of the discrete-event simulation, and its event loop. [`SimWorld`] holds
+//! the machines, their processes, the engines, the replicated log, and what the checks remember.
+//! `runner` creates one for each seed. The other modules add the event handlers and the checks as
+//! `impl SimWorld` blocks.
+//!
+//! A machine is a computer with a clock and a disk. A process is one run of a node on it. An engine
+//! is a client that checks out licenses for its calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,10 +18,10 @@ use leasehold_core::receipt::ReceiptKeyring;
 use leasehold_core::time::Moment;
 
 use crate::clock::{LocalClock, MS, NOON_TO_MIDNIGHT_MS, SECOND, TrueTime};
-use crate::engine::{EngineStage, SimEngine};
+use crate::engine::{EngineStage, NodeSlot, SimEngine};
 use crate::entitlements::{EntitlementGenerator, receipt_keys};
 use crate::event::{
-    CallId, EngineIndex, FinalCheckStep, MachineIndex, ProcessIndex, SimEvent, SimEventQueue,
+    EngineIndex, FinalCheckStep, MachineIndex, ProcessIndex, RpcId, SimEvent, SimEventQueue,
 };
 use crate::event_counts::EventCounts;
 use crate::health::MachineHealth;
@@ -34,42 +40,49 @@ pub(crate) struct SimWorld {
     pub(crate) queue: SimEventQueue,
     pub(crate) rng: SeededRng,
     pub(crate) plan: RunPlan,
-    pub(crate) usage_counts: EventCounts,
+    pub(crate) event_counts: EventCounts,
     pub(crate) raft: AbstractRaft,
     pub(crate) machines: Vec<SimMachine>,
+    /// All processes that ever ran, including those that have ended.
     pub(crate) processes: Vec<SimProcess>,
     pub(crate) engines: Vec<SimEngine>,
     pub(crate) partitions: PartitionTable,
-    /// When the newest message from one place to another arrives.
+    /// For each sender and receiver: the latest arrival of a message so far. It shows reordering.
     pub(crate) last_arrival: BTreeMap<(NetworkPeer, NetworkPeer), TrueTime>,
+    /// Whether all faults have ended, so that the final check has begun.
     pub(crate) is_healed: bool,
     pub(crate) entitlements: EntitlementGenerator,
+    /// What engines ask for: see the methods of [`EntitlementGenerator`] with the same names.
     pub(crate) features: Vec<FeatureId>,
     pub(crate) denied_features: Vec<FeatureId>,
     pub(crate) unmaintained_build: Date,
+    /// Lets the checks read the receipts that engines hold.
     pub(crate) receipt_keys: ReceiptKeyring,
     pub(crate) mutation: Option<Mutation>,
-    /// The mutation `ReclaimedTwice` gives checkouts other ids: the other id, and the real one.
+    /// For the mutation `ReclaimedTwice`, which gives checkouts other ids: the real id of each
+    /// alias.
     pub(crate) aliases: BTreeMap<CheckoutId, CheckoutId>,
+    /// The previous snapshot, for the mutation `StaleSnapshotRestored`.
     pub(crate) old_snapshot: Option<Ledger>,
     /// License sets as they were earlier, for the mutations `DrainingSetGranted` and
     /// `DenialsByOldSets`.
     pub(crate) stale_sets: Option<SetTable>,
     /// Why the backup set was active after the last command.
     pub(crate) backup_causes: BTreeSet<ActivationCause>,
+    /// The first broken rule. It ends the run.
     pub(crate) violation: Option<String>,
     /// Lines of the trace, if one is kept.
     pub(crate) trace_lines: Option<Vec<String>>,
     pub(crate) lost_calls: Vec<LostCall>,
-    /// The most units of a pool in use beyond those lent out.
+    /// The largest excess of a pool's units in use over its allocated units.
     pub(crate) over_issued: u64,
     /// When the ledger last moved each checkout.
     pub(crate) moved_at: BTreeMap<CheckoutId, TrueTime>,
     /// The checkouts that were reclaimed, with the allocations that their units came from.
     pub(crate) reclaimed: BTreeSet<(CheckoutId, AllocationId)>,
-    /// Allocations that no node may grant from any more, and epochs in which this is true for all
-    /// allocations.
+    /// Allocations that no node may grant from any more.
     pub(crate) ended_allocations: BTreeSet<AllocationId>,
+    /// Epochs in which this is true for all allocations.
     pub(crate) ended_epochs: BTreeSet<Epoch>,
     /// Since when a pool has had more units allocated than entitled, or has been closed.
     pub(crate) pool_closed_since: BTreeMap<PoolId, TrueTime>,
@@ -77,18 +90,18 @@ pub(crate) struct SimWorld {
     pub(crate) lease_ended_at: TrueTime,
     /// When units last became free.
     pub(crate) freed_at: TrueTime,
-    /// The value of `count_served` when the final check asked for all free units.
+    /// The value of `count_drawable_pools` when the final check asked for all free units.
     pub(crate) drawable_pools_at_request: usize,
     /// When an engine last got a grant that it neither uses nor gives back.
     pub(crate) grant_abandoned_at: TrueTime,
     pub(crate) fairness: FairnessTracker,
-    /// An outage for which the backup set is not active yet, and since when there has been a leader
-    /// in it.
+    /// The number of an outage for which the backup set is not active yet, and since when there has
+    /// been a working leader during it.
     pub(crate) backup_pending: Option<(u64, TrueTime)>,
     /// When the final check of all units began.
     pub(crate) accounting_started_at: Option<TrueTime>,
     pub(crate) is_finished: bool,
-    last_call: CallId,
+    last_rpc_id: RpcId,
 }
 
 /// A computer: its clock and its disk outlive its processes.
@@ -98,9 +111,8 @@ pub(crate) struct SimMachine {
     pub(crate) site: SiteName,
     pub(crate) clock: LocalClock,
     pub(crate) process: Option<ProcessIndex>,
-    /// What the last process had saved: how many log entries it had applied, and the ledger at that
-    /// point.
-    pub(crate) disk: (usize, Ledger),
+    pub(crate) disk: SimDisk,
+    /// The processes that the next one on this machine will report as ended.
     pub(crate) predecessors: Vec<ProcessId>,
     /// Another machine has taken over its node id.
     pub(crate) is_retired: bool,
@@ -115,8 +127,16 @@ pub(crate) struct SimMachine {
     pub(crate) health: MachineHealth,
 }
 
-/// If the wall clock is set back and the steady clock stands still before the grantor reads them
-/// again, the first can hide the second.
+/// What the last process of a machine has saved.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SimDisk {
+    /// The number of log entries that `ledger` includes.
+    pub(crate) applied: usize,
+    pub(crate) ledger: Ledger,
+}
+
+/// Clock faults since the grantor last read the clocks. A wall clock that is set back can hide that
+/// the steady clock stood still, so the simulator never injects both between two readings.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct UnobservedClockFaults {
     pub(crate) stood_still: bool,
@@ -127,12 +147,12 @@ impl SimWorld {
     pub(crate) fn new(seed: u64, mutation: Option<Mutation>, is_traced: bool) -> Self {
         let mut rng = SeededRng::new(seed);
         let plan = RunPlan::new(seed, &mut rng);
-        let market = EntitlementGenerator::new(&plan);
+        let entitlements = EntitlementGenerator::new(&plan);
         let mut world = Self {
             now: 0,
             queue: SimEventQueue::default(),
             rng,
-            usage_counts: EventCounts::default(),
+            event_counts: EventCounts::default(),
             raft: AbstractRaft::default(),
             machines: Vec::new(),
             processes: Vec::new(),
@@ -140,11 +160,11 @@ impl SimWorld {
             partitions: PartitionTable::default(),
             last_arrival: BTreeMap::new(),
             is_healed: false,
-            features: market.features(),
-            denied_features: market.denied_features(),
-            unmaintained_build: market.unmaintained_build(),
+            features: entitlements.features(),
+            denied_features: entitlements.denied_features(),
+            unmaintained_build: entitlements.unmaintained_build(),
             receipt_keys: receipt_keys(),
-            entitlements: market,
+            entitlements,
             mutation,
             aliases: BTreeMap::new(),
             old_snapshot: None,
@@ -167,13 +187,14 @@ impl SimWorld {
             backup_pending: None,
             accounting_started_at: None,
             is_finished: false,
-            last_call: 0,
+            last_rpc_id: 0,
             plan,
         };
         world.build();
         world
     }
 
+    /// Creates the machines and engines, bootstraps the cluster, and schedules the faults.
     fn build(&mut self) {
         for index in 0..self.plan.machines {
             let site = self.entitlements.site(index % self.plan.sites);
@@ -184,9 +205,9 @@ impl SimWorld {
         for engine in 0..=self.plan.engines {
             self.add_engine(engine);
         }
-        let founding =
+        let bootstrap =
             self.entitlements.bootstrap_commands(&self.plan, &self.machines, &mut self.rng);
-        self.append(founding, None);
+        self.append(bootstrap, None);
         self.commit_next();
         for machine in 0..self.machines.len() {
             self.start_process(machine, Vec::new());
@@ -199,18 +220,19 @@ impl SimWorld {
     }
 
     pub(crate) fn add_machine(&mut self, node: NodeId, site: SiteName) -> MachineIndex {
-        let limit = i64::try_from(self.plan.initial_timings.clock_drift_ppm).unwrap_or(0);
-        let mut clock = self.random_clock(limit);
+        let limit_ppm = i64::try_from(self.plan.initial_timings.clock_drift_ppm).unwrap_or(0);
+        let mut clock = self.random_clock(limit_ppm);
         if let Some(at) = self.plan.midnight_at {
-            let early_ms = NOON_TO_MIDNIGHT_MS.saturating_sub(at / MS);
-            clock.step_wall(i64::try_from(early_ms).unwrap_or(0));
+            // Wall clocks start at noon. Set this one forward, so that it reaches midnight on time.
+            let skip_ms = NOON_TO_MIDNIGHT_MS.saturating_sub(at / MS);
+            clock.step_wall(i64::try_from(skip_ms).unwrap_or(0));
         }
         self.machines.push(SimMachine {
             node,
             site,
             clock,
             process: None,
-            disk: (0, Ledger::default()),
+            disk: SimDisk::default(),
             predecessors: Vec::new(),
             is_retired: false,
             is_removed: false,
@@ -222,29 +244,33 @@ impl SimWorld {
         self.machines.len() - 1
     }
 
+    /// A clock whose rate is off by at most `limit_ppm`, and which starts at a random value.
     fn random_clock(&mut self, limit_ppm: i64) -> LocalClock {
         let span = u64::try_from(limit_ppm).unwrap_or(0);
-        let drawn = i64::try_from(self.rng.below(2 * span + 1)).unwrap_or(0) - limit_ppm;
-        let rate_ppm = match (self.plan.has_extreme_clocks, drawn < 0) {
-            (false, _) => drawn,
+        let random_ppm = i64::try_from(self.rng.below(2 * span + 1)).unwrap_or(0) - limit_ppm;
+        let rate_ppm = match (self.plan.has_extreme_clocks, random_ppm < 0) {
+            (false, _) => random_ppm,
             (true, true) => -limit_ppm,
             (true, false) => limit_ppm,
         };
-        match rate_ppm {
-            it if it >= limit_ppm => self.usage_counts.count("fault clock as fast as may be"),
-            it if it <= -limit_ppm => self.usage_counts.count("fault clock as slow as may be"),
-            _ => {}
+        if rate_ppm >= limit_ppm {
+            self.event_counts.count("fault clock at its fastest allowed rate");
+        } else if rate_ppm <= -limit_ppm {
+            self.event_counts.count("fault clock at its slowest allowed rate");
         }
         LocalClock::new(rate_ppm, self.rng.below(1_000_000 * SECOND))
     }
 
     fn add_engine(&mut self, engine: EngineIndex) {
-        let limit = i64::try_from(self.plan.initial_timings.clock_drift_ppm).unwrap_or(0);
-        let clock = self.random_clock(limit);
+        let limit_ppm = i64::try_from(self.plan.initial_timings.clock_drift_ppm).unwrap_or(0);
+        let clock = self.random_clock(limit_ppm);
         let site = self.entitlements.site(engine % self.plan.sites);
+        // The engine prefers the nodes of its own site. Otherwise, their order is random.
         let mut nodes: Vec<(bool, u64, NodeId)> = Vec::new();
         for machine in &self.machines {
-            nodes.push((machine.site != site, self.rng.below(1_000), machine.node));
+            let is_remote = machine.site != site;
+            let random_rank = self.rng.below(1_000);
+            nodes.push((is_remote, random_rank, machine.node));
         }
         nodes.sort();
         let until = self.rng.below(2 * self.plan.timings.lease_ms * MS);
@@ -253,36 +279,38 @@ impl SimWorld {
             avoid_until: vec![Moment::default(); nodes.len()],
             nodes: nodes.into_iter().map(|(_, _, node)| node).collect(),
             stage: EngineStage::Idle { until },
-            calls: BTreeMap::new(),
-            accepts_late_responses: self.rng.chance(300),
+            rpcs_in_flight: BTreeMap::new(),
+            accepts_late_responses: self.rng.chance_per_mille(300),
             wake_at: None,
             lapsed: None,
             is_done: engine == self.plan.engines,
-            renews_late: self.plan.profile != FaultProfile::SingleFault && self.rng.chance(200),
+            renews_late: self.plan.profile != FaultProfile::SingleFault
+                && self.rng.chance_per_mille(200),
             last_message_fault_at: None,
         });
         self.set_engine_wake(engine);
     }
 
-    /// Starts a process on a machine, from what is on its disk.
-    pub(crate) fn start_process(&mut self, machine: MachineIndex, gone: Vec<ProcessId>) {
+    /// Starts a process on a machine, from what is on its disk. The process knows that
+    /// `ended_processes` have ended.
+    pub(crate) fn start_process(&mut self, machine: MachineIndex, ended_processes: Vec<ProcessId>) {
         let process = self.processes.len();
-        let at = &self.machines[machine];
+        let host = &self.machines[machine];
         let config =
-            GrantorConfig { node: at.node, site: at.site.clone(), max_units_per_client: None };
+            GrantorConfig { node: host.node, site: host.site.clone(), max_units_per_client: None };
         let id = ProcessId(self.rng.bytes16());
-        let mut started = SimProcess::new(machine, config, id);
-        let at = &mut self.machines[machine];
-        at.clock.unfreeze(self.now);
-        at.clock_faults = UnobservedClockFaults::default();
-        at.has_jumped = false;
-        started.ended_predecessors.clone_from(&gone);
-        started.applied = at.disk.0;
-        started.replica.install(at.disk.1.clone(), at.clock.moment(self.now));
-        at.process = Some(process);
-        at.predecessors = gone;
-        at.predecessors.push(id);
-        self.processes.push(started);
+        let mut new_process = SimProcess::new(machine, config, id);
+        let host = &mut self.machines[machine];
+        host.clock.unfreeze(self.now);
+        host.clock_faults = UnobservedClockFaults::default();
+        host.has_jumped = false;
+        new_process.ended_predecessors.clone_from(&ended_processes);
+        new_process.applied = host.disk.applied;
+        new_process.replica.install(host.disk.ledger.clone(), host.clock.moment(self.now));
+        host.process = Some(process);
+        host.predecessors = ended_processes;
+        host.predecessors.push(id);
+        self.processes.push(new_process);
         self.trace(|| format!("process {process} starts on machine {machine}"));
         self.queue.push(self.now, SimEvent::RefreshView { process });
     }
@@ -293,14 +321,14 @@ impl SimWorld {
         machine.process
     }
 
-    /// The machine that an engine reaches at the address of its node number `node`. If two machines
-    /// have the same node id, the older one keeps half of its engines while it runs.
-    pub(crate) fn machine_for(&self, engine: EngineIndex, node: usize) -> MachineIndex {
-        let node = self.engines[engine].nodes[node];
-        let mut found: Vec<MachineIndex> =
+    /// The machine that an engine reaches at the address of the node in `slot` of its list. If two
+    /// machines have the same node id, the older one keeps half of the engines while it runs.
+    pub(crate) fn machine_for(&self, engine: EngineIndex, slot: NodeSlot) -> MachineIndex {
+        let node = self.engines[engine].nodes[slot];
+        let mut candidates: Vec<MachineIndex> =
             (0..self.machines.len()).filter(|index| self.machines[*index].node == node).collect();
-        let newest = found.pop().unwrap_or(0);
-        match found.pop() {
+        let newest = candidates.pop().unwrap_or(0);
+        match candidates.pop() {
             Some(older) if engine.is_multiple_of(2) && self.machines[older].process.is_some() => {
                 older
             }
@@ -308,9 +336,9 @@ impl SimWorld {
         }
     }
 
-    pub(crate) fn next_call_id(&mut self) -> CallId {
-        self.last_call += 1;
-        self.last_call
+    pub(crate) fn next_rpc_id(&mut self) -> RpcId {
+        self.last_rpc_id += 1;
+        self.last_rpc_id
     }
 
     /// Runs to the end, or to the first violation.
@@ -327,8 +355,8 @@ impl SimWorld {
         }
     }
 
-    /// Events of a paused process wait until it continues. Events of a process that has ended are
-    /// dropped.
+    /// Defers an event of a paused process until it continues, and drops one of a process that has
+    /// ended. Returns whether it did either.
     fn defer_or_drop(&mut self, at: TrueTime, event: &SimEvent) -> bool {
         let process = match event {
             SimEvent::AtMachine { machine, .. } => self.machines[*machine].process,
@@ -366,15 +394,15 @@ impl SimWorld {
             SimEvent::AtMachine { machine, from, message } => {
                 match self.machines[machine].process {
                     Some(process) => self.on_engine_request(process, from, message),
-                    None => self.refuse_connection(from, message.call, machine),
+                    None => self.refuse_connection(from, message.rpc_id, machine),
                 }
             }
             SimEvent::AtProcess { process, message } => self.on_peer_message(process, message),
-            SimEvent::AtEngine { engine, call, reply } => {
-                self.on_engine_response(engine, call, reply)
+            SimEvent::AtEngine { engine, rpc_id, response } => {
+                self.on_engine_response(engine, rpc_id, response)
             }
-            SimEvent::PeerTimeout { process, call } => self.on_peer_timeout(process, call),
-            SimEvent::EngineTimeout { engine, call } => self.on_engine_timeout(engine, call),
+            SimEvent::PeerTimeout { process, rpc_id } => self.on_peer_timeout(process, rpc_id),
+            SimEvent::EngineTimeout { engine, rpc_id } => self.on_engine_timeout(engine, rpc_id),
             SimEvent::ProcessWake { process } => self.on_process_wake(process),
             SimEvent::EngineWake { engine } => self.on_engine_wake(engine),
             SimEvent::Resume { process } => {
@@ -394,21 +422,23 @@ impl SimWorld {
                 self.on_fault(&fault);
                 self.update_health();
             }
-            SimEvent::Stop { process, downtime: down } => {
-                self.stop(process, down);
+            SimEvent::Stop { process, downtime } => {
+                self.stop(process, downtime);
                 self.update_health();
             }
             SimEvent::Restart { machine } => self.on_restart(machine),
             SimEvent::Retire { machine } => self.crash(machine),
-            SimEvent::FinalCheck(probe) => self.on_final_check(probe),
+            SimEvent::FinalCheck(step) => self.on_final_check(step),
         }
     }
 
-    pub(crate) fn record_violation(&mut self, what: String) {
-        if self.mutation.is_some_and(|mutation| !mutation.is_detected_by(&what)) {
+    /// Records a broken rule, which ends the run. Under a mutation, a violation that is only a side
+    /// effect of the mutation is ignored.
+    pub(crate) fn record_violation(&mut self, violation: String) {
+        if self.mutation.is_some_and(|mutation| !mutation.is_detected_by(&violation)) {
             return;
         }
-        self.trace(|| format!("VIOLATION {what}"));
-        self.violation.get_or_insert(what);
+        self.trace(|| format!("VIOLATION {violation}"));
+        self.violation.get_or_insert(violation);
     }
 }

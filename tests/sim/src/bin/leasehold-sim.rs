@@ -1,5 +1,6 @@
-//! The simulator's program. It runs many seeds, replays one with a trace, or searches for seeds
-//! that notice a removed rule. It can write the results to a file.
+//! The command line of the deterministic simulator. It runs a range of seeds, replays one seed with
+//! a trace, or searches for the seeds that detect each mutation (a rule of the design that is
+//! removed on purpose). It can write the results to a file for docs/testing/results. See [`USAGE`].
 
 use std::io::{self, Write};
 use std::ops::Range;
@@ -30,7 +31,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the command line asks for.
 enum SimJob {
-    Replay { seed: u64, is_traced: bool, without: Option<Mutation> },
+    Replay { seed: u64, is_traced: bool, mutation: Option<Mutation> },
     SeedRange { layer: &'static SimLayer, seeds: Range<u64>, results: Option<PathBuf> },
     Mutations { results: Option<PathBuf> },
     Digest { seeds: Range<u64> },
@@ -41,7 +42,7 @@ fn main() -> Result<ExitCode> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match SimJob::parse(&arguments) {
-        Some(SimJob::Replay { seed, is_traced, without }) => replay(seed, is_traced, without),
+        Some(SimJob::Replay { seed, is_traced, mutation }) => replay(seed, is_traced, mutation),
         Some(SimJob::SeedRange { layer, seeds, results }) => {
             run_range(layer, &seeds, results.as_deref())
         }
@@ -63,25 +64,28 @@ impl SimJob {
         match arguments {
             ["--seed", seed, rest @ ..] => {
                 let is_traced = rest.first() == Some(&"--trace");
-                let without = match rest.get(usize::from(is_traced)..)? {
+                let mutation = match rest.get(usize::from(is_traced)..)? {
                     [] => None,
                     ["--without", rule] => {
-                        Some(*Mutation::ALL.get(rule.parse::<usize>().ok()?.checked_sub(1)?)?)
+                        let number: usize = rule.parse().ok()?;
+                        let index = number.checked_sub(1)?;
+                        Some(*Mutation::ALL.get(index)?)
                     }
                     _ => return None,
                 };
-                Some(Self::Replay { seed: seed.parse().ok()?, is_traced, without })
+                Some(Self::Replay { seed: seed.parse().ok()?, is_traced, mutation })
             }
             ["--mutations", rest @ ..] => Some(Self::Mutations { results: results_file(rest)? }),
-            [option, range, rest @ ..] if LAYERS.iter().any(|it| it.option == *option) => {
-                let layer = LAYERS.iter().find(|it| it.option == *option)?;
+            [option, range, rest @ ..] if LAYERS.iter().any(|layer| layer.option == *option) => {
+                let layer = LAYERS.iter().find(|layer| layer.option == *option)?;
                 let results = results_file(rest)?;
                 Some(Self::SeedRange { layer, seeds: parse_range(range)?, results })
             }
             ["--digest", range] => Some(Self::Digest { seeds: parse_range(range)? }),
             ["--crowd"] => Some(Self::Crowd(CrowdSize::LARGE)),
             ["--crowd", features, calls] => {
-                let (features, calls) = (features.parse().ok()?, calls.parse().ok()?);
+                let features = features.parse().ok()?;
+                let calls = calls.parse().ok()?;
                 Some(Self::Crowd(CrowdSize { features, calls }))
             }
             _ => None,
@@ -94,6 +98,7 @@ fn parse_range(text: &str) -> Option<Range<u64>> {
     Some(first.parse().ok()?..end.parse().ok()?)
 }
 
+/// Parses the optional `--results FILE`. The outer `None` is a usage error.
 fn results_file(arguments: &[&str]) -> Option<Option<PathBuf>> {
     match arguments {
         [] => Some(None),
@@ -102,9 +107,9 @@ fn results_file(arguments: &[&str]) -> Option<Option<PathBuf>> {
     }
 }
 
-fn replay(seed: u64, is_traced: bool, without: Option<Mutation>) -> Result<ExitCode> {
+fn replay(seed: u64, is_traced: bool, mutation: Option<Mutation>) -> Result<ExitCode> {
     let mut out = io::stdout().lock();
-    let report = run_traced(seed, without);
+    let report = run_traced(seed, mutation);
     if is_traced {
         for line in &report.trace {
             writeln!(out, "{line}")?;
@@ -113,8 +118,8 @@ fn replay(seed: u64, is_traced: bool, without: Option<Mutation>) -> Result<ExitC
     for loss in &report.lost_calls {
         writeln!(out, "lost: {loss}")?;
     }
-    for (what, times) in report.usage_counts.iter() {
-        writeln!(out, "{times:>10}  {what}")?;
+    for (kind, times) in report.event_counts.iter() {
+        writeln!(out, "{times:>10}  {kind}")?;
     }
     if report.violation.is_none() {
         return Ok(ExitCode::SUCCESS);
@@ -125,9 +130,9 @@ fn replay(seed: u64, is_traced: bool, without: Option<Mutation>) -> Result<ExitC
 
 /// Runs the simulation with many features and calls once.
 fn run_crowd(size: CrowdSize) -> Result<ExitCode> {
-    let shown = crowd::run(size);
-    writeln!(io::stdout(), "{shown:#?}")?;
-    Ok(if shown.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let report = crowd::run(size);
+    writeln!(io::stdout(), "{report:#?}")?;
+    Ok(if report.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Called after each seed, with its report and the summary of all seeds so far.
@@ -168,11 +173,11 @@ static LAYERS: [SimLayer; 3] = [
 ];
 
 fn run_range(layer: &SimLayer, range: &Range<u64>, file: Option<&Path>) -> Result<ExitCode> {
-    let head = ResultsWriter::start(layer.name, file);
+    let writer = ResultsWriter::start(layer.name, file);
     let write = |summary: &SeedsSummary| {
         let end = range.start + summary.seeds;
-        head.write(&format!("{} {}..{end}", layer.option, range.start), |begun| {
-            (layer.results)(begun, summary)
+        writer.write(&format!("{} {}..{end}", layer.option, range.start), |header| {
+            (layer.results)(header, summary)
         })
     };
     let printed_at = Mutex::new(Instant::now());
@@ -185,10 +190,11 @@ fn run_range(layer: &SimLayer, range: &Range<u64>, file: Option<&Path>) -> Resul
             return;
         }
         *printed_at = Instant::now();
-        let (done, count, failed) =
-            (summary.seeds, range.end - range.start, summary.failures.len());
-        let left_s = head.started_at.elapsed().as_secs() * (count - done) / done;
-        log_progress(&format!("{done} of {count} seeds, {failed} of them failed, {left_s} s left"));
+        let done = summary.seeds;
+        let total = range.end - range.start;
+        let failed = summary.failures.len();
+        let left_s = writer.started_at.elapsed().as_secs() * (total - done) / done;
+        log_progress(&format!("{done} of {total} seeds, {failed} of them failed, {left_s} s left"));
         // If a user stops a long run, the file has the results so far.
         if let Err(error) = write(summary) {
             log_progress(&format!("{error:#}"));
@@ -203,7 +209,7 @@ fn log_progress(line: &str) {
     let _ = writeln!(io::stderr(), "{line}");
 }
 
-/// The first part of a results file: the simulation, the version and the date of this run.
+/// Writes a results file, with the name of the simulation, the version and the date of this run.
 struct ResultsWriter<'a> {
     started_at: Instant,
     layer: LayerResults,
@@ -224,45 +230,48 @@ impl<'a> ResultsWriter<'a> {
     fn write(&self, arguments: &str, fill: impl Fn(LayerResults) -> LayerResults) -> Result<()> {
         let Some(file) = self.file else { return Ok(()) };
         let program = "cargo run --profile sim -p leasehold-sim --";
-        let begun = LayerResults {
+        let header = LayerResults {
             command: format!("{program} {arguments} --results {}", file.display()),
             seconds: self.started_at.elapsed().as_secs(),
             ..self.layer.clone()
         };
-        fill(begun).write(file)
+        fill(header).write(file)
     }
 }
 
-fn print_summary(summary: &SeedsSummary, is_complete: bool) -> Result<ExitCode> {
+/// Prints the counts and the failures. If `requires_all_kinds`, a kind of event that is missing or
+/// unknown fails the run, too.
+fn print_summary(summary: &SeedsSummary, requires_all_kinds: bool) -> Result<ExitCode> {
     let mut out = io::stdout().lock();
-    for (what, times) in summary.usage_counts.iter() {
-        writeln!(out, "{times:>10}  {what}")?;
+    for (kind, times) in summary.event_counts.iter() {
+        writeln!(out, "{times:>10}  {kind}")?;
     }
     for report in &summary.failures {
         writeln!(out, "{}", report.describe_failure())?;
     }
-    let (seeds, failed) = (summary.seeds, summary.failures.len());
+    let seeds = summary.seeds;
+    let failed = summary.failures.len();
     writeln!(out, "{seeds} seeds, {failed} of them failed")?;
-    let (missing, unknown) = match is_complete {
-        true => (missing_kinds(summary), unknown_kinds(summary)),
-        false => (Vec::new(), Vec::new()),
-    };
-    for (kinds, flaw) in [(missing.join("; "), "never seen"), (unknown.join("; "), "not known")] {
+    let missing = if requires_all_kinds { missing_kinds(summary) } else { Vec::new() };
+    let unknown = if requires_all_kinds { unknown_kinds(summary) } else { Vec::new() };
+    for (kinds, problem) in [(missing.join("; "), "never seen"), (unknown.join("; "), "not known")]
+    {
         if !kinds.is_empty() {
-            writeln!(out, "{flaw}: {kinds}")?;
+            writeln!(out, "{problem}: {kinds}")?;
         }
     }
-    let is_good = failed == 0 && missing.is_empty() && unknown.is_empty();
-    Ok(if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let has_passed = failed == 0 && missing.is_empty() && unknown.is_empty();
+    Ok(if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn search_all_mutations(file: Option<&Path>) -> Result<ExitCode> {
-    let head = ResultsWriter::start("mutations", file);
-    let mut found = Vec::new();
+    let writer = ResultsWriter::start("mutations", file);
+    let mut searches = Vec::new();
     let mut out = io::stdout().lock();
     for (index, mutation) in Mutation::ALL.iter().enumerate() {
         let report = find_detecting_seed(*mutation);
-        let (number, name) = (index + 1, mutation.name());
+        let number = index + 1;
+        let name = mutation.name();
         match &report {
             Some(report) => {
                 let violation = report.violation.as_deref().unwrap_or_default();
@@ -270,9 +279,9 @@ fn search_all_mutations(file: Option<&Path>) -> Result<ExitCode> {
             }
             None => writeln!(out, "{number:>2} {name}: SURVIVED {MAX_SEEDS} seeds")?,
         }
-        found.push((*mutation, report));
+        searches.push((*mutation, report));
     }
-    head.write("--mutations", |begun| results::mutations(begun, &found))?;
-    let all_caught = found.iter().all(|(_, report)| report.is_some());
-    Ok(if all_caught { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    writer.write("--mutations", |header| results::mutations(header, &searches))?;
+    let all_detected = searches.iter().all(|(_, report)| report.is_some());
+    Ok(if all_detected { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

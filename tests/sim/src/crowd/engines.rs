@@ -1,4 +1,6 @@
-//! Engines that use the SDK's own book, and the messages between them and the nodes.
+//! The engines of the `size` scale simulation. Each engine licenses hundreds of calls through the
+//! SDK's real [`ClientMachine`]. This file also stands in for a node's gRPC service: it passes the
+//! items of a batched RPC to the node's grantor, collects their answers, and encodes the response.
 
 use std::collections::BTreeMap;
 
@@ -8,34 +10,38 @@ use leasehold_client::machine::{
     RpcAnswers, RpcFailure, RpcId, RpcItems,
 };
 use leasehold_core::grantor::message::{
-    CheckoutItem, Denial, DenialKind, EngineUsage, FeatureUnits, GrantorResponse,
+    CheckoutItem, Denial, DenialKind, EngineUsage, FeatureUnits, GrantorResponse, ResponseTicket,
 };
 use leasehold_core::id::{ClientId, RequestId};
+use leasehold_core::time::Moment;
 use leasehold_proto::v1;
 
 use super::CrowdSize;
 use super::nodes::CrowdReplyTo;
-use super::world::{BACK_HOME_AT, CrowdEvent, CrowdWorld, MESSAGE_MS, NODES, feature};
+use super::world::{BACK_HOME_AT, CrowdEvent, CrowdWorld, MESSAGE_MS, NODES, feature, parse};
 
 /// The number of calls of one engine. Their renewals fit into one request.
 const CALLS_PER_ENGINE: usize = 500;
+/// When the first call of each engine begins.
+const FIRST_CALL_AT: u64 = 3_000;
 /// All calls of an engine begin within this time.
 const RAMP_UP_MS: u64 = 15_000;
 /// How often an engine ends a call and begins another one.
 const CHURN_INTERVAL_MS: u64 = 1_000;
 /// The SDK's default deadlines.
 const SDK_TIMEOUTS: MachineTimeouts = MachineTimeouts { call_ms: 2_000, checkout_ms: 5_000 };
+/// How long a checkout may wait for units.
 const WAIT_MS: u64 = 10_000;
 
-/// The number of a request. It is unique among the requests of all engines.
-pub(super) type CallNumber = u64;
+/// The number of an RPC. It is unique among the RPCs of all engines.
+pub(super) type RpcNumber = u64;
 
 pub(super) struct CrowdEngine {
     client: ClientMachine,
     /// Calls that have not begun yet: when each begins, and its number. The next one is last in the
     /// list.
     pending_calls: Vec<(u64, usize)>,
-    /// Calls that have requested their units or have got them.
+    /// The numbers of the calls that have requested their units or have got them.
     calls: BTreeMap<CheckoutKey, usize>,
     /// Calls that have a valid license now.
     licensed: BTreeMap<CheckoutKey, usize>,
@@ -45,12 +51,12 @@ pub(super) struct CrowdEngine {
 
 /// The result of a request that an engine has sent.
 #[derive(Debug)]
-pub(super) struct CompletedEngineCall {
+pub(super) struct CompletedRpc {
     id: RpcId,
     result: Result<RpcAnswers, RpcFailure>,
 }
 
-/// The answers to the items of one request. They are sent back together.
+/// Collects the answers to the items of one RPC. They are sent back together.
 #[derive(Debug)]
 pub(super) struct PartialResponse {
     engine: usize,
@@ -69,31 +75,36 @@ enum CrowdRequestKind {
 
 /// The two features that a call needs. They are chosen so that all features are used by equally
 /// many calls.
-pub(super) fn features_of(crowd: CrowdSize, number: usize) -> [usize; 2] {
-    [number % crowd.features, (number + 1) % crowd.features]
+pub(super) fn features_of(size: CrowdSize, number: usize) -> [usize; 2] {
+    [number % size.features, (number + 1) % size.features]
 }
 
-pub(super) fn create_engines(crowd: CrowdSize) -> Vec<CrowdEngine> {
-    let numbers: Vec<usize> = (0..NODES * crowd.calls).collect();
+pub(super) fn create_engines(size: CrowdSize) -> Vec<CrowdEngine> {
+    let numbers: Vec<usize> = (0..NODES * size.calls).collect();
     let engines = numbers.chunks(CALLS_PER_ENGINE).enumerate();
     engines.map(|(engine, numbers)| CrowdEngine::new(engine, numbers)).collect()
 }
 
 impl CrowdEngine {
     fn new(engine: usize, numbers: &[usize]) -> Self {
+        // Each engine prefers one node, so the engines are spread evenly over the nodes.
         let is_near: Vec<bool> = (0..NODES).map(|node| node == engine % NODES).collect();
         let router = Router::new(&is_near, SDK_TIMEOUTS.call_ms, engine as u64);
+        // Each engine has a range of request ids of its own.
         let first_request = (engine as u128 + 1) << 64;
         let step_ms = RAMP_UP_MS / numbers.len() as u64;
-        let begins = numbers.iter().zip(0..).map(|(call, turn)| (3_000 + turn * step_ms, *call));
-        let mut to_begin: Vec<(u64, usize)> = begins.collect();
-        to_begin.reverse();
+        let start_times = numbers
+            .iter()
+            .zip(0..)
+            .map(|(call, position)| (FIRST_CALL_AT + position * step_ms, *call));
+        let mut pending_calls: Vec<(u64, usize)> = start_times.collect();
+        pending_calls.reverse();
         Self {
             client: ClientMachine::new(SDK_TIMEOUTS, router, first_request),
-            pending_calls: to_begin,
+            pending_calls,
             calls: BTreeMap::new(),
             licensed: BTreeMap::new(),
-            next_churn_at: 3_000 + RAMP_UP_MS,
+            next_churn_at: FIRST_CALL_AT + RAMP_UP_MS,
             next_wake: 0,
         }
     }
@@ -105,10 +116,10 @@ impl CrowdEngine {
 
     /// Begins the calls that are due. Once a second, one call ends, and another begins in its
     /// place.
-    fn tick(&mut self, now_ms: u64, crowd: CrowdSize) {
+    fn tick(&mut self, now_ms: u64, size: CrowdSize) {
         while let Some((_, number)) = self.pending_calls.pop_if(|(at, _)| *at <= now_ms) {
-            let line = |it| v1::CheckoutLine { feature: feature(it).into(), units: 1 };
-            let lines = features_of(crowd, number).map(line).to_vec();
+            let line = |index| v1::CheckoutLine { feature: feature(index).into(), units: 1 };
+            let lines = features_of(size, number).map(line).to_vec();
             let terms = CheckoutTerms { lines, wait_ms: WAIT_MS, build_date: String::new() };
             if let Some(key) = self.client.checkout(now_ms, terms) {
                 self.calls.insert(key, number);
@@ -128,47 +139,50 @@ impl CrowdEngine {
 
 impl CrowdWorld {
     pub(super) fn on_engine_wake(&mut self, engine: usize) {
-        let (now_ms, crowd) = (self.now_ms, self.size);
+        let now_ms = self.now_ms;
+        let size = self.size;
         if self.engines[engine].next_wake <= now_ms {
-            self.engines[engine].tick(now_ms, crowd);
+            self.engines[engine].tick(now_ms, size);
             self.perform_engine_effects(engine);
         }
     }
 
+    /// Handles the SDK's notices, sends its RPCs, and sets the engine's timer.
     fn perform_engine_effects(&mut self, engine: usize) {
         for notice in self.engines[engine].client.take_notices() {
             self.on_notice(engine, &notice);
         }
-        for call in self.engines[engine].client.take_calls() {
-            let detail = format!("no answer in {} ms", call.deadline_ms);
-            let over = Err(RpcFailure { was_not_done: false, detail });
+        for rpc in self.engines[engine].client.take_calls() {
+            // Every RPC gets a timeout, which follows the response if that arrives in time.
+            let detail = format!("no answer in {} ms", rpc.deadline_ms);
+            let timeout = Err(RpcFailure { was_not_done: false, detail });
             self.schedule(
-                call.deadline_ms,
-                CrowdEvent::ToEngine(engine, CompletedEngineCall { id: call.id, result: over }),
+                rpc.deadline_ms,
+                CrowdEvent::ToEngine(engine, CompletedRpc { id: rpc.id, result: timeout }),
             );
-            self.schedule(MESSAGE_MS, CrowdEvent::FromEngine(engine, call));
+            self.schedule(MESSAGE_MS, CrowdEvent::FromEngine(engine, rpc));
         }
         let now_ms = self.now_ms;
-        let it = &mut self.engines[engine];
-        let wake = it.next_due_at().max(now_ms + 1);
-        if it.next_wake <= now_ms || wake < it.next_wake {
-            it.next_wake = wake;
-            self.schedule(wake - now_ms, CrowdEvent::EngineWakes(engine));
+        let state = &mut self.engines[engine];
+        let wake = state.next_due_at().max(now_ms + 1);
+        if state.next_wake <= now_ms || wake < state.next_wake {
+            state.next_wake = wake;
+            self.schedule(wake - now_ms, CrowdEvent::EngineWake(engine));
         }
     }
 
     fn on_notice(&mut self, engine: usize, notice: &ClientNotice) {
         let now_ms = self.now_ms;
-        let it = &mut self.engines[engine];
+        let state = &mut self.engines[engine];
         match notice {
             ClientNotice::Granted { key, .. } => {
-                if let Some(number) = it.calls.get(key) {
-                    it.licensed.insert(*key, *number);
+                if let Some(number) = state.calls.get(key) {
+                    state.licensed.insert(*key, *number);
                 }
             }
             ClientNotice::Extended { .. } => self.report.renewed += 1,
             ClientNotice::Lapsed { key, denied: None, .. } => {
-                it.licensed.remove(key);
+                state.licensed.remove(key);
                 self.record_violation(format!("engine {engine} lost a running call"));
             }
             ClientNotice::Lapsed { .. }
@@ -176,145 +190,155 @@ impl CrowdWorld {
             | ClientNotice::CheckedIn { .. }
             | ClientNotice::Uncounted { .. } => {}
             // After a node has died, the units of its ended calls are free only once they are
-            // released. Until then, new calls may be denied.
+            // unfrozen. Until then, new calls may be denied.
             ClientNotice::Refused { key, .. } => {
-                if let Some(number) = it.calls.remove(key) {
-                    it.pending_calls.push((now_ms + CHURN_INTERVAL_MS, number));
+                if let Some(number) = state.calls.remove(key) {
+                    state.pending_calls.push((now_ms + CHURN_INTERVAL_MS, number));
                 }
             }
         }
     }
 
-    pub(super) fn on_call_ended(&mut self, engine: usize, ended: CompletedEngineCall) {
+    pub(super) fn on_rpc_completed(&mut self, engine: usize, completed: CompletedRpc) {
         let now_ms = self.now_ms;
-        self.engines[engine].client.on_call_ended(now_ms, ended.id, ended.result);
+        self.engines[engine].client.on_call_ended(now_ms, completed.id, completed.result);
         self.perform_engine_effects(engine);
     }
 
     /// A request of an engine arrives at a node.
-    pub(super) fn on_engine_call(&mut self, engine: usize, call: OutgoingRpc) {
-        let node: NodeIndex = call.node;
+    pub(super) fn on_engine_rpc(&mut self, engine: usize, rpc: OutgoingRpc) {
+        let node: NodeIndex = rpc.node;
         if self.nodes[node].grantor.is_none() {
+            // A machine that is on refuses the connection. If it is off, the RPC times out.
             if !self.nodes[node].is_powered_off {
                 let failure =
                     RpcFailure { was_not_done: true, detail: "connection refused".to_owned() };
-                let ended = CompletedEngineCall { id: call.id, result: Err(failure) };
-                self.schedule(MESSAGE_MS, CrowdEvent::ToEngine(engine, ended));
+                let completed = CompletedRpc { id: rpc.id, result: Err(failure) };
+                self.schedule(MESSAGE_MS, CrowdEvent::ToEngine(engine, completed));
             }
             return;
         }
-        let (kind, items) = match &call.items {
+        let (kind, item_count) = match &rpc.items {
             RpcItems::Checkout(items) => (CrowdRequestKind::Checkout, items.len()),
             RpcItems::Renew(items) => (CrowdRequestKind::Renew, items.len()),
             RpcItems::Checkin(items) => (CrowdRequestKind::Checkin, items.len()),
-            RpcItems::Health => return self.answer_health(engine, &call),
+            RpcItems::Health => return self.answer_health(engine, &rpc),
             // These engines report no work.
             RpcItems::Report { .. } => return,
         };
-        self.count_renewals(engine, &call);
-        self.last_call += 1;
-        let number = self.last_call;
-        let answers = vec![None; items];
-        let gather = PartialResponse { engine, id: call.id, kind, answers, remaining: items };
-        self.partial_responses.insert(number, gather);
-        self.deliver_to_grantor(node, number, call.items);
+        self.count_renewals(engine, &rpc);
+        self.last_rpc_number += 1;
+        let number = self.last_rpc_number;
+        let answers = vec![None; item_count];
+        let response = PartialResponse { engine, id: rpc.id, kind, answers, remaining: item_count };
+        self.partial_responses.insert(number, response);
+        self.deliver_to_grantor(node, number, rpc.items);
     }
 
-    fn answer_health(&mut self, engine: usize, call: &OutgoingRpc) {
-        let (now, grantor) = (self.now(), &self.nodes[call.node].grantor);
+    fn answer_health(&mut self, engine: usize, rpc: &OutgoingRpc) {
+        let now = self.now();
+        let grantor = &self.nodes[rpc.node].grantor;
         let is_serving = grantor.as_ref().is_some_and(|grantor| grantor.would_grant(now));
-        let ended =
-            CompletedEngineCall { id: call.id, result: Ok(RpcAnswers::Health { is_serving }) };
-        self.schedule(MESSAGE_MS, CrowdEvent::ToEngine(engine, ended));
+        let completed = CompletedRpc { id: rpc.id, result: Ok(RpcAnswers::Health { is_serving }) };
+        self.schedule(MESSAGE_MS, CrowdEvent::ToEngine(engine, completed));
     }
 
     /// Counts where the calls of the first node's engines renew, a while after that node returned.
-    fn count_renewals(&mut self, engine: usize, call: &OutgoingRpc) {
-        if let RpcItems::Renew(items) = &call.items
+    fn count_renewals(&mut self, engine: usize, rpc: &OutgoingRpc) {
+        if let RpcItems::Renew(items) = &rpc.items
             && engine.is_multiple_of(NODES)
             && BACK_HOME_AT <= self.now_ms
         {
-            let shown = &mut self.report;
+            let report = &mut self.report;
             let count =
-                if call.node == 0 { &mut shown.home_renewals } else { &mut shown.away_renewals };
+                if rpc.node == 0 { &mut report.home_renewals } else { &mut report.away_renewals };
             *count += items.len();
         }
     }
 
-    fn deliver_to_grantor(&mut self, node: NodeIndex, number: CallNumber, items: RpcItems) {
-        let (now, place) = (self.now(), self.current_process(node));
-        let mut ticket = |item| self.new_ticket(node, CrowdReplyTo::Engine(number, item));
+    /// Passes the items of an RPC to a node's grantor, each with a ticket of its own.
+    fn deliver_to_grantor(&mut self, node: NodeIndex, number: RpcNumber, items: RpcItems) {
+        let now = self.now();
+        let process = self.current_process(node);
+        let client = ClientId::ANYONE;
+        let no_usage = EngineUsage::default();
         match items {
             RpcItems::Health | RpcItems::Report { .. } => {}
             RpcItems::Checkout(items) => {
-                let asked: Vec<_> = items
-                    .iter()
-                    .enumerate()
-                    .map(|(at, item)| (ticket(at), decode_item(item)))
-                    .collect();
-                self.with_grantor(place, |grantor| {
-                    asked.into_iter().for_each(|(it, item)| grantor.handle_checkout(now, item, it));
+                let tickets = self.new_item_tickets(node, number, items.len());
+                self.with_grantor(process, |grantor| {
+                    for (item, ticket) in items.iter().zip(tickets) {
+                        grantor.handle_checkout(now, decode_item(item), ticket);
+                    }
                 });
             }
             RpcItems::Renew(items) => {
-                let asked: Vec<_> =
-                    items.iter().enumerate().map(|(at, item)| (ticket(at), item)).collect();
-                self.with_grantor(place, |grantor| {
-                    for (ticket, item) in asked {
+                let tickets = self.new_item_tickets(node, number, items.len());
+                self.with_grantor(process, |grantor| {
+                    for (item, ticket) in items.iter().zip(tickets) {
                         grantor.handle_renew(
                             now,
-                            ClientId::ANYONE,
+                            client,
                             &item.receipt,
                             item.age_ms,
-                            &EngineUsage::default(),
+                            &no_usage,
                             ticket,
                         );
                     }
                 });
             }
             RpcItems::Checkin(items) => {
-                let asked: Vec<_> =
-                    items.iter().enumerate().map(|(at, item)| (ticket(at), item)).collect();
-                self.with_grantor(place, |grantor| {
-                    for (ticket, item) in asked {
-                        grantor.handle_checkin(
-                            now,
-                            ClientId::ANYONE,
-                            &item.receipt,
-                            &EngineUsage::default(),
-                            ticket,
-                        );
+                let tickets = self.new_item_tickets(node, number, items.len());
+                self.with_grantor(process, |grantor| {
+                    for (item, ticket) in items.iter().zip(tickets) {
+                        grantor.handle_checkin(now, client, &item.receipt, &no_usage, ticket);
                     }
                 });
             }
         }
     }
 
-    /// Takes a grantor's answer to one item. When all items have an answer, the response goes to the
-    /// engine.
-    pub(super) fn answer_engine(&mut self, call: CallNumber, item: usize, answer: GrantorResponse) {
-        let Some(gather) = self.partial_responses.get_mut(&call) else { return };
-        gather.answers[item] = Some(answer);
-        gather.remaining -= 1;
-        if gather.remaining > 0 {
+    fn new_item_tickets(
+        &mut self,
+        node: NodeIndex,
+        number: RpcNumber,
+        item_count: usize,
+    ) -> Vec<ResponseTicket> {
+        (0..item_count)
+            .map(|item| self.new_ticket(node, CrowdReplyTo::Engine(number, item)))
+            .collect()
+    }
+
+    /// Stores a grantor's answer to one item. When all items have an answer, the response goes to
+    /// the engine.
+    pub(super) fn answer_engine(
+        &mut self,
+        number: RpcNumber,
+        item: usize,
+        answer: GrantorResponse,
+    ) {
+        let Some(response) = self.partial_responses.get_mut(&number) else { return };
+        response.answers[item] = Some(answer);
+        response.remaining -= 1;
+        if response.remaining > 0 {
             return;
         }
-        let Some(gather) = self.partial_responses.remove(&call) else { return };
+        let Some(response) = self.partial_responses.remove(&number) else { return };
         let now = self.now().steady;
-        let answers = gather.answers.into_iter().flatten();
-        let answers = match gather.kind {
+        let answers = response.answers.into_iter().flatten();
+        let answers = match response.kind {
             CrowdRequestKind::Checkout => {
-                RpcAnswers::Checkout(answers.map(|it| encode_checkout(it, now)).collect())
+                RpcAnswers::Checkout(answers.map(|answer| encode_checkout(answer, now)).collect())
             }
             CrowdRequestKind::Renew => {
-                RpcAnswers::Renew(answers.map(|it| encode_renewal(it, now)).collect())
+                RpcAnswers::Renew(answers.map(|answer| encode_renewal(answer, now)).collect())
             }
             CrowdRequestKind::Checkin => {
-                RpcAnswers::Checkin(answers.map(|it| encode_checkin(&it)).collect())
+                RpcAnswers::Checkin(answers.map(|answer| encode_checkin(&answer)).collect())
             }
         };
-        let ended = CompletedEngineCall { id: gather.id, result: Ok(answers) };
-        self.schedule(MESSAGE_MS, CrowdEvent::ToEngine(gather.engine, ended));
+        let completed = CompletedRpc { id: response.id, result: Ok(answers) };
+        self.schedule(MESSAGE_MS, CrowdEvent::ToEngine(response.engine, completed));
     }
 
     /// Checks that no feature has more units in use than are entitled.
@@ -338,10 +362,8 @@ impl CrowdWorld {
 }
 
 fn decode_item(item: &v1::CheckoutItem) -> CheckoutItem {
-    let line = |line: &v1::CheckoutLine| FeatureUnits {
-        feature: super::world::parse(&line.feature),
-        units: line.units,
-    };
+    let line =
+        |line: &v1::CheckoutLine| FeatureUnits { feature: parse(&line.feature), units: line.units };
     CheckoutItem {
         request: RequestId(item.request_id[..].try_into().unwrap_or_default()),
         client: ClientId(1),
@@ -351,13 +373,10 @@ fn decode_item(item: &v1::CheckoutItem) -> CheckoutItem {
     }
 }
 
-fn encode_checkout(
-    answer: GrantorResponse,
-    now: leasehold_core::time::Moment,
-) -> v1::CheckoutAnswer {
+fn encode_checkout(answer: GrantorResponse, now: Moment) -> v1::CheckoutAnswer {
     use v1::checkout_answer::Answer as Wire;
-    let answer = if let GrantorResponse::Granted { receipt, lifetime: life } = answer {
-        let valid_for_ms = life.valid_for_ms(now);
+    let answer = if let GrantorResponse::Granted { receipt, lifetime } = answer {
+        let valid_for_ms = lifetime.valid_for_ms(now);
         Wire::Granted(v1::Granted { receipt: receipt.into(), valid_for_ms, takes_reports: false })
     } else {
         Wire::Denied(encode_denial(&answer))
@@ -365,10 +384,10 @@ fn encode_checkout(
     v1::CheckoutAnswer { answer: Some(answer) }
 }
 
-fn encode_renewal(answer: GrantorResponse, now: leasehold_core::time::Moment) -> v1::RenewAnswer {
+fn encode_renewal(answer: GrantorResponse, now: Moment) -> v1::RenewAnswer {
     use v1::renew_answer::Answer as Wire;
-    let answer = if let GrantorResponse::Renewed { receipt, lifetime: life } = answer {
-        let valid_for_ms = life.valid_for_ms(now);
+    let answer = if let GrantorResponse::Renewed { receipt, lifetime } = answer {
+        let valid_for_ms = lifetime.valid_for_ms(now);
         let receipt = receipt.unwrap_or_default().into();
         Wire::Renewed(v1::Renewed { receipt, valid_for_ms })
     } else {

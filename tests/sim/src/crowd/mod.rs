@@ -1,8 +1,10 @@
-//! A simulation with many features and many calls, in which the engines use the SDK's own book. The
-//! other simulations are too small to show how this scales. Nodes die, start again and are stopped,
-//! one after the other. There are exactly as many units as the calls need, and no running call may
-//! be lost. Messages and log entries must stay within the limits of a node. The size of the ledger
-//! must depend on the calls that moved lately, and not on all running calls.
+//! A scale test in simulated time, with many features and many calls. Its engines run the SDK's
+//! real `ClientMachine`. The other simulations are too small to show how the design scales.
+//!
+//! Nodes die, restart and are stopped, one after the other, so their checkouts must move to other
+//! nodes. There are exactly as many units as the calls need, and no running call may be lost.
+//! Messages and log entries must stay within the limits of a node. The size of the ledger must
+//! depend on the calls that moved recently, and not on all running calls.
 //!
 //! Time is in milliseconds, all clocks are equal, and the leader never fails. The other simulations
 //! cover wrong clocks and changes of the leader.
@@ -11,7 +13,7 @@
 //! |---|---|
 //! | `world` | the loop, the log and its allocator |
 //! | `nodes` | grantors, and the messages between them |
-//! | `engines` | the SDK's books, and the messages between engines and nodes |
+//! | `engines` | the SDK's state machines, and the messages between engines and nodes |
 
 mod engines;
 mod nodes;
@@ -42,8 +44,9 @@ pub struct CrowdReport {
     pub violations: Vec<String>,
     /// Renewals that were granted.
     pub renewed: u64,
-    /// How often a node was asked to hand over a checkout, and how often the ledger to reclaim one.
+    /// How often a node was asked to hand over a checkout.
     pub hand_overs: u64,
+    /// How often the ledger was asked to reclaim a checkout.
     pub reclaims: u64,
     /// The highest number of hand-overs in one second.
     pub max_hand_overs_per_second: u64,
@@ -55,7 +58,8 @@ pub struct CrowdReport {
     pub log_bytes: usize,
     pub largest_entry_bytes: usize,
     pub largest_answer_bytes: usize,
-    /// Allocations and traces of moves in the ledger: the highest number, and the number at the end.
+    /// Allocations and forwarding records in the ledger: the highest number, and the number at the
+    /// end.
     pub max_rows: usize,
     pub final_rows: usize,
 }
@@ -63,6 +67,6 @@ pub struct CrowdReport {
 /// Runs a cluster of three nodes. The first one dies and starts again. Then the second one is
 /// stopped and starts again.
 #[must_use]
-pub fn run(crowd: CrowdSize) -> CrowdReport {
-    CrowdWorld::new(crowd).run()
+pub fn run(size: CrowdSize) -> CrowdReport {
+    CrowdWorld::new(size).run()
 }

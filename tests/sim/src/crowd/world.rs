@@ -1,4 +1,6 @@
-//! The event loop, the replicated log and the allocator.
+//! The event loop of the `size` scale simulation, with its fixed schedule of faults. It also runs
+//! the leader: the real [`Allocator`], which allocates units to nodes, and a log that commits every
+//! entry after a fixed delay. All nodes share one replica of the ledger.
 
 use std::collections::BTreeMap;
 
@@ -18,8 +20,9 @@ use super::nodes::{CrowdNode, CrowdProcessId};
 use super::{CrowdReport, CrowdSize};
 
 pub(super) const NODES: usize = 3;
-/// How long a message takes, and a commit.
+/// How long a message takes.
 pub(super) const MESSAGE_MS: u64 = 1;
+/// How long a commit takes.
 const COMMIT_MS: u64 = 4;
 /// The largest log entry that a node accepts, and the largest answer.
 const MAX_ENTRY_BYTES: usize = 3 << 20;
@@ -32,28 +35,33 @@ const POWER_ON_AT: u64 = 60_000;
 pub(super) const BACK_HOME_AT: u64 = POWER_ON_AT + 90_000;
 const STOP_AT: u64 = 80_000;
 const START_AT: u64 = 90_000;
-/// The end of the run. The last calls move after the second node has stopped. After that, traces,
-/// merges and old receipts each last for a checkout's lifetime.
+/// The end of the run. The last calls move after the second node has stopped. After that,
+/// forwarding records, merges and old receipts each last for a checkout's lifetime.
 const END_AT: u64 = 210_000;
+/// The run ends early after this many violations.
+const MAX_VIOLATIONS: usize = 10;
 const CLUSTER: ClusterId = ClusterId([9; 16]);
 
 #[derive(Debug)]
 pub(super) enum CrowdEvent {
-    NodeWakes(CrowdProcessId),
-    EngineWakes(usize),
-    AllocatorWakes,
+    NodeWake(CrowdProcessId),
+    EngineWake(usize),
+    AllocatorWake,
     AtAllocator(CrowdProcessId, PeerRequest),
     /// The first node asks the second one to hand over the checkout of this receipt.
     HandOverRequest(CrowdProcessId, PeerRequestKey, CrowdProcessId, Vec<u8>),
     PeerResponse(CrowdProcessId, PeerRequestKey, PeerResponse),
+    /// The commands of the proposal with this token are committed.
     Committed(u64, Vec<Command>),
     /// The node has applied the newest log entry, and its grantor reads the ledger.
     RefreshView(CrowdProcessId),
     FromEngine(usize, engines::OutgoingRpc),
-    ToEngine(usize, engines::CompletedEngineCall),
+    ToEngine(usize, engines::CompletedRpc),
+    /// The first node's machine is switched off.
     PowerOff,
-    Stops,
-    Starts(usize),
+    /// The second node shuts down cleanly.
+    Stop,
+    Start(usize),
 }
 
 pub(super) struct CrowdWorld {
@@ -64,51 +72,53 @@ pub(super) struct CrowdWorld {
     pub(super) nodes: Vec<CrowdNode>,
     pub(super) engines: Vec<CrowdEngine>,
     pub(super) report: CrowdReport,
+    /// By ticket: the requests that the allocator has not answered yet.
     pub(super) allocator_requests: BTreeMap<u64, (CrowdProcessId, PeerRequestKey)>,
     pub(super) last_ticket: u64,
-    pub(super) partial_responses: BTreeMap<engines::CallNumber, engines::PartialResponse>,
-    pub(super) last_call: engines::CallNumber,
+    pub(super) partial_responses: BTreeMap<engines::RpcNumber, engines::PartialResponse>,
+    pub(super) last_rpc_number: engines::RpcNumber,
     /// The second of the newest hand-over, and how many there were in that second.
     pub(super) hand_overs: (u64, u64),
     next_check_at: u64,
+    /// Events by their time, and then by the order in which they were scheduled.
     queue: BTreeMap<(u64, u64), CrowdEvent>,
     last_event_number: u64,
 }
 
 impl CrowdWorld {
-    pub(super) fn new(crowd: CrowdSize) -> Self {
+    pub(super) fn new(size: CrowdSize) -> Self {
         let mut replica = Replica::default();
-        replica.apply(Moment(0), &bootstrap_commands(crowd));
+        replica.apply(Moment(0), &bootstrap_commands(size));
         let now_ms = 1_000;
         let mut world = Self {
-            size: crowd,
+            size,
             now_ms,
             allocator: Allocator::new(now(now_ms)),
             replica,
-            nodes: (0..NODES).map(CrowdNode::new).collect(),
-            engines: engines::create_engines(crowd),
+            nodes: (0..NODES).map(|_| CrowdNode::new()).collect(),
+            engines: engines::create_engines(size),
             report: CrowdReport::default(),
             allocator_requests: BTreeMap::new(),
             last_ticket: 0,
             partial_responses: BTreeMap::new(),
-            last_call: 0,
+            last_rpc_number: 0,
             hand_overs: (0, 0),
             next_check_at: 0,
             queue: BTreeMap::new(),
             last_event_number: 0,
         };
         for node in 0..NODES {
-            world.schedule(0, CrowdEvent::Starts(node));
+            world.schedule(0, CrowdEvent::Start(node));
         }
         for engine in 0..world.engines.len() {
-            world.schedule(2_000, CrowdEvent::EngineWakes(engine));
+            world.schedule(2_000, CrowdEvent::EngineWake(engine));
         }
-        world.schedule(0, CrowdEvent::AllocatorWakes);
+        world.schedule(0, CrowdEvent::AllocatorWake);
         for (at, event) in [
             (POWER_OFF_AT, CrowdEvent::PowerOff),
-            (POWER_ON_AT, CrowdEvent::Starts(0)),
-            (STOP_AT, CrowdEvent::Stops),
-            (START_AT, CrowdEvent::Starts(1)),
+            (POWER_ON_AT, CrowdEvent::Start(0)),
+            (STOP_AT, CrowdEvent::Stop),
+            (START_AT, CrowdEvent::Start(1)),
         ] {
             world.schedule(at, event);
         }
@@ -118,7 +128,7 @@ impl CrowdWorld {
     pub(super) fn run(mut self) -> CrowdReport {
         while let Some(((at, _), event)) = self.queue.pop_first()
             && at < END_AT
-            && self.report.violations.len() < 10
+            && self.report.violations.len() < MAX_VIOLATIONS
         {
             self.now_ms = at;
             self.handle(event);
@@ -129,23 +139,25 @@ impl CrowdWorld {
 
     fn handle(&mut self, event: CrowdEvent) {
         match event {
-            CrowdEvent::NodeWakes(place) => self.on_node_wake(place),
-            CrowdEvent::EngineWakes(engine) => self.on_engine_wake(engine),
-            CrowdEvent::AllocatorWakes => self.on_allocator_wake(),
-            CrowdEvent::AtAllocator(place, question) => self.deliver_to_allocator(place, question),
-            CrowdEvent::HandOverRequest(asker, asked, place, receipt) => {
-                self.on_hand_over_request(asker, asked, place, &receipt);
+            CrowdEvent::NodeWake(process) => self.on_node_wake(process),
+            CrowdEvent::EngineWake(engine) => self.on_engine_wake(engine),
+            CrowdEvent::AllocatorWake => self.on_allocator_wake(),
+            CrowdEvent::AtAllocator(process, request) => {
+                self.deliver_to_allocator(process, request)
             }
-            CrowdEvent::PeerResponse(place, asked, reply) => {
-                self.on_peer_response(place, asked, reply)
+            CrowdEvent::HandOverRequest(sender, key, process, receipt) => {
+                self.on_hand_over_request(sender, key, process, &receipt);
+            }
+            CrowdEvent::PeerResponse(process, key, response) => {
+                self.on_peer_response(process, key, response)
             }
             CrowdEvent::Committed(token, commands) => self.on_committed(token, &commands),
-            CrowdEvent::RefreshView(place) => self.refresh_view(place),
-            CrowdEvent::FromEngine(engine, call) => self.on_engine_call(engine, call),
-            CrowdEvent::ToEngine(engine, ended) => self.on_call_ended(engine, ended),
+            CrowdEvent::RefreshView(process) => self.refresh_view(process),
+            CrowdEvent::FromEngine(engine, rpc) => self.on_engine_rpc(engine, rpc),
+            CrowdEvent::ToEngine(engine, completed) => self.on_rpc_completed(engine, completed),
             CrowdEvent::PowerOff => self.power_off(0),
-            CrowdEvent::Stops => self.stop(1),
-            CrowdEvent::Starts(node) => self.start(node),
+            CrowdEvent::Stop => self.stop(1),
+            CrowdEvent::Start(node) => self.start(node),
         }
     }
 
@@ -158,9 +170,9 @@ impl CrowdWorld {
         now(self.now_ms)
     }
 
-    pub(super) fn record_violation(&mut self, what: String) {
+    pub(super) fn record_violation(&mut self, violation: String) {
         let at_ms = self.now_ms;
-        self.report.violations.push(format!("after {at_ms} ms: {what}"));
+        self.report.violations.push(format!("after {at_ms} ms: {violation}"));
     }
 
     fn on_allocator_wake(&mut self) {
@@ -169,22 +181,23 @@ impl CrowdWorld {
             self.allocator.on_tick(now, &self.replica);
         }
         self.perform_allocator_effects();
+        // The checks run at most once a second.
         if self.next_check_at <= self.now_ms {
             self.next_check_at = self.now_ms + 1_000;
             self.report.max_rows = self.report.max_rows.max(self.ledger_rows());
             self.check_no_over_issue();
         }
         let wait_ms = self.allocator.next_wake().since(now.steady).max(1);
-        self.schedule(wait_ms, CrowdEvent::AllocatorWakes);
+        self.schedule(wait_ms, CrowdEvent::AllocatorWake);
     }
 
     pub(super) fn perform_allocator_effects(&mut self) {
         for effect in self.allocator.take_effects() {
             match effect {
-                AllocatorEffect::Respond { ticket, response: reply } => {
-                    self.check_response_size(&reply);
-                    if let Some((place, asked)) = self.allocator_requests.remove(&ticket) {
-                        self.schedule(MESSAGE_MS, CrowdEvent::PeerResponse(place, asked, reply));
+                AllocatorEffect::Respond { ticket, response } => {
+                    self.check_response_size(&response);
+                    if let Some((process, key)) = self.allocator_requests.remove(&ticket) {
+                        self.schedule(MESSAGE_MS, CrowdEvent::PeerResponse(process, key, response));
                     }
                 }
                 AllocatorEffect::Propose { token, commands } => {
@@ -192,8 +205,8 @@ impl CrowdWorld {
                 }
                 AllocatorEffect::Recall { node, recalls } => {
                     let returning = self.recall(node, &recalls);
-                    let ids: Vec<_> = recalls.iter().map(|recall| recall.pool).collect();
-                    self.allocator.on_recall_response(node, &ids, returning.as_deref());
+                    let pools: Vec<_> = recalls.iter().map(|recall| recall.pool).collect();
+                    self.allocator.on_recall_response(node, &pools, returning.as_deref());
                 }
             }
         }
@@ -212,8 +225,8 @@ impl CrowdWorld {
         self.allocator.on_proposed(now, &self.replica, token, Some(&outcomes));
         self.perform_allocator_effects();
         for node in 0..NODES {
-            let place = self.current_process(node);
-            self.schedule(MESSAGE_MS, CrowdEvent::RefreshView(place));
+            let process = self.current_process(node);
+            self.schedule(MESSAGE_MS, CrowdEvent::RefreshView(process));
         }
     }
 
@@ -222,8 +235,8 @@ impl CrowdWorld {
     }
 
     /// Checks the size of large answers. Encoding small ones, too, would take too much time.
-    fn check_response_size(&mut self, reply: &PeerResponse) {
-        let Some(view) = reply.view() else { return };
+    fn check_response_size(&mut self, response: &PeerResponse) {
+        let Some(view) = response.view() else { return };
         if view.allocations.len() + view.removed.len() < 1_000 {
             return;
         }
@@ -234,6 +247,7 @@ impl CrowdWorld {
         }
     }
 
+    /// The final checks. The ledger must have shrunk back after the moves.
     fn check_end(&mut self) {
         self.report.final_rows = self.ledger_rows();
         self.check_no_over_issue();
@@ -242,16 +256,18 @@ impl CrowdWorld {
         }
         // Each node has one open allocation of each pool. The 100 are for calls that moved a moment
         // ago.
-        let most = NODES * self.replica.ledger.pools().len() + 100;
-        if self.report.final_rows > most {
+        let max_rows = NODES * self.replica.ledger.pools().len() + 100;
+        if self.report.final_rows > max_rows {
             let rows = self.report.final_rows;
-            self.record_violation(format!("{rows} rows in the ledger, expected {most} at most"));
+            self.record_violation(format!(
+                "{rows} rows in the ledger, expected {max_rows} at most"
+            ));
         }
     }
 }
 
-fn encoded_len(what: &impl serde::Serialize) -> usize {
-    rmp_serde::to_vec_named(what).map_or(usize::MAX, |bytes| bytes.len())
+fn encoded_len(value: &impl serde::Serialize) -> usize {
+    rmp_serde::to_vec_named(value).map_or(usize::MAX, |bytes| bytes.len())
 }
 
 fn now(ms: u64) -> Now {
@@ -272,11 +288,11 @@ pub(super) fn parse<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T
 }
 
 /// The first commands of the log. Each feature has exactly as many units as its calls need.
-fn bootstrap_commands(crowd: CrowdSize) -> Vec<Command> {
+fn bootstrap_commands(size: CrowdSize) -> Vec<Command> {
     let key = SigningKey::from_bytes(&[5; 32]);
-    let mut units = vec![0; crowd.features];
-    for number in 0..NODES * crowd.calls {
-        engines::features_of(crowd, number).into_iter().for_each(|feature| units[feature] += 1);
+    let mut units = vec![0; size.features];
+    for number in 0..NODES * size.calls {
+        engines::features_of(size, number).into_iter().for_each(|feature| units[feature] += 1);
     }
     let lines: Vec<FeatureLine> = units
         .iter()

@@ -1,9 +1,11 @@
-//! Engines that report their work. Each request may be lost or late, and so may its answer.
+//! The engines of the metering simulation, which report their work to nodes for billing. Each
+//! request may be lost or late, and so may its response. There are two protocols:
 //!
-//! * With numbers: an engine repeats a report, at any node, until a node has answered. Nothing is lost.
-//! * Without numbers, as released engines do, and all while some node runs an older version: the work
-//!   is in a renewal or a check-in. An engine sends it again only if the node has denied the request.
-//!   So work may be lost with a request, but does not count twice.
+//! * Numbered reports are idempotent. An engine retries a report, at any node, until a node has
+//!   acknowledged it. So work is counted exactly once.
+//! * Unnumbered work is part of a renewal or a check-in. Released engines report this way, and so
+//!   do all engines while some node runs an older version. An engine sends the work again only if
+//!   the node has denied the request. So work is counted at most once.
 
 use leasehold_core::id::{EngineId, NodeId};
 use leasehold_core::ledger::Level;
@@ -11,14 +13,14 @@ use leasehold_core::ledger::command::Command;
 use leasehold_core::usage::{EngineReport, Series, UsageCounts};
 
 use super::MeteringWorld;
-use crate::event_counts::EventCounts as Happenings;
+use crate::event_counts::EventCounts;
 use crate::mutation::Mutation;
 
 /// One run of an engine's program.
 pub(super) struct MeteringEngine {
     id: EngineId,
     last_number: u64,
-    /// Reports that no node has answered.
+    /// Reports that no node has acknowledged.
     unacked_reports: Vec<EngineReport>,
 }
 
@@ -43,23 +45,24 @@ impl MeteringEngine {
 }
 
 impl MeteringWorld {
-    /// An engine does some work, or sends a report.
-    pub(super) fn run_engine(&mut self, happenings: &mut Happenings) {
-        if !self.delayed_requests.is_empty() && self.rng.chance(100) {
-            happenings.count("fault metering report late");
-            let late =
+    /// One random step: a delayed request arrives, or an engine does some work or sends a report.
+    pub(super) fn run_engine(&mut self, event_counts: &mut EventCounts) {
+        if !self.delayed_requests.is_empty() && self.rng.chance_per_mille(100) {
+            event_counts.count("fault metering report late");
+            let delayed =
                 self.delayed_requests.swap_remove(self.rng.index(self.delayed_requests.len()));
-            self.receive(late.node, late.work);
+            self.receive(delayed.node, delayed.work);
             return;
         }
-        if self.ledger.level() < Level(2) || self.rng.chance(200) {
-            return self.send_unnumbered(happenings);
+        // Numbered reports need format level 2.
+        if self.ledger.level() < Level(2) || self.rng.chance_per_mille(200) {
+            return self.send_unnumbered(event_counts);
         }
-        let by = self.rng.index(self.engines.len());
+        let engine_index = self.rng.index(self.engines.len());
         match self.rng.below(10) {
             0..=3 => {
                 let counted = self.next_work_item();
-                let engine = &mut self.engines[by];
+                let engine = &mut self.engines[engine_index];
                 engine.last_number += 1;
                 engine.unacked_reports.push(EngineReport {
                     engine: engine.id,
@@ -71,116 +74,124 @@ impl MeteringWorld {
                     day: None,
                 });
             }
-            _ => self.send_report(by, happenings),
+            _ => self.send_report(engine_index, event_counts),
         }
     }
 
-    fn send_report(&mut self, by: usize, happenings: &mut Happenings) {
-        if self.engines[by].unacked_reports.is_empty() {
+    /// An engine sends one of its unacknowledged reports to a random node.
+    fn send_report(&mut self, engine_index: usize, event_counts: &mut EventCounts) {
+        if self.engines[engine_index].unacked_reports.is_empty() {
             return;
         }
-        let which = self.rng.index(self.engines[by].unacked_reports.len());
+        let report_index = self.rng.index(self.engines[engine_index].unacked_reports.len());
         if self.mutation == Some(Mutation::ReportRenumbered) {
-            let engine = &mut self.engines[by];
+            let engine = &mut self.engines[engine_index];
             engine.last_number += 1;
-            engine.unacked_reports[which].number = engine.last_number;
+            engine.unacked_reports[report_index].number = engine.last_number;
         }
-        let report = ReportedWork::Numbered(self.engines[by].unacked_reports[which].clone());
-        let at = self.rng.index(self.nodes.len());
-        if self.rng.chance(300) {
-            self.delayed_requests.push(DelayedRequest { node: at, work: report.clone() });
+        let report = ReportedWork::Numbered(
+            self.engines[engine_index].unacked_reports[report_index].clone(),
+        );
+        let node_index = self.rng.index(self.nodes.len());
+        if self.rng.chance_per_mille(300) {
+            // A duplicate of the request arrives later.
+            self.delayed_requests.push(DelayedRequest { node: node_index, work: report.clone() });
         }
-        if self.rng.chance(200) {
-            happenings.count("fault metering report lost");
+        if self.rng.chance_per_mille(200) {
+            event_counts.count("fault metering report lost");
             return;
         }
-        let is_answered = self.receive(at, report);
-        if self.rng.chance(200) {
-            happenings.count("fault metering answer lost");
-        } else if is_answered {
-            self.engines[by].unacked_reports.remove(which);
+        let is_acked = self.receive(node_index, report);
+        if self.rng.chance_per_mille(200) {
+            event_counts.count("fault metering answer lost");
+        } else if is_acked {
+            self.engines[engine_index].unacked_reports.remove(report_index);
         }
     }
 
     /// An engine sends its work with a renewal or a check-in.
-    fn send_unnumbered(&mut self, happenings: &mut Happenings) {
-        let at = self.rng.index(self.nodes.len());
+    fn send_unnumbered(&mut self, event_counts: &mut EventCounts) {
+        let node_index = self.rng.index(self.nodes.len());
         let mut work = std::mem::take(&mut self.denied_work);
         work.add_all(&self.next_work_item());
-        let sent = ReportedWork::Unnumbered(work.clone());
-        let is_answered = match self.rng.below(10) {
+        let request = ReportedWork::Unnumbered(work.clone());
+        let is_acked = match self.rng.below(10) {
             0 => {
-                // The node has counted nothing.
+                // The node denies the request, and has counted nothing.
                 self.denied_work = work;
                 return;
             }
             1 => {
-                happenings.count("fault metering renewal lost");
+                event_counts.count("fault metering renewal lost");
                 self.record_lost(&work, &UsageCounts::default());
                 false
             }
             2 => {
-                self.delayed_requests.push(DelayedRequest { node: at, work: sent });
+                self.delayed_requests.push(DelayedRequest { node: node_index, work: request });
                 false
             }
-            _ => self.receive(at, sent) && !self.rng.chance(200),
+            _ => self.receive(node_index, request) && !self.rng.chance_per_mille(200),
         };
-        if !is_answered && self.mutation == Some(Mutation::UnansweredWorkRepeated) {
+        if !is_acked && self.mutation == Some(Mutation::UnansweredWorkRepeated) {
             self.denied_work = work;
         }
     }
 
     /// A node receives a request. Returns whether it answers.
-    fn receive(&mut self, at: usize, sent: ReportedWork) -> bool {
-        if self.nodes[at].is_frozen {
-            // The request waits until the process goes on.
-            self.delayed_requests.push(DelayedRequest { node: at, work: sent });
+    fn receive(&mut self, node_index: usize, work: ReportedWork) -> bool {
+        if self.nodes[node_index].is_frozen {
+            // The request waits until the process continues.
+            self.delayed_requests.push(DelayedRequest { node: node_index, work });
             return false;
         }
-        match sent {
-            ReportedWork::Numbered(report) => self.store_report(at, report),
+        match work {
+            ReportedWork::Numbered(report) => self.store_report(node_index, report),
             ReportedWork::Unnumbered(work) => {
-                self.nodes[at].counted.add_all(&work);
+                self.nodes[node_index].counted.add_all(&work);
                 true
             }
         }
     }
 
-    /// A node keeps a report, and answers once the report is on its disk. Returns whether it does.
-    fn store_report(&mut self, at: usize, report: EngineReport) -> bool {
-        let (series, received_ms) = (self.ledger.usage().totals.series, self.ledger.clock_ms());
+    /// A node stores a report in its journal, and acknowledges it once it is on disk. Returns
+    /// whether it does.
+    fn store_report(&mut self, node_index: usize, report: EngineReport) -> bool {
+        let series = self.ledger.usage().totals.series;
+        let received_ms = self.ledger.clock_ms();
         self.record_series(&report.counted);
         let report = EngineReport { received_ms, series, ..report };
-        let has_room = self.nodes[at].journal.add_report(report).is_some();
-        self.nodes[at].is_saved = false;
+        let has_room = self.nodes[node_index].journal.add_report(report).is_some();
+        self.nodes[node_index].is_saved = false;
         if self.mutation == Some(Mutation::ReportAnsweredUnsaved) {
             return has_room;
         }
-        self.save(at);
-        has_room && self.nodes[at].is_saved
+        self.save(node_index);
+        has_room && self.nodes[node_index].is_saved
     }
 
     /// A node sends its oldest reports to the ledger.
-    pub(super) fn count_reports(&mut self, at: usize) {
-        let node = self.nodes[at].id;
-        let reports = self.nodes[at].journal.oldest_reports();
+    pub(super) fn count_reports(&mut self, node_index: usize) {
+        let node = self.nodes[node_index].id;
+        let reports = self.nodes[node_index].journal.oldest_reports();
         if reports.is_empty() {
             return;
         }
-        let sent = self.count_reports_command(node, reports.clone());
+        let command = self.count_reports_command(node, reports.clone());
         match self.rng.below(10) {
+            // The command is lost.
             0..=1 => {}
-            2 => self.delayed_commands.push(sent),
+            // The command is delayed.
+            2 => self.delayed_commands.push(command),
             3..=4 => {
                 // The answer is lost, and a copy of the command arrives later.
-                self.apply(&sent);
-                self.delayed_commands.push(sent);
+                self.apply(&command);
+                self.delayed_commands.push(command);
             }
             _ => {
-                self.apply(&sent);
-                self.nodes[at].journal.on_reports_counted(&reports);
-                self.nodes[at].is_saved = false;
-                self.save(at);
+                self.apply(&command);
+                self.nodes[node_index].journal.on_reports_counted(&reports);
+                self.nodes[node_index].is_saved = false;
+                self.save(node_index);
             }
         }
     }
@@ -194,18 +205,19 @@ impl MeteringWorld {
         Command::CountReports { node, reports }
     }
 
-    /// After the last fault, all work that an engine still has reaches a node, and so do late requests.
+    /// After the last fault, all work that an engine still has reaches a node, and so do delayed
+    /// requests.
     pub(super) fn deliver_all_reports(&mut self) {
-        for late in std::mem::take(&mut self.delayed_requests) {
-            self.receive(late.node, late.work);
+        for delayed in std::mem::take(&mut self.delayed_requests) {
+            self.receive(delayed.node, delayed.work);
         }
         let denied = std::mem::take(&mut self.denied_work);
         self.receive(0, ReportedWork::Unnumbered(denied));
-        for by in 0..self.engines.len() {
-            while let Some(report) = self.engines[by].unacked_reports.first().cloned() {
-                let at = self.rng.index(self.nodes.len());
-                if self.store_report(at, report) {
-                    self.engines[by].unacked_reports.remove(0);
+        for engine_index in 0..self.engines.len() {
+            while let Some(report) = self.engines[engine_index].unacked_reports.first().cloned() {
+                let node_index = self.rng.index(self.nodes.len());
+                if self.store_report(node_index, report) {
+                    self.engines[engine_index].unacked_reports.remove(0);
                 }
             }
         }

@@ -1,11 +1,13 @@
-//! A simulation of billed usage. Nodes count it in their journals, and the ledger adds it up.
-//! Everything must be counted once.
+//! A randomized test of exactly-once counting of billed usage. Each node writes usage to a journal
+//! on its disk, seals it in numbered segments, and sends these to the replicated ledger, which
+//! aggregates them into totals. Journal and ledger are the real ones. How grantors count is not
+//! part of this simulation.
 //!
-//! Each piece of work has a feature of its own. So a total above 1 shows that a piece was counted
-//! twice, even if others were lost. Nodes are killed, or freeze for a while. Disks fail, are set back
-//! to an earlier state, and are copied. Segments that are sent to the ledger are lost, delayed and
-//! repeated. Usage on the disks of dead nodes is salvaged. How grantors count is not part of this
-//! simulation.
+//! Each work item has a feature of its own. So a total above 1 shows that an item was counted
+//! twice, even if others were lost. Nodes are killed, or freeze for a while. Disks fail, are rolled
+//! back, and are copied. Segments that are sent to the ledger are lost, delayed and duplicated.
+//! Usage on the disks of dead nodes is salvaged. A restore of the cluster begins a new *series* of
+//! totals.
 //!
 //! `engines` has engines of all versions. If they number their reports, everything that a node has
 //! acknowledged must be counted, whatever happens to that node's process.
@@ -26,15 +28,17 @@ use leasehold_core::usage::{CounterValues, Segment, Series, UsageCounter, UsageC
 
 use self::engines::{DelayedRequest, MeteringEngine};
 use crate::entitlements::{bootstrap_command, install_command, node_name, parse, production_set};
-use crate::event_counts::EventCounts as Happenings;
+use crate::event_counts::EventCounts;
 use crate::mutation::Mutation;
 use crate::rng::SeededRng;
 
-/// The pieces of work in one run, which are as many as the features that a set may have.
+/// The work items in one run, which are as many as the features that a set may have.
 const WORK_ITEMS: usize = 100;
 const STEPS: usize = 600;
 const NODES: u64 = 3;
 const ENGINES: u8 = 3;
+/// Mixed into the seed, so that this simulation has a random stream of its own: "meter" in ASCII.
+const SEED_SALT: u64 = 0x006d_6574_6572;
 
 struct MeteringWorld {
     rng: SeededRng,
@@ -46,16 +50,16 @@ struct MeteringWorld {
     denied_work: UsageCounts,
     /// Requests that may still arrive at a node.
     delayed_requests: Vec<DelayedRequest>,
-    /// Segments of which a delayed copy may still arrive.
+    /// Commands of which a delayed copy may still reach the ledger.
     delayed_commands: Vec<Command>,
     items_started: usize,
-    /// Pieces that a killed process had not saved, or that were lost with a disk or a renewal.
+    /// Items that a killed process had not saved, or that were lost with a disk or a renewal.
     lost: BTreeSet<FeatureId>,
-    /// The series in which nodes have counted each piece. It must be added to the totals of such a
+    /// The series in which nodes have counted each item. It must be added to the totals of such a
     /// series, because the vendor may have billed them before a new series began.
     series: BTreeMap<FeatureId, BTreeSet<Series>>,
-    /// Whether disks are set back and copied in this run. Only then may a node drop usage that it
-    /// has counted.
+    /// Whether disks are rolled back and copied in this run. Only then may a node drop usage that
+    /// it has counted.
     has_disk_faults: bool,
     violation: Option<String>,
 }
@@ -67,8 +71,10 @@ struct MeteringNode {
     /// Usage that the grantor has counted and the journal does not have yet.
     counted: UsageCounts,
     journal: Journal,
+    /// Whether `disk` has the latest changes of `journal`.
     is_saved: bool,
     disk: Journal,
+    /// An earlier copy of `disk`, to which a fault can roll it back.
     backup: Journal,
     is_frozen: bool,
 }
@@ -77,11 +83,11 @@ struct MeteringNode {
 pub(crate) fn run(
     seed: u64,
     mutation: Option<Mutation>,
-    happenings: &mut Happenings,
+    event_counts: &mut EventCounts,
 ) -> Option<String> {
     let mut metering = MeteringWorld::new(seed, mutation);
     for _ in 0..STEPS {
-        metering.step(happenings);
+        metering.step(event_counts);
         if metering.violation.is_some() {
             return metering.violation;
         }
@@ -93,12 +99,13 @@ pub(crate) fn run(
 
 impl MeteringWorld {
     fn new(seed: u64, mutation: Option<Mutation>) -> Self {
-        let mut rng = SeededRng::new(seed ^ 0x006d_6574_6572);
+        let mut rng = SeededRng::new(seed ^ SEED_SALT);
         let key = SigningKey::from_bytes(&[7; 32]);
-        let line = |piece| FeatureLine { feature: feature(piece), units: 1 };
+        let line = |item| FeatureLine { feature: feature(item), units: 1 };
         let set = production_set("pieces", (0..WORK_ITEMS).map(line).collect());
         let mut ledger = Ledger::default();
-        let level = if rng.chance(300) { Level(1) } else { SupportedLevels::THIS_BUILD.highest };
+        let level =
+            if rng.chance_per_mille(300) { Level(1) } else { SupportedLevels::THIS_BUILD.highest };
         ledger.apply(&bootstrap_command(&key, Timings::default(), level));
         for node in (1..=NODES).map(NodeId) {
             ledger.apply(&Command::Admit { node, site: parse("east"), name: node_name(node) });
@@ -108,7 +115,7 @@ impl MeteringWorld {
         let installed = ledger.apply(&install_command(&key, 1, vec![set]));
         debug_assert_eq!(installed, CommandOutcome::Installed { serial: 1 });
         let nodes = (1..=NODES).map(|id| MeteringNode::new(NodeId(id))).collect();
-        let is_careless = rng.chance(500);
+        let has_disk_faults = rng.chance_per_mille(500);
         Self {
             rng,
             mutation,
@@ -121,141 +128,155 @@ impl MeteringWorld {
             items_started: 0,
             lost: BTreeSet::new(),
             series: BTreeMap::new(),
-            has_disk_faults: is_careless,
+            has_disk_faults,
             violation: None,
         }
     }
 
-    fn step(&mut self, happenings: &mut Happenings) {
-        let at = self.rng.index(self.nodes.len());
+    /// One random action or fault. The width of each range is its weight, out of 1,000.
+    fn step(&mut self, event_counts: &mut EventCounts) {
+        let node_index = self.rng.index(self.nodes.len());
         match self.rng.below(1_000) {
-            0..=99 | 350..=799 if self.nodes[at].is_frozen => {}
-            0..=99 => self.count_work_item(at),
-            100..=349 => self.run_engine(happenings),
-            350..=549 => self.write_journal(at),
-            550..=699 => self.aggregate(at),
-            700..=799 => self.count_reports(at),
+            // A frozen node does nothing.
+            0..=99 | 350..=799 if self.nodes[node_index].is_frozen => {}
+            0..=99 => self.count_work_item(node_index),
+            100..=349 => self.run_engine(event_counts),
+            350..=549 => self.write_journal(node_index),
+            550..=699 => self.aggregate(node_index),
+            700..=799 => self.count_reports(node_index),
             800..=849 => self.apply_late_copy(),
             850..=899 => {
-                happenings.count("fault metering node killed");
-                self.restart(at, false);
+                event_counts.count("fault metering node killed");
+                self.restart(node_index, false);
             }
-            900..=919 => self.nodes[at].backup = self.nodes[at].disk.clone(),
+            900..=919 => self.nodes[node_index].backup = self.nodes[node_index].disk.clone(),
             920..=939 if self.has_disk_faults => {
-                happenings.count("fault metering disk set back");
-                self.restart(at, true);
+                event_counts.count("fault metering disk set back");
+                self.restart(node_index, true);
             }
             940..=944 if self.has_disk_faults && self.nodes.len() < 5 => {
-                happenings.count("fault metering node copied");
-                let copy =
-                    MeteringNode { counted: UsageCounts::default(), ..self.nodes[at].clone() };
+                event_counts.count("fault metering node copied");
+                let copy = MeteringNode {
+                    counted: UsageCounts::default(),
+                    ..self.nodes[node_index].clone()
+                };
                 self.nodes.push(copy);
                 self.restart(self.nodes.len() - 1, false);
             }
-            945..=959 => self.salvage(at),
+            945..=959 => self.salvage(node_index),
             960..=962 => self.begin_series(),
             963..=969 => {
-                let (from, to) = (self.ledger.level(), SupportedLevels::THIS_BUILD.highest);
+                let from = self.ledger.level();
+                let to = SupportedLevels::THIS_BUILD.highest;
                 self.apply(&Command::RaiseLevel { from, to });
             }
             970..=974 => {
-                happenings.count("fault metering node frozen");
-                self.nodes[at].is_frozen = true;
+                event_counts.count("fault metering node frozen");
+                self.nodes[node_index].is_frozen = true;
             }
-            975..=989 => self.nodes[at].is_frozen = false,
+            975..=989 => self.nodes[node_index].is_frozen = false,
             _ => {}
         }
     }
 
-    /// The grantor counts one piece of work.
-    fn count_work_item(&mut self, at: usize) {
-        let piece = self.next_work_item();
-        self.nodes[at].counted.add_all(&piece);
+    /// The grantor counts one work item.
+    fn count_work_item(&mut self, node_index: usize) {
+        let item = self.next_work_item();
+        self.nodes[node_index].counted.add_all(&item);
     }
 
-    /// A new piece of work, unless all have been done.
+    /// The usage of a new work item. It is empty if all items have been done.
     fn next_work_item(&mut self) -> UsageCounts {
-        let mut piece = UsageCounts::default();
+        let mut item = UsageCounts::default();
         if self.items_started < WORK_ITEMS {
             let counts = CounterValues::single(UsageCounter::Recognitions, 1);
-            piece.add(&feature(self.items_started), SetKind::Production, &counts);
+            item.add(&feature(self.items_started), SetKind::Production, &counts);
             self.items_started += 1;
         }
-        piece
+        item
     }
 
-    fn write_journal(&mut self, at: usize) {
+    /// A node moves the usage that its grantor has counted into its journal.
+    fn write_journal(&mut self, node_index: usize) {
         let series = self.ledger.usage().totals.series;
-        let node = &mut self.nodes[at];
+        let node = &mut self.nodes[node_index];
         let counted = std::mem::take(&mut node.counted);
         if !counted.is_empty() {
             node.journal.add_usage(series, None, &counted);
             node.is_saved = false;
             self.record_series(&counted);
         }
-        self.save(at);
+        self.save(node_index);
     }
 
-    /// A node has counted these pieces in the current series.
+    /// Records that a node has counted these items in the current series.
     fn record_series(&mut self, counted: &UsageCounts) {
         let series = self.ledger.usage().totals.series;
-        for (piece, ..) in counted.rows() {
-            self.series.entry(piece.clone()).or_default().insert(series);
+        for (item, ..) in counted.rows() {
+            self.series.entry(item.clone()).or_default().insert(series);
         }
     }
 
-    fn save(&mut self, at: usize) {
+    fn save(&mut self, node_index: usize) {
         // In some cases, the disk is full.
-        if !self.nodes[at].is_saved && !self.rng.chance(100) {
-            self.nodes[at].disk = self.nodes[at].journal.clone();
-            self.nodes[at].is_saved = true;
+        if !self.nodes[node_index].is_saved && !self.rng.chance_per_mille(100) {
+            self.nodes[node_index].disk = self.nodes[node_index].journal.clone();
+            self.nodes[node_index].is_saved = true;
         }
     }
 
-    fn aggregate(&mut self, at: usize) {
-        if self.nodes[at].journal.seal() {
-            self.nodes[at].is_saved = self.mutation == Some(Mutation::UsageSentUnsaved);
+    /// A node seals its open segment, and sends its oldest sealed one to the ledger.
+    fn aggregate(&mut self, node_index: usize) {
+        if self.nodes[node_index].journal.seal() {
+            self.nodes[node_index].is_saved = self.mutation == Some(Mutation::UsageSentUnsaved);
         }
-        self.save(at);
-        let node = &self.nodes[at];
-        let Some(segment) = node.journal.oldest_sealed().filter(|_| node.is_saved).cloned() else {
+        self.save(node_index);
+        let node = &self.nodes[node_index];
+        // A segment may be sent only once it is on disk as sealed.
+        if !node.is_saved {
             return;
-        };
-        let (id, number) = (node.id, segment.number);
+        }
+        let Some(segment) = node.journal.oldest_sealed().cloned() else { return };
+        let id = node.id;
+        let number = segment.number;
         let outcome = match self.rng.below(10) {
+            // The command is lost.
             0..=1 => return,
+            // The command is delayed.
             2 => {
                 self.delayed_commands.push(self.aggregate_command(id, segment));
                 return;
             }
             3..=4 => {
                 // The answer is lost, and a copy of the command arrives later.
-                let fold = self.aggregate_command(id, segment);
-                self.apply(&fold);
-                self.delayed_commands.push(fold);
+                let command = self.aggregate_command(id, segment);
+                self.apply(&command);
+                self.delayed_commands.push(command);
                 return;
             }
             _ => {
-                let fold = self.aggregate_command(id, segment);
-                self.apply(&fold)
+                let command = self.aggregate_command(id, segment);
+                self.apply(&command)
             }
         };
-        self.on_aggregated(at, number, &outcome);
+        self.on_aggregated(node_index, number, &outcome);
     }
 
+    /// The command that aggregates a segment. Two mutations falsify its number or its series.
     fn aggregate_command(&self, node: NodeId, segment: Segment) -> Command {
-        let next = self.ledger.usage().last_segment_number(node) + 1;
-        let is_forged = self.mutation == Some(Mutation::UsageWithoutCursor);
-        let number = if is_forged { next } else { segment.number };
+        let next_number = self.ledger.usage().last_segment_number(node) + 1;
+        let is_renumbered = self.mutation == Some(Mutation::UsageWithoutCursor);
+        let number = if is_renumbered { next_number } else { segment.number };
         let is_misplaced = self.mutation == Some(Mutation::UsageOfAnotherSeries);
-        let now = self.ledger.usage().totals.series;
-        let series = if is_misplaced { now } else { segment.series };
+        let current_series = self.ledger.usage().totals.series;
+        let series = if is_misplaced { current_series } else { segment.series };
         Command::AggregateUsage { node, segment: Segment { series, number, ..segment } }
     }
 
-    fn on_aggregated(&mut self, at: usize, number: u64, outcome: &CommandOutcome) {
+    /// Passes the ledger's outcome for the segment `number` to the node's journal.
+    fn on_aggregated(&mut self, node_index: usize, number: u64, outcome: &CommandOutcome) {
         let series = self.ledger.usage().totals.series;
-        let journal = &mut self.nodes[at].journal;
+        let journal = &mut self.nodes[node_index].journal;
         if let CommandOutcome::Refused(CommandRefusal::AlreadyAggregated { number: last, digest }) =
             *outcome
         {
@@ -266,59 +287,66 @@ impl MeteringWorld {
             } else if dropped.is_some() && !self.has_disk_faults {
                 self.violation = Some("metering: usage was dropped without a reason".to_owned());
             }
-            let waiting = journal.pending_usage();
-            self.record_lost(&before, &waiting);
+            let remaining = journal.pending_usage();
+            self.record_lost(&before, &remaining);
         } else {
             debug_assert_eq!(*outcome, CommandOutcome::Done, "there is no other answer");
             journal.on_aggregated(number);
         }
-        self.nodes[at].is_saved = false;
-        self.save(at);
+        self.nodes[node_index].is_saved = false;
+        self.save(node_index);
     }
 
-    fn record_lost(&mut self, before: &UsageCounts, kept: &UsageCounts) {
-        let pieces = before.rows().map(|(piece, ..)| piece);
-        self.lost.extend(pieces.filter(|piece| !kept.has_feature(piece)).cloned());
+    /// Records the items as lost that are in `before`, but not in `remaining`.
+    fn record_lost(&mut self, before: &UsageCounts, remaining: &UsageCounts) {
+        let items = before.rows().map(|(item, ..)| item);
+        self.lost.extend(items.filter(|item| !remaining.has_feature(item)).cloned());
     }
 
     fn apply_late_copy(&mut self) {
         if !self.delayed_commands.is_empty() {
-            let fold =
+            let command =
                 self.delayed_commands.swap_remove(self.rng.index(self.delayed_commands.len()));
-            self.apply(&fold);
+            self.apply(&command);
         }
     }
 
-    fn restart(&mut self, at: usize, is_set_back: bool) {
-        let node = &mut self.nodes[at];
+    /// Kills a node's process, and starts a new one from its disk. If `is_rolled_back`, the disk is
+    /// rolled back to its backup first.
+    fn restart(&mut self, node_index: usize, is_rolled_back: bool) {
+        let node = &mut self.nodes[node_index];
         // Engines repeat the reports that were not saved, because the node has not answered. But an
         // old copy of the disk may lack reports that the node has acknowledged.
-        let reports = if is_set_back { node.journal.reports().collect() } else { Vec::new() };
+        let reports = if is_rolled_back { node.journal.reports().collect() } else { Vec::new() };
         let segments = node.journal.segments().map(|segment| &segment.counted);
         let counted = segments.chain(reports.into_iter().map(|report| &report.counted));
-        let mut memory = counted.fold(UsageCounts::default(), |sum, counted| sum.plus(counted));
-        memory.add_all(&std::mem::take(&mut node.counted));
-        if is_set_back {
+        let mut before_crash =
+            counted.fold(UsageCounts::default(), |sum, counted| sum.plus(counted));
+        before_crash.add_all(&std::mem::take(&mut node.counted));
+        if is_rolled_back {
             node.disk = node.backup.clone();
         }
-        let found = node.disk.clone();
-        let kept = found.pending_usage();
-        let goes_on = self.mutation == Some(Mutation::UsageContinued);
-        node.journal = if goes_on { found } else { found.with_open_segment_sealed() };
-        (node.is_saved, node.is_frozen) = (false, false);
-        self.save(at);
-        self.record_lost(&memory, &kept);
+        let on_disk = node.disk.clone();
+        let remaining = on_disk.pending_usage();
+        let continues_open_segment = self.mutation == Some(Mutation::UsageContinued);
+        node.journal =
+            if continues_open_segment { on_disk } else { on_disk.with_open_segment_sealed() };
+        node.is_saved = false;
+        node.is_frozen = false;
+        self.save(node_index);
+        self.record_lost(&before_crash, &remaining);
     }
 
     /// An operator salvages the usage on a dead node's disk. Then the node comes back.
-    fn salvage(&mut self, at: usize) {
-        let (id, disk) = (self.nodes[at].id, self.nodes[at].disk.clone());
+    fn salvage(&mut self, node_index: usize) {
+        let id = self.nodes[node_index].id;
+        let disk = self.nodes[node_index].disk.clone();
         let reports = disk.reports().cloned().collect();
         for segment in disk.with_open_segment_sealed().sealed().cloned() {
             self.apply(&Command::AggregateUsage { node: id, segment });
         }
         self.apply(&Command::CountReports { node: id, reports });
-        self.restart(at, false);
+        self.restart(node_index, false);
     }
 
     /// Begins new series of totals. A restored ledger does that with each start, until its node
@@ -330,20 +358,20 @@ impl MeteringWorld {
             self.apply(&announcement(NodeId(1), process, Provenance::Restored));
         }
         let node = NodeId(1);
-        let before = self.ledger.leases().find(|(holder, _)| *holder == node);
-        let before = before.map(|(_, lease)| (lease.epoch, lease.process));
-        let (after, gone) =
-            before.map(|(epoch, process)| (epoch, vec![process])).unwrap_or_default();
+        let previous_lease = self.ledger.leases().find(|(holder, _)| *holder == node);
+        let (after, dead_processes) =
+            previous_lease.map(|(_, lease)| (lease.epoch, vec![lease.process])).unwrap_or_default();
         let opened = self.apply(&Command::OpenLease {
             node,
             process,
             after,
-            dead_processes: gone,
+            dead_processes,
             takeover_seq: None,
         });
         debug_assert!(matches!(opened, CommandOutcome::Opened { .. }), "{opened:?}");
     }
 
+    /// Applies a command to the ledger, and checks the totals.
     fn apply(&mut self, command: &Command) -> CommandOutcome {
         let before = self.ledger.clone();
         let outcome = self.ledger.apply(command);
@@ -351,21 +379,23 @@ impl MeteringWorld {
             self.violation = Some(format!("metering: {broken}"));
         }
         let counted = self.ledger_totals();
-        let twice = counted.rows().find(|(.., counts)| counts.get(UsageCounter::Recognitions) > 1);
-        if let Some((piece, ..)) = twice {
-            self.violation = Some(format!("metering: {piece} was counted twice"));
+        let counted_twice =
+            counted.rows().find(|(.., counts)| counts.get(UsageCounter::Recognitions) > 1);
+        if let Some((item, ..)) = counted_twice {
+            self.violation = Some(format!("metering: {item} was counted twice"));
         }
-        if let Some(piece) = self.find_misplaced_item() {
-            self.violation = Some(format!("metering: {piece} is in the totals of another series"));
+        if let Some(item) = self.find_misplaced_item() {
+            self.violation = Some(format!("metering: {item} is in the totals of another series"));
         }
         outcome
     }
 
+    /// An item in the totals of a series in which no node has counted it.
     fn find_misplaced_item(&self) -> Option<FeatureId> {
         let mut totals = self.ledger.usage().all_totals();
         totals.find_map(|totals| {
-            let mut pieces = totals.counted.rows().map(|(piece, ..)| piece);
-            pieces.find(|piece| !self.series[*piece].contains(&totals.series)).cloned()
+            let mut items = totals.counted.rows().map(|(item, ..)| item);
+            items.find(|item| !self.series[*item].contains(&totals.series)).cloned()
         })
     }
 
@@ -382,24 +412,26 @@ impl MeteringWorld {
         }
         self.nodes.iter_mut().for_each(|node| node.is_frozen = false);
         self.deliver_all_reports();
-        for at in 0..self.nodes.len() {
-            self.write_journal(at);
+        for node_index in 0..self.nodes.len() {
+            self.write_journal(node_index);
             // Each attempt may be refused or lost.
             for _ in 0..200 {
-                self.aggregate(at);
-                self.count_reports(at);
+                self.aggregate(node_index);
+                self.count_reports(node_index);
             }
         }
     }
 
-    /// Checks that all usage is in the totals, except what was lost with a process, a disk or a renewal.
+    /// Checks that all usage is in the totals, except what was lost with a process, a disk or a
+    /// renewal.
     fn check_nothing_missing(&mut self) {
         let counted = self.ledger_totals();
-        let missing = (0..self.items_started).map(feature);
-        let missing =
-            missing.filter(|piece| !counted.has_feature(piece) && !self.lost.contains(piece));
-        if let Some(piece) = missing.into_iter().next().filter(|_| self.violation.is_none()) {
-            self.violation = Some(format!("metering: {piece} is in no total, and was not lost"));
+        let mut items = (0..self.items_started).map(feature);
+        let missing = items.find(|item| !counted.has_feature(item) && !self.lost.contains(item));
+        if self.violation.is_none()
+            && let Some(item) = missing
+        {
+            self.violation = Some(format!("metering: {item} is in no total, and was not lost"));
         }
     }
 }
@@ -434,6 +466,6 @@ fn announcement(node: NodeId, process: ProcessId, provenance: Provenance) -> Com
     Command::Announce { node, announcement }
 }
 
-fn feature(piece: usize) -> FeatureId {
-    parse(&format!("piece.{piece}"))
+fn feature(item: usize) -> FeatureId {
+    parse(&format!("piece.{item}"))
 }

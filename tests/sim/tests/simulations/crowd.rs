@@ -1,28 +1,30 @@
-//! A run with hundreds of features and thousands of calls: see `leasehold_sim::crowd`.
+//! The scale test: one simulated run with hundreds of features and thousands of calls, in which one
+//! node dies and another is stopped. No call may be lost, and the calls must move back to their own
+//! node gradually. See `leasehold_sim::crowd`.
 
 use leasehold_sim::crowd::{self, CrowdSize};
 
 #[test]
 fn no_call_is_lost_when_nodes_with_thousands_of_calls_die_or_stop() {
-    let shown = crowd::run(CrowdSize::SMALL);
-    println!("{shown:#?}");
-    let none: [String; 0] = [];
-    assert_eq!(shown.violations, none);
+    let report = crowd::run(CrowdSize::SMALL);
+    println!("{report:#?}");
+    let no_violations: [String; 0] = [];
+    assert_eq!(report.violations, no_violations);
     // Each call of the two nodes moved, and some moved back.
     let moved = 2 * CrowdSize::SMALL.calls as u64;
-    assert!((moved..2 * moved).contains(&shown.reclaims), "{} reclaims", shown.reclaims);
+    assert!((moved..2 * moved).contains(&report.reclaims), "{} reclaims", report.reclaims);
     // Afterwards, most of them returned to their own node. Others had ended.
-    assert!((moved / 2..moved).contains(&shown.hand_overs), "{} hand-overs", shown.hand_overs);
+    assert!((moved / 2..moved).contains(&report.hand_overs), "{} hand-overs", report.hand_overs);
     assert!(
-        shown.away_renewals * 20 < shown.home_renewals,
+        report.away_renewals * 20 < report.home_renewals,
         "{} of {} renewals",
-        shown.home_renewals,
-        shown.home_renewals + shown.away_renewals
+        report.home_renewals,
+        report.home_renewals + report.away_renewals
     );
-    let at_once = CrowdSize::SMALL.calls as u64 / 10;
+    let max_per_second = CrowdSize::SMALL.calls as u64 / 10;
     assert!(
-        shown.max_hand_overs_per_second < at_once,
+        report.max_hand_overs_per_second < max_per_second,
         "{} in one second",
-        shown.max_hand_overs_per_second
+        report.max_hand_overs_per_second
     );
 }

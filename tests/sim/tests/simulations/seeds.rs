@@ -1,4 +1,5 @@
-//! Runs the simulator with many seeds: whole clusters under faults.
+//! Runs the deterministic simulator with many seeds: whole clusters under faults. No seed may break
+//! a rule, every common kind of fault and event must occur, and a seed must reproduce its run.
 //!
 //! `LEASEHOLD_SIM_SEEDS` sets the number of seeds. The default is 300.
 
@@ -9,27 +10,29 @@ use leasehold_sim::{SeedReport, missing_kinds, run_many, run_traced, unknown_kin
 const DEFAULT_SEEDS: u64 = 300;
 
 #[test]
-fn no_unit_is_lent_twice_and_all_clusters_recover() {
+fn no_unit_is_granted_twice_and_all_clusters_recover() {
     let seeds = std::env::var("LEASEHOLD_SIM_SEEDS").ok();
     let seeds = seeds.and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_SEEDS);
     let summary = run_many(0..seeds, &|_, _| {});
-    for (what, times) in summary.usage_counts.iter() {
-        println!("{times:>10}  {what}");
+    for (kind, times) in summary.event_counts.iter() {
+        println!("{times:>10}  {kind}");
     }
     let failures: Vec<String> = summary.failures.iter().map(SeedReport::describe_failure).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
     let none: [&str; 0] = [];
     assert_eq!(missing_kinds(&summary), none, "kinds that never occurred in {seeds} seeds");
-    assert_eq!(unknown_kinds(&summary), none, "kinds that known.rs must list");
+    assert_eq!(unknown_kinds(&summary), none, "kinds that coverage.rs must list");
 }
 
 #[test]
 fn equal_seeds_give_equal_runs() {
     for seed in [0, 1, 2] {
-        let (one, other) = (run_traced(seed, None), run_traced(seed, None));
-        assert!(one.trace.len() > 100, "seed {seed} has {} lines", one.trace.len());
-        let differing = one.trace.iter().zip(&other.trace).find(|(one, other)| one != other);
+        let first = run_traced(seed, None);
+        let second = run_traced(seed, None);
+        assert!(first.trace.len() > 100, "seed {seed} has {} lines", first.trace.len());
+        let differing =
+            first.trace.iter().zip(&second.trace).find(|(first, second)| first != second);
         assert_eq!(differing, None, "seed {seed}");
-        assert_eq!(one, other, "seed {seed}");
+        assert_eq!(first, second, "seed {seed}");
     }
 }
