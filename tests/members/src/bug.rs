@@ -1,11 +1,13 @@
-//! Bugs that can be put back, to test the simulator: it must notice each of them.
+//! Mutation testing for the members simulator: bugs that can be injected into a run (a *history*).
+//! The simulator's checks must catch each of them within a limited number of seeds. The simulator's
+//! disks, nodes and engines fake the bugs, so the product has no switches for them.
 
 use std::ops::Range;
 use std::str::FromStr;
 
 use crate::history::run;
 
-/// The bug of a history.
+/// A bug to inject. A history has at most one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InjectedBug {
     /// Disks acknowledge writes before they are synced.
@@ -13,7 +15,7 @@ pub enum InjectedBug {
     /// A node has lost its disk, and the leader has refused its request to join. Still, its new
     /// directory says that it is a member, so the others take it for the old node.
     RefusedJoinVotes,
-    /// A node that is joining a cluster founds another one with the same id.
+    /// A node that is joining a cluster bootstraps another one with the same id.
     InitAfterJoin,
     /// The leader admits a node without calling back at its address.
     CallbackSkipped,
@@ -36,33 +38,30 @@ pub enum InjectedBug {
     OldBuildAnnouncesNewLevel,
 }
 
-/// The simulator notices every bug within this many seeds.
+/// The simulator catches every bug within this many seeds.
 pub const MAX_SEARCHED_SEEDS: u64 = 500;
 
 impl InjectedBug {
-    /// Each bug with its name, and a seed that notices it, so that the tests need not search for
-    /// one.
+    /// Each bug with its name on the command line, and a seed that catches it, so that the tests
+    /// need not search for one.
     pub const ALL: [(&'static str, InjectedBug, u64); 12] = [
         ("acknowledges-before-sync", Self::AcknowledgesBeforeSync, 0),
         ("refused-join-votes", Self::RefusedJoinVotes, 2),
         ("init-after-join", Self::InitAfterJoin, 4),
-        ("nobody-calls-back", Self::CallbackSkipped, 2),
+        ("callback-skipped", Self::CallbackSkipped, 2),
         ("old-directory-votes", Self::OldDirectoryVotes, 59),
-        ("twin-votes", Self::DuplicateProcessVotes, 1),
-        ("member-asks-nobody", Self::MemberSkipsJoin, 5),
-        ("last-term-is-taken", Self::MaxTermAccepted, 2),
-        ("twins-fight", Self::DuplicateProcessesFight, 1),
-        ("restored-lends-at-once", Self::RestoredGrantsAtOnce, 1),
+        ("duplicate-process-votes", Self::DuplicateProcessVotes, 1),
+        ("member-skips-join", Self::MemberSkipsJoin, 5),
+        ("max-term-accepted", Self::MaxTermAccepted, 2),
+        ("duplicate-processes-fight", Self::DuplicateProcessesFight, 1),
+        ("restored-grants-at-once", Self::RestoredGrantsAtOnce, 1),
         ("engines-overstay", Self::EnginesOverstay, 0),
-        ("old-build-says-new", Self::OldBuildAnnouncesNewLevel, 7),
+        ("old-build-announces-new-level", Self::OldBuildAnnouncesNewLevel, 7),
     ];
-}
 
-impl InjectedBug {
-    /// The first of `seeds` that shows the bug, and the rule that it breaks.
+    /// The first of `seeds` that shows the bug, and the invariant that it violates.
     #[must_use]
-    pub fn first_failing_seed(self, seeds: Range<u64>) -> Option<(u64, anyhow::Error)> {
-        let mut seeds = seeds;
+    pub fn first_failing_seed(self, mut seeds: Range<u64>) -> Option<(u64, anyhow::Error)> {
         seeds.find_map(|seed| Some((seed, run(seed, Some(self), false).err()?)))
     }
 }
@@ -71,10 +70,10 @@ impl FromStr for InjectedBug {
     type Err = anyhow::Error;
 
     fn from_str(name: &str) -> anyhow::Result<Self> {
-        let found = Self::ALL.iter().find(|(known, ..)| *known == name);
-        found.map(|(_, bug, _)| *bug).ok_or_else(|| {
-            let known = Self::ALL.map(|(known, ..)| known).join(", ");
-            anyhow::anyhow!("no bug is called `{name}`: expected one of {known}")
+        let entry = Self::ALL.iter().find(|(bug_name, ..)| *bug_name == name);
+        entry.map(|(_, bug, _)| *bug).ok_or_else(|| {
+            let names = Self::ALL.map(|(bug_name, ..)| bug_name).join(", ");
+            anyhow::anyhow!("no bug is called `{name}`: expected one of {names}")
         })
     }
 }

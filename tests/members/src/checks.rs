@@ -1,4 +1,9 @@
-//! Checks that all nodes apply the same entries, and that no acknowledged write is lost.
+//! Safety checks of the members simulator: all nodes apply the same log entries and get the same
+//! ledger (the replicated state), and no acknowledged write is lost.
+//!
+//! `world` compares the nodes after each step, and looks for the writes at the end of a run. Only
+//! nodes of the same *generation* (the secret id of a cluster) are compared, because an operator's
+//! mistake may bootstrap a second cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,11 +15,12 @@ use leasehold_core::ledger::command::Command;
 use crate::node::MemberProcess;
 use crate::upgrades::SoftwareVersion;
 
-/// What nodes have applied, and the first node that did: the entries by generation and index, and
-/// the ledger's digests by generation and version.
+/// What nodes have applied. Each value has the id of the first node that was seen with it.
 #[derive(Default)]
 pub(crate) struct AppliedHistory {
+    /// Log entries, by generation and index.
     entries: BTreeMap<(Generation, u64), (u64, Vec<u8>)>,
+    /// Digests of the ledger, by generation and version.
     digests: BTreeMap<(Generation, u64), (u64, Digest)>,
 }
 
@@ -38,20 +44,22 @@ impl AppliedHistory {
                 break;
             }
             process.next_index_to_compare = index + 1;
-            let known = self.entries.entry((generation, index));
-            let (first, known) = known.or_insert((node, entry.clone()));
+            let (first_node, first_entry) =
+                self.entries.entry((generation, index)).or_insert((node, entry.clone()));
             anyhow::ensure!(
-                *known == entry,
-                "nodes {first} and {node} have applied different entries {index}"
+                *first_entry == entry,
+                "nodes {first_node} and {node} have applied different entries {index}"
             );
         }
-        let state = process.member.consensus.read(|replica| replica.ledger.checkpoint());
-        let known = self.digests.entry((generation, state.version));
-        let (first, digest) = known.or_insert((node, state.digest));
+        let checkpoint = process.member.consensus.read(|replica| replica.ledger.checkpoint());
+        let (first_node, digest) = self
+            .digests
+            .entry((generation, checkpoint.version))
+            .or_insert((node, checkpoint.digest));
         anyhow::ensure!(
-            *digest == state.digest,
-            "nodes {first} and {node} have different ledgers of version {}",
-            state.version
+            *digest == checkpoint.digest,
+            "nodes {first_node} and {node} have different ledgers of version {}",
+            checkpoint.version
         );
         Ok(())
     }
@@ -73,8 +81,8 @@ impl AcknowledgedWrites {
     /// Checks that the leader's ledger has all acknowledged writes.
     pub(crate) fn check(&self, ledger: &Ledger) -> anyhow::Result<()> {
         for number in self.numbers.lock().unwrap_or_else(PoisonError::into_inner).iter() {
-            let is_there = ledger.node(marker_node_id(*number)).is_some();
-            anyhow::ensure!(is_there, "the acknowledged write {number} is lost");
+            let is_stored = ledger.node(marker_node_id(*number)).is_some();
+            anyhow::ensure!(is_stored, "the acknowledged write {number} is lost");
         }
         Ok(())
     }
@@ -85,8 +93,8 @@ impl AcknowledgedWrites {
 pub(crate) fn marker_write(number: u64) -> Vec<Command> {
     let site = "east".parse().expect("a site's name");
     let name = format!("write-{number}").parse().expect("a node's name");
-    let (node, announcement) =
-        (marker_node_id(number), SoftwareVersion::new().announcement(ProcessId::default()));
+    let node = marker_node_id(number);
+    let announcement = SoftwareVersion::new().announcement(ProcessId::default());
     vec![Command::Admit { node, site, name }, Command::Announce { node, announcement }]
 }
 

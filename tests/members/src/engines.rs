@@ -1,6 +1,10 @@
-//! Engines. They can ask any grantor that runs, and use what they are granted until it ends by their
-//! own clock. No partition cuts engines off, so that every grantor which could grant something wrongly
-//! is asked.
+//! The client workload of the members simulator, and its check against over-issue.
+//!
+//! Simulated *engines* check out license units, renew them, and check them in. They can ask the
+//! *grantor* (the license service) of any running node, and use a grant until it expires by their
+//! own clock. The fleet adds up the units in use, and records a violation if they exceed the
+//! entitlement. No partition cuts engines off, so that every grantor which could grant something
+//! wrongly is asked.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -28,14 +32,14 @@ const ENTITLED_UNITS: u64 = 6;
 const ENGINES: u64 = 5;
 const UNITS_PER_CHECKOUT: u64 = 2;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long an engine waits after a denial before it asks again.
+/// How long an engine waits after a denial before it retries.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// The number of renewals in the longest call. Each comes after a third of the checkout's lifetime.
 const MAX_RENEWALS: u64 = 8;
-/// How often an engine renews at another grantor than before.
+/// How often an engine picks a random grantor for its next renewal.
 const MOVE_PERCENT: u64 = 15;
 
-/// The engines of a history. Clones share their state.
+/// The engines of one simulated run. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct EngineFleet {
     state: Arc<Mutex<FleetState>>,
@@ -50,6 +54,7 @@ struct FleetState {
     /// For each engine, its units and until when it uses them.
     in_use: BTreeMap<u64, (u64, Instant)>,
     granted: u64,
+    /// Describes the first time that engines held more units than are entitled.
     over_issue: Option<String>,
     overstay: Duration,
 }
@@ -86,9 +91,14 @@ impl EngineFleet {
         trace: HistoryTrace,
         overstay: Duration,
     ) -> Self {
-        let (grantors, held) = (BTreeMap::new(), BTreeMap::new());
-        let state =
-            FleetState { rng, grantors, in_use: held, granted: 0, over_issue: None, overstay };
+        let state = FleetState {
+            rng,
+            grantors: BTreeMap::new(),
+            in_use: BTreeMap::new(),
+            granted: 0,
+            over_issue: None,
+            overstay,
+        };
         Self { state: Arc::new(Mutex::new(state)), network, trace }
     }
 
@@ -117,16 +127,17 @@ impl EngineFleet {
         }
     }
 
+    /// Records that `engine` uses `units` until this time, and checks the total of all engines.
     fn record_in_use(&self, engine: u64, units: u64, until: Instant) {
         let mut state = self.lock();
         let until = until + state.overstay;
         state.in_use.insert(engine, (units, until));
         let now = Instant::now();
         state.in_use.retain(|_, (_, until)| *until > now);
-        let held: u64 = state.in_use.values().map(|(units, _)| units).sum();
-        if held > ENTITLED_UNITS {
+        let total_in_use: u64 = state.in_use.values().map(|(units, _)| units).sum();
+        if total_in_use > ENTITLED_UNITS {
             let over_issue =
-                format!("engines hold {held} units, but {ENTITLED_UNITS} are entitled");
+                format!("engines hold {total_in_use} units, but {ENTITLED_UNITS} are entitled");
             self.trace.record(format_args!("{over_issue}"));
             state.over_issue.get_or_insert(over_issue);
         }
@@ -135,8 +146,8 @@ impl EngineFleet {
     fn record_release(&self, engine: u64) {
         let mut state = self.lock();
         let until = Instant::now() + state.overstay;
-        if let Some(held) = state.in_use.get_mut(&engine) {
-            held.1 = until;
+        if let Some((_, in_use_until)) = state.in_use.get_mut(&engine) {
+            *in_use_until = until;
         }
     }
 
@@ -162,17 +173,18 @@ impl FleetEngine {
         loop {
             sleep(RETRY_DELAY).await;
             self.grantor = self.fleet.random_grantor();
-            let drawn = u128::from(self.fleet.lock().rng.next_u64());
+            let request_id = u128::from(self.fleet.lock().rng.next_u64());
             let item = CheckoutItem {
-                request: RequestId(drawn.to_be_bytes()),
+                request: RequestId(request_id.to_be_bytes()),
                 client: ClientId(self.number),
                 lines: vec![FeatureUnits { feature: parse(FEATURE), units: UNITS_PER_CHECKOUT }],
                 wait_ms: 0,
                 engine_build: None,
             };
-            let (client, asked) = (item.client, vec![Ok(item)]);
+            let client = item.client;
+            let items = vec![Ok(item)];
             let granted =
-                self.send_request(None, async |grantor| grantor.checkout(client, asked).await.ok());
+                self.send_request(None, async |grantor| grantor.checkout(client, items).await.ok());
             let granted = granted.await;
             if let Some(checkout) = granted {
                 self.fleet.lock().granted += 1;
@@ -181,7 +193,8 @@ impl FleetEngine {
         }
     }
 
-    /// Renews the checkout for a while, then checks in. If no grantor renews it in time, it expires.
+    /// Renews the checkout for a while, then checks in. If no grantor renews it in time, it
+    /// expires.
     async fn run_call(&mut self, mut checkout: EngineCheckout) {
         for _ in 0..self.fleet.random_below(MAX_RENEWALS) {
             let until = checkout.sent_at + checkout.valid_for;
@@ -190,6 +203,7 @@ impl FleetEngine {
             if self.fleet.random_below(100) < MOVE_PERCENT {
                 self.grantor = self.fleet.random_grantor();
             }
+            // Retry at random grantors until one renews, or the checkout expires.
             checkout = loop {
                 if Instant::now() >= until {
                     return;
@@ -231,39 +245,40 @@ impl FleetEngine {
         .await
     }
 
-    /// Sends a request to the grantor, and returns the new state of the checkout. `None`: the grantor
-    /// denied, a message was lost, or the process has ended. `shown` is the present receipt.
+    /// Sends a request to the grantor, and returns the new state of the checkout. `None`: the
+    /// grantor denied the request or accepted a check-in, a message was lost, or the process has
+    /// ended. The engine keeps `current_receipt` if a renewal brings no new one.
     async fn send_request(
         &self,
-        shown: Option<Bytes>,
+        current_receipt: Option<Bytes>,
         send: impl AsyncFnOnce(GrantorHandle) -> Option<Vec<GrantorResponse>>,
     ) -> Option<EngineCheckout> {
-        let since = Instant::now();
+        let sent_at = Instant::now();
         let GrantorEndpoint { process, handle, clock } = self.grantor.clone()?;
         let network = &self.fleet.network;
         if !network.transmit_engine_message().await || !network.is_running(process) {
             return None;
         }
-        let answers = timeout(RESPONSE_TIMEOUT, send(handle)).await.ok()??;
-        // The node computes the remaining lifetime when it writes the answer.
+        let responses = timeout(RESPONSE_TIMEOUT, send(handle)).await.ok()??;
+        // The node computes the remaining lifetime when it writes the response.
         let now = Moment(clock.reading().0);
         if !network.is_running(process) || !network.transmit_engine_message().await {
             return None;
         }
-        let (receipt, life) = match answers.into_iter().next()? {
-            GrantorResponse::Granted { receipt, lifetime: life } => (Bytes::from(receipt), life),
-            GrantorResponse::Renewed { receipt: Some(receipt), lifetime: life } => {
-                (Bytes::from(receipt), life)
+        let (receipt, lifetime) = match responses.into_iter().next()? {
+            GrantorResponse::Granted { receipt, lifetime } => (Bytes::from(receipt), lifetime),
+            GrantorResponse::Renewed { receipt: Some(receipt), lifetime } => {
+                (Bytes::from(receipt), lifetime)
             }
-            GrantorResponse::Renewed { receipt: None, lifetime: life } => (shown?, life),
+            GrantorResponse::Renewed { receipt: None, lifetime } => (current_receipt?, lifetime),
             GrantorResponse::Accepted
             | GrantorResponse::Denied(_)
             | GrantorResponse::HandOver(_) => return None,
         };
         Some(EngineCheckout {
             receipt,
-            sent_at: since,
-            valid_for: Duration::from_millis(life.valid_for_ms(now)),
+            sent_at,
+            valid_for: Duration::from_millis(lifetime.valid_for_ms(now)),
         })
     }
 }

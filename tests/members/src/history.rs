@@ -1,5 +1,9 @@
-//! One history. A cluster is founded and grows, then faults and changes happen, and in the end all
-//! faults are over.
+//! Runs one *history*: the deterministic simulation of a cluster for one seed, on a single-threaded
+//! runtime with paused time.
+//!
+//! The cluster is bootstrapped and grows to three voters. Then random faults and membership changes
+//! happen, with safety checks after each step. In the end all faults stop, and the cluster must
+//! recover.
 
 use std::time::Duration;
 
@@ -15,7 +19,9 @@ use crate::world::{FaultCounts, MembersWorld};
 pub struct HistoryReport {
     /// Everything that happened, in order, with the times.
     pub trace: Vec<String>,
+    /// The number of distinct log entries that nodes were seen to apply.
     pub committed: usize,
+    /// The number of test writes that were acknowledged.
     pub acknowledged: usize,
     /// The number of checkouts that engines got.
     pub granted: u64,
@@ -36,7 +42,7 @@ const STEP_PAUSES: [(u64, Duration); 3] =
 /// Runs the history of `seed`.
 ///
 /// # Errors
-/// The first rule that was broken.
+/// The first invariant that was violated.
 pub fn run(seed: u64, bug: Option<InjectedBug>, is_printed: bool) -> anyhow::Result<HistoryReport> {
     leasehold_consensus::testing::seed_thread(seed);
     leasehold_node::testing::seed_thread(seed);
@@ -66,7 +72,7 @@ async fn run_history(world: &mut MembersWorld) -> anyhow::Result<()> {
         world.grow().await?;
         tokio::time::sleep(GROWTH_PAUSE).await;
     }
-    anyhow::bail!("a cluster of {INITIAL_MEMBERS} does not come together")
+    anyhow::bail!("a cluster of {INITIAL_MEMBERS} does not form")
 }
 
 async fn run_steps(world: &mut MembersWorld) -> anyhow::Result<()> {
@@ -82,13 +88,13 @@ async fn run_steps(world: &mut MembersWorld) -> anyhow::Result<()> {
 }
 
 fn random_pause(rng: &mut SeededRng) -> Duration {
-    let mut drawn = rng.below(100);
-    for (percent, most) in STEP_PAUSES {
-        if drawn < percent {
-            let most_us = u64::try_from(most.as_micros()).unwrap_or(u64::MAX);
-            return Duration::from_micros(rng.below(most_us));
+    let mut roll = rng.below(100);
+    for (percent, max_pause) in STEP_PAUSES {
+        if roll < percent {
+            let max_us = u64::try_from(max_pause.as_micros()).unwrap_or(u64::MAX);
+            return Duration::from_micros(rng.below(max_us));
         }
-        drawn -= percent;
+        roll -= percent;
     }
     Duration::ZERO
 }

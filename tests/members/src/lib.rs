@@ -1,19 +1,21 @@
-//! A simulator of whole members: real openraft and our adapters, peer services, membership, grantors,
-//! allocators and the ledger. Disks and the network are in memory. The disks lose what was not
-//! synced, time is simulated, and engines can ask any grantor.
+//! A deterministic simulator of whole cluster members. It runs real openraft and our adapters, peer
+//! services, membership, and the licensing code: the replicated ledger, the leader's allocator, and
+//! the grantors that grant license units to engines. Disks and the network are in memory. The disks
+//! lose what was not synced, time is simulated, and engines can ask any grantor. A *history* is the
+//! run of one seed.
 //!
 //! ```text
-//!  history (drawn from the seed) ─▶ members ── gRPC requests ─▶ network: late, lost, twice, cut
-//!        │                           ▲  │
+//!  history (drawn from the seed) ─▶ members ── gRPC requests ─▶ network: delay, loss, repeats,
+//!        │                           ▲  │                         partitions
 //!        │             engines ──────┘  ▼
-//!  checks after each step        directories: crash, lost, set back, copied
+//!  checks after each step        directories: crashed, lost, rolled back, copied
 //! ```
 //!
-//! A seed gives one trace, because everything runs in one thread. These rules are checked:
+//! A seed gives one trace, because everything runs in one thread. These invariants are checked:
 //!
-//! * All nodes of a generation apply the same entries, and have the same ledger.
+//! * All nodes of a cluster (a *generation*) apply the same entries, and have the same ledger.
 //! * Engines never hold more units than are entitled.
-//! * When a majority of nodes runs again, the cluster grants units and has all acknowledged writes,
+//! * When a quorum of nodes runs again, the cluster grants units and has all acknowledged writes,
 //!   and every member gets the log.
 //!
 //! All clocks are equal here. `tests/sim` simulates wrong clocks, with a model of consensus.

@@ -1,10 +1,12 @@
-//! The network. It carries whole gRPC requests between processes. It can delay, lose and repeat
-//! them.
+//! The in-memory network of the members simulator. It carries whole gRPC requests between node
+//! processes, and injects faults: delays, losses, duplicates and partitions.
 //!
-//! A message reaches the process that listens at its address when it arrives. The peer service of
+//! A request reaches the process that listens at its address when it arrives. The peer service of
 //! that process checks the header, as in production. A process that has ended sends and answers
-//! nothing more, whatever its tasks still do. A process can be told to end after a number of
-//! messages and writes of its stamp.
+//! nothing more, whatever its tasks still do.
+//!
+//! Each message, and each write of a directory's metadata, is a *crash point*. A step can schedule
+//! a process to crash at its nth crash point, to interrupt a join at any place.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,7 +25,7 @@ use tower::{Service, ServiceExt, service_fn};
 use crate::rng::SeededRng;
 use crate::trace::HistoryTrace;
 
-/// The network of a history. Clones share its state.
+/// The network of one simulated run. Clones share its state.
 #[derive(Clone)]
 pub(crate) struct MemoryNetwork {
     state: Arc<Mutex<NetworkState>>,
@@ -35,17 +37,18 @@ struct NetworkState {
     /// For each address, the process that listens there, and its service.
     listening: BTreeMap<String, (u64, PeerGrpcChannel)>,
     running: BTreeSet<u64>,
-    /// For each process that must end, the number of messages and writes until then.
+    /// For each process that is scheduled to crash, the number of crash points until then.
     crash_countdowns: BTreeMap<u64, u64>,
-    /// The answer that a leader gets when it calls any node back. It is set only under the bug
-    /// `NobodyCallsBack`.
+    /// The response that a leader gets when it calls back any joining node to verify its address.
+    /// It is set only under the bug `CallbackSkipped`.
     forged_callback: Option<CallBackResponse>,
     /// One side of a partition. These processes can reach only each other.
     partitioned: BTreeSet<u64>,
+    /// Whether losses and duplicates are switched off. Messages are still delayed.
     is_reliable: bool,
 }
 
-/// What happens to one message and its answer.
+/// What happens to one request and its response.
 struct DeliveryPlan {
     request_delay: Duration,
     response_delay: Duration,
@@ -55,7 +58,7 @@ struct DeliveryPlan {
 }
 
 const MAX_DELAY_US: u64 = 20_000;
-/// How long a sender waits for an answer if its request has no deadline.
+/// How long a sender waits for a response if its request has no deadline.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl MemoryNetwork {
@@ -77,33 +80,34 @@ impl MemoryNetwork {
         self.lock().running.insert(process);
         let network = self.clone();
         Arc::new(move |address| {
-            let (network, address) = (network.clone(), address.to_owned());
+            let network = network.clone();
+            let address = address.to_owned();
             BoxCloneSyncService::new(service_fn(move |request| {
                 network.clone().call_with_deadline(process, address.clone(), request)
             }))
         })
     }
 
-    /// Ends `process` after `count` more messages and writes.
+    /// Ends `process` at its `count`th crash point from now.
     pub(crate) fn crash_after(&self, process: u64, count: u64) {
         self.lock().crash_countdowns.insert(process, count);
     }
 
-    pub(crate) fn forge_callbacks(&self, answer: CallBackResponse) {
-        self.lock().forged_callback = Some(answer);
+    pub(crate) fn forge_callbacks(&self, response: CallBackResponse) {
+        self.lock().forged_callback = Some(response);
     }
 
-    /// Counts a message or a write of `process`. Returns whether the process still runs.
+    /// Counts a crash point of `process`. Returns whether the process still runs.
     pub(crate) fn survives_crash_point(&self, process: u64) -> bool {
         let mut state = self.lock();
-        let is_last = match state.crash_countdowns.get_mut(&process) {
-            Some(left) => {
-                *left = left.saturating_sub(1);
-                *left == 0
+        let crashes_now = match state.crash_countdowns.get_mut(&process) {
+            Some(remaining) => {
+                *remaining = remaining.saturating_sub(1);
+                *remaining == 0
             }
             None => false,
         };
-        if is_last {
+        if crashes_now {
             self.trace.record(format_args!("process {process} ends in the middle of a join"));
             state.end_process(process);
         }
@@ -138,7 +142,7 @@ impl MemoryNetwork {
         self.lock().is_reliable
     }
 
-    /// From now on, messages can again be late, lost and repeated.
+    /// From now on, messages can again be lost and duplicated.
     pub(crate) fn resume_faults(&self) {
         self.lock().is_reliable = false;
     }
@@ -150,26 +154,27 @@ impl MemoryNetwork {
 
     /// Carries a message between an engine and a node in one direction. Returns whether it arrives.
     pub(crate) async fn transmit_engine_message(&self) -> bool {
-        let fate = self.lock().draw_delivery();
-        tokio::time::sleep(fate.request_delay).await;
-        !fate.is_lost
+        let plan = self.lock().draw_delivery();
+        tokio::time::sleep(plan.request_delay).await;
+        !plan.is_lost
     }
 
-    /// Carries a request and its answer. As with a real connection, the sender gets an error at its
-    /// deadline.
+    /// Carries a request and its response. As with a real connection, the sender gets an error at
+    /// its deadline.
     async fn call_with_deadline(
         self,
         from: u64,
         address: String,
         request: http::Request<Body>,
     ) -> Result<http::Response<Body>, PeerChannelError> {
-        let within = grpc_timeout(request.headers()).unwrap_or(DEFAULT_TIMEOUT);
-        match tokio::time::timeout(within, self.round_trip(from, address, request)).await {
-            Ok(answered) => answered,
+        let timeout = grpc_timeout(request.headers()).unwrap_or(DEFAULT_TIMEOUT);
+        match tokio::time::timeout(timeout, self.round_trip(from, address, request)).await {
+            Ok(result) => result,
             Err(_) => Ok(Status::deadline_exceeded("no answer in time").into_http()),
         }
     }
 
+    /// Carries a request and its response. If either is lost, this never returns.
     async fn round_trip(
         self,
         from: u64,
@@ -178,33 +183,36 @@ impl MemoryNetwork {
     ) -> Result<http::Response<Body>, PeerChannelError> {
         let (head, body) = request.into_parts();
         let body = body.collect().await.map_err(StdError::from)?.to_bytes();
-        let kind = head.uri.path().rsplit('/').next().unwrap_or_default().to_owned();
-        let fate = self.lock().draw_delivery();
-        self.trace.record(format_args!("{from} -> {address} {kind} {}", digest(&body)));
-        if !self.survives_crash_point(from) || fate.is_lost {
+        let method = head.uri.path().rsplit('/').next().unwrap_or_default().to_owned();
+        let plan = self.lock().draw_delivery();
+        self.trace.record(format_args!("{from} -> {address} {method} {}", digest(&body)));
+        if !self.survives_crash_point(from) || plan.is_lost {
             return std::future::pending().await;
         }
-        if let Some(after) = fate.duplicate_after {
-            let again = self.clone().deliver(from, address.clone(), build_request(&head, &body));
+        if let Some(after) = plan.duplicate_after {
+            let duplicate =
+                self.clone().deliver(from, address.clone(), build_request(&head, &body));
             tokio::spawn(async move {
                 tokio::time::sleep(after).await;
-                drop(again.await);
+                drop(duplicate.await);
             });
         }
-        tokio::time::sleep(fate.request_delay).await;
+        tokio::time::sleep(plan.request_delay).await;
         let response = self.clone().deliver(from, address, build_request(&head, &body)).await?;
-        if let Some(why) = response.headers().get("grpc-message") {
+        if let Some(reason) = response.headers().get("grpc-message") {
             self.trace
-                .record(format_args!("{from} is refused: {}", why.to_str().unwrap_or_default()));
+                .record(format_args!("{from} is refused: {}", reason.to_str().unwrap_or_default()));
         }
-        tokio::time::sleep(fate.response_delay).await;
+        tokio::time::sleep(plan.response_delay).await;
         self.survives_crash_point(from);
-        if fate.is_response_lost || !self.lock().running.contains(&from) {
+        if plan.is_response_lost || !self.lock().running.contains(&from) {
             return std::future::pending().await;
         }
         Ok(response)
     }
 
+    /// Calls the service at `address`. This never returns if the request can't reach the service,
+    /// or if the response can't get back.
     async fn deliver(
         self,
         from: u64,
@@ -212,8 +220,10 @@ impl MemoryNetwork {
         request: http::Request<Body>,
     ) -> Result<http::Response<Body>, PeerChannelError> {
         let forged = self.lock().forged_callback;
-        if let Some(answer) = forged.filter(|_| request.uri().path().ends_with("/CallBack")) {
-            return Ok(build_response(&answer));
+        if let Some(response) = forged
+            && request.uri().path().ends_with("/CallBack")
+        {
+            return Ok(build_response(&response));
         }
         let listener = {
             let state = self.lock();
@@ -251,14 +261,17 @@ impl NetworkState {
 
     fn draw_delivery(&mut self) -> DeliveryPlan {
         let mut delay = || Duration::from_micros(self.rng.below(MAX_DELAY_US));
-        let (there, back, again) = (delay(), delay(), delay());
-        let wild = !self.is_reliable;
+        let request_delay = delay();
+        let response_delay = delay();
+        let duplicate_delay = delay();
+        let has_faults = !self.is_reliable;
         DeliveryPlan {
-            request_delay: there,
-            response_delay: back,
-            is_lost: self.rng.chance_percent(2) && wild,
-            is_response_lost: self.rng.chance_percent(2) && wild,
-            duplicate_after: (self.rng.chance_percent(2) && wild).then_some(again * 20),
+            request_delay,
+            response_delay,
+            is_lost: self.rng.chance_percent(2) && has_faults,
+            is_response_lost: self.rng.chance_percent(2) && has_faults,
+            duplicate_after: (self.rng.chance_percent(2) && has_faults)
+                .then_some(duplicate_delay * 20),
         }
     }
 }
@@ -273,17 +286,18 @@ fn build_request(head: &http::request::Parts, body: &Bytes) -> http::Request<Bod
     request
 }
 
-/// The answer to a gRPC request, as a server writes it.
+/// A successful gRPC response, framed as a server writes it.
 fn build_response(message: &impl Message) -> http::Response<Body> {
     let encoded = message.encode_to_vec();
     let length = u32::try_from(encoded.len()).unwrap_or(0).to_be_bytes();
+    // A gRPC frame: the flag for "not compressed", the length, and the message.
     let frame = Bytes::from([&[0], &length[..], &encoded].concat());
     let mut trailers = http::HeaderMap::new();
     trailers.insert("grpc-status", http::HeaderValue::from_static("0"));
     let body = Full::new(frame).with_trailers(std::future::ready(Some(Ok(trailers))));
     let mut response = http::Response::new(Body::new(body));
-    let kind = http::HeaderValue::from_static("application/grpc");
-    response.headers_mut().insert(http::header::CONTENT_TYPE, kind);
+    let content_type = http::HeaderValue::from_static("application/grpc");
+    response.headers_mut().insert(http::header::CONTENT_TYPE, content_type);
     response
 }
 
@@ -301,7 +315,8 @@ fn grpc_timeout(headers: &http::HeaderMap) -> Option<Duration> {
     }
 }
 
+/// The FNV-1a hash of a request's body, which stands for its content in the trace.
 fn digest(bytes: &[u8]) -> u64 {
-    let fold = |digest: u64, byte: &u8| (digest ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, fold)
+    let mix = |digest: u64, byte: &u8| (digest ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, mix)
 }

@@ -1,4 +1,8 @@
-//! One node: its data directory, and its process while it runs.
+//! A node of the members simulator: its in-memory data directory, and its process while it runs.
+//!
+//! A process is the real `Member` of the product (Raft, membership, and the *grantor* that grants
+//! license units to engines), wired to a simulated disk, network and clock. The directory outlives
+//! its processes. Steps of the simulator crash, copy, restore or replace it.
 
 use std::future::ready;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,13 +31,15 @@ use crate::engines::GrantorEndpoint;
 use crate::network::MemoryNetwork;
 use crate::upgrades::SoftwareVersion;
 
-/// A data directory with its log, snapshots and stamp. Unlike the log, the stamp needs no sync.
+/// A data directory with its log, snapshots and metadata. Unlike the log, the metadata needs no
+/// sync.
 #[derive(Clone)]
 pub(crate) struct MemoryDirectory {
     pub(crate) disk: MemoryDisk,
+    /// The random id of the directory. A node that lost its disk returns with another one.
     pub(crate) incarnation: Incarnation,
     /// Whether the node believes that every other process of the directory has ended, even if its
-    /// lock does not prove that. It is set only under the bug `TwinsFight`.
+    /// lock does not prove that. It is set only under the bug `DuplicateProcessesFight`.
     pub(crate) assumes_others_ended: bool,
     metadata: Arc<Mutex<MemoryMetadata>>,
 }
@@ -75,7 +81,7 @@ pub(crate) struct MemberProcess {
     stop: CancellationToken,
 }
 
-/// Writes the stamp for a process, as long as that process runs.
+/// Writes the directory's metadata for a process, as long as that process runs.
 struct MemoryMetadataWriter {
     node: NodeId,
     process: u64,
@@ -87,30 +93,27 @@ impl MemoryDirectory {
     pub(crate) fn new(
         disk: MemoryDisk,
         incarnation: Incarnation,
-        standing: MembershipState,
+        membership_state: MembershipState,
     ) -> Self {
-        let stamp = MemoryMetadata {
-            membership_state: standing,
-            processes: Vec::new(),
-            is_restored: false,
-        };
-        let (stamp, is_credulous) = (Arc::new(Mutex::new(stamp)), false);
-        Self { disk, incarnation, assumes_others_ended: is_credulous, metadata: stamp }
+        let metadata =
+            MemoryMetadata { membership_state, processes: Vec::new(), is_restored: false };
+        let metadata = Arc::new(Mutex::new(metadata));
+        Self { disk, incarnation, assumes_others_ended: false, metadata }
     }
 
     pub(crate) fn membership_state(&self) -> MembershipState {
         self.metadata().membership_state
     }
 
-    pub(crate) fn set_membership_state(&self, standing: MembershipState) {
-        self.metadata().membership_state = standing;
+    pub(crate) fn set_membership_state(&self, membership_state: MembershipState) {
+        self.metadata().membership_state = membership_state;
     }
 
-    /// The directory as a power cut leaves it. Its old process continues with the old one, which no
+    /// The directory as a power cut leaves it. The crashed process keeps the old instance, which no
     /// other process can see.
     pub(crate) fn crash(&self) -> Self {
-        let stamp = Arc::new(Mutex::new(self.metadata().clone()));
-        Self { disk: self.disk.crash(), metadata: stamp, ..self.clone() }
+        let metadata = Arc::new(Mutex::new(self.metadata().clone()));
+        Self { disk: self.disk.crash(), metadata, ..self.clone() }
     }
 
     /// A copy of the directory at another place. There, the lock can't prove that earlier processes
@@ -135,19 +138,21 @@ impl MemoryDirectory {
     /// Records that process `number` uses the directory. Returns the processes that have certainly
     /// ended.
     fn register_process(&self, number: u64) -> Vec<ProcessId> {
-        let mut stamp = self.metadata();
-        let gone = stamp.processes.clone();
-        stamp.processes.push(process_id(number));
+        let mut metadata = self.metadata();
+        let ended_processes = metadata.processes.clone();
+        metadata.processes.push(process_id(number));
         if self.assumes_others_ended {
             let others = number.saturating_sub(ASSUMED_ENDED_RANGE)..=number + ASSUMED_ENDED_RANGE;
             return others.filter(|other| *other != number).map(process_id).collect();
         }
-        gone
+        ended_processes
     }
 
+    /// Records that `process` has opened a lease. Earlier processes are then forgotten.
     fn record_opened(&self, process: ProcessId) {
-        let mut stamp = self.metadata();
-        (stamp.processes, stamp.is_restored) = (vec![process], false);
+        let mut metadata = self.metadata();
+        metadata.processes = vec![process];
+        metadata.is_restored = false;
     }
 
     fn metadata(&self) -> MutexGuard<'_, MemoryMetadata> {
@@ -155,8 +160,8 @@ impl MemoryDirectory {
     }
 }
 
-/// How many processes before a process, and how many after it, the bug `TwinsFight` takes for
-/// ended.
+/// Under the bug `DuplicateProcessesFight`, a process assumes that this many processes before it,
+/// and as many after it, have ended.
 const ASSUMED_ENDED_RANGE: u64 = PREDECESSORS_MAX as u64 / 2;
 
 fn process_id(number: u64) -> ProcessId {
@@ -172,13 +177,14 @@ impl MembershipStore for MemoryMetadataWriter {
         self.directory.membership_state()
     }
 
-    fn set_membership_state(&mut self, standing: MembershipState) -> Result<(), OpenError> {
+    fn set_membership_state(&mut self, membership_state: MembershipState) -> Result<(), OpenError> {
+        // The process may crash just before the write, or just after it.
         if !self.network.survives_crash_point(self.process) {
             let source = std::io::Error::other("the process has ended");
             let path = format!("n{}", self.node).into();
-            return Err(OpenError::Io { path, operation: "writing the stamp", source });
+            return Err(OpenError::Io { path, operation: "writing the metadata", source });
         }
-        self.directory.set_membership_state(standing);
+        self.directory.set_membership_state(membership_state);
         self.network.survives_crash_point(self.process);
         Ok(())
     }
@@ -192,18 +198,16 @@ impl MembershipStore for MemoryMetadataWriter {
 impl MemberNode {
     pub(crate) fn new(id: u64, directory: MemoryDirectory, build: SoftwareVersion) -> Self {
         let address = format!("n{id}:1");
-        let claimed_address = address.clone();
-        let (process, backup, is_sound, old_address) = (None, None, true, None);
         Self {
             id,
+            advertised_address: address.clone(),
             address,
-            old_address,
-            advertised_address: claimed_address,
+            old_address: None,
             directory,
             build,
-            process,
-            has_intact_disk: is_sound,
-            backup,
+            process: None,
+            has_intact_disk: true,
+            backup: None,
         }
     }
 
@@ -241,12 +245,12 @@ impl MemberNode {
     /// Sets the node's membership state, on disk and in its process. Only a bug could do that.
     pub(crate) fn force_membership_state(
         &self,
-        standing: Result<MembershipState, InvalidMembershipTransition>,
+        membership_state: Result<MembershipState, InvalidMembershipTransition>,
     ) -> Result<(), InvalidMembershipTransition> {
-        let standing = standing?;
-        self.directory.set_membership_state(standing);
+        let membership_state = membership_state?;
+        self.directory.set_membership_state(membership_state);
         if let Some(process) = &self.process {
-            process.member.consensus.set_membership_state(standing);
+            process.member.consensus.set_membership_state(membership_state);
         }
         Ok(())
     }
@@ -261,25 +265,26 @@ impl MemberProcess {
         network: &MemoryNetwork,
     ) -> anyhow::Result<Self> {
         let node = NodeId(id);
-        let config = ConsensusConfig {
-            heartbeat_ms: 100,
-            election_min_ms: 300,
-            election_max_ms: 600,
-            snapshot_after_entries: 40,
-            retained_entries: 10,
-            disk_stall_timeout: Duration::from_secs(10),
-            levels: build.levels,
-            ..ConsensusConfig::new(node)
+        let config = consensus_config(node, build);
+        let directory_identity = DirectoryIdentity {
+            incarnation: directory.incarnation,
+            membership_state: directory.membership_state(),
         };
-        let (incarnation, standing) = (directory.incarnation, directory.membership_state());
-        let (identity, disk) =
-            (DirectoryIdentity { incarnation, membership_state: standing }, directory.disk.open());
+        let disk = directory.disk.open();
         let dialer = Dialer::InProcess(network.dial(number));
-        let (clock, transport) = (paused_clock(), dialer.clone().transport());
-        let consensus =
-            Consensus::start_with_stores(config, identity, disk, clock.clone(), transport).await?;
+        let clock = paused_clock();
+        let transport = dialer.clone().transport();
+        let consensus = Consensus::start_with_stores(
+            config,
+            directory_identity,
+            disk,
+            clock.clone(),
+            transport,
+        )
+        .await?;
         let process = process_id(number);
-        let (recorder, was_restored) = (directory.clone(), directory.metadata().is_restored);
+        let recorder = directory.clone();
+        let was_restored = directory.is_restored();
         let identity = GrantorIdentity {
             config: GrantorConfig { node, site: peer.site.clone(), max_units_per_client: None },
             process,
@@ -292,14 +297,13 @@ impl MemberProcess {
             }),
         };
         let directory = directory.clone();
-        let (network, pen) = (network.clone(), directory.clone());
-        let pen = MemoryMetadataWriter {
+        let metadata_writer = MemoryMetadataWriter {
             node,
             process: number,
-            directory: pen,
+            directory: directory.clone(),
             network: network.clone(),
         };
-        let materials = MemberParts {
+        let parts = MemberParts {
             is_rehearsal: false,
             peer,
             identity,
@@ -307,47 +311,73 @@ impl MemberProcess {
             calendar: Calendar::default(),
             consensus,
             dialer,
-            directory: Arc::new(tokio::sync::Mutex::new(pen)),
+            directory: Arc::new(tokio::sync::Mutex::new(metadata_writer)),
         };
-        let (member, tasks) = Member::new(materials);
+        let (member, tasks) = Member::new(parts);
         let stop = CancellationToken::new();
         tokio::spawn(tasks.proposals.run(stop.clone()));
         tokio::spawn(tasks.allocator.run(stop.clone()));
         tokio::spawn(tasks.grantor.run(stop.clone()));
         tokio::spawn(member.membership.clone().run(stop.clone()));
         tokio::spawn(member.announcer(build.announcement(process)).run(stop.clone()));
-        // The process ends if its node is expelled, or if its consensus fails.
-        let own = member.clone();
-        let ended = stop.clone();
-        tokio::spawn(async move {
-            tokio::select! {
-                biased;
-                () = ended.cancelled() => {}
-                _ = own.wait_until_removed() => network.end_process(number),
-                _ = own.consensus.wait_for_failure() => network.end_process(number),
-            }
-        });
+        let watchdog =
+            exit_on_removal_or_failure(member.clone(), number, network.clone(), stop.clone());
+        tokio::spawn(watchdog);
         Ok(Self { number, member, directory, next_index_to_compare: 0, clock, stop })
     }
 
     /// From now on, messages to `address` reach this process.
     pub(crate) fn listen(&self, address: &str, network: &MemoryNetwork) {
         let service = self.member.peer_services(|_| None);
-        let unfailing = |never: std::convert::Infallible| -> PeerChannelError { match never {} };
-        let service = ServiceExt::<http::Request<Body>>::map_err(service, unfailing);
+        let never_fails = |never: std::convert::Infallible| -> PeerChannelError { match never {} };
+        let service = ServiceExt::<http::Request<Body>>::map_err(service, never_fails);
         network.listen(self.number, address, BoxCloneSyncService::new(service));
     }
 
     /// The grantor of this process, for engines.
     pub(crate) fn grantor_endpoint(&self) -> GrantorEndpoint {
-        let (process, handle) = (self.number, self.member.grantor.clone());
-        GrantorEndpoint { process, handle, clock: self.clock.clone() }
+        GrantorEndpoint {
+            process: self.number,
+            handle: self.member.grantor.clone(),
+            clock: self.clock.clone(),
+        }
     }
 
+    /// Disconnects the process from the network at once, and stops its tasks.
     pub(crate) fn end(self, network: &MemoryNetwork) {
         network.end_process(self.number);
         self.stop.cancel();
         tokio::spawn(async move { self.member.consensus.shutdown().await });
+    }
+}
+
+/// Short Raft timeouts and frequent snapshots, so that elections and log compaction happen within
+/// one run.
+fn consensus_config(node: NodeId, build: SoftwareVersion) -> ConsensusConfig {
+    ConsensusConfig {
+        heartbeat_ms: 100,
+        election_min_ms: 300,
+        election_max_ms: 600,
+        snapshot_after_entries: 40,
+        retained_entries: 10,
+        disk_stall_timeout: Duration::from_secs(10),
+        levels: build.levels,
+        ..ConsensusConfig::new(node)
+    }
+}
+
+/// Ends `process` if its node is removed from the cluster, or if its consensus fails.
+async fn exit_on_removal_or_failure(
+    member: Member,
+    process: u64,
+    network: MemoryNetwork,
+    stop: CancellationToken,
+) {
+    tokio::select! {
+        biased;
+        () = stop.cancelled() => {}
+        _ = member.wait_until_removed() => network.end_process(process),
+        _ = member.consensus.wait_for_failure() => network.end_process(process),
     }
 }
 
@@ -358,9 +388,9 @@ pub(crate) fn peer(id: u64, address: String, directory: &MemoryDirectory) -> any
 
 /// A clock that shows the runtime's simulated time since the start of the process.
 fn paused_clock() -> Clock {
-    let began = Instant::now();
+    let started_at = Instant::now();
     Clock::Simulated(SimulatedClock::new(move || {
-        let ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let ms = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         (ms, i64::try_from(ms).unwrap_or(i64::MAX))
     }))
 }

@@ -1,4 +1,4 @@
-//! Random numbers that follow from a seed.
+//! The simulator's random number generator. The same seed always gives the same numbers.
 
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -21,11 +21,12 @@ impl SeededRng {
         self.0.random_range(0..end)
     }
 
-    pub(crate) fn chance_percent(&mut self, chance: u64) -> bool {
-        self.below(100) < chance
+    /// Returns true with a probability of `percent` in 100.
+    pub(crate) fn chance_percent(&mut self, percent: u64) -> bool {
+        self.below(100) < percent
     }
 
-    pub(crate) fn pick<T: Copy>(&mut self, from: &[T]) -> Option<T> {
-        from.choose(&mut self.0).copied()
+    pub(crate) fn pick<T: Copy>(&mut self, choices: &[T]) -> Option<T> {
+        choices.choose(&mut self.0).copied()
     }
 }

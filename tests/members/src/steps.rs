@@ -1,5 +1,6 @@
-//! The steps of a history: clients write, machines and networks fail, and operators do the right
-//! thing.
+//! The random steps of the members simulator: clients write, machines and networks fail, and
+//! operators change the cluster. A run (a *history*) calls `step` repeatedly, which draws one kind
+//! of step from a weighted table. The longer steps are in `joining`, `moves` and `mistakes`.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +9,7 @@ use leasehold_core::id::NodeId;
 use crate::checks::marker_write;
 use crate::world::{MembersWorld, STEP_TIMEOUT};
 
-/// How many steps of a history with a bug give the bug a chance to do harm.
+/// In a history with an injected bug, the share of steps that try to trigger it.
 const BUG_PERCENT: u64 = 10;
 
 /// All kinds of steps, and how often each occurs, in percent.
@@ -58,17 +59,17 @@ impl MembersWorld {
         if self.bug.is_some() && self.rng.chance_percent(BUG_PERCENT) {
             return self.provoke_bug().await;
         }
-        let mut drawn = self.rng.below(100);
-        let mut chances = STEP_WEIGHTS.into_iter();
-        let happening = loop {
-            let Some((happening, chance)) = chances.next() else { return Ok(()) };
-            if drawn < chance {
-                break happening;
+        let mut roll = self.rng.below(100);
+        let mut weights = STEP_WEIGHTS.into_iter();
+        let step = loop {
+            let Some((step, weight)) = weights.next() else { return Ok(()) };
+            if roll < weight {
+                break step;
             }
-            drawn -= chance;
+            roll -= weight;
         };
-        self.trace.record(format_args!("{happening:?}"));
-        match happening {
+        self.trace.record(format_args!("{step:?}"));
+        match step {
             HistoryStep::Write => self.write(),
             HistoryStep::Crash => {
                 if let Some(id) = self.pick_node(|node| node.process.is_some()) {
@@ -109,13 +110,15 @@ impl MembersWorld {
         Ok(())
     }
 
-    /// A client writes something. The acknowledgement counts only if the leader's process still
-    /// runs.
+    /// A client writes a marker, without waiting for the result. The acknowledgment counts only if
+    /// the leader's process still runs.
     fn write(&mut self) {
         self.last_write += 1;
         let Some(leader) = self.leader() else { return };
-        let (network, acknowledged) = (self.network.clone(), self.acknowledged.clone());
-        let (trace, number) = (self.trace.clone(), self.last_write);
+        let network = self.network.clone();
+        let acknowledged = self.acknowledged.clone();
+        let trace = self.trace.clone();
+        let number = self.last_write;
         tokio::spawn(async move {
             leader.raise_level().await;
             let outcome = leader.member.consensus.propose(marker_write(number), STEP_TIMEOUT).await;
@@ -126,11 +129,16 @@ impl MembersWorld {
         });
     }
 
+    /// Cuts a random group of the running processes off from the others.
     fn partition(&mut self) {
         self.count_fault("partition");
         let running = self.nodes.values().filter_map(|node| node.process.as_ref());
-        let numbers: Vec<u64> = running.map(|process| process.number).collect();
-        let group = numbers.into_iter().filter(|_| self.rng.chance_percent(40)).collect();
+        let mut group = BTreeSet::new();
+        for process in running {
+            if self.rng.chance_percent(40) {
+                group.insert(process.number);
+            }
+        }
         self.network.partition(group);
     }
 

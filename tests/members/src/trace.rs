@@ -1,5 +1,6 @@
-//! The trace of a history: a line for each event, in order. Tests compare the lines of two runs,
-//! and people can read them.
+//! The event log of one simulated run (a *history*): a line for each event, with its simulated time
+//! in ms. A test compares two traces to check that the simulator is deterministic, and `--trace`
+//! prints the lines for people who debug a seed.
 
 use std::fmt::Arguments;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -25,8 +26,8 @@ impl HistoryTrace {
     }
 
     #[allow(clippy::print_stdout)] // The user has asked for the trace.
-    pub(crate) fn record(&self, what: Arguments<'_>) {
-        let line = format!("{:>9} {what}", self.started_at.elapsed().as_millis());
+    pub(crate) fn record(&self, event: Arguments<'_>) {
+        let line = format!("{:>9} {event}", self.started_at.elapsed().as_millis());
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         if inner.is_printed {
             println!("{line}");

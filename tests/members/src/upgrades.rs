@@ -1,5 +1,10 @@
-//! Upgrades between two versions of the software: node by node, in any order, while other things
-//! happen.
+//! Rolling upgrades in the members simulator: nodes change from an old to a new version in any
+//! order, while other faults happen.
+//!
+//! The *format level* says which commands the replicated ledger may contain. The old version
+//! supports level 1, and the new one levels 1 and 2. Each node announces its highest level. The
+//! cluster may raise its level only when all members support it, and must then reject the old
+//! version.
 
 use anyhow::Context;
 use leasehold_core::id::{NodeId, ProcessId, ShortText};
@@ -17,7 +22,7 @@ use crate::world::{CurrentLeader, MembersWorld, STEP_TIMEOUT};
 pub(crate) struct SoftwareVersion {
     pub(crate) levels: SupportedLevels,
     /// The format level that the node announces. If it is higher than the version supports, that is
-    /// the bug `OldBuildSaysNew`.
+    /// the bug `OldBuildAnnouncesNewLevel`.
     announced_level: Level,
 }
 
@@ -31,12 +36,12 @@ const OLD_JOINER_ID: u64 = 900;
 
 impl SoftwareVersion {
     pub(crate) fn old(bug: Option<InjectedBug>) -> Self {
-        let announced = if bug == Some(InjectedBug::OldBuildAnnouncesNewLevel) {
+        let announced_level = if bug == Some(InjectedBug::OldBuildAnnouncesNewLevel) {
             NEW_LEVELS.highest
         } else {
             OLD_LEVELS.highest
         };
-        Self { levels: OLD_LEVELS, announced_level: announced }
+        Self { levels: OLD_LEVELS, announced_level }
     }
 
     pub(crate) fn new() -> Self {
@@ -63,10 +68,11 @@ impl CurrentLeader {
     /// of waiting a day.
     pub(crate) async fn raise_level(&self) {
         let consensus = &self.member.consensus;
-        let (from, next, can) = consensus
-            .read(|it| (it.ledger.level(), it.ledger.next_level(), it.supported_levels.highest));
-        // The leader may have gone back to the older version a moment ago.
-        if let Some(to) = next.filter(|next| *next <= can) {
+        let (from, next, max_supported) = consensus.read(|replica| {
+            (replica.ledger.level(), replica.ledger.next_level(), replica.supported_levels.highest)
+        });
+        // The leader may have been rolled back to the older version a moment ago.
+        if let Some(to) = next.filter(|next| *next <= max_supported) {
             // If the proposal fails, a later step tries again.
             let _ = consensus.propose(vec![Command::RaiseLevel { from, to }], STEP_TIMEOUT).await;
         }
@@ -92,9 +98,9 @@ impl MembersWorld {
 
     /// Upgrades all remaining nodes, one after the other.
     pub(crate) async fn upgrade_all(&mut self) -> anyhow::Result<()> {
-        let old = self.nodes.values().filter(|node| node.build.levels != NEW_LEVELS);
-        let old: Vec<u64> = old.map(|node| node.id).collect();
-        for id in old {
+        let old_nodes = self.nodes.values().filter(|node| node.build.levels != NEW_LEVELS);
+        let old_nodes: Vec<u64> = old_nodes.map(|node| node.id).collect();
+        for id in old_nodes {
             self.crash(id);
             self.upgrade(id);
             self.start(id).await?;
@@ -109,9 +115,12 @@ impl MembersWorld {
             let Some(process) = &node.process else { continue };
             process.member.consensus.read(|replica| {
                 let ledger = &replica.ledger;
-                let is_member = ledger.node(NodeId(node.id)).is_some_and(|it| !it.removed);
-                let fit = replica.supported_levels.check_supported(ledger.level());
-                fit.or_else(|unsupported| if is_member { Err(unsupported) } else { Ok(()) })
+                let is_member = ledger.node(NodeId(node.id)).is_some_and(|record| !record.removed);
+                if is_member {
+                    replica.supported_levels.check_supported(ledger.level())
+                } else {
+                    Ok(())
+                }
             })?;
         }
         Ok(())
@@ -124,24 +133,30 @@ impl MembersWorld {
             if ledger.level() == NEW_LEVELS.highest {
                 return None;
             }
-            let can = |announced: &Option<Announcement>| {
-                announced.as_ref().is_some_and(|it| it.level == NEW_LEVELS.highest)
+            let supports_new_level = |announced: &Option<Announcement>| {
+                announced
+                    .as_ref()
+                    .is_some_and(|announcement| announcement.level == NEW_LEVELS.highest)
             };
             let members = ledger.nodes().filter(|(_, node)| !node.removed);
-            let old: Vec<NodeId> =
-                members.filter(|(_, node)| !can(&node.announced)).map(|(id, _)| id).collect();
-            if old.is_empty() {
-                return Some("the level does not rise, though every member can do more".to_owned());
+            let old_members: Vec<NodeId> = members
+                .filter(|(_, node)| !supports_new_level(&node.announced))
+                .map(|(id, _)| id)
+                .collect();
+            if old_members.is_empty() {
+                return Some(
+                    "the level does not rise, though every member supports a higher one".to_owned(),
+                );
             }
-            let is_there =
+            let is_healthy_member =
                 |id: &&NodeId| self.has_intact_disk(id.0) && leader.status.member(**id).is_some();
-            let silent = old.iter().find(is_there)?;
-            Some(format!("node {silent} was upgraded, and the ledger does not know"))
+            let unannounced = old_members.iter().find(is_healthy_member)?;
+            Some(format!("node {unannounced} was upgraded, and the ledger does not know"))
         })
     }
 
-    /// Checks that the older version can't be used after the format level has risen. Neither can a
-    /// member go back to it, nor can a node join with it.
+    /// Checks that the older version can't be used after the format level has risen: a node can't
+    /// join with it, and a member can't roll back to it.
     pub(crate) async fn check_old_build_rejected(
         &mut self,
         leader: &CurrentLeader,
@@ -153,23 +168,32 @@ impl MembersWorld {
         let mut joiner =
             MemberNode::new(OLD_JOINER_ID, self.empty_directory(), SoftwareVersion::old(None));
         joiner.start(self.next_process(), &self.network).await?;
-        let via = self.nodes.get(&leader.id).context("the leader")?.address.clone();
-        let membership = joiner.process.as_ref().context("it runs")?.member.membership.clone();
+        let via = self.nodes.get(&leader.id).context("the leader is unknown")?.address.clone();
+        let membership = joiner
+            .process
+            .as_ref()
+            .context("the joining node does not run")?
+            .member
+            .membership
+            .clone();
         let joined = membership.join(&via, &OperatorOrder::default()).await;
-        let refused = matches!(&joined, Err(MembershipError::Refused { reason })
+        let is_refused = matches!(&joined, Err(MembershipError::Refused { reason })
             if reason.contains("is at format level 2"));
-        anyhow::ensure!(refused, "a node whose version can't apply the ledger joins: {joined:?}");
+        anyhow::ensure!(
+            is_refused,
+            "a node whose version can't apply the ledger joins: {joined:?}"
+        );
         if let Some(id) = self.pick_expendable_voter().filter(|id| *id != leader.id) {
             self.crash(id);
             let number = self.next_process();
-            let node = self.nodes.get_mut(&id).context("a member")?;
+            let node = self.nodes.get_mut(&id).context("the voter is unknown")?;
             node.build = SoftwareVersion::old(None);
             let started = node.start(number, &self.network).await;
             self.trace.record(format_args!("node {id} with its older version: {started:?}"));
             // The node may need some time to receive the entry that raises the level.
             sleep(STEP_TIMEOUT).await;
-            let runs = started.is_ok() && self.network.is_running(number);
-            anyhow::ensure!(!runs, "node {id} runs a version that can't apply its ledger");
+            let is_running = started.is_ok() && self.network.is_running(number);
+            anyhow::ensure!(!is_running, "node {id} runs a version that can't apply its ledger");
         }
         Ok(())
     }

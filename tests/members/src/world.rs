@@ -1,4 +1,10 @@
-//! The nodes of one history, and what the simulator knows about them.
+//! The state of one run (a *history*) of the members simulator: its nodes, network and engines, and
+//! what the checks have recorded.
+//!
+//! This file starts and crashes nodes, checks safety after each step, and checks liveness at the
+//! end. `history` drives the run, and the random steps are in `steps`, `joining`, `moves`,
+//! `mistakes` and `upgrades`. Steps that destroy a disk first check here that a quorum of voters
+//! keeps intact disks, because Raft promises nothing otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,14 +30,16 @@ use crate::upgrades::SoftwareVersion;
 
 /// The longest sync of a quick disk, and of a slow one.
 const MAX_SYNC_TIMES: [Duration; 2] = [Duration::from_millis(8), Duration::from_millis(100)];
-/// How long engines overstay under the bug `EnginesOverstay`. It is longer than grantors wait after
-/// the end of a checkout.
+/// How long engines keep using units after their checkouts have ended, under the bug
+/// `EnginesOverstay`. It is longer than nodes wait before they grant these units again.
 const OVERSTAY: Duration = Duration::from_secs(4);
 pub(crate) const MAX_NODES: usize = 6;
-/// The deadline of a step. After the last fault, the cluster has `MAX_RECOVERY_ATTEMPTS` times as long to
-/// serve again.
+/// The deadline of a step. After the last fault, the cluster has `MAX_RECOVERY_ATTEMPTS` times as
+/// long to serve again.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_RECOVERY_ATTEMPTS: u32 = 15;
+/// How many log entries a member may be behind the leader, and still count as caught up.
+const MAX_LAG_ENTRIES: u64 = 5;
 
 pub(crate) struct MembersWorld {
     pub(crate) rng: SeededRng,
@@ -41,7 +49,7 @@ pub(crate) struct MembersWorld {
     pub(crate) stray_processes: Vec<(u64, MemberProcess)>,
     pub(crate) network: MemoryNetwork,
     pub(crate) trace: HistoryTrace,
-    /// The ids of the cluster whose history this is. A mistake of an operator may found others.
+    /// The ids of the cluster under test. An operator's mistake may bootstrap other clusters.
     pub(crate) cluster: ClusterId,
     pub(crate) generation: Generation,
     pub(crate) engines: EngineFleet,
@@ -49,7 +57,9 @@ pub(crate) struct MembersWorld {
     pub(crate) acknowledged: AcknowledgedWrites,
     sync_behavior: SyncBehavior,
     pub(crate) bug: Option<InjectedBug>,
+    /// The number of the newest process. Each start of a node takes a new number.
     last_process: u64,
+    /// The number of the newest marker write (see `marker_write`).
     pub(crate) last_write: u64,
     /// The faults of the history, and how often each occurred.
     faults: FaultCounts,
@@ -58,7 +68,7 @@ pub(crate) struct MembersWorld {
 
 pub type FaultCounts = BTreeMap<&'static str, u64>;
 
-/// The leader. If several nodes believe to lead, this is the one with the highest term.
+/// The leader. If several nodes believe that they lead, this is the one with the highest term.
 pub(crate) struct CurrentLeader {
     pub(crate) id: u64,
     pub(crate) process_number: u64,
@@ -70,7 +80,7 @@ impl MembersWorld {
     pub(crate) fn new(seed: u64, bug: Option<InjectedBug>, trace: HistoryTrace) -> Self {
         let mut rng = SeededRng::new(seed);
         let network = MemoryNetwork::new(SeededRng::new(rng.next_u64()), trace.clone());
-        let honesty = match bug {
+        let sync_behavior = match bug {
             Some(InjectedBug::AcknowledgesBeforeSync) => SyncBehavior::AckBeforeSync,
             Some(_) | None => SyncBehavior::AckAfterSync,
         };
@@ -94,7 +104,7 @@ impl MembersWorld {
             generation: Generation([0; 16]),
             applied_history: AppliedHistory::default(),
             acknowledged: AcknowledgedWrites::default(),
-            sync_behavior: honesty,
+            sync_behavior,
             bug,
             last_process: 0,
             last_write: 0,
@@ -103,15 +113,18 @@ impl MembersWorld {
         }
     }
 
+    /// Bootstraps a cluster of one node, installs the entitlement, and starts the engines. Some
+    /// histories then restore this node from a backup.
     pub(crate) async fn bootstrap(&mut self) -> anyhow::Result<()> {
         let id = self.add_node().await?;
-        let node = self.nodes.get(&id).context("the founder")?;
-        let member = &node.process.as_ref().context("the founder runs")?.member;
-        let founder = member.bootstrapper(timings());
+        let node = self.nodes.get(&id).context("the first node is unknown")?;
+        let member = &node.process.as_ref().context("the first node does not run")?.member;
+        let bootstrapper = member.bootstrapper(timings());
         self.cluster =
-            founder.bootstrap(None, vec![vendor_key()], &OperatorOrder::default()).await?;
+            bootstrapper.bootstrap(None, vec![vendor_key()], &OperatorOrder::default()).await?;
         let generation = node.directory.membership_state().generation();
-        (_, self.generation) = generation.context("a founder belongs to its cluster")?;
+        (_, self.generation) =
+            generation.context("the first node has no cluster after its bootstrap")?;
         let install = install_command(self.cluster);
         member.consensus.propose(vec![install], STEP_TIMEOUT).await?;
         self.engines.start();
@@ -150,8 +163,8 @@ impl MembersWorld {
         self.engines.check()?;
         let nodes = self.nodes.values_mut();
         let running = nodes.filter_map(|node| Some((node.id, node.process.as_mut()?)));
-        let served_elsewhere = self.stray_processes.iter_mut().map(|(id, process)| (*id, process));
-        for (id, process) in running.chain(served_elsewhere) {
+        let strays = self.stray_processes.iter_mut().map(|(id, process)| (*id, process));
+        for (id, process) in running.chain(strays) {
             self.applied_history.compare(id, process)?;
         }
         Ok(())
@@ -160,13 +173,13 @@ impl MembersWorld {
     /// Ends all faults and starts all nodes. Then checks that the cluster grants units, that no
     /// acknowledged write is lost, and that each member gets the log.
     pub(crate) async fn heal_and_check_recovery(&mut self) -> anyhow::Result<()> {
-        self.trace.record(format_args!("calm"));
+        self.trace.record(format_args!("faults end"));
         self.network.stop_faults();
         self.reap_ended_processes();
         self.start_all().await?;
         self.upgrade_all().await?;
-        let mut unmet = "no node leads".to_owned();
-        let granted = self.engines.granted();
+        let mut blocker = "no node leads".to_owned();
+        let granted_before = self.engines.granted();
         for _ in 0..MAX_RECOVERY_ATTEMPTS {
             tokio::time::sleep(STEP_TIMEOUT).await;
             self.check_levels()?;
@@ -176,42 +189,42 @@ impl MembersWorld {
             self.last_write += 1;
             let consensus = &leader.member.consensus;
             if consensus.propose(marker_write(self.last_write), STEP_TIMEOUT).await.is_err() {
-                unmet = format!("node {} leads and commits nothing", leader.id);
+                blocker = format!("node {} leads and commits nothing", leader.id);
                 continue;
             }
             consensus.read(|replica| self.acknowledged.check(&replica.ledger))?;
             if let Some(id) = self.find_phantom_member(&leader) {
-                unmet = format!("node {id} believes to be a member, but is none for the leader");
+                blocker = format!("node {id} believes it is a member, but the leader disagrees");
                 self.join(id)?;
                 continue;
             }
             self.correct_addresses(&leader).await;
             leader.raise_level().await;
             match self.find_lagging_member(&leader).or_else(|| self.level_blocker(&leader)) {
-                None if self.engines.granted() > granted => {
+                None if self.engines.granted() > granted_before => {
                     self.check_safety()?;
                     return self.check_old_build_rejected(&leader).await;
                 }
-                None => unmet = "no engine is granted anything".to_owned(),
-                Some(behind) => unmet = behind,
+                None => blocker = "no engine is granted anything".to_owned(),
+                Some(reason) => blocker = reason,
             }
         }
         for node in self.nodes.values() {
             self.trace.record(format_args!("{}", describe_node(node)));
         }
-        anyhow::bail!("the cluster did not recover after the last fault: {unmet}")
+        anyhow::bail!("the cluster did not recover after the last fault: {blocker}")
     }
 
-    /// Describes a member that does not get the log, although its directory is sound.
+    /// Describes a member that does not get the log, although its disk is intact.
     fn find_lagging_member(&self, leader: &CurrentLeader) -> Option<String> {
         let CurrentLeader { id, status, .. } = leader;
         let members = status.voters.keys().chain(status.learners.keys());
-        let mut sound = members.filter(|member| member.0 != *id && self.has_intact_disk(member.0));
-        let behind = sound.find(|member| {
+        let mut intact = members.filter(|member| member.0 != *id && self.has_intact_disk(member.0));
+        let lagging = intact.find(|member| {
             let matched = status.matched.get(*member).copied().flatten();
-            matched.is_none_or(|matched| Some(matched + 5) < status.last_log)
+            matched.is_none_or(|matched| Some(matched + MAX_LAG_ENTRIES) < status.last_log)
         });
-        behind.map(|member| format!("node {member}, a member, does not get the log"))
+        lagging.map(|member| format!("node {member}, a member, does not get the log"))
     }
 
     /// Adds an empty node that belongs to no cluster yet.
@@ -228,21 +241,23 @@ impl MembersWorld {
     }
 
     pub(crate) fn empty_directory(&mut self) -> MemoryDirectory {
-        let sync_max = MAX_SYNC_TIMES[usize::from(self.rng.chance_percent(40))];
-        let disk = MemoryDisk::new(self.rng.next_u64(), sync_max, self.sync_behavior);
+        let max_sync_time = MAX_SYNC_TIMES[usize::from(self.rng.chance_percent(40))];
+        let disk = MemoryDisk::new(self.rng.next_u64(), max_sync_time, self.sync_behavior);
         let incarnation = Incarnation(u128::from(self.rng.next_u64()).to_be_bytes());
         let mut directory = MemoryDirectory::new(disk, incarnation, MembershipState::Fresh);
         directory.assumes_others_ended = self.bug == Some(InjectedBug::DuplicateProcessesFight);
         directory
     }
 
+    /// Starts a process for node `id`, unless one already runs.
     pub(crate) async fn start(&mut self, id: u64) -> anyhow::Result<()> {
         let number = self.next_process();
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process.is_none()) else {
             return Ok(());
         };
         if let Err(error) = node.start(number, &self.network).await {
-            // The node was removed, so the format level could rise without it.
+            // The only accepted failure: the node was removed, and the cluster has raised its
+            // format level beyond what the node's version supports.
             let is_too_old =
                 matches!(error.downcast_ref(), Some(ConsensusStartError::UnsupportedLevel(_)));
             anyhow::ensure!(is_too_old, error);
@@ -255,7 +270,7 @@ impl MembersWorld {
         Ok(())
     }
 
-    /// Marks nodes as down whose processes have ended by themselves.
+    /// Marks nodes as down whose processes have ended by themselves, or at a crash point.
     pub(crate) fn reap_ended_processes(&mut self) {
         let ended = self.nodes.values().filter(|node| {
             let process = node.process.as_ref();
@@ -284,18 +299,20 @@ impl MembersWorld {
         }
     }
 
-    pub(crate) fn pick_node(&mut self, is_meant: impl Fn(&MemberNode) -> bool) -> Option<u64> {
-        let meant = self.nodes.values().filter(|node| is_meant(node));
-        let ids: Vec<u64> = meant.map(|node| node.id).collect();
+    /// Picks a random node among the eligible ones.
+    pub(crate) fn pick_node(&mut self, is_eligible: impl Fn(&MemberNode) -> bool) -> Option<u64> {
+        let eligible = self.nodes.values().filter(|node| is_eligible(node));
+        let ids: Vec<u64> = eligible.map(|node| node.id).collect();
         self.rng.pick(&ids)
     }
 
-    /// The leader of this cluster. Nodes that have founded another cluster by mistake don't count.
+    /// The leader of the cluster under test. Leaders of clusters that were bootstrapped by mistake
+    /// don't count.
     pub(crate) fn leader(&self) -> Option<CurrentLeader> {
         let running = self.nodes.values().filter_map(|node| {
             let process = node.process.as_ref()?;
-            let ours = Some((self.cluster, self.generation));
-            let is_ours = node.directory.membership_state().generation() == ours;
+            let our_ids = Some((self.cluster, self.generation));
+            let is_ours = node.directory.membership_state().generation() == our_ids;
             let consensus = &process.member.consensus;
             let is_ready =
                 consensus.leadership().borrow().is_ready && self.network.is_running(process.number);
@@ -313,43 +330,48 @@ impl MembersWorld {
         self.nodes.get(&id).is_some_and(|node| node.has_intact_disk)
     }
 
-    /// Whether a majority of voters has sound disks. Only voters for which `stays` holds count. A
-    /// disk is sound only if `keeps` holds, too.
+    /// Whether a quorum of voters would have intact disks after a planned change. `remains_voter`
+    /// says which voters stay in the cluster, and `keeps_disk` which of them keep their disks.
     pub(crate) fn has_intact_quorum(
         &self,
         status: &ConsensusStatus,
-        stays: impl Fn(u64) -> bool,
-        keeps: impl Fn(u64) -> bool,
+        remains_voter: impl Fn(u64) -> bool,
+        keeps_disk: impl Fn(u64) -> bool,
     ) -> bool {
-        let staying: BTreeSet<u64> =
-            status.voters.keys().map(|id| id.0).filter(|id| stays(*id)).collect();
-        let sound = staying.iter().filter(|id| self.has_intact_disk(**id) && keeps(**id)).count();
-        2 * sound > staying.len()
+        let remaining_voters: BTreeSet<u64> =
+            status.voters.keys().map(|id| id.0).filter(|id| remains_voter(*id)).collect();
+        let intact = remaining_voters
+            .iter()
+            .filter(|id| self.has_intact_disk(**id) && keeps_disk(**id))
+            .count();
+        2 * intact > remaining_voters.len()
     }
 
-    /// A voter whose disk may be lost now: a majority of voters keeps sound disks.
+    /// Picks a random voter, and returns it if its disk may be lost now: a quorum of voters keeps
+    /// intact disks.
     pub(crate) fn pick_expendable_voter(&mut self) -> Option<u64> {
         let CurrentLeader { status, .. } = self.leader()?;
         let ids: Vec<u64> = status.voters.keys().map(|id| id.0).collect();
         let id = self.rng.pick(&ids)?;
-        let is_bearable = self.has_intact_quorum(&status, |_| true, |voter| voter != id);
-        // During a change of voters, the old voters need a majority, too.
+        let keeps_quorum = self.has_intact_quorum(&status, |_| true, |voter| voter != id);
+        // During a change of voters, the old voters need a quorum, too.
         let is_settled = !status.is_joint && status.committed == status.last_log;
-        (is_bearable && is_settled && self.has_intact_disk(id)).then_some(id)
+        (keeps_quorum && is_settled && self.has_intact_disk(id)).then_some(id)
     }
 }
 
 /// The state of a node, for people who debug a seed.
 fn describe_node(node: &MemberNode) -> String {
-    let (id, is_sound) = (node.id, node.has_intact_disk);
+    let MemberNode { id, has_intact_disk, .. } = node;
     let Some(process) = &node.process else { return format!("node {id} does not run") };
     let ConsensusStatus { term, leader, last_log, committed, voters, learners, is_joint, .. } =
         process.member.consensus.status();
     let voters: Vec<u64> = voters.keys().map(|voter| voter.0).collect();
     let learners: Vec<u64> = learners.keys().map(|learner| learner.0).collect();
     format!(
-        "node {id}: sound {is_sound}, {:?}, term {term}, leader {leader:?}, log to {last_log:?}, \
-         committed {committed:?}, voters {voters:?}, learners {learners:?}, joint {is_joint}",
+        "node {id}: intact {has_intact_disk}, {:?}, term {term}, leader {leader:?}, \
+         log to {last_log:?}, committed {committed:?}, voters {voters:?}, learners {learners:?}, \
+         joint {is_joint}",
         node.directory.membership_state()
     )
 }

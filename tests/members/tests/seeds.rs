@@ -1,4 +1,7 @@
-//! Runs some histories. `make sim T=members` runs many more.
+//! Runs the members simulator for a few seeds. Each seed gives one *history*: a deterministic run
+//! of a cluster under random faults, which checks its own invariants. These tests also check the
+//! simulator: it must be deterministic, and must catch each injected bug. `make sim T=members` runs
+//! many more seeds.
 
 #![allow(clippy::unwrap_used)]
 
@@ -9,7 +12,7 @@ use leasehold_members_sim::{InjectedBug, MAX_SEARCHED_SEEDS, run};
 const SEEDS: u64 = 60;
 
 #[test]
-fn every_history_keeps_what_it_acknowledged() {
+fn no_history_loses_an_acknowledged_write() {
     let mut acknowledged = 0;
     for seed in 0..SEEDS {
         let report = run(seed, None, false);
@@ -23,21 +26,24 @@ fn every_history_keeps_what_it_acknowledged() {
 fn equal_seeds_give_equal_traces() {
     for seed in 0..5 {
         let [first, second] = [(), ()].map(|()| run(seed, None, false).unwrap().trace);
-        let parted = first.iter().zip(&second).position(|(one, other)| one != other);
-        let before = parted.map(|at| (&first[at.saturating_sub(5)..=at], &second[at]));
-        assert_eq!(before, None, "seed {seed}: the last common lines, and the first that differs");
+        let first_difference = first.iter().zip(&second).position(|(left, right)| left != right);
+        let context =
+            first_difference.map(|index| (&first[index.saturating_sub(5)..=index], &second[index]));
+        assert_eq!(context, None, "seed {seed}: the last common lines, and the first that differs");
         assert_eq!(first.len(), second.len(), "seed {seed}");
     }
 }
 
 #[test]
-fn the_simulator_notices_each_bug_that_is_put_back() {
-    // Some bugs make openraft panic, and the output of this test is shown even if it passes.
-    let (this_test, print) = (thread::current().id(), panic::take_hook());
+fn the_simulator_catches_each_injected_bug() {
+    // Some bugs make openraft panic, and the output of this test is shown even if it passes. So
+    // hide the panics of this thread, except those of the test itself.
+    let this_test = thread::current().id();
+    let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
-        let is_here = panic.location().is_some_and(|place| place.file() == file!());
-        if is_here || thread::current().id() != this_test {
-            print(panic);
+        let is_from_this_file = panic.location().is_some_and(|location| location.file() == file!());
+        if is_from_this_file || thread::current().id() != this_test {
+            default_hook(panic);
         }
     }));
     for (name, bug, known_seed) in InjectedBug::ALL {
@@ -45,9 +51,9 @@ fn the_simulator_notices_each_bug_that_is_put_back() {
             continue;
         }
         // Seeds give other histories when openraft, the simulator or the product changes.
-        let seen = bug.first_failing_seed(0..MAX_SEARCHED_SEEDS);
+        let failure = bug.first_failing_seed(0..MAX_SEARCHED_SEEDS);
         let (seed, _) =
-            seen.unwrap_or_else(|| panic!("{name} is not seen in {MAX_SEARCHED_SEEDS} seeds"));
+            failure.unwrap_or_else(|| panic!("{name} is not seen in {MAX_SEARCHED_SEEDS} seeds"));
         println!("{name}: change its known seed in bug.rs to {seed}");
     }
 }

@@ -1,4 +1,9 @@
-//! How often each kind of event may occur in one check of the model. Time is not limited.
+//! The bounds of the model checker: how often each kind of event may occur in one check. They keep
+//! the state space small. Time is not limited.
+//!
+//! Each named set of bounds spends its budget on one kind of failure, in a cluster of two nodes.
+//! `runner` explores all states within it. The license units come from a *production set*, and from
+//! a *backup set* that stands in during outages.
 
 use crate::clocks::AUTONOMY_MS;
 
@@ -11,7 +16,8 @@ pub struct ModelBounds {
     pub production_units: [u64; 2],
     /// The units of an active backup set that each node has drawn at the start.
     pub backup_units: [u64; 2],
-    /// The autonomy of the production set at the site of the first node. 0: it has none.
+    /// How long the first node may keep granting production units without contact. 0: it has no
+    /// autonomy, so it stops when its lease ends.
     pub autonomy_ms: u64,
     /// Whether the second node never fails, and its heartbeats always arrive. Then its heartbeats
     /// need no steps.
@@ -28,7 +34,7 @@ pub struct EventBudget {
     pub heartbeats: [u8; 2],
     pub grants: u8,
     pub renewals: u8,
-    /// Receipts that engines may show at another node.
+    /// Receipts that engines may present at another node.
     pub moves: u8,
     pub checkins: u8,
     /// Draws and returns of units.
@@ -56,7 +62,7 @@ const EMPTY_BUDGET: EventBudget = EventBudget {
     opens: 0,
 };
 
-/// The first node has all units, and the second never fails.
+/// The base of all bounds: the first node has all units, and the second never fails.
 const FIRST_FAILS: ModelBounds = ModelBounds {
     name: "",
     production_units: [2, 0],
@@ -68,7 +74,7 @@ const FIRST_FAILS: ModelBounds = ModelBounds {
 };
 
 impl ModelBounds {
-    /// All checks. Each has another subject. Together they take about a minute.
+    /// All checks. Each has a different subject. Together they take about a minute.
     pub const ALL: [ModelBounds; 7] = [
         ModelBounds::SILENCE,
         ModelBounds::PARTITION,
@@ -94,8 +100,8 @@ impl ModelBounds {
             budget: EventBudget { grants: 1, ..ModelBounds::CRASH.budget },
             ..ModelBounds::CRASH
         },
-        // There is only one unit. So a receipt that is shown late can take the unit that the next
-        // engine uses.
+        // There is only one unit. So a receipt that is presented late can take the unit that the
+        // next engine uses.
         ModelBounds { production_units: [1, 0], ..ModelBounds::FENCE },
         ModelBounds {
             budget: EventBudget { moves: 2, ..ModelBounds::HAND_OVER.budget },
@@ -156,7 +162,7 @@ impl ModelBounds {
         ..FIRST_FAILS
     };
     pub(crate) const HAND_OVER: ModelBounds = ModelBounds {
-        name: "engines change nodes that live",
+        name: "engines move between live nodes",
         production_units: [2, 1],
         first_leader: 1,
         budget: EventBudget { grants: 1, renewals: 1, moves: 3, ..EMPTY_BUDGET },

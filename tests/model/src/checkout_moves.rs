@@ -1,5 +1,10 @@
-//! Claims: receipts that engines show at another node than the one that made them. Their units move
-//! to that node, or free units cover them.
+//! The model checker's steps for checkout moves. A move starts when an engine presents its receipt
+//! at a node whose grantor (the part that grants license units) does not have the checkout.
+//!
+//! The grantor first asks the ledger to *reclaim* the checkout's unit, which succeeds if the old
+//! node's lease has ended. If that node is still live, it can *hand over* the checkout. If neither
+//! has happened yet, the grantor may *substitute* a free unit of its own. Each move leaves a
+//! *forwarding record* in the ledger, so that an old receipt leads to the unit's new place.
 
 use leasehold_core::id::{AllocationId, CheckoutId};
 use leasehold_core::ledger::command::AllocationAction;
@@ -13,6 +18,7 @@ use crate::state::{
 use crate::transition::Transition;
 
 impl LeaseModel {
+    /// Adds the next steps of each move at a grantor that can reach the leader.
     pub(crate) fn add_move_steps(
         &self,
         state: &ModelState,
@@ -20,9 +26,9 @@ impl LeaseModel {
         grantor: &ModelGrantor,
         steps: &mut Vec<ModelStep>,
     ) {
-        for claim in &grantor.moves {
-            let checkout = claim.receipt.checkout;
-            match claim.phase {
+        for checkout_move in &grantor.moves {
+            let checkout = checkout_move.receipt.checkout;
+            match checkout_move.phase {
                 ModelMovePhase::Pending
                     if !grantor.has_operation_in_flight && state.is_leased(node, grantor.epoch) =>
                 {
@@ -41,6 +47,7 @@ impl LeaseModel {
         }
     }
 
+    /// Adds a step for each pool from which the grantor can give `checkout` a free unit.
     pub(crate) fn add_substitute_steps(
         &self,
         state: &ModelState,
@@ -50,10 +57,11 @@ impl LeaseModel {
     ) {
         let Some(grantor) = &state.actors.grantors[node] else { return };
         let is_leased = state.is_leased(node, grantor.epoch) && self.can_reach_leader(state, node);
-        let may_forget = is_leased && !grantor.has_operation_in_flight;
+        // Dropping a forwarding record is an operation on the ledger.
+        let may_drop_record = is_leased && !grantor.has_operation_in_flight;
         for pool in [PRODUCTION, BACKUP] {
-            let is_possible =
-                may_forget || !self.must_drop_forwarding_record(state, grantor, checkout, pool);
+            let is_possible = may_drop_record
+                || !self.must_drop_forwarding_record(state, grantor, checkout, pool);
             if grantor.free_units(pool) > 0
                 && self.may_grant_from(node, grantor, pool)
                 && is_possible
@@ -63,9 +71,9 @@ impl LeaseModel {
         }
     }
 
-    /// Whether the ledger has a trace that this checkout has left the grantor's open allocation. The
-    /// grantor must have it forgotten before it covers the checkout with units of that allocation.
-    /// Otherwise the ledger would follow the trace to the wrong place.
+    /// Whether the ledger has a forwarding record that this checkout has left the grantor's open
+    /// allocation. The grantor must have the record dropped before it substitutes units of that
+    /// allocation. Otherwise the ledger would follow the record to the wrong place.
     fn must_drop_forwarding_record(
         &self,
         state: &ModelState,
@@ -73,10 +81,10 @@ impl LeaseModel {
         checkout: CheckoutId,
         pool: PoolIndex,
     ) -> bool {
-        let has_left = grantor.pool_balances[pool].is_some_and(|(till, _)| {
-            state.ledger().forwarding_records().any(|(key, _)| *key == (till, checkout))
+        let has_record = grantor.pool_balances[pool].is_some_and(|(open, _)| {
+            state.ledger().forwarding_records().any(|(key, _)| *key == (open, checkout))
         });
-        has_left && self.mutation != Some(ModelMutation::SubstituteKeepsForwardingRecord)
+        has_record && self.mutation != Some(ModelMutation::SubstituteKeepsForwardingRecord)
     }
 
     fn can_hand_over(
@@ -86,8 +94,9 @@ impl LeaseModel {
         checkout: CheckoutId,
     ) -> bool {
         let Some(grantor) = &state.actors.grantors[from] else { return false };
-        let runs = grantor.checkouts.iter().any(|it| it.checkout == checkout && !it.is_departing);
-        runs && !grantor.has_operation_in_flight && self.can_reach_leader(state, from)
+        let is_running =
+            grantor.checkouts.iter().any(|entry| entry.checkout == checkout && !entry.is_departing);
+        is_running && !grantor.has_operation_in_flight && self.can_reach_leader(state, from)
     }
 
     pub(crate) fn present_receipt(
@@ -113,10 +122,11 @@ impl LeaseModel {
     ) {
         let Some(grantor) = &mut state.actors.grantors[node] else { return };
         grantor.has_operation_in_flight = true;
-        let (epoch, operation) = (grantor.epoch, grantor.operation + 1);
-        let Some(claim) = grantor.move_mut(checkout) else { return };
-        claim.phase = ModelMovePhase::Requested;
-        let receipt = claim.receipt;
+        let epoch = grantor.epoch;
+        let operation = grantor.operation + 1;
+        let Some(checkout_move) = grantor.move_mut(checkout) else { return };
+        checkout_move.phase = ModelMovePhase::Requested;
+        let receipt = checkout_move.receipt;
         state.actors.in_flight.insert(ModelMessage::Reclaim { node, epoch, operation, receipt });
     }
 
@@ -129,10 +139,11 @@ impl LeaseModel {
     ) {
         let Some(grantor) = &mut state.actors.grantors[from] else { return };
         grantor.has_operation_in_flight = true;
-        let (epoch, operation) = (grantor.epoch, grantor.operation + 1);
+        let epoch = grantor.epoch;
+        let operation = grantor.operation + 1;
         let Some(entry) = grantor.checkout_mut(checkout) else { return };
         entry.is_departing = true;
-        let (pool, allocation) = (entry.pool, entry.allocation);
+        let ModelCheckout { pool, allocation, .. } = *entry;
         let receipt = ModelReceipt { checkout, node: from, epoch, pool, allocation };
         state.actors.in_flight.insert(ModelMessage::HandOver {
             node: from,
@@ -151,10 +162,10 @@ impl LeaseModel {
         pool: PoolIndex,
     ) {
         let Some(grantor) = &state.actors.grantors[node] else { return };
-        let is_left = self.must_drop_forwarding_record(state, grantor, checkout, pool);
+        let must_drop_record = self.must_drop_forwarding_record(state, grantor, checkout, pool);
         let Some((allocation, _)) = grantor.pool_balances[pool] else { return };
         self.transitions.count(Transition::Substituted);
-        if is_left {
+        if must_drop_record {
             state.actors.has_substituted_at_source = true;
             self.operate(state, node, AllocationAction::Forget { checkouts: vec![checkout] });
             self.transitions.count(Transition::ForwardingRecordDropped);
@@ -162,7 +173,7 @@ impl LeaseModel {
         self.add_moved_checkout(state, node, checkout, (pool, allocation));
     }
 
-    /// The grantor learns from its view that units of a moved checkout have arrived.
+    /// The grantor learns from the ledger that units of a moved checkout have arrived.
     pub(crate) fn accept_moved_units(
         &self,
         state: &mut ModelState,
@@ -175,10 +186,11 @@ impl LeaseModel {
         };
         let pool = pool_index(moved.pool);
         let mut checkout = bound.checkout;
+        // Undo the change that the mutation `ReclaimTwice` makes to the id.
         checkout.0[0] = 0;
         if grantor.has_checkout(checkout) {
-            // The checkout was covered before its own units arrived. The engine may still use the
-            // old receipt, so they can't be returned yet.
+            // The checkout got a substitute unit before its own unit arrived. The engine may still
+            // use the old receipt, so that unit can't be returned yet.
             grantor.superseded.push((allocation, 0));
             self.transitions.count(Transition::Superseded);
             return;
@@ -187,8 +199,8 @@ impl LeaseModel {
         self.add_moved_checkout(state, node, checkout, (pool, allocation));
     }
 
-    /// Adds a checkout that another node has granted to this grantor's book. If its engine still waits
-    /// for an answer, it gets a new receipt.
+    /// Adds a checkout that another node has granted to this grantor's checkouts. If its engine
+    /// still waits for a response, and the grantor may grant, the engine gets a new receipt.
     fn add_moved_checkout(
         &self,
         state: &mut ModelState,
@@ -205,12 +217,18 @@ impl LeaseModel {
             is_departing: false,
         });
         let epoch = grantor.epoch;
-        let lends = self.may_grant_from(node, grantor, pool);
-        let claim = grantor.moves.iter().position(|claim| claim.receipt.checkout == checkout);
-        let Some(claim) = claim.map(|at| grantor.moves.remove(at)) else { return };
-        if lends {
+        let may_grant = self.may_grant_from(node, grantor, pool);
+        let position = grantor
+            .moves
+            .iter()
+            .position(|checkout_move| checkout_move.receipt.checkout == checkout);
+        let Some(checkout_move) = position.map(|index| grantor.moves.remove(index)) else { return };
+        if may_grant {
             let receipt = ModelReceipt { checkout, node, epoch, pool, allocation };
-            state.actors.in_flight.insert(ModelMessage::Renewed { engine: claim.engine, receipt });
+            state
+                .actors
+                .in_flight
+                .insert(ModelMessage::Renewed { engine: checkout_move.engine, receipt });
         }
     }
 }

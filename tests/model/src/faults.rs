@@ -1,6 +1,9 @@
-//! Steps that are not caused by grantors or engines: time passes, nodes die or are cut off, leaders
-//! change, and operators fence nodes. This file also removes parts of a state that can't make a
-//! difference any more, so that the checker has fewer states to visit.
+//! The model checker's steps for the environment: time passes, nodes crash or are partitioned,
+//! leaders change, and operators *fence* nodes (end their leases by order).
+//!
+//! This file also prunes each new state. It removes what can't affect any later step, so that
+//! equivalent states become equal and the checker has fewer to visit. A *grantor* is the part of a
+//! node that grants license units to engines, while its lease runs.
 
 use leasehold_core::id::Epoch;
 use leasehold_core::ledger::command::{Command, CommandOutcome};
@@ -17,33 +20,35 @@ impl LeaseModel {
     pub(crate) fn add_fault_steps(&self, state: &ModelState, steps: &mut Vec<ModelStep>) {
         let budget = &state.actors.budget;
         for node in 0..NODES {
-            let is_steady = self.bounds.is_second_reliable && node == 1;
+            let is_reliable = self.bounds.is_second_reliable && node == 1;
             let is_up = state.actors.grantors[node].is_some();
-            let is_cut = state.actors.is_partitioned[node];
-            if is_cut {
+            let is_partitioned = state.actors.is_partitioned[node];
+            if is_partitioned {
                 steps.push(ModelStep::Heal(node));
             }
-            if budget.elections > 0 && is_up && !is_cut && state.actors.leader != Some(node) {
+            if budget.elections > 0 && is_up && !is_partitioned && state.actors.leader != Some(node)
+            {
                 steps.push(ModelStep::Elect(node));
             }
-            if budget.crashes > 0 && is_up && !is_steady {
+            if budget.crashes > 0 && is_up && !is_reliable {
                 steps.push(ModelStep::Crash(node));
             }
-            if budget.partitions > 0 && is_up && !is_cut && !is_steady {
+            if budget.partitions > 0 && is_up && !is_partitioned && !is_reliable {
                 steps.push(ModelStep::Partition(node));
             }
+            // The remaining steps commit a command, so they need a leader.
             if state.actors.leader.is_none() {
                 continue;
             }
-            if !is_up && !is_cut && budget.opens > 0 {
+            if !is_up && !is_partitioned && budget.opens > 0 {
                 steps.extend([true, false].map(|is_proven| ModelStep::Restart { node, is_proven }));
             }
             if let Some(grantor) = &state.actors.grantors[node] {
                 let is_leased = state.is_leased(node, grantor.epoch);
-                if is_leased && budget.fences > 0 && !is_steady {
+                if is_leased && budget.fences > 0 && !is_reliable {
                     steps.push(ModelStep::Fence(node));
                 }
-                if !is_leased && budget.opens > 0 && !is_cut {
+                if !is_leased && budget.opens > 0 && !is_partitioned {
                     steps.push(ModelStep::Reopen(node));
                 }
             }
@@ -52,14 +57,14 @@ impl LeaseModel {
 
     pub(crate) fn elect(&self, state: &mut ModelState, node: ModelNodeIndex) {
         state.actors.budget.elections -= 1;
-        let changed = match state.actors.leader {
+        let transition = match state.actors.leader {
             Some(leader) => {
                 state.actors.deposed = Some(leader);
                 Transition::LeaderChanged
             }
             None => Transition::LeaderElected,
         };
-        self.transitions.count(changed);
+        self.transitions.count(transition);
         state.actors.leader = Some(node);
     }
 
@@ -67,7 +72,7 @@ impl LeaseModel {
         state.actors.budget.crashes -= 1;
         state.actors.grantors[node] = None;
         state.replicas[node] = None;
-        // A dead node is not cut off. Its operator repairs the network, too.
+        // A crash also ends the partition: the operator repairs the network, too.
         state.actors.is_partitioned[node] = false;
         if state.actors.leader == Some(node) {
             state.actors.leader = None;
@@ -110,8 +115,8 @@ impl LeaseModel {
             process,
             after: lease.epoch,
             dead_processes: is_proven.then_some(lease.process).into_iter().collect(),
-            // The real allocator sets `contest` only if the old process is silent. The model always
-            // sets it, which is the worst case.
+            // The real allocator sets `takeover_seq` only if the old process is silent. The model
+            // sets it whenever the end of that process is unproven, which is the worst case.
             takeover_seq: (!is_proven).then_some(lease.seq),
         };
         if let CommandOutcome::Opened { epoch } = self.commit(state, &command) {
@@ -145,27 +150,29 @@ impl LeaseModel {
         self.transitions.count(Transition::Fenced);
     }
 
+    /// Advances all ages by one tick, and frees the units of checkouts that expire.
     pub(crate) fn tick(&self, state: &mut ModelState) {
         state.tick += 1;
-        let older = |age: &mut Age| *age = (*age + 1).min(MAX_AGE);
+        let grow_older = |age: &mut Age| *age = (*age + 1).min(MAX_AGE);
         for engine in &mut state.actors.engines {
             match engine {
-                ModelEngine::Requesting { age } => older(age),
-                ModelEngine::Licensed { age, request_age: asked, .. } => {
-                    older(age);
-                    asked.iter_mut().for_each(older);
+                ModelEngine::Requesting { age } => grow_older(age),
+                ModelEngine::Licensed { age, request_age, .. } => {
+                    grow_older(age);
+                    request_age.iter_mut().for_each(grow_older);
                 }
                 ModelEngine::Idle | ModelEngine::Done => {}
             }
         }
         for (node, grantor) in state.actors.grantors.iter_mut().enumerate() {
             let Some(grantor) = grantor else { continue };
+            // The heartbeats of a reliable node always arrive, so its lease never ages.
             if !(self.bounds.is_second_reliable && node == 1) {
-                older(&mut grantor.lease_age);
+                grow_older(&mut grantor.lease_age);
             }
-            grantor.unacked_heartbeats.iter_mut().for_each(|(_, age)| older(age));
-            grantor.superseded.iter_mut().for_each(|(_, age)| older(age));
-            grantor.checkouts.iter_mut().for_each(|entry| older(&mut entry.age));
+            grantor.unacked_heartbeats.iter_mut().for_each(|(_, age)| grow_older(age));
+            grantor.superseded.iter_mut().for_each(|(_, age)| grow_older(age));
+            grantor.checkouts.iter_mut().for_each(|entry| grow_older(&mut entry.age));
             let before = grantor.checkouts.len();
             grantor.free_expired();
             for _ in grantor.checkouts.len()..before {
@@ -174,17 +181,21 @@ impl LeaseModel {
         }
     }
 
+    /// Whether an engine may still use a checkout of this age.
     pub(crate) fn is_valid(&self, age: Age) -> bool {
         is_valid_at_engine(age)
     }
 
+    /// Removes everything from `state` that can't affect a later step.
     pub(crate) fn prune_state(&self, state: &mut ModelState) {
         for node in 0..NODES {
             self.prune_grantor(state, node);
         }
         self.prune_engines(state);
-        let wire = std::mem::take(&mut state.actors.in_flight);
-        state.actors.in_flight = wire.into_iter().filter(|it| self.can_matter(state, it)).collect();
+        let in_flight = std::mem::take(&mut state.actors.in_flight);
+        state.actors.in_flight =
+            in_flight.into_iter().filter(|message| self.can_matter(state, message)).collect();
+        // A deposed leader acts only under this mutation.
         if self.mutation != Some(ModelMutation::AcknowledgeFromMemory) {
             state.actors.deposed = None;
         }
@@ -194,30 +205,33 @@ impl LeaseModel {
         let Some(grantor) = &state.actors.grantors[node] else { return };
         let is_leased = state.is_leased(node, grantor.epoch);
         let engines = state.actors.engines;
-        let counts_from_answer = self.mutation == Some(ModelMutation::HolderCountsFromAnswer);
-        let can_count = |age: Age| counts_from_answer || self.may_grant_any(node, age);
+        let counts_from_response = self.mutation == Some(ModelMutation::HolderCountsFromResponse);
+        let can_extend_lease = |age: Age| counts_from_response || self.may_grant_any(node, age);
         let Some(grantor) = &mut state.actors.grantors[node] else { return };
-        grantor.unacked_heartbeats.retain(|(_, age)| can_count(*age));
+        grantor.unacked_heartbeats.retain(|(_, age)| can_extend_lease(*age));
+        // All ages at which the grantor may not grant are equivalent.
         if !self.may_grant_any(node, grantor.lease_age) {
             grantor.lease_age = MAX_AGE;
         }
-        let may_ever_lend =
+        let may_ever_grant =
             is_leased || grantor.lease_age < MAX_AGE || !grantor.unacked_heartbeats.is_empty();
-        if !may_ever_lend {
+        if !may_ever_grant {
             *grantor = ModelGrantor::open(grantor.epoch);
             return;
         }
-        grantor.moves.retain(|claim| match engines[claim.engine] {
+        // A move matters only while its engine still uses the checkout.
+        grantor.moves.retain(|checkout_move| match engines[checkout_move.engine] {
             ModelEngine::Licensed { receipt, age, .. } => {
-                receipt.checkout == claim.receipt.checkout && self.is_valid(age)
+                receipt.checkout == checkout_move.receipt.checkout && self.is_valid(age)
             }
             ModelEngine::Idle | ModelEngine::Requesting { .. } | ModelEngine::Done => false,
         });
     }
 
+    /// Marks engines as done whose checkouts have expired.
     fn prune_engines(&self, state: &mut ModelState) {
-        let can_revive = self.mutation == Some(ModelMutation::EngineCountsFromAnswer);
-        let is_answered: Vec<bool> = (0..state.actors.engines.len())
+        let counts_from_response = self.mutation == Some(ModelMutation::EngineCountsFromResponse);
+        let has_response_in_flight: Vec<bool> = (0..state.actors.engines.len())
             .map(|index| {
                 state.actors.in_flight.iter().any(|message| match message {
                     ModelMessage::Granted { engine, .. } | ModelMessage::Renewed { engine, .. } => {
@@ -236,29 +250,32 @@ impl LeaseModel {
                 ModelEngine::Requesting { age } | ModelEngine::Licensed { age, .. } => *age,
                 ModelEngine::Idle | ModelEngine::Done => continue,
             };
-            let may_hear = can_revive && is_answered[index];
-            if !self.is_valid(age) && !may_hear {
+            // Under this mutation, a late response starts a whole new lifetime.
+            let may_revive = counts_from_response && has_response_in_flight[index];
+            if !self.is_valid(age) && !may_revive {
                 *engine = ModelEngine::Done;
             }
         }
     }
 
+    /// Whether the delivery of `message` could still change anything.
     fn can_matter(&self, state: &ModelState, message: &ModelMessage) -> bool {
-        let holds = |node: ModelNodeIndex, epoch: Epoch| {
+        let runs_in_epoch = |node: ModelNodeIndex, epoch: Epoch| {
             state.actors.grantors[node].as_ref().is_some_and(|grantor| grantor.epoch == epoch)
         };
         match *message {
             ModelMessage::Heartbeat { node, epoch, .. } => {
                 state.is_leased(node, epoch)
-                    || (holds(node, epoch)
+                    || (runs_in_epoch(node, epoch)
                         && self.mutation == Some(ModelMutation::AcknowledgeFromMemory))
             }
             ModelMessage::Freeze { node, epoch, .. }
             | ModelMessage::Reclaim { node, epoch, .. }
             | ModelMessage::HandOver { node, epoch, .. } => state.is_leased(node, epoch),
             ModelMessage::Acknowledged { node, epoch, seq, .. } => {
-                state.actors.grantors[node].as_ref().is_some_and(|it| {
-                    it.epoch == epoch && it.unacked_heartbeats.iter().any(|(sent, _)| *sent == seq)
+                state.actors.grantors[node].as_ref().is_some_and(|grantor| {
+                    grantor.epoch == epoch
+                        && grantor.unacked_heartbeats.iter().any(|(sent_seq, _)| *sent_seq == seq)
                 })
             }
             ModelMessage::Granted { engine, .. } => {

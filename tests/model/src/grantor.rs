@@ -1,6 +1,13 @@
-//! The steps of grantors and engines. An engine's request and the grantor's answer are one step. A
-//! request that arrives late is not modelled: an engine that sent it earlier only has less time
-//! left.
+//! The model checker's steps for grantors and engines: heartbeats, draws and returns of units,
+//! grants, renewals and check-ins.
+//!
+//! A *grantor* is the part of a node that grants license units to engines. It *draws* them from the
+//! replicated ledger, and may grant only while its lease runs. The `add_*_steps` functions list the
+//! steps that are enabled in a state. The other functions perform them.
+//!
+//! An engine's request and its handling by the grantor are one step, and the response is a message
+//! in flight. Requests that arrive late are not modeled: an engine that sent its request earlier
+//! only has less time left.
 
 use leasehold_core::id::{AllocationId, CheckoutId, Epoch};
 use leasehold_core::ledger::command::AllocationAction;
@@ -32,6 +39,7 @@ impl LeaseModel {
         state.actors.leader.is_some() && !state.actors.is_partitioned[node]
     }
 
+    /// Adds the steps that a grantor takes without a request of an engine.
     fn add_ledger_steps(
         &self,
         state: &ModelState,
@@ -40,14 +48,16 @@ impl LeaseModel {
         steps: &mut Vec<ModelStep>,
     ) {
         let budget = &state.actors.budget;
-        let is_steady = self.bounds.is_second_reliable && node == 1;
-        if budget.heartbeats[node] > 0 && !is_steady && !state.actors.is_partitioned[node] {
+        let is_reliable = self.bounds.is_second_reliable && node == 1;
+        if budget.heartbeats[node] > 0 && !is_reliable && !state.actors.is_partitioned[node] {
             steps.push(ModelStep::SendHeartbeat(node));
         }
         if !self.can_reach_leader(state, node) {
-            for claim in grantor.moves.iter().filter(|claim| claim.phase == ModelMovePhase::Pending)
+            // The ledger is out of reach, so a moving checkout can only get substitute units.
+            for pending in
+                grantor.moves.iter().filter(|pending| pending.phase == ModelMovePhase::Pending)
             {
-                self.add_substitute_steps(state, node, claim.receipt.checkout, steps);
+                self.add_substitute_steps(state, node, pending.receipt.checkout, steps);
             }
             return;
         }
@@ -60,29 +70,34 @@ impl LeaseModel {
                 steps.push(ModelStep::ReturnUnits(node));
             }
         }
-        for held in &state.ledger().view(node_id(node)).allocations {
-            let is_known = grantor.checkouts.iter().any(|it| it.allocation == held.allocation)
-                || grantor.superseded.iter().any(|(allocation, _)| *allocation == held.allocation);
-            if held.bound.is_some() && !held.units.is_zero() && !is_known {
-                steps.push(ModelStep::AcceptMovedUnits(node, held.allocation));
+        // A bound allocation has the unit of one checkout that moved to this node.
+        for allocated in &state.ledger().view(node_id(node)).allocations {
+            let id = allocated.allocation;
+            let is_accepted = grantor.checkouts.iter().any(|entry| entry.allocation == id)
+                || grantor.superseded.iter().any(|(allocation, _)| *allocation == id);
+            if allocated.bound.is_some() && !allocated.units.is_zero() && !is_accepted {
+                steps.push(ModelStep::AcceptMovedUnits(node, id));
             }
         }
-        let ended = grantor
+        let bound_allocations = grantor
             .checkouts
             .iter()
-            .filter(|it| !it.is_departing && !grantor.is_open(it.allocation));
-        let ended =
-            ended.map(|it| (it.allocation, it.age)).chain(grantor.superseded.iter().copied());
+            .filter(|entry| !entry.is_departing && !grantor.is_open(entry.allocation))
+            .map(|entry| (entry.allocation, entry.age))
+            .chain(grantor.superseded.iter().copied());
         if may_operate {
-            for (allocation, _) in ended.filter(|(_, age)| is_expired_at_grantor(*age)) {
+            for (allocation, _) in bound_allocations.filter(|(_, age)| is_expired_at_grantor(*age))
+            {
                 steps.push(ModelStep::ReturnBoundUnits(node, allocation));
             }
         }
         self.add_move_steps(state, node, grantor, steps);
     }
 
-    /// How long after its last heartbeat `node` may grant units of this pool.
-    fn promised_ms(&self, node: ModelNodeIndex, pool: PoolIndex) -> u64 {
+    /// How long after its last heartbeat `node` may grant units of this pool, before allowing for
+    /// clock errors. Only the production set at its home, the first node, can have an autonomy: a
+    /// window that is longer than the lease.
+    fn grant_window_ms(&self, node: ModelNodeIndex, pool: PoolIndex) -> u64 {
         let is_home = node == 0 && pool == PRODUCTION;
         TIMINGS.lease_ms.max(if is_home { self.bounds.autonomy_ms } else { 0 })
     }
@@ -93,13 +108,13 @@ impl LeaseModel {
         grantor: &ModelGrantor,
         pool: PoolIndex,
     ) -> bool {
-        may_grant(grantor.lease_age, self.promised_ms(node, pool), self.mutation)
+        may_grant(grantor.lease_age, self.grant_window_ms(node, pool), self.mutation)
     }
 
     /// Whether `node` may grant anything `age` ticks after it sent a heartbeat that was
     /// acknowledged.
     pub(crate) fn may_grant_any(&self, node: ModelNodeIndex, age: Age) -> bool {
-        may_grant(age, self.promised_ms(node, PRODUCTION), self.mutation)
+        may_grant(age, self.grant_window_ms(node, PRODUCTION), self.mutation)
     }
 
     fn add_engine_steps(
@@ -113,10 +128,12 @@ impl LeaseModel {
         let budget = &state.actors.budget;
         match state.actors.engines[engine] {
             ModelEngine::Idle => {
-                // All engines are equal, so the first one can always ask first. That saves states.
-                let is_turn = engine == 0 || state.actors.engines[engine - 1] != ModelEngine::Idle;
-                let may_ask = is_turn && budget.grants > 0;
-                for pool in [PRODUCTION, BACKUP].into_iter().filter(|_| may_ask) {
+                // Symmetry reduction: all engines are equal, so they can start in index order.
+                let is_next = engine == 0 || state.actors.engines[engine - 1] != ModelEngine::Idle;
+                if !is_next || budget.grants == 0 {
+                    return;
+                }
+                for pool in [PRODUCTION, BACKUP] {
                     if grantor.free_units(pool) > 0 && self.may_grant_from(node, grantor, pool) {
                         steps.push(ModelStep::Grant(node, engine, pool));
                     }
@@ -125,27 +142,28 @@ impl LeaseModel {
             ModelEngine::Licensed { receipt, age, .. } if self.is_valid(age) => {
                 let entry =
                     grantor.checkouts.iter().find(|entry| entry.checkout == receipt.checkout);
-                let runs =
-                    entry.is_some_and(|it| !it.is_departing && !is_expired_at_grantor(it.age));
-                if runs && budget.checkins > 0 {
+                let is_running = entry
+                    .is_some_and(|entry| !entry.is_departing && !is_expired_at_grantor(entry.age));
+                if is_running && budget.checkins > 0 {
                     steps.push(ModelStep::CheckIn(node, engine));
                 }
-                let lends = |entry: &ModelCheckout| self.may_grant_from(node, grantor, entry.pool);
-                if runs && entry.is_some_and(lends) && budget.renewals > 0 {
+                let may_grant =
+                    |entry: &ModelCheckout| self.may_grant_from(node, grantor, entry.pool);
+                if is_running && entry.is_some_and(may_grant) && budget.renewals > 0 {
                     steps.push(ModelStep::Renew(node, engine));
                 }
-                let is_own = receipt.node == node
+                let is_own_receipt = receipt.node == node
                     && receipt.epoch == grantor.epoch
                     && grantor.has_units_of(receipt.allocation);
-                // The engine can't show its receipt again before the grantor has asked the ledger for
-                // it. After that, it can: it has given up waiting, and asks again.
-                let is_claimed = grantor
-                    .moves
-                    .iter()
-                    .any(|claim| claim.engine == engine && claim.phase == ModelMovePhase::Pending);
-                let answers = self.may_grant_any(node, grantor.lease_age);
-                let may_show = budget.moves > 0 && answers && !is_own && !is_claimed;
-                if may_show && entry.is_none() {
+                // The engine can't present its receipt again before the grantor has asked the
+                // ledger for the checkout. After that it can, because it may time out and retry.
+                let has_pending_move = grantor.moves.iter().any(|checkout_move| {
+                    checkout_move.engine == engine && checkout_move.phase == ModelMovePhase::Pending
+                });
+                let may_respond = self.may_grant_any(node, grantor.lease_age);
+                let may_present =
+                    budget.moves > 0 && may_respond && !is_own_receipt && !has_pending_move;
+                if may_present && entry.is_none() {
                     steps.push(ModelStep::PresentReceipt(node, engine));
                 }
             }
@@ -157,7 +175,8 @@ impl LeaseModel {
         state.actors.budget.heartbeats[node] -= 1;
         let Some(grantor) = &mut state.actors.grantors[node] else { return };
         grantor.last_seq += 1;
-        let (epoch, seq) = (grantor.epoch, grantor.last_seq);
+        let epoch = grantor.epoch;
+        let seq = grantor.last_seq;
         grantor.unacked_heartbeats.push((seq, 0));
         state.actors.in_flight.insert(ModelMessage::Heartbeat { node, epoch, seq });
         self.transitions.count(Transition::HeartbeatSent);
@@ -170,10 +189,12 @@ impl LeaseModel {
         self.operate(state, node, AllocationAction::Draw { pool, units });
         let view = state.ledger().view(node_id(node));
         if let Some(grantor) = &mut state.actors.grantors[node] {
-            let open =
-                view.allocations.iter().find(|held| held.bound.is_none() && held.pool == pool);
+            let open = view
+                .allocations
+                .iter()
+                .find(|allocated| allocated.bound.is_none() && allocated.pool == pool);
             grantor.pool_balances[PRODUCTION] =
-                open.map(|held| (held.allocation, held.units.get()));
+                open.map(|allocated| (allocated.allocation, allocated.units.get()));
         }
         self.transitions.count(Transition::Drawn);
     }
@@ -201,7 +222,7 @@ impl LeaseModel {
     ) {
         if let Some(grantor) = &mut state.actors.grantors[node] {
             grantor.checkouts.retain(|entry| entry.allocation != allocation);
-            grantor.superseded.retain(|(it, _)| *it != allocation);
+            grantor.superseded.retain(|(id, _)| *id != allocation);
         }
         self.operate(state, node, AllocationAction::Return { allocation, units: Units::ONE });
         self.transitions.count(Transition::Returned);
@@ -230,36 +251,38 @@ impl LeaseModel {
         let receipt = ModelReceipt { checkout, node, epoch: grantor.epoch, pool, allocation };
         state.actors.engines[engine] = ModelEngine::Requesting { age: 0 };
         state.actors.in_flight.insert(ModelMessage::Granted { engine, receipt });
-        self.transitions.count(match self.can_reach_leader(state, node) {
-            true => Transition::Granted,
-            false => Transition::GrantedIsolated,
+        self.transitions.count(if self.can_reach_leader(state, node) {
+            Transition::Granted
+        } else {
+            Transition::GrantedIsolated
         });
     }
 
     pub(crate) fn renew(&self, state: &mut ModelState, node: ModelNodeIndex, engine: EngineIndex) {
         state.actors.budget.renewals -= 1;
-        let Some(shown) = state.actors.engines[engine].receipt() else { return };
+        let Some(old_receipt) = state.actors.engines[engine].receipt() else { return };
         let Some(grantor) = &mut state.actors.grantors[node] else { return };
         let epoch = grantor.epoch;
-        let Some(entry) = grantor.checkout_mut(shown.checkout) else { return };
+        let Some(entry) = grantor.checkout_mut(old_receipt.checkout) else { return };
         entry.age = 0;
-        let (pool, allocation) = (entry.pool, entry.allocation);
-        let receipt = ModelReceipt { checkout: shown.checkout, node, epoch, pool, allocation };
+        let ModelCheckout { pool, allocation, .. } = *entry;
+        let receipt =
+            ModelReceipt { checkout: old_receipt.checkout, node, epoch, pool, allocation };
         self.start_engine_request(state, engine);
         state.actors.in_flight.insert(ModelMessage::Renewed { engine, receipt });
         self.transitions.count(Transition::Renewed);
     }
 
-    /// The engine sends a request, and ignores answers to its earlier ones from now on.
+    /// The engine sends a request, and ignores responses to its earlier ones from now on.
     pub(crate) fn start_engine_request(&self, state: &mut ModelState, engine: EngineIndex) {
-        let is_older = |message: &ModelMessage| matches!(message, ModelMessage::Renewed { engine: it, .. } if *it == engine);
-        state.actors.in_flight.retain(|message| !is_older(message));
+        state.actors.in_flight.retain(
+            |message| !matches!(message, ModelMessage::Renewed { engine: to, .. } if *to == engine),
+        );
         for grantor in state.actors.grantors.iter_mut().flatten() {
-            grantor.moves.retain(|claim| claim.engine != engine);
+            grantor.moves.retain(|checkout_move| checkout_move.engine != engine);
         }
-        if let ModelEngine::Licensed { request_age: asked, .. } = &mut state.actors.engines[engine]
-        {
-            *asked = Some(0);
+        if let ModelEngine::Licensed { request_age, .. } = &mut state.actors.engines[engine] {
+            *request_age = Some(0);
         }
     }
 
@@ -281,7 +304,7 @@ impl LeaseModel {
 
 impl ModelGrantor {
     pub(crate) fn move_mut(&mut self, checkout: CheckoutId) -> Option<&mut ModelMove> {
-        self.moves.iter_mut().find(|claim| claim.receipt.checkout == checkout)
+        self.moves.iter_mut().find(|checkout_move| checkout_move.receipt.checkout == checkout)
     }
 
     /// Ends a checkout. Units of an open allocation are free at once. Others must be returned by an
@@ -293,13 +316,13 @@ impl ModelGrantor {
         self.free_expired();
     }
 
-    /// Removes ended checkouts from the book, if their units belong to an open allocation.
+    /// Removes expired checkouts, if their units belong to an open allocation.
     pub(crate) fn free_expired(&mut self) {
-        let mut book = std::mem::take(&mut self.checkouts);
-        book.retain(|entry| {
+        let mut checkouts = std::mem::take(&mut self.checkouts);
+        checkouts.retain(|entry| {
             let is_free = self.is_open(entry.allocation) && is_expired_at_grantor(entry.age);
             !is_free || entry.is_departing
         });
-        self.checkouts = book;
+        self.checkouts = checkouts;
     }
 }

@@ -1,19 +1,23 @@
-//! An exhaustive model of the lease protocol: heartbeat, freeze, unfreeze, reclaim, hand-over and
-//! cover. It has two nodes, two engines, and a leader that changes. Nodes die, return and are cut
-//! off.
+//! An exhaustive model check of the lease protocol, with the `stateright` checker.
 //!
-//! The checker (stateright) visits every state within [`ModelBounds`]. The ledger, the notes of the
-//! nodes and the allocator's decisions are the real code of `core`. Grantors and engines are simplified
+//! The replicated *ledger* allocates license units to nodes. A node's *grantor* grants them to
+//! *engines* while heartbeats renew its lease. When the lease ends, the ledger *freezes* the node's
+//! units until all its checkouts must have expired. The model covers heartbeat, freeze, unfreeze,
+//! and the three ways for a checkout to change nodes: reclaim, hand-over and substitution. It has
+//! two nodes, two engines, and a leader that changes. Nodes crash, restart and are partitioned.
+//!
+//! The checker visits every state within [`ModelBounds`]. The ledger, each node's applied times
+//! and the allocator's decisions are the real code of `core`. Grantors and engines are simplified
 //! models of the real ones. The number of events is limited, but not the time between them: an age
-//! stops growing when it makes no difference any more.
+//! stops growing once a higher value would make no difference.
 //!
 //! | file | contents |
 //! |---|---|
 //! | `clocks` | ticks, and why wrong clocks need no states of their own |
 //! | `state` | the state of the model at one moment |
-//! | `protocol` | all kinds of steps, and the first state |
-//! | `desk`, `claims`, `log`, `faults` | which steps are possible in a state, and their effects |
-//! | `properties` | rules that must hold in every state |
+//! | `protocol` | all kinds of steps, and the initial state |
+//! | `grantor`, `checkout_moves`, `log`, `faults` | the enabled steps, and their effects |
+//! | `properties` | invariants that must hold in every state |
 //! | `bounds` | how often each kind of event may occur |
 //! | `mutation` | rules that are removed to test the checker |
 //! | `transition` | how often each transition occurred |

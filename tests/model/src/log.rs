@@ -1,7 +1,12 @@
-//! The replicated log and its leader. They use the real ledger, notes and allocator of `core`.
+//! The model checker's steps for the replicated log: the leader proposes commands, and messages in
+//! flight are delivered or committed.
 //!
-//! Consensus itself is assumed to work: all nodes that are up and not cut off apply what is
-//! committed. A proposal can be committed at any time after it was made, also under a later leader.
+//! The real code of `core` runs here: the *ledger* (which node holds which license units), and the
+//! *allocator*, the part of the leader that ends the leases of silent nodes. The end of a lease
+//! *freezes* the node's units, so that no node grants them while engines may still use them.
+//!
+//! Consensus itself is assumed to work: all nodes that are up and not partitioned apply what is
+//! committed. A proposal can be committed at any time after it was made, even under a later leader.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,8 +25,8 @@ use crate::clocks::{AUTONOMY_MS, applied_at, decided_at};
 use crate::mutation::ModelMutation;
 use crate::protocol::{LeaseModel, ModelStep, WALL_MS};
 use crate::state::{
-    EngineIndex, ModelEngine, ModelMessage, ModelMovePhase, ModelNodeIndex, ModelReceipt,
-    ModelState, node_id, node_index,
+    EngineIndex, ModelEngine, ModelGrantor, ModelMessage, ModelMovePhase, ModelNodeIndex,
+    ModelReceipt, ModelState, node_id, node_index,
 };
 use crate::transition::Transition;
 
@@ -30,13 +35,14 @@ impl LeaseModel {
         for message in &state.actors.in_flight {
             let is_for_engine =
                 matches!(message, ModelMessage::Granted { .. } | ModelMessage::Renewed { .. });
-            let is_answer = matches!(message, ModelMessage::Acknowledged { .. });
-            if is_for_engine || is_answer || state.actors.leader.is_some() {
+            let is_ack = matches!(message, ModelMessage::Acknowledged { .. });
+            // All other messages become log entries, so they need a leader.
+            if is_for_engine || is_ack || state.actors.leader.is_some() {
                 steps.push(ModelStep::Deliver(message.clone()));
             }
             let is_heartbeat = matches!(message, ModelMessage::Heartbeat { .. });
-            let forgets = self.mutation == Some(ModelMutation::AcknowledgeFromMemory);
-            if forgets && is_heartbeat && state.actors.deposed.is_some() {
+            let may_skip_commit = self.mutation == Some(ModelMutation::AcknowledgeFromMemory);
+            if may_skip_commit && is_heartbeat && state.actors.deposed.is_some() {
                 steps.push(ModelStep::AcknowledgeFromMemory(message.clone()));
             }
         }
@@ -55,31 +61,37 @@ impl LeaseModel {
             AllocatorEffect::Respond { .. } | AllocatorEffect::Recall { .. } => Vec::new(),
         });
         let mut proposals: Vec<Command> =
-            proposed.filter(|command| !self.is_proposed(state, command)).collect();
+            proposed.filter(|command| !self.is_skipped_freeze(state, command)).collect();
         proposals.extend(self.premature_proposal(replica));
         proposals
     }
 
-    /// Whether this freeze was already proposed, or would end the lease of a node that never fails.
-    fn is_proposed(&self, state: &ModelState, command: &Command) -> bool {
+    /// Whether `command` is a freeze that is already in flight, or that would end the lease of a
+    /// node that never fails.
+    fn is_skipped_freeze(&self, state: &ModelState, command: &Command) -> bool {
         let Command::Freeze { node, epoch, seq, silent_ms } = *command else { return false };
         let node = node_index(node);
         let message = ModelMessage::Freeze { node, epoch, seq, silent_ms };
         (self.bounds.is_second_reliable && node == 1) || state.actors.in_flight.contains(&message)
     }
 
+    /// The command that a mutated leader proposes without the required wait. `None` under other
+    /// mutations, or if no allocation is frozen in the state that the command applies to.
     fn premature_proposal(&self, replica: &Replica) -> Option<Command> {
-        let of = |lease: FrozenLease| {
+        let frozen_allocations = |lease: FrozenLease| {
             let state = AllocationState::Frozen(lease);
-            let frozen = replica.ledger.allocations().filter(move |(_, it)| it.state == state);
+            let frozen = replica
+                .ledger
+                .allocations()
+                .filter(move |(_, allocation)| allocation.state == state);
             frozen.map(|(id, _)| *id).collect::<Vec<_>>()
         };
         let command = match self.mutation {
             Some(ModelMutation::UnfreezeWithoutWait) => {
-                Command::Unfreeze { allocations: of(FrozenLease::Ended) }
+                Command::Unfreeze { allocations: frozen_allocations(FrozenLease::Ended) }
             }
-            Some(ModelMutation::LapseAtOnce) => {
-                Command::ConfirmLeaseEnd { allocations: of(FrozenLease::MaybeLive) }
+            Some(ModelMutation::ConfirmLeaseEndWithoutWait) => {
+                Command::ConfirmLeaseEnd { allocations: frozen_allocations(FrozenLease::MaybeLive) }
             }
             Some(_) | None => return None,
         };
@@ -91,8 +103,8 @@ impl LeaseModel {
         (!allocations.is_empty()).then_some(command)
     }
 
-    /// Proposes a command. A freeze may be committed later, when it is outdated. An unfreeze or a lapse
-    /// can't become outdated, so it is committed at once.
+    /// Proposes a command. A freeze may be committed later, when it is stale. `Unfreeze` and
+    /// `ConfirmLeaseEnd` can't become stale, so they are committed at once.
     pub(crate) fn propose(&self, state: &mut ModelState, command: &Command) {
         if let Command::Freeze { node, epoch, seq, silent_ms } = *command {
             let node = node_index(node);
@@ -101,17 +113,24 @@ impl LeaseModel {
         }
         self.commit(state, command);
         let is_unfreeze = matches!(command, Command::Unfreeze { .. });
-        self.transitions.count(if is_unfreeze { Transition::Unfrozen } else { Transition::Lapsed });
+        self.transitions.count(if is_unfreeze {
+            Transition::Unfrozen
+        } else {
+            Transition::LeaseEndConfirmed
+        });
     }
 
-    /// Commits a command. All nodes that are up and not cut off apply it.
+    /// Commits a command. All nodes that are up and not partitioned apply it. This also records for
+    /// `properties` whether the command lowered a counter, and whether it is idempotent.
     pub(crate) fn commit(&self, state: &mut ModelState, command: &Command) -> CommandOutcome {
         let at = applied_at(state.tick);
         let before = Arc::clone(&state.committed);
-        let mut truth = Replica::clone(&before);
-        let outcome = truth.apply(at, std::slice::from_ref(command)).remove(0);
-        state.committed = Arc::new(truth);
+        let mut committed = Replica::clone(&before);
+        let outcome = committed.apply(at, std::slice::from_ref(command)).remove(0);
+        state.committed = Arc::new(committed);
         for replica in state.replicas.iter_mut().flatten() {
+            // A replica that was installed from a snapshot has applied times of its own, so it
+            // can't share the result.
             if Arc::ptr_eq(replica, &before) {
                 *replica = Arc::clone(&state.committed);
             } else {
@@ -119,15 +138,16 @@ impl LeaseModel {
             }
         }
         state.actors.has_regressed |= check_transition(&before.ledger, state.ledger()).is_err();
+        // Apply the command a second time, to a copy, to check that it is idempotent.
         let mut repeated = state.clone();
-        let mut truth = Replica::clone(&state.committed);
-        truth.apply(at, std::slice::from_ref(command));
-        repeated.committed = Arc::new(truth);
+        let mut committed = Replica::clone(&state.committed);
+        committed.apply(at, std::slice::from_ref(command));
+        repeated.committed = Arc::new(committed);
         state.actors.is_repeat_applied |= !state.has_same_committed_state(&repeated);
         outcome
     }
 
-    /// Commits an operation of a node, which gets the answer at once.
+    /// Commits an operation of a node, which gets the outcome at once. The ledger must accept it.
     pub(crate) fn operate(
         &self,
         state: &mut ModelState,
@@ -136,14 +156,13 @@ impl LeaseModel {
     ) {
         let Some(grantor) = &mut state.actors.grantors[node] else { return };
         grantor.operation += 1;
-        let (epoch, operation) = (grantor.epoch, grantor.operation);
+        let ModelGrantor { epoch, operation, .. } = *grantor;
         let command =
             Command::Operate { node: node_id(node), epoch, operation, actions: vec![action] };
         let outcome = self.commit(state, &command);
-        assert!(
-            matches!(&outcome, CommandOutcome::Operated(outcomes) if !matches!(outcomes[0], ActionOutcome::Refused(_))),
-            "{command:?}: {outcome:?}"
-        );
+        let is_accepted = matches!(&outcome, CommandOutcome::Operated(outcomes)
+            if !matches!(outcomes[0], ActionOutcome::Refused(_)));
+        assert!(is_accepted, "{command:?}: {outcome:?}");
     }
 
     pub(crate) fn deliver(&self, state: &mut ModelState, message: ModelMessage) {
@@ -152,8 +171,8 @@ impl LeaseModel {
             ModelMessage::Heartbeat { node, epoch, seq } => {
                 self.apply_heartbeat(state, node, epoch, seq)
             }
-            ModelMessage::Acknowledged { node, seq, lost_allocations: gone, .. } => {
-                self.on_heartbeat_acknowledged(state, node, seq, &gone);
+            ModelMessage::Acknowledged { node, seq, lost_allocations, .. } => {
+                self.on_heartbeat_acknowledged(state, node, seq, &lost_allocations);
             }
             ModelMessage::Freeze { node, epoch, seq, silent_ms } => {
                 self.apply_freeze(state, node, epoch, seq, silent_ms);
@@ -179,7 +198,7 @@ impl LeaseModel {
         let heartbeats =
             vec![Heartbeat { node: node_id(node), epoch, seq, view_version: 0, applied: None }];
         let was_isolated =
-            state.ledger().leases().any(|(id, it)| id == node_id(node) && it.is_isolated);
+            state.ledger().leases().any(|(id, lease)| id == node_id(node) && lease.is_isolated);
         let outcome =
             self.commit(state, &Command::Heartbeat { heartbeats, wall_ms: WALL_MS, elapsed_ms: 0 });
         self.transitions.count(if was_isolated {
@@ -188,16 +207,18 @@ impl LeaseModel {
             Transition::HeartbeatApplied
         });
         if outcome == CommandOutcome::LeasesRenewed(vec![true]) {
-            let gone = Self::lost_allocations(state, node);
+            let lost_allocations = Self::lost_allocations(state, node);
             state.actors.in_flight.insert(ModelMessage::Acknowledged {
                 node,
                 epoch,
                 seq,
-                lost_allocations: gone,
+                lost_allocations,
             });
         }
     }
 
+    /// Under the mutation `AcknowledgeFromMemory`: acknowledges a heartbeat that is never
+    /// committed.
     pub(crate) fn acknowledge_from_memory(&self, state: &mut ModelState, message: ModelMessage) {
         let ModelMessage::Heartbeat { node, epoch, seq } = message else { return };
         state.actors.in_flight.remove(&message);
@@ -212,13 +233,21 @@ impl LeaseModel {
     /// The allocations that the grantor still relies on, although they are not live any more.
     fn lost_allocations(state: &ModelState, node: ModelNodeIndex) -> Vec<AllocationId> {
         let Some(grantor) = &state.actors.grantors[node] else { return Vec::new() };
-        let tills = grantor.pool_balances.iter().flatten().map(|(till, _)| *till);
-        let runs = grantor.checkouts.iter().filter(|it| !it.is_departing).map(|it| it.allocation);
+        let open = grantor.pool_balances.iter().flatten().map(|(id, _)| *id);
+        let in_use = grantor
+            .checkouts
+            .iter()
+            .filter(|entry| !entry.is_departing)
+            .map(|entry| entry.allocation);
         let is_live = |id: &AllocationId| {
-            state.ledger().allocation(*id).is_some_and(|it| it.state == AllocationState::Live)
+            state
+                .ledger()
+                .allocation(*id)
+                .is_some_and(|allocation| allocation.state == AllocationState::Live)
         };
-        let gone: BTreeSet<AllocationId> = tills.chain(runs).filter(|id| !is_live(id)).collect();
-        gone.into_iter().collect()
+        let lost_allocations: BTreeSet<AllocationId> =
+            open.chain(in_use).filter(|id| !is_live(id)).collect();
+        lost_allocations.into_iter().collect()
     }
 
     fn on_heartbeat_acknowledged(
@@ -226,22 +255,25 @@ impl LeaseModel {
         state: &mut ModelState,
         node: ModelNodeIndex,
         seq: u64,
-        gone: &[AllocationId],
+        lost_allocations: &[AllocationId],
     ) {
         let Some(grantor) = &mut state.actors.grantors[node] else { return };
         let Some((_, age)) =
-            grantor.unacked_heartbeats.iter().find(|(sent, _)| *sent == seq).copied()
+            grantor.unacked_heartbeats.iter().find(|(sent_seq, _)| *sent_seq == seq).copied()
         else {
             return;
         };
-        let counts_from_answer = self.mutation == Some(ModelMutation::HolderCountsFromAnswer);
-        grantor.unacked_heartbeats.retain(|(sent, _)| *sent > seq);
-        grantor.lease_age = grantor.lease_age.min(if counts_from_answer { 0 } else { age });
-        if self.mutation != Some(ModelMutation::FrozenRenewed) {
-            for till in &mut grantor.pool_balances {
-                *till = till.filter(|(allocation, _)| !gone.contains(allocation));
+        let counts_from_response = self.mutation == Some(ModelMutation::HolderCountsFromResponse);
+        grantor.unacked_heartbeats.retain(|(sent_seq, _)| *sent_seq > seq);
+        // The lease counts from when the heartbeat was sent, because the leader may have applied it
+        // at any time since then.
+        grantor.lease_age = grantor.lease_age.min(if counts_from_response { 0 } else { age });
+        // The grantor must stop using the units that were frozen while it was isolated.
+        if self.mutation != Some(ModelMutation::FrozenUnitsGranted) {
+            for balance in &mut grantor.pool_balances {
+                *balance = balance.filter(|(allocation, _)| !lost_allocations.contains(allocation));
             }
-            grantor.checkouts.retain(|entry| !gone.contains(&entry.allocation));
+            grantor.checkouts.retain(|entry| !lost_allocations.contains(&entry.allocation));
         }
         self.transitions.count(Transition::HeartbeatAcknowledged);
     }
@@ -256,9 +288,11 @@ impl LeaseModel {
     ) {
         if self.mutation == Some(ModelMutation::FreezeWithoutCompare) {
             let lease = state.ledger().node(node_id(node)).and_then(|node| node.lease.as_ref());
+            // Name the newest heartbeat, so that the ledger's compare-and-set always succeeds.
             seq = lease.map_or(seq, |lease| lease.seq);
         }
         if self.mutation == Some(ModelMutation::AutonomyEndsWithLease) {
+            // Pretend that the node has been silent for its whole autonomy.
             silent_ms = AUTONOMY_MS;
         }
         let freeze = Command::Freeze { node: node_id(node), epoch, seq, silent_ms };
@@ -266,6 +300,8 @@ impl LeaseModel {
             self.transitions.count(Transition::FreezeRefused);
             return;
         }
+        // A node keeps its lease after a freeze if it has units with an autonomy, which it may
+        // grant for longer without contact.
         if state.is_leased(node, epoch) {
             self.transitions.count(Transition::Isolated);
             return;
@@ -276,6 +312,8 @@ impl LeaseModel {
         }
     }
 
+    /// Commits a node's request for the unit of the checkout that `receipt` names, and advances the
+    /// move at that node according to the outcome.
     fn apply_reclaim(
         &self,
         state: &mut ModelState,
@@ -290,11 +328,11 @@ impl LeaseModel {
             // Gives the checkout an id that the ledger does not know.
             checkout.0[0] = u8::try_from(epoch.0 * 16 + operation).unwrap_or(u8::MAX);
         }
-        let moved_before = state.ledger().forwarding_records().any(|((_, it), _)| *it == checkout);
+        let moved_before = state.ledger().forwarding_records().any(|((_, id), _)| *id == checkout);
         let actions = vec![AllocationAction::Reclaim { checkout, lines }];
         let command = Command::Operate { node: node_id(node), epoch, operation, actions };
         let outcome = self.commit(state, &command);
-        let answer = match &outcome {
+        let action_outcome = match &outcome {
             CommandOutcome::Operated(outcomes) => outcomes.first(),
             CommandOutcome::Done
             | CommandOutcome::Opened { .. }
@@ -303,12 +341,12 @@ impl LeaseModel {
             | CommandOutcome::Installed { .. }
             | CommandOutcome::Refused(_) => None,
         };
-        let (seen, phase) = match answer {
+        let (transition, phase) = match action_outcome {
             Some(ActionOutcome::Done) if moved_before => {
                 (Transition::ReclaimedAgain, Some(ModelMovePhase::Arriving))
             }
             Some(ActionOutcome::Done) => (Transition::Reclaimed, Some(ModelMovePhase::Arriving)),
-            Some(ActionOutcome::LiveAt { node: at }) if *at == node_id(node) => {
+            Some(ActionOutcome::LiveAt { node: holder }) if *holder == node_id(node) => {
                 (Transition::LiveElsewhere, Some(ModelMovePhase::Arriving))
             }
             Some(ActionOutcome::LiveAt { .. }) => {
@@ -322,20 +360,25 @@ impl LeaseModel {
             )
             | None => (Transition::ReclaimRefused, None),
         };
-        self.transitions.count(seen);
+        self.transitions.count(transition);
         let Some(grantor) = state.grantor_in_epoch(node, epoch) else { return };
         grantor.operation = operation;
         grantor.has_operation_in_flight = false;
         match phase {
             Some(phase) => {
-                if let Some(claim) = grantor.move_mut(receipt.checkout) {
-                    claim.phase = phase;
+                if let Some(checkout_move) = grantor.move_mut(receipt.checkout) {
+                    checkout_move.phase = phase;
                 }
             }
-            None => grantor.moves.retain(|claim| claim.receipt.checkout != receipt.checkout),
+            // The reclaim failed, so the move ends.
+            None => grantor
+                .moves
+                .retain(|checkout_move| checkout_move.receipt.checkout != receipt.checkout),
         }
     }
 
+    /// Commits a node's request to move a running checkout to the node `to`. If the ledger accepts
+    /// it, the node drops the checkout and its unit.
     fn apply_hand_over(
         &self,
         state: &mut ModelState,
@@ -364,8 +407,8 @@ impl LeaseModel {
         }
         if is_done {
             grantor.checkouts.retain(|entry| entry.checkout != checkout);
-            if let Some((till, units)) = &mut grantor.pool_balances[receipt.pool]
-                && *till == receipt.allocation
+            if let Some((open, units)) = &mut grantor.pool_balances[receipt.pool]
+                && *open == receipt.allocation
             {
                 *units -= 1;
             }
@@ -374,31 +417,34 @@ impl LeaseModel {
 
     fn on_grant(&self, state: &mut ModelState, engine: EngineIndex, receipt: ModelReceipt) {
         let ModelEngine::Requesting { age } = state.actors.engines[engine] else { return };
-        let counts_from_answer = self.mutation == Some(ModelMutation::EngineCountsFromAnswer);
-        let age = if counts_from_answer { 0 } else { age };
+        let counts_from_response = self.mutation == Some(ModelMutation::EngineCountsFromResponse);
+        let age = if counts_from_response { 0 } else { age };
         state.actors.engines[engine] = ModelEngine::Licensed { receipt, age, request_age: None };
         self.transitions.count(Transition::GrantReceived);
     }
 
     fn on_renewal(&self, state: &mut ModelState, engine: EngineIndex, receipt: ModelReceipt) {
-        let ModelEngine::Licensed { age, request_age: Some(asked), .. } =
+        let ModelEngine::Licensed { age, request_age: Some(request_age), .. } =
             state.actors.engines[engine]
         else {
             return;
         };
-        let counts_from_answer = self.mutation == Some(ModelMutation::EngineCountsFromAnswer);
+        let counts_from_response = self.mutation == Some(ModelMutation::EngineCountsFromResponse);
+        // An engine does not revive a checkout that expired before the response arrived.
         if !self.is_valid(age) {
             return;
         }
-        let age = if counts_from_answer { 0 } else { age.min(asked) };
+        let age = if counts_from_response { 0 } else { age.min(request_age) };
         state.actors.engines[engine] = ModelEngine::Licensed { receipt, age, request_age: None };
         self.transitions.count(Transition::RenewalReceived);
     }
 
+    /// The id of the process that follows `process` at the same node.
     pub(crate) fn next_process_id(&self, process: ProcessId) -> ProcessId {
         ProcessId([process.0[0] + 10; 16])
     }
 
+    /// Gives `node` the newest ledger, without the times at which earlier entries were applied.
     pub(crate) fn install_snapshot(&self, state: &mut ModelState, node: ModelNodeIndex) {
         let mut replica = Replica::default();
         replica.install(state.ledger().clone(), applied_at(state.tick));

@@ -1,53 +1,58 @@
-//! Rules of the design that are removed one at a time, to test the model: the checker must refute
-//! each mutation.
+//! Mutation testing for the model checker. Each mutation removes one safety rule of the lease
+//! protocol, and the checker must then find a state that violates an invariant. That shows that the
+//! invariants and the bounds are strong enough to catch such a bug.
+//!
+//! The steps of the model look at `LeaseModel::mutation` where the rule applies. When a node's
+//! lease ends, the ledger *freezes* its license units until no engine can still use them.
 
 use crate::bounds::ModelBounds;
 use crate::clocks::{Age, TIMINGS, slowest_clock_ms};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ModelMutation {
-    /// Rule 1: the holder of a lease ignores that its clock may be slow.
+    /// The holder of a lease ignores that its clock may be slow.
     HolderWithoutDrift,
-    /// Rule 1: the holder of a lease keeps no margin.
+    /// The holder of a lease keeps no safety margin.
     HolderWithoutMargin,
-    /// Rule 1: the holder of a lease counts from the answer to its heartbeat, and not from when it
-    /// sent the heartbeat.
-    HolderCountsFromAnswer,
-    /// Rule 2: a node that believes to be the leader acknowledges heartbeats at once.
+    /// The holder of a lease counts from the response to its heartbeat, and not from when it sent
+    /// the heartbeat.
+    HolderCountsFromResponse,
+    /// A deposed leader acknowledges heartbeats without committing them.
     AcknowledgeFromMemory,
-    /// Rule 3: a freeze does not check that it names the newest heartbeat.
+    /// A freeze does not check that it names the newest heartbeat.
     FreezeWithoutCompare,
-    /// Rule 4: frozen units are released at once.
+    /// Frozen units are released at once, although checkouts may still use them.
     UnfreezeWithoutWait,
-    /// Rule 5: the engine counts from the answer, and not from when it sent the request.
-    EngineCountsFromAnswer,
-    /// Rule 6: the leader does not wait for the end of a lease that may still run.
-    LapseAtOnce,
-    /// Rule 7: a grantor covers a checkout with units of the allocation that the checkout has left by a
-    /// hand-over, and does not have the trace of that move forgotten first.
+    /// The engine counts from the response, and not from when it sent the request.
+    EngineCountsFromResponse,
+    /// The leader does not wait for the end of a lease that may still run.
+    ConfirmLeaseEndWithoutWait,
+    /// A checkout returns to a node that had handed it over, and gets a substitute unit of the
+    /// allocation that it left. The node does not first drop the ledger's record of that move.
     SubstituteKeepsForwardingRecord,
-    /// Rule 7: each time a receipt is shown, it moves units.
+    /// Each time a receipt is presented, it moves units.
     ReclaimTwice,
-    /// Units with an autonomy freeze together with the others.
+    /// Units with an autonomy, which an isolated site may keep granting for longer than a lease,
+    /// freeze together with the others.
     AutonomyEndsWithLease,
     /// After a node was isolated, it grants the units that were frozen meanwhile.
-    FrozenRenewed,
+    FrozenUnitsGranted,
 }
 
 impl ModelMutation {
     pub const ALL: [ModelMutation; 12] = [
         ModelMutation::HolderWithoutDrift,
         ModelMutation::HolderWithoutMargin,
-        ModelMutation::HolderCountsFromAnswer,
+        ModelMutation::HolderCountsFromResponse,
         ModelMutation::AcknowledgeFromMemory,
         ModelMutation::FreezeWithoutCompare,
         ModelMutation::UnfreezeWithoutWait,
-        ModelMutation::EngineCountsFromAnswer,
-        ModelMutation::LapseAtOnce,
+        ModelMutation::EngineCountsFromResponse,
+        ModelMutation::ConfirmLeaseEndWithoutWait,
         ModelMutation::SubstituteKeepsForwardingRecord,
         ModelMutation::ReclaimTwice,
         ModelMutation::AutonomyEndsWithLease,
-        ModelMutation::FrozenRenewed,
+        ModelMutation::FrozenUnitsGranted,
     ];
 
     /// The bounds within which the checker can refute the mutation.
@@ -55,15 +60,15 @@ impl ModelMutation {
         match self {
             ModelMutation::HolderWithoutDrift
             | ModelMutation::HolderWithoutMargin
-            | ModelMutation::HolderCountsFromAnswer
+            | ModelMutation::HolderCountsFromResponse
             | ModelMutation::FreezeWithoutCompare
             | ModelMutation::UnfreezeWithoutWait
-            | ModelMutation::EngineCountsFromAnswer => ModelBounds::SILENCE,
+            | ModelMutation::EngineCountsFromResponse => ModelBounds::SILENCE,
             ModelMutation::AcknowledgeFromMemory => ModelBounds::PARTITION,
-            ModelMutation::LapseAtOnce => ModelBounds::FENCE,
+            ModelMutation::ConfirmLeaseEndWithoutWait => ModelBounds::FENCE,
             ModelMutation::SubstituteKeepsForwardingRecord => ModelBounds::HAND_OVER,
             ModelMutation::ReclaimTwice => ModelBounds::CRASH,
-            ModelMutation::AutonomyEndsWithLease | ModelMutation::FrozenRenewed => {
+            ModelMutation::AutonomyEndsWithLease | ModelMutation::FrozenUnitsGranted => {
                 ModelBounds::ISOLATED
             }
         }
@@ -73,36 +78,38 @@ impl ModelMutation {
     #[must_use]
     pub fn title(self) -> &'static str {
         match self {
-            ModelMutation::HolderWithoutDrift => "the holder takes no account of clock rates",
+            ModelMutation::HolderWithoutDrift => "the holder ignores clock drift",
             ModelMutation::HolderWithoutMargin => "the holder keeps no margin",
-            ModelMutation::HolderCountsFromAnswer => {
-                "the holder counts from the answer to its beat"
+            ModelMutation::HolderCountsFromResponse => {
+                "the holder counts from the response to its heartbeat"
             }
-            ModelMutation::AcknowledgeFromMemory => "a beat is acknowledged from memory",
+            ModelMutation::AcknowledgeFromMemory => "a heartbeat is acknowledged from memory",
             ModelMutation::FreezeWithoutCompare => "freeze without compare-and-set",
-            ModelMutation::UnfreezeWithoutWait => "thaw without waiting for TTL",
-            ModelMutation::EngineCountsFromAnswer => "the engine counts from the answer",
-            ModelMutation::LapseAtOnce => "a lease that may still run is not waited for",
+            ModelMutation::UnfreezeWithoutWait => "unfreeze without waiting for TTL",
+            ModelMutation::EngineCountsFromResponse => "the engine counts from the response",
+            ModelMutation::ConfirmLeaseEndWithoutWait => {
+                "a lease that may still run is not waited for"
+            }
             ModelMutation::SubstituteKeepsForwardingRecord => {
-                "a checkout is covered where it left, its trace kept"
+                "a substitution at the source node keeps the forwarding record"
             }
             ModelMutation::ReclaimTwice => "one checkout is reclaimed twice",
-            ModelMutation::AutonomyEndsWithLease => "promises for longer than a lease end with it",
-            ModelMutation::FrozenRenewed => {
-                "a node that is heard again lends what was frozen meanwhile"
+            ModelMutation::AutonomyEndsWithLease => "an autonomy ends with the lease",
+            ModelMutation::FrozenUnitsGranted => {
+                "a reconnected node grants units that were frozen meanwhile"
             }
         }
     }
 }
 
-/// Whether a grantor may grant units that it was promised for `promised_ms`, `age` ticks after it sent
-/// the newest heartbeat that was acknowledged.
-pub(crate) fn may_grant(age: Age, promised_ms: u64, mutation: Option<ModelMutation>) -> bool {
-    let lend_for_ms = match mutation {
-        Some(ModelMutation::HolderWithoutDrift) => promised_ms - TIMINGS.margin_ms,
-        Some(ModelMutation::HolderWithoutMargin) => TIMINGS.shorten_for_drift(promised_ms),
-        Some(_) | None => TIMINGS.isolated_grant_window_ms(promised_ms),
+/// Whether a node may grant units `age` ticks after it sent the newest heartbeat that was
+/// acknowledged. `window_ms` is the length of its lease, or the autonomy of these units.
+pub(crate) fn may_grant(age: Age, window_ms: u64, mutation: Option<ModelMutation>) -> bool {
+    let safe_window_ms = match mutation {
+        Some(ModelMutation::HolderWithoutDrift) => window_ms - TIMINGS.margin_ms,
+        Some(ModelMutation::HolderWithoutMargin) => TIMINGS.shorten_for_drift(window_ms),
+        Some(_) | None => TIMINGS.isolated_grant_window_ms(window_ms),
     };
-    // The grantor may read its clock early by m.
-    slowest_clock_ms(age).saturating_sub(TIMINGS.margin_ms) < lend_for_ms
+    // The node's clock reading may be early by the safety margin.
+    slowest_clock_ms(age).saturating_sub(TIMINGS.margin_ms) < safe_window_ms
 }

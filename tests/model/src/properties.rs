@@ -1,4 +1,10 @@
-//! Rules that must hold in every state, and situations that must occur in some state.
+//! The properties that the model checker verifies: invariants (`always`) that must hold in every
+//! state, and situations (`sometimes`) that some state must reach.
+//!
+//! The ledger gives license units to nodes in *allocations*. An engine's *receipt* names the
+//! allocation of its unit. When a checkout moves to another node, its unit goes into a new
+//! allocation that is *bound* to this checkout and remembers its *origin*. A *frozen* allocation
+//! belongs to a lease that was ended.
 
 use std::collections::BTreeMap;
 
@@ -22,41 +28,19 @@ pub(crate) fn all() -> Vec<Property<LeaseModel>> {
         }),
         Property::always("every valid checkout is backed by units", are_all_backed),
         Property::always(
-            "no node lends under a lease that others may treat as ended",
-            |model: &LeaseModel, state: &ModelState| {
-                state.ledger().allocations().all(|(id, it)| {
-                    let has_ended = it.state == AllocationState::Frozen(FrozenLease::Ended);
-                    let node = node_index(it.node);
-                    let pool = pool_index(it.pool);
-                    let lends = state.actors.grantors[node].as_ref().is_some_and(|grantor| {
-                        let is_its_own = grantor.epoch == it.epoch && grantor.has_units_of(*id);
-                        is_its_own && model.may_grant_from(node, grantor, pool)
-                    });
-                    !(has_ended && lends)
-                })
-            },
+            "no node grants under a lease that others may treat as ended",
+            no_node_grants_under_ended_lease,
         ),
         Property::always(
-            "no checkout takes units twice from one allotment",
-            |_, state: &ModelState| {
-                let mut taken: BTreeMap<(AllocationId, u8), u64> = BTreeMap::new();
-                for (_, allocation) in state.ledger().allocations() {
-                    if let Some(it) = allocation.bound {
-                        *taken.entry((it.origin, it.checkout.0[15])).or_default() +=
-                            allocation.units.get();
-                    }
-                }
-                // A grantor may cover a checkout that it had handed over. That takes one more unit of the
-                // allocation.
-                let most = 1 + u64::from(state.actors.has_substituted_at_source);
-                taken.values().all(|units| *units <= most)
-            },
+            "no checkout takes units twice from one allocation",
+            no_checkout_takes_units_twice,
         ),
         Property::always(
             "the ledger never says that a valid checkout has ended",
             |model: &LeaseModel, state: &ModelState| {
-                valid_receipts(model, state)
-                    .all(|it| state.ledger().allocation(current_allocation(state, it)).is_some())
+                valid_receipts(model, state).all(|receipt| {
+                    state.ledger().allocation(current_allocation(state, receipt)).is_some()
+                })
             },
         ),
         Property::always("conservation", |_, state: &ModelState| {
@@ -74,11 +58,42 @@ pub(crate) fn all() -> Vec<Property<LeaseModel>> {
         Property::sometimes(
             "all units can be drawn again",
             |model: &LeaseModel, state: &ModelState| {
-                let all: u64 = model.bounds.production_units.iter().sum();
-                state.ledger().reserve(pool_id(PRODUCTION)).get() == all
+                let entitled: u64 = model.bounds.production_units.iter().sum();
+                state.ledger().reserve(pool_id(PRODUCTION)).get() == entitled
             },
         ),
     ]
+}
+
+/// Whether every node has stopped granting from the allocations whose lease the ledger treats as
+/// certainly ended.
+fn no_node_grants_under_ended_lease(model: &LeaseModel, state: &ModelState) -> bool {
+    state.ledger().allocations().all(|(id, allocation)| {
+        let has_ended = allocation.state == AllocationState::Frozen(FrozenLease::Ended);
+        let node = node_index(allocation.node);
+        let pool = pool_index(allocation.pool);
+        let may_grant = state.actors.grantors[node].as_ref().is_some_and(|grantor| {
+            let holds_units = grantor.epoch == allocation.epoch && grantor.has_units_of(*id);
+            holds_units && model.may_grant_from(node, grantor, pool)
+        });
+        !(has_ended && may_grant)
+    })
+}
+
+/// Whether each checkout has moved at most one unit out of each allocation.
+fn no_checkout_takes_units_twice(_: &LeaseModel, state: &ModelState) -> bool {
+    // By origin, and by the last byte of the checkout's id.
+    let mut moved_units: BTreeMap<(AllocationId, u8), u64> = BTreeMap::new();
+    for (_, allocation) in state.ledger().allocations() {
+        if let Some(bound) = allocation.bound {
+            let key = (bound.origin, bound.checkout.0[15]);
+            *moved_units.entry(key).or_default() += allocation.units.get();
+        }
+    }
+    // A node may give a substitute unit to a checkout that it had handed over. That takes one more
+    // unit of the allocation.
+    let max_units = 1 + u64::from(state.actors.has_substituted_at_source);
+    moved_units.values().all(|units| *units <= max_units)
 }
 
 /// The receipts that engines may use now.
@@ -97,33 +112,34 @@ fn valid_receipts<'a>(
 
 /// The allocation that has the checkout's unit now, after all moves in the ledger.
 fn current_allocation(state: &ModelState, receipt: ModelReceipt) -> AllocationId {
-    let moves: BTreeMap<_, _> = state.ledger().forwarding_records().collect();
-    let mut at = receipt.allocation;
-    while let Some(next) = moves.get(&(at, receipt.checkout)) {
-        at = **next;
+    let forwarding_records: BTreeMap<_, _> = state.ledger().forwarding_records().collect();
+    let mut allocation = receipt.allocation;
+    while let Some(next) = forwarding_records.get(&(allocation, receipt.checkout)) {
+        allocation = **next;
     }
-    at
+    allocation
 }
 
 /// The allocation from which the units of this one first came.
 fn origin_allocation(state: &ModelState, id: AllocationId) -> AllocationId {
-    let bound = state.ledger().allocation(id).and_then(|it| it.bound);
+    let bound = state.ledger().allocation(id).and_then(|allocation| allocation.bound);
     bound.map_or(id, |bound| bound.origin)
 }
 
 /// Whether there are enough units for all checkouts in use. Units and checkouts are compared by the
 /// allocation from which they first came, so moved ones are included.
 fn are_all_backed(model: &LeaseModel, state: &ModelState) -> bool {
-    let mut spare: BTreeMap<AllocationId, i64> = BTreeMap::new();
+    let mut surplus: BTreeMap<AllocationId, i64> = BTreeMap::new();
     for (id, allocation) in state.ledger().allocations() {
-        *spare.entry(origin_allocation(state, *id)).or_default() +=
+        *surplus.entry(origin_allocation(state, *id)).or_default() +=
             allocation.units.get().cast_signed();
     }
     for receipt in valid_receipts(model, state) {
-        *spare.entry(origin_allocation(state, current_allocation(state, receipt))).or_default() -=
-            1;
+        *surplus
+            .entry(origin_allocation(state, current_allocation(state, receipt)))
+            .or_default() -= 1;
     }
-    spare.values().all(|units| *units >= 0)
+    surplus.values().all(|units| *units >= 0)
 }
 
 /// Whether each allocation has a unit for each checkout in use that leads to it.
@@ -140,7 +156,8 @@ fn has_units_for_each_checkout(model: &LeaseModel, state: &ModelState) -> bool {
 /// Whether an engine uses a unit that moved with its checkout out of a frozen allocation.
 fn is_reclaimed_checkout_in_use(model: &LeaseModel, state: &ModelState) -> bool {
     valid_receipts(model, state).any(|receipt| {
-        let bound = state.ledger().allocation(receipt.allocation).and_then(|it| it.bound);
+        let bound =
+            state.ledger().allocation(receipt.allocation).and_then(|allocation| allocation.bound);
         let origin = bound.and_then(|bound| state.ledger().allocation(bound.origin));
         origin.is_some_and(|origin| matches!(origin.state, AllocationState::Frozen(_)))
     })

@@ -1,4 +1,9 @@
-//! The model for the checker: the first state, the possible steps, and the state after each step.
+//! The lease protocol as a `stateright::Model`: the initial state, all kinds of steps, and the
+//! dispatch of each step to its implementation in `grantor`, `checkout_moves`, `log` or `faults`.
+//!
+//! The initial state is a bootstrapped cluster of two nodes. Each has a lease, and has drawn the
+//! license units that the bounds give it from the replicated ledger. Its *grantor* grants these
+//! units to engines.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,6 +29,7 @@ use crate::state::{
 };
 use crate::transition::TransitionCounts;
 
+/// The model of one check. With a `mutation`, one safety rule of the protocol is removed.
 #[derive(Clone, Debug)]
 pub struct LeaseModel {
     pub bounds: ModelBounds,
@@ -31,43 +37,54 @@ pub struct LeaseModel {
     pub(crate) transitions: Arc<TransitionCounts>,
 }
 
-/// One step. Every possible step may also happen later, or never.
+/// One step. Every enabled step may also happen later, or never.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ModelStep {
+    /// One tick of time passes.
     Tick,
     SendHeartbeat(ModelNodeIndex),
+    /// The node takes all unallocated production units from the ledger's reserve.
     Draw(ModelNodeIndex),
+    /// The node returns its free production units to the reserve.
     ReturnUnits(ModelNodeIndex),
     Grant(ModelNodeIndex, EngineIndex, PoolIndex),
     Renew(ModelNodeIndex, EngineIndex),
     CheckIn(ModelNodeIndex, EngineIndex),
+    /// The engine asks a grantor that does not have its checkout to renew it. This starts a move.
     PresentReceipt(ModelNodeIndex, EngineIndex),
-    /// The grantor asks the ledger for a checkout whose receipt an engine has shown.
+    /// The grantor asks the ledger for a checkout whose receipt an engine has presented.
     RequestReclaim(ModelNodeIndex, CheckoutId),
+    /// The live node `from` asks the ledger to move one of its checkouts to the node `to`.
     HandOver {
         from: ModelNodeIndex,
         to: ModelNodeIndex,
         checkout: CheckoutId,
     },
+    /// The grantor gives a moving checkout a free unit of its own, without waiting for the old one.
     Substitute(ModelNodeIndex, CheckoutId, PoolIndex),
+    /// The grantor learns that the ledger has moved a checkout's unit to it.
     AcceptMovedUnits(ModelNodeIndex, AllocationId),
+    /// The grantor returns a unit that moved here with a checkout, when it is no longer in use.
     ReturnBoundUnits(ModelNodeIndex, AllocationId),
     /// A message arrives. If it is for the ledger, it is committed and applied.
     Deliver(ModelMessage),
     /// The leader's allocator proposes a command.
     Propose(Command),
-    /// A node that only believes to be the leader acknowledges a heartbeat. This happens only under
-    /// a mutation.
+    /// A deposed leader acknowledges a heartbeat without committing it. This happens only under a
+    /// mutation.
     AcknowledgeFromMemory(ModelMessage),
     Elect(ModelNodeIndex),
     Crash(ModelNodeIndex),
+    /// A new process opens a lease. `is_proven`: it can prove that the old process has ended.
     Restart {
         node: ModelNodeIndex,
         is_proven: bool,
     },
     Partition(ModelNodeIndex),
     Heal(ModelNodeIndex),
+    /// An operator ends the node's lease while its process still runs.
     Fence(ModelNodeIndex),
+    /// A running process whose lease has ended opens a new one.
     Reopen(ModelNodeIndex),
 }
 
@@ -77,7 +94,7 @@ impl LeaseModel {
         Self { bounds, mutation, transitions: Arc::default() }
     }
 
-    /// A founded cluster. Both nodes have a lease, and the units that the bounds say.
+    /// A bootstrapped cluster. Both nodes have a lease, and the units that the bounds specify.
     fn initial_state(&self) -> ModelState {
         let mut replica = Replica::default();
         let at = applied_at(0);
@@ -96,11 +113,11 @@ impl LeaseModel {
         for (node, grantor) in grantors.iter_mut().enumerate() {
             *grantor = Some(self.initial_grantor(&mut replica, node));
         }
-        let truth = Arc::new(replica);
+        let committed = Arc::new(replica);
         ModelState {
             tick: 0,
-            replicas: [Some(Arc::clone(&truth)), Some(Arc::clone(&truth))],
-            committed: truth,
+            replicas: [Some(Arc::clone(&committed)), Some(Arc::clone(&committed))],
+            committed,
             actors: ActorStates {
                 leader: Some(self.bounds.first_leader),
                 deposed: None,
@@ -116,19 +133,19 @@ impl LeaseModel {
         }
     }
 
-    /// The grantor of a node in the first state. Its first heartbeat has just been sent, committed and
+    /// A node's grantor in the initial state. Its first heartbeat has just been sent, committed and
     /// acknowledged.
     fn initial_grantor(&self, replica: &mut Replica, node: ModelNodeIndex) -> ModelGrantor {
         let id = node_id(node);
         let epoch = replica.ledger.view(id).newest_epoch;
         let heartbeats =
             vec![Heartbeat { node: id, epoch, seq: 1, view_version: 0, applied: None }];
-        let drawn = [
+        let draws = [
             (PRODUCTION, self.bounds.production_units[node]),
             (BACKUP, self.bounds.backup_units[node]),
         ];
-        let drawn = drawn.into_iter().filter(|(_, units)| *units > 0);
-        let actions: Vec<LedgerAction> = drawn
+        let draws = draws.into_iter().filter(|(_, units)| *units > 0);
+        let actions: Vec<LedgerAction> = draws
             .map(|(pool, units)| LedgerAction::Draw {
                 pool: pool_id(pool),
                 units: Units::new(units).unwrap_or_default(),
@@ -141,15 +158,15 @@ impl LeaseModel {
             commands.push(Command::Operate { node: id, epoch, operation: 1, actions });
         }
         replica.apply(applied_at(0), &commands);
-        for held in replica.ledger.view(id).allocations {
-            grantor.pool_balances[pool_index(held.pool)] =
-                Some((held.allocation, held.units.get()));
+        for allocation in replica.ledger.view(id).allocations {
+            grantor.pool_balances[pool_index(allocation.pool)] =
+                Some((allocation.allocation, allocation.units.get()));
         }
-        let counted = [PRODUCTION, BACKUP].map(|pool| grantor.free_units(pool));
+        let free_units = [PRODUCTION, BACKUP].map(|pool| grantor.free_units(pool));
         assert_eq!(
-            counted,
+            free_units,
             [self.bounds.production_units[node], self.bounds.backup_units[node]],
-            "a draw of the first state was refused"
+            "a draw of the initial state was refused"
         );
         grantor
     }
@@ -166,20 +183,22 @@ pub(crate) fn first_process_number(node: ModelNodeIndex) -> u8 {
     if node == 0 { 1 } else { 2 }
 }
 
+/// The commands that bootstrap the cluster, admit both nodes, and install an entitlement with the
+/// units of `bounds`. If it has a backup set, they activate that set.
 fn bootstrap_commands(bounds: &ModelBounds) -> Vec<Command> {
     let key = SigningKey::from_bytes(&[7; 32]);
     let cluster = ClusterId([1; 16]);
-    let is_homed = bounds.autonomy_ms > 0;
+    let has_home = bounds.autonomy_ms > 0;
     let line = |units| vec![FeatureLine { feature: parse("asr.tier1"), units }];
     let production = LicenseSet {
         name: parse("production"),
         kind: SetKind::Production,
-        home: is_homed.then(|| parse(SITES[0])),
+        home: has_home.then(|| parse(SITES[0])),
         covers: Vec::new(),
         starts: parse("2026-01-01"),
         contract_end: parse("2028-12-31"),
         maintenance_until: parse("2028-12-31"),
-        autonomy_s: is_homed.then_some(bounds.autonomy_ms / 1_000),
+        autonomy_s: has_home.then_some(bounds.autonomy_ms / 1_000),
         features: line(bounds.production_units.iter().sum()),
     };
     let spare = LicenseSet {
@@ -201,7 +220,7 @@ fn bootstrap_commands(bounds: &ModelBounds) -> Vec<Command> {
         contact_days: 60,
         sets: std::iter::once(production).chain(has_spare.then_some(spare)).collect(),
     };
-    let founding = BootstrapConfig {
+    let config = BootstrapConfig {
         cluster,
         timings: TIMINGS,
         receipt_key: [3; 32],
@@ -209,7 +228,7 @@ fn bootstrap_commands(bounds: &ModelBounds) -> Vec<Command> {
         level: SupportedLevels::THIS_BUILD.highest,
         contact_day_ms: leasehold_core::ledger::cloud::DAY_MS,
     };
-    let mut commands = vec![Command::Bootstrap(founding)];
+    let mut commands = vec![Command::Bootstrap(config)];
     commands.extend((0..NODES).map(|node| Command::Admit {
         node: node_id(node),
         site: parse(SITES[node]),
@@ -220,8 +239,7 @@ fn bootstrap_commands(bounds: &ModelBounds) -> Vec<Command> {
         commands.push(Command::SetDay { day });
     }
     if has_spare {
-        let (set, for_ms, is_drill) = (parse("spare"), None, false);
-        commands.push(Command::Activate { set, for_ms, is_drill });
+        commands.push(Command::Activate { set: parse("spare"), for_ms: None, is_drill: false });
     }
     commands
 }

@@ -1,4 +1,6 @@
-//! Runs the checks: every state within all bounds, and each mutation until the checker refutes it.
+//! Runs the model checker, by breadth-first search, and summarizes its results. The program
+//! `leasehold-model` and the tests call it in two ways: `check` explores every state within some
+//! bounds, and `refute` removes a safety rule and expects a counterexample.
 
 use std::collections::BTreeMap;
 use std::thread;
@@ -14,41 +16,43 @@ use crate::protocol::LeaseModel;
 /// The result of one check.
 #[derive(Clone, Debug)]
 pub struct ModelCheckResult {
+    /// The name of the bounds.
     pub bounds: &'static str,
     pub unique_states: u64,
     /// The number of steps to any state. A state counts once for each step that leads to it.
     pub states: u64,
-    /// The number of steps to the state that needs the most, by the shortest way.
+    /// The number of steps to the state that needs the most, by the shortest path.
     pub depth: u64,
     pub elapsed: Duration,
-    /// Rules that do not hold, each with the steps that lead to such a state.
+    /// Violated invariants, each with the steps of its counterexample.
     pub violations: BTreeMap<&'static str, Vec<String>>,
     /// Situations that must occur in some state, and whether they do.
     pub reached: BTreeMap<&'static str, bool>,
+    /// How often each kind of transition was taken, by title.
     pub transitions: BTreeMap<&'static str, u64>,
 }
 
-/// Visits every state within the bounds. With a mutation, it stops when a rule is broken.
+/// Visits every state within the bounds. With a mutation, it stops at the first violation.
 #[must_use]
 pub fn check(bounds: ModelBounds, mutation: Option<ModelMutation>) -> ModelCheckResult {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let model = LeaseModel::new(bounds, mutation);
-    let seen = model.transitions.clone();
+    let transition_counts = model.transitions.clone();
     let threads = thread::available_parallelism().map_or(1, usize::from);
     let checker = model.checker().threads(threads);
     let checker = checker.finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
-    let mut broken = BTreeMap::new();
-    let mut occurs = BTreeMap::new();
+    let mut violations = BTreeMap::new();
+    let mut reached = BTreeMap::new();
     for property in checker.model().properties() {
         let path = checker.discovery(property.name);
         match (property.expectation, path) {
             (Expectation::Sometimes, path) => {
-                occurs.insert(property.name, path.is_some());
+                reached.insert(property.name, path.is_some());
             }
             (Expectation::Always | Expectation::Eventually, None) => {}
             (Expectation::Always | Expectation::Eventually, Some(path)) => {
                 let steps = path.into_actions().into_iter().map(|step| format!("{step:?}"));
-                broken.insert(property.name, steps.collect());
+                violations.insert(property.name, steps.collect());
             }
         }
     }
@@ -57,14 +61,14 @@ pub fn check(bounds: ModelBounds, mutation: Option<ModelMutation>) -> ModelCheck
         unique_states: checker.unique_state_count() as u64,
         states: checker.state_count() as u64,
         depth: checker.max_depth() as u64,
-        elapsed: began.elapsed(),
-        violations: broken,
-        reached: occurs,
-        transitions: seen.iter().collect(),
+        elapsed: started_at.elapsed(),
+        violations,
+        reached,
+        transitions: transition_counts.iter().collect(),
     }
 }
 
-/// Checks the model with this mutation.
+/// Checks the model with this mutation. The result should have a violation.
 #[must_use]
 pub fn refute(mutation: ModelMutation) -> ModelCheckResult {
     check(mutation.bounds(), Some(mutation))
@@ -77,22 +81,22 @@ pub fn results(
     checked: &[ModelCheckResult],
     refuted: &[(ModelMutation, ModelCheckResult)],
 ) -> LayerResults {
-    let took = checked.iter().map(|it| it.elapsed).sum();
-    let mut results = LayerResults::new("model", command, took);
-    for it in checked {
-        *results.volume.entry("states".to_owned()).or_default() += it.unique_states;
-        *results.volume.entry("steps taken".to_owned()).or_default() += it.states;
+    let elapsed = checked.iter().map(|check| check.elapsed).sum();
+    let mut results = LayerResults::new("model", command, elapsed);
+    for check in checked {
+        *results.volume.entry("states".to_owned()).or_default() += check.unique_states;
+        *results.volume.entry("steps taken".to_owned()).or_default() += check.states;
         let depth = results.volume.entry("steps deep".to_owned()).or_default();
-        *depth = it.depth.max(*depth);
-        for (what, occurs) in &it.reached {
-            let what = format!("state in which {what} (bounds that have one)");
-            *results.transitions.entry(what).or_default() += u64::from(*occurs);
+        *depth = check.depth.max(*depth);
+        for (title, is_reached) in &check.reached {
+            let title = format!("state in which {title} (bounds that have one)");
+            *results.transitions.entry(title).or_default() += u64::from(*is_reached);
         }
-        results.violations += it.violations.len() as u64;
-        for (transition, times) in &it.transitions {
+        results.violations += check.violations.len() as u64;
+        for (transition, count) in &check.transitions {
             let is_fault = FAULTS.contains(transition);
             let counts = if is_fault { &mut results.faults } else { &mut results.transitions };
-            *counts.entry((*transition).to_owned()).or_default() += times;
+            *counts.entry((*transition).to_owned()).or_default() += count;
         }
     }
     let model = LeaseModel::new(ModelBounds::ALL[0], None);
@@ -116,22 +120,22 @@ pub fn results(
 #[must_use]
 pub fn missing_transitions(results: &LayerResults) -> Vec<&str> {
     let counts = results.faults.iter().chain(&results.transitions);
-    counts.filter(|(_, times)| **times == 0).map(|(what, _)| what.as_str()).collect()
+    counts.filter(|(_, count)| **count == 0).map(|(title, _)| title.as_str()).collect()
 }
 
-/// The rule that was broken after the fewest steps.
+/// Describes the violation with the shortest counterexample. Empty if there is none.
 #[must_use]
 pub fn shortest_violation(checked: &ModelCheckResult) -> String {
-    let broken = checked.violations.iter().min_by_key(|(_, steps)| steps.len());
-    broken.map_or(String::new(), |(property, steps)| {
+    let shortest = checked.violations.iter().min_by_key(|(_, steps)| steps.len());
+    shortest.map_or(String::new(), |(property, steps)| {
         format!("{}: not \"{property}\" after {} steps", checked.bounds, steps.len())
     })
 }
 
-/// Transitions that are faults.
+/// The titles of the transitions that the results file lists as faults.
 const FAULTS: [&str; 7] = [
     "leader changed",
-    "leader elected where none was",
+    "leader elected while there was none",
     "node cut off",
     "node fenced",
     "node killed",
@@ -142,7 +146,7 @@ const FAULTS: [&str; 7] = [
 const NOT_COVERED: [&str; 5] = [
     "more than two nodes, two engines, two pools, one unit per checkout",
     "more of anything than its bounds allow; time is not bounded",
-    "desks and engines are drawn anew, small; ledger, notes and steward are the real ones",
+    "grantors and engines are simplified; ledger, applied times and allocator are the real ones",
     "consensus itself, disks and wire formats",
-    "that a call is kept: only that the ledger never says of a valid checkout that it has ended",
+    "that no call is lost: only that the ledger never says that a valid checkout has ended",
 ];

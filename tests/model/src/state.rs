@@ -1,4 +1,12 @@
-//! The state of the model at one moment.
+//! The global state of the model checker: the replicas of the ledger, the nodes, the engines, and
+//! the messages in flight.
+//!
+//! A *grantor* is the part of a node that grants license units to engines. It takes them from
+//! *allocations*: units of one pool that the ledger has given to the node for one lease (*epoch*).
+//! An engine holds a *receipt* for its checkout, which it can present at another node to move
+//! there.
+//!
+//! Equality and hashing ignore absolute time and compare ages, so that the state space is finite.
 
 use std::collections::BTreeSet;
 use std::hash::{Hash, Hasher};
@@ -43,31 +51,33 @@ pub(crate) fn pool_index(pool: PoolId) -> PoolIndex {
 pub struct ModelState {
     /// True time. Two states that differ only in this count as one.
     pub(crate) tick: u32,
-    /// The committed log, with the times of its entries. It is the replica of a third voter, which
-    /// never leads.
+    /// The committed log, with the time at which each entry was applied. It is the replica of a
+    /// third voter, which never leads.
     pub(crate) committed: Arc<Replica>,
-    /// The ledger and the notes of each node. `None` while the node is down or cut off: after that,
-    /// it starts from the newest ledger.
+    /// Each node's ledger and applied times. `None` while the node is down or partitioned. When it
+    /// returns, it installs a snapshot of the newest ledger.
     pub(crate) replicas: [Option<Arc<Replica>>; NODES],
     pub(crate) actors: ActorStates,
 }
 
+/// Everything outside the replicas: leadership, grantors, engines and the network.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct ActorStates {
     pub leader: Option<ModelNodeIndex>,
-    /// A former leader that was replaced or is cut off, and does not know that.
+    /// A former leader that was replaced or partitioned, and still believes that it leads.
     pub deposed: Option<ModelNodeIndex>,
     pub is_partitioned: [bool; NODES],
     pub grantors: [Option<ModelGrantor>; NODES],
     pub engines: [ModelEngine; ENGINES],
     pub in_flight: BTreeSet<ModelMessage>,
+    /// The events that may still occur.
     pub budget: EventBudget,
-    /// Whether a grantor has covered a checkout that it had handed over. Then the checkout has one
-    /// more unit of that allocation.
+    /// Whether a grantor has given substitute units to a checkout that it had handed over earlier.
+    /// The checkout then has one more unit of that allocation.
     pub has_substituted_at_source: bool,
-    /// Whether a command changed something when it was applied a second time at once.
+    /// Whether a command was not idempotent: applying it twice in a row changed the state again.
     pub is_repeat_applied: bool,
-    /// Whether a number of the ledger that may only rise was lowered.
+    /// Whether a monotonic counter of the ledger has decreased.
     pub has_regressed: bool,
 }
 
@@ -75,21 +85,24 @@ pub(crate) struct ActorStates {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct ModelGrantor {
     pub epoch: Epoch,
+    /// The sequence number of the last heartbeat sent.
     pub last_seq: u64,
-    /// Heartbeats without an answer: the number of each, and how long ago it was sent.
+    /// Unacknowledged heartbeats: the sequence number of each, and how long ago it was sent.
     pub unacked_heartbeats: Vec<(u64, Age)>,
-    /// How long ago the newest acknowledged heartbeat was sent. The grantor's right to grant depends
-    /// on it.
+    /// How long ago the newest acknowledged heartbeat was sent. The grantor's right to grant
+    /// depends on it.
     pub lease_age: Age,
-    /// For each pool, the open allocation and its units, as far as the grantor knows.
+    /// For each pool, the open allocation and its units, as far as the grantor knows. An allocation
+    /// is open if its units can serve any checkout, and are not bound to one that moved here.
     pub pool_balances: [Option<(AllocationId, u64)>; POOLS],
     pub checkouts: Vec<ModelCheckout>,
     pub moves: Vec<ModelMove>,
+    /// The number of the last operation that the ledger has applied for this lease.
     pub operation: u64,
-    /// Whether an operation is in progress.
+    /// Whether an operation awaits its commit. The grantor sends only one at a time.
     pub has_operation_in_flight: bool,
-    /// Allocations that arrived for checkouts which were covered before, and how long ago they
-    /// arrived.
+    /// Allocations that arrived for checkouts which already had substitute units, and how long ago
+    /// they arrived.
     pub superseded: Vec<(AllocationId, Age)>,
 }
 
@@ -100,10 +113,11 @@ pub(crate) struct ModelCheckout {
     pub allocation: AllocationId,
     /// How long ago the checkout was granted or renewed.
     pub age: Age,
-    /// Whether the grantor has asked the ledger to move the checkout.
+    /// Whether the grantor has asked the ledger to hand the checkout over to another node.
     pub is_departing: bool,
 }
 
+/// A checkout that is moving to this grantor, because its engine has presented the receipt here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct ModelMove {
     pub engine: EngineIndex,
@@ -113,13 +127,18 @@ pub(crate) struct ModelMove {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum ModelMovePhase {
+    /// The grantor has not asked the ledger yet.
     Pending,
+    /// The reclaim is in flight.
     Requested,
-    /// The checkout runs at another node. Either that node hands it over, or free units cover it.
+    /// The checkout is live at another node. Either that node hands it over, or this grantor
+    /// substitutes free units of its own.
     HandingOver,
+    /// The ledger has moved the units to this node, and the grantor has yet to accept them.
     Arriving,
 }
 
+/// An engine's proof of its checkout. It names the lease and the allocation that granted it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ModelReceipt {
     pub checkout: CheckoutId,
@@ -136,17 +155,18 @@ pub(crate) enum ModelEngine {
     Requesting {
         age: Age,
     },
-    /// `age`: how long ago the engine sent the request that was answered. `asked`: how long ago it
-    /// sent the one in progress.
+    /// `age`: how long ago the engine sent the last request that was answered. `request_age`: how
+    /// long ago it sent the request in flight, if there is one.
     Licensed {
         receipt: ModelReceipt,
         age: Age,
         request_age: Option<Age>,
     },
+    /// The engine has checked in, or its checkout has expired.
     Done,
 }
 
-/// A message that was sent. It arrives at any later time, or never.
+/// A message in flight. It arrives at any later time, or never.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum ModelMessage {
     Heartbeat {
@@ -154,8 +174,8 @@ pub enum ModelMessage {
         epoch: Epoch,
         seq: u64,
     },
-    /// `gone` lists allocations that the node still relies on, although they were frozen while it
-    /// was isolated.
+    /// The response to a heartbeat. `lost_allocations` are those that the node still relies on,
+    /// although they were frozen while it was isolated.
     Acknowledged {
         node: ModelNodeIndex,
         epoch: Epoch,
@@ -169,12 +189,14 @@ pub enum ModelMessage {
         seq: u64,
         silent_ms: u64,
     },
+    /// `node` asks the ledger for the units of the checkout that `receipt` names.
     Reclaim {
         node: ModelNodeIndex,
         epoch: Epoch,
         operation: u64,
         receipt: ModelReceipt,
     },
+    /// `node` asks the ledger to move one of its running checkouts to the node `to`.
     HandOver {
         node: ModelNodeIndex,
         epoch: Epoch,
@@ -193,6 +215,8 @@ pub enum ModelMessage {
 }
 
 impl ModelGrantor {
+    /// The grantor of a lease that was just opened. It may not grant before a heartbeat is
+    /// acknowledged.
     pub(crate) fn open(epoch: Epoch) -> Self {
         Self {
             epoch,
@@ -209,24 +233,25 @@ impl ModelGrantor {
     }
 
     pub(crate) fn free_units(&self, pool: PoolIndex) -> u64 {
-        let Some((till, units)) = self.pool_balances[pool] else { return 0 };
-        let lent = self.checkouts.iter().filter(|entry| entry.allocation == till).count() as u64;
-        units.saturating_sub(lent)
+        let Some((allocation, units)) = self.pool_balances[pool] else { return 0 };
+        let in_use =
+            self.checkouts.iter().filter(|entry| entry.allocation == allocation).count() as u64;
+        units.saturating_sub(in_use)
     }
 
     pub(crate) fn checkout_mut(&mut self, checkout: CheckoutId) -> Option<&mut ModelCheckout> {
         self.checkouts.iter_mut().find(|entry| entry.checkout == checkout)
     }
 
-    /// Whether units of `allotment` are free as soon as their checkout has ended.
+    /// Whether units of `allocation` are free as soon as their checkout has ended.
     pub(crate) fn is_open(&self, allocation: AllocationId) -> bool {
-        self.pool_balances.iter().flatten().any(|(till, _)| *till == allocation)
+        self.pool_balances.iter().flatten().any(|(open, _)| *open == allocation)
     }
 
     /// Whether the grantor relies on having units of this allocation.
     pub(crate) fn has_units_of(&self, allocation: AllocationId) -> bool {
-        let mut tills = self.pool_balances.iter().flatten();
-        tills.any(|(till, units)| *till == allocation && *units > 0)
+        let mut balances = self.pool_balances.iter().flatten();
+        balances.any(|(open, units)| *open == allocation && *units > 0)
             || self.checkouts.iter().any(|entry| entry.allocation == allocation)
     }
 
@@ -268,22 +293,21 @@ impl ModelState {
         self.actors.grantors[node].as_mut().filter(|grantor| grantor.epoch == epoch)
     }
 
-    /// The parts of a replica that can make a difference later. Moments are given as ages.
+    /// The parts of a replica that can affect later steps. Times are given as ages, capped at the
+    /// longest wait that depends on them, so that states which differ only in time are equal.
     fn digest(&self, replica: &Replica) -> Vec<u64> {
         let ledger = &replica.ledger;
         let now = applied_at(self.tick);
         let mut digest = Vec::with_capacity(64);
         digest.extend(ledger.pools().values().map(|pool| pool.reserve.cast_unsigned()));
         for (node, lease) in ledger.leases() {
-            let noted = replica
-                .applied_times
-                .last_heartbeat(node, lease.epoch)
-                .map(|(_, at)| now.since(at));
-            let waited = noted.map_or(u64::MAX, |ms| ms.min(ledger.max_grant_window_ms(node)));
-            let seen = [node.0, lease.epoch.0, lease.seq, u64::from(lease.live), lease.operation];
-            digest.extend(seen);
+            let last_heartbeat = replica.applied_times.last_heartbeat(node, lease.epoch);
+            let silent_ms = last_heartbeat
+                .map_or(u64::MAX, |(_, at)| now.since(at).min(ledger.max_grant_window_ms(node)));
+            let is_live = u64::from(lease.live);
+            digest.extend([node.0, lease.epoch.0, lease.seq, is_live, lease.operation]);
             let is_isolated = u64::from(lease.is_isolated);
-            digest.extend([u64::from(lease.process.0[0]), is_isolated, waited]);
+            digest.extend([u64::from(lease.process.0[0]), is_isolated, silent_ms]);
         }
         for (id, allocation) in ledger.allocations() {
             let state = match allocation.state {
@@ -291,11 +315,13 @@ impl ModelState {
                 AllocationState::Frozen(FrozenLease::Ended) => 1,
                 AllocationState::Frozen(FrozenLease::MaybeLive) => 2,
             };
-            let bound =
-                allocation.bound.map_or([0, 0], |it| [checkout_low_byte(it.checkout), it.origin.0]);
-            let from = replica.applied_times.frozen_since(*id);
-            let waited = from.map_or(0, |at| now.since(at).min(TIMINGS.unfreeze_after_ms()));
-            let ahead = from.map_or(0, |at| at.since(now));
+            let bound = allocation
+                .bound
+                .map_or([0, 0], |bound| [checkout_low_byte(bound.checkout), bound.origin.0]);
+            let frozen_since = replica.applied_times.frozen_since(*id);
+            let frozen_ms =
+                frozen_since.map_or(0, |at| now.since(at).min(TIMINGS.unfreeze_after_ms()));
+            let starts_in_ms = frozen_since.map_or(0, |at| at.since(now));
             digest.extend([
                 id.0,
                 allocation.node.0,
@@ -304,9 +330,9 @@ impl ModelState {
                 allocation.autonomy_ms,
                 state,
             ]);
-            digest.extend([bound[0], bound[1], waited, ahead]);
+            digest.extend([bound[0], bound[1], frozen_ms, starts_in_ms]);
         }
-        // This number separates allocations from moves.
+        // This number separates allocations from forwarding records.
         digest.push(u64::MAX);
         for ((from, checkout), to) in ledger.forwarding_records() {
             digest.extend([from.0, checkout_low_byte(*checkout), to.0]);
@@ -316,18 +342,19 @@ impl ModelState {
 
     /// The digest of the third voter's replica, and those of the nodes that differ from it.
     fn digests(&self) -> (Vec<u64>, [Option<Vec<u64>>; NODES]) {
-        let truth = self.digest(&self.committed);
+        let committed = self.digest(&self.committed);
         let differing = [0, 1].map(|node: ModelNodeIndex| {
             let replica = self.replicas[node].as_ref()?;
             if Arc::ptr_eq(replica, &self.committed) {
                 return None;
             }
-            Some(self.digest(replica)).filter(|digest| *digest != truth)
+            Some(self.digest(replica)).filter(|digest| *digest != committed)
         });
-        (truth, differing)
+        (committed, differing)
     }
 }
 
+/// The last byte of a checkout's id, which is enough to tell the model's checkouts apart.
 fn checkout_low_byte(checkout: CheckoutId) -> u64 {
     u64::from(checkout.0[15])
 }

@@ -1,7 +1,13 @@
-//! Counts how often each transition occurred while the checker visited all states.
+//! Coverage counters for the model checker: how often each kind of transition was taken while it
+//! explored all states.
+//!
+//! The steps of the model count their transitions here, and `runner` reports them under their
+//! titles. A transition with a count of 0 fails the check, because the model proves nothing about
+//! it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+/// Defines the enum `Transition`, and `TITLES` with the title of each variant at the same index.
 macro_rules! transitions {
     ($($name:ident: $title:literal,)*) => {
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,45 +20,45 @@ macro_rules! transitions {
 }
 
 transitions! {
-    HeartbeatSent: "beat sent",
-    HeartbeatApplied: "beat applied",
-    HeartbeatAcknowledged: "beat acknowledged",
+    HeartbeatSent: "heartbeat sent",
+    HeartbeatApplied: "heartbeat applied",
+    HeartbeatAcknowledged: "heartbeat acknowledged",
     LeaseEnded: "lease ended",
-    Isolated: "lease ended but for what was promised for longer",
-    Reconnected: "node that was left alone is heard again",
+    Isolated: "lease ended, except for units with an autonomy",
+    Reconnected: "isolated node reconnected",
     LeaseEndedByNewLeader: "lease ended after the leader had changed",
-    FreezeRefused: "freeze refused, a beat came first",
-    Unfrozen: "allotments thawed",
-    Lapsed: "allotments lapsed",
+    FreezeRefused: "freeze refused, a heartbeat came first",
+    Unfrozen: "allocations unfrozen",
+    LeaseEndConfirmed: "end of a possibly live lease confirmed",
     Fenced: "node fenced",
-    LeaseOpened: "epoch opened anew",
+    LeaseOpened: "lease reopened in a new epoch",
     Drawn: "units drawn",
     Returned: "units returned",
-    Granted: "desk granted",
-    GrantedIsolated: "desk granted that nobody hears",
-    Renewed: "desk renewed",
+    Granted: "grantor granted",
+    GrantedIsolated: "grantor granted while it can't reach a leader",
+    Renewed: "grantor renewed",
     CheckedIn: "checked in",
-    Expired: "desk let expire",
-    GrantReceived: "engine heard of its grant",
-    RenewalReceived: "engine heard of its renewal",
-    ReceiptPresented: "receipt shown at another node",
+    Expired: "grantor expired a checkout",
+    GrantReceived: "engine received its grant",
+    RenewalReceived: "engine received its renewal",
+    ReceiptPresented: "receipt presented at another node",
     Reclaimed: "checkout reclaimed",
     ReclaimedAgain: "checkout reclaimed from the node that had reclaimed it",
-    LiveElsewhere: "reclaim while it lives",
+    LiveElsewhere: "reclaim of a checkout that is still live",
     ReclaimRefused: "reclaim refused",
     HandedOver: "checkout handed over",
     HandOverRefused: "hand-over refused",
-    MoveAccepted: "desk took in a moved checkout",
-    Substituted: "desk covered",
-    ForwardingRecordDropped: "moves forgotten",
-    Superseded: "covered checkout arrived after all",
+    MoveAccepted: "grantor accepted a moved checkout",
+    Substituted: "grantor substituted units",
+    ForwardingRecordDropped: "forwarding record dropped",
+    Superseded: "own units of a substituted checkout arrived",
     Crashed: "node killed",
     Restarted: "node restarted, predecessor known to be gone",
     RestartedUnproven: "node restarted, predecessor not known to be gone",
     Partitioned: "node cut off",
-    Healed: "node heard again",
+    Healed: "partition healed",
     LeaderChanged: "leader changed",
-    LeaderElected: "leader elected where none was",
+    LeaderElected: "leader elected while there was none",
 }
 
 /// The counts of all transitions. All threads of a check share them.

@@ -1,4 +1,6 @@
-//! Checks every state of the model, and that the checker refutes each mutation.
+//! Model checks the lease protocol within the quick bounds. No state may violate an invariant, and
+//! every kind of transition must occur. A second test removes each safety rule in turn, and expects
+//! a counterexample.
 
 use std::collections::BTreeMap;
 
@@ -6,21 +8,20 @@ use leasehold_model::{ModelBounds, ModelMutation, runner};
 
 #[test]
 fn no_state_within_the_bounds_breaks_a_rule_and_every_transition_occurs() {
-    let mut seen: BTreeMap<&str, u64> = BTreeMap::new();
+    let mut coverage: BTreeMap<&str, u64> = BTreeMap::new();
     for bounds in ModelBounds::QUICK {
-        let checked = runner::check(bounds, None);
-        let (states, depth) = (checked.unique_states, checked.depth);
-        println!("{}: {states} states, depth {depth}", bounds.name);
-        assert!(checked.violations.is_empty(), "{}: {:#?}", bounds.name, checked.violations);
-        for (what, times) in checked.transitions {
-            *seen.entry(what).or_default() += times;
+        let result = runner::check(bounds, None);
+        println!("{}: {} states, depth {}", bounds.name, result.unique_states, result.depth);
+        assert!(result.violations.is_empty(), "{}: {:#?}", bounds.name, result.violations);
+        for (title, count) in result.transitions {
+            *coverage.entry(title).or_default() += count;
         }
-        for (what, occurs) in checked.reached {
-            *seen.entry(what).or_default() += u64::from(occurs);
+        for (title, is_reached) in result.reached {
+            *coverage.entry(title).or_default() += u64::from(is_reached);
         }
     }
-    let missing = seen.iter().filter(|(_, times)| **times == 0);
-    let missing: Vec<&str> = missing.map(|(what, _)| *what).collect();
+    let missing = coverage.iter().filter(|(_, count)| **count == 0);
+    let missing: Vec<&str> = missing.map(|(title, _)| *title).collect();
     let none: [&str; 0] = [];
     assert_eq!(missing, none, "these never occurred, so the model proves nothing about them");
 }
@@ -28,8 +29,8 @@ fn no_state_within_the_bounds_breaks_a_rule_and_every_transition_occurs() {
 #[test]
 fn the_checker_refutes_each_model_without_a_rule() {
     for mutation in ModelMutation::ALL {
-        let checked = runner::refute(mutation);
-        println!("{mutation:?}: {}", runner::shortest_violation(&checked));
-        assert!(!checked.violations.is_empty(), "{mutation:?} was not refuted");
+        let result = runner::refute(mutation);
+        println!("{mutation:?}: {}", runner::shortest_violation(&result));
+        assert!(!result.violations.is_empty(), "{mutation:?} was not refuted");
     }
 }

@@ -1,5 +1,10 @@
-//! A whole cluster in one thread: grantors, an allocator and a ledger. It measures the CPU time that each
-//! of them takes.
+//! A test fixture for `scale` and `queues`: a whole cluster in one thread, on a manual clock, that
+//! measures the CPU time of each part.
+//!
+//! Each node has a *grantor*, which grants license units to engines. The leader's *allocator* gives
+//! units to the nodes, through commands to the *ledger*. All three are state machines without I/O:
+//! they return *effects*, which this fixture performs. A *ticket* matches a response to its
+//! request.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -22,7 +27,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 const TICK_MS: u64 = 50;
-/// How long a node waits for the answer of another node.
+/// How long a node waits for the response of another node.
 const PEER_TIMEOUT_MS: u64 = 700;
 /// How many renewals an engine sends in one request.
 pub(crate) const RENEWAL_BATCH_SIZE: usize = 512;
@@ -39,15 +44,18 @@ pub(crate) struct MeasuredCluster {
     /// Nodes that don't answer other nodes, as if their machine were off. A node that asks one of
     /// them waits until its deadline.
     pub(crate) unresponsive: BTreeSet<NodeId>,
-    /// Requests to such nodes to hand over a checkout: when the asking node gives up, that node,
-    /// and the checkout.
+    /// Hand-over requests to such nodes: when the requesting node gives up, that node, and the
+    /// checkout.
     pending_timeouts: VecDeque<(u64, NodeId, CheckoutId)>,
+    /// Requests between nodes that have no response yet, with the node that sent each.
     in_flight: BTreeMap<ResponseTicket, (NodeId, PeerRequestKey)>,
     last_ticket: ResponseTicket,
+    /// Responses to engines that no test has taken yet.
     pub(crate) answers: BTreeMap<ResponseTicket, GrantorResponse>,
     /// CPU time of each node's grantor, and of ledger and allocator together.
     pub(crate) grantor_cost: BTreeMap<NodeId, Duration>,
     pub(crate) ledger_cost: Duration,
+    /// The most actions that a grantor has sent to the ledger in one operation.
     pub(crate) max_operation_actions: usize,
     /// How often a node was asked to hand over a checkout, and the ledger to reclaim one.
     pub(crate) hand_overs: usize,
@@ -72,7 +80,7 @@ impl MeasuredCluster {
     /// Makes a cluster with the nodes 1 to `nodes`. It has `units` units of each feature.
     pub(crate) fn new(nodes: u64, features: usize, units: u64) -> Self {
         let key = SigningKey::from_bytes(&[3; 32]);
-        let founding = BootstrapConfig {
+        let config = BootstrapConfig {
             cluster: CLUSTER,
             timings: Timings::default(),
             receipt_key: [1; 32],
@@ -80,7 +88,7 @@ impl MeasuredCluster {
             level: SupportedLevels::THIS_BUILD.highest,
             contact_day_ms: leasehold_core::ledger::cloud::DAY_MS,
         };
-        let mut commands = vec![Command::Bootstrap(founding)];
+        let mut commands = vec![Command::Bootstrap(config)];
         commands.extend((1..=nodes).map(|node| Command::Admit {
             node: NodeId(node),
             site: "east".parse().unwrap(),
@@ -101,6 +109,7 @@ impl MeasuredCluster {
             unresponsive: BTreeSet::new(),
             pending_timeouts: VecDeque::new(),
             in_flight: BTreeMap::new(),
+            // Tests use small numbers for tickets of their own.
             last_ticket: 1 << 40,
             answers: BTreeMap::new(),
             grantor_cost: BTreeMap::new(),
@@ -127,6 +136,7 @@ impl MeasuredCluster {
         now(self.now_ms)
     }
 
+    /// Lets `ms` pass in ticks, and performs all effects after each tick.
     pub(crate) fn advance(&mut self, ms: u64) {
         let until = self.now_ms + ms;
         while self.now_ms < until {
@@ -154,9 +164,9 @@ impl MeasuredCluster {
         {
             self.pending_timeouts.pop_front();
             if self.grantors.contains_key(&node) {
-                let asked = PeerRequestKey::HandOver(checkout);
+                let key = PeerRequestKey::HandOver(checkout);
                 self.with_grantor(node, |grantor, now| {
-                    grantor.on_peer_response(now, asked, PeerResponse::NoResponse)
+                    grantor.on_peer_response(now, key, PeerResponse::NoResponse)
                 });
             }
         }
@@ -184,6 +194,7 @@ impl MeasuredCluster {
         self.run_until_idle();
     }
 
+    /// Runs `work` on a node's grantor, and adds its CPU time to that node's cost.
     pub(crate) fn with_grantor<R>(
         &mut self,
         node: NodeId,
@@ -191,18 +202,18 @@ impl MeasuredCluster {
     ) -> R {
         let now = self.now();
         let grantor = self.grantors.get_mut(&node).unwrap();
-        let began = thread_cpu_time();
+        let started_at = thread_cpu_time();
         let result = work(grantor, now);
         tick_if_due(grantor, now);
-        *self.grantor_cost.entry(node).or_default() += thread_cpu_time() - began;
+        *self.grantor_cost.entry(node).or_default() += thread_cpu_time() - started_at;
         result
     }
 
     fn with_allocator(&mut self, work: impl FnOnce(&mut Allocator, Now, &mut Replica)) {
         let now = self.now();
-        let began = thread_cpu_time();
+        let started_at = thread_cpu_time();
         work(&mut self.allocator, now, &mut self.replica);
-        self.ledger_cost += thread_cpu_time() - began;
+        self.ledger_cost += thread_cpu_time() - started_at;
     }
 
     /// Performs all effects, until no machine has another one.
@@ -236,43 +247,43 @@ impl MeasuredCluster {
                     self.answers.insert(ticket, answer);
                 }
             }
-            GrantorEffect::SendRequest(question) => self.send_peer_request(node, question),
+            GrantorEffect::SendRequest(request) => self.send_peer_request(node, request),
         }
     }
 
-    fn send_peer_request(&mut self, node: NodeId, question: PeerRequest) {
+    fn send_peer_request(&mut self, node: NodeId, request: PeerRequest) {
         self.last_ticket += 1;
-        let (ticket, asked) = (self.last_ticket, question.key());
-        self.in_flight.insert(ticket, (node, asked));
-        match question {
+        let ticket = self.last_ticket;
+        self.in_flight.insert(ticket, (node, request.key()));
+        match request {
             PeerRequest::OpenLease { after } => {
                 let process = ProcessId(u128::from(node.0).to_be_bytes());
                 let request =
                     OpenLeaseRequest { node, process, after, ended_processes: Vec::new() };
-                self.with_allocator(|it, now, replica| {
-                    it.handle_open(now, replica, request, ticket)
+                self.with_allocator(|allocator, now, replica| {
+                    allocator.handle_open(now, replica, request, ticket)
                 });
             }
-            PeerRequest::Heartbeat { epoch, seq, last_answered_seq: heard, since, report } => {
+            PeerRequest::Heartbeat { epoch, seq, last_answered_seq, since, report } => {
                 let applied = Some(self.replica.ledger.checkpoint());
                 let request = HeartbeatRequest {
                     node,
                     epoch,
                     seq,
-                    last_answered_seq: heard,
+                    last_answered_seq,
                     since,
                     applied,
                     report: *report,
                 };
-                self.with_allocator(|it, now, replica| {
-                    it.handle_heartbeat(now, replica, request, ticket)
+                self.with_allocator(|allocator, now, replica| {
+                    allocator.handle_heartbeat(now, replica, request, ticket)
                 });
             }
             PeerRequest::Operate(operation) => {
                 self.max_operation_actions =
                     self.max_operation_actions.max(operation.actions.len());
                 let is_reclaim =
-                    |it: &&AllocationAction| matches!(it, AllocationAction::Reclaim { .. });
+                    |action: &&AllocationAction| matches!(action, AllocationAction::Reclaim { .. });
                 self.reclaims += operation.actions.iter().filter(is_reclaim).count();
                 for action in &operation.actions {
                     if let AllocationAction::Return { allocation, units } = action {
@@ -280,8 +291,8 @@ impl MeasuredCluster {
                         self.returned_units.push((pool, units.get()));
                     }
                 }
-                self.with_allocator(|it, _, replica| {
-                    it.handle_operate(replica, node, operation, ticket);
+                self.with_allocator(|allocator, _, replica| {
+                    allocator.handle_operate(replica, node, operation, ticket);
                 });
             }
             PeerRequest::HandOver { from, checkout, receipt } => {
@@ -305,10 +316,10 @@ impl MeasuredCluster {
         }
     }
 
-    fn deliver_response(&mut self, ticket: ResponseTicket, reply: PeerResponse) {
-        let Some((node, asked)) = self.in_flight.remove(&ticket) else { return };
+    fn deliver_response(&mut self, ticket: ResponseTicket, response: PeerResponse) {
+        let Some((node, key)) = self.in_flight.remove(&ticket) else { return };
         if self.grantors.contains_key(&node) {
-            self.with_grantor(node, |grantor, now| grantor.on_peer_response(now, asked, reply));
+            self.with_grantor(node, |grantor, now| grantor.on_peer_response(now, key, response));
         }
     }
 
@@ -320,8 +331,9 @@ impl MeasuredCluster {
                     allocator.on_proposed(now, replica, token, Some(&outcomes));
                 });
                 for node in self.grantors.keys().copied().collect::<Vec<_>>() {
-                    let covered = self.grantors[&node].synced_version();
-                    let view = self.replica.ledger.view_since(node, covered);
+                    // After each commit, every grantor learns what has changed in its allocations.
+                    let synced_version = self.grantors[&node].synced_version();
+                    let view = self.replica.ledger.view_since(node, synced_version);
                     self.with_grantor(node, |grantor, now| grantor.on_view(now, &view));
                 }
             }
@@ -329,13 +341,13 @@ impl MeasuredCluster {
                 let returning = self.grantors.contains_key(&node).then(|| {
                     self.with_grantor(node, |grantor, now| grantor.handle_recall(now, &recalls))
                 });
-                let ids: Vec<_> = recalls.iter().map(|recall| recall.pool).collect();
-                self.with_allocator(|it, _, _| {
-                    it.on_recall_response(node, &ids, returning.as_deref())
+                let pools: Vec<_> = recalls.iter().map(|recall| recall.pool).collect();
+                self.with_allocator(|allocator, _, _| {
+                    allocator.on_recall_response(node, &pools, returning.as_deref())
                 });
             }
-            AllocatorEffect::Respond { ticket, response: reply } => {
-                self.deliver_response(ticket, reply)
+            AllocatorEffect::Respond { ticket, response } => {
+                self.deliver_response(ticket, response)
             }
         }
     }
@@ -391,8 +403,8 @@ impl MeasuredCluster {
         for batch in receipts.chunks(RENEWAL_BATCH_SIZE) {
             let first = self.last_ticket + 1;
             self.last_ticket += batch.len() as u64;
-            // One measurement for the batch: on some machines, reading the clock takes longer than a
-            // renewal.
+            // One measurement for the batch: on some machines, reading the clock takes longer than
+            // a renewal.
             self.with_grantor(NodeId(node), |grantor, now| {
                 for (ticket, receipt) in (first..).zip(batch) {
                     grantor.handle_renew(
@@ -415,20 +427,20 @@ impl MeasuredCluster {
         renewed
     }
 
-    /// Lets engines move their calls away from a dead node. Within a third of the lifetime, each
-    /// call is due for a renewal. Its engine asks these nodes in turn until one of them renews it.
-    /// Returns how many calls are not renewed after `ms`.
+    /// Lets engines move their calls away from a dead node. The calls are due for renewal evenly
+    /// over 10 s, a third of a checkout's lifetime. Each engine tries `nodes` round-robin until one
+    /// of them renews. Returns how many calls are not renewed after `ms`.
     pub(crate) fn move_calls(&mut self, nodes: &[u64], receipts: &[Vec<u8>], ms: u64) -> usize {
-        let began = self.now_ms;
-        let spread = |index: usize| began + (10_000 * index / receipts.len()) as u64;
+        let started_at = self.now_ms;
+        let first_renewal_at = |index: usize| started_at + (10_000 * index / receipts.len()) as u64;
         let mut calls: Vec<MovingCall> = (0..receipts.len())
             .map(|index| MovingCall {
                 index,
                 attempts: index,
-                stage: RenewalStage::SendAt(spread(index)),
+                stage: RenewalStage::SendAt(first_renewal_at(index)),
             })
             .collect();
-        while !calls.is_empty() && self.now_ms < began + ms {
+        while !calls.is_empty() && self.now_ms < started_at + ms {
             calls.retain_mut(|call| !self.poll_renewal(call, nodes.len()));
             for batch in calls.chunks_mut(RENEWAL_BATCH_SIZE) {
                 for call in batch {
@@ -436,7 +448,8 @@ impl MeasuredCluster {
                         && at <= self.now_ms
                     {
                         self.last_ticket += 1;
-                        let (ticket, receipt) = (self.last_ticket, &receipts[call.index]);
+                        let ticket = self.last_ticket;
+                        let receipt = &receipts[call.index];
                         let node = NodeId(nodes[call.attempts % nodes.len()]);
                         call.attempts += 1;
                         call.stage = RenewalStage::InFlight(ticket);
@@ -459,16 +472,17 @@ impl MeasuredCluster {
         calls.len()
     }
 
-    /// Reads the answer to a renewal, if there is one. After a denial, the engine asks the next
-    /// node at once. When all nodes have denied, it waits for as long as the last one asked.
+    /// Takes the response to a renewal, if there is one, and returns whether the call was renewed.
+    /// After a denial, the engine tries the next node at once. At the end of a round of nodes, it
+    /// waits for the `retry_after_ms` of the last denial.
     fn poll_renewal(&mut self, call: &mut MovingCall, nodes: usize) -> bool {
         let RenewalStage::InFlight(ticket) = call.stage else { return false };
         match self.answers.remove(&ticket) {
             Some(GrantorResponse::Renewed { .. }) => return true,
             Some(GrantorResponse::Denied(denial)) => {
-                assert!(denial.retry_after_ms > 0, "a node denied a running call for good");
-                let has_asked_all = call.attempts.is_multiple_of(nodes);
-                let pause_ms = if has_asked_all { denial.retry_after_ms } else { 0 };
+                assert!(denial.retry_after_ms > 0, "a node denied a running call permanently");
+                let has_tried_all_nodes = call.attempts.is_multiple_of(nodes);
+                let pause_ms = if has_tried_all_nodes { denial.retry_after_ms } else { 0 };
                 call.stage = RenewalStage::SendAt(self.now_ms + pause_ms);
             }
             Some(other) => panic!("{other:?}"),
@@ -481,7 +495,8 @@ impl MeasuredCluster {
     pub(crate) fn reset_measurements(&mut self) {
         self.grantor_cost.clear();
         self.ledger_cost = Duration::ZERO;
-        (self.hand_overs, self.reclaims) = (0, 0);
+        self.hand_overs = 0;
+        self.reclaims = 0;
     }
 
     pub(crate) fn cost(&self) -> Duration {
@@ -496,12 +511,13 @@ impl MeasuredCluster {
 /// A running call that needs a new node.
 struct MovingCall {
     index: usize,
+    /// Selects the next node. It starts at `index`, so that the calls spread over the nodes.
     attempts: usize,
     stage: RenewalStage,
 }
 
 enum RenewalStage {
-    /// Its engine asks a node at this time.
+    /// Its engine sends a renewal at this time.
     SendAt(u64),
     InFlight(ResponseTicket),
 }
@@ -516,10 +532,10 @@ pub(crate) fn feature_id(feature: usize) -> leasehold_core::id::FeatureId {
 }
 
 /// An entitlement with these features, in sets of at most 250.
-fn install_command(serial: u64, name_of_sets: &str, features: usize, units: u64) -> Command {
-    let all: Vec<usize> = (0..features).collect();
-    let sets = all.chunks(250).enumerate().map(|(number, features)| LicenseSet {
-        name: format!("{name_of_sets}-{number}").parse().unwrap(),
+fn install_command(serial: u64, set_prefix: &str, features: usize, units: u64) -> Command {
+    let all_features: Vec<usize> = (0..features).collect();
+    let sets = all_features.chunks(250).enumerate().map(|(number, features)| LicenseSet {
+        name: format!("{set_prefix}-{number}").parse().unwrap(),
         kind: SetKind::Production,
         home: None,
         covers: Vec::new(),
@@ -529,7 +545,7 @@ fn install_command(serial: u64, name_of_sets: &str, features: usize, units: u64)
         autonomy_s: None,
         features: features
             .iter()
-            .map(|it| FeatureLine { feature: feature_id(*it), units })
+            .map(|feature| FeatureLine { feature: feature_id(*feature), units })
             .collect(),
     });
     let entitlement = Entitlement {

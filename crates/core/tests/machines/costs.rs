@@ -1,7 +1,12 @@
-//! Measures the CPU time of the machines at several sizes. `make bench` runs these tests in a
-//! release build and records the results. A test fails if a cost is above its limit.
+//! Microbenchmarks: the CPU time of the state machines at several sizes. `make bench` runs the
+//! ignored tests in a release build, and copies their tables into `docs/performance.md`. A test
+//! fails if a cost is above its limit.
 //!
-//! Commits take no time here, and the reserve always has the units that a grantor asks for.
+//! A node's *grantor* grants license units to engines. It *draws* them from the reserve of the
+//! replicated *ledger*, through the leader's *allocator*. `CostWorld` has a ledger and grantors,
+//! and answers their requests itself, in place of an allocator. `MeasuredLeader` adds a real
+//! allocator. Commits take no time here, and the reserve always has the units that a grantor asks
+//! for.
 
 #![allow(clippy::print_stdout)] // Figures for people.
 
@@ -60,8 +65,8 @@ fn thread_cpu_time() -> Duration {
 }
 
 impl CostWorld {
-    /// Makes a cluster of `nodes` nodes with `units` units of each feature. Only the first `desks`
-    /// nodes have a grantor.
+    /// Makes a cluster of `nodes` nodes with `units` units of each feature. Only the first
+    /// `grantors` nodes have a grantor.
     fn new(nodes: u64, grantors: u64, features: usize, units: u64) -> Self {
         Self::with_entitlement(nodes, grantors, &floating_entitlement(features, units))
     }
@@ -71,7 +76,7 @@ impl CostWorld {
         let has_sites = entitlement.sets.iter().any(|set| set.home == Some(site(1)));
         let site_of = |node: u64| site(if has_sites { (node - 1) / 3 } else { 0 });
         let key = SigningKey::from_bytes(&[3; 32]);
-        let founding = BootstrapConfig {
+        let config = BootstrapConfig {
             cluster: CLUSTER,
             timings: Timings { checkout_ttl_ms: TTL_MS, ..Timings::default() },
             receipt_key: [1; 32],
@@ -79,14 +84,15 @@ impl CostWorld {
             level: SupportedLevels::THIS_BUILD.highest,
             contact_day_ms: leasehold_core::ledger::cloud::DAY_MS,
         };
-        let mut commands = vec![Command::Bootstrap(founding)];
+        let mut commands = vec![Command::Bootstrap(config)];
         commands.extend((1..=nodes).map(|node| Command::Admit {
             node: NodeId(node),
             site: site_of(node),
             name: format!("node-{node}").parse().unwrap(),
         }));
         commands.push(Command::install_entitlement(entitlement.sign(&key)));
-        let (now_ms, mut replica) = (1_000, Replica::default());
+        let now_ms = 1_000;
+        let mut replica = Replica::default();
         replica.apply(Moment(now_ms), &commands);
         let grantor = |node| {
             Grantor::new(GrantorConfig {
@@ -97,12 +103,16 @@ impl CostWorld {
         };
         let grantors = (1..=grantors).map(|node| (NodeId(node), grantor(node))).collect();
         let mut world = Self { now_ms, replica, grantors, answers: Vec::new(), last_ticket: 0 };
-        // The first lease of a site opens the sets of this site. The grantors learn that from another
-        // catalog.
+        // Two rounds: the first lease at a site opens the license sets of this site, and the
+        // grantors learn that from a second catalog.
         for _ in 0..2 {
             world.now_ms += 1_000;
-            let (now, catalog) = (now(world.now_ms), world.replica.ledger.catalog());
-            world.grantors.values_mut().for_each(|it| it.on_catalog(now, catalog.clone()));
+            let now = now(world.now_ms);
+            let catalog = world.replica.ledger.catalog();
+            world
+                .grantors
+                .values_mut()
+                .for_each(|grantor| grantor.on_catalog(now, catalog.clone()));
             world.run_until_idle();
         }
         world
@@ -152,20 +162,21 @@ impl CostWorld {
                 self.answers.push(answer);
                 Duration::ZERO
             }
-            GrantorEffect::SendRequest(question) => {
-                let asked = question.key();
-                let reply = self.respond(node, question);
-                self.time_grantor(node, |grantor, now| grantor.on_peer_response(now, asked, reply))
+            GrantorEffect::SendRequest(request) => {
+                let key = request.key();
+                let response = self.respond(node, request);
+                self.time_grantor(node, |grantor, now| grantor.on_peer_response(now, key, response))
             }
         }
     }
 
-    fn respond(&mut self, node: NodeId, question: PeerRequest) -> PeerResponse {
-        match question {
+    /// Answers a grantor's request as the leader would, but at once.
+    fn respond(&mut self, node: NodeId, request: PeerRequest) -> PeerResponse {
+        match request {
             PeerRequest::OpenLease { after } => {
-                let opening = OpenLeaseOutcome::Opened(self.open_lease(node, after));
+                let outcome = OpenLeaseOutcome::Opened(self.open_lease(node, after));
                 PeerResponse::OpenLease(OpenLeaseResponse {
-                    outcome: opening,
+                    outcome,
                     view: self.replica.ledger.view(node),
                 })
             }
@@ -183,34 +194,37 @@ impl CostWorld {
                 PeerResponse::Operated(self.operate(node, operation))
             }
             PeerRequest::HandOver { .. } | PeerRequest::ForwardCheckin { .. } => {
-                panic!("{question:?}")
+                panic!("{request:?}")
             }
         }
     }
 
-    fn operate(&mut self, node: NodeId, asked: LedgerOperation) -> OperationResponse {
-        let LedgerOperation { epoch, number, since, mut actions, requests: wants } = asked;
-        let own = actions.len();
+    /// Applies a grantor's operation, with a draw from the first pool of each allocation request.
+    fn operate(&mut self, node: NodeId, operation: LedgerOperation) -> OperationResponse {
+        let LedgerOperation { epoch, number, since, mut actions, requests } = operation;
+        let own_actions = actions.len();
         let ledger = &self.replica.ledger;
-        let draw = |want: &AllocationRequest| {
-            let pool = want.pools[0];
-            let units = (want.needed_units + want.headroom_units).min(ledger.reserve(pool).get());
+        let draw = |request: &AllocationRequest| {
+            let pool = request.pools[0];
+            let units =
+                (request.needed_units + request.headroom_units).min(ledger.reserve(pool).get());
             AllocationAction::Draw { pool, units: Units::new(units).unwrap() }
         };
-        actions.extend(wants.iter().map(draw));
+        actions.extend(requests.iter().map(draw));
         let outcome = self.apply(Command::Operate { node, epoch, operation: number, actions });
         let CommandOutcome::Operated(mut outcomes) = outcome else { panic!("{outcome:?}") };
-        outcomes.truncate(own);
-        let supplies = vec![AllocationResult::Fulfilled; wants.len()];
+        // The grantor expects outcomes only for the actions that it sent.
+        outcomes.truncate(own_actions);
+        let results = vec![AllocationResult::Fulfilled; requests.len()];
         let view = self.replica.ledger.view_since(node, since);
-        OperationResponse::Applied { outcomes, results: supplies, view }
+        OperationResponse::Applied { outcomes, results, view }
     }
 
     fn time_grantor(&mut self, node: NodeId, work: impl FnOnce(&mut Grantor, Now)) -> Duration {
         let grantor = self.grantors.get_mut(&node).unwrap();
-        let began = thread_cpu_time();
+        let started_at = thread_cpu_time();
         work(grantor, now(self.now_ms));
-        thread_cpu_time() - began
+        thread_cpu_time() - started_at
     }
 
     /// Checks out `count` times: one unit of each of these features. Returns the receipts, and the
@@ -221,7 +235,8 @@ impl CostWorld {
         count: usize,
         features: &[usize],
     ) -> (Vec<Vec<u8>>, Duration) {
-        let (mut receipts, mut cost) = (Vec::with_capacity(count), Duration::ZERO);
+        let mut receipts = Vec::with_capacity(count);
+        let mut cost = Duration::ZERO;
         while receipts.len() < count {
             let batch = RENEWAL_BATCH_SIZE.min(count - receipts.len());
             let items: Vec<CheckoutItem> =
@@ -267,8 +282,10 @@ impl CostWorld {
             });
             cost += self.run_until_idle();
         }
-        let renewed =
-            self.answers.drain(..).filter(|it| matches!(it, GrantorResponse::Renewed { .. }));
+        let renewed = self
+            .answers
+            .drain(..)
+            .filter(|answer| matches!(answer, GrantorResponse::Renewed { .. }));
         assert_eq!(renewed.count(), receipts.len());
         cost
     }
@@ -303,12 +320,14 @@ fn floating_entitlement(features: usize, units: u64) -> Entitlement {
     homed_entitlement(&[None], features, units)
 }
 
-/// An entitlement with `features` features for each home. A set with a home also has an autonomy.
+/// An entitlement with `features` features for each home site. A set with a home also has an
+/// autonomy: its site may keep granting it for 15 minutes while isolated.
 fn homed_entitlement(homes: &[Option<u64>], features: usize, units: u64) -> Entitlement {
-    let all: Vec<usize> = (0..features * homes.len()).collect();
-    let of_homes = homes.iter().zip(all.chunks(features));
-    let parts = of_homes.flat_map(|(home, all)| all.chunks(250).map(move |it| (*home, it)));
-    let sets = parts.enumerate().map(|(number, (home, features))| LicenseSet {
+    let all_features: Vec<usize> = (0..features * homes.len()).collect();
+    let features_by_home = homes.iter().zip(all_features.chunks(features));
+    let set_contents = features_by_home
+        .flat_map(|(home, features)| features.chunks(250).map(move |chunk| (*home, chunk)));
+    let sets = set_contents.enumerate().map(|(number, (home, features))| LicenseSet {
         name: format!("set-{number}").parse().unwrap(),
         kind: SetKind::Production,
         home: home.map(site),
@@ -319,7 +338,7 @@ fn homed_entitlement(homes: &[Option<u64>], features: usize, units: u64) -> Enti
         autonomy_s: home.map(|_| 900),
         features: features
             .iter()
-            .map(|it| FeatureLine { feature: feature_id(*it), units })
+            .map(|feature| FeatureLine { feature: feature_id(*feature), units })
             .collect(),
     });
     Entitlement {
@@ -345,7 +364,8 @@ impl MeasuredLeader<'_> {
     fn run_until_idle(&mut self) -> (Vec<usize>, usize) {
         let now = now(self.world.now_ms);
         let replica = &mut self.world.replica;
-        let (mut entries, mut recalls) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut recalls = 0;
         loop {
             let effects = self.allocator.take_effects();
             if effects.is_empty() {
@@ -368,7 +388,7 @@ impl MeasuredLeader<'_> {
     /// The CPU time of one node's heartbeat, if the heartbeats of all nodes share a log entry.
     fn heartbeat(&mut self, seq: u64) -> Duration {
         let usage = PoolUse { in_use: 1, free: 1 };
-        let pools = self.world.replica.ledger.pools().keys().map(|it| (*it, usage));
+        let pools = self.world.replica.ledger.pools().keys().map(|pool| (*pool, usage));
         let pools: BTreeMap<PoolId, PoolUse> = pools.collect();
         self.heartbeat_with(seq, |_| pools.clone())
     }
@@ -381,97 +401,118 @@ impl MeasuredLeader<'_> {
         self.world.now_ms += 1_000;
         let now = now(self.world.now_ms);
         let ledger = &self.world.replica.ledger;
-        let (applied, since) = (Some(ledger.checkpoint()), ledger.version());
+        let applied = Some(ledger.checkpoint());
+        let since = ledger.version();
         let heartbeat = |(node, lease): (NodeId, &leasehold_core::ledger::LeaseRecord)| {
             let report = GrantorReport { pools: pools(node).into(), ..GrantorReport::default() };
-            let (epoch, heard) = (lease.epoch, seq - 1);
-            HeartbeatRequest { node, epoch, seq, last_answered_seq: heard, since, applied, report }
+            HeartbeatRequest {
+                node,
+                epoch: lease.epoch,
+                seq,
+                last_answered_seq: seq - 1,
+                since,
+                applied,
+                report,
+            }
         };
         let heartbeats: Vec<HeartbeatRequest> = ledger.leases().map(heartbeat).collect();
         let count = u32::try_from(heartbeats.len()).unwrap();
-        let began = thread_cpu_time();
+        let started_at = thread_cpu_time();
         for heartbeat in heartbeats {
             self.allocator.handle_heartbeat(now, &self.world.replica, heartbeat, 0);
         }
         self.run_until_idle();
-        (thread_cpu_time() - began) / count
+        (thread_cpu_time() - started_at) / count
     }
 
     fn draw(&mut self, node: NodeId, pool: PoolId) -> Duration {
         let ledger = &self.world.replica.ledger;
         let lease = ledger.node(node).and_then(|node| node.lease.as_ref()).unwrap();
-        let wants = vec![AllocationRequest {
+        let requests = vec![AllocationRequest {
             pools: vec![pool],
             needed_units: 1,
             headroom_units: 0,
             waited_ms: 0,
         }];
-        let (epoch, number, since) = (lease.epoch, lease.operation + 1, ledger.version());
-        let operation =
-            LedgerOperation { epoch, number, since, actions: Vec::new(), requests: wants };
-        let began = thread_cpu_time();
+        let operation = LedgerOperation {
+            epoch: lease.epoch,
+            number: lease.operation + 1,
+            since: ledger.version(),
+            actions: Vec::new(),
+            requests,
+        };
+        let started_at = thread_cpu_time();
         self.allocator.handle_operate(&self.world.replica, node, operation, 0);
         self.run_until_idle();
-        thread_cpu_time() - began
+        thread_cpu_time() - started_at
     }
 
     fn tick(&mut self) -> Duration {
         self.world.now_ms += 100;
-        let began = thread_cpu_time();
+        let started_at = thread_cpu_time();
         self.allocator.on_tick(now(self.world.now_ms), &self.world.replica);
-        let took = thread_cpu_time() - began;
+        let elapsed = thread_cpu_time() - started_at;
         self.run_until_idle();
-        took
+        elapsed
     }
 }
 
 /// A table of `docs/performance.md`: a row for each cost, and a column for each size.
 struct CostTable {
+    /// The prefix of each printed line, by which `scripts/bench` finds the table.
     name: &'static str,
     header: String,
-    rows: Vec<(&'static str, Vec<f64>, Option<f64>)>,
+    rows: Vec<CostRow>,
+}
+
+struct CostRow {
+    label: &'static str,
+    /// One value for each size, from the smallest to the largest.
+    values: Vec<f64>,
+    limit: Option<f64>,
 }
 
 impl CostTable {
-    fn add(&mut self, what: &'static str, limit: Option<f64>, measured: f64) {
-        match self.rows.iter_mut().find(|(name, ..)| *name == what) {
-            Some((_, all, _)) => all.push(measured),
-            None => self.rows.push((what, vec![measured], limit)),
+    /// Appends a value to the row with this label. The first value creates the row.
+    fn add(&mut self, label: &'static str, limit: Option<f64>, value: f64) {
+        match self.rows.iter_mut().find(|row| row.label == label) {
+            Some(row) => row.values.push(value),
+            None => self.rows.push(CostRow { label, values: vec![value], limit }),
         }
     }
 
     /// Prints the table. Fails if a cost at the largest size is above its limit.
     fn print_and_check(self) {
-        let say = |line: String| println!("{}: {line}", self.name);
-        say(format!("{} | limit |", self.header));
-        say(format!("|---|{}---:|", "---:|".repeat(self.header.matches('|').count() - 1)));
-        let mut missed = Vec::new();
-        for (what, measured, limit) in &self.rows {
-            let cells: String = measured.iter().map(|it| format!(" {it:.2} |")).collect();
-            let most = limit.map_or(String::new(), |limit| limit.to_string());
-            say(format!("| {what} |{cells} {most} |"));
-            if measured.last() > limit.as_ref() && limit.is_some() {
-                missed.push(*what);
+        let print = |line: String| println!("{}: {line}", self.name);
+        print(format!("{} | limit |", self.header));
+        print(format!("|---|{}---:|", "---:|".repeat(self.header.matches('|').count() - 1)));
+        let mut over_limit = Vec::new();
+        for CostRow { label, values, limit } in &self.rows {
+            let cells: String = values.iter().map(|value| format!(" {value:.2} |")).collect();
+            let limit_cell = limit.map_or(String::new(), |limit| limit.to_string());
+            print(format!("| {label} |{cells} {limit_cell} |"));
+            if limit.is_some() && values.last() > limit.as_ref() {
+                over_limit.push(*label);
             }
         }
-        assert!(missed.is_empty(), "above their limits: {missed:?}");
+        assert!(over_limit.is_empty(), "above their limits: {over_limit:?}");
     }
 }
 
 /// The median of several measurements, because other programs use the same core and its caches.
 fn median_us(tries: usize, mut measure: impl FnMut() -> Duration) -> f64 {
-    let mut all: Vec<Duration> = (0..tries).map(|_| measure()).collect();
-    all.sort_unstable();
-    as_micros(all[tries / 2])
+    let mut samples: Vec<Duration> = (0..tries).map(|_| measure()).collect();
+    samples.sort_unstable();
+    as_micros(samples[tries / 2])
 }
 
 /// The size of a value in the log and in snapshots.
-fn kilobytes(written: &impl serde::Serialize) -> f64 {
-    rmp_serde::to_vec_named(written).unwrap().len() as f64 / 1_000.0
+fn kilobytes(value: &impl serde::Serialize) -> f64 {
+    rmp_serde::to_vec_named(value).unwrap().len() as f64 / 1_000.0
 }
 
-fn as_micros(took: Duration) -> f64 {
-    took.as_secs_f64() * 1e6
+fn as_micros(elapsed: Duration) -> f64 {
+    elapsed.as_secs_f64() * 1e6
 }
 
 const FIRST_NODE: NodeId = NodeId(1);
@@ -482,8 +523,9 @@ impl CostWorld {
     /// hold units of each pool. The backup set stays active until these units are back.
     fn keep_backup_set_active(&mut self, features: usize, units: u64) {
         let mut entitlement = floating_entitlement(features, units);
-        let (home, lost) = ("north", NodeId(100_000));
-        let homed: Vec<_> = entitlement.sets.iter().map(|set| set.name.clone()).collect();
+        let home = "north";
+        let home_node = NodeId(100_000);
+        let production_sets: Vec<_> = entitlement.sets.iter().map(|set| set.name.clone()).collect();
         let spare = LicenseSet {
             name: "spare".parse().unwrap(),
             kind: SetKind::Backup,
@@ -496,9 +538,9 @@ impl CostWorld {
         self.apply(Command::install_entitlement(
             entitlement.sign(&SigningKey::from_bytes(&[3; 32])),
         ));
-        let node = "lost".parse().unwrap();
-        self.apply(Command::Admit { node: lost, site: home.parse().unwrap(), name: node });
-        for set in homed {
+        let name = "lost".parse().unwrap();
+        self.apply(Command::Admit { node: home_node, site: home.parse().unwrap(), name });
+        for set in production_sets {
             let home = Some(HomeSetting::At(home.parse().unwrap()));
             let placement = Placement { home, ..Placement::default() };
             assert_eq!(
@@ -506,13 +548,15 @@ impl CostWorld {
                 CommandOutcome::Done
             );
         }
-        let epoch = self.open_lease(lost, Epoch::default());
+        // The only node of the home site loses its lease, which activates the backup set.
+        let epoch = self.open_lease(home_node, Epoch::default());
         assert_eq!(
-            self.apply(Command::Freeze { node: lost, epoch, seq: 0, silent_ms: 0 }),
+            self.apply(Command::Freeze { node: home_node, epoch, seq: 0, silent_ms: 0 }),
             CommandOutcome::Done
         );
         self.advance_ledger_clock(60_000);
-        self.open_lease(lost, epoch);
+        // The node returns, and stays healthy for a checkout's lifetime. That ends the outage.
+        self.open_lease(home_node, epoch);
         (0..=TTL_MS / 60_000).for_each(|_| self.advance_ledger_clock(60_000));
         let spare = self.replica.ledger.sets().get(&"spare".parse().unwrap()).unwrap();
         assert_eq!(spare.state, SetState::Active);
@@ -526,9 +570,9 @@ impl CostWorld {
 
     fn heartbeat(&mut self, node: NodeId, epoch: Epoch, seq: u64) -> Duration {
         let heartbeats = vec![Heartbeat { node, epoch, seq, view_version: 0, applied: None }];
-        let began = thread_cpu_time();
+        let started_at = thread_cpu_time();
         self.apply(Command::Heartbeat { heartbeats, wall_ms: 0, elapsed_ms: 0 });
-        thread_cpu_time() - began
+        thread_cpu_time() - started_at
     }
 
     fn advance_ledger_clock(&mut self, elapsed_ms: u64) {
@@ -536,27 +580,29 @@ impl CostWorld {
     }
 }
 
-/// Regression: with 10,000 waiting requests of different needs, the grantor took 7 ms to reject an
-/// invalid receipt, and 1.4 ms for the checkout of another engine. A flood of such requests ended
-/// running calls.
+/// Regression: with 10,000 waiting requests for different numbers of units, the grantor took 7 ms
+/// to reject an invalid receipt, and 1.4 ms for the checkout of another engine. A flood of such
+/// requests ended running calls.
 #[test]
-fn thousands_of_different_needs_take_little_time_of_the_grantor() {
-    let (node, units) = (NodeId(1), 20_000);
+fn thousands_of_different_queue_keys_do_not_slow_the_grantor() {
+    let node = NodeId(1);
+    let units = 20_000;
     let mut world = CostWorld::new(1, 1, 2, units);
-    let mut asked = |client, units| {
+    let mut item_for = |client, units| {
         let lines = vec![FeatureUnits { feature: feature_id(0), units }];
         CheckoutItem { client: ClientId(client), lines, ..world.checkout_item(&[0]) }
     };
-    let all = asked(1, units);
-    let more: Vec<_> = (1..=5_000).flat_map(|units| [asked(2, units), asked(3, units)]).collect();
-    let others: Vec<_> = (0..2_000).map(|_| world.checkout_item(&[1])).collect();
-    world.time_grantor(node, |grantor, now| grantor.handle_checkout(now, all, 0));
+    let all_units = item_for(1, units);
+    let waiting: Vec<_> =
+        (1..=5_000).flat_map(|units| [item_for(2, units), item_for(3, units)]).collect();
+    let other_feature: Vec<_> = (0..2_000).map(|_| world.checkout_item(&[1])).collect();
+    world.time_grantor(node, |grantor, now| grantor.handle_checkout(now, all_units, 0));
     world.run_until_idle();
     let mut cost = world.time_grantor(node, |grantor, now| {
-        more.into_iter().for_each(|item| grantor.handle_checkout(now, item, 0));
+        waiting.into_iter().for_each(|item| grantor.handle_checkout(now, item, 0));
     });
     cost += world.time_grantor(node, |grantor, now| {
-        for item in others {
+        for item in other_feature {
             grantor.handle_checkin(now, ClientId::ANYONE, b"", &EngineUsage::default(), 0);
             grantor.handle_checkout(now, item, 0);
         }
@@ -569,70 +615,77 @@ fn thousands_of_different_needs_take_little_time_of_the_grantor() {
 #[test]
 #[ignore = "measures a release build: make bench"]
 fn cost_of_heartbeats_with_and_without_an_active_backup_set() {
-    let head = "| µs of CPU | 3 nodes, 10 pools | 10, 100 | 100, 1,000".to_owned();
-    let mut table = CostTable { name: "by sites", header: head, rows: Vec::new() };
+    let header = "| µs of CPU | 3 nodes, 10 pools | 10, 100 | 100, 1,000".to_owned();
+    let mut table = CostTable { name: "by sites", header, rows: Vec::new() };
     for (nodes, pools) in [(3, 10), (10, 100), (100, 1_000)] {
         let mut world = CostWorld::new(nodes, 0, pools, 10_000);
         world.draw_from_all_pools(1..=nodes);
         let heartbeats = |world: &mut CostWorld| {
-            let began = thread_cpu_time();
+            let started_at = thread_cpu_time();
             (0..20).for_each(|_| world.advance_ledger_clock(50));
-            (thread_cpu_time() - began) / 20
+            (thread_cpu_time() - started_at) / 20
         };
         table.add(
-            "entry of beats, nothing out",
+            "entry of heartbeats, no outage",
             Some(20.0),
             median_us(21, || heartbeats(&mut world)),
         );
         world.keep_backup_set_active(pools, 10_000);
-        let what = "entry of beats, a backup set lends";
-        table.add(what, Some(20.0), median_us(21, || heartbeats(&mut world)));
+        let label = "entry of heartbeats, a backup set is active";
+        table.add(label, Some(20.0), median_us(21, || heartbeats(&mut world)));
     }
     table.print_and_check();
 }
 
-/// The first node may keep half of its units for as long as a lease lasts, and the other half for
-/// longer, because their sets have an autonomy.
+/// Half of the first node's pools have an autonomy, so it keeps their units when it is isolated.
+/// The units of the other half freeze, and their checkouts need other units when the node is back.
 #[test]
 #[ignore = "measures a release build: make bench"]
 fn cost_of_a_node_that_becomes_isolated_and_returns() {
-    let head = "| µs of CPU, pools of either promise | 5 | 50 | 500".to_owned();
-    let mut table = CostTable { name: "by promises", header: head, rows: Vec::new() };
+    let header = "| µs of CPU, pools with and without an autonomy, each | 5 | 50 | 500".to_owned();
+    let mut table = CostTable { name: "by autonomy", header, rows: Vec::new() };
     for pools in [5, 50, 500] {
         let mut world =
             CostWorld::with_entitlement(3, 1, &homed_entitlement(&[Some(0), None], pools, 1_000));
-        let mut lend = |features: std::ops::Range<usize>| -> Vec<Vec<u8>> {
+        let mut check_out_each = |features: std::ops::Range<usize>| -> Vec<Vec<u8>> {
             features.flat_map(|feature| world.check_out(FIRST_NODE, 10, &[feature]).0).collect()
         };
-        let (own, others) = (lend(0..pools), lend(pools..2 * pools));
-        let renewal = median_us(21, || world.renew(FIRST_NODE, &others)) / others.len() as f64;
+        let home_receipts = check_out_each(0..pools);
+        let floating_receipts = check_out_each(pools..2 * pools);
+        let renewal = median_us(21, || world.renew(FIRST_NODE, &floating_receipts))
+            / floating_receipts.len() as f64;
         let (epoch, mut seq) = world.lease_of(FIRST_NODE);
-        table.add("entry of a beat", Some(20.0), {
+        table.add("entry of a heartbeat", Some(20.0), {
             median_us(201, || {
                 seq += 1;
                 world.heartbeat(FIRST_NODE, epoch, seq)
             })
         });
         let silent_ms = Timings::default().lease_ms;
-        let began = thread_cpu_time();
+        let started_at = thread_cpu_time();
         world.apply(Command::Freeze { node: FIRST_NODE, epoch, seq, silent_ms });
-        table.add("entry that leaves the node alone", None, as_micros(thread_cpu_time() - began));
-        let heard = world.heartbeat(FIRST_NODE, epoch, seq + 1);
-        table.add("entry when the node is back", None, as_micros(heard));
+        table.add(
+            "entry that marks the node as isolated",
+            None,
+            as_micros(thread_cpu_time() - started_at),
+        );
+        let reconnection = world.heartbeat(FIRST_NODE, epoch, seq + 1);
+        table.add("entry when the node is back", None, as_micros(reconnection));
         world.now_ms += Timings::default().heartbeat_ms;
         world.time_grantor(FIRST_NODE, Grantor::on_tick);
         world.run_until_idle();
-        let mended = as_micros(world.renew(FIRST_NODE, &others)) / others.len() as f64;
-        world.renew(FIRST_NODE, &own);
-        table.add("renewal, at the desk", None, renewal);
-        table.add("renewal that mends what was frozen", None, mended);
+        let renewal_after_freeze =
+            as_micros(world.renew(FIRST_NODE, &floating_receipts)) / floating_receipts.len() as f64;
+        world.renew(FIRST_NODE, &home_receipts);
+        table.add("renewal, at the grantor", None, renewal);
+        table.add("renewal that replaces frozen units", None, renewal_after_freeze);
     }
     table.print_and_check();
 }
 
-/// Makes ten sites of three nodes. The reserve has the units of each site's pools, and the allocator
-/// has to spread them evenly over the nodes at home. Returns the number of commands in each log
-/// entry, and the CPU time of the allocator's longest tick.
+/// Makes ten sites of three nodes. The reserve has the units of each site's pools, and the
+/// allocator has to spread them evenly over the nodes at home. Returns the number of commands in
+/// each log entry, and the CPU time of the allocator's longest tick.
 fn preallocate_at_home_sites(pools: usize) -> (Vec<usize>, Duration) {
     let homes: Vec<Option<u64>> = (0..10).map(Some).collect();
     let mut world = CostWorld::with_entitlement(30, 0, &homed_entitlement(&homes, pools, 300));
@@ -641,30 +694,36 @@ fn preallocate_at_home_sites(pools: usize) -> (Vec<usize>, Duration) {
     }
     let allocator = Allocator::new(now(world.now_ms));
     let mut leader = MeasuredLeader { allocator, world: &mut world };
-    let (mut seq, mut entries, mut longest, mut quiet) = (0, Vec::new(), Duration::ZERO, 0);
-    while quiet < 5 {
+    let mut seq = 0;
+    let mut entries = Vec::new();
+    let mut longest = Duration::ZERO;
+    let mut idle_rounds = 0;
+    while idle_rounds < 5 {
         seq += 1;
         let ledger = leader.world.replica.ledger.clone();
         leader.heartbeat_with(seq, |node| {
-            let held = ledger.view(node).allocations;
+            let allocations = ledger.view(node).allocations;
             let free = |units| PoolUse { in_use: 0, free: units };
-            held.iter().map(|it| (it.pool, free(it.units.get()))).collect()
+            allocations
+                .iter()
+                .map(|allocation| (allocation.pool, free(allocation.units.get())))
+                .collect()
         });
         leader.world.now_ms += 1_000;
-        let began = thread_cpu_time();
+        let started_at = thread_cpu_time();
         leader.allocator.on_tick(now(leader.world.now_ms), &leader.world.replica);
-        longest = longest.max(thread_cpu_time() - began);
+        longest = longest.max(thread_cpu_time() - started_at);
         let (proposed, recalls) = leader.run_until_idle();
-        assert_eq!(recalls, 0, "the steward moves units that are spread evenly");
-        quiet = if proposed.is_empty() { quiet + 1 } else { 0 };
+        assert_eq!(recalls, 0, "the allocator moves units that are spread evenly");
+        idle_rounds = if proposed.is_empty() { idle_rounds + 1 } else { 0 };
         entries.extend(proposed);
     }
     let ledger = &leader.world.replica.ledger;
-    let held: Vec<u64> = (1..=30)
+    let allocated_units: Vec<u64> = (1..=30)
         .flat_map(|node| ledger.view(NodeId(node)).allocations)
-        .map(|held| held.units.get())
+        .map(|allocation| allocation.units.get())
         .collect();
-    assert_eq!(held, vec![100; 30 * pools], "units for each node and pool");
+    assert_eq!(allocated_units, vec![100; 30 * pools], "units for each node and pool");
     (entries, longest)
 }
 
@@ -677,12 +736,12 @@ fn the_units_of_a_thousand_pools_move_home_in_a_few_small_log_entries() {
 #[test]
 #[ignore = "measures a release build: make bench"]
 fn cost_of_moving_all_units_to_their_home_sites() {
-    let head = "| ten sites of three nodes, pools of each site | 10 | 100".to_owned();
-    let mut table = CostTable { name: "by homes", header: head, rows: Vec::new() };
+    let header = "| ten sites of three nodes, pools of each site | 10 | 100".to_owned();
+    let mut table = CostTable { name: "by homes", header, rows: Vec::new() };
     for pools in [10, 100] {
         let (entries, longest) = preallocate_at_home_sites(pools);
-        table.add("entries until all lies at home", Some(10.0), entries.len() as f64);
-        table.add("commands in these", None, entries.iter().sum::<usize>() as f64);
+        table.add("entries until all units are at home", Some(10.0), entries.len() as f64);
+        table.add("commands in these entries", None, entries.iter().sum::<usize>() as f64);
         table.add("ms of CPU of the leader's longest tick", Some(20.0), as_micros(longest) / 1e3);
     }
     table.print_and_check();
@@ -691,8 +750,8 @@ fn cost_of_moving_all_units_to_their_home_sites() {
 #[test]
 #[ignore = "measures a release build: make bench"]
 fn cost_of_each_step_by_number_of_nodes_and_pools() {
-    let head = "| µs of CPU | 3 nodes, 10 pools | 10, 100 | 100, 1,000".to_owned();
-    let mut table = CostTable { name: "by size", header: head, rows: Vec::new() };
+    let header = "| µs of CPU | 3 nodes, 10 pools | 10, 100 | 100, 1,000".to_owned();
+    let mut table = CostTable { name: "by size", header, rows: Vec::new() };
     for (nodes, pools) in [(3, 10), (10, 100), (100, 1_000)] {
         let mut world = CostWorld::new(nodes, 1, pools, 10_000);
         world.draw_from_all_pools(2..=nodes);
@@ -702,56 +761,56 @@ fn cost_of_each_step_by_number_of_nodes_and_pools() {
         }
         let renewals = receipts.len() as f64;
         table.add(
-            "renewal, at the desk",
+            "renewal, at the grantor",
             Some(2.0),
             median_us(21, || world.renew(FIRST_NODE, &receipts)) / renewals,
         );
         table.add(
-            "checkout, at the desk",
+            "checkout, at the grantor",
             None,
             median_us(21, || world.check_out(FIRST_NODE, 64, &[0]).1) / 64.0,
         );
-        let all: Vec<PoolId> = world.replica.ledger.pools().keys().copied().collect();
+        let pool_ids: Vec<PoolId> = world.replica.ledger.pools().keys().copied().collect();
         let allocator = Allocator::new(now(world.now_ms));
         let mut leader = MeasuredLeader { allocator, world: &mut world };
         let mut seq = 1_000;
-        table.add("beat, at the leader", Some(20.0), {
+        table.add("heartbeat, at the leader", Some(20.0), {
             median_us(21, || {
                 seq += 1;
                 leader.heartbeat(seq)
             })
         });
-        let mut pool = all.iter().cycle();
+        let mut next_pool = pool_ids.iter().cycle();
         table.add(
             "draw, at the leader",
             Some(20.0),
-            median_us(201, || leader.draw(SECOND_NODE, *pool.next().unwrap())),
+            median_us(201, || leader.draw(SECOND_NODE, *next_pool.next().unwrap())),
         );
         table.add("tick of the leader", None, median_us(201, || leader.tick()));
         table.add("view of an entry, at each node", Some(20.0), {
             median_us(201, || {
-                leader.draw(SECOND_NODE, *pool.next().unwrap());
-                let began = thread_cpu_time();
-                let covered = leader.world.grantors[&FIRST_NODE].synced_version();
-                let view = leader.world.replica.ledger.view_since(FIRST_NODE, covered);
+                leader.draw(SECOND_NODE, *next_pool.next().unwrap());
+                let started_at = thread_cpu_time();
+                let synced_version = leader.world.grantors[&FIRST_NODE].synced_version();
+                let view = leader.world.replica.ledger.view_since(FIRST_NODE, synced_version);
                 leader.world.time_grantor(FIRST_NODE, |grantor, now| grantor.on_view(now, &view));
-                let took = thread_cpu_time() - began;
+                let elapsed = thread_cpu_time() - started_at;
                 leader.world.run_until_idle();
-                took
+                elapsed
             })
         });
         table.add(
-            "tick of a desk",
+            "tick of a grantor",
             None,
             median_us(201, || world.time_grantor(FIRST_NODE, Grantor::on_tick)),
         );
         table.add("snapshot: copied while nothing is applied", None, {
             median_us(11, || {
-                let began = thread_cpu_time();
+                let started_at = thread_cpu_time();
                 let copy = world.replica.ledger.clone();
-                let took = thread_cpu_time() - began;
+                let elapsed = thread_cpu_time() - started_at;
                 drop(copy);
-                took
+                elapsed
             })
         });
     }
@@ -761,40 +820,40 @@ fn cost_of_each_step_by_number_of_nodes_and_pools() {
 #[test]
 #[ignore = "measures a release build: make bench"]
 fn cost_of_requests_by_number_of_outstanding_checkouts() {
-    let head = "| µs of the desk's CPU | 100 outstanding | 10,000 | 1,000,000".to_owned();
-    let mut table = CostTable { name: "by checkouts", header: head, rows: Vec::new() };
+    let header = "| µs of the grantor's CPU | 100 outstanding | 10,000 | 1,000,000".to_owned();
+    let mut table = CostTable { name: "by checkouts", header, rows: Vec::new() };
     for outstanding in [100, 10_000, 1_000_000] {
         let mut world = CostWorld::new(1, 1, 1, 2_000_000);
         let (receipts, _) = world.check_out(FIRST_NODE, outstanding, &[0]);
-        let some: Vec<Vec<u8>> =
+        let sample: Vec<Vec<u8>> =
             receipts.iter().step_by(outstanding.div_ceil(5_000)).cloned().collect();
-        let renewals = some.len() as f64;
+        let renewals = sample.len() as f64;
         table.add(
             "renewal",
             Some(2.0),
-            median_us(21, || world.renew(FIRST_NODE, &some)) / renewals,
+            median_us(21, || world.renew(FIRST_NODE, &sample)) / renewals,
         );
-        let mut lent = Vec::new();
+        let mut granted_batches = Vec::new();
         table.add("checkout", None, {
             median_us(21, || {
-                let (receipts, took) = world.check_out(FIRST_NODE, 512, &[0]);
-                lent.push(receipts);
-                took
+                let (receipts, elapsed) = world.check_out(FIRST_NODE, 512, &[0]);
+                granted_batches.push(receipts);
+                elapsed
             }) / 512.0
         });
-        let mut lent = lent.into_iter();
+        let mut granted_batches = granted_batches.into_iter();
         table.add("check-in", None, {
             median_us(21, || {
-                let receipts = lent.next().unwrap();
-                let took = world.time_grantor(FIRST_NODE, |grantor, now| {
+                let receipts = granted_batches.next().unwrap();
+                let elapsed = world.time_grantor(FIRST_NODE, |grantor, now| {
                     let usage = EngineUsage::default();
-                    receipts.iter().for_each(|it| {
-                        grantor.handle_checkin(now, ClientId::ANYONE, it, &usage, 0)
+                    receipts.iter().for_each(|receipt| {
+                        grantor.handle_checkin(now, ClientId::ANYONE, receipt, &usage, 0)
                     });
                 });
-                let took = took + world.run_until_idle();
+                let elapsed = elapsed + world.run_until_idle();
                 world.answers.clear();
-                took
+                elapsed
             }) / 512.0
         });
         table.add(
@@ -806,15 +865,16 @@ fn cost_of_requests_by_number_of_outstanding_checkouts() {
     table.print_and_check();
 }
 
-/// While the grantor takes a step, no engine gets an answer. A step of engines has 64 items.
+/// Measures the worst-case pause: while the grantor takes a step, no engine gets a response. A step
+/// that serves engines has 64 items.
 #[test]
 #[ignore = "measures a release build: make bench"]
 fn longest_steps_of_the_grantor() {
-    let head =
-        "| ms of CPU of the desk's longest step | 1,000,000 known requests | 2,000,000".to_owned();
-    let mut table = CostTable { name: "by steps", header: head, rows: Vec::new() };
-    for known in [1_000_000, 2_000_000] {
-        let runs: Vec<_> = (0..5).map(|_| longest_steps(known)).collect();
+    let header = "| ms of CPU of the grantor's longest step | 1,000,000 known requests | 2,000,000"
+        .to_owned();
+    let mut table = CostTable { name: "by steps", header, rows: Vec::new() };
+    for checkouts in [1_000_000, 2_000_000] {
+        let runs: Vec<_> = (0..5).map(|_| longest_steps(checkouts)).collect();
         for (row, (name, _)) in runs[0].iter().enumerate() {
             let mut runs = runs.iter();
             table.add(name, Some(10.0), median_us(5, || runs.next().unwrap()[row].1) / 1_000.0);
@@ -823,36 +883,38 @@ fn longest_steps_of_the_grantor() {
     table.print_and_check();
 }
 
-/// Takes a grantor through all its steps with so many checkouts. Returns the longest one of each kind.
-fn longest_steps(known: usize) -> Vec<(&'static str, Duration)> {
-    let (mut world, usage) = (CostWorld::new(1, 1, 1, 4_000_000), EngineUsage::default());
+/// Takes a grantor with this many checkouts through all its steps. Returns the longest step of each
+/// kind.
+fn longest_steps(checkouts: usize) -> Vec<(&'static str, Duration)> {
+    let mut world = CostWorld::new(1, 1, 1, 4_000_000);
+    let usage = EngineUsage::default();
     let mut receipts = Vec::new();
-    let growing = max_duration(known / 64, |_| {
-        let (lent, took) = world.check_out(FIRST_NODE, 64, &[0]);
-        receipts.extend(lent);
-        took
+    let growing = max_duration(checkouts / 64, |_| {
+        let (granted, elapsed) = world.check_out(FIRST_NODE, 64, &[0]);
+        receipts.extend(granted);
+        elapsed
     });
-    let some = |turn: usize| &receipts[turn * 640..][..64];
+    let batch = |round: usize| &receipts[round * 640..][..64];
     let mut steps = vec![("checkouts, while the tables grow", growing)];
-    steps.push(("renewals", max_duration(1_000, |turn| world.renew(FIRST_NODE, some(turn)))));
+    steps.push(("renewals", max_duration(1_000, |round| world.renew(FIRST_NODE, batch(round)))));
     steps.push((
         "check-ins",
-        max_duration(1_000, |turn| {
+        max_duration(1_000, |round| {
             world.time_grantor(FIRST_NODE, |grantor, now| {
-                some(turn)
-                    .iter()
-                    .for_each(|it| grantor.handle_checkin(now, ClientId::ANYONE, it, &usage, 0));
+                batch(round).iter().for_each(|receipt| {
+                    grantor.handle_checkin(now, ClientId::ANYONE, receipt, &usage, 0)
+                });
             }) + world.run_until_idle()
         }),
     ));
-    let mut from = Some(0);
-    let reading = std::iter::from_fn(|| {
-        let position = from?;
+    let mut next_position = Some(0);
+    let page_reads = std::iter::from_fn(|| {
+        let position = next_position?;
         Some(world.time_grantor(FIRST_NODE, |grantor, _| {
-            from = grantor.read_checkout_page(position).next
+            next_position = grantor.read_checkout_page(position).next
         }))
     });
-    steps.push(("a part of `leasehold who`", reading.max().unwrap()));
+    steps.push(("a page of `leasehold who`", page_reads.max().unwrap()));
     let catalog = world.replica.ledger.catalog();
     let view = world.replica.ledger.view(FIRST_NODE);
     steps.push((
@@ -895,8 +957,8 @@ fn max_duration(times: usize, step: impl FnMut(usize) -> Duration) -> Duration {
 #[test]
 #[ignore = "measures a release build: make bench"]
 fn cost_of_usage_by_number_of_features() {
-    let head = "| 100 nodes, features in use | 20 | 200 | 1,000".to_owned();
-    let mut table = CostTable { name: "by features used", header: head, rows: Vec::new() };
+    let header = "| 100 nodes, features in use | 20 | 200 | 1,000".to_owned();
+    let mut table = CostTable { name: "by features used", header, rows: Vec::new() };
     for features in [20, 200, 1_000] {
         let mut world = CostWorld::new(100, 0, features, 1_000);
         let mut counted = UsageCounts::default();
@@ -906,31 +968,33 @@ fn cost_of_usage_by_number_of_features() {
             counts.increment(UsageCounter::Recognitions, 800);
             counted.add(&feature_id(feature), SetKind::Production, &counts);
         }
-        let before = kilobytes(&world.replica.ledger);
+        let kb_before = kilobytes(&world.replica.ledger);
         let series = world.replica.ledger.usage().totals.series;
-        let (mut nodes, mut log_kb) = ((1..=100).map(NodeId), 0.0);
+        let mut nodes = (1..=100).map(NodeId);
+        let mut log_kb = 0.0;
         table.add("µs of CPU to add a segment", Some(2_000.0), {
             median_us(100, || {
                 let segment = Segment { series, number: 1, counted: counted.clone(), day: None };
-                let fold = Command::AggregateUsage { node: nodes.next().unwrap(), segment };
-                log_kb = kilobytes(&fold);
-                let began = thread_cpu_time();
-                assert_eq!(world.apply(fold), CommandOutcome::Done);
-                thread_cpu_time() - began
+                let aggregate = Command::AggregateUsage { node: nodes.next().unwrap(), segment };
+                log_kb = kilobytes(&aggregate);
+                let started_at = thread_cpu_time();
+                assert_eq!(world.apply(aggregate), CommandOutcome::Done);
+                thread_cpu_time() - started_at
             })
         });
         table.add("kB of the log for a segment", Some(64.0), log_kb);
-        let kept = kilobytes(&world.replica.ledger) - before;
-        table.add("kB that the ledger keeps", Some(800.0), kept);
+        let stored_kb = kilobytes(&world.replica.ledger) - kb_before;
+        table.add("kB that the ledger stores", Some(800.0), stored_kb);
     }
     table.print_and_check();
 }
 
+/// The first node dies and its lease ends. Then all its calls renew at the second node.
 #[test]
 #[ignore = "measures a release build: make bench"]
 fn cost_of_a_takeover_by_number_of_calls() {
-    let head = "| s of CPU, calls of two features | 100 calls | 10,000 | 100,000".to_owned();
-    let mut table = CostTable { name: "by calls", header: head, rows: Vec::new() };
+    let header = "| s of CPU, calls of two features | 100 calls | 10,000 | 100,000".to_owned();
+    let mut table = CostTable { name: "by calls", header, rows: Vec::new() };
     for calls in [100, 10_000, 100_000] {
         let mut world = CostWorld::new(2, 2, 2, calls as u64 + 1_000);
         let (receipts, _) = world.check_out(FIRST_NODE, calls, &[0, 1]);
@@ -942,11 +1006,11 @@ fn cost_of_a_takeover_by_number_of_calls() {
         );
         let view = world.replica.ledger.view(SECOND_NODE);
         world.time_grantor(SECOND_NODE, |grantor, now| grantor.on_view(now, &view));
-        let began = thread_cpu_time();
+        let started_at = thread_cpu_time();
         let at_grantor = world.renew(SECOND_NODE, &receipts);
-        let all = thread_cpu_time() - began;
-        table.add("takeover, at the desk that takes over", Some(3.0), at_grantor.as_secs_f64());
-        table.add("takeover, with the ledger", None, all.as_secs_f64());
+        let total = thread_cpu_time() - started_at;
+        table.add("takeover, at the grantor that takes over", Some(3.0), at_grantor.as_secs_f64());
+        table.add("takeover, with the ledger", None, total.as_secs_f64());
     }
     table.print_and_check();
 }

@@ -1,7 +1,7 @@
-//! Checks that the stored formats stay as they are: commands, ledgers, and the views that nodes
-//! get. Nodes of two versions read each other's data, and a node reads what it wrote before an
-//! upgrade. So at one format level, these bytes never change, and each version makes the same
-//! ledger of the same log.
+//! Golden tests for the stored formats: the commands of the Raft log, the ledger (the replicated
+//! state), and the views of it that nodes get. Nodes of two versions read each other's data, and a
+//! node reads what it wrote before an upgrade. So within one *format level* (the version of these
+//! formats), the bytes never change, and each release computes the same ledger from the same log.
 //!
 //! `golden/level-N.txt` has a row for each command of one history, in order, and rows for the
 //! resulting ledger. Each format level has a file and a history of its own, with the commands that
@@ -43,9 +43,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 const CLUSTER: ClusterId = ClusterId([0x11; 16]);
-/// A node that holds units at the end of the history, and an earlier version of the ledger. The
-/// file has the node's whole view, and the changes since that version.
-const HOLDER: (NodeId, u64) = (NodeId(1), 20);
+/// A node that holds units at the end of the history. The file has this node's whole view, and the
+/// changes since `EARLIER_VERSION` of the ledger.
+const HOLDER: NodeId = NodeId(1);
+const EARLIER_VERSION: u64 = 20;
 
 #[test]
 fn each_format_level_keeps_its_bytes_and_the_result_of_its_log() {
@@ -63,25 +64,27 @@ fn assert_matches_golden(level: u32, commands: &[Command]) {
     }
     let golden = std::fs::read_to_string(&path).unwrap();
     let rows = golden.lines().map(split_row);
-    for ((name, is), (_, was)) in
+    // This build must write the golden bytes.
+    for ((name, actual), (_, expected)) in
         golden_text(commands, &ledger).lines().map(split_row).zip(rows.clone())
     {
-        assert_eq!(is, was, "the bytes of {name} have changed");
+        assert_eq!(actual, expected, "the bytes of {name} have changed");
     }
-    let mut read = Vec::new();
+    // It must also read them, and get the same commands and the same ledger.
+    let mut decoded_commands = Vec::new();
     for (name, hex) in rows {
         match name {
             "digest" => {
-                let ledger = replay(&read);
+                let ledger = replay(&decoded_commands);
                 assert_eq!(ledger.checkpoint().digest.to_string(), hex, "`apply` has changed");
             }
             "ledger" => assert_eq!(decode_hex::<Ledger>(hex).checkpoint(), ledger.checkpoint()),
             "view" => drop(decode_hex::<NodeView>(hex)),
             "catalog" => assert_eq!(decode_hex::<Catalog>(hex), ledger.catalog()),
-            _ => read.push(decode_hex::<Command>(hex)),
+            _ => decoded_commands.push(decode_hex::<Command>(hex)),
         }
     }
-    assert_eq!(read, commands);
+    assert_eq!(decoded_commands, commands);
 }
 
 fn replay(commands: &[Command]) -> Ledger {
@@ -103,8 +106,8 @@ fn golden_text(commands: &[Command], ledger: &Ledger) -> String {
     }
     row("digest", &ledger.checkpoint().digest.to_string());
     row("ledger", &encode_hex(ledger));
-    row("view", &encode_hex(&ledger.view(HOLDER.0)));
-    row("view", &encode_hex(&ledger.view_since(HOLDER.0, HOLDER.1)));
+    row("view", &encode_hex(&ledger.view(HOLDER)));
+    row("view", &encode_hex(&ledger.view_since(HOLDER, EARLIER_VERSION)));
     row("catalog", &encode_hex(&ledger.catalog()));
     text
 }
@@ -132,27 +135,24 @@ pub(crate) fn decode_hex<T: DeserializeOwned>(hex: &str) -> T {
 
 /// A history with everything that level 2 has added.
 pub(crate) fn history_of_level_2() -> Vec<Command> {
-    let [east, west, away] = [NodeId(1), NodeId(2), NodeId(3)];
-    let mut commands = bootstrap_commands([(east, "east"), (west, "west"), (away, "west")]);
-    let wrong = MemberChange::ClockWrong { ahead_s: -31_536_000 };
+    let [east, west, third] = [NodeId(1), NodeId(2), NodeId(3)];
+    let mut commands = bootstrap_commands([(east, "east"), (west, "west"), (third, "west")]);
+    let clock_wrong = MemberChange::ClockWrong { ahead_s: -31_536_000 };
     commands.extend([
         Command::RaiseLevel { from: Level(1), to: Level(2) },
         open(east, 1, 0, None),
         heartbeat(east, 1, 1),
-        Command::RecordMemberChange { node: west, change: wrong },
+        Command::RecordMemberChange { node: west, change: clock_wrong },
         Command::RecordMemberChange { node: west, change: MemberChange::ClockRight },
     ]);
-    // A contract ends soon, and an override lasts. Then there is no leader for ten minutes.
-    let everywhere = Placement { home: Some(HomeSetting::Floating), ..Placement::default() };
+    // A contract ends soon, and an operator's override stays in force. Then there is no leader for
+    // ten minutes.
+    let floating = Placement { home: Some(HomeSetting::Floating), ..Placement::default() };
     let later = 1_795_608_000_000 + 2 * 86_400_000;
     let heartbeats =
         |seq| vec![Heartbeat { node: east, epoch: Epoch(1), seq, view_version: 0, applied: None }];
     commands.extend([
-        by_operator(Command::Place {
-            set: "all".parse().unwrap(),
-            after: 0,
-            placement: everywhere,
-        }),
+        by_operator(Command::Place { set: "all".parse().unwrap(), after: 0, placement: floating }),
         Command::Heartbeat { heartbeats: heartbeats(2), wall_ms: later, elapsed_ms: 1_000 },
         Command::SetDay { day: "2027-12-10".parse().unwrap() },
         Command::Heartbeat {
@@ -161,24 +161,45 @@ pub(crate) fn history_of_level_2() -> Vec<Command> {
             elapsed_ms: 60_000,
         },
     ]);
+    commands.extend(restores_with_usage(east));
+    commands.extend(duplicate_engine_reports([east, west]));
+    // The only node of site east restarts. So the ledger stores how long the site was down.
+    commands.extend([
+        Command::CloseLease { node: east, epoch: Epoch(1), used: vec![] },
+        Command::Heartbeat { heartbeats: vec![], wall_ms: later + 601_000, elapsed_ms: 1_000 },
+        open(east, 2, 1, None),
+    ]);
+    // A node can't reach the vendor.
+    let [enroll, _, fail, ..] = vendor_commands();
+    commands.extend([enroll, fail].map(Command::Cloud));
+    commands
+}
+
+/// The node is restored 18 times, and each restore starts a new series of usage totals. That is
+/// more than fit into one report to the vendor.
+fn restores_with_usage(node: NodeId) -> Vec<Command> {
     let today: Date = "2027-12-10".parse().unwrap();
-    // 18 series of usage: more than fit into one report to the vendor.
+    let mut commands = Vec::new();
     for start in 0..18 {
-        let announced = Announcement {
+        let announcement = Announcement {
             process: process(100 + start),
             provenance: Provenance::Restored,
             has_stale_start_flag: true,
             ..announcement()
         };
-        commands.push(Command::Announce { node: east, announcement: announced });
+        commands.push(Command::Announce { node, announcement });
         let mut counted = UsageCounts::default();
         let counts = CounterValues::single(UsageCounter::Recognitions, 1);
         counted.add(&"cpa".parse().unwrap(), SetKind::Production, &counts);
         let series = Series::from_random_bytes(process(100 + start).0);
         let segment = Segment { series, number: u64::from(start) + 1, counted, day: Some(today) };
-        commands.push(Command::AggregateUsage { node: east, segment });
+        commands.push(Command::AggregateUsage { node, segment });
     }
-    // Two nodes have the same report of an engine.
+    commands
+}
+
+/// Two nodes submit the same usage report of an engine.
+fn duplicate_engine_reports(nodes: [NodeId; 2]) -> [Command; 2] {
     let mut counted = UsageCounts::default();
     counted.add(
         &"cpa".parse().unwrap(),
@@ -193,32 +214,21 @@ pub(crate) fn history_of_level_2() -> Vec<Command> {
         counted,
         day: None,
     };
-    for node in [east, west] {
-        commands.push(Command::CountReports { node, reports: vec![report.clone()] });
-    }
-    // The only node of site east restarts. So the ledger stores how long the site was down.
-    commands.extend([
-        Command::CloseLease { node: east, epoch: Epoch(1), used: vec![] },
-        Command::Heartbeat { heartbeats: vec![], wall_ms: later + 601_000, elapsed_ms: 1_000 },
-        open(east, 2, 1, None),
-    ]);
-    // A node can't reach the vendor.
-    let [enrol, _, fail, ..] = vendor_commands();
-    commands.extend([enrol, fail].map(Command::Cloud));
-    commands
+    nodes.map(|node| Command::CountReports { node, reports: vec![report.clone()] })
 }
 
 /// A history with every command and every action of level 1. The ledger refuses none of them.
 pub(crate) fn history_of_level_1() -> Vec<Command> {
-    let [east, west, away] = [NodeId(1), NodeId(2), NodeId(3)];
-    let (first, second) = (PoolId(0), PoolId(1));
-    let mut commands = bootstrap_commands([(east, "east"), (west, "west"), (away, "west")]);
+    let [east, west, third] = [NodeId(1), NodeId(2), NodeId(3)];
+    let first_pool = PoolId(0);
+    let second_pool = PoolId(1);
+    let mut commands = bootstrap_commands([(east, "east"), (west, "west"), (third, "west")]);
     commands.extend([
         open(east, 1, 0, None),
         open(west, 2, 0, None),
         heartbeat(east, 1, 1),
-        operate(east, 1, 1, vec![draw(first, 10), draw(second, 3)]),
-        operate(west, 2, 1, vec![draw(first, 5)]),
+        operate(east, 1, 1, vec![draw(first_pool, 10), draw(second_pool, 3)]),
+        operate(west, 2, 1, vec![draw(first_pool, 5)]),
         operate(east, 1, 2, vec![return_units(3, 1), hand_over(1, west, 3)]),
         operate(east, 1, 3, vec![AllocationAction::Forget { checkouts: vec![checkout(1)] }]),
         operate(west, 2, 2, vec![merge(1, 6)]),
@@ -229,9 +239,9 @@ pub(crate) fn history_of_level_1() -> Vec<Command> {
         Command::Fence { node: west, epoch: Epoch(7), powered_off: true },
         Command::Unfence { node: west },
         open(west, 3, 7, None),
-        operate(west, 9, 1, vec![draw(first, 4)]),
+        operate(west, 9, 1, vec![draw(first_pool, 4)]),
         Command::CloseLease { node: west, epoch: Epoch(9), used: vec![line(10, 2)] },
-        by_operator(Command::Remove { node: away }),
+        by_operator(Command::Remove { node: third }),
         Command::RotateReceiptKey { secret: [4; 32] },
         Command::RetireKeys { before: 1 },
         set_checkout_ttl(0, 40_000),
@@ -257,12 +267,12 @@ fn vendor_commands() -> [CloudCommand; 6] {
         Series::from_random_bytes(CLUSTER.0),
         two = "02".repeat(32),
     );
-    let words = ShortText::from_text_lossy("refused");
+    let message = ShortText::from_text_lossy("refused");
     let failure = FailedAttempt {
         node: NodeId(1),
         url: urls[0].clone(),
         step: ExchangeStep::Connect,
-        message: words,
+        message,
     };
     [
         CloudCommand::Enroll { urls, code, identity: one },
@@ -284,7 +294,7 @@ fn failover_commands(west: NodeId) -> [Command; 11] {
         keep: Some(4),
         ..Placement::default()
     };
-    let by_hand = Placement {
+    let manual = Placement {
         covers: Some(vec![site.clone()]),
         activation: Some(FailoverMode::Manual),
         deactivation: Some(FailoverMode::Auto),
@@ -303,7 +313,7 @@ fn failover_commands(west: NodeId) -> [Command; 11] {
         Command::StandDown { set: spare.clone() },
         by_operator(Command::DrainSite { site: site.clone(), for_ms: Some(5_000) }),
         Command::ResumeSite { site, drain: 40 },
-        Command::Place { set: spare, after: 0, placement: by_hand },
+        Command::Place { set: spare, after: 0, placement: manual },
         Command::Heartbeat {
             heartbeats: Vec::new(),
             wall_ms: 1_795_608_060_000,
@@ -338,10 +348,10 @@ fn set_checkout_ttl(after: u64, checkout_ttl_ms: u64) -> Command {
     })
 }
 
-/// The commands from the founding to the first lease.
+/// The commands from the bootstrap up to the first lease.
 fn bootstrap_commands(nodes: [(NodeId, &str); 3]) -> Vec<Command> {
     let key = SigningKey::from_bytes(&[7; 32]);
-    let founding = BootstrapConfig {
+    let config = BootstrapConfig {
         cluster: CLUSTER,
         timings: Timings::default(),
         receipt_key: [3; 32],
@@ -349,7 +359,7 @@ fn bootstrap_commands(nodes: [(NodeId, &str); 3]) -> Vec<Command> {
         level: Level(1),
         contact_day_ms: leasehold_core::ledger::cloud::DAY_MS,
     };
-    let mut commands = vec![by_operator(Command::Bootstrap(founding))];
+    let mut commands = vec![by_operator(Command::Bootstrap(config))];
     for (node, site) in nodes {
         commands.push(Command::Admit { node, site: site.parse().unwrap(), name: node.into() });
         commands.push(Command::Announce { node, announcement: announcement() });
@@ -416,14 +426,13 @@ fn by_operator(command: Command) -> Command {
     Command::Ordered { order, command: Box::new(command) }
 }
 
-fn open(node: NodeId, by: u8, after: u64, contest: Option<u64>) -> Command {
-    let (process, after) = (process(by), Epoch(after));
+fn open(node: NodeId, process_number: u8, after: u64, takeover_seq: Option<u64>) -> Command {
     Command::OpenLease {
         node,
-        process,
-        after,
+        process: process(process_number),
+        after: Epoch(after),
         dead_processes: vec![ProcessId([9; 16])],
-        takeover_seq: contest,
+        takeover_seq,
     }
 }
 

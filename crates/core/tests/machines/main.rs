@@ -1,4 +1,7 @@
-//! Tests of ledger, allocator and grantors through their public API.
+//! Integration tests of the state machines of `core`, through their public API: the replicated
+//! *ledger* of license units, the leader's *allocator*, and the *grantors* that grant units to
+//! engines at each node. The machines do no I/O, so these tests carry their messages and supply the
+//! time.
 
 #![expect(clippy::unwrap_used, reason = "a failed unwrap is how a test helper fails its test")]
 

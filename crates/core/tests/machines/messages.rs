@@ -1,8 +1,9 @@
-//! Golden bytes of the messages between nodes. Nodes of two releases exchange these during an
-//! upgrade, so a row of `golden/messages.txt` never changes. Raft's own messages are pinned in
-//! `leasehold-consensus`.
+//! Golden tests for the wire format of messages between nodes. Nodes of two releases exchange these
+//! during a rolling upgrade, so a row of `golden/messages.txt` never changes. Raft's own messages
+//! are pinned in `leasehold-consensus`.
 //!
-//! A new message gets a new row. The failing test prints it.
+//! Each test builds sample messages, and compares their MessagePack bytes with the row of that
+//! name, in both directions. A new message gets a new row. The failing test prints it.
 
 use std::fmt::Debug;
 
@@ -35,13 +36,13 @@ fn messages_that_open_a_lease_keep_their_bytes() {
         ended_processes: vec![ProcessId([4; 16])],
     };
     assert_golden("open-request", &request);
-    let answers = [
+    let responses = [
         OpenLeaseOutcome::Opened(Epoch(4)),
         OpenLeaseOutcome::Outdated,
         OpenLeaseOutcome::HeldByOtherProcess,
     ]
-    .map(|opening| OpenLeaseResponse { outcome: opening, view: empty_view() });
-    assert_golden("open-answers", &answers);
+    .map(|outcome| OpenLeaseResponse { outcome, view: empty_view() });
+    assert_golden("open-answers", &responses);
 }
 
 #[test]
@@ -52,8 +53,8 @@ fn heartbeats_keep_their_bytes() {
         "empty-heartbeat-request",
         &(GrantorReport::default(), None::<Checkpoint>, 0_u64),
     );
-    let answer = HeartbeatAck { live: true, is_renewed: false, view: empty_view() };
-    assert_golden("heartbeat-answer", &answer);
+    let ack = HeartbeatAck { live: true, is_renewed: false, view: empty_view() };
+    assert_golden("heartbeat-answer", &ack);
 }
 
 #[test]
@@ -68,11 +69,11 @@ fn operations_keep_their_bytes() {
     };
     assert_golden("operate-request", &(actions, vec![request], 6_u64));
 
-    let holdings = UnitBreakdown { in_use: 1, frozen: 2, entitled: 3, backup_activates_in_ms: 4 };
+    let breakdown = UnitBreakdown { in_use: 1, frozen: 2, entitled: 3, backup_activates_in_ms: 4 };
     let results = vec![
         AllocationResult::Fulfilled,
-        AllocationResult::Recalling(holdings),
-        AllocationResult::Exhausted(holdings),
+        AllocationResult::Recalling(breakdown),
+        AllocationResult::Exhausted(breakdown),
         AllocationResult::NotServed,
     ];
     let outcomes = vec![
@@ -80,12 +81,12 @@ fn operations_keep_their_bytes() {
         ActionOutcome::Drawn { units },
         ActionOutcome::LiveAt { node: NodeId(2) },
     ];
-    let answers = [
+    let responses = [
         OperationResponse::Applied { outcomes, results: results.clone(), view: empty_view() },
         OperationResponse::InquiryAnswered { results, view: empty_view() },
         OperationResponse::Refused { view: empty_view() },
     ];
-    assert_golden("operate-answers", &answers);
+    assert_golden("operate-answers", &responses);
 }
 
 #[test]
@@ -132,7 +133,7 @@ fn assert_golden<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str
     assert_eq!(&decode_hex::<T>(golden), message);
 }
 
-/// The level files pin the content of views.
+/// A node's view of an empty ledger. The files `golden/level-N.txt` pin views with content.
 fn empty_view() -> NodeView {
     Ledger::default().view(NodeId(1))
 }

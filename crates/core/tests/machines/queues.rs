@@ -1,6 +1,11 @@
-//! Engines at three nodes wait for the same few units. Whatever they ask for, and however long
-//! their calls last, two rules must hold: equal requests at one node are served in turn, and no
-//! unit stays idle for long while a request waits for it.
+//! Property tests for the fairness of the wait queues. Engines at three nodes compete for the same
+//! few license units. Whatever they request, and however long their calls last, equal requests at
+//! one node must be served in FIFO order, and no unit may stay idle for long while a request waits
+//! for it.
+//!
+//! `proptest` generates a list of planned calls. `QueueHarness` plays them tick by tick on a
+//! cluster in memory, and checks these rules after each tick. A unit is free either at a node's
+//! *grantor*, which grants it to engines, or in the ledger's *reserve*, from which nodes draw.
 
 use std::collections::BTreeMap;
 
@@ -18,6 +23,8 @@ const NODES: u64 = 3;
 const FEATURES: usize = 2;
 const UNITS: u64 = 3;
 const TICK_MS: u64 = 50;
+/// Stands for the reserve, among the ids of nodes.
+const RESERVE: u64 = 0;
 /// If there have been enough units for all requests for longer than this, no request may be denied
 /// or still wait. The time is 8 round trips, each of which takes a tick here, and 0.3 s.
 const MAX_IDLE_MS: u64 = 300 + 8 * TICK_MS;
@@ -49,12 +56,12 @@ struct QueueHarness {
     calls: Vec<(PlannedCall, CallStage)>,
     /// For each feature: when the requests last needed more units than there are.
     last_shortage_at: [u64; FEATURES],
-    /// By feature and node: since when a unit has been free there. Node 0 is the reserve.
+    /// By feature and node (or `RESERVE`): since when a unit has been free there.
     free_since: BTreeMap<(usize, u64), u64>,
     /// Returns to the reserve in the last second: when, the pool, and the units.
     returns: Vec<(u64, PoolId, u64)>,
-    /// By node: since when a request there has waited too long compared with a request that another
-    /// node served. It ends when this node serves a request.
+    /// By node: when a request there was overtaken, which means that another node served a request
+    /// that had waited much less. The entry is removed when this node serves a request.
     overtaken_at: BTreeMap<u64, u64>,
 }
 
@@ -71,12 +78,12 @@ fn calls(features: impl Strategy<Value = Vec<usize>>) -> impl Strategy<Value = V
     let node = prop_oneof![3 => Just(1), 3 => Just(2), 1 => Just(3)];
     let wait_ms = prop_oneof![1 => Just(0), 3 => 1_000_u64..14_000];
     let call = (node, features, 0_u64..12_000, wait_ms, 100_u64..2_500);
-    let call = call.prop_map(|(node, features, comes_at, wait_ms, lasts_ms)| PlannedCall {
+    let call = call.prop_map(|(node, features, arrives_at, wait_ms, duration_ms)| PlannedCall {
         node,
         features,
-        arrives_at: comes_at,
+        arrives_at,
         wait_ms,
-        duration_ms: lasts_ms,
+        duration_ms,
     });
     vec(call, 1..90)
 }
@@ -103,7 +110,7 @@ impl QueueHarness {
             self.record_shortage();
             self.cluster.advance(TICK_MS);
             self.now += TICK_MS;
-            // A unit that a request has got in this tick was not there for the others.
+            // A unit that was granted in this tick was not available to the other requests.
             self.record_free_units();
             self.take_answers()?;
             self.check_idle()?;
@@ -151,7 +158,8 @@ impl QueueHarness {
                 (node.0, grantor.status().report.pools.get_or_default(pool).free)
             };
             let reserve = self.cluster.replica.ledger.reserve(pool).get();
-            for (place, free) in self.cluster.grantors.iter().map(at_grantor).chain([(0, reserve)])
+            for (place, free) in
+                self.cluster.grantors.iter().map(at_grantor).chain([(RESERVE, reserve)])
             {
                 if free == 0 {
                     self.free_since.remove(&(feature, place));
@@ -164,31 +172,36 @@ impl QueueHarness {
 
     fn record_shortage(&mut self) {
         for feature in 0..FEATURES {
-            let is_wanted = |(call, stage): &&(PlannedCall, CallStage)| {
+            let needs_feature = |(call, stage): &&(PlannedCall, CallStage)| {
                 matches!(stage, CallStage::Waiting | CallStage::Running { .. })
                     && call.features.contains(&feature)
             };
-            if self.calls.iter().filter(is_wanted).count() as u64 > UNITS {
+            if self.calls.iter().filter(needs_feature).count() as u64 > UNITS {
                 self.last_shortage_at[feature] = self.now;
             }
         }
     }
 
+    /// Whether each feature of `call` has had a free unit, and no shortage, for longer than
+    /// `MAX_IDLE_MS`.
     fn had_enough_units(&self, call: &PlannedCall) -> bool {
         call.features.iter().all(|feature| {
-            let places = self.free_since.range((*feature, 0)..=(*feature, NODES));
+            let places = self.free_since.range((*feature, RESERVE)..=(*feature, NODES));
             let since = places.map(|(_, since)| *since).min().unwrap_or(self.now);
             since.max(self.last_shortage_at[*feature]) + MAX_IDLE_MS < self.now
         })
     }
 
+    /// Advances the calls that got a response, and checks that each grant and denial was fair.
     fn take_answers(&mut self) -> Result<(), TestCaseError> {
-        let (mut granted, oldest_ms) = (Vec::new(), self.longest_waits_ms());
+        let mut granted = Vec::new();
+        let longest_waits_ms = self.longest_waits_ms();
         for index in 0..self.calls.len() {
             let Some(answer) = self.cluster.answers.remove(&(index as ResponseTicket + 1)) else {
                 continue;
             };
-            let (call, now) = (&self.calls[index].0, self.now);
+            let call = &self.calls[index].0;
+            let now = self.now;
             let stage = match answer {
                 GrantorResponse::Granted { receipt, .. } => {
                     granted.push(index);
@@ -210,11 +223,11 @@ impl QueueHarness {
             };
             self.calls[index].1 = stage;
         }
-        let is_alike = self.calls.iter().all(|(call, _)| call.features == [0]);
+        let all_are_equal = self.calls.iter().all(|(call, _)| call.features == [0]);
         for index in &granted {
             self.check_fifo_order(&self.calls[*index].0)?;
-            if is_alike {
-                self.record_overtaken(*index, &oldest_ms);
+            if all_are_equal {
+                self.record_overtaken(*index, &longest_waits_ms);
             }
         }
         for index in granted {
@@ -223,11 +236,14 @@ impl QueueHarness {
         Ok(())
     }
 
-    /// Notes the nodes whose first request has waited much longer than all requests at the node
-    /// that has served one now. That is only compared if all requests ask for the same feature.
-    fn record_overtaken(&mut self, served: usize, oldest_ms: &BTreeMap<u64, u64>) {
-        let there_ms = oldest_ms.get(&self.calls[served].0.node).copied().unwrap_or(0);
-        for (node, _) in oldest_ms.iter().filter(|(_, ms)| **ms > 2 * there_ms + OVERTAKE_MARGIN_MS)
+    /// Records the nodes whose oldest request has waited much longer than all requests at the node
+    /// that has just served one. Waits are compared only if all requests ask for the same feature.
+    fn record_overtaken(&mut self, served: usize, longest_waits_ms: &BTreeMap<u64, u64>) {
+        let serving_node_ms =
+            longest_waits_ms.get(&self.calls[served].0.node).copied().unwrap_or(0);
+        for (node, _) in longest_waits_ms
+            .iter()
+            .filter(|(_, ms)| **ms > 2 * serving_node_ms + OVERTAKE_MARGIN_MS)
         {
             self.overtaken_at.entry(*node).or_insert(self.now);
         }
@@ -235,30 +251,30 @@ impl QueueHarness {
 
     /// A request that another node's request has overtaken must get its unit soon.
     fn check_overtaken(&mut self) -> Result<(), TestCaseError> {
-        let oldest_ms = self.longest_waits_ms();
-        self.overtaken_at.retain(|node, _| oldest_ms.contains_key(node));
-        let late = self.overtaken_at.iter().find(|(_, at)| **at + MAX_IDLE_MS < self.now);
-        prop_assert_eq!(late, None, "{}: a request was overtaken at (node, time)", self.now);
+        let longest_waits_ms = self.longest_waits_ms();
+        self.overtaken_at.retain(|node, _| longest_waits_ms.contains_key(node));
+        let overdue = self.overtaken_at.iter().find(|(_, at)| **at + MAX_IDLE_MS < self.now);
+        prop_assert_eq!(overdue, None, "{}: a request was overtaken at (node, time)", self.now);
         Ok(())
     }
 
     /// By node: the longest time that a request has waited there.
     fn longest_waits_ms(&self) -> BTreeMap<u64, u64> {
-        let mut oldest_ms = BTreeMap::new();
+        let mut longest_waits_ms = BTreeMap::new();
         for (call, _) in self.calls.iter().filter(|(_, stage)| matches!(stage, CallStage::Waiting))
         {
-            let oldest = oldest_ms.entry(call.node).or_default();
-            *oldest = (self.now - call.arrives_at).max(*oldest);
+            let longest_ms = longest_waits_ms.entry(call.node).or_default();
+            *longest_ms = (self.now - call.arrives_at).max(*longest_ms);
         }
-        oldest_ms
+        longest_waits_ms
     }
 
     /// A node serves equal requests in the order in which they came.
     fn check_fifo_order(&self, served: &PlannedCall) -> Result<(), TestCaseError> {
         let waiting = self.calls.iter().filter(|(_, stage)| matches!(stage, CallStage::Waiting));
-        let like =
+        let is_equal =
             |call: &PlannedCall| call.node == served.node && call.features == served.features;
-        for (call, _) in waiting.filter(|(call, _)| like(call)) {
+        for (call, _) in waiting.filter(|(call, _)| is_equal(call)) {
             let is_first = served.arrives_at <= call.arrives_at + TICK_MS;
             prop_assert!(is_first, "{}: {served:?} was served before {call:?}", self.now);
         }
@@ -272,26 +288,28 @@ impl QueueHarness {
         self.returns.extend(returned.into_iter().map(|(pool, units)| (now, pool, units)));
         self.returns.retain(|(at, ..)| at + 1_000 > now);
         for pool in (0..FEATURES).map(|feature| PoolId(u32::try_from(feature).unwrap())) {
-            let returns = self.returns.iter().filter(|(_, of, _)| *of == pool);
+            let returns =
+                self.returns.iter().filter(|(_, returned_pool, _)| *returned_pool == pool);
             let units: u64 = returns.map(|(.., units)| units).sum();
             prop_assert!(units <= 4 * UNITS, "{now}: {units} units were returned within a second");
         }
         Ok(())
     }
 
+    /// No request may keep waiting while units for it are idle.
     fn check_idle(&self) -> Result<(), TestCaseError> {
         for (call, stage) in &self.calls {
-            let is_left = matches!(stage, CallStage::Waiting)
+            let is_starved = matches!(stage, CallStage::Waiting)
                 && call.arrives_at + MAX_IDLE_MS < self.now
                 && self.had_enough_units(call);
-            prop_assert!(!is_left, "{}: {call:?} waits although units are idle", self.now);
+            prop_assert!(!is_starved, "{}: {call:?} waits although units are idle", self.now);
         }
         Ok(())
     }
 }
 
 fn checkout_item(ticket: ResponseTicket, call: &PlannedCall) -> CheckoutItem {
-    let line = |it: &usize| FeatureUnits { feature: cluster::feature_id(*it), units: 1 };
+    let line = |feature: &usize| FeatureUnits { feature: cluster::feature_id(*feature), units: 1 };
     CheckoutItem {
         request: RequestId(u128::from(ticket).to_be_bytes()),
         client: ClientId(ticket),
@@ -301,17 +319,17 @@ fn checkout_item(ticket: ResponseTicket, call: &PlannedCall) -> CheckoutItem {
     }
 }
 
-/// The reserve has had one unit all the time, and the last two calls both need it. The other idle unit is
-/// at node 3, whose report of a moment ago still has it in use. So one of the calls may be denied.
+/// The reserve has had one unit all the time, and the last two calls both need it. The other idle
+/// unit is at node 3, whose latest report still shows it in use. So one of the calls may be denied.
 #[test]
 fn a_unit_counts_as_idle_for_only_one_request() {
     let calls = [(1, 0, 1_101), (3, 451, 451), (1, 1_101, 100), (1, 1_101, 100)];
-    let call = |(node, comes_at, lasts_ms)| PlannedCall {
+    let call = |(node, arrives_at, duration_ms)| PlannedCall {
         node,
         features: vec![0],
-        arrives_at: comes_at,
+        arrives_at,
         wait_ms: 0,
-        duration_ms: lasts_ms,
+        duration_ms,
     };
     QueueHarness::new(calls.map(call).into()).run().unwrap();
 }
@@ -320,7 +338,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_request_waits_for_idle_units_and_equal_ones_are_served_in_turn(calls in mixed_calls()) {
+    fn no_request_waits_for_idle_units_and_equal_ones_are_served_in_order(calls in mixed_calls()) {
         QueueHarness::new(calls).run()?;
     }
 

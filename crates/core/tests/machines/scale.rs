@@ -1,5 +1,10 @@
-//! Checks how the costs grow: the CPU time of the machines alone, at one size and at four times
-//! that size. If a cost grows with the square of the size, it is 16 times as high.
+//! Scalability tests: the CPU time of the state machines must not grow quadratically. Most tests
+//! compare one size with four times that size, where a quadratic cost is 16 times as high. The
+//! ignored tests print absolute costs for `make slow T=takeover`.
+//!
+//! They run on `MeasuredCluster`. A node's *grantor* grants license units to engines, and the
+//! *ledger* records which node holds which units. A running call moves to another node when its
+//! engine renews its *receipt* there.
 
 #![allow(clippy::print_stdout)] // Figures for people.
 
@@ -18,8 +23,8 @@ use crate::cluster::{MeasuredCluster, RENEWAL_BATCH_SIZE, thread_cpu_time};
 /// log n, and for the effect of CPU caches.
 const MAX_GROWTH: f64 = 7.0;
 
-/// How many times the second cost is as high as the first. The machine's speed changes, so the two are
-/// measured in turn, and the median of `PAIRS` ratios counts.
+/// The ratio of the second cost to the first. The machine's speed varies, so the two are measured
+/// alternately, and the median of `PAIRS` ratios counts.
 fn median_ratio<const PAIRS: usize>(mut measure: impl FnMut() -> [Duration; 2]) -> f64 {
     let mut ratios = [(); PAIRS].map(|()| {
         let [first, second] = measure();
@@ -30,11 +35,11 @@ fn median_ratio<const PAIRS: usize>(mut measure: impl FnMut() -> [Duration; 2]) 
 }
 
 /// Compares the cost at `n` and at four times `n`.
-fn assert_subquadratic(what: &str, n: usize, cost: impl Fn(usize) -> Duration) {
+fn assert_subquadratic(label: &str, n: usize, cost: impl Fn(usize) -> Duration) {
     let growth = median_ratio::<7>(|| [n, 4 * n].map(&cost));
-    let story = format!("{what} costs {growth:.1} times as much for {} as for {n}", 4 * n);
-    println!("{story}");
-    assert!(growth <= MAX_GROWTH, "{story}");
+    let message = format!("{label} costs {growth:.1} times as much for {} as for {n}", 4 * n);
+    println!("{message}");
+    assert!(growth <= MAX_GROWTH, "{message}");
 }
 
 /// The CPU time that node 1 takes to renew these receipts `rounds` times.
@@ -46,14 +51,14 @@ fn cost_of_renewals(cluster: &mut MeasuredCluster, receipts: &[Vec<u8>], rounds:
     cluster.grantor_cost[&NodeId(1)]
 }
 
-/// How many times as much the renewals of its receipts cost in the second cluster as in the first.
+/// The ratio of the renewal cost in the second cluster to that in the first.
 fn ratio_of_renewals(mut clusters: [(MeasuredCluster, Vec<Vec<u8>>); 2]) -> f64 {
     median_ratio::<9>(|| {
         clusters.each_mut().map(|(cluster, receipts)| cost_of_renewals(cluster, receipts, 5))
     })
 }
 
-/// The calls of a dead node move to the other node. That node has each line moved in the ledger.
+/// The calls of a dead node move to the other node, which reclaims the units of each in the ledger.
 #[test]
 fn the_cost_of_a_takeover_grows_with_its_calls_and_not_with_their_square() {
     assert_subquadratic("a takeover", 1_500, |calls| {
@@ -79,13 +84,13 @@ fn run_takeover(calls: usize) -> MeasuredCluster {
 /// ledger and the dead node for each of its calls, again and again.
 #[test]
 fn before_the_lease_of_a_dead_node_ends_its_calls_are_requested_only_once() {
-    assert_subquadratic("a death with its engines", 1_000, |calls| {
+    assert_subquadratic("a crash with retrying engines", 1_000, |calls| {
         let mut cluster = MeasuredCluster::new(3, 2, calls as u64);
         let receipts = cluster.check_out(1, calls, &[0, 1]);
         cluster.grantors.remove(&NodeId(1));
         cluster.reset_measurements();
         assert_eq!(cluster.move_calls(&[2, 3], &receipts, 14_000), 0, "calls were lost");
-        let (hand_overs, reclaims) = (cluster.hand_overs, cluster.reclaims);
+        let MeasuredCluster { hand_overs, reclaims, .. } = cluster;
         assert!(hand_overs < calls / 4 + 200, "{hand_overs} hand-overs asked of a dead node");
         assert!(reclaims < 2 * calls, "{reclaims} reclaims for {calls} calls");
         cluster.cost()
@@ -119,10 +124,10 @@ fn the_cost_of_hand_overs_grows_with_the_calls_that_move() {
     });
 }
 
-/// A node can reach the leader, but not the other nodes. The node that gets its calls covers them
-/// with units of its own.
+/// A node can reach the leader, but not the other nodes. So it can't hand its calls over, and the
+/// node that gets them substitutes free units of its own.
 #[test]
-fn the_cost_of_covered_calls_grows_with_their_number() {
+fn the_cost_of_substituted_calls_grows_with_their_number() {
     assert_subquadratic("unanswered hand-overs", 1_000, |calls| {
         let mut cluster = MeasuredCluster::new(2, 1, 3 * calls as u64);
         let receipts = cluster.check_out(1, calls, &[0]);
@@ -138,7 +143,8 @@ fn the_cost_of_covered_calls_grows_with_their_number() {
     });
 }
 
-/// Regression: the grantor checked the headroom of all features for every item of a request.
+/// Regression: for every item of a request, the grantor checked the headroom (spare free units) of
+/// all features.
 #[test]
 fn a_renewal_costs_the_same_however_many_features_there_are() {
     let ratio = ratio_of_renewals([5, 500].map(|features| {
@@ -158,12 +164,12 @@ fn a_renewal_costs_the_same_however_many_features_there_are() {
 /// use. Regression: the grantor searched all these pools for free units with each item.
 #[test]
 fn a_renewal_costs_the_same_while_many_pools_have_lost_their_units() {
-    let ratio = ratio_of_renewals([false, true].map(|is_cut| {
+    let ratio = ratio_of_renewals([false, true].map(|is_overdrawn| {
         const FEATURES: usize = 500;
         let mut cluster = MeasuredCluster::new(1, FEATURES, 100);
         let receipts: Vec<Vec<u8>> =
             (0..FEATURES).flat_map(|feature| cluster.check_out(1, 1, &[feature])).collect();
-        if is_cut {
+        if is_overdrawn {
             cluster.rename_sets();
         }
         cluster.advance(2_000);
@@ -173,13 +179,14 @@ fn a_renewal_costs_the_same_while_many_pools_have_lost_their_units() {
     assert!(ratio < 3.0, "renewals cost {ratio:.1} times as much while pools are overdrawn");
 }
 
-/// The ledger refuses an operation of more than 512 actions. Regression: the grantor thought that its
-/// lease had ended. It dropped its running checkouts, and all its units froze.
+/// The ledger refuses an operation of more than 512 actions. Regression: after such a refusal, the
+/// grantor assumed that its lease had ended. It dropped its running checkouts, and all its units
+/// froze.
 #[test]
 fn a_grantor_returns_units_of_more_pools_than_fit_into_one_operation() {
     const FEATURES: usize = 600;
     let mut cluster = MeasuredCluster::new(2, FEATURES, 10);
-    let held = cluster.check_out(1, 1, &[0]);
+    let running = cluster.check_out(1, 1, &[0]);
     for feature in 1..FEATURES {
         for receipt in cluster.check_out(1, 6, &[feature]) {
             cluster.with_grantor(NodeId(1), |grantor, now| {
@@ -191,14 +198,17 @@ fn a_grantor_returns_units_of_more_pools_than_fit_into_one_operation() {
     cluster.max_operation_actions = 0;
     for _ in 0..30 {
         cluster.advance(1_000);
-        assert_eq!(cluster.renew(1, &held), 1);
+        assert_eq!(cluster.renew(1, &running), 1);
     }
-    assert_eq!(cluster.epoch(1), epoch, "the desk has lost its lease");
+    assert_eq!(cluster.epoch(1), epoch, "the grantor has lost its lease");
     assert!(cluster.max_operation_actions <= 512, "{} actions", cluster.max_operation_actions);
     assert!(cluster.max_operation_actions > 400, "{} at once", cluster.max_operation_actions);
     let totals = cluster.replica.ledger.all_pool_totals();
-    let most = totals.values().map(|it| it.live.get()).max();
-    assert!(most <= Some(4), "{most:?} units of a feature are kept by a node that uses one");
+    let max_live_units = totals.values().map(|total| total.live.get()).max();
+    assert!(
+        max_live_units <= Some(4),
+        "{max_live_units:?} units of a feature are kept by a node that uses one"
+    );
 }
 
 /// The size of the large cluster, and how often each of its costs is measured.
@@ -211,24 +221,24 @@ const ROUNDS: u32 = 50;
 #[ignore = "measures a release build: make slow T=takeover"]
 fn measure_a_large_cluster() {
     let mut cluster = MeasuredCluster::new(NODES, FEATURES, 1_000);
-    let mut kept = Vec::new();
+    let mut receipts = Vec::new();
     for node in 1..=NODES {
         for feature in 0..FEATURES {
-            kept.extend(cluster.check_out(node, 1, &[feature]));
+            receipts.extend(cluster.check_out(node, 1, &[feature]));
         }
     }
-    let rows = cluster.replica.ledger.allocations().count();
-    println!("scale: {NODES} nodes, {FEATURES} pools, {rows} allotments");
+    let allocations = cluster.replica.ledger.allocations().count();
+    println!("scale: {NODES} nodes, {FEATURES} pools, {allocations} allocations");
 
     // First, the grantors draw headroom for all features: 32 with each heartbeat.
     for _ in 0..3 {
         cluster.advance(12_000);
-        for (node, own) in (1..).zip(kept.chunks(FEATURES)) {
-            assert_eq!(cluster.renew(node, own), FEATURES);
+        for (node, node_receipts) in (1..).zip(receipts.chunks(FEATURES)) {
+            assert_eq!(cluster.renew(node, node_receipts), FEATURES);
         }
     }
     let mut costs = CostLimits::default();
-    measure_grantor(&mut cluster, &kept[..FEATURES], &mut costs);
+    measure_grantor(&mut cluster, &receipts[..FEATURES], &mut costs);
     measure_ledger(&cluster, &mut costs);
 
     cluster.reset_measurements();
@@ -236,29 +246,35 @@ fn measure_a_large_cluster() {
         assert_eq!(cluster.check_out(1, 20, &[feature]).len(), 20);
     }
     let checkout = cluster.grantor_cost[&NodeId(1)] / 1_000;
-    costs.record("a checkout with its part in draws, desk", checkout, 20.0);
+    costs.record("a checkout with its share of draws, grantor", checkout, 20.0);
     assert!(costs.over_limit.is_empty(), "{}", costs.over_limit.join("\n"));
 }
 
-fn measure_grantor(cluster: &mut MeasuredCluster, own: &[Vec<u8>], costs: &mut CostLimits) {
+fn measure_grantor(
+    cluster: &mut MeasuredCluster,
+    node_receipts: &[Vec<u8>],
+    costs: &mut CostLimits,
+) {
     cluster.reset_measurements();
     cluster.advance(5_000);
     let heartbeats = u32::try_from(5 * NODES).unwrap();
     costs.record(
-        "a beat with its report and view, steward and all",
+        "a heartbeat with its report and view, leader",
         cluster.ledger_cost / heartbeats,
         60.0,
     );
 
-    for (what, is_cut) in [("a renewal, desk", false), ("the same while all pools are cut", true)] {
-        if is_cut {
+    for (label, is_overdrawn) in
+        [("a renewal, grantor", false), ("the same while all pools are overdrawn", true)]
+    {
+        if is_overdrawn {
             cluster.rename_sets();
             cluster.advance(2_000);
         }
         // The lowest of three measurements counts, because other programs use the same core.
-        let cost = (0..3).map(|_| cost_of_renewals(cluster, own, ROUNDS)).min().unwrap();
-        costs.record(what, cost / (ROUNDS * 1_000), 2.0);
-        if is_cut {
+        let cost = (0..3).map(|_| cost_of_renewals(cluster, node_receipts, ROUNDS)).min().unwrap();
+        costs.record(label, cost / (ROUNDS * 1_000), 2.0);
+        if is_overdrawn {
             cluster.restore_set_names();
             cluster.advance(2_000);
         }
@@ -273,28 +289,30 @@ fn measure_ledger(cluster: &MeasuredCluster, costs: &mut CostLimits) {
     });
     let heartbeats =
         [Command::Heartbeat { heartbeats: heartbeats.collect(), wall_ms: 0, elapsed_ms: 0 }];
-    let began = thread_cpu_time();
+    let started_at = thread_cpu_time();
     replica.apply(Moment(0), &heartbeats);
     costs.record(
-        "a beat in an entry of all nodes",
-        (thread_cpu_time() - began) / u32::try_from(NODES).unwrap(),
+        "a heartbeat in an entry of all nodes",
+        (thread_cpu_time() - started_at) / u32::try_from(NODES).unwrap(),
         20.0,
     );
 
     let NodeView { newest_epoch: epoch, operation, .. } = replica.ledger.view(NodeId(1));
-    let (mut draws, mut views) = (Duration::ZERO, Duration::ZERO);
+    let mut draw_cost = Duration::ZERO;
+    let mut view_cost = Duration::ZERO;
     for (pool, operation) in (0..ROUNDS).zip(operation + 1..) {
         let since = replica.ledger.version();
         let actions = vec![AllocationAction::Draw { pool: PoolId(pool), units: Units::ONE }];
         let draw = [Command::Operate { node: NodeId(1), epoch, operation, actions }];
-        let began = thread_cpu_time();
+        let started_at = thread_cpu_time();
         replica.apply(Moment(0), &draw);
-        let drawn = thread_cpu_time();
+        let drawn_at = thread_cpu_time();
         assert_eq!(replica.ledger.view_since(NodeId(1), since).allocations.len(), 1);
-        (draws, views) = (draws + (drawn - began), views + (thread_cpu_time() - drawn));
+        view_cost += thread_cpu_time() - drawn_at;
+        draw_cost += drawn_at - started_at;
     }
-    costs.record("a draw", draws / ROUNDS, 20.0);
-    costs.record("the view after it", views / ROUNDS, 20.0);
+    costs.record("a draw", draw_cost / ROUNDS, 20.0);
+    costs.record("the view after it", view_cost / ROUNDS, 20.0);
 }
 
 /// A node with many calls of two features dies.
@@ -305,7 +323,7 @@ fn measure_large_takeovers() {
         let cluster = run_takeover(calls);
         let grantor = cluster.grantor_cost[&NodeId(2)];
         println!(
-            "scale: a takeover of {calls:>7} calls: desk {:>6.2} s, ledger and steward {:>6.2} s",
+            "scale: a takeover of {calls:>7} calls: grantor {:>6.2} s, ledger and allocator {:>6.2} s",
             grantor.as_secs_f64(),
             cluster.ledger_cost.as_secs_f64()
         );
@@ -313,19 +331,20 @@ fn measure_large_takeovers() {
     }
 }
 
-/// Collects the costs that are above their limits, so that one of them does not hide the other figures.
+/// Collects the costs that are above their limits, so that one failure does not hide the other
+/// figures.
 #[derive(Default)]
 struct CostLimits {
     over_limit: Vec<String>,
 }
 
 impl CostLimits {
-    /// Prints the cost of one such step, and compares it with `most_us` microseconds.
-    fn record(&mut self, what: &str, each: Duration, most_us: f64) {
-        let us = each.as_secs_f64() * 1e6;
-        println!("scale: {what:<50} {us:>8.2} µs");
-        if us > most_us {
-            self.over_limit.push(format!("{what} costs {us:.1} µs, expected {most_us} at most"));
+    /// Prints the cost of one such step, and compares it with `max_us` microseconds.
+    fn record(&mut self, label: &str, cost: Duration, max_us: f64) {
+        let us = cost.as_secs_f64() * 1e6;
+        println!("scale: {label:<50} {us:>8.2} µs");
+        if us > max_us {
+            self.over_limit.push(format!("{label} costs {us:.1} µs, expected {max_us} at most"));
         }
     }
 }

@@ -1,5 +1,6 @@
-//! Scenarios as text. Each file in `scenarios/` drives a ledger, an allocator, grantors and engines in
-//! one process, on one manual clock. Lines that begin with `=>` are the expected output.
+//! Data-driven tests. Each text file in `scenarios/` is a script that drives a whole cluster (the
+//! ledger, the leader's allocator, each node's grantor) and its engines in one process, on one
+//! manual clock. Lines that begin with `=>` are the expected output.
 //!
 //! `UPDATE=1 cargo test -p leasehold-core --test machines scenarios` writes the real output into
 //! the files. Review the diff like code. `scenario/script.rs` lists the commands.
@@ -17,31 +18,31 @@ fn each_scenario_prints_what_its_file_expects() {
     files.sort();
     assert!(!files.is_empty(), "no scenario in {}", folder.display());
     let is_update = std::env::var_os("UPDATE").is_some();
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     for file in files {
-        let written = fs::read_to_string(&file).unwrap();
+        let expected = fs::read_to_string(&file).unwrap();
         let name = file.file_name().unwrap().to_string_lossy().into_owned();
-        let happened = script::play(&name, &written);
-        if happened == written {
+        let actual = script::play(&name, &expected);
+        if actual == expected {
             continue;
         }
         if is_update {
-            fs::write(&file, happened).unwrap();
+            fs::write(&file, actual).unwrap();
         } else {
-            wrong.push(first_difference(&name, &written, &happened));
+            failures.push(first_difference(&name, &expected, &actual));
         }
     }
     assert!(
-        wrong.is_empty(),
+        failures.is_empty(),
         "{}\nif the new output is right, run again with UPDATE=1 and review the diff",
-        wrong.join("\n")
+        failures.join("\n")
     );
 }
 
-fn first_difference(name: &str, written: &str, happened: &str) -> String {
-    let ends = || std::iter::repeat("(end)");
-    let lines = written.lines().chain(ends()).zip(happened.lines().chain(ends()));
-    let differing = lines.enumerate().find(|(_, (written, happened))| written != happened);
-    let (index, (written, happened)) = differing.expect("the texts differ");
-    format!("{name}:{}\n  written:  {written}\n  happened: {happened}", index + 1)
+fn first_difference(name: &str, expected: &str, actual: &str) -> String {
+    let padding = || std::iter::repeat("(end)");
+    let lines = expected.lines().chain(padding()).zip(actual.lines().chain(padding()));
+    let differing = lines.enumerate().find(|(_, (expected, actual))| expected != actual);
+    let (index, (expected, actual)) = differing.expect("the texts differ");
+    format!("{name}:{}\n  expected: {expected}\n  actual:   {actual}", index + 1)
 }

@@ -1,6 +1,9 @@
-//! Runs histories. `--seeds A..B` runs many, and `--seed N --trace` runs one and prints everything
-//! that happens. With `--bug NAME`, the bug is put back, and the run stops when a history shows it.
-//! `--bugs` searches for the first seed that shows each bug. `--results FILE` does the same, and
+//! The command line of the members simulator, for `make sim T=members`. A *history* is the
+//! deterministic run of a cluster under faults, for one seed.
+//!
+//! `--seeds A..B` runs many histories, and `--seed N --trace` runs one and prints every event.
+//! `--bug NAME` injects a bug, and the run stops when a history catches it. `--bugs` searches for
+//! the first seed that catches each bug. `--results FILE` does that search after the seeds, and
 //! writes all results to a file.
 
 #![allow(clippy::print_stdout)] // A program for people.
@@ -28,8 +31,8 @@ const CHECKS: [&str; 7] = [
      each step",
     "no write that was acknowledged to a client is lost, at the end",
     "engines never hold more units than are entitled, at each grant and renewal",
-    "once a majority of sound nodes runs again, the cluster serves and lends, at the end",
-    "every member with a sound disk gets the log, and every node that believes to be a member is \
+    "once a quorum of intact nodes runs again, the cluster commits and grants, at the end",
+    "every member with an intact disk gets the log, and every node that believes it is a member is \
      one, at the end",
     "no member has a ledger at a format level that its version can't apply, after each step; once \
      all are upgraded, the level rises, and the older version neither starts nor joins, at the end",
@@ -44,7 +47,10 @@ const NOT_COVERED: [&str; 3] = [
 ];
 
 fn main() -> anyhow::Result<()> {
-    let (mut seeds, mut bug, mut is_printed, mut results) = (0..100, None, false, None);
+    let mut seeds = 0..100;
+    let mut bug = None;
+    let mut is_printed = false;
+    let mut results_path = None;
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
         let mut value = || arguments.next().with_context(|| format!("{argument} needs a value"));
@@ -60,25 +66,25 @@ fn main() -> anyhow::Result<()> {
             }
             "--bug" => bug = Some(value()?.parse::<InjectedBug>()?),
             "--trace" => is_printed = true,
-            "--results" => results = Some(PathBuf::from(value()?)),
+            "--results" => results_path = Some(PathBuf::from(value()?)),
             "--bugs" => return find_bugs().map(drop),
             _ => bail!(
                 "{argument} is unknown: expected --seeds, --seed, --bug, --bugs, --results or --trace"
             ),
         }
     }
-    let began = Instant::now();
+    let started_at = Instant::now();
     let command = format!("make sim T=members SEEDS={}", seeds.end);
-    let sums = run_all(seeds, bug, is_printed)?;
-    let HistoryTotals { histories, committed, acknowledged, granted, .. } = &sums;
+    let totals = run_all(seeds, bug, is_printed)?;
+    let HistoryTotals { histories, committed, acknowledged, granted, .. } = &totals;
     println!(
         "{histories} histories: {committed} entries, {acknowledged} acknowledged writes, {granted} \
-         checkouts, all kept"
+         checkouts, no violation"
     );
-    let Some(path) = results else { return Ok(()) };
+    let Some(path) = results_path else { return Ok(()) };
     let mutations = find_bugs()?;
-    let results = LayerResults::new("members", &command, began.elapsed());
-    fill_results(results, sums, mutations).write(&path)
+    let results = LayerResults::new("members", &command, started_at.elapsed());
+    fill_results(results, totals, mutations).write(&path)
 }
 
 /// Runs the seeds on all cores. A thread stops at its first seed that fails.
@@ -88,38 +94,45 @@ fn run_all(
     is_printed: bool,
 ) -> anyhow::Result<HistoryTotals> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let run_some = |seeds: Range<u64>| {
-        let mut sums = HistoryTotals::default();
+    // With n threads, each takes every nth seed.
+    let run_worker = |seeds: Range<u64>| {
+        let mut totals = HistoryTotals::default();
         for seed in seeds.step_by(threads) {
-            sums.add(run(seed, bug, is_printed).map_err(|error| (seed, error))?);
+            totals.add(run(seed, bug, is_printed).map_err(|error| (seed, error))?);
         }
-        Ok(sums)
+        Ok(totals)
     };
-    let ended: Vec<Result<HistoryTotals, (u64, anyhow::Error)>> = std::thread::scope(|scope| {
+    let outcomes: Vec<Result<HistoryTotals, (u64, anyhow::Error)>> = std::thread::scope(|scope| {
         let starts = seeds.clone().take(threads);
-        let some = starts.map(|start| scope.spawn(move || run_some(start..seeds.end)));
-        let some: Vec<_> = some.collect();
-        some.into_iter().map(|thread| thread.join().expect("a history that panicked")).collect()
+        let workers: Vec<_> =
+            starts.map(|start| scope.spawn(move || run_worker(start..seeds.end))).collect();
+        workers.into_iter().map(|worker| worker.join().expect("a history panicked")).collect()
     });
-    let first = ended.iter().filter_map(|it| it.as_ref().err()).map(|(seed, _)| *seed).min();
-    let mut sums = HistoryTotals::default();
-    for some in ended {
-        match some {
-            Ok(some) => sums.merge(some),
-            Err((seed, error)) if Some(seed) == first => {
+    let failures = outcomes.iter().filter_map(|outcome| outcome.as_ref().err());
+    let lowest_failed_seed = failures.map(|(seed, _)| *seed).min();
+    let mut totals = HistoryTotals::default();
+    for outcome in outcomes {
+        match outcome {
+            Ok(worker_totals) => totals.merge(worker_totals),
+            Err((seed, error)) if Some(seed) == lowest_failed_seed => {
                 return Err(error.context(format!("seed {seed}")));
             }
             Err(_) => {}
         }
     }
-    Ok(sums)
+    Ok(totals)
 }
 
 impl HistoryTotals {
     fn add(&mut self, report: HistoryReport) {
         let HistoryReport { committed, acknowledged, granted, faults, .. } = report;
-        let (committed, acknowledged) = (committed as u64, acknowledged as u64);
-        self.merge(Self { histories: 1, committed, acknowledged, granted, faults });
+        self.merge(Self {
+            histories: 1,
+            committed: committed as u64,
+            acknowledged: acknowledged as u64,
+            granted,
+            faults,
+        });
     }
 
     fn merge(&mut self, other: Self) {
@@ -127,37 +140,37 @@ impl HistoryTotals {
         self.committed += other.committed;
         self.acknowledged += other.acknowledged;
         self.granted += other.granted;
-        for (fault, times) in other.faults {
-            *self.faults.entry(fault).or_default() += times;
+        for (fault, count) in other.faults {
+            *self.faults.entry(fault).or_default() += count;
         }
     }
 }
 
-/// For each bug, the first seed that shows it, and the rule that is broken.
+/// For each bug, the first seed that catches it, and the invariant that is violated.
 fn find_bugs() -> anyhow::Result<Vec<MutationResult>> {
-    let mut found = Vec::new();
+    let mut mutations = Vec::new();
     for (name, bug, _) in InjectedBug::ALL {
-        let seen = bug.first_failing_seed(0..MAX_SEARCHED_SEEDS);
-        let (seed, how) =
-            seen.with_context(|| format!("{name}: not seen in {MAX_SEARCHED_SEEDS} seeds"))?;
-        println!("{name}: seed {seed}: {how}");
-        let by = how.to_string();
-        found.push(MutationResult {
+        let failure = bug.first_failing_seed(0..MAX_SEARCHED_SEEDS);
+        let (seed, violation) =
+            failure.with_context(|| format!("{name}: not seen in {MAX_SEARCHED_SEEDS} seeds"))?;
+        println!("{name}: seed {seed}: {violation}");
+        let by = violation.to_string();
+        mutations.push(MutationResult {
             name: name.replace('-', " "),
             caught: true,
             seeds: seed + 1,
             by,
         });
     }
-    Ok(found)
+    Ok(mutations)
 }
 
 fn fill_results(
-    begun: LayerResults,
-    sums: HistoryTotals,
+    base: LayerResults,
+    totals: HistoryTotals,
     mutations: Vec<MutationResult>,
 ) -> LayerResults {
-    let HistoryTotals { histories, committed, acknowledged, granted, faults } = sums;
+    let HistoryTotals { histories, committed, acknowledged, granted, faults } = totals;
     let volume = [
         ("histories", histories),
         ("entries", committed),
@@ -165,11 +178,11 @@ fn fill_results(
         ("checkouts", granted),
     ];
     LayerResults {
-        volume: volume.map(|(what, count)| (what.to_owned(), count)).into(),
-        faults: faults.into_iter().map(|(what, times)| (what.to_owned(), times)).collect(),
+        volume: volume.map(|(title, count)| (title.to_owned(), count)).into(),
+        faults: faults.into_iter().map(|(title, count)| (title.to_owned(), count)).collect(),
         checks: CHECKS.map(str::to_owned).to_vec(),
         mutations,
         not_covered: NOT_COVERED.map(str::to_owned).to_vec(),
-        ..begun
+        ..base
     }
 }

@@ -1,5 +1,7 @@
-//! Checks the model. `--results FILE` writes the results to a file. `--large` uses wider bounds,
-//! which takes long.
+//! Runs the exhaustive model check of the lease protocol, for `make sim T=model`. It fails if an
+//! invariant is violated, a transition never occurs, or a mutation is not caught.
+//!
+//! `--results FILE` writes the results to a file. `--large` uses wider bounds, which takes long.
 
 use std::io::{Write, stderr, stdout};
 use std::path::PathBuf;
@@ -26,25 +28,32 @@ fn main() -> anyhow::Result<ExitCode> {
     let mut out = stdout().lock();
     let mut checked = Vec::new();
     for bounds in ModelBounds::ALL {
-        let it = runner::check(if is_large { bounds.larger() } else { bounds }, None);
-        let (states, depth, seconds) = (it.unique_states, it.depth, it.elapsed.as_secs_f64());
-        writeln!(out, "{}: {states} states, depth {depth}, {seconds:.1} s", it.bounds)?;
-        for (property, steps) in &it.violations {
+        let result = runner::check(if is_large { bounds.larger() } else { bounds }, None);
+        let states = result.unique_states;
+        let depth = result.depth;
+        let seconds = result.elapsed.as_secs_f64();
+        writeln!(out, "{}: {states} states, depth {depth}, {seconds:.1} s", result.bounds)?;
+        for (property, steps) in &result.violations {
             writeln!(out, "  NOT {property}:\n    {}", steps.join("\n    "))?;
         }
-        checked.push(it);
+        checked.push(result);
     }
     let mut refuted = Vec::new();
     for mutation in ModelMutation::ALL {
-        let it = runner::refute(mutation);
-        writeln!(out, "a rule removed, {}: {}", mutation.title(), runner::shortest_violation(&it))?;
-        refuted.push((mutation, it));
+        let result = runner::refute(mutation);
+        writeln!(
+            out,
+            "a rule removed, {}: {}",
+            mutation.title(),
+            runner::shortest_violation(&result)
+        )?;
+        refuted.push((mutation, result));
     }
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let command = format!("cargo run -p leasehold-model -- {}", arguments.join(" "));
     let results = runner::results(&command, &checked, &refuted);
-    for (what, times) in results.faults.iter().chain(&results.transitions) {
-        writeln!(out, "{times:>10}  {what}")?;
+    for (title, count) in results.faults.iter().chain(&results.transitions) {
+        writeln!(out, "{count:>10}  {title}")?;
     }
     let missing = runner::missing_transitions(&results);
     if !missing.is_empty() {
@@ -53,8 +62,8 @@ fn main() -> anyhow::Result<ExitCode> {
     if let Some(file) = file {
         results.write(&file)?;
     }
-    let is_good = results.violations == 0
+    let has_passed = results.violations == 0
         && missing.is_empty()
-        && results.mutations.iter().all(|it| it.caught);
-    Ok(if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        && results.mutations.iter().all(|mutation| mutation.caught);
+    Ok(if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

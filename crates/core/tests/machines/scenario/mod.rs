@@ -1,4 +1,5 @@
-//! Runs scenarios: the command language, the simulated world, and the text of the output.
+//! The runner of the text scenarios in `tests/scenarios`: `script` parses their commands, `world`
+//! simulates the cluster, and `render` formats the output.
 
 mod render;
 pub(crate) mod script;

@@ -1,4 +1,9 @@
-//! The text of a scenario's output.
+//! Formats the output of the text scenarios: the lines after `=>` in `tests/scenarios/*.txt`.
+//! `world` calls it for responses to engines, and for the commands `pools`, `grantor` and `events`.
+//! A change of wording here changes the expected output of those files.
+//!
+//! A *pool* is one feature of one license set. Its units are in the reserve, live at a node, or
+//! *frozen* after that node's lease has ended. A *grantor* is the part of a node that grants them.
 
 use leasehold_core::grantor::GrantorStatus;
 use leasehold_core::grantor::message::Denial;
@@ -22,30 +27,32 @@ pub(crate) fn receipt(ledger: &Ledger, receipt: &Receipt) -> String {
 }
 
 pub(crate) fn denial(denial: &Denial) -> String {
-    let mut said = format!("denied, {}", denial.reason.as_str());
+    let mut text = format!("denied, {}", denial.reason.as_str());
     if let Some(feature) = &denial.feature {
-        said += &format!(" {feature}");
+        text += &format!(" {feature}");
     }
     if denial.units_entitled > 0 {
-        said += &format!(", {} of {} in use", denial.units_in_use, denial.units_entitled);
+        text += &format!(", {} of {} in use", denial.units_in_use, denial.units_entitled);
     }
     if denial.units_frozen > 0 {
-        said += &format!(", {} frozen", denial.units_frozen);
+        text += &format!(", {} frozen", denial.units_frozen);
     }
     if let Some(fault) = denial.invalid_field {
-        said += &format!(", {}: expected {}", fault.path(), fault.expected);
+        text += &format!(", {}: expected {}", fault.path(), fault.expected);
     }
     if denial.retry_after_ms > 0 {
-        said += &format!(", retry after {} ms", denial.retry_after_ms);
+        text += &format!(", retry after {} ms", denial.retry_after_ms);
     }
-    said
+    text
 }
 
+/// One line for each pool, such as `all/cpa: reserve 7 + live 3 + frozen 0 = 10`.
 pub(crate) fn pools(ledger: &Ledger) -> Vec<String> {
     let line = |(id, total): (PoolId, leasehold_core::ledger::PoolTotals)| {
-        let (name, lends) =
-            (pool(ledger, id), ledger.sets().check_grantable(&ledger.pools()[&id].spec));
-        let closed = lends.err().map(|why| format!(", closed: {why:?}")).unwrap_or_default();
+        let name = pool(ledger, id);
+        let availability = ledger.sets().check_grantable(&ledger.pools()[&id].spec);
+        let closed =
+            availability.err().map(|reason| format!(", closed: {reason:?}")).unwrap_or_default();
         format!(
             "{name}: reserve {} + live {} + frozen {} = {}{closed}",
             total.reserve, total.live, total.frozen, total.entitled
@@ -54,37 +61,40 @@ pub(crate) fn pools(ledger: &Ledger) -> Vec<String> {
     ledger.all_pool_totals().into_iter().map(line).collect()
 }
 
+/// One line with a grantor's lease and load. The lease part ignores an autonomy, under which an
+/// isolated node still grants some units.
 pub(crate) fn grantor(name: &str, now: Moment, status: Option<GrantorStatus>) -> String {
     let Some(status) = status else { return format!("{name} does not run") };
     let lease = match (status.epoch, status.grant_until) {
-        (Some(epoch), Some(until)) if until > now => format!("epoch {epoch}, lends"),
-        (Some(epoch), _) => format!("epoch {epoch}, lends not"),
+        (Some(epoch), Some(until)) if until > now => format!("epoch {epoch}, granting"),
+        (Some(epoch), _) => format!("epoch {epoch}, not granting"),
         (None, _) => "no lease".into(),
     };
-    let free: u64 = status.report.pools.iter().map(|(_, it)| it.free).sum();
-    let (running, waiting) = (status.running, status.waiting);
+    let free: u64 = status.report.pools.iter().map(|(_, usage)| usage.free).sum();
+    let GrantorStatus { running, waiting, .. } = status;
     format!("{name}: {lease}, {running} running, {waiting} waiting, {free} units free")
 }
 
-/// The events after number `shown`, and the newest number.
-pub(crate) fn events(ledger: &Ledger, shown: u64) -> (u64, Vec<String>) {
-    let news: Vec<_> = ledger.events().filter(|event| event.number > shown).collect();
-    let newest = news.last().map_or(shown, |event| event.number);
-    (newest, news.into_iter().map(|it| event(ledger, &it.kind)).collect())
+/// The events after number `last_shown`, and the newest number.
+pub(crate) fn events(ledger: &Ledger, last_shown: u64) -> (u64, Vec<String>) {
+    let new_events: Vec<_> = ledger.events().filter(|event| event.number > last_shown).collect();
+    let newest = new_events.last().map_or(last_shown, |event| event.number);
+    (newest, new_events.into_iter().map(|record| event(ledger, &record.kind)).collect())
 }
 
 fn event(ledger: &Ledger, kind: &EventKind) -> String {
-    let name =
-        |node: &NodeId| ledger.node(*node).map_or_else(String::new, |it| it.name.to_string());
+    let name = |node: &NodeId| {
+        ledger.node(*node).map_or_else(String::new, |record| record.name.to_string())
+    };
     match kind {
-        EventKind::Bootstrapped { .. } => "founded".into(),
+        EventKind::Bootstrapped { .. } => "bootstrapped".into(),
         EventKind::Admitted { node, site } => format!("admitted {} in {site}", name(node)),
         EventKind::Removed { node } => format!("removed {}", name(node)),
         EventKind::EntitlementInstalled { serial } => format!("entitlement {serial} installed"),
         EventKind::SetEnds { set, term, on } => format!("{term:?} of set {set} ends after {on}"),
         EventKind::SetChanged { set, availability: Ok(()) } => format!("set {set} opened"),
-        EventKind::SetChanged { set, availability: Err(why) } => {
-            format!("set {set} closed: {why:?}")
+        EventKind::SetChanged { set, availability: Err(reason) } => {
+            format!("set {set} closed: {reason:?}")
         }
         EventKind::LeaseOpened { node, epoch, .. } => {
             format!("{} opened epoch {epoch}", name(node))
@@ -93,29 +103,31 @@ fn event(ledger: &Ledger, kind: &EventKind) -> String {
             format!("epoch {epoch} of {} ended, {units} units frozen", name(node))
         }
         EventKind::NodeIsolated { node, epoch, units } => {
-            format!("{} is alone in epoch {epoch}, with {units} units", name(node))
+            format!("{} is isolated in epoch {epoch}, with {units} units", name(node))
         }
         EventKind::NodeReconnected { node, epoch } => {
-            format!("{} is heard again in epoch {epoch}", name(node))
+            format!("{} reconnected in epoch {epoch}", name(node))
         }
         EventKind::Fenced { node, epoch, units, powered_off } => {
             let off = if *powered_off { ", powered off" } else { "" };
             format!("epoch {epoch} of {} fenced{off}, {units} units frozen", name(node))
         }
-        EventKind::Unfenced { node } => format!("{} let in again", name(node)),
+        EventKind::Unfenced { node } => format!("{} unfenced", name(node)),
         EventKind::LeaseClosed { node, epoch, units } => {
             format!("epoch {epoch} of {} closed, {units} units frozen", name(node))
         }
         EventKind::TimingsChanged { .. } => "timings changed".into(),
         EventKind::SiteDown { site, .. } => format!("site {site} is down"),
         EventKind::SiteUp { site, .. } => format!("site {site} is up"),
-        EventKind::SiteRecovered { site, .. } => format!("site {site} is well: its outage is over"),
+        EventKind::SiteRecovered { site, .. } => {
+            format!("site {site} is healthy: its outage is over")
+        }
         EventKind::SiteDrained { site, .. } => format!("site {site} drained"),
-        EventKind::StillOverridden { target: of, days, .. } => format!("{of:?} for {days} days"),
+        EventKind::StillOverridden { target, days, .. } => format!("{target:?} for {days} days"),
         EventKind::SetPlaced { set } => format!("set {set} placed"),
         EventKind::SiteResumed { site } => format!("site {site} resumed"),
         EventKind::DrainsSuspended { is_suspended: true } => "drains suspended".into(),
-        EventKind::DrainsSuspended { is_suspended: false } => "drains bind again".into(),
+        EventKind::DrainsSuspended { is_suspended: false } => "drains apply again".into(),
         EventKind::BackupStateChanged { set, state, causes } => {
             let causes: Vec<String> = causes.iter().map(cause).collect();
             format!("set {set} is {state:?} {}", causes.join(", ")).trim_end().into()
@@ -127,13 +139,13 @@ fn event(ledger: &Ledger, kind: &EventKind) -> String {
         }
         EventKind::Cloud(event) => format!("the vendor: {event:?}"),
         EventKind::UsageFull => "a total of usage is full".into(),
-        EventKind::EntrySkipped { index } => format!("entry {index} passed over"),
+        EventKind::EntrySkipped { index } => format!("entry {index} skipped"),
         EventKind::LevelRaised { from, to } => format!("format level {from} raised to {to}"),
         EventKind::NodeIdContested { node, .. } => {
             format!("ALARM: two processes under the id of {}", name(node))
         }
         EventKind::Leaderless { for_ms } => format!("no leader for {for_ms} ms"),
-        EventKind::Unfrozen { node, units } => format!("{units} units of {} thawed", name(node)),
+        EventKind::Unfrozen { node, units } => format!("{units} units of {} unfrozen", name(node)),
     }
 }
 

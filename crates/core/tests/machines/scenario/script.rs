@@ -1,15 +1,17 @@
-//! The language of scenarios: one command a line, `#` for comments, `=>` for expected output.
+//! The interpreter of the text scenarios in `tests/scenarios`. It parses each command, runs it on a
+//! `ScenarioWorld` (a simulated cluster with its engines), and collects the output. A file has one
+//! command a line, `#` for comments, and `=>` for expected output.
 //!
 //! ```text
 //! install SET [home=SITE] [autonomy=60s] [covers=SITE] [until=DAY] [maintained=DAY]
 //!         FEATURE=UNITS… [| SET …]   `covers` makes a backup set
 //! node NAME SITE                     admit a node and start it
-//! twin NAME OF                       start a second process with the node id of OF
+//! duplicate NAME OF                  start a second process with the node id of OF
 //! crash NAME      start NAME         the node knows that its old process has ended
 //! start NAME unproven                the node does not know that
-//! cut NAME        heal NAME          drop all messages from and to the node
+//! partition NAME  heal NAME          drop all messages from and to the node
 //! wall NAME +60s                     set the node's wall clock forward
-//! drain NAME      retire NAME        stop granting; give up the lease, as in an ordered stop
+//! drain NAME      retire NAME        stop granting; give up the lease, as in a graceful stop
 //! fence NAME [off]      unfence NAME      `off`: the operator has switched the machine off
 //! activate SET [for=60s]    stand-down SET    drain-site SITE [for=60s]    resume-site SITE
 //! place SET [home=SITE] [away=idle] [autonomy=60s]     an operator places a production set
@@ -18,7 +20,7 @@
 //! checkout ENGINE NODE FEATURE=UNITS… [wait=5s] [id=7] [build=DAY]
 //!                                    `E1..E9` as ENGINE: nine engines
 //! renew ENGINE NODE [age=31s] [forged]      checkin ENGINE NODE
-//! pools      grantor NAME      events   print the pools, a grantor, and all new events
+//! pools      grantor NAME      events   print the pools, a node's state, the new events
 //! ```
 
 use std::str::FromStr;
@@ -31,38 +33,38 @@ use super::world::{CheckoutSpec, ScenarioWorld};
 /// Runs a scenario. Returns its text with the real output in place of the expected one.
 pub(crate) fn play(name: &str, text: &str) -> String {
     let mut world = ScenarioWorld::new();
-    let mut played = String::new();
+    let mut transcript = String::new();
     for (index, line) in text.lines().enumerate() {
         if line.starts_with("=>") {
             continue;
         }
-        played.push_str(line);
-        played.push('\n');
+        transcript.push_str(line);
+        transcript.push('\n');
         let command = line.split('#').next().unwrap_or_default();
-        let words: Vec<&str> = command.split_whitespace().collect();
-        if words.is_empty() {
+        let tokens: Vec<&str> = command.split_whitespace().collect();
+        if tokens.is_empty() {
             continue;
         }
-        run_command(&mut world, &words)
-            .unwrap_or_else(|why| panic!("{name}:{}: {why}: {line}", index + 1));
-        for happened in world.take_output() {
-            played.push_str("=> ");
-            played.push_str(&happened);
-            played.push('\n');
+        run_command(&mut world, &tokens)
+            .unwrap_or_else(|reason| panic!("{name}:{}: {reason}: {line}", index + 1));
+        for output in world.take_output() {
+            transcript.push_str("=> ");
+            transcript.push_str(&output);
+            transcript.push('\n');
         }
     }
-    played
+    transcript
 }
 
-fn run_command(world: &mut ScenarioWorld, words: &[&str]) -> Result<(), String> {
-    match *words {
+fn run_command(world: &mut ScenarioWorld, tokens: &[&str]) -> Result<(), String> {
+    match *tokens {
         ["install", ref sets @ ..] => install(world, sets)?,
         ["node", name, site] => world.add_node(name, site),
-        ["twin", name, of] => world.add_twin(name, of),
+        ["duplicate", name, original] => world.add_duplicate(name, original),
         ["crash", name] => world.crash(name),
         ["start", name] => world.start(name, true),
         ["start", name, "unproven"] => world.start(name, false),
-        ["cut", name] => world.set_partitioned(name, true),
+        ["partition", name] => world.set_partitioned(name, true),
         ["heal", name] => world.set_partitioned(name, false),
         ["wall", name, by] => {
             world.step_wall_clock(name, parse_duration_ms(by.trim_start_matches('+'))?)
@@ -92,9 +94,9 @@ fn run_command(world: &mut ScenarioWorld, words: &[&str]) -> Result<(), String> 
         ["day", day] => world.set_day(day),
         ["wait", time] => world.run_for(parse_duration_ms(time)?),
         ["checkout", engines, node, ref rest @ ..] => {
-            let item = parse_checkout(rest)?;
+            let spec = parse_checkout(rest)?;
             for engine in expand_engine_range(engines)? {
-                world.checkout(&engine, node, &item);
+                world.checkout(&engine, node, &spec);
             }
         }
         ["renew", engines, node, ref rest @ ..] => {
@@ -109,7 +111,7 @@ fn run_command(world: &mut ScenarioWorld, words: &[&str]) -> Result<(), String> 
             }
         }
         ["pools"] => world.show_pools(),
-        ["desk", name] => world.show_grantor(name),
+        ["grantor", name] => world.show_grantor(name),
         ["events"] => world.show_events(),
         _ => return Err("not a command".into()),
     }
@@ -117,83 +119,85 @@ fn run_command(world: &mut ScenarioWorld, words: &[&str]) -> Result<(), String> 
     Ok(())
 }
 
-fn install(world: &mut ScenarioWorld, words: &[&str]) -> Result<(), String> {
+fn install(world: &mut ScenarioWorld, tokens: &[&str]) -> Result<(), String> {
     let mut sets = Vec::new();
-    for set in words.split(|word| *word == "|") {
+    for set in tokens.split(|token| *token == "|") {
         let [name, rest @ ..] = set else { return Err("a set needs a name".into()) };
         let is_option =
             |name: &str| ["home", "autonomy", "covers", "until", "maintained"].contains(&name);
         let features = rest
             .iter()
-            .filter_map(|word| word.split_once('='))
+            .filter_map(|token| token.split_once('='))
             .filter(|(name, _)| !is_option(name))
             .map(|(feature, units)| Ok((feature, parse_number(units)?)))
             .collect::<Result<Vec<_>, String>>()?;
-        let mut made = super::world::license_set(name, &features);
+        let mut license_set = super::world::license_set(name, &features);
         if let Some(home) = find_option(rest, "home") {
-            made.home = Some(home.parse().map_err(|error| error_text(&error))?);
+            license_set.home = Some(home.parse().map_err(|error| error_text(&error))?);
         }
         let autonomy_ms = find_option(rest, "autonomy").map(parse_duration_ms).transpose()?;
-        made.autonomy_s = autonomy_ms.map(|ms| ms / 1_000);
+        license_set.autonomy_s = autonomy_ms.map(|ms| ms / 1_000);
         if let Some(site) = find_option(rest, "covers") {
-            made.kind = leasehold_core::entitlement::SetKind::Backup;
-            made.covers = vec![site.parse().map_err(|error| error_text(&error))?];
+            license_set.kind = leasehold_core::entitlement::SetKind::Backup;
+            license_set.covers = vec![site.parse().map_err(|error| error_text(&error))?];
         }
         if let Some(day) = find_option(rest, "until") {
-            made.contract_end = day.parse().map_err(|error| error_text(&error))?;
+            license_set.contract_end = day.parse().map_err(|error| error_text(&error))?;
         }
         if let Some(day) = find_option(rest, "maintained") {
-            made.maintenance_until = day.parse().map_err(|error| error_text(&error))?;
+            license_set.maintenance_until = day.parse().map_err(|error| error_text(&error))?;
         }
-        sets.push(made);
+        sets.push(license_set);
     }
     world.install(sets);
     Ok(())
 }
 
-fn parse_placement(words: &[&str]) -> Result<Placement, String> {
-    let home = find_option(words, "home").map(parse).transpose()?.map(HomeSetting::At);
-    let away = match find_option(words, "away") {
+fn parse_placement(tokens: &[&str]) -> Result<Placement, String> {
+    let home = find_option(tokens, "home").map(parse).transpose()?.map(HomeSetting::At);
+    let away = match find_option(tokens, "away") {
         None => None,
         Some("never") => Some(AwayPolicy::Never),
         Some("idle") => Some(AwayPolicy::Idle),
         Some(other) => return Err(format!("away={other}: expected never or idle")),
     };
-    let autonomy_ms = find_option(words, "autonomy").map(parse_duration_ms).transpose()?;
+    let autonomy_ms = find_option(tokens, "autonomy").map(parse_duration_ms).transpose()?;
     Ok(Placement { home, away, autonomy_ms, ..Placement::default() })
 }
 
-fn parse_checkout(words: &[&str]) -> Result<CheckoutSpec, String> {
+fn parse_checkout(tokens: &[&str]) -> Result<CheckoutSpec, String> {
     let is_option = |name: &str| ["wait", "id", "build"].contains(&name);
-    let lines = words
+    let lines = tokens
         .iter()
-        .filter_map(|word| word.split_once('='))
+        .filter_map(|token| token.split_once('='))
         .filter(|(name, _)| !is_option(name))
         .map(|(feature, units)| Ok((feature.to_owned(), parse_number(units)?)))
         .collect::<Result<Vec<_>, String>>()?;
     Ok(CheckoutSpec {
         lines,
-        wait_ms: find_option(words, "wait").map(parse_duration_ms).transpose()?.unwrap_or(0),
-        request: find_option(words, "id").map(parse_number).transpose()?,
-        build: find_option(words, "build")
+        wait_ms: find_option(tokens, "wait").map(parse_duration_ms).transpose()?.unwrap_or(0),
+        request: find_option(tokens, "id").map(parse_number).transpose()?,
+        build: find_option(tokens, "build")
             .map(|day| day.parse().map_err(|error| error_text(&error)))
             .transpose()?,
     })
 }
 
-fn find_option<'a>(words: &[&'a str], name: &str) -> Option<&'a str> {
-    words
+/// The value of the token `name=VALUE`, if there is one.
+fn find_option<'a>(tokens: &[&'a str], name: &str) -> Option<&'a str> {
+    tokens
         .iter()
-        .filter_map(|word| word.split_once('='))
+        .filter_map(|token| token.split_once('='))
         .find(|(key, _)| *key == name)
-        .map(|it| it.1)
+        .map(|(_, value)| value)
 }
 
 /// `E2..E4` stands for E2 E3 E4.
 fn expand_engine_range(engines: &str) -> Result<Vec<String>, String> {
     let Some((first, last)) = engines.split_once("..") else { return Ok(vec![engines.into()]) };
-    let at = first.find(|it: char| it.is_ascii_digit()).ok_or("E1..E9 needs numbers")?;
-    let (letters, from) = first.split_at(at);
+    let digits_at =
+        first.find(|character: char| character.is_ascii_digit()).ok_or("E1..E9 needs numbers")?;
+    let (letters, from) = first.split_at(digits_at);
     let to = last.strip_prefix(letters).ok_or("E1..E9 needs the same letters")?;
     Ok((parse_number(from)?..=parse_number(to)?)
         .map(|number| format!("{letters}{number}"))
@@ -204,7 +208,9 @@ fn parse_duration_ms(text: &str) -> Result<u64, String> {
     if let Some(ms) = text.strip_suffix("ms") {
         return parse_number(ms);
     }
-    let seconds = text.strip_suffix('s').ok_or(format!("`{text}`: expected such as 12s, 300ms"))?;
+    let seconds = text
+        .strip_suffix('s')
+        .ok_or(format!("`{text}`: expected a duration such as 12s or 300ms"))?;
     Ok(parse_number(seconds)? * 1_000)
 }
 

@@ -1,8 +1,12 @@
-//! The world of a scenario: one ledger with its allocator, grantors and engines on one clock, and a
-//! network between them.
+//! A discrete-event simulation of one cluster, for the text scenarios. `script` calls a method here
+//! for each command, and takes the lines of output.
 //!
-//! Messages take [`HOP_MS`], log entries [`COMMIT_MS`]. Two rules are checked after every event:
-//! the ledger keeps its invariants, and engines hold no more valid units than are entitled.
+//! The real state machines of `core` run on one clock: the replicated *ledger* of license units,
+//! the leader's *allocator*, and at each node a *grantor*, which grants units to engines. This file
+//! performs their effects: it plays the network, the Raft log and the engines.
+//!
+//! Messages take [`HOP_MS`], log entries [`COMMIT_MS`]. Two invariants are checked after every
+//! event: the ledger is consistent, and engines hold no more valid units than are entitled.
 
 use std::collections::BTreeMap;
 
@@ -28,8 +32,8 @@ use super::render;
 
 const HOP_MS: u64 = 5;
 const COMMIT_MS: u64 = 5;
-/// How long a node waits for the answer to a request. For a hand-over, the time is shorter, because
-/// an engine waits for its result.
+/// How long a node waits for the response to a request. For a hand-over, the time is shorter,
+/// because an engine waits for its result.
 const REQUEST_TIMEOUT_MS: u64 = 1_000;
 const HAND_OVER_TIMEOUT_MS: u64 = 700;
 /// Noon of 2026-11-25, in Unix time.
@@ -49,28 +53,32 @@ pub(crate) struct CheckoutSpec {
 pub(crate) struct ScenarioWorld {
     now_ms: u64,
     wall_ms: i64,
+    /// Future events, by their time and then in the order in which they were scheduled.
     queue: BTreeMap<(u64, u64), ScenarioEvent>,
+    /// One counter for tickets, calls, processes and the order of events.
     last_number: u64,
     replica: Replica,
     allocator: Allocator,
+    /// The serial number of the newest entitlement.
     serial: u64,
     machines: BTreeMap<String, ScenarioMachine>,
     engines: BTreeMap<String, ScenarioEngine>,
     in_flight: BTreeMap<u64, InFlightPeerCall>,
-    /// For each request to a grantor: who gets the answer.
+    /// For the ticket of each request to a grantor: who gets the response.
     requesters: BTreeMap<u64, ScenarioRequester>,
     events_shown: u64,
     output: Vec<String>,
 }
 
-/// A node's program, running or not.
+/// A machine that runs a node's process, or is down. Two machines can have the same node id.
 struct ScenarioMachine {
     node: NodeId,
     site: String,
     grantor: Option<Grantor>,
     process: ProcessId,
     ended_processes: Vec<ProcessId>,
-    /// What the node has on disk of the checkouts that were given back.
+    /// The ids of the checkouts that were checked in, which the node keeps on disk across a
+    /// restart.
     checked_in: Vec<CheckoutId>,
     is_partitioned: bool,
     wall_ahead_ms: i64,
@@ -85,7 +93,7 @@ struct ScenarioEngine {
     valid_until_ms: u64,
 }
 
-/// A node's request that has no answer yet.
+/// A node's request that has no response yet.
 struct InFlightPeerCall {
     machine: String,
     process: ProcessId,
@@ -115,7 +123,7 @@ impl ScenarioWorld {
     pub(crate) fn new() -> Self {
         let now = Now { steady: Moment(0), wall_ms: WALL_MS };
         let mut replica = Replica::default();
-        let founding = BootstrapConfig {
+        let config = BootstrapConfig {
             cluster: CLUSTER,
             timings: Timings::default(),
             receipt_key: RECEIPT_KEY,
@@ -123,7 +131,7 @@ impl ScenarioWorld {
             level: SupportedLevels::THIS_BUILD.highest,
             contact_day_ms: leasehold_core::ledger::cloud::DAY_MS,
         };
-        replica.apply(now.steady, &[Command::Bootstrap(founding)]);
+        replica.apply(now.steady, &[Command::Bootstrap(config)]);
         Self {
             now_ms: 0,
             wall_ms: WALL_MS,
@@ -169,8 +177,10 @@ impl ScenarioWorld {
         self.add_machine(name, node, site);
     }
 
-    pub(crate) fn add_twin(&mut self, name: &str, of: &str) {
-        let (node, site) = (self.machine(of).node, self.machine(of).site.clone());
+    /// Starts a second machine with the node id of `original`.
+    pub(crate) fn add_duplicate(&mut self, name: &str, original: &str) {
+        let node = self.machine(original).node;
+        let site = self.machine(original).site.clone();
         self.add_machine(name, node, &site);
     }
 
@@ -189,6 +199,8 @@ impl ScenarioWorld {
         self.start(name, false);
     }
 
+    /// Starts a new process. `is_proven`: it can prove that the machine's previous process has
+    /// ended.
     pub(crate) fn start(&mut self, name: &str, is_proven: bool) {
         let number = self.next_number();
         let machine = self.machine_mut(name);
@@ -219,14 +231,15 @@ impl ScenarioWorld {
             grantor.map(|mut grantor| grantor.take_checked_in()).unwrap_or_default();
     }
 
-    pub(crate) fn set_partitioned(&mut self, name: &str, is_cut: bool) {
-        self.machine_mut(name).is_partitioned = is_cut;
+    pub(crate) fn set_partitioned(&mut self, name: &str, is_partitioned: bool) {
+        self.machine_mut(name).is_partitioned = is_partitioned;
     }
 
     pub(crate) fn step_wall_clock(&mut self, name: &str, by_ms: u64) {
         self.machine_mut(name).wall_ahead_ms += i64::try_from(by_ms).unwrap();
     }
 
+    /// Sets the leader's wall clock to this day.
     pub(crate) fn set_day(&mut self, day: &str) {
         let day: Date = day.parse().unwrap();
         // Only the leader's clock jumps. A grantor whose wall clock jumped would think that its
@@ -241,7 +254,7 @@ impl ScenarioWorld {
         self.grantor(name).drain(now);
     }
 
-    /// An ordered stop: the grantor gives up its lease, and then the ledger closes the lease.
+    /// A graceful stop: the grantor gives up its lease, and then the ledger closes the lease.
     pub(crate) fn retire(&mut self, name: &str) {
         let now = self.now_at(name);
         let close = self.grantor(name).retire(now).expect("a lease to give up");
@@ -272,14 +285,14 @@ impl ScenarioWorld {
     }
 
     pub(crate) fn resume_site(&mut self, site: &SiteName) {
-        let known = self.replica.ledger.sites().find(|(name, _)| *name == site);
-        let drain = known
-            .and_then(|(_, it)| it.drain.as_ref())
+        let entry = self.replica.ledger.sites().find(|(name, _)| *name == site);
+        let drain = entry
+            .and_then(|(_, record)| record.drain.as_ref())
             .map_or(0, |drain| drain.operator_override.number);
         self.apply_operator_command(Command::ResumeSite { site: site.clone(), drain });
     }
 
-    pub(crate) fn checkout(&mut self, engine: &str, at: &str, item: &CheckoutSpec) {
+    pub(crate) fn checkout(&mut self, engine: &str, at: &str, spec: &CheckoutSpec) {
         let ticket = self.new_ticket(ScenarioRequester::Checkout {
             engine: engine.into(),
             sent_ms: self.now_ms,
@@ -289,25 +302,24 @@ impl ScenarioWorld {
             units: *units,
         };
         let item = CheckoutItem {
-            request: RequestId(u128::from(item.request.unwrap_or(1_000 + ticket)).to_be_bytes()),
+            request: RequestId(u128::from(spec.request.unwrap_or(1_000 + ticket)).to_be_bytes()),
             client: ClientId::from_name(engine),
-            lines: item.lines.iter().map(line).collect(),
-            wait_ms: item.wait_ms,
-            engine_build: item.build,
+            lines: spec.lines.iter().map(line).collect(),
+            wait_ms: spec.wait_ms,
+            engine_build: spec.build,
         };
         let now = self.now_at(at);
         self.grantor(at).handle_checkout(now, item, ticket);
     }
 
-    /// Renews the engine's checkout at a node. With `age_ms`, the engine reports a wrong age.
+    /// Renews the engine's checkout at a node. With `age_ms`, the engine reports a wrong age. With
+    /// `is_forged`, one bit of its receipt is flipped.
     pub(crate) fn renew(&mut self, name: &str, at: &str, age_ms: Option<u64>, is_forged: bool) {
         let ticket =
             self.new_ticket(ScenarioRequester::Renew { engine: name.into(), sent_ms: self.now_ms });
-        let (mut receipt, age_ms) = {
-            let engine = &self.engines[name];
-            let receipt = engine.receipt.clone().expect("the engine holds a receipt");
-            (receipt, age_ms.unwrap_or(self.now_ms - engine.sent_ms))
-        };
+        let engine = &self.engines[name];
+        let mut receipt = engine.receipt.clone().expect("the engine holds a receipt");
+        let age_ms = age_ms.unwrap_or(self.now_ms - engine.sent_ms);
         if is_forged {
             *receipt.last_mut().unwrap() ^= 1;
         }
@@ -352,6 +364,7 @@ impl ScenarioWorld {
         self.output.extend(events);
     }
 
+    /// Lets `ms` pass, by jumping from each due event or timer to the next.
     pub(crate) fn run_for(&mut self, ms: u64) {
         let end_ms = self.now_ms + ms;
         self.run_until_idle();
@@ -370,17 +383,17 @@ impl ScenarioWorld {
     /// Performs the effects of all machines until there are none left.
     pub(crate) fn run_until_idle(&mut self) {
         loop {
-            let allocator: Vec<_> = self.allocator.take_effects().into();
+            let allocator_effects: Vec<_> = self.allocator.take_effects().into();
             let names: Vec<String> = self.machines.keys().cloned().collect();
-            let mut is_quiet = allocator.is_empty();
-            allocator.into_iter().for_each(|effect| self.perform_allocator_effect(effect));
+            let mut is_idle = allocator_effects.is_empty();
+            allocator_effects.into_iter().for_each(|effect| self.perform_allocator_effect(effect));
             for name in names {
                 let grantor = self.machine_mut(&name).grantor.as_mut();
                 let effects = grantor.map(Grantor::take_effects).unwrap_or_default();
-                is_quiet &= effects.is_empty();
+                is_idle &= effects.is_empty();
                 effects.into_iter().for_each(|effect| self.perform_grantor_effect(&name, effect));
             }
-            if is_quiet {
+            if is_idle {
                 break;
             }
         }
@@ -403,7 +416,7 @@ impl ScenarioWorld {
         let now = self.now();
         if self.allocator.next_wake() <= now.steady {
             self.allocator.on_tick(now, &self.replica);
-            assert!(self.allocator.next_wake() > now.steady, "the steward is in a busy loop");
+            assert!(self.allocator.next_wake() > now.steady, "the allocator is in a busy loop");
         }
         for (name, machine) in &mut self.machines {
             let now = Now { wall_ms: now.wall_ms + machine.wall_ahead_ms, ..now };
@@ -413,14 +426,14 @@ impl ScenarioWorld {
                 continue;
             };
             grantor.on_tick(now);
-            assert!(grantor.next_wake() > now.steady, "the desk of {name} is in a busy loop");
+            assert!(grantor.next_wake() > now.steady, "the grantor of {name} is in a busy loop");
         }
     }
 
     fn perform_allocator_effect(&mut self, effect: AllocatorEffect) {
         match effect {
-            AllocatorEffect::Respond { ticket, response: reply } => {
-                self.schedule(HOP_MS, ScenarioEvent::Response { call: ticket, response: reply });
+            AllocatorEffect::Respond { ticket, response } => {
+                self.schedule(HOP_MS, ScenarioEvent::Response { call: ticket, response });
             }
             AllocatorEffect::Propose { token, commands } => {
                 self.schedule(COMMIT_MS, ScenarioEvent::Apply { token, commands });
@@ -436,29 +449,28 @@ impl ScenarioWorld {
             GrantorEffect::Answer { ticket, answer } => {
                 self.on_grantor_answer(name, ticket, &answer)
             }
-            GrantorEffect::SendRequest(question) => self.send(name, question),
+            GrantorEffect::SendRequest(request) => self.send(name, request),
         }
     }
 
-    fn send(&mut self, name: &str, question: PeerRequest) {
+    /// Sends a grantor's request to the leader or to another node. If the sender is partitioned,
+    /// only the timeout happens.
+    fn send(&mut self, name: &str, request: PeerRequest) {
         let call = self.next_number();
-        let (by, is_cut, process) = {
-            let machine = self.machine(name);
-            (machine.node, machine.is_partitioned, machine.process)
-        };
-        let asked = question.key();
-        let wait_ms = if matches!(asked, PeerRequestKey::HandOver(_)) {
+        let ScenarioMachine { node: by, is_partitioned, process, .. } = *self.machine(name);
+        let key = request.key();
+        let wait_ms = if matches!(key, PeerRequestKey::HandOver(_)) {
             HAND_OVER_TIMEOUT_MS
         } else {
             REQUEST_TIMEOUT_MS
         };
         self.in_flight
-            .insert(call, InFlightPeerCall { machine: name.into(), process, request: asked });
+            .insert(call, InFlightPeerCall { machine: name.into(), process, request: key });
         self.schedule(wait_ms, ScenarioEvent::Timeout { call });
-        if is_cut {
+        if is_partitioned {
             return;
         }
-        let event = match question {
+        let event = match request {
             PeerRequest::HandOver { from, receipt, .. } => {
                 ScenarioEvent::HandOverRequest { call, at: from, by, receipt }
             }
@@ -467,16 +479,18 @@ impl ScenarioWorld {
             }
             PeerRequest::OpenLease { .. }
             | PeerRequest::Heartbeat { .. }
-            | PeerRequest::Operate(_) => ScenarioEvent::ToAllocator { call, request: question },
+            | PeerRequest::Operate(_) => ScenarioEvent::ToAllocator { call, request },
         };
         self.schedule(HOP_MS, event);
     }
 
+    /// Passes a grantor's response to the node or engine that sent the request. A response to an
+    /// engine also becomes a line of output.
     fn on_grantor_answer(&mut self, at: &str, ticket: u64, answer: &GrantorResponse) {
-        let Some(asker) = self.requesters.remove(&ticket) else {
+        let Some(requester) = self.requesters.remove(&ticket) else {
             panic!("{ticket} answered twice")
         };
-        let (name, sent_ms) = match asker {
+        let (name, sent_ms) = match requester {
             ScenarioRequester::Peer { call } => {
                 if !self.machine(at).is_partitioned {
                     self.schedule(
@@ -496,25 +510,25 @@ impl ScenarioWorld {
         let now_ms = self.now_ms;
         let engine = self.engines.entry(name.clone()).or_default();
         let is_late = engine.valid_until_ms <= now_ms;
-        let said = match answer {
-            GrantorResponse::Granted { receipt, lifetime: life } => {
+        let text = match answer {
+            GrantorResponse::Granted { receipt, lifetime } => {
                 engine.receipt = Some(receipt.clone());
                 engine.sent_ms = sent_ms;
-                engine.valid_until_ms = sent_ms + life.valid_for_ms(Moment(now_ms));
+                engine.valid_until_ms = sent_ms + lifetime.valid_for_ms(Moment(now_ms));
                 let lines = render::receipt(&self.replica.ledger, &open_receipt(receipt));
-                format!("granted {lines}, valid {} ms", life.valid_for_ms(Moment(now_ms)))
+                format!("granted {lines}, valid {} ms", lifetime.valid_for_ms(Moment(now_ms)))
             }
             GrantorResponse::Renewed { .. } if is_late => "renewed too late".into(),
-            GrantorResponse::Renewed { receipt, lifetime: life } => {
+            GrantorResponse::Renewed { receipt, lifetime } => {
                 engine.sent_ms = sent_ms;
-                engine.valid_until_ms = sent_ms + life.valid_for_ms(Moment(now_ms));
-                let left_ms = life.valid_for_ms(Moment(now_ms));
+                engine.valid_until_ms = sent_ms + lifetime.valid_for_ms(Moment(now_ms));
+                let valid_for_ms = lifetime.valid_for_ms(Moment(now_ms));
                 match receipt {
-                    None => format!("renewed, valid {left_ms} ms"),
+                    None => format!("renewed, valid {valid_for_ms} ms"),
                     Some(receipt) => {
                         engine.receipt = Some(receipt.clone());
                         let lines = render::receipt(&self.replica.ledger, &open_receipt(receipt));
-                        format!("renewed with a new receipt {lines}, valid {left_ms} ms")
+                        format!("renewed with a new receipt {lines}, valid {valid_for_ms} ms")
                     }
                 }
             }
@@ -522,7 +536,7 @@ impl ScenarioWorld {
             GrantorResponse::Denied(denial) => render::denial(denial),
             GrantorResponse::HandOver(_) => panic!("a hand-over was answered to an engine"),
         };
-        self.log(&format!("{name} at {at}: {said}"));
+        self.log(&format!("{name} at {at}: {text}"));
     }
 
     fn on_event(&mut self, event: ScenarioEvent) {
@@ -532,16 +546,16 @@ impl ScenarioWorld {
                 let now = self.now();
                 self.allocator.on_proposed(now, &self.replica, token, Some(&outcomes));
             }
-            ScenarioEvent::ToAllocator { call, request: question } => {
-                self.deliver_to_allocator(call, question)
+            ScenarioEvent::ToAllocator { call, request } => {
+                self.deliver_to_allocator(call, request)
             }
-            ScenarioEvent::Response { call, response: reply } => {
-                let is_cut = self
+            ScenarioEvent::Response { call, response } => {
+                let is_partitioned = self
                     .in_flight
                     .get(&call)
-                    .is_none_or(|it| self.machine(&it.machine).is_partitioned);
-                if !is_cut && let Some(call) = self.in_flight.remove(&call) {
-                    self.deliver_response(&call, reply);
+                    .is_none_or(|pending| self.machine(&pending.machine).is_partitioned);
+                if !is_partitioned && let Some(call) = self.in_flight.remove(&call) {
+                    self.deliver_response(&call, response);
                 }
             }
             ScenarioEvent::Timeout { call } => {
@@ -569,24 +583,23 @@ impl ScenarioWorld {
         }
     }
 
-    fn deliver_to_allocator(&mut self, call: u64, question: PeerRequest) {
+    fn deliver_to_allocator(&mut self, call: u64, request: PeerRequest) {
         let now = self.now();
-        let (node, process, gone) = {
-            let machine = self.machine(&self.in_flight[&call].machine);
-            (machine.node, machine.process, machine.ended_processes.clone())
-        };
-        match question {
+        let machine = self.machine(&self.in_flight[&call].machine);
+        let ScenarioMachine { node, process, .. } = *machine;
+        let ended_processes = machine.ended_processes.clone();
+        match request {
             PeerRequest::OpenLease { after } => {
-                let request = OpenLeaseRequest { node, process, after, ended_processes: gone };
+                let request = OpenLeaseRequest { node, process, after, ended_processes };
                 self.allocator.handle_open(now, &self.replica, request, call);
             }
-            PeerRequest::Heartbeat { epoch, seq, last_answered_seq: heard, since, report } => {
+            PeerRequest::Heartbeat { epoch, seq, last_answered_seq, since, report } => {
                 let applied = None;
                 let request = HeartbeatRequest {
                     node,
                     epoch,
                     seq,
-                    last_answered_seq: heard,
+                    last_answered_seq,
                     since,
                     applied,
                     report: *report,
@@ -597,17 +610,20 @@ impl ScenarioWorld {
                 self.allocator.handle_operate(&self.replica, node, operation, call);
             }
             PeerRequest::HandOver { .. } | PeerRequest::ForwardCheckin { .. } => {
-                panic!("not for the steward: {question:?}")
+                panic!("not for the allocator: {request:?}")
             }
         }
     }
 
-    fn deliver_response(&mut self, call: &InFlightPeerCall, reply: PeerResponse) {
+    fn deliver_response(&mut self, call: &InFlightPeerCall, response: PeerResponse) {
         let now = self.now_at(&call.machine);
+        // The machine has restarted since it sent the request.
         if self.machine(&call.machine).process != call.process {
             return;
         }
-        if let Some(view) = reply.view() {
+        // The response may refer to a newer catalog (the cluster's pools, sets and timings) than
+        // the grantor has, so deliver that first.
+        if let Some(view) = response.view() {
             let newest = view.catalog_version;
             let grantor = self.machine_mut(&call.machine).grantor.as_ref();
             if grantor.is_some_and(|grantor| grantor.catalog_version() < newest) {
@@ -615,33 +631,36 @@ impl ScenarioWorld {
             }
         }
         if let Some(grantor) = self.machine_mut(&call.machine).grantor.as_mut() {
-            grantor.on_peer_response(now, call.request, reply);
+            grantor.on_peer_response(now, call.request, response);
         }
     }
 
     fn recall(&mut self, node: NodeId, recalls: &[Recall]) {
-        let ids = recalls.iter().map(|recall| recall.pool).collect();
+        let pools = recalls.iter().map(|recall| recall.pool).collect();
         let Some(name) = self.reachable_machine(node) else {
             self.schedule(
                 REQUEST_TIMEOUT_MS,
-                ScenarioEvent::Recalled { node, pools: ids, returning: None },
+                ScenarioEvent::Recalled { node, pools, returning: None },
             );
             return;
         };
         let now = self.now_at(&name);
         let returning = Some(self.grantor(&name).handle_recall(now, recalls));
-        self.schedule(HOP_MS, ScenarioEvent::Recalled { node, pools: ids, returning });
+        self.schedule(HOP_MS, ScenarioEvent::Recalled { node, pools, returning });
     }
 
     fn deliver_catalog(&mut self, name: &str) {
         let catalog = self.replica.ledger.catalog();
         let now = self.now_at(name);
         let machine = self.machine_mut(name);
-        if let Some(grantor) = machine.grantor.as_mut().filter(|_| !machine.is_partitioned) {
+        if let Some(grantor) = machine.grantor.as_mut()
+            && !machine.is_partitioned
+        {
             grantor.on_catalog(now, catalog);
         }
     }
 
+    /// Applies commands to the ledger at once, and sends its catalog to all machines if it changed.
     fn apply(&mut self, commands: &[Command]) -> Vec<CommandOutcome> {
         let version = self.replica.ledger.catalog().version;
         let outcomes = self.replica.apply(Moment(self.now_ms), commands);
@@ -656,29 +675,27 @@ impl ScenarioWorld {
     fn check_invariants(&self) {
         let ledger = &self.replica.ledger;
         assert_eq!(ledger.check_invariants(), Ok(()), "at {} ms", self.now_ms);
-        let mut held: BTreeMap<PoolId, u64> = BTreeMap::new();
+        let mut in_use: BTreeMap<PoolId, u64> = BTreeMap::new();
         let valid = self.engines.values().filter(|engine| engine.valid_until_ms > self.now_ms);
-        for line in valid
-            .filter_map(|engine| engine.receipt.as_ref())
-            .flat_map(|it| open_receipt(it).lines.to_vec())
-        {
-            *held.entry(line.pool).or_default() += line.units.get();
+        let valid_receipts = valid.filter_map(|engine| engine.receipt.as_ref());
+        for line in valid_receipts.flat_map(|receipt| open_receipt(receipt).lines.to_vec()) {
+            *in_use.entry(line.pool).or_default() += line.units.get();
         }
         for (pool, total) in ledger.all_pool_totals() {
-            let held = held.get(&pool).copied().unwrap_or(0);
-            // After a reduction, running checkouts keep their units, so more units may be in use
+            let in_use = in_use.get(&pool).copied().unwrap_or(0);
+            // If the entitlement shrinks, running checkouts keep their units, so more may be in use
             // than are entitled.
-            let is_cut = total.reserve < 0;
+            let is_overdrawn = total.reserve < 0;
             assert!(
-                held <= total.entitled.get() || is_cut,
-                "pool {pool} at {} ms: engines hold {held} of {total:?}",
+                in_use <= total.entitled.get() || is_overdrawn,
+                "pool {pool} at {} ms: engines hold {in_use} of {total:?}",
                 self.now_ms
             );
         }
     }
 
-    fn log(&mut self, what: &str) {
-        self.output.push(format!("{} {what}", render::time(self.now_ms)));
+    fn log(&mut self, text: &str) {
+        self.output.push(format!("{} {text}", render::time(self.now_ms)));
     }
 
     fn schedule(&mut self, in_ms: u64, event: ScenarioEvent) {
@@ -686,9 +703,9 @@ impl ScenarioWorld {
         self.queue.insert((self.now_ms + in_ms, number), event);
     }
 
-    fn new_ticket(&mut self, asker: ScenarioRequester) -> u64 {
+    fn new_ticket(&mut self, requester: ScenarioRequester) -> u64 {
         let ticket = self.next_number();
-        self.requesters.insert(ticket, asker);
+        self.requesters.insert(ticket, requester);
         ticket
     }
 
@@ -720,9 +737,9 @@ impl ScenarioWorld {
     }
 
     fn reachable_machine(&self, node: NodeId) -> Option<String> {
-        let mut named = self.machines.iter().filter(|(_, machine)| machine.node == node);
-        named
-            .find(|(_, it)| it.grantor.is_some() && !it.is_partitioned)
+        let mut machines = self.machines.iter().filter(|(_, machine)| machine.node == node);
+        machines
+            .find(|(_, machine)| machine.grantor.is_some() && !machine.is_partitioned)
             .map(|(name, _)| name.clone())
     }
 }
