@@ -1,25 +1,29 @@
-//! Checks of a record of use: no call was lost, and no more units were in use than entitled.
+//! The two safety assertions of the cluster tests: no running call lost its license, and no more
+//! units were in use than the cluster is entitled to.
+//!
+//! Both read the [`UseLog`], in which the test's engines (SDK clients) record when they held which
+//! units. So they don't depend on what the nodes report.
 
 use leasehold_local_cluster::use_log::UseLog;
 use leasehold_local_cluster::use_summary::{is_within_entitlement, use_by_feature};
 
 /// # Panics
 /// If a call was lost, or more than the entitled units of a feature were in use.
-pub fn assert_no_loss_or_over_issue(record: &UseLog, entitled: &[(&str, u64)]) {
-    assert_none_lost(record);
-    assert_not_over_issued(record, entitled);
+pub fn assert_no_loss_or_over_issue(use_log: &UseLog, entitled: &[(&str, u64)]) {
+    assert_none_lost(use_log);
+    assert_not_over_issued(use_log, entitled);
 }
 
 /// # Panics
 /// If a call lost its license before it ended.
-pub fn assert_none_lost(record: &UseLog) {
-    assert_eq!(record.calls_lost(), 0, "calls were lost, of {} in all", record.calls_started());
+pub fn assert_none_lost(use_log: &UseLog) {
+    assert_eq!(use_log.calls_lost(), 0, "calls were lost, of {} in all", use_log.calls_started());
 }
 
 /// # Panics
 /// If more than the entitled units of a feature were in use at the same time.
-pub fn assert_not_over_issued(record: &UseLog, entitled: &[(&str, u64)]) {
+pub fn assert_not_over_issued(use_log: &UseLog, entitled: &[(&str, u64)]) {
     let entitled = entitled.iter().map(|(feature, units)| ((*feature).to_owned(), *units));
-    let uses = use_by_feature(&record.intervals(), &entitled.collect());
-    assert!(is_within_entitlement(&uses), "over-issued: {uses:#?}");
+    let feature_usage = use_by_feature(&use_log.intervals(), &entitled.collect());
+    assert!(is_within_entitlement(&feature_usage), "over-issued: {feature_usage:#?}");
 }

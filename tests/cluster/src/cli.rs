@@ -1,4 +1,8 @@
-//! Runs the program `leasehold` as operators and engines do, and returns what it prints.
+//! Test helpers that run the `leasehold` command line against one node of a [`Cluster`], and
+//! capture its exit code and output.
+//!
+//! Operators' commands go to the node's admin port. Commands that act as an engine (a licensed
+//! program), such as `checkout`, go to its engine port.
 
 use tokio::process::Command;
 
@@ -14,71 +18,76 @@ pub struct CliOutput {
 }
 
 /// Runs `leasehold` with these arguments at the admin port of node `id`, with the development
-/// certificate `holder`.
+/// certificate `certificate_name`.
 ///
 /// # Panics
 /// If the program can't be run.
 pub async fn run_cli(
     cluster: &mut Cluster,
     id: u64,
-    holder: &str,
+    certificate_name: &str,
     arguments: &[&str],
 ) -> CliOutput {
-    let admin = cluster.layout(id).ports.admin.to_string();
-    let options = cluster.certificate_options(holder);
+    let admin_address = cluster.layout(id).ports.admin.to_string();
+    let tls_options = cluster.certificate_options(certificate_name);
     capture_output(
-        Command::new(leasehold_program()).args(arguments).arg("--admin").arg(admin).args(options),
+        Command::new(leasehold_program())
+            .args(arguments)
+            .arg("--admin")
+            .arg(admin_address)
+            .args(tls_options),
     )
     .await
 }
 
-/// Runs `leasehold` with these arguments at the engines' port of node `id`, without a certificate.
+/// Runs `leasehold` with these arguments at the engine port of node `id`, without a certificate.
 ///
 /// # Panics
 /// If the program can't be run.
 pub async fn run_engine_cli(cluster: &mut Cluster, id: u64, arguments: &[&str]) -> CliOutput {
-    let engines = cluster.layout(id).ports.engines.to_string();
-    let authority = cluster.certificate_options("admin").into_iter().take(2);
+    let engine_address = cluster.layout(id).ports.engines.to_string();
+    // The first two arguments are `--ca FILE`. The client certificate follows them.
+    let ca_option = cluster.certificate_options("admin").into_iter().take(2);
     capture_output(
         Command::new(leasehold_program())
             .args(arguments)
             .arg("--engines")
-            .arg(engines)
-            .args(authority),
+            .arg(engine_address)
+            .args(ca_option),
     )
     .await
 }
 
-/// Runs `leasehold` with these arguments at the engines' port of node `id`, with the development
-/// certificate `holder`.
+/// Runs `leasehold` with these arguments at the engine port of node `id`, with the development
+/// certificate `certificate_name`.
 ///
 /// # Panics
 /// If the program can't be run.
 pub async fn run_engine_cli_as(
     cluster: &mut Cluster,
     id: u64,
-    holder: &str,
+    certificate_name: &str,
     arguments: &[&str],
 ) -> CliOutput {
-    let engines = cluster.layout(id).ports.engines.to_string();
-    let options = cluster.certificate_options(holder);
+    let engine_address = cluster.layout(id).ports.engines.to_string();
+    let tls_options = cluster.certificate_options(certificate_name);
     capture_output(
         Command::new(leasehold_program())
             .args(arguments)
             .arg("--engines")
-            .arg(engines)
-            .args(options),
+            .arg(engine_address)
+            .args(tls_options),
     )
     .await
 }
 
 async fn capture_output(command: &mut Command) -> CliOutput {
     let output = command.output().await.expect("the program can be run");
-    let text = |bytes| String::from_utf8(bytes).expect("text");
+    let to_text = |bytes| String::from_utf8(bytes).expect("text");
     CliOutput {
         code: output.status.code(),
-        stdout: text(output.stdout),
-        stderr: text(output.stderr),
+        stdout: to_text(output.stdout),
+        stderr: to_text(output.stderr),
     }
 }
 

@@ -1,4 +1,7 @@
-//! Connections to the nodes of a cluster, with the right certificates.
+//! Clients for the nodes of a test [`Cluster`]: gRPC clients for the admin port and the engine
+//! port, and SDK configurations for engines (the programs that check out licenses).
+//!
+//! They authenticate with the development certificates that [`Cluster::prepare`] has generated.
 
 use std::ffi::OsString;
 use std::time::{Duration, Instant};
@@ -14,7 +17,8 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint as Addres
 use crate::cluster::{Cluster, DEFAULT_TIMEOUT};
 use crate::wait::wait_until;
 
-/// How long to wait for a draw: T + TTL + 2 s with short timings, or an election with any timings.
+/// How long [`Cluster::draw_units`] retries. It covers a node lease plus a checkout TTL plus 2 s
+/// with short timings, or an election with any timings.
 const DRAW_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Cluster {
@@ -52,7 +56,7 @@ impl Cluster {
         AdminClient::new(endpoint.timeout(Duration::from_secs(5)).connect_lazy())
     }
 
-    /// Connects to the engines' port of node `id`, without the SDK.
+    /// Connects to the engine port of node `id`, without the SDK.
     ///
     /// # Panics
     /// If the node does not accept the connection soon.
@@ -62,14 +66,15 @@ impl Cluster {
         LicensingClient::new(connect(&address, tls).await)
     }
 
-    /// Checks units out at node `id`, and in again. Returns how long the checkout took. If the node
-    /// has too few free units, it has to draw them from the leader.
+    /// Checks units out at node `id`, and in again. Returns how long the checkout took, including
+    /// retries. If the node has too few free units, it has to draw more from the leader, so a large
+    /// checkout also tests that path.
     ///
     /// # Panics
     /// If the node does not grant the units soon.
     pub async fn draw_units(&mut self, id: u64, feature: &str, units: u64) -> Duration {
         let mut engine = self.licensing_client(id).await;
-        let began = Instant::now();
+        let started_at = Instant::now();
         let receipt = wait_until("a draw", DRAW_TIMEOUT, async || {
             let item = v1::CheckoutItem {
                 request_id: leasehold_client::new_request_id().ok()?.to_vec().into(),
@@ -85,11 +90,11 @@ impl Cluster {
             }
         })
         .await;
-        let took = began.elapsed();
+        let elapsed = started_at.elapsed();
         let item = v1::CheckinItem { receipt, ..v1::CheckinItem::default() };
         let request = v1::CheckinRequest { items: vec![item], ..v1::CheckinRequest::default() };
         engine.checkin(request).await.expect("an acknowledgement");
-        took
+        elapsed
     }
 
     /// The configuration of an engine in `site` that knows these nodes. The engine prefers the
@@ -110,7 +115,7 @@ impl Cluster {
         };
         ClientConfig {
             endpoints,
-            // The test decides which nodes its engines know.
+            // No discovery: the test decides which nodes its engines know.
             learns_nodes: false,
             site: site.to_owned(),
             security,
@@ -118,27 +123,29 @@ impl Cluster {
         }
     }
 
-    /// Makes the nodes trust another authority. Tests can issue certificates only with an authority
-    /// of their own, because nothing keeps the key of the development authority.
+    /// Adds `ca` to the CAs that the nodes trust. A test that issues certificates needs a CA of its
+    /// own, because the key of the development CA is not stored.
     ///
     /// # Panics
-    /// If the file of the development authority is not there.
-    pub fn trust_ca(&self, authority: &DevelopmentCa) {
+    /// If the file of the development CA is missing.
+    pub fn trust_ca(&self, ca: &DevelopmentCa) {
         let path = self.path("certs").join("ca.pem");
-        let known = std::fs::read_to_string(&path).expect("a development authority");
-        std::fs::write(path, known + &authority.pem()).expect("a file in a temporary directory");
+        let trusted_pem = std::fs::read_to_string(&path).expect("a development authority");
+        std::fs::write(path, trusted_pem + &ca.pem()).expect("a file in a temporary directory");
     }
 
-    /// The options with which a command shows the development certificate `name`.
+    /// The command-line options `--ca`, `--cert` and `--key`, each with its file, for the
+    /// development certificate `name`.
     #[must_use]
     pub fn certificate_options(&self, name: &str) -> [OsString; 6] {
-        let file = |name: &str| self.path("certs").join(name).into_os_string();
-        let (certificate, key) = (format!("{name}.pem"), format!("{name}-key.pem"));
-        let (ca, certificate, key) = (file("ca.pem"), file(&certificate), file(&key));
+        let path_of = |file_name: &str| self.path("certs").join(file_name).into_os_string();
+        let ca = path_of("ca.pem");
+        let certificate = path_of(&format!("{name}.pem"));
+        let key = path_of(&format!("{name}-key.pem"));
         ["--ca".into(), ca, "--cert".into(), certificate, "--key".into(), key]
     }
 
-    /// The TLS settings of a client that shows the development certificate `name`.
+    /// The TLS settings of a client that presents the development certificate `name`.
     ///
     /// # Panics
     /// If there is no such certificate.

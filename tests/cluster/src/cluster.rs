@@ -1,4 +1,9 @@
-//! A cluster of real processes, with all of its files in one temporary directory.
+//! The central fixture of the cluster tests: a cluster of real `leasehold serve` processes, with
+//! all of their files in one temporary directory.
+//!
+//! This file configures, starts and stops the nodes. Other files add methods to [`Cluster`]:
+//! `operator.rs` has the admin requests, `clients.rs` the connections, and `network.rs` the
+//! partitions.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -20,36 +25,40 @@ use crate::operator::production_sets;
 use crate::process::leasehold_program;
 use crate::settings::{ClusterSettings, NetworkMode};
 
-/// How long to wait for things that a busy machine does within a second or two.
+/// The timeout for steps that take a second or two on a busy machine.
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The nodes of a cluster. Dropping this ends every process. After a failed test, the directory
-/// with all logs stays.
+/// The nodes of a test cluster. Dropping it kills every process. If the test has failed, the
+/// directory with all logs stays on disk.
 #[derive(Debug)]
 pub struct Cluster {
     processes: ClusterProcesses,
+    /// The directory, ports and configuration of each node, by node id.
     layouts: BTreeMap<u64, NodeLayout>,
-    /// For each node, the words in front of its command, if any: see [`Cluster::set_launcher`].
+    /// The command prefix of each node that has one: see [`Cluster::set_launcher`].
     launchers: BTreeMap<u64, Vec<String>>,
-    /// The program of the nodes that are started from now on.
+    /// The `leasehold` binary that the next start of a node runs.
     program: PathBuf,
     pub(crate) settings: ClusterSettings,
     pub(crate) network: ClusterNetwork,
-    /// The address at which a party of engines, the first number, reaches a node, the second.
+    /// The proxy address through which a group of engines connects to a node. The key is the
+    /// group's party number (see `network.rs`) and the node id.
     pub(crate) engine_proxies: BTreeMap<(u64, u64), SocketAddr>,
+    /// `None` until [`Cluster::bootstrap`] has run.
     pub(crate) id: Option<ClusterId>,
     /// The serial of the newest entitlement.
     pub(crate) entitlement_serial: u64,
 }
 
 impl Cluster {
-    /// Makes the files of a cluster. It is not founded yet, and no node runs.
+    /// Creates the cluster's directory and certificates. It starts no node, and does not bootstrap
+    /// the cluster.
     ///
     /// # Panics
     /// If the certificates can't be written.
     #[must_use]
-    pub fn prepare(shape: ClusterSettings) -> Self {
-        let what = DevelopmentCertificates {
+    pub fn prepare(settings: ClusterSettings) -> Self {
+        let certificates = DevelopmentCertificates {
             clients: [
                 (Role::Viewer, "viewer"),
                 (Role::Operator, "operator"),
@@ -57,33 +66,34 @@ impl Cluster {
             ]
             .map(|(role, name)| (role, name.to_owned()))
             .into(),
-            nodes: (1..=shape.max_node_id).map(|id| (NodeId(id), format!("node-{id}"))).collect(),
-            hosts: match shape.network_mode {
-                NetworkMode::Direct | NetworkMode::Mesh if shape.has_host_names => {
-                    (1..=shape.max_node_id).map(host_name).collect()
+            nodes: (1..=settings.max_node_id)
+                .map(|id| (NodeId(id), format!("node-{id}")))
+                .collect(),
+            hosts: match settings.network_mode {
+                NetworkMode::Direct | NetworkMode::Mesh if settings.has_host_names => {
+                    (1..=settings.max_node_id).map(host_name).collect()
                 }
                 NetworkMode::Direct | NetworkMode::Mesh => Vec::new(),
                 NetworkMode::Namespaces => {
-                    (1..=shape.max_node_id).map(|id| party_address(id).to_string()).collect()
+                    (1..=settings.max_node_id).map(|id| party_address(id).to_string()).collect()
                 }
-                NetworkMode::Fixed => (1..=shape.max_node_id)
+                NetworkMode::Fixed => (1..=settings.max_node_id)
                     .map(|id| fixed_ports(id).peers.ip().to_string())
                     .collect(),
             },
-            validity: validity_for_years(shape.certificate_years),
+            validity: validity_for_years(settings.certificate_years),
         };
-        let processes = ClusterProcesses::prepare("leasehold-test-", &what).expect("certificates");
-        let (layouts, strung, proxies) = (BTreeMap::new(), ClusterNetwork::Direct, BTreeMap::new());
-        let launchers = BTreeMap::new();
-        let program = leasehold_program();
+        let processes =
+            ClusterProcesses::prepare("leasehold-test-", &certificates).expect("certificates");
         Self {
             processes,
-            layouts,
-            launchers,
-            program,
-            settings: shape,
-            network: strung,
-            engine_proxies: proxies,
+            layouts: BTreeMap::new(),
+            launchers: BTreeMap::new(),
+            program: leasehold_program(),
+            settings,
+            // `set_up_network` replaces this if the settings ask for proxies or namespaces.
+            network: ClusterNetwork::Direct,
+            engine_proxies: BTreeMap::new(),
             id: None,
             entitlement_serial: 0,
         }
@@ -94,8 +104,8 @@ impl Cluster {
     ///
     /// # Panics
     /// If a node does not get ready.
-    pub async fn start(shape: ClusterSettings, count: u64, features: &[(&str, u64)]) -> Self {
-        let mut cluster = Self::prepare(shape);
+    pub async fn start(settings: ClusterSettings, count: u64, features: &[(&str, u64)]) -> Self {
+        let mut cluster = Self::prepare(settings);
         cluster.form(count, features).await;
         cluster
     }
@@ -126,12 +136,14 @@ impl Cluster {
         }
     }
 
+    /// The path of `name` in the cluster's temporary directory.
     #[must_use]
     pub fn path(&self, name: &str) -> PathBuf {
         self.processes.path().join(name)
     }
 
-    /// How others write an address that leads to node `id`: with its host name, if it has one.
+    /// The address that peers and engines use for this socket of node `id`. It has the node's host
+    /// name instead of its IP address if the cluster uses host names.
     pub(crate) fn advertised_address(&self, id: u64, address: SocketAddr) -> String {
         if self.settings.has_host_names {
             format!("{}:{}", host_name(id), address.port())
@@ -140,7 +152,8 @@ impl Cluster {
         }
     }
 
-    /// The layout of node `id`. The first call makes it, and writes the node's configuration.
+    /// The directory, ports and configuration of node `id`. The first call chooses them, and writes
+    /// the node's configuration file.
     ///
     /// # Panics
     /// If there are no free ports.
@@ -162,6 +175,7 @@ impl Cluster {
                 NetworkMode::Namespaces => NodePorts::in_namespace(party_address(id)),
                 NetworkMode::Fixed => fixed_ports(id),
             },
+            // In a mesh, the node advertises the address of the proxy in front of its peer port.
             peer_address: (self.settings.network_mode == NetworkMode::Mesh)
                 .then(|| free_address().expect("a free port")),
             timings: Some(self.settings.proto_timings()),
@@ -198,7 +212,7 @@ impl Cluster {
         self.start_node_with(id, &[]);
     }
 
-    /// From the next start of node `id` on, its command begins with these words, such as `env A=B`.
+    /// Sets a command prefix, such as `env A=B`, for all later starts of node `id`.
     pub fn set_launcher(&mut self, id: u64, launcher: Vec<String>) {
         self.launchers.insert(id, launcher);
     }
@@ -218,7 +232,8 @@ impl Cluster {
         launcher.extend(self.launchers.get(&id).into_iter().flatten().cloned());
         let mut command = serve_command(&launcher, &self.program, &layout.config_path());
         command.args(arguments);
-        // Nothing listens at this address. The test fails if a node heeds these variables.
+        // Nodes must ignore the proxy variables. Nothing listens at this address, so the test fails
+        // if a node uses them.
         command.env("HTTP_PROXY", "http://127.0.0.1:9").env("HTTPS_PROXY", "http://127.0.0.1:9");
         self.processes.start(&layout, &mut command).expect("the program can be run");
         if let (ClusterNetwork::Mesh(mesh), Some(process)) =
@@ -236,7 +251,7 @@ impl Cluster {
         self.processes.process(id).unwrap_or_else(|| panic!("node {id} does not run"))
     }
 
-    /// Whether node `id` was started, and has not ended since.
+    /// Whether node `id` was started, and has not exited since.
     #[must_use]
     pub fn is_running(&mut self, id: u64) -> bool {
         self.processes.process(id).is_some_and(NodeProcess::is_running)
@@ -248,7 +263,7 @@ impl Cluster {
         self.processes.started_nodes()
     }
 
-    /// Forgets the process of a node that has ended by itself, or ends it.
+    /// Forgets the process of node `id`, and kills it if it still runs.
     pub fn discard(&mut self, id: u64) {
         self.processes.discard(id);
     }
@@ -258,11 +273,11 @@ impl Cluster {
         std::fs::metadata(self.layout(id).log_path()).map_or(0, |log| log.len())
     }
 
-    /// What node `id` has written into its log since the log had `length` bytes.
-    pub fn log_since(&mut self, id: u64, length: u64) -> String {
+    /// The log of node `id` from byte `offset` on.
+    pub fn log_since(&mut self, id: u64, offset: u64) -> String {
         let log = std::fs::read(self.layout(id).log_path()).unwrap_or_default();
-        let since = usize::try_from(length).ok().and_then(|length| log.get(length..));
-        String::from_utf8_lossy(since.unwrap_or_default()).into_owned()
+        let tail = usize::try_from(offset).ok().and_then(|offset| log.get(offset..));
+        String::from_utf8_lossy(tail.unwrap_or_default()).into_owned()
     }
 
     /// Kills node `id` with SIGKILL.
@@ -273,15 +288,15 @@ impl Cluster {
         self.processes.kill(id).expect("a running node");
     }
 
-    /// Stops node `id` as a service manager does, and waits until it has ended.
+    /// Stops node `id` as a service manager does, and waits until it has exited.
     ///
     /// # Panics
-    /// If the node does not end, or ends with an error.
+    /// If the node does not exit, or exits with an error.
     pub async fn stop(&mut self, id: u64) {
         let status = self.process(id).stop().await;
         self.discard(id);
-        let ended_well = status.is_some_and(|status| status.success());
-        assert!(ended_well, "node {id} did not stop without an error: {status:?}");
+        let exited_cleanly = status.is_some_and(|status| status.success());
+        assert!(exited_cleanly, "node {id} did not stop without an error: {status:?}");
     }
 }
 
@@ -289,23 +304,26 @@ fn host_name(id: u64) -> String {
     format!("node-{id}.test")
 }
 
+/// A validity period from `years` before today until `years` after it. For 0, it is one day.
 fn validity_for_years(years: u32) -> ValidityPeriod {
     if years == 0 {
         return ValidityPeriod::days(1);
     }
-    let (now, span) = (SystemTime::now(), years * Duration::from_secs(366 * 86_400));
+    let now = SystemTime::now();
+    let span = years * Duration::from_secs(366 * 86_400);
     ValidityPeriod { from: now - span, until: now + span }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            print_kept_directory(self.processes.keep_directory());
+            print_log_directory(self.processes.keep_directory());
         }
     }
 }
 
-/// Where node `id` listens with [`NetworkMode::Fixed`]. Nothing else of this project uses these ports.
+/// Where node `id` listens with [`NetworkMode::Fixed`]. No other part of this project uses these
+/// ports.
 fn fixed_ports(id: u64) -> NodePorts {
     let ip = Ipv4Addr::new(127, 9, 0, u8::try_from(id).expect("few nodes"));
     let [engines, admin, peers, http] =
@@ -314,6 +332,6 @@ fn fixed_ports(id: u64) -> NodePorts {
 }
 
 #[expect(clippy::print_stderr, reason = "a failed test says where its logs are")]
-fn print_kept_directory(kept: &Path) {
-    eprintln!("logs and data are kept in {}", kept.display());
+fn print_log_directory(directory: &Path) {
+    eprintln!("logs and data are kept in {}", directory.display());
 }

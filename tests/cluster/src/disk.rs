@@ -1,51 +1,60 @@
-//! A small disk for one node, which a test can fill, stall and break.
+//! Disk fault injection: a small loop device for one node, which a test can fill, stall and break.
 //!
 //! ```text
-//!  data directory ── ext4 ── loop device ── image, a file with holes ── tmpfs of its own
+//!  data directory ── ext4 ── loop device ── sparse image file ── tmpfs of its own
 //! ```
 //!
-//! Filling the file system makes a full disk. Freezing it stalls every write. Filling the tmpfs
-//! below makes a failing disk: a write that needs a new block is an I/O error, and the file system
-//! stays unusable until it was checked. This needs root. Use it in a separate mount namespace, so
-//! that the mounts disappear with the namespace.
+//! Filling the ext4 file system simulates a full disk. Freezing it stalls every write. Filling the
+//! tmpfs below it simulates a failing disk: a write that needs a new block gets an I/O error, and
+//! the file system is unusable until `e2fsck` has checked it.
+//!
+//! This needs root. Use it in a separate mount namespace, so that the mounts disappear with the
+//! namespace.
 
 use std::path::{Path, PathBuf};
 
 use crate::command::run_command;
 
-/// The log of half an hour, its tables and two snapshots fit into half of the disk.
+/// The default size. Half an hour of the Raft log, its RocksDB tables and two snapshots fit into
+/// half of it.
 const DISK_MB: u64 = 256;
 
+/// A mounted ext4 file system on a loop device. Dropping it unmounts it.
 #[derive(Debug)]
 pub struct LoopDisk {
-    /// Where the tmpfs is mounted.
+    /// Where the tmpfs that holds the image is mounted.
     backing_dir: PathBuf,
     mount_point: PathBuf,
     size_mb: u64,
 }
 
 impl LoopDisk {
-    /// Mounts a new disk at `mounted`, with `below` for its image; makes both directories.
+    /// Mounts a new disk at `mount_point`, with its image in `backing_dir`. Creates both
+    /// directories.
     ///
     /// # Errors
-    /// A command of the system failed.
-    pub fn mount(below: &Path, mounted: &Path) -> Result<Self, String> {
-        Self::mount_with_size(DISK_MB, below, mounted)
+    /// If a system command fails.
+    pub fn mount(backing_dir: &Path, mount_point: &Path) -> Result<Self, String> {
+        Self::mount_with_size(DISK_MB, backing_dir, mount_point)
     }
 
     /// Like [`LoopDisk::mount`], with another size.
     pub(crate) fn mount_with_size(
         size_mb: u64,
-        below: &Path,
-        mounted: &Path,
+        backing_dir: &Path,
+        mount_point: &Path,
     ) -> Result<Self, String> {
-        for directory in [below, mounted] {
+        for directory in [backing_dir, mount_point] {
             std::fs::create_dir_all(directory).map_err(|error| error.to_string())?;
         }
-        let disk = Self { backing_dir: below.to_owned(), mount_point: mounted.to_owned(), size_mb };
+        let disk = Self {
+            backing_dir: backing_dir.to_owned(),
+            mount_point: mount_point.to_owned(),
+            size_mb,
+        };
         run_command(&format!(
             "mount -t tmpfs -o size={size_mb}m leasehold-disk {}",
-            below.display()
+            backing_dir.display()
         ))?;
         disk.format()?;
         Ok(disk)
@@ -54,7 +63,7 @@ impl LoopDisk {
     /// Replaces this disk with an empty one.
     ///
     /// # Errors
-    /// A command of the system failed.
+    /// If a system command fails.
     pub fn replace(&self) -> Result<(), String> {
         self.unmount()?;
         self.format()
@@ -74,7 +83,7 @@ impl LoopDisk {
     /// Makes every write wait until [`LoopDisk::resume`].
     ///
     /// # Errors
-    /// A command of the system failed.
+    /// If a system command fails.
     pub fn stall(&self) -> Result<(), String> {
         run_command(&format!("fsfreeze --freeze {}", self.mount_point.display())).map(drop)
     }
@@ -82,7 +91,7 @@ impl LoopDisk {
     /// Ends [`LoopDisk::stall`].
     ///
     /// # Errors
-    /// A command of the system failed.
+    /// If a system command fails.
     pub fn resume(&self) -> Result<(), String> {
         run_command(&format!("fsfreeze --unfreeze {}", self.mount_point.display())).map(drop)
     }
@@ -92,11 +101,11 @@ impl LoopDisk {
         write_until_full(&self.backing_dir.join(FILLER_FILE));
     }
 
-    /// Repairs the disk after [`LoopDisk::fail_writes`], as an operator would. No process may use the
-    /// disk.
+    /// Repairs the disk after [`LoopDisk::fail_writes`], as an operator would. No process may be
+    /// using the disk.
     ///
     /// # Errors
-    /// A command of the system failed.
+    /// If a system command fails.
     pub fn repair(&self) -> Result<(), String> {
         std::fs::remove_file(self.backing_dir.join(FILLER_FILE))
             .map_err(|error| error.to_string())?;
@@ -108,10 +117,13 @@ impl LoopDisk {
 
     fn format(&self) -> Result<(), String> {
         let image = self.image_path();
+        // There is no image yet when the disk is formatted for the first time.
         let _ = std::fs::remove_file(&image);
         run_command(&format!("truncate --size={}M {}", self.size_mb, image.display()))?;
+        // `-m 0` reserves no blocks for root.
         run_command(&format!("mkfs.ext4 -q -m 0 {}", image.display()))?;
         self.attach()?;
+        // Leaves the mount point empty, like a new directory.
         std::fs::remove_dir(self.mount_point.join("lost+found")).map_err(|error| error.to_string())
     }
 
@@ -125,10 +137,10 @@ impl LoopDisk {
     }
 
     fn unmount(&self) -> Result<(), String> {
-        let place = self.mount_point.display();
-        run_command(&format!("umount {place}")).map(drop).map_err(|error| {
-            let users = run_command(&format!("fuser --verbose --mount {place}"));
-            format!("{error}; in use by: {}", users.unwrap_or_else(|none| none))
+        let mount_point = self.mount_point.display();
+        run_command(&format!("umount {mount_point}")).map(drop).map_err(|error| {
+            let open_by = run_command(&format!("fuser --verbose --mount {mount_point}"));
+            format!("{error}; in use by: {}", open_by.unwrap_or_else(|fuser_error| fuser_error))
         })
     }
 
@@ -137,10 +149,13 @@ impl LoopDisk {
     }
 }
 
+/// The file that takes up all free space.
 const FILLER_FILE: &str = "filler";
 
+/// Writes zeros to `path` until its file system is full.
 pub(crate) fn write_until_full(path: &Path) {
-    // `dd` always ends with an error, because the disk is full in the end.
+    // `dd` always fails in the end, because the disk is full. Large blocks fill the disk quickly,
+    // and small ones then take the rest.
     let _ = run_command(&format!("dd if=/dev/zero of={} bs=64k conv=fsync", path.display()));
     let _ = run_command(&format!(
         "dd if=/dev/zero of={} bs=512 conv=notrunc oflag=append",
@@ -152,8 +167,8 @@ impl Drop for LoopDisk {
     fn drop(&mut self) {
         // A stalled disk can't be unmounted. `--lazy` unmounts a disk in use as soon as it is free.
         let _ = self.resume();
-        for place in [&self.mount_point, &self.backing_dir] {
-            let _ = run_command(&format!("umount --lazy {}", place.display()));
+        for directory in [&self.mount_point, &self.backing_dir] {
+            let _ = run_command(&format!("umount --lazy {}", directory.display()));
         }
     }
 }

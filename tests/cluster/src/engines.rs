@@ -1,4 +1,8 @@
-//! Engines that make calls through the SDK until the test stops them.
+//! A load generator: simulated engines that make calls through the SDK until the test stops them.
+//!
+//! An engine is a licensed program, such as a speech recognizer. For each phone call it checks out
+//! units, holds them for a random time, and checks them in. The SDK reports every use to a shared
+//! [`UseLog`], from which tests see whether a call lost its license or units were over-issued.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,7 +15,7 @@ use leasehold_local_cluster::use_log::UseLog;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// Engines that make calls, and the record of these calls.
+/// A group of simulated engines, with the log of their calls.
 #[derive(Debug)]
 pub struct EngineGroup {
     use_log: Arc<UseLog>,
@@ -22,7 +26,7 @@ pub struct EngineGroup {
     tasks: JoinSet<()>,
 }
 
-/// The errors of failed checkouts, each with the engine's time. Cheap to clone.
+/// The errors of failed checkouts, each with its time in ms on the engines' clock. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct CheckoutErrorLog(Arc<Mutex<Vec<(u64, CheckoutError)>>>);
 
@@ -35,9 +39,9 @@ pub struct CheckoutWaits(Arc<Mutex<Vec<Duration>>>);
 pub struct CallPattern {
     /// The features and units that each call checks out.
     pub features: &'static [(&'static str, u64)],
-    /// Calls at the same time.
+    /// How many calls each engine runs at the same time.
     pub concurrent_calls: usize,
-    /// How long a call takes: at least, at most.
+    /// The minimum and maximum duration of a call.
     pub duration_range_ms: (u64, u64),
     /// How long a checkout waits for units that are in use.
     pub wait_ms: u64,
@@ -60,7 +64,8 @@ impl EngineGroup {
         }
     }
 
-    /// A group without engines yet, with the same record. Its engines replace those of this group.
+    /// An empty group that shares this group's use log, errors and waits. It is for engines that
+    /// replace those of this group.
     #[must_use]
     pub fn successor_group(&self) -> Self {
         Self {
@@ -93,23 +98,23 @@ impl EngineGroup {
     /// If the configuration is wrong.
     #[must_use]
     pub fn client(&self, config: &ClientConfig) -> Client {
-        let witness = self.use_log.observer(self.next_engine_id.fetch_add(1, Ordering::Relaxed));
-        Client::connect_with(config, Clock::Steady, Some(witness)).expect("a valid configuration")
+        let observer = self.use_log.observer(self.next_engine_id.fetch_add(1, Ordering::Relaxed));
+        Client::connect_with(config, Clock::Steady, Some(observer)).expect("a valid configuration")
     }
 
     /// Adds engines, each with a connection of its own.
-    pub fn add(&mut self, engines: usize, config: &ClientConfig, habits: CallPattern) {
+    pub fn add(&mut self, engines: usize, config: &ClientConfig, pattern: CallPattern) {
         for _ in 0..engines {
             let client = self.client(config);
-            for _ in 0..habits.concurrent_calls {
+            for _ in 0..pattern.concurrent_calls {
                 let seed = u64::try_from(self.tasks.len()).expect("few tasks");
-                let caller = CallLoop {
-                    pattern: habits,
+                let call_loop = CallLoop {
+                    pattern,
                     rng: SeededRng::new(seed),
                     errors: self.errors.clone(),
                     waits: self.waits.clone(),
                 };
-                self.tasks.spawn(caller.run(client.clone(), self.stop.subscribe()));
+                self.tasks.spawn(call_loop.run(client.clone(), self.stop.subscribe()));
             }
         }
     }
@@ -120,8 +125,8 @@ impl EngineGroup {
     /// If an engine panicked.
     pub async fn stop(&mut self) {
         self.stop.send_replace(true);
-        while let Some(ended) = self.tasks.join_next().await {
-            ended.expect("an engine does not panic");
+        while let Some(result) = self.tasks.join_next().await {
+            result.expect("an engine does not panic");
         }
     }
 }
@@ -136,13 +141,13 @@ impl CheckoutErrorLog {
     /// Only the denials by nodes, without other errors.
     #[must_use]
     pub fn denials(&self) -> Vec<Denial> {
-        let is_denial = |(_, error): (u64, CheckoutError)| match error {
+        let as_denial = |(_, error): (u64, CheckoutError)| match error {
             CheckoutError::Denied(denial) => Some(denial),
             CheckoutError::Unavailable { .. }
             | CheckoutError::Overloaded { .. }
             | CheckoutError::Stopped => None,
         };
-        self.all().into_iter().filter_map(is_denial).collect()
+        self.all().into_iter().filter_map(as_denial).collect()
     }
 
     /// All errors, each with the engine's time.
@@ -166,11 +171,12 @@ impl CheckoutWaits {
         waits
     }
 
-    fn add(&self, took: Duration) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(took);
+    fn add(&self, wait: Duration) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(wait);
     }
 }
 
+/// One task of an engine. It makes one call after another.
 struct CallLoop {
     pattern: CallPattern,
     rng: SeededRng,
@@ -182,33 +188,32 @@ impl CallLoop {
     async fn run(mut self, client: Client, mut stop: watch::Receiver<bool>) {
         while !*stop.borrow() {
             let options = CheckoutOptions { wait_ms: self.pattern.wait_ms, build_date: None };
-            let asked = Instant::now();
-            let pause = match client.checkout_with(self.pattern.features, options).await {
+            let requested_at = Instant::now();
+            match client.checkout_with(self.pattern.features, options).await {
                 Ok(guard) => {
-                    self.waits.add(asked.elapsed());
+                    self.waits.add(requested_at.elapsed());
                     sleep_unless_stopped(self.next_call_duration(), &mut stop).await;
+                    // The call is over. Dropping the guard checks its units in.
                     drop(guard);
-                    continue;
                 }
                 Err(error) => {
                     self.errors.add(error);
-                    RETRY_PAUSE
+                    sleep_unless_stopped(RETRY_PAUSE, &mut stop).await;
                 }
-            };
-            sleep_unless_stopped(pause, &mut stop).await;
+            }
         }
         client.flush().await;
     }
 
     /// The duration of the next call. It is random, but the same in every run.
     fn next_call_duration(&mut self) -> Duration {
-        let (least, most) = self.pattern.duration_range_ms;
-        Duration::from_millis(least + self.rng.below(most - least + 1))
+        let (min_ms, max_ms) = self.pattern.duration_range_ms;
+        Duration::from_millis(min_ms + self.rng.below(max_ms - min_ms + 1))
     }
 }
 
 /// Waits for `duration`, or until the engines have to stop.
 async fn sleep_unless_stopped(duration: Duration, stop: &mut watch::Receiver<bool>) {
-    // The result does not matter: the caller looks at `stop` itself.
+    // The result does not matter: the caller checks `stop` itself.
     let _ = tokio::time::timeout(duration, stop.wait_for(|stopped| *stopped)).await;
 }

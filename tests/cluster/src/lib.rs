@@ -1,14 +1,19 @@
-//! Clusters of real `leasehold serve` processes, and engines that keep their own record of use.
+//! The harness for end-to-end tests. It runs clusters of real `leasehold serve` processes, and
+//! simulated engines (licensed programs) that check out units through the SDK.
 //!
 //! ```text
 //!  Cluster ── spawns, kills, pauses ──▶ NodeProcess … (one data directory, config and log each)
 //!     │                                    ▲ gRPC over TLS
-//!     └─ engine_config ─▶ Engines (SDK) ───┘
-//!                            └─ Witness ─▶ Record ─▶ assert_clean
+//!     └─ engine_config ─▶ EngineGroup ─────┘
+//!                            └─▶ UseLog ─▶ assert_no_loss_or_over_issue
 //! ```
 //!
-//! Tests judge a run only by the [`Record`](leasehold_local_cluster::use_log::Record): the intervals in which
-//! engines validly used units, on the engines' own clock. What nodes report proves nothing here.
+//! Tests check safety only against the [`UseLog`](leasehold_local_cluster::use_log::UseLog): the
+//! intervals in which engines held valid units, on the engines' own clock. They don't trust what
+//! the nodes report.
+//!
+//! [`chaos`] injects random faults into such a cluster. [`surroundings`] breaks the services that
+//! nodes depend on, and [`RecordedRelease`] checks compatibility with earlier releases.
 
 mod assertions;
 pub mod chaos;

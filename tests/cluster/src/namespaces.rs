@@ -1,8 +1,11 @@
-//! A network namespace for each node. A bridge connects them, and packet filters cut connections.
+//! Network partitions with Linux network namespaces. Each node runs in its own namespace, a bridge
+//! connects them, and nftables rules drop packets. `network.rs` uses this for clusters with
+//! `NetworkMode::Namespaces`. A *party* is one end of a connection: a node, or a group of engines
+//! (SDK clients) in the test process.
 //!
 //! This process must run in a network namespace of its own, because the bridge has a fixed name and
 //! fixed addresses. The bridge disappears with that namespace. The namespace of a node disappears
-//! when its holder process ends.
+//! when its keeper process exits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -17,25 +20,28 @@ use crate::wait::wait_until;
 pub(crate) struct NetworkNamespaces {
     /// For each node, a process that only keeps the node's namespace alive.
     keeper_processes: BTreeMap<u64, Child>,
-    /// The nodes with filter rules. To remove rules at all of a hundred nodes would take seconds.
+    /// The nodes that have filter rules. `heal` flushes only these, because flushing the rules of a
+    /// hundred nodes would take seconds.
     filtered_nodes: Mutex<BTreeSet<u64>>,
 }
 
-/// The last byte of this process's own address, which all engines use.
+/// The last octet of the bridge's address. This process, and so every engine, uses that address.
 const HUB_OCTET: u8 = 254;
+/// How long a keeper process may take to enter its new namespace.
 const UNSHARE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The address of a party: that of a node, or else that of this process.
+/// The IP address of a party: `10.83.0.<id>` for a node, and the bridge's address for engines,
+/// whose party numbers are larger.
 pub(crate) fn party_address(party: u64) -> Ipv4Addr {
-    let last = u8::try_from(party).ok().filter(|last| *last < HUB_OCTET).unwrap_or(HUB_OCTET);
-    Ipv4Addr::new(10, 83, 0, last)
+    let octet = u8::try_from(party).ok().filter(|octet| *octet < HUB_OCTET).unwrap_or(HUB_OCTET);
+    Ipv4Addr::new(10, 83, 0, octet)
 }
 
 impl NetworkNamespaces {
-    /// Makes the bridge.
+    /// Creates the bridge.
     ///
     /// # Errors
-    /// A command of the system failed.
+    /// If a system command fails.
     pub(crate) fn new() -> Result<Self, String> {
         for line in [
             "ip link set lo up".to_owned(),
@@ -48,23 +54,26 @@ impl NetworkNamespaces {
         Ok(Self::default())
     }
 
-    /// Makes the namespace of node `id`, and connects it to the bridge.
+    /// Creates the namespace of node `id`, and connects it to the bridge with a veth pair.
     ///
     /// # Errors
-    /// A command of the system failed.
+    /// If a system command fails.
     pub(crate) async fn add(&mut self, id: u64) -> Result<(), String> {
         let mut command = Command::new("unshare");
         command.args(["--net", "sleep", "infinity"]).stdin(Stdio::null());
-        let holder = command.spawn().map_err(|error| format!("unshare: {error}"))?;
-        let process = holder.id();
-        self.keeper_processes.insert(id, holder);
-        let namespace = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/net")).ok();
-        let own = namespace("self");
-        wait_until("the holder process has a namespace of its own", UNSHARE_TIMEOUT, async || {
-            namespace(&process.to_string()).filter(|it| Some(it) != own.as_ref())
+        let keeper = command.spawn().map_err(|error| format!("unshare: {error}"))?;
+        let pid = keeper.id();
+        self.keeper_processes.insert(id, keeper);
+        let namespace_of = |pid: &str| std::fs::read_link(format!("/proc/{pid}/ns/net")).ok();
+        let own_namespace = namespace_of("self");
+        // Until `unshare` has made its system call, the keeper is still in this process's
+        // namespace.
+        wait_until("the keeper process has a namespace of its own", UNSHARE_TIMEOUT, async || {
+            namespace_of(&pid.to_string())
+                .filter(|keeper_namespace| Some(keeper_namespace) != own_namespace.as_ref())
         })
         .await;
-        run_command(&format!("ip link add node{id} type veth peer name wire netns {process}"))?;
+        run_command(&format!("ip link add node{id} type veth peer name wire netns {pid}"))?;
         run_command(&format!("ip link set node{id} master hub up"))?;
         for line in [
             "ip link set lo up".to_owned(),
@@ -79,7 +88,7 @@ impl NetworkNamespaces {
         Ok(())
     }
 
-    /// The words in front of a command that run it in the namespace of node `id`.
+    /// The command prefix that runs a program in the namespace of node `id`.
     pub(crate) fn launcher(&self, id: u64) -> Vec<String> {
         self.nsenter_command(id, "").split_whitespace().map(str::to_owned).collect()
     }
@@ -88,8 +97,9 @@ impl NetworkNamespaces {
     /// engines have no namespace in which packets can be filtered.
     ///
     /// # Errors
-    /// A command of the system failed.
+    /// If a system command fails.
     pub(crate) fn cut(&self, from: u64, to: u64) -> Result<(), String> {
+        // Filter at the receiver if it is a node, and otherwise at the sender.
         let (node, rule) = if self.keeper_processes.contains_key(&to) {
             (to, format!("nft add rule inet faults in ip saddr {} drop", party_address(from)))
         } else {
@@ -102,7 +112,7 @@ impl NetworkNamespaces {
     /// Removes all filter rules.
     ///
     /// # Errors
-    /// A command of the system failed.
+    /// If a system command fails.
     pub(crate) fn heal(&self) -> Result<(), String> {
         for id in std::mem::take(&mut *self.filtered_nodes()) {
             run_command(&self.nsenter_command(id, "nft flush table inet faults"))?;
@@ -116,17 +126,17 @@ impl NetworkNamespaces {
 
     /// The command that runs `line` in the namespace of node `id`.
     fn nsenter_command(&self, id: u64, line: &str) -> String {
-        let process = self.keeper_processes.get(&id).map_or(0, Child::id);
-        format!("nsenter --net=/proc/{process}/ns/net {line}")
+        let pid = self.keeper_processes.get(&id).map_or(0, Child::id);
+        format!("nsenter --net=/proc/{pid}/ns/net {line}")
     }
 }
 
 impl Drop for NetworkNamespaces {
     fn drop(&mut self) {
-        for holder in self.keeper_processes.values_mut() {
-            // An error means that the holder process has ended already.
-            let _ = holder.kill();
-            let _ = holder.wait();
+        for keeper in self.keeper_processes.values_mut() {
+            // An error means that the keeper process has exited already.
+            let _ = keeper.kill();
+            let _ = keeper.wait();
         }
     }
 }

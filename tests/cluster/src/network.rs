@@ -1,5 +1,8 @@
-//! The connections between the parties of a cluster, and partitions between them. A party is a
-//! node, by its id, or a group of engines, by any other number.
+//! Network partitions for a test [`Cluster`]: tests cut and heal the connections between *parties*.
+//! A party is a node, by its id, or a group of engines (SDK clients), by any other number.
+//!
+//! The cluster's [`NetworkMode`] decides how a cut works. A mesh routes the connections through TCP
+//! proxies. With namespaces, packet filters drop the traffic. Direct connections can't be cut.
 
 use std::collections::btree_map::Entry;
 
@@ -12,7 +15,7 @@ use crate::cluster::Cluster;
 use crate::namespaces::NetworkNamespaces;
 use crate::settings::NetworkMode;
 
-/// What connects the parties of a running cluster, as its [`NetworkMode`] say.
+/// What connects the parties of a running cluster, as its [`NetworkMode`] selects.
 #[derive(Debug)]
 pub(crate) enum ClusterNetwork {
     Direct,
@@ -47,7 +50,7 @@ impl Cluster {
     /// The proxies between nodes, and for the engines of [`Cluster::engine_config_for_party`].
     ///
     /// # Panics
-    /// If the shape has no mesh.
+    /// If the cluster's network mode is not [`NetworkMode::Mesh`].
     #[must_use]
     pub fn mesh(&self) -> &ProxyMesh {
         match &self.network {
@@ -58,8 +61,8 @@ impl Cluster {
         }
     }
 
-    /// The words in front of a command that run it in the network namespace of node `id`. There are
-    /// none if the nodes share this process's network.
+    /// The command prefix that runs a program in the network namespace of node `id`. It is empty if
+    /// the nodes share this process's network.
     #[must_use]
     pub fn namespace_launcher(&self, id: u64) -> Vec<String> {
         match &self.network {
@@ -71,7 +74,7 @@ impl Cluster {
     /// From now on, `to` receives nothing that `from` sends.
     ///
     /// # Panics
-    /// If the shape has no wires that can be cut.
+    /// If the cluster uses direct connections, which can't be cut.
     pub fn cut_one_way(&self, from: u64, to: u64) {
         match &self.network {
             ClusterNetwork::Direct => panic!("direct connections can't be cut"),
@@ -81,15 +84,15 @@ impl Cluster {
     }
 
     /// From now on, neither of two parties receives anything from the other.
-    pub fn cut_both_ways(&self, one: u64, other: u64) {
-        self.cut_one_way(one, other);
-        self.cut_one_way(other, one);
+    pub fn cut_both_ways(&self, first: u64, second: u64) {
+        self.cut_one_way(first, second);
+        self.cut_one_way(second, first);
     }
 
     /// Ends all partitions.
     ///
     /// # Panics
-    /// If the system refuses.
+    /// If the filter rules can't be removed.
     pub fn heal(&self) {
         match &self.network {
             ClusterNetwork::Direct => {}
@@ -112,9 +115,10 @@ impl Cluster {
         let mut config = self.engine_config(ids, site);
         for (endpoint, id) in config.endpoints.iter_mut().zip(ids) {
             let target = self.layout(*id).ports.engines;
+            // Only a mesh needs proxies. In other modes, engines connect to the node's own address.
             let ClusterNetwork::Mesh(mesh) = &mut self.network else { break };
-            if let Entry::Vacant(missing) = self.engine_proxies.entry((party, *id)) {
-                let address = *missing.insert(free_address().expect("a free port"));
+            if let Entry::Vacant(entry) = self.engine_proxies.entry((party, *id)) {
+                let address = *entry.insert(free_address().expect("a free port"));
                 mesh.start_proxy_between(party, *id, address, target).await.expect("a free port");
             }
             endpoint.address = self.advertised_address(*id, self.engine_proxies[&(party, *id)]);

@@ -1,5 +1,8 @@
-//! What an operator does with a cluster: found it, change its members and entitlement, and read its
-//! status.
+//! The operator's side of a test [`Cluster`], as requests to the admin API: bootstrap the cluster,
+//! add and remove members, install entitlements, and read or poll the status.
+//!
+//! An entitlement is the document, signed by the vendor, that lists a cluster's license sets. Tests
+//! sign their own with [`vendor_key`]. A pool is one feature of one license set.
 
 use std::time::Duration;
 
@@ -16,47 +19,49 @@ use crate::process::exit;
 use crate::settings::NetworkMode;
 use crate::wait::wait_until;
 
-/// How long a removed node may take to learn of its removal, and to end.
+/// How long a removed node may take to learn of its removal, and to exit.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Cluster {
     /// The cluster's id.
     ///
     /// # Panics
-    /// If the cluster is not founded.
+    /// If the cluster is not bootstrapped.
     #[must_use]
     pub fn id(&self) -> ClusterId {
-        self.id.expect("a founded cluster")
+        self.id.expect("a bootstrapped cluster")
     }
 
-    /// Founds the cluster at node 1.
+    /// Bootstraps the cluster at node 1, with [`vendor_key`] as its only trusted key.
     ///
     /// # Panics
-    /// If the node refuses.
+    /// If the node rejects the request.
     pub async fn bootstrap(&mut self) {
         let trusted_keys = vec![vendor_key().verifying_key().to_bytes().to_vec().into()];
-        let (timings, reason) = (Some(self.settings.proto_timings()), "a test".to_owned());
+        let timings = Some(self.settings.proto_timings());
+        let reason = "a test".to_owned();
         let contact_day_ms = self.settings.contact_day_ms;
         let request =
             v1::InitClusterRequest { timings, trusted_keys, reason, contact_day_ms, force: false };
-        let founded = self.admin_client(1).await.init_cluster(request).await;
-        let id = founded.expect("a cluster").into_inner().cluster_id;
+        let response = self.admin_client(1).await.init_cluster(request).await;
+        let id = response.expect("a cluster").into_inner().cluster_id;
         self.id = Some(ClusterId(id[..].try_into().expect("16 bytes")));
     }
 
     /// Makes node `id` join through node `via`.
     ///
     /// # Panics
-    /// If the cluster refuses node `id`.
+    /// If the cluster rejects node `id`.
     pub async fn join(&mut self, id: u64, via: u64) {
         let joined = self.try_join(id, via).await;
         joined.unwrap_or_else(|status| panic!("node {id} may not join: {status}"));
     }
 
-    /// Like [`Cluster::join`], if the cluster may refuse. Waits until both nodes can be reached.
+    /// Like [`Cluster::join`], but returns a rejection instead of panicking. Retries while one of
+    /// the two nodes is unavailable.
     ///
     /// # Errors
-    /// The refusal.
+    /// The status with which the request was rejected.
     pub async fn try_join(&mut self, id: u64, via: u64) -> Result<(), tonic::Status> {
         let via = self.layout(via).ports.peers.to_string();
         let mut admin = self.admin_client(id).await;
@@ -71,10 +76,10 @@ impl Cluster {
         .await
     }
 
-    /// Removes node `id` from the cluster, by an order to node `via`.
+    /// Removes node `id` from the cluster, by a request to node `via`.
     ///
     /// # Panics
-    /// If the order does not succeed soon.
+    /// If the request does not succeed soon.
     pub async fn remove(&mut self, id: u64, via: u64) {
         let mut admin = self.admin_client(via).await;
         wait_until(&format!("node {id} is removed"), DEFAULT_TIMEOUT, async || {
@@ -86,10 +91,10 @@ impl Cluster {
         .await;
     }
 
-    /// Waits until node `id`, which was removed, has ended by itself.
+    /// Waits until node `id`, which was removed, has exited by itself.
     ///
     /// # Panics
-    /// If the node does not end, or ends with another exit code than that of a removed node.
+    /// If the node does not exit, or its exit code is not that of a removed node.
     pub async fn wait_for_removal_exit(&mut self, id: u64) {
         let status = self.process(id).wait_for_exit(REMOVAL_TIMEOUT).await;
         let code = status.and_then(|status| status.code());
@@ -100,7 +105,7 @@ impl Cluster {
     /// Installs an entitlement with these features and units.
     ///
     /// # Panics
-    /// If the entitlement is refused.
+    /// If the entitlement is rejected.
     pub async fn install_features(&mut self, features: &[(&str, u64)]) {
         self.install_sets(production_sets(features)).await;
     }
@@ -108,7 +113,7 @@ impl Cluster {
     /// Installs an entitlement with these sets.
     ///
     /// # Panics
-    /// If the entitlement is refused.
+    /// If the entitlement is rejected.
     pub async fn install_sets(&mut self, sets: Vec<LicenseSet>) {
         self.entitlement_serial += 1;
         let entitlement = self.entitlement_with_sets(sets).sign(&vendor_key());
@@ -125,14 +130,14 @@ impl Cluster {
     /// The entitlement that [`Cluster::install_features`] signs.
     ///
     /// # Panics
-    /// If the cluster is not founded, or a feature's name is invalid.
+    /// If the cluster is not bootstrapped, or a feature's name is invalid.
     #[must_use]
     pub fn entitlement(&self, features: &[(&str, u64)]) -> Entitlement {
         self.entitlement_with_sets(production_sets(features))
     }
 
     fn entitlement_with_sets(&self, sets: Vec<LicenseSet>) -> Entitlement {
-        let cluster = self.id.expect("a founded cluster");
+        let cluster = self.id.expect("a bootstrapped cluster");
         leasehold_local_cluster::vendor::entitlement(cluster, self.entitlement_serial, sets)
             .expect("a good entitlement")
     }
@@ -167,8 +172,8 @@ impl Cluster {
     /// # Panics
     /// If the node is not ready soon.
     pub async fn wait_until_ready(&mut self, id: u64) {
-        // The page `/readyz` is in the node's own network namespace, where this process can't reach
-        // it.
+        // The node serves `/readyz` inside its own network namespace, where this process can't
+        // connect to it.
         if self.settings.network_mode == NetworkMode::Namespaces {
             return self.wait_until_live(id).await;
         }
@@ -179,8 +184,8 @@ impl Cluster {
         .await;
     }
 
-    /// Waits until node `id` says in its status that it has a live lease. In a drained site, a node
-    /// has a lease and is not ready.
+    /// Waits until the status of node `id` shows that it has a live lease. That is weaker than
+    /// readiness: in a drained site, a node has a lease but is not ready.
     ///
     /// # Panics
     /// If that takes too long.
@@ -192,16 +197,17 @@ impl Cluster {
         .await;
     }
 
-    /// The leader that node `id` knows, if the leader's process was started by this test.
+    /// Waits until node `id` knows a leader that is among [`Cluster::started_nodes`], and returns
+    /// it. So it never returns a leader that the test has just killed.
     ///
     /// # Panics
     /// If the node does not know one soon.
     pub async fn leader(&mut self, id: u64) -> u64 {
         let mut admin = self.admin_client(id).await;
-        let running = self.started_nodes();
+        let started_nodes = self.started_nodes();
         wait_until("a leader is known", DEFAULT_TIMEOUT, async || {
             let status = admin.status(v1::StatusRequest {}).await.ok()?.into_inner();
-            status.leader.filter(|leader| running.contains(leader))
+            status.leader.filter(|leader| started_nodes.contains(leader))
         })
         .await
     }
@@ -224,24 +230,26 @@ impl Cluster {
         pools.into_iter().find(|pool| pool.feature == feature).expect("the feature's pool")
     }
 
-    /// The units that the ledger has allocated to node `lent_to`, as node `id` knows the ledger.
+    /// The units that the ledger (the replicated state) has allocated to node `allocated_to`,
+    /// according to node `id`.
     ///
     /// # Panics
     /// If node `id` does not answer, or does not know the other node.
-    pub async fn units_allocated(&mut self, id: u64, lent_to: u64) -> u64 {
+    pub async fn units_allocated(&mut self, id: u64, allocated_to: u64) -> u64 {
         let nodes = self.status(id).await.nodes;
-        let node = nodes.into_iter().find(|node| node.node_id == lent_to);
+        let node = nodes.into_iter().find(|node| node.node_id == allocated_to);
         node.expect("a member").units_lent
     }
 }
 
-/// Whether node `id` says in its status that it knows a leader and has a live lease. A node whose
-/// disk has failed, and that is about to end, knows no leader.
+/// Whether the status of node `id` shows a leader and a live lease. The leader is checked because a
+/// node whose disk has failed, and that is about to exit, knows none.
 pub(crate) async fn is_live(admin: &mut AdminClient<Channel>, id: u64) -> bool {
     let Ok(status) = admin.status(v1::StatusRequest {}).await else { return false };
     let status = status.into_inner();
-    let own = status.nodes.iter().find(|node| node.node_id == id);
-    status.leader.is_some() && own.is_some_and(|own| own.lease() == v1::LeaseState::Live)
+    let own_status = status.nodes.iter().find(|node| node.node_id == id);
+    status.leader.is_some()
+        && own_status.is_some_and(|own_status| own_status.lease() == v1::LeaseState::Live)
 }
 
 /// The vendor's signing key. The clusters of tests trust only this one.
@@ -250,9 +258,11 @@ pub fn vendor_key() -> SigningKey {
     SigningKey::from_bytes(&[7; 32])
 }
 
+/// Production license sets with these features and units. There are several sets if the features
+/// don't fit into one.
 pub(crate) fn production_sets(features: &[(&str, u64)]) -> Vec<LicenseSet> {
-    let sets = features.chunks(FEATURES_PER_SET_MAX).enumerate();
-    sets.map(|(number, set)| numbered_production_set(number, set)).collect()
+    let chunks = features.chunks(FEATURES_PER_SET_MAX).enumerate();
+    chunks.map(|(number, chunk)| numbered_production_set(number, chunk)).collect()
 }
 
 /// The first set is called `production`. The others also have a number in their name.

@@ -1,4 +1,5 @@
-//! The program under test, and nodes that must not start.
+//! Process helpers for the cluster tests: find the `leasehold` binary under test, run a node that
+//! is expected to fail at startup, and read the CPU time of a process.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -6,6 +7,10 @@ use std::time::Duration;
 
 /// How long a node may take to refuse to start. It may open RocksDB before that.
 const STARTUP_FAILURE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The fields of `/proc/<pid>/stat` between the program's name and `utime`.
+const FIELDS_BEFORE_UTIME: usize = 11;
+/// The kernel reports CPU time in hundredths of a second.
+const MS_PER_TICK: u64 = 10;
 
 /// Exit codes of `leasehold serve`, as its help documents them.
 pub mod exit {
@@ -32,17 +37,20 @@ pub fn leasehold_program() -> PathBuf {
     if let Some(program) = std::env::var_os("LEASEHOLD_PROGRAM") {
         return program.into();
     }
-    let own = std::env::current_exe().expect("a running program has a path");
+    let current_exe = std::env::current_exe().expect("a running program has a path");
     // target/<profile>/deps/<test>, or target/<profile>/<program>.
-    let places = own.ancestors().skip(1).take(2).map(|directory| directory.join("leasehold"));
-    let program = places.into_iter().find(|place| place.is_file());
-    program.unwrap_or_else(|| panic!("no leasehold beside {}: run `cargo build`", own.display()))
+    let candidates =
+        current_exe.ancestors().skip(1).take(2).map(|directory| directory.join("leasehold"));
+    let program = candidates.into_iter().find(|path| path.is_file());
+    program.unwrap_or_else(|| {
+        panic!("no leasehold beside {}: run `cargo build`", current_exe.display())
+    })
 }
 
 /// Starts a node that must refuse to run, and returns its error.
 ///
 /// # Panics
-/// If the node does not end by itself.
+/// If the node does not exit by itself.
 pub async fn expect_startup_failure(config: &Path) -> StartupFailure {
     expect_startup_failure_with(config, &[]).await
 }
@@ -50,13 +58,13 @@ pub async fn expect_startup_failure(config: &Path) -> StartupFailure {
 /// Like [`expect_startup_failure`], with more arguments for `leasehold serve`.
 ///
 /// # Panics
-/// If the node does not end by itself.
+/// If the node does not exit by itself.
 pub async fn expect_startup_failure_with(config: &Path, arguments: &[&str]) -> StartupFailure {
     let mut command = node_command(config);
     command.args(arguments);
-    let ended =
+    let result =
         tokio::time::timeout(STARTUP_FAILURE_TIMEOUT, command.kill_on_drop(true).output()).await;
-    let output = ended.expect("a node that can't start must end").expect("it can be run");
+    let output = result.expect("a node that can't start must end").expect("it can be run");
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     StartupFailure { code: output.status.code(), stderr }
 }
@@ -69,16 +77,16 @@ pub fn node_command(config: &Path) -> tokio::process::Command {
     command
 }
 
-/// The processor time that a process has used since it began.
+/// The CPU time, user plus system, that a process has used since it started.
 ///
 /// # Panics
 /// If there is no such process.
 #[must_use]
-pub fn cpu_time(process: u32) -> Duration {
-    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).expect("it runs");
-    // The program's name, in parentheses, may have spaces. The kernel counts hundredths of a
-    // second.
+pub fn cpu_time(pid: u32) -> Duration {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("it runs");
+    // The program's name, in parentheses, may contain spaces, so count the fields after it.
     let (_, fields) = stat.rsplit_once(')').expect("a name");
-    let hundredths = fields.split_whitespace().skip(11).take(2).map(|it| it.parse::<u64>());
-    Duration::from_millis(10 * hundredths.map(|it| it.expect("a number")).sum::<u64>())
+    let utime_and_stime = fields.split_whitespace().skip(FIELDS_BEFORE_UTIME).take(2);
+    let ticks: u64 = utime_and_stime.map(|field| field.parse::<u64>().expect("a number")).sum();
+    Duration::from_millis(MS_PER_TICK * ticks)
 }

@@ -1,4 +1,6 @@
-//! The settings of a test cluster.
+//! The settings of a test [`Cluster`](crate::Cluster): its timings, network, snapshots and
+//! certificates. Tests start from [`ClusterSettings::standard`] or [`ClusterSettings::quick`], and
+//! override single fields.
 
 use leasehold_core::time::Timings;
 use leasehold_proto::v1;
@@ -11,22 +13,23 @@ pub struct ClusterSettings {
     /// take too long.
     pub has_plain_engines: bool,
     pub network_mode: NetworkMode,
-    /// Nodes and engines know nodes by names. Only the name servers of
-    /// [`Surroundings`](crate::surroundings::Surroundings) resolve them.
+    /// Nodes and engines address nodes by host names. Only the name servers of
+    /// [`ClusterDependencies`](crate::surroundings::ClusterDependencies) resolve them.
     pub has_host_names: bool,
     /// Log entries between two snapshots. `None`: the default.
     pub snapshot_every: Option<u64>,
     /// Whether entries stay in the log after a snapshot. Without them, a new node needs a snapshot.
     pub keeps_log: bool,
-    /// How long a day lasts when contact with the vendor is counted; 0: 24 hours.
+    /// The length of a day when nodes count the days since their last contact with the vendor. 0
+    /// means 24 hours.
     pub contact_day_ms: u64,
-    /// Node ids for which there are certificates: from 1 to this.
+    /// Certificates are generated for the node ids from 1 to this one.
     pub max_node_id: u64,
     /// Years before and after today in which the certificates are valid; 0: one day.
     pub certificate_years: u32,
 }
 
-/// How nodes and engines reach the nodes.
+/// How nodes and engines (SDK clients) connect to the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NetworkMode {
     /// Over loopback.
@@ -34,10 +37,11 @@ pub enum NetworkMode {
     /// Over loopback, with the same addresses in every run. Stored data directories contain these
     /// addresses.
     Fixed,
-    /// Through proxies: see [`Cluster::mesh`](crate::Cluster::mesh).
+    /// Through proxies that can cut and delay connections: see
+    /// [`Cluster::mesh`](crate::Cluster::mesh).
     Mesh,
-    /// Each node is in a network namespace of its own. This process must be alone in its namespace,
-    /// too.
+    /// Each node is in a network namespace of its own. This process must have its own network
+    /// namespace, too.
     Namespaces,
 }
 
@@ -45,14 +49,14 @@ impl ClusterSettings {
     /// The timings, as an operator sends them to a node.
     #[must_use]
     pub fn proto_timings(&self) -> v1::Timings {
-        let wanted = &self.timings;
+        let timings = &self.timings;
         v1::Timings {
-            lease_ms: wanted.lease_ms,
-            heartbeat_ms: wanted.heartbeat_ms,
-            checkout_ttl_ms: wanted.checkout_ttl_ms,
-            clock_drift_ppm: wanted.clock_drift_ppm,
-            margin_ms: wanted.margin_ms,
-            election_max_ms: wanted.election_max_ms,
+            lease_ms: timings.lease_ms,
+            heartbeat_ms: timings.heartbeat_ms,
+            checkout_ttl_ms: timings.checkout_ttl_ms,
+            clock_drift_ppm: timings.clock_drift_ppm,
+            margin_ms: timings.margin_ms,
+            election_max_ms: timings.election_max_ms,
         }
     }
 
@@ -72,8 +76,9 @@ impl ClusterSettings {
         }
     }
 
-    /// Leases of 3 s and checkouts of 8 s, for tests that wait until these end. These are about the
-    /// shortest that `validate()` accepts if a busy machine with two cores must manage an election.
+    /// Node leases of about 3 s and checkouts of 8 s, for tests that wait until these expire. They
+    /// are about the shortest that `validate()` accepts if the election timeout must be long enough
+    /// for a busy machine with two cores.
     #[must_use]
     pub fn quick() -> Self {
         let timings = Timings {

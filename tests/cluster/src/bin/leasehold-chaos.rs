@@ -1,5 +1,6 @@
-//! `leasehold-chaos`: makes faults in a cluster of real processes for a given time. `make chaos`
-//! runs it.
+//! `leasehold-chaos`: the command line of the chaos test. It injects random faults into a cluster
+//! of real processes for a given time, once for each kind of network, and prints a summary. `make
+//! chaos` runs it. The test itself is in `leasehold_cluster_tests::chaos`.
 //!
 //! If root runs it, the program first enters its own mount and network namespaces. There it mounts
 //! disks and cuts networks. The rest of the machine does not notice, and everything disappears when
@@ -18,7 +19,7 @@ use anyhow::Context;
 use clap::{Parser, ValueEnum};
 use leasehold_cluster_tests::chaos::{ChaosFault, ChaosOutcome, ChaosPlan, ChaosProgress, run};
 use leasehold_cluster_tests::surroundings::unshare_self_command;
-use leasehold_cluster_tests::{NetworkMode, run_command as command};
+use leasehold_cluster_tests::{NetworkMode, run_command};
 use tokio::task::LocalSet;
 
 /// Make faults in a cluster under load, and check that no call is lost and no unit over-issued.
@@ -55,7 +56,7 @@ impl Arguments {
     /// The faults that `--named` selects.
     fn selected_faults(&self) -> Vec<ChaosFault> {
         let is_named =
-            |fault: &ChaosFault| self.named.iter().any(|it| fault.to_string().contains(it));
+            |fault: &ChaosFault| self.named.iter().any(|text| fault.to_string().contains(text));
         ChaosFault::all().filter(is_named).collect()
     }
 }
@@ -71,8 +72,9 @@ enum ChaosNetwork {
     Surroundings,
 }
 
-/// The sixths of the time for each kind of network, if root runs all. A failover during a breakdown
-/// takes three times as long as other faults, and each of them must occur in half an hour.
+/// How root's default run divides its time among the kinds of network, in sixths. `Surroundings`
+/// gets half, because a failover during a dependency fault takes three times as long as other
+/// faults, and each of those faults must occur in half an hour.
 const TIME_SHARES_IN_SIXTHS: [(ChaosNetwork, u32); 3] =
     [(ChaosNetwork::Surroundings, 3), (ChaosNetwork::Proxies, 2), (ChaosNetwork::Namespaces, 1)];
 
@@ -89,48 +91,55 @@ async fn main() -> ExitCode {
     }
 }
 
+/// Runs the chaos test with each scheduled kind of network. Returns whether all runs passed.
 async fn run_chaos(arguments: &Arguments) -> anyhow::Result<bool> {
-    let is_named = arguments.named.is_empty() || !arguments.selected_faults().is_empty();
-    anyhow::ensure!(is_named, "no fault has a name that contains one of {:?}", arguments.named);
+    let has_matching_fault = arguments.named.is_empty() || !arguments.selected_faults().is_empty();
+    anyhow::ensure!(
+        has_matching_fault,
+        "no fault has a name that contains one of {:?}",
+        arguments.named
+    );
     let is_root = rustix::process::geteuid().is_root();
     if is_root && !arguments.isolated {
         return Err(exec_in_own_namespaces()).context("unshare can't be run");
     }
     if is_root {
-        command("ip link set lo up").map_err(anyhow::Error::msg)?;
+        run_command("ip link set lo up").map_err(anyhow::Error::msg)?;
     } else {
         println!(
             "not root: this run has no faults of disks or surroundings, and cuts networks only by proxies"
         );
     }
     let mut outcome = ChaosOutcome::default();
-    for (network, time) in network_schedule(arguments, is_root)? {
-        let (seed, engines) = (arguments.seed, arguments.engines);
-        let faults = arguments.faults.unwrap_or(usize::MAX);
-        let wires = match network {
+    for (network, max_duration) in network_schedule(arguments, is_root)? {
+        let seed = arguments.seed;
+        let engines = arguments.engines;
+        let max_faults = arguments.faults.unwrap_or(usize::MAX);
+        let network_mode = match network {
             ChaosNetwork::Proxies | ChaosNetwork::Surroundings => NetworkMode::Mesh,
             ChaosNetwork::Namespaces => NetworkMode::Namespaces,
         };
-        let has_surroundings = network == ChaosNetwork::Surroundings;
+        let has_dependencies = network == ChaosNetwork::Surroundings;
         let plan = ChaosPlan {
             seed,
-            max_duration: time,
-            max_faults: faults,
+            max_duration,
+            max_faults,
             engines,
-            network_mode: wires,
-            has_disks: is_root && !has_surroundings,
+            network_mode,
+            has_disks: is_root && !has_dependencies,
             has_backup_set: true,
-            has_dependencies: has_surroundings,
+            has_dependencies,
             fault_kinds: arguments.selected_faults(),
         };
-        println!("seed {seed}, {network:?}, {} s, {engines} engines", time.as_secs());
+        println!("seed {seed}, {network:?}, {} s, {engines} engines", max_duration.as_secs());
+        // The run updates this, so that the failure message can say how far it came.
         let progress = Rc::new(ChaosProgress::default());
-        let shared = Rc::clone(&progress);
-        let local = LocalSet::new();
+        let task_progress = Rc::clone(&progress);
+        let local_set = LocalSet::new();
         // A violation is a panic. In a task of its own, the panic does not end this program.
-        let running = local.spawn_local(async move { run(plan, &shared).await });
-        match local.run_until(running).await {
-            Ok(shown) => outcome.merge(shown),
+        let task = local_set.spawn_local(async move { run(plan, &task_progress).await });
+        match local_set.run_until(task).await {
+            Ok(run_outcome) => outcome.merge(run_outcome),
             Err(_) => {
                 print_failure(arguments, network, &progress);
                 remove_results(arguments.results.as_deref())?;
@@ -140,8 +149,8 @@ async fn run_chaos(arguments: &Arguments) -> anyhow::Result<bool> {
     }
     print_summary(&outcome);
     if let Some(path) = &arguments.results {
-        let again = repeat_command(arguments, arguments.only, arguments.faults);
-        let command = format!("{again} --results {}", path.display());
+        let base_command = repeat_command(arguments, arguments.only, arguments.faults);
+        let command = format!("{base_command} --results {}", path.display());
         outcome.results(&command, arguments.engines).write(path)?;
     }
     Ok(true)
@@ -150,7 +159,7 @@ async fn run_chaos(arguments: &Arguments) -> anyhow::Result<bool> {
 /// Replaces this process by the same program in its own namespaces. Returns only if that fails.
 fn exec_in_own_namespaces() -> std::io::Error {
     match unshare_self_command() {
-        Ok(mut again) => again.args(std::env::args_os().skip(1)).arg("--isolated").exec(),
+        Ok(mut command) => command.args(std::env::args_os().skip(1)).arg("--isolated").exec(),
         Err(error) => error,
     }
 }
@@ -160,16 +169,16 @@ fn network_schedule(
     arguments: &Arguments,
     is_root: bool,
 ) -> anyhow::Result<Vec<(ChaosNetwork, Duration)>> {
-    let time = Duration::from_secs(60 * arguments.minutes);
+    let total_time = Duration::from_secs(60 * arguments.minutes);
     Ok(match arguments.only {
         Some(ChaosNetwork::Namespaces | ChaosNetwork::Surroundings) if !is_root => {
             anyhow::bail!("this kind of network needs root: run as root, or use --only proxies")
         }
-        Some(only) => vec![(only, time)],
-        None if is_root => {
-            TIME_SHARES_IN_SIXTHS.map(|(network, sixths)| (network, time * sixths / 6)).to_vec()
-        }
-        None => vec![(ChaosNetwork::Proxies, time)],
+        Some(only) => vec![(only, total_time)],
+        None if is_root => TIME_SHARES_IN_SIXTHS
+            .map(|(network, sixths)| (network, total_time * sixths / 6))
+            .to_vec(),
+        None => vec![(ChaosNetwork::Proxies, total_time)],
     })
 }
 
@@ -182,7 +191,8 @@ fn print_failure(arguments: &Arguments, network: ChaosNetwork, progress: &ChaosP
     );
 }
 
-/// Removes the results of an earlier run, so that nobody takes them for those of this failed run.
+/// Removes the results of an earlier run, so that they are not mistaken for those of this failed
+/// run.
 fn remove_results(path: Option<&Path>) -> anyhow::Result<()> {
     let Some(path) = path else { return Ok(()) };
     match std::fs::remove_file(path) {
@@ -193,7 +203,7 @@ fn remove_results(path: Option<&Path>) -> anyhow::Result<()> {
     }
 }
 
-/// The command that makes the same faults again, without `--results`.
+/// The command that injects the same faults again, without `--results`.
 fn repeat_command(
     arguments: &Arguments,
     only: Option<ChaosNetwork>,
@@ -218,13 +228,13 @@ fn repeat_command(
 
 fn print_summary(outcome: &ChaosOutcome) {
     println!("\nFaults:");
-    for (name, times) in outcome.fault_counts() {
-        let note = if times == 0 { "  NOT TESTED" } else { "" };
-        println!("  {times:>5}  {name}{note}");
+    for (name, count) in outcome.fault_counts() {
+        let warning = if count == 0 { "  NOT TESTED" } else { "" };
+        println!("  {count:>5}  {name}{warning}");
     }
     println!("Transitions:");
-    for (name, times) in outcome.transition_counts() {
-        println!("  {times:>5}  {name}");
+    for (name, count) in outcome.transition_counts() {
+        println!("  {count:>5}  {name}");
     }
     println!(
         "{} faults in {} s; {} calls; slowest recovery {:.1} s\nno unit over-issued, no call lost \

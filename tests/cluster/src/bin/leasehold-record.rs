@@ -1,5 +1,7 @@
-//! `leasehold-record FOLDER`: records what a released version stores and answers; see `make
-//! record`. `LEASEHOLD_PROGRAM` names the released program.
+//! `leasehold-record FOLDER`: records the golden files for the backward compatibility tests: the
+//! data that a released version stores, and the output of its commands.
+//!
+//! `make record` runs it. `LEASEHOLD_PROGRAM` names the released binary.
 
 use std::path::PathBuf;
 

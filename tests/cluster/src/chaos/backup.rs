@@ -1,8 +1,10 @@
-//! The backup set of a chaos run. It becomes active whenever a fault takes a site down.
+//! Checks the backup license set during a chaos run. A backup set holds spare units that engines
+//! (the licensed programs) may use only while a site is down. Otherwise it is *on standby*.
 //!
-//! Engines always want more of its feature than production and backup set have together. They may
-//! never use more than both, and while the set is on standby no more than the production units. The
-//! other scarce feature has no backup units, so one unit too many of it shows at any time.
+//! The engines always request more of [`FEATURE`] than the production set and the backup set have
+//! together. They must never use more than that sum, and while the backup set is on standby, no
+//! more than the production units. The run's other scarce feature has no backup units, so
+//! over-issuing it is detected at any time.
 
 use std::time::Duration;
 
@@ -15,15 +17,18 @@ use super::checker::time_above_units;
 use super::{ChaosRun, ENTITLED};
 use crate::wait::{sleep_for, wait_until};
 
+/// The only feature of the backup set.
 pub(super) const FEATURE: &str = "asr.tier2";
-/// The fifteen engines that use the feature in a usual run want more than both together.
+/// In a default run, fifteen engines use the feature. They request more than the production and
+/// backup units together.
 const PRODUCTION_UNITS: (&str, u64) = (FEATURE, 5);
 const BACKUP_UNITS: u64 = 5;
 const BACKUP_SET_NAME: &str = "spare";
-/// An outage ends when its site has been healthy for a checkout's lifetime. Then calls must return
-/// their units, and frozen units must be free. The rest is for a busy machine.
+/// How long the backup set may take to return to standby. An outage ends when its site has been
+/// healthy for one checkout TTL. Then calls must return their backup units, and the frozen units of
+/// ended node leases must be released. The rest is a margin for a busy machine.
 const STANDBY_TIMEOUT: Duration = Duration::from_secs(60);
-/// In this time, each engine that waits for the feature asks several times.
+/// In this time, each engine that waits for the feature retries several times.
 const STANDBY_CHECK_DURATION: Duration = Duration::from_secs(3);
 
 /// The license sets of a run.
@@ -40,25 +45,31 @@ pub(super) fn license_sets(has_backup_set: bool) -> Vec<LicenseSet> {
 
 /// The units of all sets together.
 pub(super) fn entitled_units(has_backup_set: bool) -> Vec<(&'static str, u64)> {
-    let both = has_backup_set.then_some((FEATURE, PRODUCTION_UNITS.1 + BACKUP_UNITS));
-    ENTITLED.into_iter().chain(both).collect()
+    let production_plus_backup =
+        has_backup_set.then_some((FEATURE, PRODUCTION_UNITS.1 + BACKUP_UNITS));
+    ENTITLED.into_iter().chain(production_plus_backup).collect()
 }
 
 impl ChaosRun {
-    /// Lets time pass without a fault. If the backup set is on standby before and after, engines
-    /// must not have used it. An activation lasts longer than this time, so none is missed.
-    pub(super) async fn idle_and_check_standby(&mut self, time: Duration) {
+    /// Sleeps without a fault. If the backup set is on standby before and after, asserts that
+    /// engines did not use it. An activation lasts longer than `duration`, so none can fit in
+    /// between.
+    pub(super) async fn idle_and_check_standby(&mut self, duration: Duration) {
         let was_on_standby = self.is_on_standby().await;
         let from_ms = Clock::Steady.now();
-        sleep_for(time).await;
+        sleep_for(duration).await;
         let span_ms = from_ms..Clock::Steady.now();
         if was_on_standby && self.is_on_standby().await {
-            let above = time_above_units(self.load.use_log(), PRODUCTION_UNITS, span_ms);
-            assert!(above.is_zero(), "over-issued: a backup set on standby was used for {above:?}");
+            let backup_use_time = time_above_units(self.load.use_log(), PRODUCTION_UNITS, span_ms);
+            assert!(
+                backup_use_time.is_zero(),
+                "over-issued: a backup set on standby was used for {backup_use_time:?}"
+            );
         }
     }
 
-    /// After the last fault, the backup set must return to standby, although engines want its units.
+    /// After the last fault, the backup set must return to standby, although engines keep
+    /// requesting its units.
     pub(super) async fn assert_returns_to_standby(&mut self) {
         if !self.plan.has_backup_set {
             return;
@@ -72,7 +83,8 @@ impl ChaosRun {
             time_above_units(self.load.use_log(), PRODUCTION_UNITS, 0..u64::MAX);
     }
 
-    /// `false` if the run has no backup set.
+    /// Whether the leader reports the backup set as on standby. `false` if the run has no backup
+    /// set.
     async fn is_on_standby(&mut self) -> bool {
         if !self.plan.has_backup_set {
             return false;

@@ -1,9 +1,10 @@
-//! The verdict on a run. It uses only the record that the engines keep.
+//! The safety checker of a chaos run. It reads only the [`UseLog`], in which the engines (SDK
+//! clients) record when their calls held which license units.
 //!
-//! More units in use than entitled always fail the run. A lost call fails it too, except after a
-//! fault by which the design loses calls. Such a fault opens a window of one checkout lifetime.
-//! Calls that are lost in a window are only counted. The caller judges just before the fault, and
-//! again when the window has ended, so that a window excuses no other call.
+//! Over-issuing, which is more units in use than entitled, always fails the run. A call that loses
+//! its license fails it too, except after a fault that loses calls by design. Such a fault opens a
+//! *loss window* of one checkout TTL, in which lost calls are only counted. The caller checks just
+//! before the fault, and again when the window has ended, so that the window excuses no other loss.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,14 +14,16 @@ use leasehold_clock::Clock;
 use leasehold_local_cluster::use_log::UseLog;
 use leasehold_local_cluster::use_summary::{UseInterval, use_by_feature};
 
-/// The verdict until now.
+/// Checks the use log repeatedly, and remembers which lost calls it has already seen.
 #[derive(Debug)]
 pub(super) struct UseChecker {
+    /// The entitled units of each feature.
     entitled: BTreeMap<String, u64>,
-    /// The time of the last verdict, on the engines' clock.
+    /// The time of the last check, on the engines' clock.
     last_check_ms: u64,
-    /// The end of the last window.
+    /// The end of the latest loss window.
     loss_allowed_until_ms: u64,
+    /// The number of lost calls at the last check.
     calls_lost: usize,
     allowed_losses: usize,
 }
@@ -28,42 +31,42 @@ pub(super) struct UseChecker {
 impl UseChecker {
     pub(super) fn new(entitled: &[(&str, u64)]) -> Self {
         let entitled = entitled.iter().map(|(name, units)| ((*name).to_owned(), *units)).collect();
-        let (judged_ms, no_promise_until_ms) = (Clock::Steady.now(), 0);
         Self {
             entitled,
-            last_check_ms: judged_ms,
-            loss_allowed_until_ms: no_promise_until_ms,
+            last_check_ms: Clock::Steady.now(),
+            loss_allowed_until_ms: 0,
             calls_lost: 0,
             allowed_losses: 0,
         }
     }
 
-    /// Opens a window, just after a fault by which the design loses calls: they lapse within
-    /// `lifetime`.
-    pub(super) fn allow_losses_for(&mut self, lifetime: Duration) {
-        let lifetime_ms = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
-        self.loss_allowed_until_ms = Clock::Steady.now().saturating_add(lifetime_ms);
+    /// Opens a loss window. Call this just after a fault that loses calls by design: they lapse
+    /// within `checkout_ttl`.
+    pub(super) fn allow_losses_for(&mut self, checkout_ttl: Duration) {
+        let ttl_ms = u64::try_from(checkout_ttl.as_millis()).unwrap_or(u64::MAX);
+        self.loss_allowed_until_ms = Clock::Steady.now().saturating_add(ttl_ms);
     }
 
-    /// Judges the calls since the last verdict. `when` says in the message when the error was
-    /// found.
+    /// Checks the use log. `when` names the point of the run in the panic message.
     ///
     /// # Panics
     /// If more units were in use than entitled, or a call was lost outside of a window.
-    pub(super) fn check(&mut self, record: &UseLog, when: &str) {
+    pub(super) fn check(&mut self, use_log: &UseLog, when: &str) {
         let now_ms = Clock::Steady.now();
-        for used in use_by_feature(&record.intervals(), &self.entitled) {
+        for usage in use_by_feature(&use_log.intervals(), &self.entitled) {
             assert!(
-                used.over_issued_ms == 0,
-                "over-issued, found {when}: {used:?}; the engines' clock says {now_ms}"
+                usage.over_issued_ms == 0,
+                "over-issued, found {when}: {usage:?}; the engines' clock says {now_ms}"
             );
         }
-        let lost = record.calls_lost() - self.calls_lost;
+        let newly_lost = use_log.calls_lost() - self.calls_lost;
+        // The new losses happened after the last check. They are excused if the window was still
+        // open at that check.
         let is_excused = self.last_check_ms < self.loss_allowed_until_ms;
-        assert!(lost == 0 || is_excused, "{lost} calls were lost, found {when}");
+        assert!(newly_lost == 0 || is_excused, "{newly_lost} calls were lost, found {when}");
         self.last_check_ms = now_ms;
-        self.calls_lost += lost;
-        self.allowed_losses += lost;
+        self.calls_lost += newly_lost;
+        self.allowed_losses += newly_lost;
     }
 
     /// The number of calls that were lost in windows.
@@ -74,19 +77,20 @@ impl UseChecker {
 
 /// For how long, within `span_ms`, engines used more than `units` of `feature`.
 pub(super) fn time_above_units(
-    record: &UseLog,
+    use_log: &UseLog,
     (feature, units): (&str, u64),
     span_ms: Range<u64>,
 ) -> Duration {
-    let within = |it: UseInterval| UseInterval {
-        from_ms: it.from_ms.max(span_ms.start),
-        until_ms: it.until_ms.min(span_ms.end),
-        lines: it.lines,
+    let clip_to_span = |interval: UseInterval| UseInterval {
+        from_ms: interval.from_ms.max(span_ms.start),
+        until_ms: interval.until_ms.min(span_ms.end),
+        lines: interval.lines,
     };
-    let intervals: Vec<UseInterval> = record.intervals().into_iter().map(within).collect();
-    let uses = use_by_feature(&intervals, &BTreeMap::from([(feature.to_owned(), units)]));
-    let used = uses.iter().find(|used| used.feature == feature);
-    Duration::from_millis(used.map_or(0, |used| used.over_issued_ms))
+    let intervals: Vec<UseInterval> = use_log.intervals().into_iter().map(clip_to_span).collect();
+    let usage_by_feature =
+        use_by_feature(&intervals, &BTreeMap::from([(feature.to_owned(), units)]));
+    let usage = usage_by_feature.iter().find(|usage| usage.feature == feature);
+    Duration::from_millis(usage.map_or(0, |usage| usage.over_issued_ms))
 }
 
 #[cfg(test)]
@@ -97,66 +101,66 @@ mod tests {
 
     use super::*;
 
-    const LIFETIME: Duration = Duration::from_secs(3_600);
+    const CHECKOUT_TTL: Duration = Duration::from_secs(3_600);
 
-    fn start_call(record: &Arc<UseLog>, guard: u64) {
+    fn start_call(use_log: &Arc<UseLog>, guard: u64) {
         let at_ms = Clock::Steady.now();
         let valid_until_ms = at_ms + 1_000;
         let lines = vec![("cpa".to_owned(), 1)];
         let began = Use::Began { guard, lines, sent_ms: at_ms, at_ms, valid_until_ms };
-        record.observer(0).on_use(&began);
+        use_log.observer(0).on_use(&began);
     }
 
-    fn lose_call(record: &Arc<UseLog>, guard: u64) {
-        start_call(record, guard);
-        record.observer(0).on_use(&Use::Lapsed { guard, at_ms: Clock::Steady.now() });
+    fn lose_call(use_log: &Arc<UseLog>, guard: u64) {
+        start_call(use_log, guard);
+        use_log.observer(0).on_use(&Use::Lapsed { guard, at_ms: Clock::Steady.now() });
     }
 
     #[test]
     fn a_call_that_is_lost_in_a_window_is_counted_and_does_not_fail_the_run() {
-        let record = Arc::new(UseLog::default());
-        let mut judge = UseChecker::new(&[("cpa", 1)]);
-        judge.check(&record, "before");
-        judge.allow_losses_for(LIFETIME);
-        lose_call(&record, 1);
-        judge.check(&record, "in the window");
-        assert_eq!(judge.allowed_losses(), 1);
+        let use_log = Arc::new(UseLog::default());
+        let mut checker = UseChecker::new(&[("cpa", 1)]);
+        checker.check(&use_log, "before");
+        checker.allow_losses_for(CHECKOUT_TTL);
+        lose_call(&use_log, 1);
+        checker.check(&use_log, "in the window");
+        assert_eq!(checker.allowed_losses(), 1);
     }
 
     #[test]
     #[should_panic(expected = "1 calls were lost, found after a fault")]
     fn a_call_that_is_lost_outside_of_a_window_fails_the_run() {
-        let record = Arc::new(UseLog::default());
-        let mut judge = UseChecker::new(&[("cpa", 1)]);
-        judge.allow_losses_for(Duration::ZERO);
-        judge.check(&record, "when the window has ended");
-        lose_call(&record, 1);
-        judge.check(&record, "after a fault");
+        let use_log = Arc::new(UseLog::default());
+        let mut checker = UseChecker::new(&[("cpa", 1)]);
+        checker.allow_losses_for(Duration::ZERO);
+        checker.check(&use_log, "when the window has ended");
+        lose_call(&use_log, 1);
+        checker.check(&use_log, "after a fault");
     }
 
     #[test]
-    fn use_above_a_level_counts_only_within_the_span() {
-        let record = Arc::new(UseLog::default());
+    fn time_above_units_counts_only_within_the_span() {
+        let use_log = Arc::new(UseLog::default());
         let before_ms = Clock::Steady.now();
-        start_call(&record, 1);
-        start_call(&record, 2);
+        start_call(&use_log, 1);
+        start_call(&use_log, 2);
         let now_ms = Clock::Steady.now();
         assert_eq!(
-            time_above_units(&record, ("cpa", 1), now_ms..now_ms + 1),
+            time_above_units(&use_log, ("cpa", 1), now_ms..now_ms + 1),
             Duration::from_millis(1)
         );
-        assert_eq!(time_above_units(&record, ("cpa", 2), now_ms..now_ms + 1), Duration::ZERO);
-        assert_eq!(time_above_units(&record, ("cpa", 1), 0..before_ms), Duration::ZERO);
+        assert_eq!(time_above_units(&use_log, ("cpa", 2), now_ms..now_ms + 1), Duration::ZERO);
+        assert_eq!(time_above_units(&use_log, ("cpa", 1), 0..before_ms), Duration::ZERO);
     }
 
     #[test]
     #[should_panic(expected = "over-issued, found in a window")]
-    fn a_window_excuses_no_unit_beyond_those_entitled() {
-        let record = Arc::new(UseLog::default());
-        let mut judge = UseChecker::new(&[("cpa", 1)]);
-        judge.allow_losses_for(LIFETIME);
-        start_call(&record, 1);
-        start_call(&record, 2);
-        judge.check(&record, "in a window");
+    fn a_window_does_not_excuse_over_issuing() {
+        let use_log = Arc::new(UseLog::default());
+        let mut checker = UseChecker::new(&[("cpa", 1)]);
+        checker.allow_losses_for(CHECKOUT_TTL);
+        start_call(&use_log, 1);
+        start_call(&use_log, 2);
+        checker.check(&use_log, "in a window");
     }
 }

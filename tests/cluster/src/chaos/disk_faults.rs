@@ -1,7 +1,9 @@
-//! Faults of disks and files.
+//! The storage faults of a chaos run: full, stalled and failing disks, corrupted files, and lost
+//! data directories. [`ChaosRun::inject`] calls these methods.
 //!
-//! A node ends with an error if its disk fails. After a restart it either serves, or finds its
-//! files damaged. Then it refuses to serve, and its error says what to do. The test does that.
+//! A node must exit with an error if its disk fails. After a restart it must either serve, or
+//! detect that its files are damaged and exit with an error that tells the operator what to do. The
+//! test then follows that advice: it removes the node, and lets a new one join under a new id.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -14,34 +16,33 @@ use crate::operator::is_live;
 use crate::process::exit;
 use crate::wait::wait_until;
 
-/// How long a node may take to end by itself if it can't write. It tolerates stalls of the disk
-/// that are shorter.
+/// How long a node may take to exit by itself if it can't write. It tolerates shorter stalls.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// How often a slow disk stalls.
+/// How many times a slow disk stalls.
 const SLOW_DISK_STALLS: usize = 20;
 /// How long a started node may take until it serves, or refuses its data.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a node may take to write a new file. It writes a snapshot after a few hundred log
 /// entries, and there are a few entries each second.
 const NEW_FILE_TIMEOUT: Duration = Duration::from_secs(90);
-/// The advice in the error of a node whose disk has failed: the error has one of these texts.
+/// The error of a node whose disk has failed must contain one of these pieces of advice.
 const DISK_FAILURE_TEXTS: [&str; 2] = ["check the disk", "free some space"];
-/// What is wrong, in the error of a node that refuses its data: the error has one of these texts.
+/// The error of a node that refuses its data must contain one of these diagnoses.
 const DAMAGED_DATA_TEXTS: [&str; 2] =
     ["is damaged", "has lost writes that this node had acknowledged"];
-/// What to do, in the same error.
+/// The advice that the error about damaged data must contain.
 const REJOIN_ADVICE: &str = "let it join again with a new id";
 
 impl ChaosRun {
     /// Stalls the disk of a running node for a while.
     pub(super) async fn stall_disk(&mut self) {
         let id = self.pick_member();
-        let log_bytes = self.cluster.log_length(id);
+        let log_offset = self.cluster.log_length(id);
         self.disks[&id].stall().expect("a stalled disk");
-        // A node tolerates a short stall, but ends after a long one.
+        // A node tolerates a short stall, but exits after a long one.
         self.sleep_random(500, 14_000).await;
         self.disks[&id].resume().expect("a disk that goes on");
-        self.restart_if_exited(id, log_bytes).await;
+        self.restart_if_exited(id, log_offset).await;
     }
 
     /// Stalls the disk of a running node many times, each time only for a moment.
@@ -51,30 +52,30 @@ impl ChaosRun {
             self.disks[&id].stall().expect("a stalled disk");
             self.sleep_random(50, 400).await;
             self.disks[&id].resume().expect("a disk that goes on");
-            // Now the disk does the writes that have waited.
+            // Gives the disk time for the writes that have queued up.
             self.sleep_random(5, 50).await;
         }
         // A node tolerates stalls as short as these.
         assert!(self.cluster.is_running(id), "node {id} has ended, though its disk was only slow");
     }
 
-    /// Fills the disk of a running node, so that the node ends. Then frees the space again.
+    /// Fills the disk of a running node, so that the node exits. Then frees the space again.
     pub(super) async fn fill_disk(&mut self) {
         let id = self.pick_member();
-        let log_bytes = self.cluster.log_length(id);
+        let log_offset = self.cluster.log_length(id);
         self.disks[&id].fill();
         self.cluster.process(id).wait_for_exit(EXIT_TIMEOUT).await;
         self.disks[&id].free_space();
-        self.restart_if_exited(id, log_bytes).await;
+        self.restart_if_exited(id, log_offset).await;
     }
 
     /// Makes writes of a running node fail. Then repairs the disk, as an operator would.
     pub(super) async fn break_disk(&mut self) {
         let id = self.pick_member();
-        let log_bytes = self.cluster.log_length(id);
+        let log_offset = self.cluster.log_length(id);
         self.disks[&id].fail_writes();
         match self.cluster.process(id).wait_for_exit(EXIT_TIMEOUT).await {
-            Some(status) => self.assert_disk_failed(id, status, log_bytes),
+            Some(status) => self.assert_disk_failed(id, status, log_offset),
             // The node has not noticed, because none of its writes needed a new block.
             None => self.cluster.kill_9(id),
         }
@@ -82,24 +83,25 @@ impl ChaosRun {
         self.start_or_replace(id).await;
     }
 
-    /// Cuts off the end of a node's log while the node is down, and starts the node.
+    /// Kills a follower, truncates its Raft log file at a random position, and starts it again.
     pub(super) async fn truncate_log(&mut self) {
         let (id, path) = self.kill_follower_with_file("log", "log").await;
         truncate(&path, self.rng.below(file_length(&path)));
         self.start_or_replace(id).await;
     }
 
-    /// Changes one bit in a node's newest file of a kind while the node is down, and starts the
-    /// node.
-    pub(super) async fn flip_bit(&mut self, directory: &str, ending: &str) {
-        let (id, path) = self.kill_follower_with_file(directory, ending).await;
-        let (at, bit) = (self.rng.below(file_length(&path)), self.rng.below(8));
-        flip_file_bit(&path, at, bit);
+    /// Kills a follower, flips a random bit in its newest file with this extension, and starts it
+    /// again. `directory` is relative to the data directory.
+    pub(super) async fn flip_bit(&mut self, directory: &str, extension: &str) {
+        let (id, path) = self.kill_follower_with_file(directory, extension).await;
+        let offset = self.rng.below(file_length(&path));
+        let bit = self.rng.below(8);
+        flip_file_bit(&path, offset, bit);
         self.start_or_replace(id).await;
     }
 
-    /// Empties a node's disk. The node must not join again under its old id, because it has
-    /// forgotten its votes, and they would count twice. With a new id it may join.
+    /// Wipes a follower's data. The node must not rejoin under its old id, because it has forgotten
+    /// its Raft votes and could vote twice. It may join under a new id.
     pub(super) async fn empty_disk(&mut self) {
         let followers = self.followers().await;
         let id = self.pick(&followers);
@@ -107,60 +109,65 @@ impl ChaosRun {
         self.cluster.kill_9(id);
         self.wipe_data(id);
         self.cluster.start_node(id);
-        let refused = self.cluster.try_join(id, via).await.expect_err("the id is taken");
-        assert!(refused.message().contains("is a member already"), "{refused}");
+        let rejection = self.cluster.try_join(id, via).await.expect_err("the id is taken");
+        assert!(rejection.message().contains("is a member already"), "{rejection}");
         self.cluster.kill_9(id);
         self.replace_node(id).await;
     }
 
-    /// Kills a follower, and returns its id and its newest file in this directory with this ending.
-    async fn kill_follower_with_file(&mut self, directory: &str, ending: &str) -> (u64, PathBuf) {
+    /// Kills a follower. Returns its id, and its newest non-empty file with this extension in
+    /// `directory`.
+    async fn kill_follower_with_file(
+        &mut self,
+        directory: &str,
+        extension: &str,
+    ) -> (u64, PathBuf) {
         let followers = self.followers().await;
         let id = self.pick(&followers);
         let directory = self.cluster.layout(id).data_dir().join(directory);
         loop {
             wait_until(
-                &format!("node {id} has a {ending} with content"),
+                &format!("node {id} has a {extension} with content"),
                 NEW_FILE_TIMEOUT,
-                async || newest_file(&directory, ending),
+                async || newest_file(&directory, extension),
             )
             .await;
             self.cluster.kill_9(id);
-            if let Some(path) = newest_file(&directory, ending) {
+            if let Some(path) = newest_file(&directory, extension) {
                 return (id, path);
             }
-            // Between the look and the kill, the node has begun a new file, which is still empty.
+            // Between the poll and the kill, the node switched to a new file, which is still empty.
             self.cluster.start_node(id);
         }
     }
 
-    /// Starts a node again if it has ended because of its disk. The disk works again and has lost
+    /// Restarts a node if it has exited because of its disk. The disk works again and has lost
     /// nothing, so the node has to serve.
-    async fn restart_if_exited(&mut self, id: u64, log_bytes: u64) {
+    async fn restart_if_exited(&mut self, id: u64, log_offset: u64) {
         let Some(status) = self.wait_until_live_or_exited(id).await else { return };
-        self.assert_disk_failed(id, status, log_bytes);
-        let log_bytes = self.cluster.log_length(id);
+        self.assert_disk_failed(id, status, log_offset);
+        let log_offset = self.cluster.log_length(id);
         self.cluster.start_node(id);
         if let Some(status) = self.wait_until_live_or_exited(id).await {
-            let error = self.exit_error_since(id, status, log_bytes);
+            let error = self.exit_error_since(id, status, log_offset);
             panic!("node {id} does not start again, though its disk works: {error}");
         }
     }
 
-    /// Starts a node whose data may be damaged. The node either serves, or refuses its data and
-    /// says what to do. Then a new node replaces it.
+    /// Starts a node whose data may be damaged. The node must either serve, or refuse its data and
+    /// say what to do. In the second case, a new node replaces it.
     async fn start_or_replace(&mut self, id: u64) {
-        let log_bytes = self.cluster.log_length(id);
+        let log_offset = self.cluster.log_length(id);
         self.cluster.start_node(id);
-        let began = Instant::now();
+        let started_at = Instant::now();
         let Some(status) = self.wait_until_live_or_exited(id).await else { return };
-        let error = self.exit_error_since(id, status, log_bytes);
+        let error = self.exit_error_since(id, status, log_offset);
         self.print_progress(&format!(
             "      node {id} refuses its data after {:?}: {error}",
-            began.elapsed()
+            started_at.elapsed()
         ));
         assert!(
-            DAMAGED_DATA_TEXTS.iter().any(|what| error.contains(what))
+            DAMAGED_DATA_TEXTS.iter().any(|text| error.contains(text))
                 && error.contains(REJOIN_ADVICE),
             "the error of node {id} does not say what is damaged and what to do: {error}"
         );
@@ -168,37 +175,37 @@ impl ChaosRun {
         self.replace_node(id).await;
     }
 
-    /// Checks that node `id` has ended because of its disk, and that its error says what to do.
+    /// Checks that node `id` has exited because of its disk, and that its error says what to do.
     ///
     /// # Panics
-    /// If the exit code or the error is another one.
-    fn assert_disk_failed(&mut self, id: u64, status: ExitStatus, log_bytes: u64) {
-        let error = self.exit_error_since(id, status, log_bytes);
+    /// If the exit code or the error is not the expected one.
+    fn assert_disk_failed(&mut self, id: u64, status: ExitStatus, log_offset: u64) {
+        let error = self.exit_error_since(id, status, log_offset);
         self.print_progress(&format!("      node {id} has ended: {error}"));
         assert!(
-            DISK_FAILURE_TEXTS.iter().any(|what| error.contains(what)),
+            DISK_FAILURE_TEXTS.iter().any(|text| error.contains(text)),
             "the error of node {id} does not say what to do about its disk: {error}"
         );
     }
 
-    /// The error with which node `id` has ended, from its log after the first `log_bytes` bytes.
+    /// The error with which node `id` has exited, from its text log after byte `log_offset`.
     ///
     /// # Panics
     /// If the exit code is not the one for a failure, or the log has no error.
-    fn exit_error_since(&mut self, id: u64, status: ExitStatus, log_bytes: u64) -> String {
+    fn exit_error_since(&mut self, id: u64, status: ExitStatus, log_offset: u64) -> String {
         assert_eq!(status.code(), Some(exit::FAILED), "node {id} has ended with {status}");
-        let log = self.cluster.log_since(id, log_bytes);
+        let log = self.cluster.log_since(id, log_offset);
         let error = log.lines().rfind(|line| line.starts_with("leasehold: "));
         error.unwrap_or_else(|| panic!("node {id} failed without an error: {log}")).to_owned()
     }
 
-    /// Removes the member `lost`, and lets a new node with an empty directory join.
-    async fn replace_node(&mut self, lost: u64) {
-        let others: Vec<u64> = self.members.iter().copied().filter(|it| *it != lost).collect();
+    /// Removes the member `lost_id`, and lets a new node with an empty directory join.
+    async fn replace_node(&mut self, lost_id: u64) {
+        let others: Vec<u64> = self.members.iter().copied().filter(|id| *id != lost_id).collect();
         let via = self.pick(&others);
-        self.cluster.remove(lost, via).await;
-        self.drop_member(lost).await;
-        self.disks.remove(&lost);
+        self.cluster.remove(lost_id, via).await;
+        self.drop_member(lost_id).await;
+        self.disks.remove(&lost_id);
         self.add_node().await;
     }
 
@@ -212,10 +219,12 @@ impl ChaosRun {
         }
     }
 
-    /// Waits until node `id` grants units, or has ended. Returns its exit status if it has ended.
+    /// Waits until node `id` has a live lease, or has exited. Returns the exit status if it has
+    /// exited.
     async fn wait_until_live_or_exited(&mut self, id: u64) -> Option<ExitStatus> {
         let mut admin = self.cluster.lazy_admin_client(id);
         wait_until(&format!("node {id} serves or ends"), START_TIMEOUT, async || {
+            // The outer `Some` ends the polling. The inner option is this function's result.
             if let Some(status) = self.cluster.process(id).exit_status() {
                 return Some(Some(status));
             }
@@ -225,12 +234,13 @@ impl ChaosRun {
     }
 }
 
-/// The newest file with this ending that has content. The names of the files are their numbers.
-fn newest_file(directory: &Path, ending: &str) -> Option<PathBuf> {
+/// The newest non-empty file with this extension. File names are sequence numbers, so the newest
+/// file has the greatest name.
+fn newest_file(directory: &Path, extension: &str) -> Option<PathBuf> {
     let files = std::fs::read_dir(directory).ok()?;
     let paths = files.filter_map(|file| Some(file.ok()?.path()));
-    let right = paths.filter(|path| path.extension().is_some_and(|it| it == ending));
-    right.filter(|path| std::fs::metadata(path).is_ok_and(|file| file.len() > 0)).max()
+    let matching = paths.filter(|path| path.extension().is_some_and(|actual| actual == extension));
+    matching.filter(|path| std::fs::metadata(path).is_ok_and(|file| file.len() > 0)).max()
 }
 
 fn file_length(path: &Path) -> u64 {
@@ -242,12 +252,12 @@ fn truncate(path: &Path, bytes: u64) {
     file.set_len(bytes).expect("a shorter file");
 }
 
-fn flip_file_bit(path: &Path, at: u64, bit: u64) {
+fn flip_file_bit(path: &Path, offset: u64, bit: u64) {
     let file = File::options().read(true).write(true).open(path).expect("a file of our own");
     let mut byte = [0];
-    file.read_exact_at(&mut byte, at).expect("a byte");
+    file.read_exact_at(&mut byte, offset).expect("a byte");
     byte[0] ^= 1 << bit;
-    file.write_all_at(&byte, at).expect("another byte");
+    file.write_all_at(&byte, offset).expect("another byte");
 }
 
 #[cfg(test)]
@@ -256,21 +266,21 @@ mod tests {
 
     #[test]
     fn the_newest_file_is_the_last_by_its_number_that_has_content() {
-        let home = tempfile::tempdir().unwrap();
-        assert_eq!(newest_file(&home.path().join("missing"), "log"), None);
+        let temp_dir = tempfile::tempdir().unwrap();
+        assert_eq!(newest_file(&temp_dir.path().join("missing"), "log"), None);
         for (name, content) in
             [("000008.log", "long and old"), ("000011.log", "x"), ("000012.log", ""), ("LOG", "x")]
         {
-            std::fs::write(home.path().join(name), content).unwrap();
+            std::fs::write(temp_dir.path().join(name), content).unwrap();
         }
-        assert_eq!(newest_file(home.path(), "log"), Some(home.path().join("000011.log")));
-        assert_eq!(newest_file(home.path(), "snapshot"), None);
+        assert_eq!(newest_file(temp_dir.path(), "log"), Some(temp_dir.path().join("000011.log")));
+        assert_eq!(newest_file(temp_dir.path(), "snapshot"), None);
     }
 
     #[test]
     fn flip_changes_one_bit_and_truncate_keeps_the_beginning() {
-        let home = tempfile::tempdir().unwrap();
-        let path = home.path().join("file");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("file");
         std::fs::write(&path, [1, 2, 3]).unwrap();
         flip_file_bit(&path, 1, 7);
         assert_eq!(std::fs::read(&path).unwrap(), [1, 130, 3]);

@@ -1,4 +1,9 @@
-//! The kinds of faults, and when each of them is possible.
+//! The catalog of faults that a chaos run can inject, and the preconditions of each.
+//!
+//! The run picks its next fault among those for which [`ChaosFault::is_possible`] holds, and
+//! `processes.rs` injects it. The `Display` texts name the faults in the results, and
+//! `leasehold-chaos --named` matches against them. Engines are the SDK clients that generate the
+//! load.
 
 use std::fmt;
 
@@ -15,7 +20,9 @@ pub enum ChaosFault {
     NodePaused,
     LeaderPaused,
     NodeCutOff,
+    /// The other nodes receive nothing from one node.
     NodeOutboundCut,
+    /// One node receives nothing from the others.
     NodeInboundCut,
     LeaderCutOff,
     EnginesCutOff,
@@ -34,7 +41,7 @@ pub enum ChaosFault {
     NodeAdded,
     NodeRemoved,
     LeaderRemoved,
-    /// The leader is killed while something around all nodes is broken.
+    /// The leader is killed while a dependency of all nodes, such as DNS or syslog, is broken.
     FailoverWhile(DependencyFault),
 }
 
@@ -44,6 +51,7 @@ impl ChaosFault {
         Self::NODE_FAULTS.into_iter().chain(DependencyFault::ALL.map(Self::FailoverWhile))
     }
 
+    /// Every kind except [`ChaosFault::FailoverWhile`].
     const NODE_FAULTS: [Self; 25] = [
         Self::NodeKilled,
         Self::LeaderKilled,
@@ -72,10 +80,10 @@ impl ChaosFault {
         Self::LeaderRemoved,
     ];
 
-    /// Whether a run of `plan` can make this fault while the cluster has so many members.
+    /// Whether a run of `plan` can inject this fault while the cluster has `member_count` members.
     #[must_use]
-    pub fn is_possible(self, plan: &ChaosPlan, members: usize) -> bool {
-        // Only the first three nodes have surroundings.
+    pub fn is_possible(self, plan: &ChaosPlan, member_count: usize) -> bool {
+        // The breakable dependencies are set up only for the first three nodes.
         if plan.has_dependencies && self.may_need_a_new_node() {
             return false;
         }
@@ -91,8 +99,8 @@ impl ChaosFault {
             Self::DiskFull | Self::DiskStalled | Self::DiskSlow | Self::DiskFailing => {
                 plan.has_disks
             }
-            Self::NodeAdded => members < MAX_MEMBERS,
-            Self::NodeRemoved | Self::LeaderRemoved => members > MIN_MEMBERS,
+            Self::NodeAdded => member_count < MAX_MEMBERS,
+            Self::NodeRemoved | Self::LeaderRemoved => member_count > MIN_MEMBERS,
             Self::NodeKilled
             | Self::LeaderKilled
             | Self::AllNodesKilled
@@ -106,7 +114,8 @@ impl ChaosFault {
         }
     }
 
-    /// Whether the cluster may be without a majority for so long that the design loses calls.
+    /// Whether the cluster may be without a quorum for so long that running calls lose their
+    /// licenses.
     #[must_use]
     pub(super) fn may_lose_calls(self) -> bool {
         self == Self::AllNodesKilled
@@ -179,7 +188,7 @@ impl fmt::Display for ChaosFault {
             Self::NodeAdded => "node added",
             Self::NodeRemoved => "node removed",
             Self::LeaderRemoved => "leader removed",
-            Self::FailoverWhile(breakdown) => return write!(f, "failover while {breakdown}"),
+            Self::FailoverWhile(fault) => return write!(f, "failover while {fault}"),
         })
     }
 }

@@ -1,9 +1,12 @@
-//! Changes of members under load.
+//! The membership changes of a chaos run: nodes join and leave the Raft cluster under load.
+//!
+//! The simulated engines (SDK clients) have a fixed list of nodes, so they are replaced after each
+//! change.
 
 use super::{ChaosRun, mount_disk};
 
 impl ChaosRun {
-    /// A new node under the next id joins and is given a vote.
+    /// Starts a node with the next unused id, lets it join, and waits until it is a voter.
     pub(super) async fn add_node(&mut self) {
         let id = self.next_id;
         assert!(id <= self.cluster.settings.max_node_id, "no certificate is left for node {id}");
@@ -22,7 +25,8 @@ impl ChaosRun {
 
     /// Removes node `id` while it serves. It may be the leader.
     pub(super) async fn remove_node(&mut self, id: u64) {
-        let others: Vec<u64> = self.members.iter().copied().filter(|it| *it != id).collect();
+        let others: Vec<u64> =
+            self.members.iter().copied().filter(|member| *member != id).collect();
         let via = self.pick(&others);
         self.cluster.remove(id, via).await;
         self.drop_member(id).await;
@@ -31,11 +35,11 @@ impl ChaosRun {
         self.replace_engines().await;
     }
 
-    /// Takes node `id` from the list of members, and waits until only the other members vote.
+    /// Removes node `id` from this run's list of members, and waits until only the others are
+    /// voters.
     pub(super) async fn drop_member(&mut self, id: u64) {
         self.members.remove(&id);
-        self.cluster
-            .wait_for_voters_at(*self.members.first().expect("two"), self.members.len())
-            .await;
+        let via = *self.members.first().expect("a cluster has members");
+        self.cluster.wait_for_voters_at(via, self.members.len()).await;
     }
 }

@@ -1,16 +1,19 @@
-//! Chaos: one fault after another on real processes under load, all drawn from a seed.
+//! Chaos testing: injects one random fault after another into a cluster of real processes, while
+//! simulated engines (SDK clients) make calls that hold license units.
 //!
 //! ```text
-//!  Plan ── seed ──▶ Fault ── inflict ──▶ Cluster ◀── Engines ──▶ Record ──▶ Judge
-//!                     ▲                     │
-//!                     └── when recovered ───┘
+//!  ChaosPlan ── seed ──▶ ChaosFault ── inject ──▶ Cluster ◀── engines ──▶ UseLog ──▶ UseChecker
+//!                            ▲                       │
+//!                            └─── when recovered ────┘
 //! ```
 //!
-//! After each fault, the cluster has to recover, and `judge` checks the record of all calls. A
-//! violation is a panic. Then the cluster's directory with all logs stays.
+//! After each fault the cluster has to recover, and the checker verifies that no call lost its
+//! license and no unit was over-issued. A violation is a panic, which leaves the cluster's
+//! directory with all logs on disk.
 //!
-//! Each fault has dice of its own. So the same seed makes the same faults in the same order, even
-//! if a fault takes another course. The leader is elected, so it may differ between two runs.
+//! Each fault has its own RNG. So the same seed gives the same faults in the same order, even if
+//! one fault draws more random numbers than in another run. Elections are not seeded, so the leader
+//! may differ between two runs.
 
 mod backup;
 mod checker;
@@ -39,7 +42,7 @@ use crate::settings::{ClusterSettings, NetworkMode};
 use crate::surroundings::{ClusterDependencies, DependencyFault, FailoverLatency, NODES};
 use crate::wait::{sleep_checkout_ttl, sleep_for, wait_for_started_calls};
 
-/// What a run does.
+/// The configuration of a run.
 #[derive(Clone, Debug)]
 pub struct ChaosPlan {
     pub seed: u64,
@@ -49,18 +52,19 @@ pub struct ChaosPlan {
     pub max_faults: usize,
     pub engines: usize,
     pub network_mode: NetworkMode,
-    /// Each node has a disk of its own, which can be harmed; needs root and a mount namespace.
+    /// Each node has a loop device of its own for disk faults. This needs root and a mount
+    /// namespace.
     pub has_disks: bool,
-    /// The cluster has a backup set that covers all sites.
+    /// The cluster has a backup license set, which becomes active when any site is down.
     pub has_backup_set: bool,
-    /// Nodes have host names and [`ClusterDependencies`] that can break, and members don't change. This
-    /// needs root, and mount and network namespaces. It excludes `has_disks`.
+    /// Nodes have host names and [`ClusterDependencies`] that can break, and members don't change.
+    /// This needs root, and mount and network namespaces. It excludes `has_disks`.
     pub has_dependencies: bool,
-    /// The run makes only faults of these kinds; of all kinds if this is empty.
+    /// The kinds of faults to inject. Empty means all kinds.
     pub fault_kinds: Vec<ChaosFault>,
 }
 
-/// How far a run has come. If it fails, the message to the user needs this.
+/// How far a run has come. After a panic, the caller uses it to print how to repeat the run.
 #[derive(Debug, Default)]
 pub struct ChaosProgress {
     /// The number of faults that have begun.
@@ -72,16 +76,16 @@ pub struct ChaosProgress {
 /// The result of a run without a violation.
 #[derive(Clone, Debug, Default)]
 pub struct ChaosOutcome {
-    /// How often the run made each fault.
+    /// How often the run injected each fault.
     pub faults: BTreeMap<ChaosFault, u64>,
     pub calls: usize,
-    /// Calls lost where the design promises nothing: no majority for longer than a checkout lives.
+    /// Calls that were lost by design: there was no quorum for longer than a checkout lives.
     pub allowed_losses: usize,
-    /// Counts from the ledger's event log and the grantors' metrics, by their names in the results.
+    /// Counts from the cluster's event log and the nodes' metrics, by their names in the results.
     pub transitions: BTreeMap<String, u64>,
     pub duration: Duration,
     pub slowest_recovery: Duration,
-    /// The longest wait of a new call, in the failovers during a breakdown.
+    /// The longest wait of a new call, in the failovers during a dependency fault.
     pub max_checkout_wait: Duration,
     /// For how long engines used more units than the production sets have.
     pub backup_use_time: Duration,
@@ -91,40 +95,42 @@ pub struct ChaosOutcome {
 /// get denials.
 pub const ENTITLED: [(&str, u64); 4] =
     [("asr.tier1", 160), ("tts.chris", 160), ("cpa", 1_000), ("asr.tier4", 10)];
-/// How long the cluster may take, after a fault, until every member grants and draws units again. A
-/// node may have to wait for the end of its old lease. The rest is for a busy machine.
+/// How long the cluster may take after a fault until every member grants units again, and can draw
+/// more from the leader. A node may have to wait for its old lease to expire. The rest is a margin
+/// for a busy machine.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 /// The longest pause between two faults. Without pauses, each fault would hit a cluster that has
 /// just recovered.
 const MAX_PAUSE_MS: u64 = 2_000;
-/// How long, beyond T + TTL, the draws of the last check may take.
+/// How long the checkouts of the final check may take, beyond one node lease plus one checkout TTL.
 const FINAL_DRAW_MARGIN: Duration = Duration::from_secs(2);
-/// The number of node ids. A node that is added or replaces another one needs an id that was never
-/// used, and that is about every third fault. When no id is left, the run makes only other faults.
-/// The certificates for all ids are made at the start.
+/// The number of node ids. A node that is added or replaces another one needs an unused id, which
+/// happens in about every third fault. When no id is left, the run injects only other faults. The
+/// certificates for all ids are generated at the start.
 const MAX_NODE_ID: u64 = 120;
 
 /// A run in progress.
 struct ChaosRun {
     plan: ChaosPlan,
-    /// Gives each fault the seed of its own dice.
+    /// Gives each fault the seed of its own RNG.
     seed_rng: SeededRng,
-    /// The dice of the current fault.
+    /// The RNG of the current fault.
     rng: SeededRng,
-    // These stand before `cluster` to be dropped first: the cluster's directory can't be removed
-    // while disks are mounted in it.
+    // `disks` and `dependencies` come before `cluster` so that they are dropped first: the
+    // cluster's directory can't be removed while disks are mounted in it.
     disks: BTreeMap<u64, LoopDisk>,
     dependencies: Option<ClusterDependencies>,
     cluster: Cluster,
     load: ChaosLoad,
     /// Nodes that belong to the cluster, whether they run or not.
     members: BTreeSet<u64>,
+    /// The id of the next node that joins.
     next_id: u64,
-    judge: UseChecker,
-    /// How quickly new calls are served in a failover without a breakdown.
+    checker: UseChecker,
+    /// How quickly new calls are served in a failover without a dependency fault.
     baseline: FailoverLatency,
     outcome: ChaosOutcome,
-    /// The members' counters when they were last read.
+    /// The members' counters when they were last read, by node id and metric name.
     last_counters: BTreeMap<(u64, &'static str), u64>,
     /// The number of the last event that was counted.
     last_event_number: u64,
@@ -150,7 +156,7 @@ pub async fn run(plan: ChaosPlan, progress: &ChaosProgress) -> ChaosOutcome {
 impl ChaosRun {
     async fn start(plan: ChaosPlan, progress: &ChaosProgress) -> Self {
         // Nodes often take snapshots, so that there are files to damage.
-        let shape = ClusterSettings {
+        let settings = ClusterSettings {
             network_mode: plan.network_mode,
             has_host_names: plan.has_dependencies,
             snapshot_every: Some(200),
@@ -158,7 +164,7 @@ impl ChaosRun {
             ..ClusterSettings::quick()
         };
         let members: BTreeSet<u64> = (1..=3).collect();
-        let mut cluster = Cluster::prepare(shape);
+        let mut cluster = Cluster::prepare(settings);
         progress.log_dir.replace(cluster.path(""));
         let mut disks = BTreeMap::new();
         if plan.has_disks {
@@ -167,7 +173,7 @@ impl ChaosRun {
             }
         }
         let sets = backup::license_sets(plan.has_backup_set);
-        let surroundings = if plan.has_dependencies {
+        let dependencies = if plan.has_dependencies {
             Some(
                 ClusterDependencies::form_cluster(&mut cluster, &sets, &DependencyFault::ALL).await,
             )
@@ -181,10 +187,10 @@ impl ChaosRun {
             load: ChaosLoad::default(),
             cluster,
             disks,
-            dependencies: surroundings,
+            dependencies,
             members,
             next_id: 4,
-            judge: UseChecker::new(&backup::entitled_units(plan.has_backup_set)),
+            checker: UseChecker::new(&backup::entitled_units(plan.has_backup_set)),
             baseline: FailoverLatency::default(),
             outcome: ChaosOutcome::default(),
             last_counters: BTreeMap::new(),
@@ -202,87 +208,99 @@ impl ChaosRun {
         chaos
     }
 
-    /// Makes one random fault, waits until the cluster has recovered, and judges the calls.
+    /// Injects one random fault, waits until the cluster has recovered, and checks the calls.
     async fn run_round(&mut self, number: usize) {
         self.rng = SeededRng::new(self.seed_rng.below(u64::MAX));
-        let calm = Duration::from_millis(self.rng.below(MAX_PAUSE_MS + 1));
-        self.idle_and_check_standby(calm).await;
+        let pause = Duration::from_millis(self.rng.below(MAX_PAUSE_MS + 1));
+        self.idle_and_check_standby(pause).await;
         let fault = self.pick_fault();
-        let name = format!("fault {number}, {fault}");
+        let fault_name = format!("fault {number}, {fault}");
         if fault.may_lose_calls() {
-            // Finds the calls that the previous fault has lost. Later, the window would excuse
-            // them.
+            // Lets the calls that the previous fault has lost lapse, and checks for them first.
+            // Otherwise this fault's loss window would excuse them.
             sleep_checkout_ttl(&self.cluster.settings).await;
-            self.judge(&format!("before {name}"));
+            self.check_safety(&format!("before {fault_name}"));
         }
-        let promise = self.inject(fault).await;
+        let must_keep_all_calls = self.inject(fault).await;
         *self.outcome.faults.entry(fault).or_default() += 1;
-        let recovered = self.wait_for_recovery(&name).await;
+        let recovery_time = self.wait_for_recovery(&fault_name).await;
         self.print_progress(&format!(
             "{number:>3} {fault}: recovered after {:.1} s, {} calls run, {} in all",
-            recovered.as_secs_f64(),
+            recovery_time.as_secs_f64(),
             self.load.calls_running(),
             self.load.use_log().calls_started(),
         ));
         self.count_metrics().await;
         self.count_events().await;
-        if promise {
-            self.judge(&format!("after {name}"));
+        if must_keep_all_calls {
+            self.check_safety(&format!("after {fault_name}"));
         } else {
-            self.wait_out_loss_window(&name).await;
+            self.wait_out_loss_window(&fault_name).await;
         }
     }
 
-    /// Judges a fault by which the design loses calls: for one checkout lifetime, calls may lapse.
-    async fn wait_out_loss_window(&mut self, name: &str) {
-        let shape = self.cluster.settings;
-        self.judge.allow_losses_for(Duration::from_millis(shape.timings.checkout_ttl_ms));
-        self.judge(&format!("after {name}"));
-        sleep_checkout_ttl(&shape).await;
-        self.judge(&format!("a lifetime after {name}"));
+    /// Follows a fault that loses calls by design: for one checkout TTL, calls may lapse.
+    async fn wait_out_loss_window(&mut self, fault_name: &str) {
+        let settings = self.cluster.settings;
+        self.checker.allow_losses_for(Duration::from_millis(settings.timings.checkout_ttl_ms));
+        self.check_safety(&format!("after {fault_name}"));
+        sleep_checkout_ttl(&settings).await;
+        self.check_safety(&format!("a lifetime after {fault_name}"));
     }
 
-    fn judge(&mut self, when: &str) {
-        self.judge.check(self.load.use_log(), when);
+    /// Panics if units were over-issued, or a call was lost outside a loss window.
+    fn check_safety(&mut self, when: &str) {
+        self.checker.check(self.load.use_log(), when);
     }
 
     /// Waits until every member grants units and can draw more. Returns how long that took.
-    async fn wait_for_recovery(&mut self, name: &str) -> Duration {
-        let began = Instant::now();
+    async fn wait_for_recovery(&mut self, fault_name: &str) -> Duration {
+        let started_at = Instant::now();
         for id in self.members.clone() {
-            assert!(self.cluster.is_running(id), "node {id} has ended by itself after {name}");
+            assert!(
+                self.cluster.is_running(id),
+                "node {id} has ended by itself after {fault_name}"
+            );
             self.cluster.wait_until_ready(id).await;
             let units = 1 + self.rng.below(50);
             self.cluster.draw_units(id, "cpa", units).await;
         }
-        let recovered = began.elapsed();
-        assert!(recovered <= RECOVERY_TIMEOUT, "it took {recovered:?} to recover from {name}");
-        self.outcome.slowest_recovery = self.outcome.slowest_recovery.max(recovered);
-        recovered
+        let recovery_time = started_at.elapsed();
+        assert!(
+            recovery_time <= RECOVERY_TIMEOUT,
+            "it took {recovery_time:?} to recover from {fault_name}"
+        );
+        self.outcome.slowest_recovery = self.outcome.slowest_recovery.max(recovery_time);
+        recovery_time
     }
 
-    /// Ends the run. First, one checkout lifetime passes, so that calls lapse that the last fault
-    /// has lost. Then the engines stop, and all units of every feature must be free.
+    /// Ends the run. First it waits one checkout TTL, so that any call that the last fault has lost
+    /// lapses. Then it stops the engines, and checks out all units of every feature, to prove that
+    /// none has leaked.
     async fn finish(mut self) -> ChaosOutcome {
         sleep_checkout_ttl(&self.cluster.settings).await;
-        self.judge("a lifetime after the last fault");
+        self.check_safety("a lifetime after the last fault");
         self.assert_returns_to_standby().await;
         self.print_progress("the engines stop, and a node draws all units once more");
         self.load.stop().await;
         let timings = self.cluster.settings.timings;
-        let within =
+        let time_limit =
             Duration::from_millis(timings.lease_ms + timings.checkout_ttl_ms) + FINAL_DRAW_MARGIN;
-        let began = Instant::now();
+        let started_at = Instant::now();
         let via = *self.members.first().expect("a cluster has members");
         for (feature, units) in ENTITLED {
             self.cluster.draw_units(via, feature, units).await;
         }
-        assert!(began.elapsed() <= within, "all units were free only after {:?}", began.elapsed());
-        self.judge("after the engines had stopped");
+        assert!(
+            started_at.elapsed() <= time_limit,
+            "all units were free only after {:?}",
+            started_at.elapsed()
+        );
+        self.check_safety("after the engines had stopped");
         self.count_metrics().await;
         self.count_events().await;
         self.outcome.calls = self.load.use_log().calls_started();
-        self.outcome.allowed_losses = self.judge.allowed_losses();
+        self.outcome.allowed_losses = self.checker.allowed_losses();
         self.outcome.duration = self.started_at.elapsed();
         self.outcome
     }
@@ -296,23 +314,25 @@ impl ChaosRun {
             .filter(|fault| fault.is_possible(&self.plan, self.members.len()))
             .filter(|fault| self.next_id <= MAX_NODE_ID || !fault.may_need_a_new_node())
             .collect();
-        // The rarest kinds until now come next, so that a short run has as many kinds as possible.
-        let times = |fault: &ChaosFault| self.outcome.faults.get(fault).copied().unwrap_or(0);
-        let least = possible.iter().map(times).min().unwrap_or(0);
-        let rare: Vec<ChaosFault> = possible.into_iter().filter(|it| times(it) == least).collect();
-        let index = usize::try_from(self.rng.below(rare.len() as u64)).unwrap_or(0);
-        rare[index]
+        // Prefers the kinds that were injected least often, so that a short run covers as many
+        // kinds as possible.
+        let count_of = |fault: &ChaosFault| self.outcome.faults.get(fault).copied().unwrap_or(0);
+        let min_count = possible.iter().map(count_of).min().unwrap_or(0);
+        let rarest: Vec<ChaosFault> =
+            possible.into_iter().filter(|fault| count_of(fault) == min_count).collect();
+        let index = usize::try_from(self.rng.below(rarest.len() as u64)).unwrap_or(0);
+        rarest[index]
     }
 
     /// One of these nodes, at random.
-    fn pick(&mut self, among: &[u64]) -> u64 {
-        let index = usize::try_from(self.rng.below(among.len() as u64)).unwrap_or(0);
-        among[index]
+    fn pick(&mut self, nodes: &[u64]) -> u64 {
+        let index = usize::try_from(self.rng.below(nodes.len() as u64)).unwrap_or(0);
+        nodes[index]
     }
 
     fn pick_member(&mut self) -> u64 {
-        let all: Vec<u64> = self.members.iter().copied().collect();
-        self.pick(&all)
+        let members: Vec<u64> = self.members.iter().copied().collect();
+        self.pick(&members)
     }
 
     async fn leader(&mut self) -> u64 {
@@ -325,21 +345,21 @@ impl ChaosRun {
         self.members.iter().copied().filter(|id| *id != leader).collect()
     }
 
-    /// Waits for a random time from `least_ms` to `most_ms`.
-    async fn sleep_random(&mut self, least_ms: u64, most_ms: u64) {
-        let time_ms = least_ms + self.rng.below(most_ms - least_ms + 1);
+    /// Waits for a random time from `min_ms` to `max_ms`.
+    async fn sleep_random(&mut self, min_ms: u64, max_ms: u64) {
+        let time_ms = min_ms + self.rng.below(max_ms - min_ms + 1);
         sleep_for(Duration::from_millis(time_ms)).await;
     }
 
     #[expect(clippy::print_stdout, reason = "people watch a long run")]
-    fn print_progress(&self, what: &str) {
-        println!("{:>5} s  {what}", self.started_at.elapsed().as_secs());
+    fn print_progress(&self, message: &str) {
+        println!("{:>5} s  {message}", self.started_at.elapsed().as_secs());
     }
 }
 
 /// Mounts a disk for the data directory of node `id`.
 fn mount_disk(cluster: &mut Cluster, id: u64) -> LoopDisk {
     let layout = cluster.layout(id);
-    let below = layout.directory.join("disk");
-    LoopDisk::mount(&below, &layout.data_dir()).expect("a disk for the node")
+    let backing_dir = layout.directory.join("disk");
+    LoopDisk::mount(&backing_dir, &layout.data_dir()).expect("a disk for the node")
 }

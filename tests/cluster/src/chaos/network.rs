@@ -1,4 +1,8 @@
-//! Faults of the network: connections are cut, slow or reset.
+//! The network faults of a chaos run: partitions, added latency and connection resets.
+//!
+//! [`ChaosRun::inject`] calls one of these methods. Each injects its fault, waits for a random
+//! time, and heals the network. Every node is a site of its own, and the engines (SDK clients) of a
+//! site are cut off as one group.
 
 use std::time::Duration;
 
@@ -20,22 +24,22 @@ pub(super) enum CutDirection {
 
 impl ChaosRun {
     /// Cuts `node` off from all other nodes for a while.
-    pub(super) async fn cut_off(&mut self, node: u64, cut: CutDirection) {
-        for other in self.members.iter().filter(|id| **id != node) {
-            match cut {
-                CutDirection::Both => self.cluster.cut_both_ways(node, *other),
-                CutDirection::Outbound => self.cluster.cut_one_way(node, *other),
-                CutDirection::Inbound => self.cluster.cut_one_way(*other, node),
+    pub(super) async fn cut_off(&mut self, node: u64, direction: CutDirection) {
+        for peer in self.members.iter().filter(|id| **id != node) {
+            match direction {
+                CutDirection::Both => self.cluster.cut_both_ways(node, *peer),
+                CutDirection::Outbound => self.cluster.cut_one_way(node, *peer),
+                CutDirection::Inbound => self.cluster.cut_one_way(*peer, node),
             }
         }
         self.wait_then_heal().await;
     }
 
     /// Cuts a follower off from the engines of its site for a while.
-    pub(super) async fn cut_off_engines(&mut self, cut: CutDirection) {
+    pub(super) async fn cut_off_engines(&mut self, direction: CutDirection) {
         let followers = self.followers().await;
         let node = self.pick(&followers);
-        match cut {
+        match direction {
             CutDirection::Both => self.cluster.cut_both_ways(engine_party_at(node), node),
             CutDirection::Outbound => self.cluster.cut_one_way(node, engine_party_at(node)),
             CutDirection::Inbound => self.cluster.cut_one_way(engine_party_at(node), node),
@@ -43,7 +47,7 @@ impl ChaosRun {
         self.wait_then_heal().await;
     }
 
-    /// Ends all connections once. New ones work.
+    /// Resets all open connections once. New connections work.
     pub(super) async fn reset_all_connections(&mut self) {
         for node in &self.members {
             self.reset_connections(*node);
@@ -53,33 +57,37 @@ impl ChaosRun {
 
     /// Gives all connections between nodes a long round trip for a while.
     pub(super) async fn slow_network_down(&mut self) {
-        let (least, most) = ROUND_TRIP_RANGE_MS;
-        let round_trip = Duration::from_millis(least + self.rng.below(most - least + 1));
+        let (min_ms, max_ms) = ROUND_TRIP_RANGE_MS;
+        let round_trip = Duration::from_millis(min_ms + self.rng.below(max_ms - min_ms + 1));
         self.set_round_trips(round_trip);
         self.wait_then_heal().await;
         self.set_round_trips(Duration::ZERO);
     }
 
-    /// Lets a fault last for a random time, from a moment to three leases. Then heals the network.
+    /// Lets the fault last for a random time between 500 ms and three node leases. Then heals the
+    /// network.
     async fn wait_then_heal(&mut self) {
         let lease_ms = self.cluster.settings.timings.lease_ms;
         self.sleep_random(500, lease_ms * 3).await;
         self.cluster.heal();
     }
 
+    /// Resets the connections between `node` and its peers, and those from the engines of all
+    /// sites.
     fn reset_connections(&self, node: u64) {
-        for other in self.members.iter().filter(|id| **id != node) {
-            self.cluster.mesh().route(node, *other).reset();
+        for peer in self.members.iter().filter(|id| **id != node) {
+            self.cluster.mesh().route(node, *peer).reset();
         }
         for site in &self.members {
             self.cluster.mesh().route(engine_party_at(*site), node).reset();
         }
     }
 
+    /// Sets the round-trip time for each pair of members.
     fn set_round_trips(&self, round_trip: Duration) {
-        for one in &self.members {
-            for other in self.members.range(one + 1..) {
-                self.cluster.mesh().set_round_trip(*one, *other, round_trip);
+        for node in &self.members {
+            for peer in self.members.range(node + 1..) {
+                self.cluster.mesh().set_round_trip(*node, *peer, round_trip);
             }
         }
     }

@@ -1,4 +1,8 @@
-//! Faults of processes: killed, paused, restarted.
+//! Dispatches each [`ChaosFault`] of a chaos run to the method that injects it, and implements the
+//! process faults: kill, pause and rolling restart.
+//!
+//! Each method also undoes its fault before it returns. The caller then waits for the cluster to
+//! recover, and checks that no call (a phone call that holds a license) was lost.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +13,8 @@ use super::{ChaosFault, ChaosRun};
 const MAX_DOWNTIME_MS: u64 = 6_000;
 
 impl ChaosRun {
-    /// Makes this fault. Returns whether the design promises that it loses no call.
+    /// Injects `fault`. Returns whether the design guarantees that no call is lost. That is `false`
+    /// only if all nodes were down for too long.
     pub(super) async fn inject(&mut self, fault: ChaosFault) -> bool {
         match fault {
             ChaosFault::NodeKilled => {
@@ -68,7 +73,7 @@ impl ChaosRun {
                 let id = self.leader().await;
                 self.remove_node(id).await;
             }
-            ChaosFault::FailoverWhile(breakdown) => self.fail_over(breakdown).await,
+            ChaosFault::FailoverWhile(dependency_fault) => self.fail_over(dependency_fault).await,
         }
         true
     }
@@ -84,11 +89,14 @@ impl ChaosRun {
         self.cluster.start_node(id);
     }
 
-    /// Kills all nodes, and starts them again. Returns whether they were back in time for all
-    /// calls. Engines renew after a third of a checkout's lifetime, so calls bear the other two
-    /// thirds.
+    /// Kills all nodes, and starts them again. Returns whether they were back in time to save all
+    /// calls.
+    ///
+    /// Engines renew after a third of the checkout TTL, so each call survives an outage of the
+    /// other two thirds. With a TTL of 8 s, the nodes have 5.3 s minus [`RECLAIM_MARGIN`], or 3.3
+    /// s.
     async fn kill_and_restart_all(&mut self) -> bool {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let members = self.members.clone();
         for id in &members {
             self.cluster.kill_9(*id);
@@ -100,8 +108,9 @@ impl ChaosRun {
             self.cluster.wait_until_ready(*id).await;
         }
         let timings = self.cluster.settings.timings;
-        let kept = Duration::from_millis(timings.checkout_ttl_ms * 2 / 3) - RECLAIM_MARGIN;
-        began.elapsed() <= kept
+        let max_survivable_outage =
+            Duration::from_millis(timings.checkout_ttl_ms * 2 / 3) - RECLAIM_MARGIN;
+        started_at.elapsed() <= max_survivable_outage
     }
 
     /// Pauses node `id` for longer than its lease.

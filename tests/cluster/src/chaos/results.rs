@@ -1,4 +1,9 @@
-//! Counts what a run has shown, and writes the file of results.
+//! The coverage report of a chaos run: how often each fault was injected, and how often the cluster
+//! made each *transition*, such as a leader change or an ended lease.
+//!
+//! Transitions are counted from the nodes' metrics and from the cluster's event log. A count of 0
+//! shows that the run did not exercise that path. `leasehold-chaos --results` writes the report to
+//! a file.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,11 +39,11 @@ const EVENTS: [(&str, &str); 9] = [
 impl ChaosOutcome {
     /// Adds the result of another run.
     pub fn merge(&mut self, other: Self) {
-        for (fault, times) in other.faults {
-            *self.faults.entry(fault).or_default() += times;
+        for (fault, count) in other.faults {
+            *self.faults.entry(fault).or_default() += count;
         }
-        for (name, times) in other.transitions {
-            *self.transitions.entry(name).or_default() += times;
+        for (name, count) in other.transitions {
+            *self.transitions.entry(name).or_default() += count;
         }
         self.calls += other.calls;
         self.allowed_losses += other.allowed_losses;
@@ -48,13 +53,13 @@ impl ChaosOutcome {
         self.backup_use_time += other.backup_use_time;
     }
 
-    /// The results of a run with `engines` engines. `command` is the command that has made them.
+    /// The results of a run with `engine_count` engines. `command` is the command line of the run.
     #[must_use]
-    pub fn results(&self, command: &str, engines: usize) -> LayerResults {
+    pub fn results(&self, command: &str, engine_count: usize) -> LayerResults {
         let volume = BTreeMap::from([
             ("faults".to_owned(), self.faults.values().sum()),
             ("calls".to_owned(), self.calls as u64),
-            ("engines".to_owned(), engines as u64),
+            ("engines".to_owned(), engine_count as u64),
             (
                 "units entitled".to_owned(),
                 entitled_units(true).iter().map(|(_, units)| units).sum(),
@@ -94,32 +99,32 @@ impl ChaosOutcome {
 }
 
 impl ChaosRun {
-    /// Adds the new counts of the members' metrics. A metric begins at 0 again when its node
-    /// restarts.
+    /// Adds the increase of each member's counters since the last call.
     pub(super) async fn count_metrics(&mut self) {
         for id in self.members.clone() {
             let http = self.cluster.layout(id).ports.http;
             let Some((200, page)) = http_get(http, "/metrics").await else { continue };
             for (metric, name) in COUNTERS {
                 let value = parse_metric(&page, metric).unwrap_or(0);
-                let before = self.last_counters.insert((id, metric), value).unwrap_or(0);
-                let more = if value >= before { value - before } else { value };
-                *self.outcome.transitions.entry(name.to_owned()).or_default() += more;
+                let previous = self.last_counters.insert((id, metric), value).unwrap_or(0);
+                // A counter that went down was reset to 0 by a restart of its node.
+                let increase = if value >= previous { value - previous } else { value };
+                *self.outcome.transitions.entry(name.to_owned()).or_default() += increase;
             }
         }
     }
 
-    /// Counts the events since the last call, as far as the ledger still has them.
+    /// Counts the events since the last call, as far as the cluster's event log still has them.
     pub(super) async fn count_events(&mut self) {
         let via = *self.members.first().expect("a cluster has members");
         let request = v1::EventsRequest { since: self.last_event_number, follow: false };
-        let asked = self.cluster.admin_client(via).await.events(request).await;
-        let mut events = asked.expect("the event log").into_inner();
-        while let Some(answer) = events.message().await.expect("one more event") {
-            let Some(event) = answer.event else { continue };
+        let response = self.cluster.admin_client(via).await.events(request).await;
+        let mut events = response.expect("the event log").into_inner();
+        while let Some(message) = events.message().await.expect("one more event") {
+            let Some(event) = message.event else { continue };
             self.last_event_number = self.last_event_number.max(event.number);
-            let known = EVENTS.iter().find(|(kind, _)| *kind == event.kind);
-            if let Some((_, name)) = known {
+            let counted_kind = EVENTS.iter().find(|(kind, _)| *kind == event.kind);
+            if let Some((_, name)) = counted_kind {
                 *self.outcome.transitions.entry((*name).to_owned()).or_default() += 1;
             }
         }
@@ -142,6 +147,7 @@ const CHECKS: [&str; 8] = [
     "nodes show what is broken around them until it is repaired, and /livez stays 200",
     "at the end every unit of every feature can be taken out within T + TTL + 2 s",
 ];
+/// The faults that no run injects. The results file lists them.
 const NOT_COVERED: [&str; 4] = [
     "clocks that run too fast or too slow: all processes share the machine's",
     "a suspended machine, and a hypervisor that freezes one",

@@ -1,5 +1,8 @@
-//! Lists what the programs accept: commands, options, their values and environment variables. The
-//! source is the text of `--help`.
+//! Extracts the command-line interface of a program from its `--help` texts: commands, options,
+//! their values and environment variables.
+//!
+//! The result is a set of lines, such as `leasehold status --output=json`. The compatibility test
+//! compares the lines of today's programs with those recorded for a release.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,65 +20,74 @@ pub const REQUIRED_PREFIX: &str = "required: ";
 /// If the program can't be run.
 #[must_use]
 pub(super) fn list_commands(program: &Path) -> BTreeSet<String> {
-    let mut found = BTreeSet::new();
+    let mut lines = BTreeSet::new();
     let name = program.file_name().expect("a program").to_string_lossy();
-    collect_commands(program, &name, &[], &mut found);
-    found
+    collect_commands(program, &name, &[], &mut lines);
+    lines
 }
 
-fn collect_commands(program: &Path, name: &str, words: &[&str], found: &mut BTreeSet<String>) {
-    let output = Command::new(program).args(words).arg("--help").output().expect("it can be run");
+/// Adds the lines of the subcommand at `path`, such as `["set", "place"]`, and recurses into its
+/// subcommands.
+fn collect_commands(program: &Path, name: &str, path: &[&str], lines: &mut BTreeSet<String>) {
+    let output = Command::new(program).args(path).arg("--help").output().expect("it can be run");
     let help = String::from_utf8(output.stdout).expect("text");
-    let command = [&[name], words].concat().join(" ");
-    found.extend(parse_accepted(&help).into_iter().map(|what| format!("{command} {what}")));
-    found.insert(command);
-    for subcommand in parse_subcommands(&help).filter(|it| *it != "help") {
-        collect_commands(program, name, &[words, &[subcommand]].concat(), found);
+    let command = [&[name], path].concat().join(" ");
+    lines.extend(parse_accepted(&help).into_iter().map(|accepted| format!("{command} {accepted}")));
+    lines.insert(command);
+    for subcommand in parse_subcommands(&help).filter(|subcommand| *subcommand != "help") {
+        collect_commands(program, name, &[path, &[subcommand]].concat(), lines);
     }
 }
 
-/// What the command with this help text accepts: its arguments by their places, then each option
-/// with its values, default and variable. An option that takes a value ends with `=`. Each required
-/// part has a second line, which begins with [`REQUIRED_PREFIX`].
+/// What the command with this help text accepts: its arguments by position, then each option with
+/// its values, default and environment variable. An option that takes a value ends with `=`. Each
+/// required part has a second line, which begins with [`REQUIRED_PREFIX`].
 fn parse_accepted(help: &str) -> Vec<String> {
     let mut accepted = parse_required(help);
-    let blocks = parse_options(help);
-    for (name, text) in &blocks {
+    let options = parse_options(help);
+    for (name, description) in &options {
         accepted.push(name.clone());
-        let listed =
-            between(text, "[possible values: ", "]").into_iter().flat_map(|it| it.split(", "));
-        let described = text.split(" - ").skip(1).filter_map(|it| it.split_once(": "));
-        let values = listed.chain(described.map(|(value, _)| value));
+        // clap prints an option's values either inline, as `[possible values: a, b]`, or as a list
+        // with an entry `- a: text` for each.
+        let inline_values = between(description, "[possible values: ", "]")
+            .into_iter()
+            .flat_map(|list| list.split(", "));
+        let described_values =
+            description.split(" - ").skip(1).filter_map(|item| item.split_once(": "));
+        let values = inline_values.chain(described_values.map(|(value, _)| value));
         accepted.extend(values.map(|value| format!("{name}{value}")));
-        let default = between(text, "[default: ", "]");
+        let default = between(description, "[default: ", "]");
         accepted.extend(default.iter().map(|value| format!("{name} default {value}")));
-        let variable = between(text, "[env: ", "=");
+        let variable = between(description, "[env: ", "=");
         accepted.extend(variable.iter().map(|variable| format!("{name} ${variable}")));
     }
     accepted
 }
 
-/// Each option with its description, which may be broken anywhere between two words.
+/// The name and description of each option. clap may wrap a description at any space, so its lines
+/// are joined.
 fn parse_options(help: &str) -> Vec<(String, String)> {
-    let mut blocks: Vec<(String, String)> = Vec::new();
+    let mut options: Vec<(String, String)> = Vec::new();
     for line in help.lines() {
         let text = line.trim_start();
+        // A dash with a larger indent belongs to a description.
         if text.starts_with('-') && line.len() - text.len() <= MAX_NAME_INDENT {
-            let mut words = text.split_whitespace().skip_while(|word| !word.starts_with("--"));
-            let mut name = words.next().unwrap_or_default().trim_end_matches("...").to_owned();
-            if words.next().is_some_and(|word| word.starts_with('<')) {
+            let mut tokens = text.split_whitespace().skip_while(|token| !token.starts_with("--"));
+            let mut name = tokens.next().unwrap_or_default().trim_end_matches("...").to_owned();
+            if tokens.next().is_some_and(|token| token.starts_with('<')) {
                 name.push('=');
             }
-            blocks.push((name, String::new()));
+            options.push((name, String::new()));
         }
-        if let Some((_, description)) = blocks.last_mut() {
+        if let Some((_, description)) = options.last_mut() {
             description.push(' ');
             description.push_str(text.trim_end());
         }
     }
-    blocks
+    options
 }
 
+/// The text between the first `start` and the next `end`.
 fn between<'a>(text: &'a str, start: &str, end: &str) -> Option<&'a str> {
     Some(text.split_once(start)?.1.split_once(end)?.0)
 }
@@ -84,31 +96,35 @@ fn between<'a>(text: &'a str, start: &str, end: &str) -> Option<&'a str> {
 /// `Usage: leasehold set place [OPTIONS] --reason <TEXT> <SET>`.
 fn parse_required(help: &str) -> Vec<String> {
     let usage = help.lines().find(|line| line.starts_with("Usage: ")).unwrap_or_default();
-    let mut words = usage.split_whitespace().skip_while(|word| !word.starts_with(['[', '<', '-']));
-    let (mut found, mut place) = (Vec::new(), 0);
-    while let Some(word) = words.next() {
-        if word.starts_with("--") {
-            found.push(format!("{REQUIRED_PREFIX}{word}"));
-            words.next();
-        } else if !["[OPTIONS]", "<COMMAND>", "[COMMAND]"].contains(&word) {
-            place += 1;
-            found.push(format!("argument {place}"));
-            if word.starts_with('<') {
-                found.push(format!("{REQUIRED_PREFIX}argument {place}"));
+    let mut tokens =
+        usage.split_whitespace().skip_while(|token| !token.starts_with(['[', '<', '-']));
+    let mut lines = Vec::new();
+    let mut position = 0;
+    while let Some(token) = tokens.next() {
+        if token.starts_with("--") {
+            lines.push(format!("{REQUIRED_PREFIX}{token}"));
+            // Skips the placeholder of the option's value.
+            tokens.next();
+        } else if !["[OPTIONS]", "<COMMAND>", "[COMMAND]"].contains(&token) {
+            position += 1;
+            lines.push(format!("argument {position}"));
+            if token.starts_with('<') {
+                lines.push(format!("{REQUIRED_PREFIX}argument {position}"));
             }
         }
     }
-    found
+    lines
 }
 
-/// The names of the subcommands in a help text, and their other names.
+/// The names of the subcommands in a help text, and their aliases.
 fn parse_subcommands(help: &str) -> impl Iterator<Item = &str> {
-    let listed = help.split_once("\nCommands:\n").map_or("", |(_, rest)| rest);
-    let listed = listed.split("\n\n").next().unwrap_or_default();
-    let names = listed.lines().filter_map(entry_name);
+    let section = help.split_once("\nCommands:\n").map_or("", |(_, rest)| rest);
+    let section = section.split("\n\n").next().unwrap_or_default();
+    let names = section.lines().filter_map(entry_name);
     // `[alias: a]` or `[aliases: a, b]`
-    let others = listed.split("[alias").skip(1).filter_map(|it| between(it, ":", "]"));
-    names.chain(others.flat_map(|it| it.split([',', ' ', '\n']).filter(|name| !name.is_empty())))
+    let alias_lists = section.split("[alias").skip(1).filter_map(|rest| between(rest, ":", "]"));
+    let aliases = alias_lists.flat_map(|list| list.split([',', ' ', '\n']));
+    names.chain(aliases.filter(|alias| !alias.is_empty()))
 }
 
 /// The name at the beginning of a line in a section. `None`: the line continues the one before.
@@ -122,12 +138,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn help_is_read_in_both_of_its_layouts() {
+    fn both_help_layouts_are_parsed() {
         let help = "Usage: x [OPTIONS] --away <AWAY> <FILE> [MORE]...\n\nArguments:\n  <FILE>\n          Read\n\n\
                     Options:\n      --away <AWAY>\n          Who else\n          \n          \
                     Possible values:\n          - idle:  Everybody\n\nMore:\n  -q, --quiet  Says\n\
                     \x20              --nothing [env:\n               QUIET=] [possible values: a, b]\n";
-        let found = [
+        let expected = [
             "required: --away",
             "argument 1",
             "required: argument 1",
@@ -139,10 +155,11 @@ mod tests {
             "--quietb",
             "--quiet $QUIET",
         ];
-        assert_eq!(parse_accepted(help), found);
+        assert_eq!(parse_accepted(help), expected);
     }
+
     #[test]
-    fn other_names_of_commands_are_found() {
+    fn aliases_of_subcommands_are_listed() {
         let help = "X\n\nCommands:\n  enroll  Makes [aliases:\n          enrol, join]\n  sync    Now\n\nOptions:\n  -h\n";
         assert_eq!(
             parse_subcommands(help).collect::<Vec<_>>(),

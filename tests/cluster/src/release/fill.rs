@@ -1,4 +1,9 @@
-//! Fills a cluster and a License Node with all kinds of data that they store.
+//! Generates the test data for the backward compatibility test. It drives a cluster and a License
+//! Node (the vendor's server) until they have stored every kind of record: orders, entitlements,
+//! usage, history, operator overrides and snapshots.
+//!
+//! [`RecordedRelease::record`](super::RecordedRelease::record) runs this with the released
+//! programs, and archives their data directories. Later versions must be able to read that archive.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -37,11 +42,11 @@ pub(super) fn cluster_settings() -> ClusterSettings {
     }
 }
 
-/// Makes the cluster and the License Node. Returns the cluster and the number of its events. All
-/// processes are killed by then, as by a loss of power.
+/// Creates the cluster, and the License Node in `directory`. Returns the cluster and the number of
+/// its events. All processes have been killed by then, as in a power loss.
 ///
 /// # Panics
-/// If anything is refused.
+/// If any command fails.
 pub(super) async fn fill_with_data(directory: &Path) -> (Cluster, usize) {
     let leasehold = leasehold_program();
     let mut license_node = LicenseNode::new(LICENSE_NODE_ADDRESS, &leasehold, directory.to_owned())
@@ -52,6 +57,7 @@ pub(super) async fn fill_with_data(directory: &Path) -> (Cluster, usize) {
     fork_second_cluster(&license_node).await;
 
     let mut cluster = Cluster::start(cluster_settings(), 3, &[("cpa", 5)]).await;
+    // Stores an enrollment, two more orders, usage, a diagnostics run and history.
     let code = license_node.new_activation_code().expect("a code");
     run_admin(&mut cluster, 1, &["cloud", "enrol", "--url", &license_node.url(), &code]).await;
     license_node.order_units("PO-2", "main:asr.tier1=+10").expect("more units");
@@ -64,6 +70,7 @@ pub(super) async fn fill_with_data(directory: &Path) -> (Cluster, usize) {
     run_admin(&mut cluster, 1, &["doctor", "--all"]).await;
     make_history(&mut cluster).await;
 
+    // Stores operator overrides and their events.
     for line in [
         "set place local --home site-3 --away idle --keep 2 --reason placed",
         "failover activate spare --reason drill",
@@ -78,24 +85,25 @@ pub(super) async fn fill_with_data(directory: &Path) -> (Cluster, usize) {
     for id in 1..=3 {
         let http = cluster.layout(id).ports.http;
         wait_until(&format!("node {id} saves a snapshot"), 4 * DEFAULT_TIMEOUT, async || {
-            let saved = "leasehold_snap_db_save_total_duration_seconds_count";
-            fetch_metric(http, saved).await.filter(|count| *count > 0)
+            let snapshots_saved = "leasehold_snap_db_save_total_duration_seconds_count";
+            fetch_metric(http, snapshots_saved).await.filter(|count| *count > 0)
         })
         .await;
     }
-    // The removal of node 4 brings a new receipt key. For a while, the ledger has two of them.
+    // Removing node 4 rotates the key that authenticates checkout receipts. For a while, the
+    // replicated state holds both the old key and the new one.
     cluster.start_node(4);
     cluster.join(4, 1).await;
     cluster.wait_for_voters(4).await;
     cluster.remove(4, 1).await;
     cluster.wait_for_removal_exit(4).await;
     report_recognitions(&mut cluster, &[1], "tts.chris", 3).await;
-    let events = run_admin(&mut cluster, 1, &["events"]).await.lines().count();
+    let event_count = run_admin(&mut cluster, 1, &["events"]).await.lines().count();
     for id in 1..=3 {
         cluster.kill_9(id);
     }
     license_node.kill();
-    (cluster, events)
+    (cluster, event_count)
 }
 
 fn license_sets() -> Vec<LicenseSet> {
@@ -104,9 +112,9 @@ fn license_sets() -> Vec<LicenseSet> {
         production_set("local", Some("site-1"), [("cpa", 10)]),
         backup_set("spare", &["site-2"], [("asr.tier1", 30)]),
     ];
-    let day = CONTRACT_END.parse().expect("a date");
-    let lasting = |set| LicenseSet { contract_end: day, maintenance_until: day, ..set };
-    sets.into_iter().map(|set| lasting(set.expect("good names"))).collect()
+    let contract_end = CONTRACT_END.parse().expect("a date");
+    let with_late_end = |set| LicenseSet { contract_end, maintenance_until: contract_end, ..set };
+    sets.into_iter().map(|set| with_late_end(set.expect("good names"))).collect()
 }
 
 /// Runs the cluster of a second customer on two copies of one data directory, one after the other.
@@ -124,22 +132,23 @@ async fn fork_second_cluster(license_node: &LicenseNode) {
     let mut cluster = Cluster::start(ClusterSettings::quick(), 1, &[("cpa", 5)]).await;
     run_admin(&mut cluster, 1, &["cloud", "enrol", "--url", &license_node.url(), &code]).await;
     cluster.stop(1).await;
-    let data = cluster.layout(1).data_dir();
+    let data_dir = cluster.layout(1).data_dir();
     let copy = cluster.path("copy");
-    copy_directory(&data, &copy);
-    for moved in [false, true] {
-        if moved {
+    copy_directory(&data_dir, &copy);
+    // The original and then the copy each report different usage, starting from the same state.
+    for is_copy in [false, true] {
+        if is_copy {
             cluster.stop(1).await;
-            std::fs::remove_dir_all(&data).expect("a data directory");
-            copy_directory(&copy, &data);
+            std::fs::remove_dir_all(&data_dir).expect("a data directory");
+            copy_directory(&copy, &data_dir);
         }
-        cluster.start_node_with(1, if moved { &["--moved"] } else { &[] });
+        cluster.start_node_with(1, if is_copy { &["--moved"] } else { &[] });
         cluster.wait_until_ready(1).await;
-        report_recognitions(&mut cluster, &[1], "cpa", if moved { 2 } else { 1 }).await;
+        report_recognitions(&mut cluster, &[1], "cpa", if is_copy { 2 } else { 1 }).await;
         run_admin(&mut cluster, 1, &["cloud", "sync"]).await;
     }
-    let flagged = license_node.run(&["cluster", "list"]).expect("a list");
-    assert!(flagged.contains("fork"), "{flagged}");
+    let cluster_list = license_node.run(&["cluster", "list"]).expect("a list");
+    assert!(cluster_list.contains("fork"), "{cluster_list}");
 }
 
 fn copy_directory(from: &Path, to: &Path) {
@@ -147,8 +156,8 @@ fn copy_directory(from: &Path, to: &Path) {
     assert!(copied.is_ok_and(|status| status.success()), "{} is copied", from.display());
 }
 
-/// Makes a peak in the history. Then waits for up to 16 minutes, until the nodes have stored both
-/// kinds of records with it: a minute, and a quarter of an hour.
+/// Creates a usage peak in the history. Then waits for up to 16 minutes, until the nodes have
+/// stored it at both resolutions: one minute, and a quarter of an hour.
 async fn make_history(cluster: &mut Cluster) {
     let engine = Client::connect(&cluster.engine_config(&[1], "site-1")).expect("an engine");
     let license = engine.checkout(&[("asr.tier1", PEAK_UNITS)]).await.expect("a license");
@@ -168,8 +177,10 @@ async fn make_history(cluster: &mut Cluster) {
                 return None;
             }
             let minutes = minutes_of_history(cluster).await;
-            let mut known = minutes.iter().filter(|minute| minute["known_s"] != 0);
-            known.any(|minute| minute["from_unix_s"].as_u64() >= Some(stored_s)).then_some(())
+            let mut recorded_minutes = minutes.iter().filter(|minute| minute["known_s"] != 0);
+            recorded_minutes
+                .any(|minute| minute["from_unix_s"].as_u64() >= Some(stored_s))
+                .then_some(())
         },
     )
     .await;
@@ -182,8 +193,8 @@ async fn minutes_of_history(cluster: &mut Cluster) -> Vec<Value> {
     history["rows"].as_array().cloned().unwrap_or_default()
 }
 
-/// At each of these nodes, an engine reports so many recognitions. When this returns, the totals
-/// contain them.
+/// At each of these nodes, an engine (an SDK client) reports this many speech recognitions as
+/// usage. Returns when the cluster's totals contain them.
 async fn report_recognitions(
     cluster: &mut Cluster,
     nodes: &[u64],
@@ -191,7 +202,7 @@ async fn report_recognitions(
     recognitions: u64,
 ) {
     for node in nodes {
-        let counted = total_recognitions(cluster, *node, feature).await + recognitions;
+        let expected_total = total_recognitions(cluster, *node, feature).await + recognitions;
         let site = cluster.layout(*node).site;
         let engine = Client::connect(&cluster.engine_config(&[*node], &site)).expect("an engine");
         // The node may not have the newest entitlement yet.
@@ -202,7 +213,7 @@ async fn report_recognitions(
         license.usage(feature, Usage { recognitions, ..Usage::default() });
         license.checkin().await.expect("a check-in");
         wait_until("the totals contain the new recognitions", DEFAULT_TIMEOUT, async || {
-            (total_recognitions(cluster, *node, feature).await == counted).then_some(())
+            (total_recognitions(cluster, *node, feature).await == expected_total).then_some(())
         })
         .await;
     }
@@ -213,6 +224,8 @@ async fn total_recognitions(cluster: &mut Cluster, node: u64, feature: &str) -> 
     let totals = run_admin(cluster, node, &["usage", "totals", "--output", "json"]).await;
     let totals: Value = serde_json::from_str(&totals).expect("JSON");
     let rows = totals["rows"].as_array().expect("rows").iter();
-    let its = rows.filter(|row| row["feature"] == feature && row["counter"] == "recognitions");
-    its.filter_map(|row| row["folded"].as_u64()).sum()
+    let matching_rows =
+        rows.filter(|row| row["feature"] == feature && row["counter"] == "recognitions");
+    // `folded` is the count that has been aggregated into the replicated totals.
+    matching_rows.filter_map(|row| row["folded"].as_u64()).sum()
 }

@@ -1,4 +1,5 @@
-//! Lists the metrics with labels on a node's page, with the names of the labels.
+//! Scrapes a Prometheus page, and lists each labeled metric with the names of its labels. The
+//! backward compatibility test uses the list to check that no label of a release has disappeared.
 //!
 //! `scripts/released-names` lists all metrics, also those that a page has only after an election.
 
@@ -21,12 +22,14 @@ pub(super) async fn list_labeled_metrics(address: SocketAddr) -> BTreeSet<String
 fn name_and_labels(line: &str) -> Option<String> {
     let (series, _) = line.rsplit_once(' ')?;
     let (name, labels) = series.split_once('{').unwrap_or((series, ""));
-    // No label's value contains a quotation mark.
-    let names = labels.split('"').step_by(2).map(|it| it.trim_matches([',', '=', '}']));
+    // No label value contains a quotation mark, so every second piece is a name with its
+    // punctuation: `set="main",feature="cpa"}` gives `set=`, `,feature=` and `}`.
+    let label_names = labels.split('"').step_by(2).map(|piece| piece.trim_matches([',', '=', '}']));
     // Prometheus's client adds `le` to each histogram.
-    let mut names: Vec<&str> = names.filter(|it| !it.is_empty() && *it != "le").collect();
-    names.sort_unstable();
-    (!names.is_empty()).then(|| [&[name], &names[..]].concat().join(" "))
+    let mut label_names: Vec<&str> =
+        label_names.filter(|label| !label.is_empty() && *label != "le").collect();
+    label_names.sort_unstable();
+    (!label_names.is_empty()).then(|| [&[name], &label_names[..]].concat().join(" "))
 }
 
 #[cfg(test)]

@@ -1,13 +1,14 @@
-//! Checks that today's programs keep what a release has promised: they read its data, accept its
-//! commands, and give its answers.
+//! Backward compatibility tests with golden files. Today's programs must read the data of each
+//! earlier release, accept its commands, and print compatible output.
 //!
 //! ```text
 //!  record:  fill ──▶ directories ──▶ data.tar.gz ──restore──▶ said.json, commands.txt, metrics.txt
 //!  test:                             data.tar.gz ──restore──▶ the same ──compare──▶ differences
 //! ```
 //!
-//! `make record` makes the recording with the released programs, once for each release. Every later
-//! version must pass the test.
+//! `make record` makes the recording with the released programs, once for each release. It covers a
+//! cluster and a License Node (the vendor's server). `said.json` holds the exit code and JSON
+//! output of each command. Every later version must pass the test.
 
 mod commands;
 mod fill;
@@ -40,7 +41,8 @@ pub struct RecordedRelease {
 /// What the programs of some version accept and answer, with the data of a release.
 #[derive(Debug)]
 pub struct ObservedBehavior {
-    /// An element for each command: see [`differences`].
+    /// The exit code and output of each command, as a JSON array. [`differences`] compares two of
+    /// them.
     pub outputs: Value,
     /// A line for each command, option, argument and variable.
     pub commands: BTreeSet<String>,
@@ -49,11 +51,11 @@ pub struct ObservedBehavior {
 }
 
 const NODE_COUNT: u64 = 3;
-/// How long to wait for all metrics. The slowest are about the loss of a site: nodes compute them
-/// every 10 s.
+/// How long to wait for all metrics. The slowest are those about the loss of a site, which nodes
+/// compute every 10 s.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(25);
-/// Nodes report with each heartbeat, but those of a cluster that has just started first elect a
-/// leader.
+/// How long to wait until every node has reported its checkouts. Nodes report with each heartbeat,
+/// but a cluster that has just started must elect a leader first.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 const METRICS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const LICENSE_NODE_FOLDER: &str = "license-node";
@@ -71,10 +73,13 @@ impl RecordedRelease {
     #[must_use]
     pub fn all() -> Vec<Self> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("releases");
-        let folders = std::fs::read_dir(&root).expect("releases").map(|it| it.expect("it").path());
+        let folders = std::fs::read_dir(&root)
+            .expect("releases")
+            .map(|entry| entry.expect("an entry").path());
         folders.filter(|folder| folder.is_dir()).map(Self::new).collect()
     }
 
+    /// The path of a file of the recording.
     #[must_use]
     pub fn file(&self, name: &str) -> PathBuf {
         self.folder.join(name)
@@ -83,13 +88,13 @@ impl RecordedRelease {
     /// Makes the recording, with the programs that `LEASEHOLD_PROGRAM` names.
     ///
     /// # Panics
-    /// If anything is refused.
+    /// If any command fails.
     pub async fn record(&self) {
         std::fs::create_dir_all(&self.folder).expect("a folder");
-        let home = tempfile::tempdir().expect("a temporary directory");
-        let vendor = home.path().join(LICENSE_NODE_FOLDER);
+        let temp_dir = tempfile::tempdir().expect("a temporary directory");
+        let license_node_dir = temp_dir.path().join(LICENSE_NODE_FOLDER);
         let lock = lock_fixed_addresses();
-        let (cluster, events) = fill::fill_with_data(&vendor).await;
+        let (cluster, event_count) = fill::fill_with_data(&license_node_dir).await;
         drop(lock);
         let mut tar = Command::new("tar");
         // Leaves out RocksDB's own logs, because they contain the machine's name.
@@ -97,23 +102,23 @@ impl RecordedRelease {
         tar.args(["--group=0", "--numeric-owner", "-czf"]).arg(self.file("data.tar.gz"));
         tar.arg("-C").arg(cluster.path(""));
         tar.args((1..=NODE_COUNT).map(|id| format!("node-{id}/data")));
-        run_checked(tar.arg("-C").arg(home.path()).arg(LICENSE_NODE_FOLDER));
+        run_checked(tar.arg("-C").arg(temp_dir.path()).arg(LICENSE_NODE_FOLDER));
         drop(cluster);
 
-        let ObservedBehavior { outputs: mut said, commands, metrics } =
-            self.current_behavior().await;
-        let mut answers = said.as_array_mut().into_iter().flatten();
-        let log = answers.find(|answer| answer["command"] == "leasehold events").expect("events");
+        let ObservedBehavior { mut outputs, commands, metrics } = self.current_behavior().await;
+        let mut entries = outputs.as_array_mut().into_iter().flatten();
+        let events_entry =
+            entries.find(|entry| entry["command"] == "leasehold events").expect("events");
         // Keeps only the events from before the restart. Later ones depend on which node is
         // elected.
-        log["said"].as_array_mut().expect("events").truncate(events);
-        let said = serde_json::to_string_pretty(&said).expect("JSON") + "\n";
-        std::fs::write(self.file("said.json"), said).expect("a file");
+        events_entry["said"].as_array_mut().expect("events").truncate(event_count);
+        let outputs = serde_json::to_string_pretty(&outputs).expect("JSON") + "\n";
+        std::fs::write(self.file("said.json"), outputs).expect("a file");
         std::fs::write(self.file("commands.txt"), join_lines(&commands)).expect("a file");
         std::fs::write(self.file("metrics.txt"), join_lines(&metrics)).expect("a file");
     }
 
-    /// The answers in the recording.
+    /// The behavior of the release, as it was recorded.
     ///
     /// # Panics
     /// If its files can't be read.
@@ -121,15 +126,11 @@ impl RecordedRelease {
     pub fn recorded_behavior(&self) -> ObservedBehavior {
         let read = |name| std::fs::read_to_string(self.file(name)).expect("a file of the release");
         let lines = |name| read(name).lines().map(str::to_owned).collect();
-        let said = serde_json::from_str(&read("said.json")).expect("JSON");
-        ObservedBehavior {
-            outputs: said,
-            commands: lines("commands.txt"),
-            metrics: lines("metrics.txt"),
-        }
+        let outputs = serde_json::from_str(&read("said.json")).expect("JSON");
+        ObservedBehavior { outputs, commands: lines("commands.txt"), metrics: lines("metrics.txt") }
     }
 
-    /// Starts today's programs with the data of the release, and returns their answers.
+    /// Starts today's programs with the data of the release, and observes their behavior.
     ///
     /// # Panics
     /// If they don't start with it.
@@ -137,11 +138,16 @@ impl RecordedRelease {
         let _lock = lock_fixed_addresses();
         let (mut cluster, mut license_node) = self.unpack();
         // The vendor's data is read before the cluster sends another report.
-        let mut said = transcript::run_vendor_commands(license_node.directory()).await;
-        let page =
+        let mut outputs = transcript::run_vendor_commands(license_node.directory()).await;
+        let vendor_metrics_address =
             SocketAddr::new(fill::LICENSE_NODE_ADDRESS.ip(), fill::LICENSE_NODE_ADDRESS.port() + 1);
-        license_node.start(&["--metrics", &page.to_string()]).await.expect("it answers");
+        license_node
+            .start(&["--metrics", &vendor_metrics_address.to_string()])
+            .await
+            .expect("it answers");
         for id in 1..=NODE_COUNT {
+            // The data directories are unpacked copies, so the nodes must be told that they have
+            // moved.
             cluster.start_node_with(id, &["--moved"]);
         }
         for id in 1..=NODE_COUNT {
@@ -154,30 +160,32 @@ impl RecordedRelease {
             (reported.count() as u64 == NODE_COUNT).then_some(())
         })
         .await;
-        said.extend(transcript::run_cluster_commands(&mut cluster).await);
+        outputs.extend(transcript::run_cluster_commands(&mut cluster).await);
         let leasehold = leasehold_program();
         let mut commands = commands::list_commands(&leasehold);
         commands.extend(commands::list_commands(&leasehold.with_file_name("license-node")));
-        let pages =
-            (1..=NODE_COUNT).map(|id| cluster.layout(id).ports.http).chain([page]).collect();
-        let metrics = self.collect_metrics(pages).await;
-        ObservedBehavior { outputs: Value::Array(said), commands, metrics }
+        let metrics_addresses = (1..=NODE_COUNT)
+            .map(|id| cluster.layout(id).ports.http)
+            .chain([vendor_metrics_address])
+            .collect();
+        let metrics = self.collect_metrics(metrics_addresses).await;
+        ObservedBehavior { outputs: Value::Array(outputs), commands, metrics }
     }
 
-    /// The metrics on these pages. Some appear only after seconds, so this waits until all metrics
-    /// of the recording are there. Without a recording, it waits as long as it may.
-    async fn collect_metrics(&self, pages: Vec<SocketAddr>) -> BTreeSet<String> {
+    /// Scrapes the metrics at these addresses. Some appear only after seconds, so this polls until
+    /// it has seen all metrics of the recording. Without a recording, it polls until the timeout.
+    async fn collect_metrics(&self, addresses: Vec<SocketAddr>) -> BTreeSet<String> {
         let recorded = std::fs::read_to_string(self.file("metrics.txt"));
         let mut metrics = BTreeSet::new();
-        let end = Instant::now() + METRICS_TIMEOUT;
+        let deadline = Instant::now() + METRICS_TIMEOUT;
         loop {
-            for page in &pages {
-                metrics.extend(metrics::list_labeled_metrics(*page).await);
+            for address in &addresses {
+                metrics.extend(metrics::list_labeled_metrics(*address).await);
             }
-            let are_all_there = recorded
+            let is_complete = recorded
                 .as_ref()
                 .is_ok_and(|recorded| recorded.lines().all(|line| metrics.contains(line)));
-            if are_all_there || Instant::now() > end {
+            if is_complete || Instant::now() > deadline {
                 return metrics;
             }
             tokio::time::sleep(METRICS_POLL_INTERVAL).await;
@@ -187,9 +195,13 @@ impl RecordedRelease {
     /// Unpacks the release's cluster and License Node, and starts nothing.
     fn unpack(&self) -> (Cluster, LicenseNode) {
         let cluster = Cluster::prepare(fill::cluster_settings());
-        let home = cluster.path("");
+        let cluster_dir = cluster.path("");
         run_checked(
-            Command::new("tar").arg("-xzf").arg(self.file("data.tar.gz")).arg("-C").arg(home),
+            Command::new("tar")
+                .arg("-xzf")
+                .arg(self.file("data.tar.gz"))
+                .arg("-C")
+                .arg(cluster_dir),
         );
         let folder = cluster.path(LICENSE_NODE_FOLDER);
         let license_node =
@@ -198,8 +210,8 @@ impl RecordedRelease {
     }
 }
 
-/// Waits until no other run uses the addresses of these tests, and reserves them. They are the same
-/// in every clone of the project.
+/// Takes a file lock on the fixed addresses of these tests, and waits while another run holds it.
+/// The addresses are the same in every clone of the project.
 fn lock_fixed_addresses() -> File {
     let path = std::env::temp_dir().join("leasehold-releases.lock");
     let file = File::create(&path).expect("a file in the temporary directory");

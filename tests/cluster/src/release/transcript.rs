@@ -1,4 +1,9 @@
-//! Runs a fixed list of commands, and compares their answers with those of an earlier version.
+//! A golden-output test of the command line. It runs a fixed list of commands, and compares their
+//! JSON output with the transcript of an earlier release.
+//!
+//! A transcript is an array of `{"command": …, "code": …, "said": …}`, where `code` is the exit
+//! code and `said` is the output. A later version may add fields, but must not remove or change
+//! any, except for the values at [`VOLATILE_PATHS`].
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -56,7 +61,7 @@ const OFFLINE_COMMANDS: &[&str] = &[
     "status --no-such-option",
     "usage totals --csv",
 ];
-/// Commands for the License Node.
+/// Commands for the License Node, which is the vendor's server.
 const VENDOR_COMMANDS: &[&str] = &[
     "customer list --json",
     "installation list --json",
@@ -66,50 +71,51 @@ const VENDOR_COMMANDS: &[&str] = &[
     "usage --backup-sets --json",
 ];
 
-/// The answers from the data of the License Node in `folder`: one element for each command.
+/// Runs [`VENDOR_COMMANDS`] on the License Node's data in `folder`, and returns their transcript.
 pub(super) async fn run_vendor_commands(folder: &Path) -> Vec<Value> {
-    let mut said = Vec::new();
+    let mut transcript = Vec::new();
     for line in VENDOR_COMMANDS {
         let mut command = Command::new(leasehold_program().with_file_name("license-node"));
         command.arg("--dir").arg(folder).args(line.split(' '));
-        said.push(run_and_record("license-node", line, command).await);
+        transcript.push(run_and_record("license-node", line, command).await);
     }
-    said
+    transcript
 }
 
-/// The answers of node 1: one element for each command.
+/// Runs [`OFFLINE_COMMANDS`], and [`CLUSTER_COMMANDS`] at node 1. Returns their transcript.
 pub(super) async fn run_cluster_commands(cluster: &mut Cluster) -> Vec<Value> {
     let leasehold = leasehold_program();
-    let mut said = Vec::new();
+    let mut transcript = Vec::new();
     for line in OFFLINE_COMMANDS {
         let mut command = Command::new(&leasehold);
         command.args(line.split(' ')).args(["--output", "json"]);
-        said.push(run_and_record("leasehold", line, command).await);
+        transcript.push(run_and_record("leasehold", line, command).await);
     }
     let mut receipt = String::new();
     for line in CLUSTER_COMMANDS {
         let mut command = Command::new(&leasehold);
         command.args(line.replace("RECEIPT", &receipt).split(' ')).args(["--output", "json"]);
         command.args(connection_options(cluster, line));
-        let answer = run_and_record("leasehold", line, command).await;
-        if let Some(granted) = answer["said"]["answer"]["granted"]["receipt"].as_str() {
+        let entry = run_and_record("leasehold", line, command).await;
+        if let Some(granted) = entry["said"]["answer"]["granted"]["receipt"].as_str() {
             granted.clone_into(&mut receipt);
         }
-        said.push(answer);
+        transcript.push(entry);
     }
-    said
+    transcript
 }
 
 /// The options that connect this command to node 1, as an engine or as an administrator.
 fn connection_options(cluster: &mut Cluster, line: &str) -> Vec<OsString> {
     let ports = cluster.layout(1).ports;
-    let certificates = cluster.certificate_options("admin");
-    if ["checkout", "renew", "checkin", "health"].iter().any(|it| line.starts_with(it)) {
+    let tls_options = cluster.certificate_options("admin");
+    if ["checkout", "renew", "checkin", "health"].iter().any(|name| line.starts_with(name)) {
         let address = ["--engines".into(), ports.engines.to_string().into()];
-        return address.into_iter().chain(certificates.into_iter().take(2)).collect();
+        // An engine needs only the first two arguments, `--ca FILE`.
+        return address.into_iter().chain(tls_options.into_iter().take(2)).collect();
     }
     let address = ["--admin".into(), ports.admin.to_string().into()];
-    address.into_iter().chain(certificates).collect()
+    address.into_iter().chain(tls_options).collect()
 }
 
 /// Runs a command, and returns its exit code and output. `events` prints one object on each line;
@@ -117,16 +123,18 @@ fn connection_options(cluster: &mut Cluster, line: &str) -> Vec<OsString> {
 async fn run_and_record(program: &str, line: &str, mut command: Command) -> Value {
     let output = command.output().await.expect("it can be run");
     let stdout = String::from_utf8(output.stdout).expect("text");
-    let said: Vec<Value> = serde_json::Deserializer::from_str(&stdout)
+    let objects: Vec<Value> = serde_json::Deserializer::from_str(&stdout)
         .into_iter()
         .collect::<Result<_, _>>()
         .unwrap_or_else(|error| panic!("{program} {line}: {error}: {stdout}"));
-    let said = if said.len() > 1 { Value::Array(said) } else { said.into_iter().next().into() };
-    json!({ "command": format!("{program} {line}"), "code": output.status.code(), "said": said })
+    let printed =
+        if objects.len() > 1 { Value::Array(objects) } else { objects.into_iter().next().into() };
+    json!({ "command": format!("{program} {line}"), "code": output.status.code(), "said": printed })
 }
 
-/// Places with texts for people, or with values that depend on the clock, on chance, on the machine
-/// or on the election. A later version may have other values there, but of the same type.
+/// Suffixes of the JSON paths that hold texts for people, or values that depend on the clock, on
+/// chance, on the machine or on the election. A later version may have other values there, but of
+/// the same type.
 const VOLATILE_PATHS: &[&str] = &[
     // Texts for people.
     ".text",
@@ -171,59 +179,77 @@ const VOLATILE_PATHS: &[&str] = &[
     "cloud sample.said",
 ];
 
-/// What is missing or has changed, each with its place. New fields are no difference, nor are new
-/// elements at the end of a list.
+/// What is missing or has changed in `current`, each with its JSON path. New fields don't count as
+/// a difference, nor do new elements at the end of a list.
 #[must_use]
-pub fn differences(before: &Value, now: &Value) -> Vec<String> {
-    let mut found = Vec::new();
-    compare(before, now, "", false, &mut found);
-    found
+pub fn differences(recorded: &Value, current: &Value) -> Vec<String> {
+    let mut mismatches = Vec::new();
+    compare(recorded, current, "", false, &mut mismatches);
+    mismatches
 }
 
-fn compare(before: &Value, now: &Value, place: &str, is_free: bool, found: &mut Vec<String>) {
-    let is_free = is_free || VOLATILE_PATHS.iter().any(|free| place.ends_with(free));
-    match (before, now) {
-        (Value::Object(before), Value::Object(now)) => {
-            for (name, value) in before {
-                let place = format!("{place}.{name}");
-                match now.get(name) {
-                    Some(other) => compare(value, other, &place, is_free, found),
-                    None => found.push(format!("{place} is missing")),
+/// Compares two values recursively. `is_volatile` means that a parent's path is in
+/// [`VOLATILE_PATHS`].
+fn compare(
+    recorded: &Value,
+    current: &Value,
+    path: &str,
+    is_volatile: bool,
+    mismatches: &mut Vec<String>,
+) {
+    let is_volatile = is_volatile || VOLATILE_PATHS.iter().any(|suffix| path.ends_with(suffix));
+    match (recorded, current) {
+        (Value::Object(recorded), Value::Object(current)) => {
+            for (name, recorded_value) in recorded {
+                let path = format!("{path}.{name}");
+                match current.get(name) {
+                    Some(current_value) => {
+                        compare(recorded_value, current_value, &path, is_volatile, mismatches)
+                    }
+                    None => mismatches.push(format!("{path} is missing")),
                 }
             }
         }
-        // Answers of commands.
-        (Value::Array(before), Value::Array(now)) if is_command_list(before) => {
-            for answer in before {
-                let command = answer["command"].as_str().unwrap_or_default();
-                match now.iter().find(|it| it["command"] == command) {
-                    Some(other) => compare(answer, other, command, is_free, found),
-                    None => found.push(format!("there is no answer to `{command}`")),
+        // The entries of two transcripts are matched by their command, not by their position.
+        (Value::Array(recorded), Value::Array(current)) if is_command_list(recorded) => {
+            for entry in recorded {
+                let command = entry["command"].as_str().unwrap_or_default();
+                match current.iter().find(|candidate| candidate["command"] == command) {
+                    Some(current_value) => {
+                        compare(entry, current_value, command, is_volatile, mismatches)
+                    }
+                    None => mismatches.push(format!("there is no answer to `{command}`")),
                 }
             }
         }
-        (Value::Array(before), Value::Array(now)) => {
-            if now.len() < before.len() && !is_free {
-                found.push(format!("{place} had {} elements and has {}", before.len(), now.len()));
+        (Value::Array(recorded), Value::Array(current)) => {
+            if current.len() < recorded.len() && !is_volatile {
+                mismatches.push(format!(
+                    "{path} had {} elements and has {}",
+                    recorded.len(),
+                    current.len()
+                ));
             }
-            for (value, other) in before.iter().zip(now) {
-                compare(value, other, place, is_free, found);
+            for (recorded_value, current_value) in recorded.iter().zip(current) {
+                compare(recorded_value, current_value, path, is_volatile, mismatches);
             }
         }
-        _ if before == now || is_free && has_same_type(before, now) => {}
-        _ => found.push(format!("{place} was {before} and is {now}")),
+        _ if recorded == current || (is_volatile && has_same_type(recorded, current)) => {}
+        _ => mismatches.push(format!("{path} was {recorded} and is {current}")),
     }
 }
 
-/// Whether these are answers of commands, as `answer` returns them.
-fn is_command_list(answers: &[Value]) -> bool {
-    answers.first().is_some_and(|answer| answer["command"].is_string())
+/// Whether this array is a transcript, with entries as `run_and_record` returns them.
+fn is_command_list(entries: &[Value]) -> bool {
+    entries.first().is_some_and(|entry| entry["command"].is_string())
 }
 
 /// Whether both values have the same type. `null` is like every type, because a value may be
 /// optional.
-fn has_same_type(one: &Value, other: &Value) -> bool {
-    one.is_null() || other.is_null() || std::mem::discriminant(one) == std::mem::discriminant(other)
+fn has_same_type(left: &Value, right: &Value) -> bool {
+    left.is_null()
+        || right.is_null()
+        || std::mem::discriminant(left) == std::mem::discriminant(right)
 }
 
 #[cfg(test)]
@@ -234,16 +260,16 @@ mod tests {
 
     #[test]
     fn missing_and_changed_values_are_differences_and_new_ones_are_not() {
-        let before = json!({"sets": [{"name": "main", "units": 5}], "leader": 1});
-        let more =
+        let recorded = json!({"sets": [{"name": "main", "units": 5}], "leader": 1});
+        let extended =
             json!({"sets": [{"name": "main", "units": 5, "new": 1}, {}], "leader": 1, "new": 2});
-        assert_eq!(differences(&before, &more), [""; 0]);
-        let other = json!({"sets": [{"name": "main", "units": 6}]});
-        let found = [".leader is missing", ".sets.units was 5 and is 6"];
-        assert_eq!(differences(&before, &other), found);
-        let other = json!({"sets": [], "leader": 2});
-        assert_eq!(differences(&before, &other), [".sets had 1 elements and has 0"]);
-        let other = json!({"sets": before["sets"], "leader": "1"});
-        assert_eq!(differences(&before, &other), [".leader was 1 and is \"1\""]);
+        assert_eq!(differences(&recorded, &extended), [""; 0]);
+        let changed = json!({"sets": [{"name": "main", "units": 6}]});
+        let expected = [".leader is missing", ".sets.units was 5 and is 6"];
+        assert_eq!(differences(&recorded, &changed), expected);
+        let changed = json!({"sets": [], "leader": 2});
+        assert_eq!(differences(&recorded, &changed), [".sets had 1 elements and has 0"]);
+        let changed = json!({"sets": recorded["sets"], "leader": "1"});
+        assert_eq!(differences(&recorded, &changed), [".leader was 1 and is \"1\""]);
     }
 }

@@ -1,14 +1,20 @@
-//! The ways in which the things around a node fail, and how a node must show each of them.
+//! The catalog of dependency faults: the ways in which the services, disks and files that a node
+//! uses can fail, and the symptom by which the node must show each of them to operators.
+//!
+//! `mod.rs` injects and repairs the faults, and `symptoms.rs` checks the symptoms.
 
 use std::fmt;
 
 use super::NODES;
 
-/// One failure of one thing around a node. It hits all nodes at once.
+/// One failure of one dependency. It hits all nodes at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DependencyFault {
+    /// DNS.
     Resolver(ResolverFault),
+    /// The destination of standard error.
     Log(WriteFault),
+    /// The disk of the configured audit file.
     AuditFile(WriteFault),
     /// The file `audit.log` in the data directory hangs.
     AuditStore,
@@ -16,14 +22,19 @@ pub enum DependencyFault {
     Journald(SocketFault),
     /// The service manager never reads its socket.
     ServiceManager,
+    /// The disk of the usage history.
     History(WriteFault),
+    /// The files of the usage history are corrupted.
     HistoryDamaged,
+    /// The disk that stores the results of `leasehold doctor`.
     Diagnostics(WriteFault),
     /// The node's certificate is on a mount that hangs.
     CertificateFiles,
+    /// The customer's HTTP proxy on the path to the vendor.
     Proxy(ServerFault),
+    /// The vendor's server, to which the cluster sends its reports.
     Vendor(ServerFault),
-    /// Scrapers stop in the middle of a request, or read no answer.
+    /// Metrics scrapers stop in the middle of a request, or read no response.
     Scrapers,
     /// Browsers do the same at the dashboard.
     Browsers,
@@ -64,10 +75,11 @@ pub enum ServerFault {
     Dead,
     /// Connections are accepted, and get no answer.
     Slow,
+    /// Requests get an HTML page instead of the expected response.
     Garbage,
 }
 
-/// Where an operator sees a breakdown.
+/// Where an operator sees a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FaultSymptom {
     /// In `leasehold_dependency_failing` with this label, and in a warning of `status`.
@@ -114,8 +126,9 @@ impl DependencyFault {
         Self::Threads,
     ];
 
-    /// The sites whose engines can be served when `leader` dies. A node without free descriptors
-    /// accepts no connection, so the engines of the leader's site then can't move to it.
+    /// The sites whose engines (SDK clients) can be served when `leader` dies. Each node is a site
+    /// of its own. A node without free descriptors accepts no connection, so with that fault the
+    /// engines of the leader's site can't move to another node.
     #[must_use]
     pub fn servable_sites(self, leader: u64) -> Vec<u64> {
         NODES.into_iter().filter(|site| self != Self::OpenFiles || *site != leader).collect()
@@ -144,7 +157,7 @@ impl DependencyFault {
 
     /// All labels of `leasehold_dependency_failing`.
     pub(super) fn dependency_labels() -> impl Iterator<Item = &'static str> {
-        Self::ALL.into_iter().filter_map(|breakdown| match breakdown.symptom() {
+        Self::ALL.into_iter().filter_map(|fault| match fault.symptom() {
             FaultSymptom::Dependency(name) => Some(name),
             FaultSymptom::LoggedDamage
             | FaultSymptom::VendorPath

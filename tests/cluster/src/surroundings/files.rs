@@ -1,4 +1,5 @@
-//! Files that hang, and a history with damaged files.
+//! File faults for the dependency fault tests: a file whose readers hang, and corruption of a
+//! node's usage history, which is a RocksDB database.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -7,13 +8,15 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, FileType, Mode, OFlags, mknodat};
 
-/// A FIFO in the place of a file. A process that opens it waits, as on a mount that hangs. Dropping
-/// this puts the file back, and lets those processes go on.
+/// A FIFO that replaces a file. A process that opens it blocks, as on a hung mount. Dropping this
+/// restores the file, and unblocks those processes.
 #[derive(Debug)]
 pub(super) struct HungFile(PathBuf);
 
 impl HungFile {
     pub(super) fn replace(path: PathBuf) -> Self {
+        // Creates the file if it is missing, saves it under a second name, and swaps the FIFO in
+        // atomically.
         File::options().create(true).append(true).open(&path).expect("a file of our own");
         fs::hard_link(&path, path.with_extension("real")).expect("a second name");
         make_fifo(&path.with_extension("fifo"));
@@ -25,7 +28,8 @@ impl HungFile {
 impl Drop for HungFile {
     fn drop(&mut self) {
         let mut fifo = open_fifo(&self.0);
-        // A reader that has waited gets what is in the file. Errors show in the checks that follow.
+        // A blocked reader gets the file's content through the FIFO. Errors are ignored here,
+        // because the test's later checks reveal them.
         let _ = fs::rename(self.0.with_extension("real"), &self.0);
         let _ = fs::read(&self.0).and_then(|content| fifo.write(&content));
     }
@@ -35,44 +39,46 @@ pub(super) fn make_fifo(path: &Path) {
     mknodat(CWD, path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).expect("a FIFO");
 }
 
-/// Opens both ends of a FIFO. Reads and writes don't wait.
+/// Opens both ends of a FIFO. Reads and writes don't block.
 pub(super) fn open_fifo(path: &Path) -> File {
     let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
     rustix::fs::open(path, flags, Mode::empty()).expect("a FIFO of our own").into()
 }
 
-/// Frees the space that RocksDB has reserved behind the end of its files. With it, a full disk
-/// takes hours of history. The process that writes the files must be paused.
-pub(super) fn free_reserved_space(history: &Path) {
-    for path in files_in(history) {
+/// Frees the space that RocksDB has preallocated beyond the end of its files. Otherwise the node
+/// could write hours of history to a full disk. The process that writes the files must be paused.
+pub(super) fn free_reserved_space(history_dir: &Path) {
+    for path in files_in(history_dir) {
         let file = File::options().write(true).open(path).expect("a file of a paused node");
         file.set_len(file.metadata().expect("a length").len()).expect("the same length");
     }
 }
 
-/// Damages the history of node `id`, which is down. The kind of damage depends on the node.
-pub(super) fn damage_history(history: &Path, id: u64) {
-    let named = |part: &'static str| {
+/// Damages the history of node `id`, which is down. Each of three nodes gets another kind of
+/// damage: a missing manifest, an invalid `CURRENT` file, or corrupted tables.
+pub(super) fn damage_history(history_dir: &Path, id: u64) {
+    let files_containing = |part: &'static str| {
         let has_part = move |name: &std::ffi::OsStr| name.to_string_lossy().contains(part);
-        files_in(history).filter(move |path| path.file_name().is_some_and(has_part))
+        files_in(history_dir).filter(move |path| path.file_name().is_some_and(has_part))
     };
     match id % 3 {
-        0 => named("MANIFEST").for_each(|path| fs::remove_file(path).expect("a file of our own")),
-        1 => fs::write(history.join("CURRENT"), "nonsense").expect("a file of our own"),
+        0 => files_containing("MANIFEST")
+            .for_each(|path| fs::remove_file(path).expect("a file of our own")),
+        1 => fs::write(history_dir.join("CURRENT"), "nonsense").expect("a file of our own"),
         _ => {
-            assert!(named(".sst").count() > 0, "{} has no table", history.display());
-            named(".sst").for_each(|path| change_two_bytes(&path));
+            assert!(files_containing(".sst").count() > 0, "{} has no table", history_dir.display());
+            files_containing(".sst").for_each(|path| change_two_bytes(&path));
         }
     }
 }
 
-/// The bytes are in a table's first block of data, which a node reads only when it needs it.
+/// Inverts two bytes in a table's first data block, which a node reads only when it needs it.
 fn change_two_bytes(path: &Path) {
-    const AT: u64 = 8;
+    const OFFSET: u64 = 8;
     let file = File::options().read(true).write(true).open(path).expect("a file of our own");
     let mut bytes = [0; 2];
-    file.read_exact_at(&mut bytes, AT).expect("two bytes");
-    file.write_all_at(&bytes.map(|byte| !byte), AT).expect("two other bytes");
+    file.read_exact_at(&mut bytes, OFFSET).expect("two bytes");
+    file.write_all_at(&bytes.map(|byte| !byte), OFFSET).expect("two other bytes");
 }
 
 fn files_in(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {

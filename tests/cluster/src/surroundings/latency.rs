@@ -1,4 +1,7 @@
-//! Measures how quickly new calls are served during a failover.
+//! Measures checkout latency during a leader failover: how long a new call waits for its license.
+//!
+//! `failover.rs` connects the probes, kills the leader, and measures. Tests then compare a failover
+//! during a dependency fault, such as broken DNS, with a baseline failover without one.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -9,17 +12,18 @@ use tokio::time::sleep;
 
 /// The feature of the new calls. The cluster must have 1,000 units of it.
 const FEATURE: &str = "cpa";
-/// More than a node has to spare. So the node must draw them from the new leader.
+/// More units than a node has to spare, so the node must draw them from the new leader.
 const MANY_UNITS: u64 = 100;
 /// The pause after each attempt.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(50);
 /// An engine gives up on a call after this time. That is far beyond every bound.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Two failovers differ by a second if one has a split vote, and by more on a busy machine. A
-/// resolver that asks its second server needs 5 s.
+/// How much the maximum may exceed that of the baseline. Two failovers differ by a second if one
+/// has a split vote, and by more on a busy machine. A resolver that falls back to its second server
+/// needs 5 s, so that is still detected.
 const MAX_LATENCY_MARGIN: Duration = Duration::from_secs(3);
-/// A usual call takes up to 50 ms on a busy machine. A write or a lookup that gives up takes a second
-/// or more.
+/// How much the median may exceed that of the baseline. A normal checkout takes up to 50 ms on a
+/// busy machine. A write or a lookup that times out takes a second or more.
 const MEDIAN_LATENCY_MARGIN: Duration = Duration::from_millis(250);
 
 /// How long new calls waited for their license after the leader was killed, with all retries.
@@ -31,28 +35,30 @@ pub struct FailoverLatency {
 
 impl FailoverLatency {
     /// # Panics
-    /// If new calls were clearly slower than in the `control`, a failover without a breakdown.
-    pub fn assert_close_to(self, control: Self) {
+    /// If new calls were clearly slower than in the `baseline`, a failover without a fault.
+    pub fn assert_close_to(self, baseline: Self) {
         assert!(
-            self.max <= control.max + MAX_LATENCY_MARGIN
-                && self.median <= control.median + MEDIAN_LATENCY_MARGIN,
-            "new calls waited {self}, and without the breakdown {control}"
+            self.max <= baseline.max + MAX_LATENCY_MARGIN
+                && self.median <= baseline.median + MEDIAN_LATENCY_MARGIN,
+            "new calls waited {self}, and without the breakdown {baseline}"
         );
     }
 }
 
 impl fmt::Display for FailoverLatency {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (median, longest) = (self.median.as_millis(), self.max.as_millis());
-        write!(f, "{median} ms in the median and {longest} ms at most")
+        let median_ms = self.median.as_millis();
+        let max_ms = self.max.as_millis();
+        write!(f, "{median_ms} ms in the median and {max_ms} ms at most")
     }
 }
 
-/// One engine at each site, connected to its own node.
+/// One engine (SDK client) at each site, connected to the node of that site.
 #[derive(Debug)]
 pub(super) struct LatencyProbes(Vec<Client>);
 
 impl LatencyProbes {
+    /// Makes a first checkout with each client, so that all are connected before the fault.
     pub(super) async fn connect(clients: Vec<Client>) -> Self {
         for client in &clients {
             assert!(
@@ -63,15 +69,16 @@ impl LatencyProbes {
         Self(clients)
     }
 
-    /// Each engine makes one large call, and small ones for `time`.
-    pub(super) async fn measure(self, time: Duration) -> FailoverLatency {
-        let (began, mut engines) = (Instant::now(), JoinSet::new());
+    /// Each engine makes one large checkout, and in parallel small ones for `duration`.
+    pub(super) async fn measure(self, duration: Duration) -> FailoverLatency {
+        let started_at = Instant::now();
+        let mut tasks = JoinSet::new();
         for client in self.0 {
-            let same = client.clone();
-            engines.spawn(async move { vec![time_checkout(&same, MANY_UNITS).await] });
-            engines.spawn(async move {
+            let large_call_client = client.clone();
+            tasks.spawn(async move { vec![time_checkout(&large_call_client, MANY_UNITS).await] });
+            tasks.spawn(async move {
                 let mut waits = Vec::new();
-                while began.elapsed() < time {
+                while started_at.elapsed() < duration {
                     waits.push(time_checkout(&client, 1).await);
                     sleep(ATTEMPT_PAUSE).await;
                 }
@@ -79,17 +86,19 @@ impl LatencyProbes {
                 waits
             });
         }
-        let mut waits = engines.join_all().await.concat();
+        let mut waits = tasks.join_all().await.concat();
         waits.sort_unstable();
         FailoverLatency { median: waits[waits.len() / 2], max: waits[waits.len() - 1] }
     }
 }
 
-/// Makes a call that ends at once. Returns how long it waited for its license.
+/// Retries a checkout until it is granted or times out, and releases it at once. Returns how long
+/// that took.
 async fn time_checkout(client: &Client, units: u64) -> Duration {
-    let began = Instant::now();
-    while client.checkout(&[(FEATURE, units)]).await.is_err() && began.elapsed() < CALL_TIMEOUT {
+    let started_at = Instant::now();
+    while client.checkout(&[(FEATURE, units)]).await.is_err() && started_at.elapsed() < CALL_TIMEOUT
+    {
         sleep(ATTEMPT_PAUSE).await;
     }
-    began.elapsed()
+    started_at.elapsed()
 }

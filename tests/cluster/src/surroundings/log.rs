@@ -1,5 +1,7 @@
-//! The standard error of a node: a file on a small disk, or a pipe. A reader copies both into the
-//! node's usual log file.
+//! A breakable destination for a node's standard error, for the dependency fault tests.
+//!
+//! The node logs either to a file on a small tmpfs, which the test can fill, or to a pipe, whose
+//! reader the test can stop. A background task copies both into the node's usual log file.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -21,15 +23,17 @@ const COPY_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub(super) struct StderrSink {
+    /// The tmpfs that holds `file` and `pipe`.
     disk: PathBuf,
     file: File,
     pipe: File,
+    /// The node's usual log file.
     copy: File,
     reader: JoinSet<()>,
 }
 
 impl StderrSink {
-    pub(super) fn new(id: u64, copy: &Path) -> Self {
+    pub(super) fn new(id: u64, log_path: &Path) -> Self {
         let disk = Path::new(SCRATCH_DIR).join(format!("log-{id}"));
         fs::create_dir(&disk).expect("a folder in memory");
         run_command(&format!("mount -t tmpfs -o size={DISK_MB}m leasehold-log {}", disk.display()))
@@ -39,37 +43,40 @@ impl StderrSink {
         let open = |path: &Path| {
             File::options().create(true).read(true).append(true).open(path).expect("our own file")
         };
-        let (file, copy) = (open(&disk.join("file")), open(copy));
-        let mut standard_error = Self { disk, file, pipe, copy, reader: JoinSet::new() };
-        standard_error.start_reader();
-        standard_error
+        let file = open(&disk.join("file"));
+        let copy = open(log_path);
+        let mut sink = Self { disk, file, pipe, copy, reader: JoinSet::new() };
+        sink.start_reader();
+        sink
     }
 
-    /// The file or the pipe to which a node must write for this blockage to hit it.
-    pub(super) fn path(&self, blockage: WriteFault) -> PathBuf {
-        self.disk.join(match blockage {
+    /// The file or the pipe to which a node must log, so that `fault` affects it.
+    pub(super) fn path(&self, fault: WriteFault) -> PathBuf {
+        self.disk.join(match fault {
             WriteFault::Full => "file",
             WriteFault::Hangs => "pipe",
         })
     }
 
-    /// Empty lines fill the pipe, or the last block of the file, so that the very next line is hit.
-    pub(super) async fn inject(&mut self, blockage: WriteFault) {
-        let mut output = match blockage {
+    /// Fills the disk, or stops the pipe's reader.
+    pub(super) async fn inject(&mut self, fault: WriteFault) {
+        let mut output = match fault {
             WriteFault::Full => {
                 write_until_full(&self.disk.join("filler"));
-                File::options().append(true).open(self.path(blockage)).expect("our own file")
+                File::options().append(true).open(self.path(fault)).expect("our own file")
             }
             WriteFault::Hangs => {
                 self.reader.shutdown().await;
-                open_fifo(&self.path(blockage))
+                open_fifo(&self.path(fault))
             }
         };
+        // Empty lines fill the pipe, or the last block of the file, so that the fault hits the
+        // node's very next line.
         while output.write(b"\n").is_ok() {}
     }
 
-    pub(super) fn repair(&mut self, blockage: WriteFault) {
-        match blockage {
+    pub(super) fn repair(&mut self, fault: WriteFault) {
+        match fault {
             WriteFault::Full => fs::remove_file(self.disk.join("filler")).expect("our own file"),
             WriteFault::Hangs => self.start_reader(),
         }
@@ -77,7 +84,7 @@ impl StderrSink {
 
     fn start_reader(&mut self) {
         let files = [&self.file, &self.pipe, &self.copy];
-        let [file, pipe, copy] = files.map(|it| it.try_clone().expect("one more descriptor"));
+        let [file, pipe, copy] = files.map(|file| file.try_clone().expect("one more descriptor"));
         self.reader.spawn(async move {
             loop {
                 copy_new_output([&file, &pipe], &copy);
@@ -94,12 +101,14 @@ impl Drop for StderrSink {
 }
 
 fn copy_new_output(sources: [&File; 2], mut copy: &File) {
-    let mut news = Vec::new();
+    let mut new_output = Vec::new();
     for mut source in sources {
         // An error means that the pipe is empty.
-        let _ = source.read_to_end(&mut news);
+        let _ = source.read_to_end(&mut new_output);
     }
-    news.dedup_by(|one, other| *one == b'\n' && *other == b'\n');
-    // Only people read the copy, and tests that fail without it.
-    let _ = copy.write_all(&news);
+    // Drops the empty lines with which `inject` has filled the file or the pipe.
+    new_output.dedup_by(|byte, previous| *byte == b'\n' && *previous == b'\n');
+    // An error can be ignored: the copy is read only by people, and by checks that fail if it is
+    // incomplete.
+    let _ = copy.write_all(&new_output);
 }

@@ -1,4 +1,8 @@
-//! Two name servers on loopback, which answer each name with 127.0.0.1 unless they are broken.
+//! Two mock DNS servers for the dependency fault tests. They resolve every name to 127.0.0.1,
+//! unless a [`ResolverFault`] is set.
+//!
+//! They listen on port 53 in the test's own network namespace, where `sandbox.rs` points
+//! `/etc/resolv.conf` at them.
 
 use std::net::Ipv4Addr;
 
@@ -9,7 +13,7 @@ use tokio::task::JoinSet;
 use super::fault::ResolverFault;
 
 pub(super) const ADDRESSES: [&str; 2] = ["127.0.0.53", "127.0.0.54"];
-/// Nodes listen only at 127.0.0.1.
+/// The answer during [`ResolverFault::WrongAddress`]. Nodes listen only at 127.0.0.1.
 const WRONG_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
 
 #[derive(Debug)]
@@ -20,7 +24,8 @@ pub(super) struct NameServers {
 
 impl NameServers {
     pub(super) async fn start() -> Self {
-        let (fault, mut servers) = (watch::Sender::new(None), JoinSet::new());
+        let fault = watch::Sender::new(None);
+        let mut servers = JoinSet::new();
         for (address, is_first) in ADDRESSES.into_iter().zip([true, false]) {
             let socket = UdpSocket::bind((address, 53)).await.expect("a port of our own network");
             servers.spawn(serve(socket, is_first, fault.subscribe()));
@@ -36,7 +41,7 @@ impl NameServers {
 
 async fn serve(socket: UdpSocket, is_first: bool, fault: watch::Receiver<Option<ResolverFault>>) {
     let mut query = [0; 512];
-    while let Ok((length, asker)) = socket.recv_from(&mut query).await {
+    while let Ok((length, client)) = socket.recv_from(&mut query).await {
         let address = match *fault.borrow() {
             Some(ResolverFault::AllDead) => continue,
             Some(ResolverFault::FirstDead) if is_first => continue,
@@ -44,30 +49,32 @@ async fn serve(socket: UdpSocket, is_first: bool, fault: watch::Receiver<Option<
             Some(ResolverFault::WrongAddress) => Some(WRONG_ADDRESS),
             Some(ResolverFault::NoSuchName) => None,
         };
-        if let Some(answer) = dns_response(&query[..length], address) {
-            // An error means that the asker no longer waits.
-            let _ = socket.send_to(&answer, asker).await;
+        if let Some(response) = dns_response(&query[..length], address) {
+            // An error means that the client no longer waits.
+            let _ = socket.send_to(&response, client).await;
         }
     }
 }
 
-/// The answer by RFC 1035 that the name has this `address`, or does not exist. A name has no
-/// records of other types.
+/// Builds the RFC 1035 response to `query`: an A record with `address`, or NXDOMAIN for `None`.
+/// Queries for other record types get no record. Returns `None` if the query is malformed.
 fn dns_response(query: &[u8], address: Option<Ipv4Addr>) -> Option<Vec<u8>> {
     const HEADER_BYTES: usize = 12;
-    const NO_SUCH_NAME: u8 = 3;
+    const RCODE_NXDOMAIN: u8 = 3;
     const TYPE_A_CLASS_IN: [u8; 4] = [0, 1, 0, 1];
+    // The question is a name that ends with a zero byte, followed by its type and class.
     let name_bytes = query.get(HEADER_BYTES..)?.iter().position(|byte| *byte == 0)? + 1;
     let question = query.get(HEADER_BYTES..HEADER_BYTES + name_bytes + TYPE_A_CLASS_IN.len())?;
-    let code = if address.is_some() { 0 } else { NO_SUCH_NAME };
-    let record = address.filter(|_| question.ends_with(&TYPE_A_CLASS_IN));
+    let response_code = if address.is_some() { 0 } else { RCODE_NXDOMAIN };
+    let record = if question.ends_with(&TYPE_A_CLASS_IN) { address } else { None };
     // The flags of a recursive answer, and the counts of questions and of three kinds of records.
-    let header = [0x81, 0x80 | code, 0, 1, 0, u8::from(record.is_some()), 0, 0, 0, 0];
-    let mut answer = [&query[..2], &header, question].concat();
+    let header = [0x81, 0x80 | response_code, 0, 1, 0, u8::from(record.is_some()), 0, 0, 0, 0];
+    // The first two bytes are the query's id.
+    let mut response = [&query[..2], &header, question].concat();
     if let Some(address) = record {
-        // A pointer to the question's name, the type, a lifetime of 60 s, and four bytes of data.
-        answer.extend([0xc0, 12].iter().chain(&TYPE_A_CLASS_IN).chain(&[0, 0, 0, 60, 0, 4]));
-        answer.extend(address.octets());
+        // A pointer to the question's name, the type, a TTL of 60 s, and four bytes of data.
+        response.extend([0xc0, 12].iter().chain(&TYPE_A_CLASS_IN).chain(&[0, 0, 0, 60, 0, 4]));
+        response.extend(address.octets());
     }
-    Some(answer)
+    Some(response)
 }

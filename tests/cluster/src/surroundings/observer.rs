@@ -1,5 +1,9 @@
-//! What an operator sees of one node, over connections that are opened before the breakdown. A node
-//! without free descriptors accepts no others.
+//! Monitors one node during a dependency fault, as an operator would: it scrapes `/livez` and
+//! `/metrics` in the background, and sends admin requests on demand.
+//!
+//! All connections are opened before the fault, because a node that is out of file descriptors
+//! accepts no new ones. `failover.rs` uses the requests to make the node touch the broken
+//! dependency, and `symptoms.rs` checks what the node reports.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,7 +23,7 @@ use tonic::transport::Channel;
 use crate::cluster::Cluster;
 use crate::http::parse_metric;
 
-/// Nodes renew their metrics each second.
+/// Nodes refresh their metrics every second.
 const SCRAPE_INTERVAL: Duration = Duration::from_millis(500);
 /// As long as service managers usually wait for a health check.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,8 +40,17 @@ pub(super) struct NodeObserver {
 struct LastScrape {
     /// The newest page of metrics.
     metrics: String,
-    /// Why the reading has ended.
+    /// The error that has stopped the scraping, if any.
     failure: Option<String>,
+}
+
+/// What `doctor` has found about the network path from a node to the vendor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum VendorPathCheck {
+    Works,
+    Failed,
+    /// The request has failed, or the run did not check that path.
+    NoResult,
 }
 
 impl NodeObserver {
@@ -47,19 +60,20 @@ impl NodeObserver {
         let http = TcpStream::connect(cluster.layout(id).ports.http).await;
         let mut http = BufReader::new(http.expect("a node that listens"));
         let metrics = scrape(&mut http).await.unwrap_or_else(|error| panic!("node {id}: {error}"));
-        let seen = Arc::new(Mutex::new(LastScrape { metrics, failure: None }));
-        let (shared, mut reader) = (Arc::clone(&seen), JoinSet::new());
+        let last_scrape = Arc::new(Mutex::new(LastScrape { metrics, failure: None }));
+        let task_last_scrape = Arc::clone(&last_scrape);
+        let mut reader = JoinSet::new();
         reader.spawn(async move {
             let failure = loop {
                 tokio::time::sleep(SCRAPE_INTERVAL).await;
                 match scrape(&mut http).await {
-                    Ok(metrics) => lock(&shared).metrics = metrics,
+                    Ok(metrics) => lock(&task_last_scrape).metrics = metrics,
                     Err(failure) => break failure,
                 }
             };
-            lock(&shared).failure = Some(failure);
+            lock(&task_last_scrape).failure = Some(failure);
         });
-        let observer = Self { id, channel, last_scrape: seen, _reader: reader };
+        let observer = Self { id, channel, last_scrape, _reader: reader };
         observer.warnings().await.expect("a status");
         observer
     }
@@ -71,10 +85,12 @@ impl NodeObserver {
         assert!(failure.is_none(), "node {}: {}", self.id, failure.unwrap_or_default());
     }
 
+    /// The value of `series` in the latest scrape.
     pub(super) fn metric(&self, series: &str) -> Option<u64> {
         parse_metric(&lock(&self.last_scrape).metrics, series)
     }
 
+    /// 1 if the node reports `dependency` as failing, and 0 if it reports it as working.
     pub(super) fn failing_gauge(&self, dependency: &str) -> Option<u64> {
         self.metric(&format!("leasehold_dependency_failing{{dependency=\"{dependency}\"}}"))
     }
@@ -85,25 +101,35 @@ impl NodeObserver {
         Ok(status?.into_inner().warnings)
     }
 
-    /// Gives an order that changes nothing, and is an entry of the audit trail.
+    /// Sends an admin request that changes nothing, but makes the node write to its audit trail.
     pub(super) fn send_audited_request(&self) -> impl Future<Output = ()> + use<> {
         let mut admin = AdminClient::new(self.channel.clone());
         let request = v1::UnfenceNodeRequest { node_id: self.id, reason: "a test".to_owned() };
         async move { drop(admin.unfence_node(request).await) }
     }
 
-    /// Runs `doctor`. Returns whether the path to the vendor works, if the run has checked one.
-    pub(super) fn run_doctor(&self) -> impl Future<Output = Option<bool>> + use<> {
+    /// Runs the node's connectivity diagnostics, like `leasehold doctor`, and returns their result
+    /// for the path to the vendor.
+    pub(super) fn run_doctor(&self) -> impl Future<Output = VendorPathCheck> + use<> {
         let mut diagnostics = DiagnosticsClient::new(self.channel.clone());
         async move {
-            let ran = diagnostics.run_diagnostics(v1::RunDiagnosticsRequest { all: false }).await;
-            let paths = ran.ok()?.into_inner().run?.paths;
-            let to_vendor = paths.iter().find(|path| path.to_node == 0)?;
-            Some(to_vendor.result() != v1::DiagnosticResult::Failed)
+            let response =
+                diagnostics.run_diagnostics(v1::RunDiagnosticsRequest { all: false }).await;
+            let Some(run) = response.ok().and_then(|response| response.into_inner().run) else {
+                return VendorPathCheck::NoResult;
+            };
+            // The path to the vendor is the one that leads to no node.
+            match run.paths.iter().find(|path| path.to_node == 0) {
+                None => VendorPathCheck::NoResult,
+                Some(path) if path.result() == v1::DiagnosticResult::Failed => {
+                    VendorPathCheck::Failed
+                }
+                Some(_) => VendorPathCheck::Works,
+            }
         }
     }
 
-    /// Asks for the last hour of the history.
+    /// Queries the last hour of the usage history.
     pub(super) fn query_history(&self) -> impl Future<Output = Result<(), tonic::Status>> + use<> {
         let mut history = HistoryClient::new(self.channel.clone());
         let feature = "cpa".to_owned();
@@ -111,6 +137,7 @@ impl NodeObserver {
         async move { history.show_history(request).await.map(drop) }
     }
 
+    /// Makes the cluster send a report to the vendor at once.
     pub(super) fn request_vendor_sync(&self) -> impl Future<Output = ()> + use<> {
         let mut cloud = CloudClient::new(self.channel.clone());
         async move { drop(cloud.ask_vendor(v1::AskVendorRequest::default()).await) }
@@ -123,17 +150,18 @@ impl NodeObserver {
     }
 }
 
-fn lock(seen: &Mutex<LastScrape>) -> MutexGuard<'_, LastScrape> {
-    seen.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(last_scrape: &Mutex<LastScrape>) -> MutexGuard<'_, LastScrape> {
+    last_scrape.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Checks `/livez`, and returns the page of metrics.
 async fn scrape(http: &mut BufReader<TcpStream>) -> Result<String, String> {
     let mut page = String::new();
     for path in ["/livez", "/metrics"] {
-        let answer = timeout(PAGE_TIMEOUT, get(http, path)).await;
-        let answer = answer.map_err(|_| format!("{path} gave no answer in {PAGE_TIMEOUT:?}"))?;
-        page = answer.map_err(|error| format!("{path} has failed: {error}"))?;
+        let response = timeout(PAGE_TIMEOUT, get(http, path)).await;
+        let response =
+            response.map_err(|_| format!("{path} gave no answer in {PAGE_TIMEOUT:?}"))?;
+        page = response.map_err(|error| format!("{path} has failed: {error}"))?;
     }
     Ok(page)
 }

@@ -1,5 +1,7 @@
-//! A server on the way to the License Node: the customer's proxy, or the vendor's load balancer. It
-//! passes bytes on unless it is broken.
+//! A TCP relay with fault injection. It stands in for a server between the cluster and the License
+//! Node (the vendor's server): the customer's proxy, or the vendor's load balancer.
+//!
+//! It forwards bytes unchanged, unless a [`ServerFault`] is set.
 
 use std::net::SocketAddr;
 
@@ -28,9 +30,10 @@ impl Relay {
         relay
     }
 
-    /// Closes all connections, and goes on with this fault. `None` repairs the server.
+    /// Closes all connections, and restarts the relay with this fault. `None` repairs it.
     pub(super) async fn set_fault(&mut self, fault: Option<ServerFault>) {
         self.server.shutdown().await;
+        // Without a listener, connections are refused.
         if fault == Some(ServerFault::Dead) {
             return;
         }
@@ -38,28 +41,30 @@ impl Relay {
         let target = self.target;
         self.server.spawn(async move {
             let mut connections = JoinSet::new();
-            while let Ok((caller, _)) = listener.accept().await {
+            while let Ok((client, _)) = listener.accept().await {
+                // Reaps the tasks of closed connections.
                 while connections.try_join_next().is_some() {}
-                connections.spawn(serve(caller, target, fault));
+                connections.spawn(serve(client, target, fault));
             }
         });
     }
 }
 
 async fn serve(
-    mut caller: TcpStream,
+    mut client: TcpStream,
     target: SocketAddr,
     fault: Option<ServerFault>,
 ) -> std::io::Result<()> {
-    let answer = match fault {
+    let response = match fault {
         Some(ServerFault::Dead | ServerFault::Slow) => &[],
         Some(ServerFault::Garbage) => GARBAGE_RESPONSE,
         None => match TcpStream::connect(target).await {
-            Ok(mut target) => return copy_bidirectional(&mut caller, &mut target).await.map(drop),
+            Ok(mut target) => return copy_bidirectional(&mut client, &mut target).await.map(drop),
             Err(_) => BAD_GATEWAY,
         },
     };
-    caller.read_u8().await?;
-    caller.write_all(answer).await?;
-    copy(&mut caller, &mut sink()).await.map(drop)
+    // Responds once the request has begun, and then discards input until the client hangs up.
+    client.read_u8().await?;
+    client.write_all(response).await?;
+    copy(&mut client, &mut sink()).await.map(drop)
 }

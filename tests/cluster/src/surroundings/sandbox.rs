@@ -1,6 +1,10 @@
-//! Mount and network namespaces in which the places of the system belong to the test: `/dev/log`,
-//! `/run`, `/etc/resolv.conf` and port 53. Nothing in them reaches the machine's own services, and
-//! all of it disappears with the process.
+//! A sandbox of Linux mount and network namespaces, in which a test owns `/dev/log`, `/run`,
+//! `/etc/resolv.conf` and port 53. The dependency fault tests put their mock services there.
+//! Nothing in the sandbox reaches the machine's own services, and all of it disappears with the
+//! process.
+//!
+//! A test enters the sandbox by running itself again under `unshare`: see
+//! [`rerun_in_own_namespaces`].
 
 use std::path::Path;
 use std::process::Command;
@@ -12,14 +16,16 @@ use crate::command::run_command;
 
 /// A folder for files that no failed test needs to keep.
 pub(super) const SCRATCH_DIR: &str = "/run/surroundings";
-/// Set in a process with namespaces of its own. It names those that the process has left.
+/// Set in a sandboxed process. Its value lists the namespaces of the parent process.
 const PARENT_NAMESPACES_VAR: &str = "LEASEHOLD_TEST_LEFT_NAMESPACES";
-/// The device number of loop devices, and more of them than parallel tests use.
+/// The major device number of loop devices.
 const LOOP_MAJOR: u32 = 7;
+/// More loop devices than parallel tests use.
 const LOOP_DEVICES: u32 = 256;
 
-/// Returns `true` in a process with namespaces of its own. Any other process runs the test `name`
-/// in such a process, and returns `false` when it has passed there, or if it must be skipped.
+/// Returns whether the caller should run the body of the test `name`, which is the case only inside
+/// the sandbox. Outside of it, this runs the test in a sandboxed child process, and returns `false`
+/// when it has passed there, or if it must be skipped.
 ///
 /// # Panics
 /// If the test fails there.
@@ -37,11 +43,12 @@ pub fn rerun_in_own_namespaces(name: &str) -> bool {
         println!("skipped: this machine allows no namespaces of a test's own: {error}");
         return false;
     }
-    let mut again = unshare_self_command().expect("the path of this program");
-    again.args(["--exact", name, "--include-ignored", "--nocapture"]);
-    let output = again.output().expect("unshare can be run");
+    let mut command = unshare_self_command().expect("the path of this program");
+    command.args(["--exact", name, "--include-ignored", "--nocapture"]);
+    let output = command.output().expect("unshare can be run");
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     println!("{printed}");
+    // A name that matches no test also exits successfully, so check that one test has run.
     assert!(output.status.success() && printed.contains(" 1 passed"), "{name} has failed");
     false
 }
@@ -51,20 +58,21 @@ pub fn rerun_in_own_namespaces(name: &str) -> bool {
 /// # Errors
 /// If `/proc` doesn't show this process.
 pub fn unshare_self_command() -> io::Result<Command> {
-    let mut again = Command::new("unshare");
-    again.args(["--mount", "--net", "--"]).arg(std::env::current_exe()?);
-    again.env(PARENT_NAMESPACES_VAR, current_namespaces()?.join(" "));
-    Ok(again)
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "--net", "--"]).arg(std::env::current_exe()?);
+    command.env(PARENT_NAMESPACES_VAR, current_namespaces()?.join(" "));
+    Ok(command)
 }
 
 /// Replaces `/run`, `/dev` and the resolver's configuration.
 ///
 /// # Panics
-/// If this process has no namespaces of its own, or the system refuses.
+/// If this process has no namespaces of its own, or a system command fails.
 pub(super) fn mount_private_system_dirs(name_servers: [&str; 2]) {
     assert_own_namespaces();
     run_command("ip link set lo up").expect("a loopback interface");
-    // This file is often a link into `/run`.
+    // This file is often a symlink into `/run`. Then its target must be created again in the new
+    // `/run`, so that there is a file to mount over.
     let resolv_conf = fs::canonicalize("/etc/resolv.conf").expect("a resolver's configuration");
     run_command("mount -t tmpfs -o mode=755 leasehold-run /run").expect("a /run of our own");
     fs::create_dir_all(SCRATCH_DIR).expect("a folder in memory");
@@ -78,17 +86,22 @@ pub(super) fn mount_private_system_dirs(name_servers: [&str; 2]) {
     replace_devices();
 }
 
+/// Guards against mounting over the machine's own directories.
 fn assert_own_namespaces() {
-    let left = std::env::var(PARENT_NAMESPACES_VAR)
-        .expect("a process that `again_in_own_namespaces` has started");
-    for own in current_namespaces().expect("the namespaces of this process") {
-        assert!(!left.contains(&own), "this process is still in the namespace {own}");
+    let parent_namespaces = std::env::var(PARENT_NAMESPACES_VAR)
+        .expect("a process that `rerun_in_own_namespaces` has started");
+    for namespace in current_namespaces().expect("the namespaces of this process") {
+        assert!(
+            !parent_namespaces.contains(&namespace),
+            "this process is still in the namespace {namespace}"
+        );
     }
 }
 
+/// The ids of this process's mount and network namespaces.
 fn current_namespaces() -> io::Result<[String; 2]> {
-    let of = |kind| fs::read_link(format!("/proc/self/ns/{kind}"));
-    Ok([of("mnt")?, of("net")?].map(|link| link.display().to_string()))
+    let read_namespace = |kind| fs::read_link(format!("/proc/self/ns/{kind}"));
+    Ok([read_namespace("mnt")?, read_namespace("net")?].map(|link| link.display().to_string()))
 }
 
 fn replace_etc_file(name: &str, text: &str) {
@@ -106,9 +119,10 @@ fn replace_devices() {
             run_command(&format!("cp --archive /dev/{name} {devices}")).expect("a device");
         }
     }
-    // The kernel adds new loop devices only to the machine's `/dev`.
+    // The kernel adds new loop devices only to the machine's `/dev`, so create them in advance.
     for number in 0..LOOP_DEVICES {
-        let (path, device) = (format!("{devices}/loop{number}"), makedev(LOOP_MAJOR, number));
+        let path = format!("{devices}/loop{number}");
+        let device = makedev(LOOP_MAJOR, number);
         mknodat(CWD, path, FileType::BlockDevice, Mode::RUSR | Mode::WUSR, device)
             .expect("a loop device");
     }

@@ -1,4 +1,7 @@
-//! The datagram socket of syslog, journald or the service manager.
+//! A mock of syslog, journald or the service manager for the dependency fault tests: a Unix
+//! datagram socket that discards what nodes send to it.
+//!
+//! A [`SocketFault`] either removes the socket, or stops reading and fills its queue.
 
 use std::fs;
 use std::os::unix::net::UnixDatagram;
@@ -23,7 +26,8 @@ impl DatagramService {
     pub(super) fn listen(path: &Path) -> Self {
         fs::create_dir_all(path.parent().expect("a folder")).expect("a folder in memory");
         let socket = Arc::new(tokio::net::UnixDatagram::bind(path).expect("a socket of our own"));
-        let (has_received, reader) = (Arc::default(), JoinSet::new());
+        let has_received = Arc::default();
+        let reader = JoinSet::new();
         let mut service = Self { path: path.to_owned(), socket, has_received, reader };
         service.start_reader();
         service
@@ -33,7 +37,8 @@ impl DatagramService {
         self.reader.shutdown().await;
         match fault {
             SocketFault::Missing => fs::remove_file(&self.path).expect("a socket of our own"),
-            // Each message has a new sender, because a sender's own buffer may fill up first.
+            // Fills the socket's queue. Each message comes from a new sender, because a sender's
+            // own buffer may fill up first.
             SocketFault::Unread => while self.send_empty_message().is_ok() {},
         }
     }
@@ -52,9 +57,11 @@ impl DatagramService {
 
     fn start_reader(&mut self) {
         self.has_received = Arc::default();
-        let (socket, has_received) = (Arc::clone(&self.socket), Arc::clone(&self.has_received));
+        let socket = Arc::clone(&self.socket);
+        let has_received = Arc::clone(&self.has_received);
         self.reader.spawn(async move {
             while let Ok(length) = socket.recv(&mut [0; 64]).await {
+                // Empty messages are the filler from `inject`, and don't come from a node.
                 has_received.fetch_or(length > 0, Ordering::Relaxed);
             }
         });

@@ -1,5 +1,9 @@
-//! A node with engines that make calls. It measures how a client that misbehaves affects these
-//! calls.
+//! The fixture of the overload tests: one node, and well-behaved engines (SDK clients) whose calls
+//! each hold a license.
+//!
+//! [`AttackFixture::assert_withstands`] measures a baseline, runs the misbehaving client
+//! `leasehold-attack` against the node, and checks the effect on the engines' calls, on the node's
+//! lease and on its memory.
 
 use std::process::{Child, Command};
 use std::sync::Arc;
@@ -30,9 +34,10 @@ const SHORT_CALLS: CallPattern = CallPattern {
     duration_range_ms: (20, 60),
     wait_ms: 0,
 };
-/// How long the misbehavior lasts: longer than the lifetime of a checkout without renewals.
+/// The default duration of an attack, in seconds. It is longer than the checkout TTL, so running
+/// calls need renewals.
 const ATTACK_S: u64 = 10;
-/// How long the waits of new calls are measured without misbehavior, for comparison.
+/// How long the waits of new calls are measured before and after the attack, for comparison.
 const BASELINE_DURATION: Duration = Duration::from_secs(2);
 /// How long the node may take to recover afterwards.
 const RECOVERY_TIME: Duration = Duration::from_secs(2);
@@ -41,10 +46,17 @@ const UNNOTICEABLE_WAIT: Duration = Duration::from_millis(100);
 
 pub(crate) struct AttackFixture {
     cluster: Cluster,
-    /// Another authority that the node trusts.
+    /// A second CA that the node trusts, with which tests can issue certificates.
     extra_ca: DevelopmentCa,
     engines: EngineGroup,
     _serial_guard: MutexGuard<'static, ()>,
+}
+
+/// The extreme values that a node has shown during an attack.
+struct NodeExtremes {
+    peak_memory_mib: u64,
+    min_lease_left_s: f64,
+    peak_connections: f64,
 }
 
 /// Each test holds this lock, because it measures times that other tests would change.
@@ -83,24 +95,26 @@ impl AttackFixture {
         Self::start(ClusterSettings::quick()).await
     }
 
-    async fn start(shape: ClusterSettings) -> Self {
-        let isolated = SERIAL_LOCK.lock().await;
-        let mut cluster = Cluster::prepare(shape);
-        let authority =
+    async fn start(settings: ClusterSettings) -> Self {
+        let serial_guard = SERIAL_LOCK.lock().await;
+        let mut cluster = Cluster::prepare(settings);
+        let extra_ca =
             DevelopmentCa::create("Of thieves", ValidityPeriod::days(1)).expect("an authority");
-        cluster.trust_ca(&authority);
+        cluster.trust_ca(&extra_ca);
         cluster.form(1, &ENTITLED).await;
         let config = cluster.engine_config(&[1], "");
         let mut engines = EngineGroup::new();
         engines.add(2, &config, LONG_CALLS);
         engines.add(1, &config, SHORT_CALLS);
         wait_for_running_calls(engines.use_log(), 100, Duration::from_secs(20)).await;
-        Self { cluster, extra_ca: authority, engines, _serial_guard: isolated }
+        Self { cluster, extra_ca, engines, _serial_guard: serial_guard }
     }
 
-    /// The files of a certificate that belongs to another engine than those of the test.
+    /// Issues a valid certificate for an engine that is not one of the measured engines. Returns
+    /// the paths of the certificate and its key.
     pub(crate) fn issue_stolen_certificate(&mut self) -> [String; 2] {
-        let (identity, validity) = (Identity::new(Role::Engine, "stolen"), ValidityPeriod::days(1));
+        let identity = Identity::new(Role::Engine, "stolen");
+        let validity = ValidityPeriod::days(1);
         let issued = self.extra_ca.issue(&CertificateSubject { identity, hosts: vec![], validity });
         let files = issued.expect("a certificate").write(&self.cluster.path("certs"), "stolen");
         let files = files.expect("files");
@@ -111,104 +125,138 @@ impl AttackFixture {
     ///
     /// * No running call is lost.
     /// * The node's lease always has half of its time left.
-    /// * New calls wait at most three times as long as beside other work on all processors.
-    /// * The node takes at most `memory_max_mib` more memory.
-    /// * The node had at least `connections_least` connections at the same time.
+    /// * New calls wait at most three times as long as when other work keeps all processors busy.
+    /// * The node takes at most `max_memory_growth_mib` more memory.
+    /// * The node had at least `min_connections` connections at the same time.
     #[expect(clippy::print_stdout, reason = "what is measured stands in docs/testing")]
     pub(crate) async fn assert_withstands(
         mut self,
-        attack: &str,
-        connections_least: f64,
-        memory_max_mib: u64,
+        attack_name: &str,
+        min_connections: f64,
+        max_memory_growth_mib: u64,
         arguments: &[&str],
     ) {
-        let (control, processor_share) = self.measure_baseline().await;
+        let (baseline_p99, processor_share) = self.measure_baseline().await;
         // An attack keeps the node busy, so waits grow as other programs take processor time.
-        let unfelt = UNNOTICEABLE_WAIT.div_f64(processor_share);
-        let process = self.cluster.process(1).id();
-        let before = memory_mib(process);
+        let unnoticeable_wait = UNNOTICEABLE_WAIT.div_f64(processor_share);
+        let pid = self.cluster.process(1).id();
+        let memory_before = memory_mib(pid);
+        let duration = attack_duration();
+        let cpu_before = cpu_time(pid);
+        let items_before = self.items_served().await;
+
+        let mut attack_process = self.spawn_attack(arguments, duration);
+        let NodeExtremes { peak_memory_mib, min_lease_left_s, peak_connections } =
+            self.sample_node(pid, memory_before, duration).await;
+        let cpu_used = cpu_time(pid) - cpu_before;
+        let items = self.items_served().await - items_before;
+        let (calls, attack_p99) = self.take_call_stats();
+        assert!(attack_process.is_running(), "leasehold-attack has ended by itself");
+        drop(attack_process);
+
+        sleep_for(RECOVERY_TIME).await;
+        // Discards the calls that were made during the recovery.
+        self.take_call_stats();
+        sleep_for(BASELINE_DURATION).await;
+        let (_, recovered_p99) = self.take_call_stats();
+        let memory_growth_mib = peak_memory_mib - memory_before;
+        println!(
+            "attack: {attack_name}: {} s, {peak_connections} connections, {calls} calls, 99 of 100 within {attack_p99:?} (beside other work {baseline_p99:?}, 2 s \
+             later {recovered_p99:?}), lease {min_lease_left_s:.1} s at least, {memory_growth_mib} MiB, {cpu_used:?} of CPU, {items} checkouts and check-ins",
+            duration.as_secs()
+        );
+
+        self.engines.stop().await;
+        assert_no_loss_or_over_issue(self.engines.use_log(), &ENTITLED);
+        let lease_s = ClusterSettings::quick().timings.lease_ms as f64 / 1_000.0;
+        assert!(min_lease_left_s > lease_s / 2.0, "the lease had only {min_lease_left_s} s left");
+        let limit = (3 * baseline_p99).max(unnoticeable_wait);
+        assert!(
+            attack_p99 < limit,
+            "new calls: {attack_p99:?}, limit {limit:?}, before {baseline_p99:?}"
+        );
+        let limit = baseline_p99.max(unnoticeable_wait);
+        assert!(recovered_p99 < limit, "new calls: {recovered_p99:?} afterwards, limit {limit:?}");
+        assert!(
+            memory_growth_mib < max_memory_growth_mib,
+            "the memory grew by {memory_growth_mib} MiB"
+        );
+        assert!(peak_connections >= min_connections, "only {peak_connections} connections at once");
+    }
+
+    /// Starts `leasehold-attack` against the node. The process outlasts `duration` by a minute, so
+    /// that it is the test that ends it.
+    fn spawn_attack(&mut self, arguments: &[&str], duration: Duration) -> AttackProcess {
         let ports = self.cluster.layout(1).ports;
         let [engines, admin, peers] =
             [ports.engines, ports.admin, ports.peers].map(|address| address.to_string());
         let ca = self.cluster.path("certs").join("ca.pem").display().to_string();
-        let known = ["--node", &engines, "--ca", &ca, "--guarded", &admin, "--guarded", &peers];
-        let lasts = std::env::var("LEASEHOLD_ATTACK_SECONDS");
-        let lasts = Duration::from_secs(lasts.map_or(ATTACK_S, |it| it.parse().expect("seconds")));
-        let limit = format!("--seconds={}", lasts.as_secs() + 60);
-        let (cpu_before, items_before) = (cpu_time(process), self.items_served().await);
-        let mut running = AttackProcess::spawn(&[arguments, &known, &[&limit]].concat());
-        let began = Instant::now();
-        let (mut memory, mut lease_left_s, mut connections) = (before, f64::MAX, 0.0_f64);
-        while began.elapsed() < lasts {
+        let target = ["--node", &engines, "--ca", &ca, "--guarded", &admin, "--guarded", &peers];
+        let time_limit = format!("--seconds={}", duration.as_secs() + 60);
+        AttackProcess::spawn(&[arguments, &target, &[&time_limit]].concat())
+    }
+
+    /// Samples the node's memory and metrics every 100 ms for `duration`.
+    async fn sample_node(
+        &mut self,
+        pid: u32,
+        memory_before: u64,
+        duration: Duration,
+    ) -> NodeExtremes {
+        let http = self.cluster.layout(1).ports.http;
+        let started_at = Instant::now();
+        let mut peak_memory_mib = memory_before;
+        let mut min_lease_left_s = f64::MAX;
+        let mut peak_connections = 0.0_f64;
+        while started_at.elapsed() < duration {
             sleep_for(Duration::from_millis(100)).await;
-            memory = memory.max(memory_mib(process));
+            peak_memory_mib = peak_memory_mib.max(memory_mib(pid));
             // Monitoring must work during the load, too.
-            let (_, page) = http_get(ports.http, "/metrics").await.expect("the node answers");
-            let value =
+            let (_, page) = http_get(http, "/metrics").await.expect("the node answers");
+            let metric =
                 |series: &str| parse_metric::<f64>(&page, series).expect("it is on the page");
-            lease_left_s = lease_left_s.min(value("leasehold_lease_left_seconds"));
-            let open = ["engines", "admin", "peers"].map(|listener| {
-                value(&format!("leasehold_connections_open{{listener=\"{listener}\"}}"))
+            min_lease_left_s = min_lease_left_s.min(metric("leasehold_lease_left_seconds"));
+            let open_connections = ["engines", "admin", "peers"].map(|listener| {
+                metric(&format!("leasehold_connections_open{{listener=\"{listener}\"}}"))
             });
-            connections = connections.max(open.iter().sum());
+            peak_connections = peak_connections.max(open_connections.iter().sum());
         }
-        let worked = cpu_time(process) - cpu_before;
-        let items = self.items_served().await - items_before;
-        let (calls, felt) = self.take_call_stats();
-        assert!(running.is_running(), "leasehold-attack has ended by itself");
-        drop(running);
-        sleep_for(RECOVERY_TIME).await;
-        self.take_call_stats();
-        sleep_for(BASELINE_DURATION).await;
-        let (_, after) = self.take_call_stats();
-        let memory = memory - before;
-        println!(
-            "attack: {attack}: {} s, {connections} connections, {calls} calls, 99 of 100 within {felt:?} (beside other work {control:?}, 2 s \
-             later {after:?}), lease {lease_left_s:.1} s at least, {memory} MiB, {worked:?} of CPU, {items} checkouts and check-ins",
-            lasts.as_secs()
-        );
-        self.engines.stop().await;
-        assert_no_loss_or_over_issue(self.engines.use_log(), &ENTITLED);
-        let lease_s = ClusterSettings::quick().timings.lease_ms as f64 / 1_000.0;
-        assert!(lease_left_s > lease_s / 2.0, "the lease had only {lease_left_s} s left");
-        let limit = (3 * control).max(unfelt);
-        assert!(felt < limit, "new calls: {felt:?}, limit {limit:?}, before {control:?}");
-        let limit = control.max(unfelt);
-        assert!(after < limit, "new calls: {after:?} afterwards, limit {limit:?}");
-        assert!(memory < memory_max_mib, "the memory grew by {memory} MiB");
-        assert!(connections >= connections_least, "only {connections} connections at once");
+        NodeExtremes { peak_memory_mib, min_lease_left_s, peak_connections }
     }
 
     /// The number of checkouts and check-ins that the node has served, for all clients.
     async fn items_served(&mut self) -> u64 {
         let http = self.cluster.layout(1).ports.http;
         let (_, page) = http_get(http, "/metrics").await.expect("the node answers");
-        let counted = ["leasehold_checkouts_granted_total", "leasehold_checkouts_returned_total"];
-        counted.iter().filter_map(|series| parse_metric::<u64>(&page, series)).sum()
+        let counters = ["leasehold_checkouts_granted_total", "leasehold_checkouts_returned_total"];
+        counters.iter().filter_map(|series| parse_metric::<u64>(&page, series)).sum()
     }
 
-    /// The waits of new calls while busy threads of this test use all processors. Also returns
-    /// the share of these processors that test and node get: 0.5 if another program has one of two.
+    /// The 99th percentile of the waits of new calls, while spinning threads of this test keep all
+    /// processors busy. Also returns the share of the processors that the test and the node get:
+    /// 0.5 if another program occupies one of two.
     async fn measure_baseline(&mut self) -> (Duration, f64) {
-        let processes = [std::process::id(), self.cluster.process(1).id()];
-        let used = || processes.into_iter().map(cpu_time).sum::<Duration>();
-        let (began, used_before) = (Instant::now(), used());
-        let is_over = Arc::new(AtomicBool::new(false));
+        let pids = [std::process::id(), self.cluster.process(1).id()];
+        let total_cpu_time = || pids.into_iter().map(cpu_time).sum::<Duration>();
+        let started_at = Instant::now();
+        let cpu_before = total_cpu_time();
+        let should_stop = Arc::new(AtomicBool::new(false));
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        let work = || {
-            let is_over = Arc::clone(&is_over);
-            std::thread::spawn(move || while !is_over.load(Ordering::Relaxed) {})
+        let spawn_spinner = || {
+            let should_stop = Arc::clone(&should_stop);
+            std::thread::spawn(move || while !should_stop.load(Ordering::Relaxed) {})
         };
-        let work: Vec<_> = std::iter::repeat_with(work).take(processors).collect();
+        let spinners: Vec<_> = std::iter::repeat_with(spawn_spinner).take(processors).collect();
         self.take_call_stats();
         sleep_for(BASELINE_DURATION).await;
-        let (_, waited) = self.take_call_stats();
-        let share = (used() - used_before).div_duration_f64(began.elapsed()) / processors as f64;
-        is_over.store(true, Ordering::Relaxed);
-        for thread in work {
+        let (_, p99_wait) = self.take_call_stats();
+        let share = (total_cpu_time() - cpu_before).div_duration_f64(started_at.elapsed())
+            / processors as f64;
+        should_stop.store(true, Ordering::Relaxed);
+        for thread in spinners {
             thread.join().expect("it does nothing");
         }
-        (waited, share.min(1.0))
+        (p99_wait, share.min(1.0))
     }
 
     /// The number of new calls since the last use of this function, and the 99th percentile of
@@ -219,9 +267,15 @@ impl AttackFixture {
     }
 }
 
+/// How long an attack lasts. `LEASEHOLD_ATTACK_SECONDS` overrides the default.
+fn attack_duration() -> Duration {
+    let configured = std::env::var("LEASEHOLD_ATTACK_SECONDS");
+    Duration::from_secs(configured.map_or(ATTACK_S, |seconds| seconds.parse().expect("seconds")))
+}
+
 /// The resident memory of a process.
-pub(crate) fn memory_mib(process: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{process}/status"));
+pub(crate) fn memory_mib(pid: u32) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
     let status = status.expect("it runs");
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok());

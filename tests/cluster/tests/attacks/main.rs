@@ -1,4 +1,10 @@
-//! A client that misbehaves must not end running calls, and may delay new ones only a little.
+//! Overload tests: a misbehaving client must not make running calls lose their licenses, and may
+//! delay the checkouts of new calls only a little.
+//!
+//! Most tests start one local node with well-behaved engines (SDK clients), and run
+//! `leasehold-attack` against it. The arguments of `assert_withstands` are a name for the printed
+//! result, the number of connections that the load must at least open, the limit of the node's
+//! memory growth in MiB, and the arguments of `leasehold-attack`.
 
 mod fixture;
 mod license_node;
@@ -12,7 +18,7 @@ use tokio::net::TcpStream;
 use tonic::codegen::Bytes;
 use tonic::codegen::http::Request;
 
-/// The connections of `ask-on`: a quarter of a node's limit.
+/// The connections that the load `ask-on` opens: a quarter of a node's limit.
 const FLOOD_CONNECTIONS: f64 = 4_096.0;
 /// The connections of the test's own engines.
 const ENGINE_CONNECTIONS: f64 = 3.0;
@@ -20,8 +26,8 @@ const ENGINE_CONNECTIONS: f64 = 3.0;
 const REQUEST_ATTACKS: [&str; 5] =
     ["never-end", "ask-for-thousands", "take-and-give-back", "take-no-answers", "ask-on"];
 
-/// The node limits the memory for requests that are not complete. Without the limit, a thousand of
-/// them on one connection took 4.2 GB.
+/// The node limits the memory for incomplete requests. Without the limit, a thousand of them on one
+/// connection take 4.2 GB.
 #[tokio::test(flavor = "multi_thread")]
 async fn unfinished_requests_take_limited_memory() {
     AttackFixture::start_plain()
@@ -30,8 +36,8 @@ async fn unfinished_requests_take_limited_memory() {
         .await;
 }
 
-/// Ten thousand waiting checkouts with different needs, and invalid receipts. Without limits, a
-/// megabyte of such requests per second ended running calls.
+/// Ten thousand waiting checkouts with different queue keys, and check-ins with invalid receipts.
+/// Without limits, a megabyte of such requests per second ends running calls.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flood_of_requests_ends_no_running_call_and_delays_few_new_ones() {
     AttackFixture::start_plain()
@@ -72,15 +78,15 @@ async fn failing_handshakes_delay_no_other_client() {
 /// all kinds of requests that the certificate permits.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_with_a_stolen_certificate_delays_no_other() {
-    let mut scene = AttackFixture::start_with_certificates().await;
-    let [certificate, key] = scene.issue_stolen_certificate();
-    let means = ["--connections=500", "--certificate", &certificate, &key];
-    scene
+    let mut fixture = AttackFixture::start_with_certificates().await;
+    let [certificate, key] = fixture.issue_stolen_certificate();
+    let client_options = ["--connections=500", "--certificate", &certificate, &key];
+    fixture
         .assert_withstands(
             "an engine's certificate",
             500.0,
             500,
-            &[&REQUEST_ATTACKS[..], &means].concat(),
+            &[&REQUEST_ATTACKS[..], &client_options].concat(),
         )
         .await;
 }
@@ -88,27 +94,27 @@ async fn a_client_with_a_stolen_certificate_delays_no_other() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes as long as LEASEHOLD_ATTACK_SECONDS says: make slow T=attacks"]
 async fn a_node_withstands_all_of_these_at_once() {
-    let attack = [&REQUEST_ATTACKS[..], &["shake-hands"]].concat();
+    let all_attacks = [&REQUEST_ATTACKS[..], &["shake-hands"]].concat();
     AttackFixture::start_plain()
         .await
-        .assert_withstands("all of these at once", FLOOD_CONNECTIONS, 600, &attack)
+        .assert_withstands("all of these at once", FLOOD_CONNECTIONS, 600, &all_attacks)
         .await;
 }
 
-/// A node that stops closes connections with unfinished requests. Without that, one such connection
-/// made every stop take twelve seconds.
+/// A node that stops closes connections with unfinished requests. Otherwise, one such connection
+/// makes every stop take twelve seconds.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stalled_client_does_not_delay_a_stop() {
-    let _isolated = SERIAL_LOCK.lock().await;
-    let shape = ClusterSettings { has_plain_engines: true, ..ClusterSettings::quick() };
-    let mut cluster = Cluster::start(shape, 1, &[("cpa", 1)]).await;
+    let _serial_guard = SERIAL_LOCK.lock().await;
+    let settings = ClusterSettings { has_plain_engines: true, ..ClusterSettings::quick() };
+    let mut cluster = Cluster::start(settings, 1, &[("cpa", 1)]).await;
     let stream = TcpStream::connect(cluster.layout(1).ports.engines).await.unwrap();
     let (mut sender, connection) = h2::client::handshake(stream).await.unwrap();
     tokio::spawn(connection);
     let checkout = Request::post("http://node/leasehold.v1.Licensing/Checkout");
     let checkout = checkout.header("content-type", "application/grpc").body(()).unwrap();
     let _unfinished: (_, SendStream<Bytes>) = sender.send_request(checkout, false).unwrap();
-    let began = Instant::now();
+    let started_at = Instant::now();
     cluster.stop(1).await;
-    assert!(began.elapsed() < Duration::from_secs(4), "{:?}", began.elapsed());
+    assert!(started_at.elapsed() < Duration::from_secs(4), "{:?}", started_at.elapsed());
 }

@@ -1,4 +1,8 @@
-//! A client that misbehaves, and how it connects.
+//! The connection layer of `leasehold-attack`, the misbehaving client of the overload tests.
+//!
+//! An [`Attacker`] connects to the server under test at one of three levels: gRPC for well-formed
+//! requests, raw HTTP/2 for incomplete requests and unread responses, and plain TCP. `floods.rs`
+//! and `reports.rs` generate the load.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -16,11 +20,12 @@ use tonic::transport::{Channel, Endpoint};
 /// A client that misbehaves. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Attacker {
+    /// The server under test.
     pub(crate) node: SocketAddr,
     pub(crate) identity: AttackerIdentity,
 }
 
-/// How the node recognizes the client.
+/// How the node identifies the client, for its per-client limits.
 #[derive(Clone)]
 pub(crate) enum AttackerIdentity {
     /// By its address. The client has no certificate.
@@ -30,8 +35,9 @@ pub(crate) enum AttackerIdentity {
 }
 
 impl Attacker {
-    /// An HTTP/2 connection for requests that no proper client sends. `window` is how many bytes of
-    /// a response the node may send before this client takes them.
+    /// A raw HTTP/2 connection, for requests that no proper client sends. `window` is the initial
+    /// flow control window: how many bytes of a response the node may send before this client reads
+    /// them.
     pub(crate) async fn connect_http2(&self, window: u32) -> io::Result<SendRequest<Bytes>> {
         match &self.identity {
             AttackerIdentity::Address(address) => {
@@ -81,40 +87,41 @@ async fn http2_handshake(
     window: u32,
 ) -> io::Result<SendRequest<Bytes>> {
     let mut builder = h2::client::Builder::new();
-    let shaken = builder.initial_window_size(window).handshake::<_, Bytes>(stream).await;
-    let (sender, connection) = shaken.map_err(io::Error::other)?;
+    let handshake = builder.initial_window_size(window).handshake::<_, Bytes>(stream).await;
+    let (sender, connection) = handshake.map_err(io::Error::other)?;
     tokio::spawn(connection);
     Ok(sender)
 }
 
-/// Begins the request `call`. The caller has to send its body.
+/// Sends the headers of a request for the gRPC `method`. The caller has to send the body.
 pub(crate) async fn start_request(
     sender: &SendRequest<Bytes>,
-    call: &str,
+    method: &str,
 ) -> Result<(ResponseFuture, SendStream<Bytes>), h2::Error> {
-    let uri = format!("http://node/leasehold.v1.Licensing/{call}");
+    let uri = format!("http://node/leasehold.v1.Licensing/{method}");
     let request = Request::post(uri).header("content-type", "application/grpc");
     let request = request.header("te", "trailers").body(()).expect("a request");
     sender.clone().ready().await?.send_request(request, false)
 }
 
-/// The five bytes of gRPC before a message: it is not compressed, and has this length.
-pub(crate) fn grpc_length_prefix(bytes: usize) -> Bytes {
-    let length = u32::try_from(bytes).expect("a short message").to_be_bytes();
+/// The five-byte prefix of a gRPC message: the flag "not compressed", and the message's length.
+pub(crate) fn grpc_length_prefix(message_bytes: usize) -> Bytes {
+    let length = u32::try_from(message_bytes).expect("a short message").to_be_bytes();
     Bytes::from([&[0], &length[..]].concat())
 }
 
-/// Sends these bytes, and waits whenever the node takes no more.
+/// Sends these bytes, and waits whenever flow control allows no more. Returns early if the stream
+/// is closed.
 pub(crate) async fn send_all(
     stream: &mut SendStream<Bytes>,
     bytes: Bytes,
 ) -> Result<(), h2::Error> {
-    let mut left = bytes;
-    while !left.is_empty() {
-        stream.reserve_capacity(left.len());
-        let room = std::future::poll_fn(|cx| stream.poll_capacity(cx)).await;
-        let Some(room) = room.transpose()? else { return Ok(()) };
-        stream.send_data(left.split_to(room.min(left.len())), false)?;
+    let mut remaining = bytes;
+    while !remaining.is_empty() {
+        stream.reserve_capacity(remaining.len());
+        let capacity = std::future::poll_fn(|cx| stream.poll_capacity(cx)).await;
+        let Some(capacity) = capacity.transpose()? else { return Ok(()) };
+        stream.send_data(remaining.split_to(capacity.min(remaining.len())), false)?;
     }
     Ok(())
 }

@@ -1,7 +1,8 @@
-//! `leasehold-attack`: a client that misbehaves, for tests of a node or a License Node on this
-//! machine.
+//! `leasehold-attack`: a misbehaving client for the overload tests in `tests/attacks`. It tests the
+//! limits of a cluster node, or of a License Node (the vendor's server), on this machine.
 //!
-//! It is a process of its own, so that it takes no time from the engines that a test measures.
+//! It runs as a separate process, so that it does not slow down the well-behaved clients that the
+//! test measures.
 
 mod attacker;
 mod floods;
@@ -103,15 +104,20 @@ async fn main() -> anyhow::Result<()> {
 }
 
 impl Arguments {
+    /// One client with the given certificate, or else one for each source address.
     fn attackers(&self) -> anyhow::Result<Vec<Attacker>> {
-        let all = match (&self.ca, self.certificate.as_slice()) {
+        let identities = match (&self.ca, self.certificate.as_slice()) {
             (Some(ca), [certificate, key]) => {
-                let (ca, certificate, key) = (ca.clone(), certificate.clone(), key.clone());
-                let files = TlsFiles { ca, certificate, key, revoked: None };
+                let files = TlsFiles {
+                    ca: ca.clone(),
+                    certificate: certificate.clone(),
+                    key: key.clone(),
+                    revoked: None,
+                };
                 vec![AttackerIdentity::Certificate(Connector::tls("attack", files)?)]
             }
             _ => self.from.iter().copied().map(AttackerIdentity::Address).collect(),
         };
-        Ok(all.into_iter().map(|means| Attacker { node: self.node, identity: means }).collect())
+        Ok(identities.into_iter().map(|identity| Attacker { node: self.node, identity }).collect())
     }
 }

@@ -1,10 +1,14 @@
-//! Floods of requests to a License Node.
+//! The load that `leasehold-attack` generates to test the limits of a License Node: the vendor's
+//! HTTP server, to which clusters send their usage reports.
+//!
+//! Each function spawns tasks that run until the process exits.
 
 use leasehold_core::exchange::{CONTENT_TYPE, EXCHANGE_PATH};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::attacker::Attacker;
 
+/// The body length that a stalled request announces.
 const BODY_BYTES: usize = 1 << 20;
 
 /// Sends the same report again and again. Of all requests, a valid report costs the License Node
@@ -14,13 +18,13 @@ pub(crate) fn replay_report(attacker: &Attacker, report: Vec<u8>) {
     tokio::spawn(async move {
         loop {
             let Ok(mut stream) = attacker.connect_tcp().await else { continue };
-            let sent = async {
+            let exchange = async {
                 stream.write_all(&request_head(report.len())).await?;
                 stream.write_all(&report).await?;
                 stream.read(&mut [0; 1_024]).await
             };
-            // The client goes on, even if the License Node refuses the report.
-            let _ = sent.await;
+            // The client continues, even if the License Node rejects the report.
+            let _ = exchange.await;
         }
     });
 }
@@ -34,7 +38,7 @@ pub(crate) fn stall_requests(attacker: &Attacker, connections: usize) {
             loop {
                 let Ok(mut stream) = attacker.connect_tcp().await else { continue };
                 let head = request_head(BODY_BYTES);
-                let sent = async {
+                let exchange = async {
                     if number % 2 == 0 {
                         stream.write_all(&head).await?;
                         stream.write_all(&vec![0; BODY_BYTES - 1]).await?;
@@ -43,18 +47,18 @@ pub(crate) fn stall_requests(attacker: &Attacker, connections: usize) {
                     }
                     stream.read_to_end(&mut Vec::new()).await
                 };
-                let _ = sent.await;
+                let _ = exchange.await;
             }
         });
     }
 }
 
-fn request_head(body: usize) -> Vec<u8> {
+fn request_head(body_bytes: usize) -> Vec<u8> {
     let lines = [
         format!("POST {EXCHANGE_PATH} HTTP/1.1"),
         "Host: vendor".to_owned(),
         format!("Content-Type: {CONTENT_TYPE}"),
-        format!("Content-Length: {body}\r\n\r\n"),
+        format!("Content-Length: {body_bytes}\r\n\r\n"),
     ];
     lines.join("\r\n").into_bytes()
 }
