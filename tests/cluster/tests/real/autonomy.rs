@@ -1,5 +1,10 @@
-//! A site is cut off from all others. For a while, its nodes keep granting the units of its own
-//! set.
+//! Tests of autonomy: a site that is cut off from the rest of the cluster keeps granting the units
+//! of its own license set, for a configured time. Without an autonomy, it would stop when its node
+//! lease ends.
+//!
+//! The fixture has three sites with one node each, and partitions the set's home site from the
+//! other two. `survive_partition` heals the network within the autonomy, and `outlast_autonomy`
+//! never does.
 
 use std::time::{Duration, Instant};
 
@@ -12,6 +17,8 @@ use leasehold_cluster_tests::{
 use leasehold_core::entitlement::LicenseSet;
 use leasehold_local_cluster::vendor::production_set;
 use leasehold_proto::v1;
+
+use crate::node_ids::next_node;
 
 const FEATURE: &str = "asr.tier1";
 const CALL: &[(&str, u64)] = &[(FEATURE, 1)];
@@ -27,55 +34,64 @@ const SHORT_CALLS: CallPattern = CallPattern { duration_range_ms: (200, 2_000), 
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_site_that_is_cut_off_lends_its_own_units_for_its_autonomy_and_no_longer() {
-    let shape = ClusterSettings { network_mode: NetworkMode::Mesh, ..ClusterSettings::quick() };
-    let mut stage = AutonomyFixture::new(shape, Duration::from_secs(30), 20).await;
-    stage.survive_partition(Duration::from_millis(2 * shape.timings.checkout_ttl_ms), 10).await;
-    stage.outlast_autonomy(Duration::from_secs(8)).await;
+async fn a_site_that_is_cut_off_grants_its_own_units_for_its_autonomy_and_no_longer() {
+    let settings = ClusterSettings { network_mode: NetworkMode::Mesh, ..ClusterSettings::quick() };
+    let mut fixture = AutonomyFixture::new(settings, Duration::from_secs(30), 20).await;
+    fixture
+        .survive_partition(Duration::from_millis(2 * settings.timings.checkout_ttl_ms), 10)
+        .await;
+    fixture.outlast_autonomy(Duration::from_secs(8)).await;
 }
 
 /// Uses the default timings.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes 11 minutes: make slow T=endurance"]
 async fn a_site_of_100_calls_loses_none_while_it_is_cut_off_for_ten_minutes() {
-    let shape = ClusterSettings { network_mode: NetworkMode::Mesh, ..ClusterSettings::standard() };
-    let mut stage = AutonomyFixture::new(shape, Duration::from_secs(900), 200).await;
-    stage.survive_partition(Duration::from_secs(600), 100).await;
+    let settings =
+        ClusterSettings { network_mode: NetworkMode::Mesh, ..ClusterSettings::standard() };
+    let mut fixture = AutonomyFixture::new(settings, Duration::from_secs(900), 200).await;
+    fixture.survive_partition(Duration::from_secs(600), 100).await;
 }
 
 /// A hundred engines with a hundred calls each, as at a large site.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes 12 minutes: make slow T=endurance"]
 async fn a_site_of_10_000_calls_loses_none_while_it_is_cut_off_for_ten_minutes() {
-    let shape = ClusterSettings {
+    let settings = ClusterSettings {
         network_mode: NetworkMode::Mesh,
         has_plain_engines: true,
         ..ClusterSettings::standard()
     };
-    let mut stage = AutonomyFixture::new(shape, Duration::from_secs(900), 10_200).await;
-    stage.survive_partition(Duration::from_secs(600), 10_000).await;
+    let mut fixture = AutonomyFixture::new(settings, Duration::from_secs(900), 10_200).await;
+    fixture.survive_partition(Duration::from_secs(600), 10_000).await;
 }
 
 /// Three sites with a node each. The site of `home_node` is the home of a license set.
 struct AutonomyFixture {
     cluster: Cluster,
     home_node: u64,
+    /// The nodes of the other two sites. The first one is the leader at the start.
     others: [u64; 2],
+    /// The number of units in the home site's set.
     units: u64,
 }
 
 impl AutonomyFixture {
-    async fn new(shape: ClusterSettings, autonomy: Duration, units: u64) -> Self {
-        let mut cluster = Cluster::start(shape, 3, &[("cpa", 5)]).await;
+    async fn new(settings: ClusterSettings, autonomy: Duration, units: u64) -> Self {
+        let mut cluster = Cluster::start(settings, 3, &[("cpa", 5)]).await;
         let leader = cluster.leader(1).await;
-        let home_node = leader % 3 + 1;
-        let homed = production_set("homed", Some(&format!("site-{home_node}")), [(FEATURE, units)])
-            .unwrap();
-        let homed = LicenseSet { autonomy_s: Some(autonomy.as_secs()), ..homed };
-        cluster.install_sets(vec![homed, production_set("all", None, [("cpa", 5)]).unwrap()]).await;
-        let mut stage = Self { cluster, home_node, others: [leader, home_node % 3 + 1], units };
-        stage.wait_for_preallocation().await;
-        stage
+        let home_node = next_node(leader);
+        let home_set =
+            production_set("homed", Some(&format!("site-{home_node}")), [(FEATURE, units)])
+                .unwrap();
+        let home_set = LicenseSet { autonomy_s: Some(autonomy.as_secs()), ..home_set };
+        cluster
+            .install_sets(vec![home_set, production_set("all", None, [("cpa", 5)]).unwrap()])
+            .await;
+        let mut fixture =
+            Self { cluster, home_node, others: [leader, next_node(home_node)], units };
+        fixture.wait_for_preallocation().await;
+        fixture
     }
 
     /// Waits until the site's node holds all units of the site's set. Nodes of other sites then
@@ -95,33 +111,35 @@ impl AutonomyFixture {
 
     /// Cuts the site off for less than its autonomy. Its node must deny nothing, lose no call, and
     /// keep its lease when the site is back.
-    async fn survive_partition(&mut self, time: Duration, calls: usize) {
+    async fn survive_partition(&mut self, partition_time: Duration, calls: usize) {
         let mut engines = EngineGroup::new();
-        let record = engines.use_log().clone();
+        let use_log = engines.use_log().clone();
         let site = format!("site-{}", self.home_node);
         let config = self.cluster.engine_config(&[self.home_node], &site);
-        let long = CallPattern {
+        // Spread the long calls over about 100 engines at most.
+        let long_calls = CallPattern {
             concurrent_calls: LONG_CALLS.concurrent_calls.max(calls / 100),
             ..LONG_CALLS
         };
-        engines.add(calls / long.concurrent_calls, &config, long);
+        engines.add(calls / long_calls.concurrent_calls, &config, long_calls);
         engines.add(1, &config, SHORT_CALLS);
-        wait_for_running_calls(&record, calls + 1, TIMEOUT * 4).await;
+        wait_for_running_calls(&use_log, calls + 1, TIMEOUT * 4).await;
         let epoch = self.home_node_status().await.epoch;
 
         self.isolate_home_node();
-        let (begun, refused) = (record.calls_started(), engines.errors().all().len());
+        let calls_before = use_log.calls_started();
+        let errors_before = engines.errors().all().len();
         wait_until("the others see that the node is isolated", TIMEOUT, async || {
             (self.home_node_status().await.lease() == v1::LeaseState::Alone).then_some(())
         })
         .await;
         let output = run_cli(&mut self.cluster, self.home_node, "admin", &["status"]).await;
         assert!(output.stdout.contains("alone, for "), "{output:?}");
-        sleep_for(time).await;
-        assert!(record.calls_running(Clock::Steady.now()) >= calls, "running calls were lost");
-        assert!(record.calls_started() > begun + 10, "no new calls have begun");
-        let since = &engines.errors().all()[refused..];
-        assert!(since.is_empty(), "the isolated node has denied checkouts: {since:?}");
+        sleep_for(partition_time).await;
+        assert!(use_log.calls_running(Clock::Steady.now()) >= calls, "running calls were lost");
+        assert!(use_log.calls_started() > calls_before + 10, "no new calls have begun");
+        let new_errors = &engines.errors().all()[errors_before..];
+        assert!(new_errors.is_empty(), "the isolated node has denied checkouts: {new_errors:?}");
 
         self.cluster.heal();
         wait_until("the others receive the node's heartbeats again", TIMEOUT, async || {
@@ -130,15 +148,16 @@ impl AutonomyFixture {
         .await;
         assert_eq!(self.home_node_status().await.epoch, epoch, "the node has lost its lease");
         engines.stop().await;
-        assert_none_lost(&record);
-        assert_no_loss_or_over_issue(&record, &[(FEATURE, self.units)]);
+        assert_none_lost(&use_log);
+        assert_no_loss_or_over_issue(&use_log, &[(FEATURE, self.units)]);
     }
 
     /// Sets a short autonomy, and cuts the site off for longer. Then its node must grant nothing,
     /// and later the other nodes must grant its units.
     async fn outlast_autonomy(&mut self, autonomy: Duration) {
-        let for_s = format!("{}s", autonomy.as_secs());
-        let place = ["set", "place", "homed", "--autonomy", &for_s, "--reason", "a test"];
+        let autonomy_argument = format!("{}s", autonomy.as_secs());
+        let place =
+            ["set", "place", "homed", "--autonomy", &autonomy_argument, "--reason", "a test"];
         let placed = run_cli(&mut self.cluster, self.others[0], "admin", &place).await;
         assert_eq!(placed.code, Some(0), "{placed:?}");
         assert!(placed.stderr.contains("units of set homed are unavailable for"), "{placed:?}");
@@ -148,8 +167,8 @@ impl AutonomyFixture {
         let engines = EngineGroup::new();
         let client = engines.client(&self.cluster.engine_config(&[self.home_node], ""));
         self.isolate_home_node();
-        let parted = Instant::now();
-        let refused = wait_until("the isolated node grants nothing", autonomy, async || {
+        let isolated_at = Instant::now();
+        let denial_reason = wait_until("the isolated node grants nothing", autonomy, async || {
             match client.checkout(CALL).await {
                 // Don't wait for the check-in: when the autonomy has ended, the node accepts none.
                 Ok(guard) => {
@@ -161,11 +180,15 @@ impl AutonomyFixture {
             }
         })
         .await;
-        assert_eq!(refused, Reason::CutOff);
-        assert!(parted.elapsed() + Duration::from_secs(2) > autonomy, "{:?}", parted.elapsed());
-        let elsewhere = engines.client(&self.cluster.engine_config(&self.others, ""));
+        assert_eq!(denial_reason, Reason::CutOff);
+        assert!(
+            isolated_at.elapsed() + Duration::from_secs(2) > autonomy,
+            "{:?}",
+            isolated_at.elapsed()
+        );
+        let majority_client = engines.client(&self.cluster.engine_config(&self.others, ""));
         wait_until("the other nodes grant the site's units", TIMEOUT * 2, async || {
-            elsewhere.checkout(&[(FEATURE, self.units)]).await.ok().map(drop)
+            majority_client.checkout(&[(FEATURE, self.units)]).await.ok().map(drop)
         })
         .await;
         assert_no_loss_or_over_issue(engines.use_log(), &[(FEATURE, self.units)]);

@@ -1,5 +1,6 @@
-//! A node refuses an unusable data directory. Its error names the directory, and it changes
-//! nothing.
+//! A node refuses to start with an unusable data directory: one of another node or version, one in
+//! use, a read-only one, or one on a full disk. Its error names the directory, and it changes
+//! nothing in it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,7 +11,7 @@ use leasehold_cluster_tests::{
     leasehold_program,
 };
 
-/// A node that has founded a cluster and then stopped.
+/// A node that has bootstrapped a cluster and then stopped.
 async fn stopped_node() -> (Cluster, NodeLayout) {
     let mut cluster = Cluster::start(ClusterSettings::standard(), 1, &[("cpa", 5)]).await;
     cluster.stop(1).await;
@@ -19,17 +20,17 @@ async fn stopped_node() -> (Cluster, NodeLayout) {
 }
 
 /// # Panics
-/// Unless the node ended with an error that says all of `names`.
-fn assert_refused(refusal: &StartupFailure, names: &[&str]) {
-    assert_eq!(refusal.code, Some(1), "{refusal:?}");
-    for name in names {
-        assert!(refusal.stderr.contains(name), "no `{name}` in:\n{}", refusal.stderr);
+/// Unless the node ended with an error that contains all `expected_parts`.
+fn assert_refused(failure: &StartupFailure, expected_parts: &[&str]) {
+    assert_eq!(failure.code, Some(1), "{failure:?}");
+    for part in expected_parts {
+        assert!(failure.stderr.contains(part), "no `{part}` in:\n{}", failure.stderr);
     }
 }
 
 /// The content of every file except the lock. A process that tries the lock may write its id there.
 fn file_contents(directory: &Path) -> BTreeMap<String, Vec<u8>> {
-    let mut found = BTreeMap::new();
+    let mut contents = BTreeMap::new();
     let mut directories = vec![directory.to_owned()];
     while let Some(directory) = directories.pop() {
         for entry in std::fs::read_dir(directory).unwrap() {
@@ -37,36 +38,37 @@ fn file_contents(directory: &Path) -> BTreeMap<String, Vec<u8>> {
             if path.is_dir() {
                 directories.push(path);
             } else if path.file_name().is_some_and(|name| name != "lock") {
-                found.insert(path.display().to_string(), std::fs::read(&path).unwrap());
+                contents.insert(path.display().to_string(), std::fs::read(&path).unwrap());
             }
         }
     }
-    found
+    contents
 }
 
 #[tokio::test]
 async fn a_directory_of_another_node_or_of_a_newer_version_is_refused_and_left_as_it_is() {
     let (mut cluster, layout) = stopped_node().await;
     // A correct configuration for node 2, but with the directory of node 1.
-    let other = NodeLayout { id: 2, name: "node-2".to_owned(), ..layout.clone() };
-    let stamp = std::fs::read_to_string(layout.data_dir().join("stamp")).unwrap();
-    let data = layout.data_dir().display().to_string();
+    let other_node = NodeLayout { id: 2, name: "node-2".to_owned(), ..layout.clone() };
+    // The file `metadata` has the directory's metadata, such as its node id and its format version.
+    let metadata = std::fs::read_to_string(layout.data_dir().join("stamp")).unwrap();
+    let data_dir = layout.data_dir().display().to_string();
 
     let before = file_contents(&layout.data_dir());
-    other.write_config().unwrap();
-    let refusal = expect_startup_failure(&layout.config_path()).await;
-    assert_refused(&refusal, &[&data, "belongs to node 1, but this is node 2"]);
+    other_node.write_config().unwrap();
+    let failure = expect_startup_failure(&layout.config_path()).await;
+    assert_refused(&failure, &[&data_dir, "belongs to node 1, but this is node 2"]);
     assert_eq!(file_contents(&layout.data_dir()), before);
     layout.write_config().unwrap();
 
-    std::fs::write(layout.data_dir().join("stamp"), stamp.replace("format 9", "format 10"))
+    std::fs::write(layout.data_dir().join("stamp"), metadata.replace("format 9", "format 10"))
         .unwrap();
     let before = file_contents(&layout.data_dir());
-    let refusal = expect_startup_failure(&layout.config_path()).await;
-    assert_refused(&refusal, &[&data, "has format 10", "install the version"]);
+    let failure = expect_startup_failure(&layout.config_path()).await;
+    assert_refused(&failure, &[&data_dir, "has format 10", "install the version"]);
     assert_eq!(file_contents(&layout.data_dir()), before);
 
-    std::fs::write(layout.data_dir().join("stamp"), stamp).unwrap();
+    std::fs::write(layout.data_dir().join("stamp"), metadata).unwrap();
     cluster.start_node(1);
     cluster.wait_until_ready(1).await;
 }
@@ -81,14 +83,14 @@ async fn the_error_for_a_directory_in_use_names_the_process() {
         ..first.clone()
     };
     second.write_config().unwrap();
-    let data = first.data_dir().display().to_string();
-    let text = second.config_text().replace("\"data\"", &format!("\"{data}\""));
+    let data_dir = first.data_dir().display().to_string();
+    let text = second.config_text().replace("\"data\"", &format!("\"{data_dir}\""));
     std::fs::write(second.config_path(), text).unwrap();
 
     let holder = format!("process {}", cluster.process(1).id());
     assert_refused(
         &expect_startup_failure(&second.config_path()).await,
-        &[&data, "is in use by", &holder],
+        &[&data_dir, "is in use by", &holder],
     );
     assert!(cluster.process(1).is_running());
     assert!(!second.data_dir().exists());
@@ -110,32 +112,32 @@ async fn a_file_in_the_place_of_the_directory_is_refused() {
 fn a_read_only_directory_is_refused_as_not_writable() {
     let (output, layout) = match serve_on_a_mount("mount -o remount,ro \"$1\"") {
         Ok(served) => served,
-        Err(skipped) => return println!("skipped: {skipped}"),
+        Err(skip_reason) => return println!("skipped: {skip_reason}"),
     };
-    let data = layout.data_dir().display().to_string();
-    assert_refused(&output, &[&data, "can't be written", "read-only"]);
+    let data_dir = layout.data_dir().display().to_string();
+    assert_refused(&output, &[&data_dir, "can't be written", "read-only"]);
 }
 
 #[test]
 fn a_directory_on_a_full_disk_is_refused_as_full() {
-    let fill = "head -c 1000000 /dev/zero >\"$1/filler\" 2>/dev/null || true";
-    let (output, layout) = match serve_on_a_mount(fill) {
+    let fill_disk = "head -c 1000000 /dev/zero >\"$1/filler\" 2>/dev/null || true";
+    let (output, layout) = match serve_on_a_mount(fill_disk) {
         Ok(served) => served,
-        Err(skipped) => return println!("skipped: {skipped}"),
+        Err(skip_reason) => return println!("skipped: {skip_reason}"),
     };
-    let data = layout.data_dir().display().to_string();
-    assert_refused(&output, &[&data, "full", "free some space"]);
+    let data_dir = layout.data_dir().display().to_string();
+    assert_refused(&output, &[&data_dir, "full", "free some space"]);
 }
 
-/// Starts a node whose data directory is a small file system of its own, made unusable by the
-/// shell commands `spoil`. It exists only in the process's own mount namespace, so that nothing has
-/// to be cleaned up. An error says why this system can't mount it.
-fn serve_on_a_mount(spoil: &str) -> Result<(StartupFailure, NodeLayout), String> {
+/// Starts a node whose data directory is a small tmpfs, which the shell script `break_disk` makes
+/// unusable. In that script, `$1` is the directory. The mount exists only in the process's own
+/// mount namespace, so nothing has to be cleaned up. An error says why this system can't mount it.
+fn serve_on_a_mount(break_disk: &str) -> Result<(StartupFailure, NodeLayout), String> {
     let mut cluster = Cluster::prepare(ClusterSettings::standard());
     let layout = cluster.layout(1);
     std::fs::create_dir(layout.data_dir()).unwrap();
     let script = format!(
-        "mount -t tmpfs -o size=64k leasehold-test \"$1\" || exit 77\n{spoil}\n\
+        "mount -t tmpfs -o size=64k leasehold-test \"$1\" || exit 77\n{break_disk}\n\
          exec timeout 20 \"$2\" serve --config \"$3\""
     );
     let output = Command::new("unshare")

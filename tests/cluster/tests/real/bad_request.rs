@@ -1,4 +1,8 @@
-//! Invalid requests of engines. Each gets a definite answer, and changes no units.
+//! Invalid gRPC requests of engines: impossible checkouts, bad receipts and oversized messages.
+//! Each gets a definite answer, and changes no units.
+//!
+//! A receipt is the authenticated token that an engine gets with a checkout, and presents to renew
+//! it or to check it in. The tests use the raw gRPC client, not the SDK.
 
 use std::time::Duration;
 
@@ -17,11 +21,11 @@ async fn a_checkout_that_asks_for_the_impossible_is_denied_with_its_reason() {
     let mut cluster = Cluster::start(ClusterSettings::standard(), 1, &ENTITLED).await;
     let mut engine = cluster.licensing_client(1).await;
     let granted = checkout(&mut engine, checkout_item(1, "asr.tier1", 2)).await.unwrap();
-    let again = checkout(&mut engine, checkout_item(1, "asr.tier1", 2)).await.unwrap();
-    assert_eq!(again.receipt, granted.receipt, "a repeat gets the identical answer");
+    let retried = checkout(&mut engine, checkout_item(1, "asr.tier1", 2)).await.unwrap();
+    assert_eq!(retried.receipt, granted.receipt, "a repeat gets the identical answer");
 
     let no_lines = v1::CheckoutItem { lines: Vec::new(), ..checkout_item(3, "asr.tier1", 1) };
-    let no_name =
+    let short_id =
         v1::CheckoutItem { request_id: vec![1].into(), ..checkout_item(3, "asr.tier1", 1) };
     // A checkout may wait for 60 s.
     let long_wait = v1::CheckoutItem { wait_ms: 60_001, ..checkout_item(3, "asr.tier1", 1) };
@@ -37,11 +41,12 @@ async fn a_checkout_that_asks_for_the_impossible_is_denied_with_its_reason() {
             Reason::RequestReused,
         ),
         ("no features", no_lines, Reason::BadRequest),
-        ("a short request id", no_name, Reason::BadRequest),
+        ("a short request id", short_id, Reason::BadRequest),
         ("an absurd wait", long_wait, Reason::BadRequest),
     ] {
         let denied = checkout(&mut engine, item).await.expect_err(case);
         assert_eq!(denied.reason(), reason, "{case}: {denied:?}");
+        // Exactly the malformed requests get the name of the wrong field.
         assert_eq!(reason == Reason::BadRequest, !denied.field.is_empty(), "{case}: {denied:?}");
     }
     assert_only_two_units_in_use(&mut cluster).await;
@@ -50,12 +55,14 @@ async fn a_checkout_that_asks_for_the_impossible_is_denied_with_its_reason() {
 #[tokio::test]
 async fn a_receipt_that_is_forged_foreign_aged_or_garbage_is_denied() {
     let mut cluster = Cluster::start(ClusterSettings::standard(), 1, &ENTITLED).await;
-    let mut other = Cluster::start(ClusterSettings::standard(), 1, &ENTITLED).await;
+    let mut other_cluster = Cluster::start(ClusterSettings::standard(), 1, &ENTITLED).await;
     let mut engine = cluster.licensing_client(1).await;
     let receipt = checkout(&mut engine, checkout_item(1, "asr.tier1", 2)).await.unwrap().receipt;
-    let mut elsewhere = other.licensing_client(1).await;
-    let foreign = checkout(&mut elsewhere, checkout_item(1, "asr.tier1", 2)).await.unwrap().receipt;
+    let mut other_engine = other_cluster.licensing_client(1).await;
+    let foreign_receipt =
+        checkout(&mut other_engine, checkout_item(1, "asr.tier1", 2)).await.unwrap().receipt;
 
+    // A flipped bit in any byte makes the receipt invalid.
     for position in 0..receipt.len() {
         let mut forged = receipt.to_vec();
         forged[position] ^= 1;
@@ -63,17 +70,17 @@ async fn a_receipt_that_is_forged_foreign_aged_or_garbage_is_denied() {
         assert_eq!(reason, Reason::ReceiptInvalid, "byte {position} changed");
     }
     let ttl_ms = ClusterSettings::standard().timings.checkout_ttl_ms;
-    for (case, shown, age_ms, reason) in [
-        ("foreign", foreign.to_vec(), 0, Reason::ReceiptInvalid),
+    for (case, presented, age_ms, reason) in [
+        ("foreign", foreign_receipt.to_vec(), 0, Reason::ReceiptInvalid),
         ("garbage", b"garbage".to_vec(), 0, Reason::ReceiptInvalid),
         ("empty", Vec::new(), 0, Reason::ReceiptInvalid),
         ("huge", vec![7; 100_000], 0, Reason::ReceiptInvalid),
         ("aged", receipt.to_vec(), ttl_ms + 1, Reason::ReceiptExpired),
     ] {
-        let denied = renew(&mut engine, shown.clone(), age_ms).await.expect_err(case);
+        let denied = renew(&mut engine, presented.clone(), age_ms).await.expect_err(case);
         assert_eq!(denied.reason(), reason, "{case}: {denied:?}");
         if reason == Reason::ReceiptInvalid {
-            let denied = checkin(&mut engine, shown).await.expect_err(case);
+            let denied = checkin(&mut engine, presented).await.expect_err(case);
             assert_eq!(denied.reason(), Reason::ReceiptInvalid, "check-in, {case}: {denied:?}");
         }
     }
@@ -82,20 +89,20 @@ async fn a_receipt_that_is_forged_foreign_aged_or_garbage_is_denied() {
 }
 
 #[tokio::test]
-async fn a_message_that_is_too_large_fails_isolated_and_the_node_goes_on() {
+async fn an_oversized_message_fails_without_harming_the_connection_or_the_node() {
     let mut cluster = Cluster::start(ClusterSettings::standard(), 1, &ENTITLED).await;
     let mut engine = cluster.licensing_client(1).await;
     // A request may have 1,024 items.
     let items = vec![checkout_item(1, "asr.tier1", 1); 1_025];
-    let many = v1::CheckoutRequest { items, ..v1::CheckoutRequest::default() };
-    let status = engine.checkout(many).await.unwrap_err();
+    let too_many_items = v1::CheckoutRequest { items, ..v1::CheckoutRequest::default() };
+    let status = engine.checkout(too_many_items).await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::InvalidArgument, "{status}");
     assert!(status.message().contains("1025"), "{status}");
 
     let feature = "x".repeat(OVERSIZED_BYTES);
     let items = vec![checkout_item(1, &feature, 1)];
-    let large = v1::CheckoutRequest { items, ..v1::CheckoutRequest::default() };
-    let status = engine.checkout(large).await.unwrap_err();
+    let oversized = v1::CheckoutRequest { items, ..v1::CheckoutRequest::default() };
+    let status = engine.checkout(oversized).await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::InvalidArgument, "{status}");
     assert!(status.message().contains("split it"), "{status}");
 
@@ -105,7 +112,7 @@ async fn a_message_that_is_too_large_fails_isolated_and_the_node_goes_on() {
     assert!(cluster.process(1).is_running());
 }
 
-/// Waits for the right number, because a node's figures are up to a second old.
+/// Polls for the right number, because a node's figures are up to a second old.
 async fn assert_only_two_units_in_use(cluster: &mut Cluster) {
     wait_until("the node shows two units in use", Duration::from_secs(5), async || {
         let pool = cluster.pool(1, "asr.tier1").await;
@@ -115,9 +122,10 @@ async fn assert_only_two_units_in_use(cluster: &mut Cluster) {
     .await;
 }
 
-fn checkout_item(request: u8, feature: &str, units: u64) -> v1::CheckoutItem {
+/// A checkout of one feature. Items with the same `id_byte` have the same request id.
+fn checkout_item(id_byte: u8, feature: &str, units: u64) -> v1::CheckoutItem {
     v1::CheckoutItem {
-        request_id: vec![request; 16].into(),
+        request_id: vec![id_byte; 16].into(),
         lines: vec![v1::CheckoutLine { feature: feature.to_owned(), units }],
         ..v1::CheckoutItem::default()
     }

@@ -1,4 +1,6 @@
-//! A short run of chaos, with one fault of each of eight kinds. `make chaos` runs for half an hour.
+//! A short chaos test. While engines make calls, it injects one fault of each of eight kinds into a
+//! real cluster. The function `run` of the test library injects the faults and checks the cluster.
+//! `make chaos` runs the same for half an hour.
 
 use std::time::Duration;
 
@@ -11,7 +13,7 @@ const ENGINES: usize = 60;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_survives_the_faults_of_a_fixed_seed() {
-    let among = vec![
+    let fault_kinds = vec![
         ChaosFault::LeaderKilled,
         ChaosFault::AllNodesKilled,
         ChaosFault::SnapshotBitFlipped,
@@ -24,14 +26,14 @@ async fn a_cluster_survives_the_faults_of_a_fixed_seed() {
     let plan = ChaosPlan {
         seed: 3,
         max_duration: RUN_TIMEOUT,
-        // The rarest kind comes next, so each kind comes once.
-        max_faults: among.len(),
+        // `run` picks the kind that has occurred least often, so each kind occurs once.
+        max_faults: fault_kinds.len(),
         engines: ENGINES,
         network_mode: NetworkMode::Mesh,
         has_disks: false,
         has_backup_set: false,
         has_dependencies: false,
-        fault_kinds: among.clone(),
+        fault_kinds: fault_kinds.clone(),
     };
     let progress = ChaosProgress::default();
     let outcome = tokio::time::timeout(RUN_TIMEOUT, run(plan, &progress)).await;
@@ -39,10 +41,10 @@ async fn a_cluster_survives_the_faults_of_a_fixed_seed() {
         panic!(
             "only {} of {} faults within {RUN_TIMEOUT:?}",
             progress.faults_started.get(),
-            among.len()
+            fault_kinds.len()
         )
     });
-    for fault in among {
+    for fault in fault_kinds {
         assert_eq!(outcome.faults.get(&fault), Some(&1), "{fault}: {outcome:?}");
     }
     assert!(outcome.calls > ENGINES, "{outcome:?}");

@@ -1,7 +1,9 @@
-//! Each SDK plays the scenarios of `tests/conformance` with scripted nodes.
+//! Runs the conformance suite in `tests/conformance` for the SDK of each language. Its scenarios
+//! test an SDK against scripted mock nodes.
 
 use crate::scripts::assert_succeeds;
 
+/// Runs the suite with `runner`, which names an SDK and the way in which it is used.
 fn run_scenarios(runner: &str) {
     assert_succeeds("tests/conformance/run", &["--prepared", runner]);
 }

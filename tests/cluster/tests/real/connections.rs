@@ -1,4 +1,5 @@
-//! A node with far more connections than engines.
+//! Connection limits. One client opens far more connections than it may have. The node must still
+//! serve other clients, and `status` must name a client that is at its limit.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -11,10 +12,10 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpSocket;
 
 const CONNECTIONS: usize = 10_000;
-/// The least number that the node must accept. It accepts 8,192 connections from one address, half
-/// of its limit, or fewer if it may open only a few files.
+/// The minimum that the node must accept. It accepts 8,192 connections from one address, half of
+/// its limit, or fewer if its limit of open files is low.
 const MIN_ACCEPTED: u64 = 4_000;
-/// The address of these connections. The test's engine has another one.
+/// The source of these connections. The test's engine has another address, so it is another client.
 const SOURCE_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 const ENTITLED: [(&str, u64); 1] = [("asr.tier1", 10)];
 /// How every HTTP/2 client begins (RFC 9113, 3.4), with an empty SETTINGS frame.
@@ -22,12 +23,12 @@ const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_ten_thousand_connections_of_one_address_a_checkout_still_works() {
-    let files = raise_open_files_limit().unwrap_or(u64::MAX);
-    if files < 11_000 {
-        return println!("skipped: this user may open {files} files only");
+    let max_open_files = raise_open_files_limit().unwrap_or(u64::MAX);
+    if max_open_files < 11_000 {
+        return println!("skipped: this user may open {max_open_files} files only");
     }
-    let shape = ClusterSettings { has_plain_engines: true, ..ClusterSettings::standard() };
-    let mut cluster = Cluster::start(shape, 1, &ENTITLED).await;
+    let settings = ClusterSettings { has_plain_engines: true, ..ClusterSettings::standard() };
+    let mut cluster = Cluster::start(settings, 1, &ENTITLED).await;
     let address = cluster.layout(1).ports.engines;
     let mut connections = Vec::with_capacity(CONNECTIONS);
     for _ in 0..CONNECTIONS {
@@ -61,7 +62,7 @@ async fn status_names_a_scraper_that_keeps_all_its_connections_open() {
     let _stalled: Vec<_> = (0..140).map(|_| std::net::TcpStream::connect(http).unwrap()).collect();
     wait_until("status names the scraper", Duration::from_secs(20), async || {
         let warnings = cluster.status(1).await.warnings;
-        warnings.iter().any(|text| text.contains("(scrapers): 127.")).then_some(())
+        warnings.iter().any(|warning| warning.contains("(scrapers): 127.")).then_some(())
     })
     .await;
 }

@@ -1,5 +1,8 @@
-//! Corrections by operators: a member's address, a restored directory, a skipped log entry. The
-//! event log names the operator and the reason.
+//! Manual repairs by operators: correcting a member's address, restoring a data directory from a
+//! backup (`--restored`), and skipping a Raft log entry that can't be applied (`--skip-entry`).
+//!
+//! The tests check that each repair works, that a mistaken one does no harm, and that the event log
+//! names the operator and the reason for a change.
 
 use std::path::Path;
 use std::process::Command;
@@ -22,40 +25,40 @@ use crate::vendor_proxy::VendorProxy;
 const ENTITLED: [(&str, u64); 1] = [("asr.tier1", 10)];
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The leader must use the corrected address without a restart. openraft by itself goes on
+/// The leader must use the corrected address without a restart. By itself, openraft would keep
 /// connecting to the old one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_gets_the_log_at_its_new_address_once_an_operator_has_corrected_it() {
     let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &ENTITLED).await;
     let leader = cluster.leader(1).await;
-    let mover = [1, 2, 3].into_iter().find(|id| *id != leader).expect("two do not lead");
-    cluster.stop(mover).await;
-    let old = cluster.layout(mover);
-    let moved = NodeLayout {
-        ports: NodePorts { peers: NodePorts::find_free().unwrap().peers, ..old.ports },
-        ..old
+    let moved_node = [1, 2, 3].into_iter().find(|id| *id != leader).expect("two do not lead");
+    cluster.stop(moved_node).await;
+    let old_layout = cluster.layout(moved_node);
+    let new_layout = NodeLayout {
+        ports: NodePorts { peers: NodePorts::find_free().unwrap().peers, ..old_layout.ports },
+        ..old_layout
     };
-    moved.write_config().unwrap();
-    cluster.start_node(mover);
+    new_layout.write_config().unwrap();
+    cluster.start_node(moved_node);
 
     let mut admin = cluster.admin_client(leader).await;
-    let wrong = cluster.layout(leader).ports.peers;
-    let refused = set_address(&mut admin, mover, wrong.to_string()).await.unwrap_err();
+    let wrong_address = cluster.layout(leader).ports.peers;
+    let refused = set_address(&mut admin, moved_node, wrong_address.to_string()).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
     assert!(
         refused.message().contains(&format!("the certificate is that of node {leader}")),
         "{refused}"
     );
 
-    let address = moved.ports.peers.to_string();
+    let address = new_layout.ports.peers.to_string();
     wait_until("the member answers at its new address", TIMEOUT, async || {
-        set_address(&mut admin, mover, address.clone()).await.ok()
+        set_address(&mut admin, moved_node, address.clone()).await.ok()
     })
     .await;
-    cluster.wait_until_ready(mover).await;
+    cluster.wait_until_ready(moved_node).await;
     let status = cluster.status(leader).await;
-    let known = status.nodes.iter().find(|node| node.node_id == mover).unwrap();
-    assert_eq!((&known.peer_address, status.leader), (&address, Some(leader)), "no election");
+    let member = status.nodes.iter().find(|node| node.node_id == moved_node).unwrap();
+    assert_eq!((&member.peer_address, status.leader), (&address, Some(leader)), "no election");
 }
 
 async fn set_address(
@@ -67,8 +70,8 @@ async fn set_address(
     admin.set_node_address(request).await.map(drop)
 }
 
-/// The node itself waits for the end of the checkouts that are missing in the restored directory.
-/// Its operator can start it at once.
+/// The backup does not know the checkouts that were granted after it. The node itself waits until
+/// they must have expired, so its operator can start it at once.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restored_node_waits_until_all_forgotten_checkouts_have_ended() {
     let mut cluster = Cluster::start(ClusterSettings::quick(), 1, &ENTITLED).await;
@@ -76,6 +79,7 @@ async fn a_restored_node_waits_until_all_forgotten_checkouts_have_ended() {
     cluster.stop(1).await;
     let backup = cluster.path("backup");
     copy_directory(&layout.data_dir(), &backup);
+    // The node grants units that the backup does not know about.
     cluster.start_node(1);
     cluster.draw_units(1, "asr.tier1", 10).await;
     cluster.kill_9(1);
@@ -105,17 +109,19 @@ async fn a_restored_node_waits_until_all_forgotten_checkouts_have_ended() {
     assert!(killed_at.elapsed() > ttl, "ready only {:?} after the kill", killed_at.elapsed());
 }
 
-/// In this test, a day takes a quarter of a second. So an enrolled cluster reports all the time.
+/// A rehearsal is a trial restore. In this test, a day takes a quarter of a second, so an enrolled
+/// cluster reports to the vendor all the time.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rehearsal_of_a_restore_never_calls_the_vendor() {
-    let shape = ClusterSettings { contact_day_ms: 250, ..ClusterSettings::quick() };
-    let (mut cluster, license_node) = start_enrolled(shape, 1, &["--accept-test-clusters"]).await;
+    let settings = ClusterSettings { contact_day_ms: 250, ..ClusterSettings::quick() };
+    let (mut cluster, license_node) =
+        start_enrolled(settings, 1, &["--accept-test-clusters"]).await;
     let proxy = VendorProxy::start(license_node.address()).await;
     run_admin(&mut cluster, 1, &["cloud", "endpoints", &proxy.url()]).await;
     proxy.wait_for(2, 2).await;
     let layout = cluster.layout(1);
     cluster.stop(1).await;
-    let reports = proxy.requests().len();
+    let requests_before = proxy.requests().len();
     let original = cluster.path("original");
     std::fs::rename(layout.data_dir(), &original).unwrap();
     copy_directory(&original, &layout.data_dir());
@@ -124,7 +130,7 @@ async fn a_rehearsal_of_a_restore_never_calls_the_vendor() {
     let mut process = rehearsal.kill_on_drop(true).spawn().unwrap();
     cluster.wait_until_ready(1).await;
     process.kill().await.unwrap();
-    // Later starts have no flags.
+    // The directory stays a rehearsal, even if later starts have no flags.
     cluster.start_node(1);
     cluster.wait_until_ready(1).await;
     let status = run_admin(&mut cluster, 1, &["status"]).await;
@@ -133,7 +139,7 @@ async fn a_rehearsal_of_a_restore_never_calls_the_vendor() {
         let refused = run_cli(&mut cluster, 1, "admin", arguments).await;
         assert!(refused.stderr.contains("it never reports to the vendor"), "{refused:?}");
     }
-    assert_eq!(proxy.requests().len(), reports);
+    assert_eq!(proxy.requests().len(), requests_before);
 }
 
 /// A restored member has forgotten its votes, and could vote twice. So it refuses to start, with
@@ -149,12 +155,12 @@ async fn a_node_that_was_one_of_several_refuses_to_be_restored() {
     copy_directory(&layout.data_dir(), &backup);
     std::fs::remove_dir_all(layout.data_dir()).unwrap();
     copy_directory(&backup, &layout.data_dir());
-    for (arguments, said) in
+    for (arguments, expected) in
         [(&["--restored"][..], "the members are [1, 2, 3]"), (&[], "is a copy, or was restored")]
     {
         let refusal = expect_startup_failure_with(&layout.config_path(), arguments).await;
         assert_eq!(refusal.code, Some(1), "{}", refusal.stderr);
-        assert!(refusal.stderr.contains(said), "no `{said}` in {}", refusal.stderr);
+        assert!(refusal.stderr.contains(expected), "no `{expected}` in {}", refusal.stderr);
     }
 
     cluster.stop(leader).await;
@@ -166,23 +172,25 @@ async fn a_node_that_was_one_of_several_refuses_to_be_restored() {
 }
 
 /// If an entry can't be applied, all nodes have to skip it. If an operator lets only one node skip
-/// an entry, its ledger differs from the others' from then on.
+/// an entry, its ledger (the replicated state) diverges from the others' from then on.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_isolated_skips_an_entry_grants_nothing_and_all_together_continue() {
+async fn a_node_that_skips_an_entry_by_itself_grants_nothing_until_all_nodes_skip_it() {
     let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &ENTITLED).await;
     let leader = cluster.leader(1).await;
-    let mistaken = [1, 2, 3].into_iter().find(|id| *id != leader).expect("two do not lead");
-    cluster.stop(mistaken).await;
-    let layout = cluster.layout(mistaken);
-    let skip = newest_entry_to_skip(mistaken, &layout);
-    let mut isolated = spawn_skipping_entry(&layout, skip);
-    let said = format!("leasehold_replica_divergences_total{{member=\"{mistaken}\"}}");
-    let page = wait_until("the leader's metrics name the differing ledger", TIMEOUT, async || {
-        let (_, page) = http_get(cluster.layout(leader).ports.http, "/metrics").await?;
-        page.lines().find(|line| line.starts_with(&said)).map(str::to_owned)
-    })
-    .await;
-    assert!(!page.ends_with(" 0"), "{page}");
+    let diverged_node = [1, 2, 3].into_iter().find(|id| *id != leader).expect("two do not lead");
+    cluster.stop(diverged_node).await;
+    let layout = cluster.layout(diverged_node);
+    let skip = newest_entry_to_skip(diverged_node, &layout);
+    let mut diverged_process = spawn_skipping_entry(&layout, skip);
+    let divergence_metric =
+        format!("leasehold_replica_divergences_total{{member=\"{diverged_node}\"}}");
+    let metric_line =
+        wait_until("the leader's metrics name the differing ledger", TIMEOUT, async || {
+            let (_, page) = http_get(cluster.layout(leader).ports.http, "/metrics").await?;
+            page.lines().find(|line| line.starts_with(&divergence_metric)).map(str::to_owned)
+        })
+        .await;
+    assert!(!metric_line.ends_with(" 0"), "{metric_line}");
     wait_until("the node says why it grants nothing", TIMEOUT, async || {
         let (code, page) = http_get(layout.ports.http, "/readyz").await?;
         (code == 503 && page.contains("ledger differs from the others'")).then_some(())
@@ -190,12 +198,13 @@ async fn a_node_that_isolated_skips_an_entry_grants_nothing_and_all_together_con
     .await;
     cluster.draw_units(leader, "asr.tier1", 10).await;
 
-    isolated.kill().await.unwrap();
-    for id in [1, 2, 3].into_iter().filter(|id| *id != mistaken) {
+    // The repair: restart all nodes, and let each skip the same entry.
+    diverged_process.kill().await.unwrap();
+    for id in [1, 2, 3].into_iter().filter(|id| *id != diverged_node) {
         cluster.stop(id).await;
     }
     let layouts = [1, 2, 3].map(|id| cluster.layout(id));
-    let _all = layouts.each_ref().map(|layout| spawn_skipping_entry(layout, skip));
+    let _processes = layouts.each_ref().map(|layout| spawn_skipping_entry(layout, skip));
     for layout in &layouts {
         wait_until("every node is ready", TIMEOUT, async || {
             (http_get(layout.ports.http, "/readyz").await?.0 == 200).then_some(())
@@ -209,14 +218,14 @@ async fn a_node_that_isolated_skips_an_entry_grants_nothing_and_all_together_con
 /// The argument of `--skip-entry` for the newest entry with commands in a stopped node's log.
 fn newest_entry_to_skip(id: u64, layout: &NodeLayout) -> EntrySkip {
     let incarnation = Incarnation::default();
-    let by = DirectoryOpenOptions {
+    let options = DirectoryOpenOptions {
         node: NodeId(id),
         incarnation,
         was_moved: false,
         was_restored: false,
         is_rehearsal: false,
     };
-    let directory = DataDirectory::open(&layout.data_dir(), by).unwrap();
+    let directory = DataDirectory::open(&layout.data_dir(), options).unwrap();
     skip_for_newest_entry(&directory.open_log().unwrap()).unwrap().expect("an entry of commands")
 }
 
@@ -245,8 +254,9 @@ fn copy_directory(from: &Path, to: &Path) {
 async fn the_event_log_says_who_ordered_a_change_and_why() {
     let mut cluster = Cluster::start(ClusterSettings::quick(), 2, &ENTITLED).await;
     let leader = cluster.leader(1).await;
+    // The ids are 1 and 2.
     let follower = 3 - leader;
-    // The follower forwards the order to the leader.
+    // The follower forwards the request to the leader.
     let mut admin = cluster.admin_client(follower).await;
     let fence = |reason: &str| v1::FenceNodeRequest {
         node_id: follower,

@@ -1,4 +1,5 @@
-//! The dashboard of real nodes in Chromium. The tests themselves are in `tests/dashboard`.
+//! Runs the browser tests of the web dashboard, which use Chromium and real nodes. The tests
+//! themselves are in `tests/dashboard`.
 
 use crate::scripts::assert_succeeds;
 

@@ -1,5 +1,8 @@
-//! The clients in `examples`, which people copy into their engines: no call is without a license, and
-//! the cluster counts exactly the work that the engines have done, whatever happens to its nodes.
+//! Tests of the example clients in `examples`, which people copy into their engines.
+//!
+//! Each test runs an example program against three nodes, and injects faults into one node after
+//! another. No call may lose its license, and the cluster must count exactly the recognitions that
+//! the engines have done.
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
@@ -15,17 +18,17 @@ use crate::overload::{SCARCE_FEATURE, overload};
 use crate::usage::wait_until_billed_once;
 
 pub(crate) const ENTITLED: [(&str, u64); 2] = [("asr.tier1", 20), ("tts.emma", 20)];
-/// How long a call lasts on average. Many last longer than a checkout without a renewal, so some move when
-/// their node fails.
+/// The average length of a call. Many calls last longer than a checkout without a renewal, so some
+/// have to move when their node fails.
 const CALL_SECONDS: u64 = 12;
-/// The same in the long test, so that some calls outlive several faults.
+/// The average length of a call in the long test, in which some calls outlive several faults.
 const LONG_CALL_SECONDS: u64 = 20;
-/// The party of the engines in the network of a [`NetworkMode::Mesh`].
+/// The id of the engines in a [`NetworkMode::Mesh`], so that their links can be cut like a node's.
 const ENGINE_PARTY: u64 = 1_000;
-/// How long a node is frozen. Engines notice within two seconds that it does not answer.
+/// How long a node is paused. Engines notice within two seconds that it does not answer.
 const PAUSE_DURATION: Duration = Duration::from_secs(3);
 
-/// An engine with ten calls, in the language of its folder below `examples`.
+/// A running example program that makes ten concurrent calls.
 pub(crate) struct ExampleEngine {
     process: Child,
     stdout: BufReader<ChildStdout>,
@@ -35,15 +38,17 @@ pub(crate) struct ExampleEngine {
 #[derive(Debug)]
 pub(crate) struct ExampleSummary {
     pub(crate) recognitions: u64,
+    /// The calls that lost their license.
     pub(crate) lapsed: u64,
+    /// The calls that moved to another node.
     pub(crate) moved: u64,
     /// Whether an overloaded node has refused a request of the engine.
     was_refused: bool,
 }
 
 impl ExampleEngine {
-    /// Starts an engine whose calls begin at the first of these nodes, and waits until they run. `None`: the
-    /// tools for this language are not installed.
+    /// Starts the example in `examples/{language}`, and waits until its calls run. They begin at
+    /// the first of `nodes`. Returns `None` if the tools for this language are not installed.
     pub(crate) async fn start(
         language: &str,
         cluster: &mut Cluster,
@@ -68,15 +73,15 @@ impl ExampleEngine {
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
-        let mut printed = BufReader::new(process.stdout.take().unwrap());
+        let mut stdout = BufReader::new(process.stdout.take().unwrap());
         let mut line = String::new();
-        printed.read_line(&mut line).unwrap();
+        stdout.read_line(&mut line).unwrap();
         if line != "calling\n" {
             // The engine ends when its input does.
             let errors = process.wait_with_output().unwrap().stderr;
             panic!("the calls have not begun: {line}{}", String::from_utf8_lossy(&errors));
         }
-        Some(Self { process, stdout: printed })
+        Some(Self { process, stdout })
     }
 
     /// Ends the calls. Each must always have had a license.
@@ -84,16 +89,16 @@ impl ExampleEngine {
         drop(self.process.stdin.take());
         let mut printed = String::new();
         self.stdout.read_to_string(&mut printed).unwrap();
-        let ended = self.process.wait_with_output().unwrap();
-        let errors = String::from_utf8_lossy(&ended.stderr);
-        assert!(ended.status.success(), "{printed}{errors}");
+        let output = self.process.wait_with_output().unwrap();
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{printed}{errors}");
         let printed: Value = serde_json::from_str(&printed).unwrap();
         let [recognitions, lapsed, moved] =
             ["recognitions", "lapsed", "moved"].map(|name| printed[name].as_u64().unwrap());
         let was_refused = errors.contains("RESOURCE_EXHAUSTED");
-        let ended = ExampleSummary { recognitions, lapsed, moved, was_refused };
-        assert_eq!(ended.lapsed, 0, "{errors}");
-        ended
+        let summary = ExampleSummary { recognitions, lapsed, moved, was_refused };
+        assert_eq!(summary.lapsed, 0, "{errors}");
+        summary
     }
 }
 
@@ -115,37 +120,37 @@ fn is_prepared(language: &str) -> bool {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum ExampleFault {
     Killed,
-    Frozen,
-    /// Engines have connections to the node that carry nothing, and then break.
+    Paused,
+    /// The engines' connections to the node drop all data, and then are reset.
     CutOffFromEngines,
-    /// Engines still reach the node.
+    /// The node is partitioned from the other nodes, but engines still reach it.
     CutOffFromNodes,
-    /// The engines' client has as much in progress at the node as one client may have.
+    /// The node rejects the engines' requests, because their client is at its in-flight limit.
     Overloaded,
 }
 
-/// All faults. Their number and that of the nodes have no common divisor, so that in a long test each node
-/// has each fault.
+/// All faults. Their number and the number of nodes are coprime, so in a long test each node gets
+/// each fault.
 const FAULTS: [ExampleFault; 5] = [
     ExampleFault::Killed,
-    ExampleFault::Frozen,
+    ExampleFault::Paused,
     ExampleFault::CutOffFromEngines,
     ExampleFault::CutOffFromNodes,
     ExampleFault::Overloaded,
 ];
 
 impl ExampleFault {
-    /// Returns when the fault is over.
-    async fn inject(self, cluster: &mut Cluster, shape: &ClusterSettings, id: u64) {
+    /// Injects the fault at node `id`, and returns after it is repaired.
+    async fn inject(self, cluster: &mut Cluster, settings: &ClusterSettings, id: u64) {
         // After the node's lease, its calls move to other nodes.
-        let past_lease = Duration::from_millis(shape.timings.lease_ms + 2_000);
+        let past_lease = Duration::from_millis(settings.timings.lease_ms + 2_000);
         match self {
             Self::Killed => {
                 cluster.kill_9(id);
                 sleep_for(past_lease).await;
                 cluster.start_node(id);
             }
-            Self::Frozen => {
+            Self::Paused => {
                 cluster.process(id).pause();
                 sleep_for(PAUSE_DURATION).await;
                 cluster.process(id).resume();
@@ -157,10 +162,9 @@ impl ExampleFault {
                 cluster.heal();
             }
             Self::CutOffFromNodes => {
-                [1, 2, 3]
-                    .into_iter()
-                    .filter(|it| *it != id)
-                    .for_each(|it| cluster.cut_both_ways(id, it));
+                for peer in [1, 2, 3].into_iter().filter(|peer| *peer != id) {
+                    cluster.cut_both_ways(id, peer);
+                }
                 sleep_for(past_lease).await;
                 cluster.heal();
             }
@@ -189,14 +193,14 @@ async fn an_engine_in_java_keeps_its_calls_and_its_bill() {
 #[ignore = "takes ten minutes: make slow T=clients"]
 async fn engines_in_three_languages_keep_their_calls_and_their_bill_for_ten_minutes() {
     let minutes = std::env::var("LEASEHOLD_MINUTES").ok().and_then(|text| text.parse().ok());
-    let lasts = Duration::from_secs(60 * minutes.unwrap_or(10));
-    let shape = ClusterSettings { network_mode: NetworkMode::Mesh, ..ClusterSettings::quick() };
+    let min_duration = Duration::from_secs(60 * minutes.unwrap_or(10));
+    let settings = ClusterSettings { network_mode: NetworkMode::Mesh, ..ClusterSettings::quick() };
     let languages = ["python", "nodejs", "java"];
-    assert_calls_and_billing(shape, &languages, LONG_CALL_SECONDS, &FAULTS, lasts).await;
+    assert_calls_and_billing(settings, &languages, LONG_CALL_SECONDS, &FAULTS, min_duration).await;
 }
 
 async fn assert_calls_and_billing_briefly(language: &str) {
-    let faults = [ExampleFault::Killed, ExampleFault::Frozen, ExampleFault::Killed];
+    let faults = [ExampleFault::Killed, ExampleFault::Paused, ExampleFault::Killed];
     assert_calls_and_billing(
         ClusterSettings::quick(),
         &[language],
@@ -207,18 +211,18 @@ async fn assert_calls_and_billing_briefly(language: &str) {
     .await;
 }
 
-/// Engines call for `lasts`, or until each fault has occurred. Each fault hits another node than the one
-/// before.
+/// Injects `faults` in a cycle, each at the next node, until each has occurred and `min_duration`
+/// has passed. Then checks the engines' calls and the cluster's usage totals.
 async fn assert_calls_and_billing(
-    shape: ClusterSettings,
+    settings: ClusterSettings,
     languages: &[&str],
     call_seconds: u64,
     faults: &[ExampleFault],
-    lasts: Duration,
+    min_duration: Duration,
 ) {
     let [recognition, synthesis] =
         ENTITLED.map(|(feature, units)| (feature, units * languages.len() as u64));
-    let mut cluster = Cluster::start(shape, 3, &[recognition, synthesis, SCARCE_FEATURE]).await;
+    let mut cluster = Cluster::start(settings, 3, &[recognition, synthesis, SCARCE_FEATURE]).await;
     let mut engines = Vec::new();
     // The engines share the nodes, so that each fault hits some calls.
     for (language, nodes) in languages.iter().zip([[1, 2, 3], [2, 3, 1], [3, 1, 2]]) {
@@ -226,22 +230,25 @@ async fn assert_calls_and_billing(
         let Some(engine) = engine else { return };
         engines.push(engine);
     }
-    let began = Instant::now();
+    let started_at = Instant::now();
     let nodes = [1, 2, 3].into_iter().cycle();
-    for (before, (id, fault)) in nodes.zip(faults.iter().cycle()).enumerate() {
-        if before >= faults.len() && began.elapsed() >= lasts {
+    for (faults_injected, (id, fault)) in nodes.zip(faults.iter().cycle()).enumerate() {
+        if faults_injected >= faults.len() && started_at.elapsed() >= min_duration {
             break;
         }
-        println!("{:.0?}: node {id}: {fault:?}", began.elapsed());
-        fault.inject(&mut cluster, &shape, id).await;
+        println!("{:.0?}: node {id}: {fault:?}", started_at.elapsed());
+        fault.inject(&mut cluster, &settings, id).await;
         cluster.wait_until_ready(id).await;
-        sleep_checkout_ttl(&shape).await;
+        sleep_checkout_ttl(&settings).await;
     }
-    let ended: Vec<ExampleSummary> = engines.into_iter().map(ExampleEngine::finish).collect();
-    let done: u64 = ended.iter().map(|engine| engine.recognitions).sum();
-    assert!(done > 0 && ended.iter().all(|engine| engine.moved > 0), "{ended:?}");
+    let summaries: Vec<ExampleSummary> = engines.into_iter().map(ExampleEngine::finish).collect();
+    let total_recognitions: u64 = summaries.iter().map(|engine| engine.recognitions).sum();
+    assert!(
+        total_recognitions > 0 && summaries.iter().all(|engine| engine.moved > 0),
+        "{summaries:?}"
+    );
     let is_overloaded = faults.contains(&ExampleFault::Overloaded);
-    assert!(!is_overloaded || ended.iter().any(|engine| engine.was_refused), "{ended:?}");
-    wait_until_billed_once(&mut cluster, done).await;
-    println!("{done} recognitions, all counted: {ended:?}");
+    assert!(!is_overloaded || summaries.iter().any(|engine| engine.was_refused), "{summaries:?}");
+    wait_until_billed_once(&mut cluster, total_recognitions).await;
+    println!("{total_recognitions} recognitions, all counted: {summaries:?}");
 }

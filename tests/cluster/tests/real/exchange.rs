@@ -1,5 +1,9 @@
-//! Reports to the vendor. Each recognition is billed once, even if leaders die. After sixty days
-//! without a reply, a cluster grants nothing new.
+//! Tests of the exchange with the vendor: the leader sends a usage report to the vendor's License
+//! Node, and applies the reply.
+//!
+//! Each recognition must be billed exactly once, at whichever step the leader is killed. A
+//! [`VendorProxy`] between the two holds the exchange at that step. Other tests check that a
+//! cluster grants nothing new after sixty days without a reply, and that reports leak no names.
 
 use std::time::{Duration, Instant};
 
@@ -10,6 +14,7 @@ use leasehold_cluster_tests::{
 };
 use leasehold_proto::v1;
 
+use crate::node_ids::other_nodes;
 use crate::usage::{aggregated_recognitions, report_recognitions};
 use crate::vendor_proxy::{RequestHandling, VendorProxy};
 
@@ -19,9 +24,9 @@ const CALL: &[(&str, u64)] = &[(SOLD_UNITS.0, 1)];
 /// The moment at which the leader dies, in its exchange with the vendor.
 #[derive(Clone, Copy, Debug)]
 enum KillPoint {
-    /// The leader was asked for a report. It may not have cut the report yet.
+    /// The leader was asked for a report. It may not have fixed the report's content yet.
     Requested,
-    /// The report is cut, and the leader can't connect to the License Node.
+    /// The report's content is fixed in the Raft log, and the leader can't connect to the vendor.
     Cut,
     /// The report is sent, and has not arrived.
     Sending,
@@ -29,7 +34,7 @@ enum KillPoint {
     Stored,
     /// The reply is just arriving at the leader.
     ReplyArriving,
-    /// The reply is in the log.
+    /// The reply is in the Raft log.
     Settled,
     /// There is no report to send.
     Idle,
@@ -56,53 +61,60 @@ async fn at_each_moment_the_leader_dies_twenty_times_and_the_bill_is_right() {
     kill_leaders(20).await;
 }
 
-async fn kill_leaders(times: u64) {
+/// Kills the leader once at each kill point, in each of `rounds` rounds.
+async fn kill_leaders(rounds: u64) {
     let (mut cluster, license_node) = start_enrolled(ClusterSettings::quick(), 3, &[]).await;
     let proxy = VendorProxy::start(license_node.address()).await;
     run_admin(&mut cluster, 1, &["cloud", "endpoints", &proxy.url()]).await;
-    let mut done = 0;
-    for round in 0..times {
-        for moment in KILL_POINTS {
-            let leader = cluster.leader(1 + done % 3).await;
-            let (witness, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-            // At a node that stays alive, because a killed process loses its newest counts.
+    let mut total_recognitions = 0;
+    for round in 0..rounds {
+        for kill_point in KILL_POINTS {
+            let leader = cluster.leader(1 + total_recognitions % 3).await;
+            let [follower, other] = other_nodes(leader);
+            // Report at a node that stays alive, because a killed process loses its newest counts.
             report_recognitions(&mut cluster, other, 3).await;
-            done += 3;
+            total_recognitions += 3;
             wait_until("the recognitions are in the totals", TIMEOUT, async || {
-                (aggregated_recognitions(&mut cluster, witness).await == done).then_some(())
+                (aggregated_recognitions(&mut cluster, follower).await == total_recognitions)
+                    .then_some(())
             })
             .await;
-            exchange_until(moment, &proxy, &mut cluster, witness).await;
+            exchange_until(kill_point, &proxy, &mut cluster, follower).await;
             cluster.kill_9(leader);
             proxy.set_handling(RequestHandling::Forward);
             wait_until("the next leader has reported", TIMEOUT, async || {
-                let output = run_cli(&mut cluster, witness, "admin", &["cloud", "sync"]).await;
+                let output = run_cli(&mut cluster, follower, "admin", &["cloud", "sync"]).await;
                 (output.code == Some(0)).then_some(())
             })
             .await;
             cluster.start_node(leader);
             cluster.wait_until_ready(leader).await;
             let billed: u64 = license_node.recognitions().unwrap().values().sum();
-            assert_eq!(billed, done, "{moment:?}, round {round}");
+            assert_eq!(billed, total_recognitions, "{kill_point:?}, round {round}");
         }
         println!(
-            "exchange: {:>2} leaders killed at each moment, {done} recognitions, each billed once",
+            "exchange: {:>2} leaders killed at each moment, {total_recognitions} recognitions, each billed once",
             round + 1
         );
     }
-    let flags = license_node.run(&["cluster", "list", "--json"]).unwrap();
-    assert!(flags.contains(r#""flags": """#), "the vendor has flagged the cluster: {flags}");
+    let cluster_list = license_node.run(&["cluster", "list", "--json"]).unwrap();
+    assert!(
+        cluster_list.contains(r#""flags": """#),
+        "the vendor has flagged the cluster: {cluster_list}"
+    );
 }
 
-/// Lets the leader exchange a report with the vendor until `moment`. `witness` is another node.
+/// Starts an exchange with the vendor, and returns when it has reached `kill_point`. `follower` is
+/// a node that is not about to be killed.
 async fn exchange_until(
-    moment: KillPoint,
+    kill_point: KillPoint,
     proxy: &VendorProxy,
     cluster: &mut Cluster,
-    witness: u64,
+    follower: u64,
 ) {
-    let (requests, replies) = (proxy.requests().len(), proxy.reply_count());
-    proxy.set_handling(match moment {
+    let requests = proxy.requests().len();
+    let replies = proxy.reply_count();
+    proxy.set_handling(match kill_point {
         KillPoint::Cut => RequestHandling::Refuse,
         KillPoint::Sending => RequestHandling::DropRequest,
         KillPoint::Stored => RequestHandling::DropReply,
@@ -110,17 +122,17 @@ async fn exchange_until(
             RequestHandling::Forward
         }
     });
-    if matches!(moment, KillPoint::Idle) {
+    if matches!(kill_point, KillPoint::Idle) {
         return;
     }
-    let before = last_exchange_number(cluster, witness).await;
-    let ask = v1::AskVendorRequest::default();
-    cluster.cloud_client(witness).await.ask_vendor(ask).await.unwrap();
-    match moment {
+    let previous_exchange = last_exchange_number(cluster, follower).await;
+    let request = v1::AskVendorRequest::default();
+    cluster.cloud_client(follower).await.ask_vendor(request).await.unwrap();
+    match kill_point {
         KillPoint::Requested | KillPoint::Idle => {}
         KillPoint::Cut => {
             wait_until("the report is cut", TIMEOUT, async || {
-                let status = cloud_status(cluster, witness).await;
+                let status = cloud_status(cluster, follower).await;
                 (status.report_under_way > 0).then_some(())
             })
             .await;
@@ -131,7 +143,7 @@ async fn exchange_until(
         }
         KillPoint::Settled => {
             wait_until("the exchange has ended", TIMEOUT, async || {
-                (last_exchange_number(cluster, witness).await > before).then_some(())
+                (last_exchange_number(cluster, follower).await > previous_exchange).then_some(())
             })
             .await;
         }
@@ -152,11 +164,11 @@ async fn cloud_status(cluster: &mut Cluster, node: u64) -> v1::CloudStatusRespon
 #[tokio::test(flavor = "multi_thread")]
 async fn after_sixty_days_without_the_vendor_running_calls_continue_and_new_ones_are_denied() {
     let day_ms = 250;
-    let shape = ClusterSettings { contact_day_ms: day_ms, ..ClusterSettings::quick() };
+    let settings = ClusterSettings { contact_day_ms: day_ms, ..ClusterSettings::quick() };
     let (mut cluster, mut license_node) =
-        start_enrolled(shape, 1, &["--accept-test-clusters"]).await;
+        start_enrolled(settings, 1, &["--accept-test-clusters"]).await;
     let engine = EngineGroup::new().client(&cluster.engine_config(&[1], ""));
-    let call = engine.checkout(CALL).await.unwrap();
+    let running_call = engine.checkout(CALL).await.unwrap();
     // The last contact is not before this time, however busy the machine is.
     let last_contact = Instant::now();
     run_admin(&mut cluster, 1, &["cloud", "sync"]).await;
@@ -180,18 +192,19 @@ async fn after_sixty_days_without_the_vendor_running_calls_continue_and_new_ones
     let earliest = Duration::from_millis(59 * day_ms);
     assert!(last_contact.elapsed() >= earliest, "after {:?}", last_contact.elapsed());
     // After this, the running call has its license only if the node still renews it.
-    sleep_for(Duration::from_millis(shape.timings.checkout_ttl_ms)).await;
-    assert!(call.deadline_ms().is_some(), "the running call has lost its license");
+    sleep_for(Duration::from_millis(settings.timings.checkout_ttl_ms)).await;
+    assert!(running_call.deadline_ms().is_some(), "the running call has lost its license");
     let status = run_admin(&mut cluster, 1, &["cloud", "status"]).await;
     assert!(status.contains("LAPSED") && status.contains("no good answer"), "{status}");
 
     license_node.start(&["--accept-test-clusters"]).await.unwrap();
-    let began = wait_until("the node grants checkouts after the next reply", TIMEOUT, async || {
-        engine.checkout(CALL).await.ok()
-    })
-    .await;
-    began.checkin().await.unwrap();
-    call.checkin().await.unwrap();
+    let new_call =
+        wait_until("the node grants checkouts after the next reply", TIMEOUT, async || {
+            engine.checkout(CALL).await.ok()
+        })
+        .await;
+    new_call.checkin().await.unwrap();
+    running_call.checkin().await.unwrap();
     let events = run_admin(&mut cluster, 1, &["events"]).await;
     for kind in ["contact.overdue", "contact.lapsed", "contact.restored"] {
         assert!(events.contains(kind), "{kind}: {events}");
@@ -213,8 +226,8 @@ async fn a_report_equals_the_sample_and_contains_no_names() {
     })
     .await;
     proxy.set_handling(RequestHandling::DropRequest);
-    let ask = v1::AskVendorRequest::default();
-    cluster.cloud_client(1).await.ask_vendor(ask).await.unwrap();
+    let request = v1::AskVendorRequest::default();
+    cluster.cloud_client(1).await.ask_vendor(request).await.unwrap();
     proxy.wait_for(1, 0).await;
     // By then, every node has the report in its log, and has checked several times what to do.
     sleep_for(Duration::from_secs(2)).await;
@@ -234,15 +247,17 @@ async fn a_report_equals_the_sample_and_contains_no_names() {
     assert!(reports.lines().any(|report| report == sample), "{sample}\nis none of\n{reports}");
     assert!(sample.contains(r#""recognitions":7"#), "{sample}");
 
-    // Parts of the names of nodes and sites, of addresses, of paths, and of names in certificates.
     let host = std::fs::read_to_string("/etc/hostname").unwrap_or_default();
+    // Canaries that must not leak to the vendor: parts of the names of nodes and sites, of
+    // addresses, of paths, and of names in certificates.
     let canaries =
         ["node-", "site-", "127.0.0.1", "leasehold-test", "admin", "engine", host.trim()];
     let log = std::fs::read_to_string(license_node.log_path()).unwrap();
     for canary in canaries.into_iter().filter(|canary| !canary.is_empty()) {
         assert!(!reports.contains(canary), "{canary} was reported: {reports}");
-        let is_own = log.lines().all(|line| !line.contains(canary) || line.contains("listening"));
-        assert!(is_own, "{canary} is in the License Node's log: {log}");
+        let is_absent_or_own_address =
+            log.lines().all(|line| !line.contains(canary) || line.contains("listening"));
+        assert!(is_absent_or_own_address, "{canary} is in the License Node's log: {log}");
     }
     for node in [1, 2] {
         let log = std::fs::read_to_string(cluster.layout(node).log_path()).unwrap();

@@ -1,5 +1,6 @@
-//! Lost disks, copied directories and mistaken orders must not lead to a second cluster, a second
-//! vote or a second process that grants the same units.
+//! Split-brain protection. A lost disk, a copied data directory or a mistaken command must not lead
+//! to a second cluster, to a second Raft vote of one member, or to a second process that grants the
+//! same units.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -11,28 +12,31 @@ use leasehold_cluster_tests::{
 use leasehold_proto::v1;
 use tonic::Code;
 
+use crate::node_ids::next_node;
+
 const ENTITLED: [(&str, u64); 1] = [("asr.tier1", 10)];
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A node may vote only after the leader has admitted it. Once, a node with an empty disk voted
-/// before that. The new leader lacked entries that the lost disk had acknowledged, and 40 of 20
-/// units were granted.
+/// A node may vote only after the leader has admitted it. If a node with an empty disk voted, the
+/// new leader could lack entries that the lost disk had acknowledged, and grant units twice.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_lost_its_disk_is_refused_and_gives_no_vote() {
     let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &ENTITLED).await;
     let leader = cluster.leader(1).await;
-    let [lost, other] = [1, 2, 3].into_iter().filter(|id| *id != leader).collect::<Vec<_>>()[..]
+    let [wiped, other] = [1, 2, 3].into_iter().filter(|id| *id != leader).collect::<Vec<_>>()[..]
     else {
         panic!("three nodes without one are two")
     };
-    cluster.kill_9(lost);
-    std::fs::remove_dir_all(cluster.layout(lost).data_dir()).unwrap();
-    cluster.start_node(lost);
-    let refused = cluster.try_join(lost, leader).await.expect_err("the node lost its votes");
+    cluster.kill_9(wiped);
+    std::fs::remove_dir_all(cluster.layout(wiped).data_dir()).unwrap();
+    cluster.start_node(wiped);
+    let refused = cluster.try_join(wiped, leader).await.expect_err("the node lost its votes");
     assert!(refused.message().contains("with another data directory"), "{refused}");
-    let stamp = std::fs::read_to_string(cluster.layout(lost).data_dir().join("stamp")).unwrap();
-    assert!(stamp.contains("standing fresh\n"), "a refused node is no member: {stamp}");
+    // The file `metadata` has the directory's metadata, and `standing` is its membership state.
+    let metadata = std::fs::read_to_string(cluster.layout(wiped).data_dir().join("stamp")).unwrap();
+    assert!(metadata.contains("standing fresh\n"), "a refused node is no member: {metadata}");
 
+    // The remaining follower could win an election only with the vote of the empty node.
     cluster.kill_9(leader);
     wait_until("the other follower knows no leader", TIMEOUT, async || {
         cluster.status(other).await.leader.is_none().then_some(())
@@ -40,8 +44,8 @@ async fn a_node_that_lost_its_disk_is_refused_and_gives_no_vote() {
     .await;
     let term = cluster.status(other).await.term;
     let election_max = Duration::from_millis(ClusterSettings::quick().timings.election_max_ms);
-    let waits_until = Instant::now() + 10 * election_max;
-    while Instant::now() < waits_until {
+    let deadline = Instant::now() + 10 * election_max;
+    while Instant::now() < deadline {
         let status = cluster.status(other).await;
         assert_eq!((status.leader, status.term), (None, term), "one vote of three is no majority");
     }
@@ -52,36 +56,38 @@ async fn a_node_that_lost_its_disk_is_refused_and_gives_no_vote() {
     guard.checkin().await.expect("an acknowledgement");
 }
 
-/// Regression: the node advised `cluster init`, which founded a second cluster at its address.
+/// The node must not advise `cluster init`, which would bootstrap a second cluster at its address.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_with_an_empty_disk_says_so_and_founds_a_cluster_only_if_forced() {
+async fn a_member_with_an_empty_disk_says_so_and_bootstraps_a_cluster_only_if_forced() {
     let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &ENTITLED).await;
-    let lost = cluster.leader(1).await % 3 + 1;
-    cluster.kill_9(lost);
-    std::fs::remove_dir_all(cluster.layout(lost).data_dir()).unwrap();
-    cluster.start_node(lost);
-    let said = format!("cluster {} counts node {lost} as a member", cluster.id());
-    let http = cluster.layout(lost).ports.http;
+    let wiped = next_node(cluster.leader(1).await);
+    cluster.kill_9(wiped);
+    std::fs::remove_dir_all(cluster.layout(wiped).data_dir()).unwrap();
+    cluster.start_node(wiped);
+    let membership_notice = format!("cluster {} counts node {wiped} as a member", cluster.id());
+    let http = cluster.layout(wiped).ports.http;
     let page = wait_until("the node says that it is a member", TIMEOUT, async || {
-        http_get(http, "/readyz").await.map(|(_, page)| page).filter(|page| page.contains(&said))
+        http_get(http, "/readyz")
+            .await
+            .map(|(_, page)| page)
+            .filter(|page| page.contains(&membership_notice))
     })
     .await;
     assert!(!page.contains("cluster init"), "{page}");
-    assert_eq!(cluster.status(lost).await.counted_by_cluster_id, cluster.id().0[..]);
+    assert_eq!(cluster.status(wiped).await.counted_by_cluster_id, cluster.id().0[..]);
 
-    let mut admin = cluster.admin_client(lost).await;
+    let mut admin = cluster.admin_client(wiped).await;
     let refused = admin.init_cluster(bootstrap_request()).await.expect_err("the node is a member");
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
-    assert!(refused.message().contains(&said), "{refused}");
+    assert!(refused.message().contains(&membership_notice), "{refused}");
     let forced = v1::InitClusterRequest { force: true, ..bootstrap_request() };
     admin.init_cluster(forced).await.expect("a second cluster");
-    assert!(cluster.status(lost).await.counted_by_cluster_id.is_empty());
+    assert!(cluster.status(wiped).await.counted_by_cluster_id.is_empty());
 }
 
-/// Once, a second cluster was founded with the id of the first, and one entitlement was valid in
-/// both.
+/// A second cluster with the id of the first would make one entitlement valid in both.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_has_joined_founds_no_second_cluster() {
+async fn a_node_that_has_joined_bootstraps_no_second_cluster() {
     let mut cluster = Cluster::start(ClusterSettings::quick(), 2, &ENTITLED).await;
     let request = bootstrap_request();
     let refused = cluster
@@ -94,8 +100,8 @@ async fn a_node_that_has_joined_founds_no_second_cluster() {
     assert!(refused.message().contains("already belongs to cluster"), "{refused}");
 }
 
-/// Here the leader loses its disk, and an operator founds a new cluster on it. It tells the other
-/// nodes that they belong to another cluster. They must not believe that: once, they ended after
+/// The leader loses its disk, and an operator bootstraps a new cluster on it. It then tells the
+/// other nodes that they belong to another cluster. If they believed that, they would exit after
 /// every start.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_returns_as_another_cluster_ends_no_other_node() {
@@ -107,8 +113,8 @@ async fn a_leader_that_returns_as_another_cluster_ends_no_other_node() {
     std::fs::remove_dir_all(cluster.layout(leader).data_dir()).unwrap();
     cluster.start_node(leader);
     let request = bootstrap_request();
-    let founded = cluster.admin_client(leader).await.init_cluster(request).await;
-    founded.expect("an empty node can found a cluster");
+    let bootstrapped = cluster.admin_client(leader).await.init_cluster(request).await;
+    bootstrapped.expect("an empty node can bootstrap a cluster");
     let others: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
     for id in &others {
         cluster.start_node(*id);
@@ -120,18 +126,21 @@ async fn a_leader_that_returns_as_another_cluster_ends_no_other_node() {
     cluster.draw_units(others[0], "asr.tier1", 10).await;
 }
 
-/// The leader tests the address before it admits the node. Once, a node with a wrong address stayed
-/// a learner for good.
+/// The leader tests the address before it admits the node. Otherwise a node with a wrong address
+/// would stay a learner forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_can_join_only_with_an_address_that_leads_to_it() {
     let mut cluster = Cluster::start(ClusterSettings::quick(), 1, &ENTITLED).await;
-    let right = cluster.layout(2);
-    let unused = NodePorts::find_free().unwrap().peers;
-    let taken = cluster.layout(1).ports.peers;
-    for (wrong, expected) in
-        [(taken, "the certificate is that of node 1"), (unused, "no connection to")]
-    {
-        NodeLayout { peer_address: Some(wrong), ..right.clone() }.write_config().unwrap();
+    let correct_layout = cluster.layout(2);
+    let unused_address = NodePorts::find_free().unwrap().peers;
+    let other_nodes_address = cluster.layout(1).ports.peers;
+    for (wrong_address, expected) in [
+        (other_nodes_address, "the certificate is that of node 1"),
+        (unused_address, "no connection to"),
+    ] {
+        NodeLayout { peer_address: Some(wrong_address), ..correct_layout.clone() }
+            .write_config()
+            .unwrap();
         cluster.start_node(2);
         let refused = cluster.try_join(2, 1).await.expect_err("the leader can't reach the node");
         assert!(refused.message().contains("can't be reached from here"), "{refused}");
@@ -139,7 +148,7 @@ async fn a_node_can_join_only_with_an_address_that_leads_to_it() {
         assert_eq!(cluster.status(1).await.nodes.len(), 1, "the refused node is a member");
         cluster.stop(2).await;
     }
-    right.write_config().unwrap();
+    correct_layout.write_config().unwrap();
     cluster.start_node(2);
     cluster.join(2, 1).await;
     cluster.wait_for_voters(2).await;
@@ -160,8 +169,8 @@ async fn a_copied_directory_is_refused_and_a_moved_one_needs_a_flag() {
     copy_directory(&original.data_dir(), &copy.data_dir());
     let refusal = expect_startup_failure(&copy.config_path()).await;
     assert_eq!(refusal.code, Some(1));
-    for said in ["is a copy, or was restored", "serve --moved"] {
-        assert!(refusal.stderr.contains(said), "no `{said}` in {}", refusal.stderr);
+    for expected in ["is a copy, or was restored", "serve --moved"] {
+        assert!(refusal.stderr.contains(expected), "no `{expected}` in {}", refusal.stderr);
     }
     cluster.start_node(1);
     cluster.wait_until_ready(1).await;
@@ -181,41 +190,41 @@ async fn a_copied_directory_is_refused_and_a_moved_one_needs_a_flag() {
     cluster.wait_until_ready(1).await;
 }
 
-/// The older process keeps the lease. Once, each process ended the other's lease 17 times a second:
-/// running calls lapsed, and the event log was full of this. Here an operator has started a copy
-/// with `--moved`, although the original runs.
+/// An operator starts a copy with `--moved`, although the original runs. The older process keeps
+/// the node's lease. If each process could end the other's lease, they would do so many times a
+/// second: running calls would lapse, and the event log would fill up.
 #[tokio::test(flavor = "multi_thread")]
 async fn of_two_processes_with_one_node_id_the_older_one_grants_and_one_event_reports_them() {
     let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &ENTITLED).await;
     let leader = cluster.leader(1).await;
-    let twofold = [1, 2, 3].into_iter().find(|id| *id != leader).expect("two do not lead");
-    let original = cluster.layout(twofold);
+    let duplicated = [1, 2, 3].into_iter().find(|id| *id != leader).expect("two do not lead");
+    let original = cluster.layout(duplicated);
     let copy = NodeLayout {
         directory: cluster.path("copy"),
         ports: NodePorts::find_free().unwrap(),
         ..original.clone()
     };
     copy.write_config().unwrap();
-    cluster.stop(twofold).await;
+    cluster.stop(duplicated).await;
     copy_directory(&original.data_dir(), &copy.data_dir());
-    cluster.start_node(twofold);
-    cluster.wait_until_ready(twofold).await;
-    let epoch = epoch_of(&mut cluster, leader, twofold).await;
+    cluster.start_node(duplicated);
+    cluster.wait_until_ready(duplicated).await;
+    let epoch = epoch_of(&mut cluster, leader, duplicated).await;
 
-    let mut twin = node_command(&copy.config_path());
-    let _twin = twin.arg("--moved").kill_on_drop(true).spawn().unwrap();
-    let contested = async |cluster: &mut Cluster| {
+    let mut copy_command = node_command(&copy.config_path());
+    let _copy_process = copy_command.arg("--moved").kill_on_drop(true).spawn().unwrap();
+    let count_contested_events = async |cluster: &mut Cluster| {
         let request = v1::EventsRequest { since: 0, follow: false };
         let mut events =
             cluster.admin_client(leader).await.events(request).await.unwrap().into_inner();
-        let mut times = 0;
+        let mut count = 0;
         while let Some(event) = events.message().await.unwrap() {
-            times += usize::from(event.event.is_some_and(|event| event.kind == "node.contested"));
+            count += usize::from(event.event.is_some_and(|event| event.kind == "node.contested"));
         }
-        times
+        count
     };
     wait_until("an event reports the second process", TIMEOUT, async || {
-        (contested(&mut cluster).await > 0).then_some(())
+        (count_contested_events(&mut cluster).await > 0).then_some(())
     })
     .await;
     wait_until("the second process says why it is not ready", TIMEOUT, async || {
@@ -224,9 +233,9 @@ async fn of_two_processes_with_one_node_id_the_older_one_grants_and_one_event_re
     })
     .await;
     sleep_checkout_ttl(&ClusterSettings::quick()).await;
-    assert_eq!(contested(&mut cluster).await, 1, "one event for each lease");
-    assert_eq!(epoch_of(&mut cluster, leader, twofold).await, epoch, "the lease must stay");
-    cluster.wait_until_ready(twofold).await;
+    assert_eq!(count_contested_events(&mut cluster).await, 1, "one event for each lease");
+    assert_eq!(epoch_of(&mut cluster, leader, duplicated).await, epoch, "the lease must stay");
+    cluster.wait_until_ready(duplicated).await;
 }
 
 fn bootstrap_request() -> v1::InitClusterRequest {
@@ -234,13 +243,14 @@ fn bootstrap_request() -> v1::InitClusterRequest {
     v1::InitClusterRequest { trusted_keys, ..v1::InitClusterRequest::default() }
 }
 
-async fn epoch_of(cluster: &mut Cluster, at: u64, node: u64) -> u64 {
-    let status = cluster.status(at).await;
-    status.nodes.iter().find(|it| it.node_id == node).expect("a member").epoch
+/// The epoch of `node`, as `queried_node` knows it. It rises whenever the node opens a new lease.
+async fn epoch_of(cluster: &mut Cluster, queried_node: u64, node: u64) -> u64 {
+    let status = cluster.status(queried_node).await;
+    status.nodes.iter().find(|member| member.node_id == node).expect("a member").epoch
 }
 
-/// The copy must not cause an election. Once, the leader and its copy deposed each other, and the
-/// whole cluster was out of service.
+/// The copy must not cause an election. If the leader and its copy deposed each other, the whole
+/// cluster would be out of service.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_of_the_leader_does_not_disturb_the_cluster() {
     let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &ENTITLED).await;
@@ -266,7 +276,7 @@ async fn a_copy_of_the_leader_does_not_disturb_the_cluster() {
     let term = cluster.status(leader).await.term;
 
     let copy = &copies[usize::try_from(leader).unwrap() - 1];
-    let _twin =
+    let _copy_process =
         node_command(&copy.config_path()).arg("--moved").kill_on_drop(true).spawn().unwrap();
     wait_until("the copy runs", TIMEOUT, async || http_get(copy.ports.http, "/livez").await).await;
     sleep_checkout_ttl(&ClusterSettings::quick()).await;

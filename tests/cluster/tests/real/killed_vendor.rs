@@ -1,5 +1,10 @@
-//! `license-node` is killed at each step of an exchange, an order, a backup and a restore. After that,
-//! each of them is done or not done, and can be repeated. `kill_at.c` says what a step is.
+//! Crash consistency of `license-node`, the vendor's server. It is killed at each step of an
+//! exchange (a cluster's usage report and the reply), an order, a backup and a restore. Each
+//! operation must be atomic, and safe to repeat.
+//!
+//! A step is a call that changes a file or sends something. The preloaded library `kill_at.c`
+//! counts the steps, and kills the process before step number `KILL_AT`. Each `crash_*` method runs
+//! one operation, checks the result, and returns whether the process was killed.
 
 use std::fs;
 use std::net::TcpStream;
@@ -13,12 +18,14 @@ use tempfile::TempDir;
 
 use crate::license_node::{LedgerOnlyCluster, VendorFixture, entitled_units, post_report};
 
-/// What the cluster has recognized before each kill, and the units that it was sold.
+/// The recognitions that the cluster has reported before each kill.
 const RECOGNITIONS: u64 = 7;
+/// The units that the cluster has bought before each kill.
 const UNITS_SOLD: u64 = 20;
 const KILL_LIBRARY: &str = "kill_at.so";
 
-/// A vendor with one cluster. Each kill begins with the same state, so each time, a step is the same.
+/// A vendor with one cluster. Each run starts from the same state, so a step number always means
+/// the same step.
 struct CrashFixture {
     vendor: VendorFixture,
     cluster: LedgerOnlyCluster,
@@ -29,27 +36,29 @@ struct CrashFixture {
 impl CrashFixture {
     fn new() -> Self {
         let vendor = VendorFixture::new();
-        let killer = tempfile::tempdir().unwrap();
+        let library_dir = tempfile::tempdir().unwrap();
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/real/kill_at.c");
         let mut compiler = Command::new("cc");
         compiler
             .args(["-shared", "-fPIC", source, "-ldl", "-o"])
-            .arg(killer.path().join(KILL_LIBRARY));
+            .arg(library_dir.path().join(KILL_LIBRARY));
         assert!(compiler.status().unwrap().success());
         let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
         cluster.add_recognitions(RECOGNITIONS);
         cluster.exchange(&vendor);
-        let scene = Self { vendor, cluster, library_dir: killer };
-        scene.copy("license-node", "before");
-        scene
+        let fixture = Self { vendor, cluster, library_dir };
+        fixture.copy("license-node", "before");
+        fixture
     }
 
+    /// The path of `name` in the vendor's temporary directory.
     fn file(&self, name: &str) -> String {
         self.vendor.home().join(name).display().to_string()
     }
 
     fn copy(&self, from: &str, to: &str) {
-        let copied = Command::new("cp").arg("-a").args([from, to].map(|it| self.file(it))).status();
+        let copied =
+            Command::new("cp").arg("-a").args([from, to].map(|name| self.file(name))).status();
         assert!(copied.unwrap().success());
     }
 
@@ -81,10 +90,11 @@ impl CrashFixture {
     fn crash_file_exchange(&self, step: usize) -> bool {
         let mut cluster = self.reset();
         cluster.add_recognitions(1);
-        let (report, reply) = (self.file("report"), self.file("reply"));
+        let report = self.file("report");
+        let reply = self.file("reply");
         fs::write(&report, cluster.export_report()).unwrap();
-        let is_killed = self.run_killed_at(step, &["exchange", "--in", &report, "--out", &reply]);
-        // A reply that is there is complete.
+        let was_killed = self.run_killed_at(step, &["exchange", "--in", &report, "--out", &reply]);
+        // If the reply file exists, it must be complete.
         let verdict = match fs::read(&reply) {
             Ok(reply) => cluster.import_reply(&reply),
             Err(_) => cluster.exchange(&self.vendor),
@@ -92,14 +102,15 @@ impl CrashFixture {
         let _ = fs::remove_file(&reply);
         assert_eq!(verdict, ReportVerdict::Accepted, "step {step}");
         assert_eq!(self.vendor.recognitions(), RECOGNITIONS + 1, "step {step}");
-        is_killed
+        was_killed
     }
 
     fn crash_http_exchange(&self, step: usize) -> bool {
         let mut cluster = self.reset();
-        let (address, armed) = (free_address().unwrap(), self.file("armed"));
+        let address = free_address().unwrap();
+        let trigger_file = self.file("armed");
         let mut serve = self.command_killed_at(step, &["serve", "--listen", &address.to_string()]);
-        let mut server = serve.env("KILL_FROM", &armed).spawn().unwrap();
+        let mut server = serve.env("KILL_FROM", &trigger_file).spawn().unwrap();
         while TcpStream::connect(address).is_err() {
             assert!(server.try_wait().unwrap().is_none(), "the server has ended");
             std::thread::yield_now();
@@ -108,9 +119,10 @@ impl CrashFixture {
         let reply = post_report(&self.vendor, address, &cluster.export_report()).expect("a reply");
         cluster.import_reply(&reply);
         cluster.add_recognitions(1);
-        fs::write(&armed, "").unwrap();
+        // The library counts steps only once this file exists.
+        fs::write(&trigger_file, "").unwrap();
         let reply = post_report(&self.vendor, address, &cluster.export_report());
-        fs::remove_file(&armed).unwrap();
+        fs::remove_file(&trigger_file).unwrap();
         server.kill().unwrap();
         server.wait().unwrap();
         let verdict = match &reply {
@@ -125,27 +137,27 @@ impl CrashFixture {
     fn crash_order(&self, step: usize) -> bool {
         let mut cluster = self.reset();
         let order = ["order", "place", "1", "--units", "all:cpa=+1", "--reference", "killed"];
-        let is_killed = self.run_killed_at(step, &order);
+        let was_killed = self.run_killed_at(step, &order);
         if !self.vendor.run(&["order", "list", "1"]).contains("killed") {
             self.vendor.run(&order);
         }
         cluster.exchange(&self.vendor);
         assert_eq!(entitled_units(&cluster), UNITS_SOLD + 1, "step {step}");
-        is_killed
+        was_killed
     }
 
     fn crash_backup(&self, step: usize) -> bool {
         self.reset();
         let backup = self.file("backup");
-        let is_killed = self.run_killed_at(step, &["backup", &backup]);
-        // A backup that is there is complete.
+        let was_killed = self.run_killed_at(step, &["backup", &backup]);
+        // If the backup file exists, it must be complete.
         if !fs::exists(&backup).unwrap() {
             self.vendor.run(&["backup", &backup]);
         }
         self.vendor.run(&["restore", &backup]);
         assert_eq!(self.vendor.recognitions(), RECOGNITIONS, "step {step}");
         fs::remove_file(&backup).unwrap();
-        is_killed
+        was_killed
     }
 
     fn crash_restore(&self, step: usize) -> bool {
@@ -153,7 +165,7 @@ impl CrashFixture {
         let backup = self.vendor.back_up();
         cluster.add_recognitions(1);
         cluster.exchange(&self.vendor);
-        let is_killed = self.run_killed_at(step, &["restore", &backup]);
+        let was_killed = self.run_killed_at(step, &["restore", &backup]);
         let billed = self.vendor.recognitions();
         assert!([RECOGNITIONS, RECOGNITIONS + 1].contains(&billed), "step {step}: {billed}");
         self.vendor.run(&["restore", &backup]);
@@ -167,17 +179,17 @@ impl CrashFixture {
             (RECOGNITIONS + 1, UNITS_SOLD),
             "step {step}"
         );
-        is_killed
+        was_killed
     }
 }
 
-/// Kills `license-node` at the first step and at each `stride`th one after it, until it ends before.
+/// Kills each operation at step 1, 1 + `stride` and so on, until it finishes before that step.
 fn kill_at_every_nth_step(stride: usize) {
-    let scene = CrashFixture::new();
-    let kill = |what: &str, run: fn(&CrashFixture, usize) -> bool| {
-        let kills = (1..).step_by(stride).take_while(|step| run(&scene, *step)).count();
-        println!("{what}: killed at {kills} steps");
-        assert!(kills > 1, "{what}");
+    let fixture = CrashFixture::new();
+    let kill = |operation: &str, run: fn(&CrashFixture, usize) -> bool| {
+        let kills = (1..).step_by(stride).take_while(|step| run(&fixture, *step)).count();
+        println!("{operation}: killed at {kills} steps");
+        assert!(kills > 1, "{operation}");
     };
     kill("exchange in a file", CrashFixture::crash_file_exchange);
     kill("exchange over HTTP", CrashFixture::crash_http_exchange);

@@ -1,5 +1,12 @@
-//! Copied, restored and replaced clusters, stolen keys, and a restored database of the License
-//! Node. Each unit of usage must be billed once. A cluster is only a ledger here, and sends files.
+//! Tests of the License Node, the vendor's server, with copied, restored and replaced clusters,
+//! stolen keys, and a restored database. Each unit of usage must be billed exactly once.
+//!
+//! In an exchange, a cluster sends a report with its usage totals, and the License Node replies
+//! with a verdict and the entitlement (the signed list of licenses). Totals belong to a series, and
+//! a new series begins when a cluster is restored or found to be copied.
+//!
+//! The tests run the real `license-node` program. Their clusters are [`LedgerOnlyCluster`]s, so
+//! copying or restoring one is a `clone()`.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -25,7 +32,8 @@ use tokio::net::TcpStream;
 
 const FEATURE: &str = "cpa";
 
-/// A cluster of one node, without processes.
+/// A cluster of one node without processes: only its ledger, the state that Raft would replicate.
+/// It exchanges reports and replies as files.
 #[derive(Clone)]
 pub(crate) struct LedgerOnlyCluster {
     pub(crate) ledger: Ledger,
@@ -63,14 +71,16 @@ impl VendorFixture {
         self.license_node.recognitions().unwrap().values().sum()
     }
 
+    /// The warnings that `cluster list` shows for this cluster, such as `fork`.
     pub(crate) fn flags(&self, cluster: &LedgerOnlyCluster) -> String {
         let listed = self.run(&["cluster", "list", "--json"]);
         let listed: serde_json::Value = serde_json::from_str(&listed).unwrap();
         let clusters = listed.as_array().unwrap().iter();
-        let own = clusters.filter(|row| row["cluster"] == cluster.id().to_string());
-        own.map(|row| row["flags"].as_str().unwrap().to_owned()).collect()
+        let matching = clusters.filter(|row| row["cluster"] == cluster.id().to_string());
+        matching.map(|row| row["flags"].as_str().unwrap().to_owned()).collect()
     }
 
+    /// Backs up the License Node's database, and returns the path of the backup.
     pub(crate) fn back_up(&self) -> String {
         let backup = self.home.path().join("last-week.db").display().to_string();
         self.run(&["backup", &backup]);
@@ -84,7 +94,7 @@ impl LedgerOnlyCluster {
     }
 
     fn bootstrap_with_day_length(number: u8, contact_day_ms: u64) -> Self {
-        let founding = BootstrapConfig {
+        let config = BootstrapConfig {
             cluster: ClusterId([number; 16]),
             timings: Timings::default(),
             receipt_key: [1; 32],
@@ -93,7 +103,7 @@ impl LedgerOnlyCluster {
             contact_day_ms,
         };
         let mut cluster = Self { ledger: Ledger::default(), seed: number };
-        cluster.apply(Command::Bootstrap(founding));
+        cluster.apply(Command::Bootstrap(config));
         let node = NodeId(1);
         cluster.apply(Command::Admit { node, site: "east".parse().unwrap(), name: node.into() });
         cluster
@@ -125,6 +135,7 @@ impl LedgerOnlyCluster {
         self.enroll_for(vendor, "1");
     }
 
+    /// Enrolls with a new activation code for `installation`, the vendor's record of a cluster.
     pub(crate) fn enroll_for(&mut self, vendor: &VendorFixture, installation: &str) {
         let code = vendor.run(&["code", installation]).parse().unwrap();
         let identity = Secret(self.random_bytes().0);
@@ -142,7 +153,7 @@ impl LedgerOnlyCluster {
         }
     }
 
-    /// Adds so many recognitions to the totals.
+    /// Adds `count` recognitions to the usage totals.
     pub(crate) fn add_recognitions(&mut self, count: u64) {
         self.add_recognitions_at(NodeId(1), "2026-12-24".parse().unwrap(), count);
     }
@@ -152,7 +163,8 @@ impl LedgerOnlyCluster {
         let counts = CounterValues::single(UsageCounter::Recognitions, count);
         counted.add(&FEATURE.parse().unwrap(), SetKind::Production, &counts);
         let usage = self.ledger.usage();
-        let (series, number) = (usage.totals.series, usage.last_segment_number(node) + 1);
+        let series = usage.totals.series;
+        let number = usage.last_segment_number(node) + 1;
         let segment = Segment { series, number, counted, day: Some(day) };
         self.apply(Command::AggregateUsage { node, segment });
     }
@@ -160,19 +172,19 @@ impl LedgerOnlyCluster {
     /// The report as a file. Repeats the report that has no reply yet, if there is one.
     pub(crate) fn export_report(&mut self) -> Vec<u8> {
         if self.ledger.cloud().pending_report().is_none() {
-            let drawn = self.random_bytes();
-            let cut = self.ledger.next_report_command(drawn);
-            self.apply(Command::Cloud(cut));
+            let seed = self.random_bytes();
+            let command = self.ledger.next_report_command(seed);
+            self.apply(Command::Cloud(command));
         }
-        let drawn = self.random_bytes();
-        self.ledger.sealed_report(drawn).unwrap().bytes
+        let seed = self.random_bytes();
+        self.ledger.sealed_report(seed).unwrap().bytes
     }
 
     /// Applies a reply, and returns the vendor's verdict on the report.
     pub(crate) fn import_reply(&mut self, reply: &[u8]) -> ReportVerdict {
         let series = Series(u64::from(self.random_bytes().0[0]) << 32 | 7);
-        let settle = self.ledger.apply_reply_command(reply, series).unwrap();
-        self.apply(Command::Cloud(settle));
+        let command = self.ledger.apply_reply_command(reply, series).unwrap();
+        self.apply(Command::Cloud(command));
         let newest = self.ledger.cloud().exchanges().next_back().unwrap();
         let ExchangeOutcome::Answered(verdict) = &newest.outcome else { panic!("{newest:?}") };
         *verdict
@@ -191,15 +203,16 @@ pub(crate) fn vendor_reply(vendor: &VendorFixture, report: &[u8]) -> Result<Vec<
     vendor_reply_for("one", vendor, report)
 }
 
-/// Like [`vendor_reply`], with files of its own for each `courier`.
+/// Like [`vendor_reply`], with separate files for each `sender`, so that several can run at once.
 fn vendor_reply_for(
-    vendor_sync: &str,
+    sender: &str,
     vendor: &VendorFixture,
     report: &[u8],
 ) -> Result<Vec<u8>, String> {
-    let file = |name: &str| vendor.home.path().join(format!("{vendor_sync}-{name}"));
+    let file = |name: &str| vendor.home.path().join(format!("{sender}-{name}"));
     let file = |name: &str| file(name).display().to_string();
-    let (input, output) = (file("report"), file("reply"));
+    let input = file("report");
+    let output = file("reply");
     std::fs::write(&input, report).unwrap();
     let arguments = ["exchange", "--in", &input, "--out", &output];
     vendor.license_node.run(&arguments).map_err(|error| error.to_string())?;
@@ -230,14 +243,14 @@ fn a_report_that_arrives_from_two_leaders_counts_once() {
     let vendor = VendorFixture::new();
     let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
     cluster.add_recognitions(7);
-    let (first, second) = (cluster.export_report(), cluster.export_report());
+    let first = cluster.export_report();
+    let second = cluster.export_report();
     assert_ne!(first, second, "each export is encrypted again");
     // Two leaders send the same report at the same time.
     let vendor = &vendor;
     let replies = std::thread::scope(|scope| {
-        let threads = [("one", first), ("other", second)].map(|(vendor_sync, report)| {
-            scope.spawn(move || vendor_reply_for(vendor_sync, vendor, &report))
-        });
+        let threads = [("one", first), ("other", second)]
+            .map(|(sender, report)| scope.spawn(move || vendor_reply_for(sender, vendor, &report)));
         threads.map(|thread| thread.join().unwrap().unwrap())
     });
     assert_ne!(replies[0], replies[1]);
@@ -269,14 +282,15 @@ fn the_vendor_notices_a_copied_cluster_and_bills_the_later_usage_of_both() {
     // The vendor has closed the series for the original, too. The original begins a new one.
     cluster.add_recognitions(1);
     assert_eq!(cluster.exchange(&vendor), ReportVerdict::Fork);
-    for one in [&mut cluster, &mut copy] {
-        one.add_recognitions(100);
-        assert_eq!(one.exchange(&vendor), ReportVerdict::Accepted);
+    for fork in [&mut cluster, &mut copy] {
+        fork.add_recognitions(100);
+        assert_eq!(fork.exchange(&vendor), ReportVerdict::Accepted);
     }
     assert_eq!(vendor.recognitions(), 16 + 200, "of the old series, the larger total counts");
     assert_eq!(vendor.flags(&cluster), "clone, fork");
     // The customer says that the copy was a rehearsal.
-    let (id, series) = (copy.id().to_string(), copy.ledger.usage().totals.series.to_string());
+    let id = copy.id().to_string();
+    let series = copy.ledger.usage().totals.series.to_string();
     let listed = vendor.run(&["cluster", "series", &id]);
     assert!(listed.lines().any(|row| row.contains(&series) && row.contains(" 100 ")), "{listed}");
     vendor.run(&["cluster", "rehearsal", &id, &series]);
@@ -367,8 +381,8 @@ fn a_restored_license_node_recognizes_used_codes_and_replaced_and_new_clusters()
     assert_eq!(new.exchange(&vendor), ReportVerdict::Accepted);
     assert_eq!(old.exchange(&vendor), ReportVerdict::Retired);
 
-    let said = vendor.run(&["restore", &backup]);
-    assert!(said.contains("the activation code of installation 1 is void"), "{said}");
+    let output = vendor.run(&["restore", &backup]);
+    assert!(output.contains("the activation code of installation 1 is void"), "{output}");
     assert_eq!(old.exchange(&vendor), ReportVerdict::Retired);
     let mut thief = LedgerOnlyCluster::bootstrap(3);
     thief.apply(Command::Cloud(CloudCommand::Enroll { urls: Vec::new(), code, identity }));
@@ -389,10 +403,11 @@ fn a_restored_license_node_recognizes_used_codes_and_replaced_and_new_clusters()
 
 #[test]
 fn an_activation_code_is_for_one_cluster_and_another_code_retires_the_old_cluster() {
-    let (vendor, mut old, mut new) =
-        (VendorFixture::new(), LedgerOnlyCluster::bootstrap(1), LedgerOnlyCluster::bootstrap(2));
+    let vendor = VendorFixture::new();
+    let mut old = LedgerOnlyCluster::bootstrap(1);
+    let mut new = LedgerOnlyCluster::bootstrap(2);
     old.enroll(&vendor);
-    let code = old.ledger.cloud().pending_report().map(|flight| flight.parse());
+    let code = old.ledger.cloud().pending_report().map(|pending| pending.parse());
     assert!(code.is_none());
     let report = old.export_report();
     let code = old.ledger.cloud().pending_report().unwrap().parse().unwrap().code.unwrap();
@@ -410,7 +425,7 @@ fn an_activation_code_is_for_one_cluster_and_another_code_retires_the_old_cluste
     assert!(old.ledger.cloud().enrollment().unwrap().is_retired());
 }
 
-/// After that, the stolen key is useless.
+/// After the new enrollment, the vendor rejects the stolen key.
 #[test]
 fn after_a_theft_of_its_key_a_cluster_enrolls_with_a_new_one() {
     let vendor = VendorFixture::new();
@@ -450,7 +465,7 @@ fn a_report_encrypted_to_a_deleted_key_is_encrypted_again_to_the_newest() {
 }
 
 #[test]
-fn after_a_rotation_stolen_signing_keys_of_the_vendor_are_useless() {
+fn a_rotation_replaces_stolen_signing_keys_of_the_vendor() {
     let vendor = VendorFixture::new();
     let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
     let root = vendor.license_node.directory().join("root.pem").display().to_string();
@@ -478,30 +493,30 @@ fn garbage_and_reports_of_unknown_or_test_clusters_are_refused() {
     let vendor = VendorFixture::new();
     let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
     let report = cluster.export_report();
-    let rows = [
+    let cases = [
         (Vec::new(), "not a sealed message"),
         (b"garbage".to_vec(), "not a sealed message"),
         (report[..report.len() - 1].to_vec(), "was altered"),
     ];
-    for (report, expected) in rows {
+    for (report, expected) in cases {
         let refusal = vendor_reply(&vendor, &report).unwrap_err();
         assert!(refusal.contains(expected), "{expected}: {refusal}");
     }
     // A cluster that has enrolled with another vendor.
-    let other = VendorFixture::new();
-    let mut elsewhere = LedgerOnlyCluster::enrolled(2, &other);
-    let refusal = vendor_reply(&vendor, &elsewhere.export_report()).unwrap_err();
+    let other_vendor = VendorFixture::new();
+    let mut foreign_cluster = LedgerOnlyCluster::enrolled(2, &other_vendor);
+    let refusal = vendor_reply(&vendor, &foreign_cluster.export_report()).unwrap_err();
     assert!(
         refusal.contains("encrypted to a key that this License Node does not have"),
         "{refusal}"
     );
-    let mut quick = LedgerOnlyCluster::bootstrap_with_day_length(3, 1_000);
-    quick.enroll(&vendor);
-    let refusal = vendor_reply(&vendor, &quick.export_report()).unwrap_err();
+    let mut test_cluster = LedgerOnlyCluster::bootstrap_with_day_length(3, 1_000);
+    test_cluster.enroll(&vendor);
+    let refusal = vendor_reply(&vendor, &test_cluster.export_report()).unwrap_err();
     assert!(refusal.contains("--accept-test-clusters"), "{refusal}");
 }
 
-/// Behind a reverse proxy, all clusters have its address. Only useless requests are limited.
+/// Behind a reverse proxy, all clusters have its address. Only invalid requests are rate limited.
 #[tokio::test]
 async fn known_clusters_may_send_more_than_sixty_reports_a_minute_from_one_address() {
     let mut vendor = VendorFixture::new();
@@ -519,28 +534,31 @@ async fn known_clusters_may_send_more_than_sixty_reports_a_minute_from_one_addre
 async fn every_invalid_http_request_gets_the_same_answer() {
     let mut vendor = VendorFixture::new();
     vendor.license_node.start(&[]).await.unwrap();
-    let ours = "Content-Type: application/vnd.leasehold.exchange";
+    let content_type = "Content-Type: application/vnd.leasehold.exchange";
     let requests = [
         "GET / HTTP/1.1\r\nHost: a\r\n\r\n".to_owned(),
         "GET /v1/exchange HTTP/1.1\r\nHost: a\r\n\r\n".to_owned(),
         "DELETE /v1/keys HTTP/1.1\r\nHost: a\r\n\r\n".to_owned(),
         "POST /v1/exchange HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\n{}".to_owned(),
-        format!("POST /v1/exchange HTTP/1.1\r\nHost: a\r\n{ours}\r\nContent-Length: 2\r\n\r\n{{}}"),
         format!(
-            "POST /v1/exchange HTTP/1.1\r\nHost: a\r\n{ours}\r\nContent-Length: 999999999\r\n\r\n"
+            "POST /v1/exchange HTTP/1.1\r\nHost: a\r\n{content_type}\r\nContent-Length: 2\r\n\r\n{{}}"
+        ),
+        format!(
+            "POST /v1/exchange HTTP/1.1\r\nHost: a\r\n{content_type}\r\nContent-Length: 999999999\r\n\r\n"
         ),
     ];
     for request in requests {
         let mut stream = TcpStream::connect(vendor.license_node.address()).await.unwrap();
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut said = String::new();
-        while !said.ends_with("bad request\n") {
+        let mut response = String::new();
+        while !response.ends_with("bad request\n") {
             let mut bytes = [0; 1_024];
             let count = stream.read(&mut bytes).await.unwrap();
-            assert!(count > 0, "{request}: {said}");
-            said += std::str::from_utf8(&bytes[..count]).unwrap();
+            assert!(count > 0, "{request}: {response}");
+            response += std::str::from_utf8(&bytes[..count]).unwrap();
         }
-        let mut lines: Vec<&str> = said.lines().filter(|line| !line.starts_with("date:")).collect();
+        let mut lines: Vec<&str> =
+            response.lines().filter(|line| !line.starts_with("date:")).collect();
         lines.retain(|line| !line.starts_with("connection:"));
         let expected = [
             "HTTP/1.1 400 Bad Request",
@@ -557,12 +575,12 @@ async fn every_invalid_http_request_gets_the_same_answer() {
 fn an_order_that_no_cluster_would_accept_is_refused() {
     let vendor = VendorFixture::new();
     let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
-    let rows = [
+    let cases = [
         (["--contact-days", "9"], "contact_days"),
         (["--units", "all:cpa=-20"], "units = 0 is out of range"),
         (["--units", "all:asr=+1"], "set all has no asr"),
     ];
-    for (arguments, expected) in rows {
+    for (arguments, expected) in cases {
         let order = ["order", "place", "1", "--reference", "wrong", arguments[0], arguments[1]];
         let refusal = vendor.license_node.run(&order).unwrap_err().to_string();
         assert!(refusal.contains(expected), "{expected}: {refusal}");
@@ -575,7 +593,8 @@ fn an_order_that_no_cluster_would_accept_is_refused() {
 /// An old log still contains the code, and the key with which the cluster used it.
 #[test]
 fn a_used_activation_code_is_refused() {
-    let (vendor, mut cluster) = (VendorFixture::new(), LedgerOnlyCluster::bootstrap(1));
+    let vendor = VendorFixture::new();
+    let mut cluster = LedgerOnlyCluster::bootstrap(1);
     cluster.enroll(&vendor);
     let mut thief = LedgerOnlyCluster { ledger: cluster.ledger.clone(), seed: 50 };
     assert_eq!(cluster.exchange(&vendor), ReportVerdict::Accepted);

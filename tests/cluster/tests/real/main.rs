@@ -1,5 +1,8 @@
-//! Tests with real processes. Nodes are killed, paused, cut off and misconfigured, and engines
-//! record whether they keep their licenses.
+//! End-to-end tests with real processes. Nodes are killed, paused, partitioned and misconfigured,
+//! while engines (the programs that need licenses) record whether they keep them.
+//!
+//! Each module tests one topic. The harness that starts clusters and engines is this package's
+//! library, `leasehold_cluster_tests`.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout)] // Clippy exempts tests, but not their helpers.
 
@@ -12,12 +15,15 @@ mod bad_request;
 mod chaos;
 mod conformance;
 mod connections;
+mod contention;
 mod corrections;
+mod customer_year;
 mod dashboard;
 mod dead_node;
 mod doctor;
 mod examples;
 mod exchange;
+mod golden_status;
 mod hangs;
 mod identity;
 mod impostors;
@@ -26,15 +32,16 @@ mod license_node;
 mod many_calls;
 mod members;
 mod mixed_versions;
+mod node_ids;
 mod nodejs_engine;
 mod one_node;
+mod operator_output;
 mod operators;
 mod other_tools;
 mod overload;
 mod partitions;
 mod paused_node;
 mod planned_stops;
-mod pool;
 mod private_files;
 mod prometheus;
 mod readme;
@@ -49,16 +56,13 @@ mod scripts;
 mod sdks;
 mod service_manager;
 mod sites;
-mod states;
 mod strangers;
 mod surroundings;
 mod three_nodes;
-mod told;
 mod upgrade;
 mod usage;
+mod vendor_connectivity;
 mod vendor_proxy;
 mod wan;
-mod ways_to_the_vendor;
 mod wrong_address;
 mod wrong_clock;
-mod year;

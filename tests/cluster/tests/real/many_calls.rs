@@ -1,5 +1,7 @@
-//! A node that ends with thousands of running calls: each must move before its deadline, and they
-//! come all at once.
+//! Failover under heavy load. A node with thousands of running calls is killed or stopped. All its
+//! calls then move to the other nodes at once, and each must get there before its checkout expires.
+//!
+//! The tests count lost calls, and measure the time and the CPU that the takeover needs.
 
 use std::time::{Duration, Instant};
 
@@ -15,8 +17,8 @@ type FeatureUnitList = &'static [(&'static str, u64)];
 const ONE_FEATURE: FeatureUnitList = &[("asr.tier1", 1)];
 const TWO_FEATURES: FeatureUnitList = &[("asr.tier1", 1), ("tts.chris", 1)];
 const CALLS_PER_ENGINE: usize = 512;
-/// So many calls begin at the same moment. With more, engines on the nodes' machine would read some
-/// answers only after their own deadlines.
+/// The maximum number of calls that begin at once. With more, the engines, which share the nodes'
+/// machine, would read some answers only after their own deadlines.
 const MAX_CALLS_PER_BATCH: usize = 20 * CALLS_PER_ENGINE;
 
 /// How the node with all calls ends.
@@ -30,6 +32,7 @@ enum NodeEnding {
     Never,
 }
 
+/// The parameters of one run.
 #[derive(Clone, Copy, Debug)]
 struct TakeoverLoad {
     calls: usize,
@@ -39,8 +42,9 @@ struct TakeoverLoad {
     end: NodeEnding,
 }
 
-/// The result of a load.
+/// The result of one run.
 struct TakeoverOutcome {
+    /// The number of calls that lost their license.
     lost: usize,
     /// `None`: not all calls have moved in time.
     moved: Option<TakeoverTiming>,
@@ -55,113 +59,120 @@ struct TakeoverTiming {
 }
 
 /// Starts all calls at one node of three, without a spare unit. Then that node ends.
-async fn end_node_under_load(shape: ClusterSettings, load: TakeoverLoad) -> TakeoverOutcome {
-    let TakeoverLoad { calls, features, unused_features: unused, end } = load;
-    let unused: Vec<String> = (0..unused).map(|number| format!("video.mode{number}")).collect();
+async fn end_node_under_load(settings: ClusterSettings, load: TakeoverLoad) -> TakeoverOutcome {
+    let TakeoverLoad { calls, features, unused_features, end } = load;
+    let unused: Vec<String> =
+        (0..unused_features).map(|number| format!("video.mode{number}")).collect();
     let mut entitled: Vec<(&str, u64)> =
         features.iter().map(|(feature, _)| (*feature, calls as u64)).collect();
     entitled.extend(unused.iter().map(|feature| (feature.as_str(), 10)));
-    let mut cluster = Cluster::start(shape, 3, &entitled).await;
+    let mut cluster = Cluster::start(settings, 3, &entitled).await;
     let leader = cluster.leader(1).await;
-    let ending = if leader == 3 { 2 } else { 3 };
-    let alive: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != ending).collect();
-    let known = [ending, alive[0], alive[1]];
-    let config = cluster.engine_config(&known, &format!("site-{ending}"));
+    let loaded_node = if leader == 3 { 2 } else { 3 };
+    let survivors: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != loaded_node).collect();
+    let endpoints = [loaded_node, survivors[0], survivors[1]];
+    let config = cluster.engine_config(&endpoints, &format!("site-{loaded_node}"));
     let mut engines = EngineGroup::new();
-    let record = engines.use_log().clone();
-    let habits = |calls| CallPattern {
+    let use_log = engines.use_log().clone();
+    let call_pattern = |calls| CallPattern {
         features,
         concurrent_calls: calls,
         duration_range_ms: (900_000, 900_000),
         wait_ms: 2_000,
     };
-    let mut begun = 0;
-    while begun < calls {
-        let more = (calls - begun).min(MAX_CALLS_PER_BATCH);
-        let (full, rest) = (more / CALLS_PER_ENGINE, more % CALLS_PER_ENGINE);
-        engines.add(full, &config, habits(CALLS_PER_ENGINE));
-        engines.add(usize::from(rest > 0), &config, habits(rest));
-        begun += more;
-        wait_for_running_calls(&record, begun, Duration::from_secs(60)).await;
+    let mut calls_started = 0;
+    while calls_started < calls {
+        let batch = (calls - calls_started).min(MAX_CALLS_PER_BATCH);
+        let full_engines = batch / CALLS_PER_ENGINE;
+        let remaining_calls = batch % CALLS_PER_ENGINE;
+        engines.add(full_engines, &config, call_pattern(CALLS_PER_ENGINE));
+        engines.add(usize::from(remaining_calls > 0), &config, call_pattern(remaining_calls));
+        calls_started += batch;
+        wait_for_running_calls(&use_log, calls_started, Duration::from_secs(60)).await;
     }
 
     match end {
-        NodeEnding::Kill => cluster.kill_9(ending),
-        NodeEnding::Stop => cluster.stop(ending).await,
+        NodeEnding::Kill => cluster.kill_9(loaded_node),
+        NodeEnding::Stop => cluster.stop(loaded_node).await,
         NodeEnding::Never => {
-            tokio::time::sleep(2 * Duration::from_millis(shape.timings.checkout_ttl_ms)).await;
-            let lost = calls - record.calls_running(Clock::Steady.now()).min(calls);
+            tokio::time::sleep(2 * Duration::from_millis(settings.timings.checkout_ttl_ms)).await;
+            // Calls whose checkout has not been renewed in time count as lost, too.
+            let lost = calls - use_log.calls_running(Clock::Steady.now()).min(calls);
             engines.stop().await;
-            return TakeoverOutcome { lost: lost.max(record.calls_lost()), moved: None };
+            return TakeoverOutcome { lost: lost.max(use_log.calls_lost()), moved: None };
         }
         NodeEnding::Restarts => {
-            for node in known {
+            for node in endpoints {
                 cluster.stop(node).await;
                 cluster.start_node(node);
                 cluster.wait_until_ready(node).await;
             }
         }
     }
-    let within = 2 * Duration::from_millis(shape.timings.checkout_ttl_ms);
-    let moved = wait_for_takeover(&mut cluster, calls, within).await;
+    let timeout = 2 * Duration::from_millis(settings.timings.checkout_ttl_ms);
+    let moved = wait_for_takeover(&mut cluster, calls, timeout).await;
     // Calls that no node has renewed until now are lost, too.
     let lost =
-        record.calls_lost().max(calls - record.calls_running(Clock::Steady.now()).min(calls));
+        use_log.calls_lost().max(calls - use_log.calls_running(Clock::Steady.now()).min(calls));
     engines.stop().await;
-    assert_not_over_issued(&record, &entitled);
+    assert_not_over_issued(&use_log, &entitled);
     TakeoverOutcome { lost, moved }
 }
 
-/// Waits until the running nodes have all calls. `None`: they don't have them after `within`.
+/// Waits until the running nodes serve all calls. Returns `None` if they don't within `timeout`.
 async fn wait_for_takeover(
     cluster: &mut Cluster,
     calls: usize,
-    within: Duration,
+    timeout: Duration,
 ) -> Option<TakeoverTiming> {
-    let (began, nodes) = (Instant::now(), cluster.started_nodes());
-    let mut used = |id: u64| cpu_time(cluster.process(id).id());
-    let before: Duration = nodes.iter().map(|id| used(*id)).sum();
-    let engines_before = cpu_time(std::process::id());
-    while began.elapsed() < within {
+    let started_at = Instant::now();
+    let nodes = cluster.started_nodes();
+    let nodes_cpu_before = total_cpu_time(cluster, &nodes);
+    let engines_cpu_before = cpu_time(std::process::id());
+    while started_at.elapsed() < timeout {
         tokio::time::sleep(Duration::from_millis(100)).await;
         let mut running = 0;
         for node in &nodes {
-            let asked = cluster.admin_client(*node).await.status(StatusRequest {}).await;
-            let all = asked.map(|status| status.into_inner().nodes).unwrap_or_default();
-            let own = all.into_iter().find(|it| it.node_id == *node);
-            running += own.and_then(|it| usize::try_from(it.checkouts?).ok()).unwrap_or(0);
+            let response = cluster.admin_client(*node).await.status(StatusRequest {}).await;
+            let members = response.map(|status| status.into_inner().nodes).unwrap_or_default();
+            let own = members.into_iter().find(|member| member.node_id == *node);
+            running += own.and_then(|own| usize::try_from(own.checkouts?).ok()).unwrap_or(0);
         }
         if running == calls {
-            let within = began.elapsed();
-            let cores = |used: Duration| used.as_secs_f64() / within.as_secs_f64();
-            let mut used = |id: u64| cpu_time(cluster.process(id).id());
-            let after: Duration = nodes.iter().map(|id| used(*id)).sum();
-            let engines = cores(cpu_time(std::process::id()) - engines_before);
+            let duration = started_at.elapsed();
+            let cores = |cpu: Duration| cpu.as_secs_f64() / duration.as_secs_f64();
+            let nodes_cpu_after = total_cpu_time(cluster, &nodes);
+            let engine_cores = cores(cpu_time(std::process::id()) - engines_cpu_before);
             return Some(TakeoverTiming {
-                duration: within,
-                engine_cores: engines,
-                node_cores: cores(after - before),
+                duration,
+                engine_cores,
+                node_cores: cores(nodes_cpu_after - nodes_cpu_before),
             });
         }
     }
     None
 }
 
+/// The CPU time that the processes of these nodes have used so far.
+fn total_cpu_time(cluster: &mut Cluster, nodes: &[u64]) -> Duration {
+    nodes.iter().map(|id| cpu_time(cluster.process(*id).id())).sum()
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn thousands_of_calls_outlive_their_node() {
-    let mut shape = ClusterSettings::quick();
+    let mut settings = ClusterSettings::quick();
     // Twice the shortest lifetime, because other tests use the machine at the same time.
-    shape.timings.checkout_ttl_ms *= 2;
+    settings.timings.checkout_ttl_ms *= 2;
     let load = TakeoverLoad {
         calls: 5_000,
         features: ONE_FEATURE,
         unused_features: 0,
         end: NodeEnding::Kill,
     };
-    let TakeoverOutcome { lost, moved } = end_node_under_load(shape, load).await;
+    let TakeoverOutcome { lost, moved } = end_node_under_load(settings, load).await;
     println!("{load:?}: {moved:?}");
     assert_eq!(lost, 0);
-    let ttl = Duration::from_millis(shape.timings.checkout_ttl_ms);
+    let ttl = Duration::from_millis(settings.timings.checkout_ttl_ms);
     assert!(moved.is_some_and(|moved| moved.duration < ttl), "not all calls moved within {ttl:?}");
 }
 
@@ -170,6 +181,7 @@ async fn thousands_of_calls_outlive_their_node() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes a quarter of an hour of two cores: make slow T=takeover"]
 async fn no_call_is_lost_when_its_node_ends_with_tens_of_thousands_of_calls() {
+    // The calls, the features of each call, the unused features, and how the node ends.
     let loads = [
         (6_144, ONE_FEATURE, 1_000, NodeEnding::Never),
         (20_480, ONE_FEATURE, 0, NodeEnding::Kill),
@@ -182,25 +194,26 @@ async fn no_call_is_lost_when_its_node_ends_with_tens_of_thousands_of_calls() {
         (102_400, TWO_FEATURES, 0, NodeEnding::Stop),
         (102_400, TWO_FEATURES, 0, NodeEnding::Restarts),
     ];
-    let mut all_lost = 0;
-    for (calls, features, unused, end) in loads {
-        let load = TakeoverLoad { calls, features, unused_features: unused, end };
+    let mut total_lost = 0;
+    for (calls, features, unused_features, end) in loads {
+        let load = TakeoverLoad { calls, features, unused_features, end };
         let TakeoverOutcome { lost, moved } =
             end_node_under_load(ClusterSettings::standard(), load).await;
         let moved = moved.map_or(
             "not all moved".to_owned(),
-            |TakeoverTiming { duration: within, engine_cores: engines, node_cores: nodes }| {
-                let within = within.as_secs_f64();
+            |TakeoverTiming { duration, engine_cores, node_cores }| {
+                let seconds = duration.as_secs_f64();
                 format!(
-                    "moved within {within:.1} s, cores busy: engines {engines:.1}, nodes {nodes:.1}"
+                    "moved within {seconds:.1} s, cores busy: engines {engine_cores:.1}, \
+                     nodes {node_cores:.1}"
                 )
             },
         );
         println!(
-            "takeover: {calls:>7} calls of {} features, {unused} beside, {end:?}: lost {lost}, {moved}",
+            "takeover: {calls:>7} calls of {} features, {unused_features} beside, {end:?}: lost {lost}, {moved}",
             features.len()
         );
-        all_lost += lost;
+        total_lost += lost;
     }
-    assert_eq!(all_lost, 0);
+    assert_eq!(total_lost, 0);
 }

@@ -1,5 +1,6 @@
-//! The newest release and today's version in one cluster. Nodes of both versions lead, take
-//! snapshots and log entries from each other, and change the members.
+//! Compatibility of the newest release with the current build, in one cluster. Nodes of both
+//! versions lead, receive snapshots and log entries from each other, and change the membership. At
+//! the end, no replica may have diverged.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -19,18 +20,19 @@ async fn nodes_of_two_versions_lead_replicate_change_members_and_take_snapshots(
     let Some(released) = std::env::var_os("LEASEHOLD_RELEASED").map(PathBuf::from) else {
         return println!("skipped: run it by `make test`, in a clone with history");
     };
-    let (old, new) = (released.join("leasehold"), leasehold_program());
-    let shape = ClusterSettings {
+    let old_program = released.join("leasehold");
+    let new_program = leasehold_program();
+    let settings = ClusterSettings {
         snapshot_every: Some(ENTRIES_PER_SNAPSHOT),
         keeps_log: false,
         ..ClusterSettings::quick()
     };
-    let mut cluster = Cluster::prepare(shape);
-    cluster.set_program(&old);
+    let mut cluster = Cluster::prepare(settings);
+    cluster.set_program(&old_program);
     cluster.form(2, &[("cpa", 100)]).await;
-    // Node 3, with today's version, takes a snapshot from a leader of the release. Then node 4, of
-    // the release, takes one from node 3.
-    for (id, version, leader) in [(3, &new, 1), (4, &old, 3)] {
+    // Node 3, with the current build, gets a snapshot from a leader of the release. Then node 4, of
+    // the release, gets one from node 3.
+    for (id, version, leader) in [(3, &new_program, 1), (4, &old_program, 3)] {
         make_leader(&mut cluster, leader).await;
         force_log_compaction(&mut cluster, leader).await;
         cluster.set_program(version);
@@ -50,9 +52,9 @@ async fn nodes_of_two_versions_lead_replicate_change_members_and_take_snapshots(
         cluster.draw_units(id, "cpa", 5).await;
         for member in 1..=4 {
             let series = format!("leasehold_replica_divergences_total{{member=\"{member}\"}}");
-            let differs = fetch_metric(cluster.layout(id).ports.http, &series).await;
+            let divergences = fetch_metric(cluster.layout(id).ports.http, &series).await;
             assert_eq!(
-                differs.unwrap_or(0),
+                divergences.unwrap_or(0),
                 0,
                 "the ledger of node {member}, as node {id} sees it"
             );
@@ -60,19 +62,19 @@ async fn nodes_of_two_versions_lead_replicate_change_members_and_take_snapshots(
     }
 }
 
-/// Restarts one leader after another, until node `wanted` is elected.
-async fn make_leader(cluster: &mut Cluster, wanted: u64) {
+/// Restarts one leader after another, until node `target` is elected.
+async fn make_leader(cluster: &mut Cluster, target: u64) {
     loop {
-        let leader = cluster.leader(wanted).await;
-        if leader == wanted {
+        let leader = cluster.leader(target).await;
+        if leader == target {
             return;
         }
         cluster.stop(leader).await;
         wait_until("another node leads", TIMEOUT, async || {
-            cluster.status(wanted).await.leader.filter(|next| *next != leader)
+            cluster.status(target).await.leader.filter(|next| *next != leader)
         })
         .await;
-        // The node keeps its version: only node 3 has today's.
+        // The node keeps its version: only node 3 has the current build.
         let version = if leader == 3 { leasehold_program() } else { released_program() };
         cluster.set_program(&version);
         cluster.start_node(leader);
@@ -84,12 +86,12 @@ fn released_program() -> PathBuf {
     PathBuf::from(std::env::var_os("LEASEHOLD_RELEASED").unwrap_or_default()).join("leasehold")
 }
 
-/// Fills the log, so that a new node needs a snapshot. Each order is a log entry.
+/// Fills the log, so that a new node needs a snapshot. Each request is a log entry.
 async fn force_log_compaction(cluster: &mut Cluster, leader: u64) {
     let peer_address = cluster.layout(leader).ports.peers.to_string();
-    let order = SetNodeAddressRequest { node_id: leader, peer_address, reason: String::new() };
+    let request = SetNodeAddressRequest { node_id: leader, peer_address, reason: String::new() };
     let mut admin = cluster.admin_client(leader).await;
     for _ in 0..2 * ENTRIES_PER_SNAPSHOT {
-        admin.set_node_address(order.clone()).await.unwrap();
+        admin.set_node_address(request.clone()).await.unwrap();
     }
 }

@@ -1,4 +1,6 @@
-//! The only node of a cluster is killed while engines use it, and starts again.
+//! Crash recovery of a cluster with one node. The node is killed while engines use it, and restarts
+//! before their checkouts expire. Every running call must keep its license, and new calls must
+//! begin soon after the restart.
 
 use std::time::Duration;
 
@@ -18,36 +20,38 @@ const DOWNTIME: Duration = Duration::from_secs(3);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn engines_keep_every_running_call_through_kill_9_and_a_restart_of_their_node() {
-    let shape = ClusterSettings::quick();
-    let mut cluster = Cluster::start(shape, 1, &ENTITLED).await;
+    let settings = ClusterSettings::quick();
+    let mut cluster = Cluster::start(settings, 1, &ENTITLED).await;
     let config = cluster.engine_config(&[1], "");
     let mut engines = EngineGroup::new();
-    let long = CallPattern {
+    let long_calls = CallPattern {
         features: CALL,
         concurrent_calls: 4,
         duration_range_ms: (600_000, 600_000),
         wait_ms: 0,
     };
-    engines.add(CALLS / long.concurrent_calls, &config, long);
-    let short = CallPattern { concurrent_calls: 2, duration_range_ms: (100, 1_500), ..long };
-    engines.add(5, &config, short);
-    let record = engines.use_log().clone();
-    wait_for_running_calls(&record, CALLS, Duration::from_secs(10)).await;
+    engines.add(CALLS / long_calls.concurrent_calls, &config, long_calls);
+    let short_calls =
+        CallPattern { concurrent_calls: 2, duration_range_ms: (100, 1_500), ..long_calls };
+    engines.add(5, &config, short_calls);
+    let use_log = engines.use_log().clone();
+    wait_for_running_calls(&use_log, CALLS, Duration::from_secs(10)).await;
 
     cluster.kill_9(1);
     sleep_for(DOWNTIME).await;
     cluster.start_node(1);
-    let back_ms = Clock::Steady.now();
+    let restarted_ms = Clock::Steady.now();
 
     wait_until("new calls begin after the restart", Duration::from_secs(10), async || {
-        (record.summary().count_started_between(back_ms, u64::MAX) > 0).then_some(())
+        (use_log.summary().count_started_between(restarted_ms, u64::MAX) > 0).then_some(())
     })
     .await;
-    // After this, all receipts of the killed process have expired.
-    let timings = shape.timings;
+    // After this wait, all checkouts that the killed process granted have expired. So the calls
+    // that still run were renewed by the new process.
+    let timings = settings.timings;
     sleep_for(Duration::from_millis(timings.end_lease_after_ms() + timings.unfreeze_after_ms()))
         .await;
-    assert!(record.calls_running(Clock::Steady.now()) >= CALLS);
+    assert!(use_log.calls_running(Clock::Steady.now()) >= CALLS);
     engines.stop().await;
-    assert_no_loss_or_over_issue(&record, &ENTITLED);
+    assert_no_loss_or_over_issue(&use_log, &ENTITLED);
 }

@@ -1,4 +1,6 @@
-//! Software of others works with a cluster: engines in Python, curl, and Prometheus's `promtool`.
+//! Interoperability with software that shares no code with Leasehold: an engine and a cluster
+//! written in Python, curl, and Prometheus's `promtool`. A test is skipped if its tool is not
+//! installed.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -11,7 +13,7 @@ use leasehold_local_cluster::vendor::production_set;
 const ENTITLED: [(&str, u64); 2] = [("asr.tier1", 10), ("tts.chris", 10)];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_engine_in_python_finds_every_promise_kept_over_tls() {
+async fn an_engine_in_python_confirms_every_api_guarantee_over_tls() {
     if !is_python_prepared() {
         return println!("skipped: run `tests/python/run --prepare` first, as `make test` does");
     }
@@ -22,13 +24,13 @@ async fn an_engine_in_python_finds_every_promise_kept_over_tls() {
         .args(["--features", "asr.tier1,tts.chris"])
         .output()
         .unwrap();
-    let said = [output.stdout, output.stderr].concat();
-    let said = String::from_utf8_lossy(&said);
-    assert!(output.status.success() && said.contains("all promises held"), "{said}");
+    let printed = [output.stdout, output.stderr].concat();
+    let printed = String::from_utf8_lossy(&printed);
+    assert!(output.status.success() && printed.contains("all promises held"), "{printed}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_in_python_reads_the_frozen_messages_and_enrols_with_the_vendor() {
+async fn a_cluster_in_python_reads_the_test_vectors_and_enrolls_with_the_vendor() {
     if !is_python_prepared() {
         return println!("skipped: run `tests/python/run --prepare` first, as `make test` does");
     }
@@ -47,9 +49,12 @@ async fn a_cluster_in_python_reads_the_frozen_messages_and_enrols_with_the_vendo
         .arg(license_node.root_key_path())
         .output()
         .unwrap();
-    let said = [output.stdout, output.stderr].concat();
-    let said = String::from_utf8_lossy(&said);
-    assert!(output.status.success() && said.contains("enrolled, with entitlement 1"), "{said}");
+    let printed = [output.stdout, output.stderr].concat();
+    let printed = String::from_utf8_lossy(&printed);
+    assert!(
+        output.status.success() && printed.contains("enrolled, with entitlement 1"),
+        "{printed}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -75,9 +80,9 @@ async fn promtool_accepts_the_metrics_that_curl_reads() {
     };
     promtool.stdin.take().unwrap().write_all(page.as_bytes()).unwrap();
     let checked = promtool.wait_with_output().unwrap();
-    let said = [checked.stdout, checked.stderr].concat();
-    let said = String::from_utf8_lossy(&said);
-    assert!(checked.status.success() && said.is_empty(), "{said}\nof\n{page}");
+    let printed = [checked.stdout, checked.stderr].concat();
+    let printed = String::from_utf8_lossy(&printed);
+    assert!(checked.status.success() && printed.is_empty(), "{printed}\nof\n{page}");
 }
 
 fn python_runner() -> PathBuf {

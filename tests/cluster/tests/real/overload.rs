@@ -1,4 +1,6 @@
-//! A client that has as much in progress at a node as one client may have.
+//! A fault for the tests of the example clients: it triggers a node's backpressure. A node limits
+//! the request items that one client may have in flight. This module fills that quota with requests
+//! that wait for a unit, so that the node rejects the client's other requests.
 
 use std::time::Duration;
 
@@ -15,19 +17,20 @@ pub(crate) const SCARCE_FEATURE: (&str, u64) = ("cpa", 1);
 /// How long the requests wait. They are all at the node after a part of this time.
 const QUEUE_WAIT: Duration = Duration::from_secs(5);
 
-/// Sends so many requests to node `id` that it refuses everything else of this client. Returns when the
-/// node has answered them, after some seconds. All engines of the cluster are the same client, because
-/// they have the same certificate.
+/// Sends so many requests to node `id` that it rejects all others of this client. Returns when the
+/// node has answered them, after a few seconds. All engines of the test count as this client,
+/// because they have the same certificate.
 pub(crate) async fn overload(cluster: &mut Cluster, id: u64) {
     let client = cluster.licensing_client(id).await;
     // This request gets the unit, so the others wait.
     send_waiting_request(client.clone(), 1, Duration::ZERO).await;
-    let mut waiting = JoinSet::new();
+    let mut in_flight = JoinSet::new();
     let mut send_more = |items| {
-        waiting.spawn(send_waiting_request(client.clone(), items, QUEUE_WAIT));
+        in_flight.spawn(send_waiting_request(client.clone(), items, QUEUE_WAIT));
     };
     // A client may have half of what other clients leave.
     (0..ITEMS_IN_FLIGHT_MAX / 2 / ITEMS_PER_CALL_MAX).for_each(|_| send_more(ITEMS_PER_CALL_MAX));
+    // Fill the rest of the quota with ever smaller requests, until a probe is rejected.
     let mut items = ITEMS_PER_CALL_MAX;
     wait_until("the node refuses more requests of this client", QUEUE_WAIT, async || {
         items = (items / 2).max(1);
@@ -38,21 +41,25 @@ pub(crate) async fn overload(cluster: &mut Cluster, id: u64) {
         answer.is_err_and(|status| status.code() == Code::ResourceExhausted).then_some(())
     })
     .await;
-    waiting.join_all().await;
+    in_flight.join_all().await;
 }
 
-/// Sends a request with so many items. The first item waits for the scarce unit, and the node answers all
-/// items together. The others are empty, so that they cost the node little.
-async fn send_waiting_request(mut client: LicensingClient<Channel>, items: usize, wait: Duration) {
+/// Sends a request with `item_count` items. The first item waits for the scarce unit, and the node
+/// answers all items together. The others are empty, so that they cost the node little.
+async fn send_waiting_request(
+    mut client: LicensingClient<Channel>,
+    item_count: usize,
+    wait: Duration,
+) {
     let (feature, units) = SCARCE_FEATURE;
-    let waiting = v1::CheckoutItem {
+    let waiting_item = v1::CheckoutItem {
         request_id: leasehold_client::new_request_id().expect("random bytes").to_vec().into(),
         lines: vec![v1::CheckoutLine { feature: feature.to_owned(), units }],
         wait_ms: u64::try_from(wait.as_millis()).expect("some seconds"),
         engine_build_date: String::new(),
     };
-    let mut all = vec![v1::CheckoutItem::default(); items];
-    all[0] = waiting;
+    let mut items = vec![v1::CheckoutItem::default(); item_count];
+    items[0] = waiting_item;
     // The node refuses some of these requests.
-    let _ = client.checkout(v1::CheckoutRequest { items: all, ..Default::default() }).await;
+    let _ = client.checkout(v1::CheckoutRequest { items, ..Default::default() }).await;
 }

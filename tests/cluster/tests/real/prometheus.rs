@@ -1,9 +1,10 @@
-//! A real Prometheus scrapes three nodes with the configuration and the rules of `deploy/`.
+//! A real Prometheus scrapes three nodes with the configuration and the alert rules in `deploy/`.
+//! Alerts must fire while nodes are down, and not before or after.
 //!
 //! The test changes only three things in these files: the addresses, the interval of scrapes and
 //! evaluations (one second), and how long most alerts wait before they fire (4 s instead of 30 s or
-//! a minute). The alert for frozen units keeps its minute, because a dead node freezes units for 31
-//! s.
+//! a minute). The alert for frozen units keeps its minute, because the units of a dead node are
+//! frozen (unavailable to other nodes) for 31 s.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -41,17 +42,17 @@ async fn prometheus_alerts_while_a_node_is_down_and_not_before_or_after() {
     cluster.wait_for_voters(NODES.len()).await;
     let prometheus = Prometheus::start(&mut cluster).await;
 
-    let healthy = format!(
+    let healthy_query = format!(
         "sum(min_over_time(leasehold_ready[{HEALTHY_SCRAPES}s])) == 3 and \
          min(count_over_time(leasehold_ready[{HEALTHY_SCRAPES}s])) >= {HEALTHY_SCRAPES} - 1"
     );
     wait_until("three nodes are scraped and ready for a while", TIMEOUT, async || {
-        prometheus.value(&healthy).await
+        prometheus.value(&healthy_query).await
     })
     .await;
     assert_eq!(prometheus.rules_with_errors().await, Vec::<String>::new());
-    let ever = prometheus.firing_alerts("ALERTS{alertstate=\"firing\"}[10m]").await;
-    assert_eq!(ever, BTreeSet::new(), "alerts of healthy nodes");
+    let fired_so_far = prometheus.firing_alerts("ALERTS{alertstate=\"firing\"}[10m]").await;
+    assert_eq!(fired_so_far, BTreeSet::new(), "alerts of healthy nodes");
 
     let leader = cluster.leader(1).await;
     let dead = if leader == 3 { 2 } else { 3 };
@@ -66,9 +67,9 @@ async fn prometheus_alerts_while_a_node_is_down_and_not_before_or_after() {
     let survivor = NODES.into_iter().find(|id| *id != dead && *id != leader).unwrap();
     cluster.kill_9(leader);
     let instance = cluster.layout(survivor).ports.http.to_string();
-    let isolated = ["LeaseholdNoLeader", "LeaseholdNodeNotReady", "LeaseholdLeaseLow"];
+    let isolated_alerts = ["LeaseholdNoLeader", "LeaseholdNodeNotReady", "LeaseholdLeaseLow"];
     let expected: BTreeSet<String> =
-        isolated.iter().map(|alert| format!("{alert} {instance}")).collect();
+        isolated_alerts.iter().map(|alert| format!("{alert} {instance}")).collect();
     wait_until("alerts name the node without a majority", TIMEOUT, async || {
         prometheus.check_firing(&expected).await
     })
@@ -146,7 +147,7 @@ impl Prometheus {
         result.first()?["value"][1].as_str().map(str::to_owned)
     }
 
-    /// Whether these alerts fire, each with its instance: `Alert instance`.
+    /// `Some` if at least these alerts fire, each given as `Alert instance`.
     async fn check_firing(&self, expected: &BTreeSet<String>) -> Option<()> {
         let firing = self.firing_alerts("ALERTS{alertstate=\"firing\"}").await;
         expected.is_subset(&firing).then_some(())
@@ -193,21 +194,20 @@ impl Drop for Prometheus {
 /// The rules with alerts that fire after 4 s instead of 30 s or a minute.
 fn shorten_alert_delays(rules: &str) -> String {
     let mut alert = "";
-    let mut hurried = String::new();
+    let mut shortened = String::new();
     for line in rules.lines() {
         alert = line.trim().strip_prefix("- alert: ").unwrap_or(alert);
         let is_long = matches!(line.trim(), "for: 1m" | "for: 30s");
-        let line = match is_long && alert != "LeaseholdUnitsFrozen" {
-            true => "        for: 4s",
-            false => line,
-        };
-        hurried += line;
-        hurried.push('\n');
+        let should_shorten = is_long && alert != "LeaseholdUnitsFrozen";
+        let line = if should_shorten { "        for: 4s" } else { line };
+        shortened += line;
+        shortened.push('\n');
     }
-    assert!(hurried.matches("for: 4s").count() > 3, "the rules look different: {hurried}");
-    hurried
+    assert!(shortened.matches("for: 4s").count() > 3, "the rules look different: {shortened}");
+    shortened
 }
 
+/// Like `str::replace`, but panics if `old` is not in the text.
 fn replace_checked(text: String, old: &str, new: &str) -> String {
     assert!(text.contains(old), "`{old}` is not in the file any more:\n{text}");
     text.replace(old, new)

@@ -1,5 +1,7 @@
-//! The commands of the README and the manual, pasted into a shell in an empty folder, do what the
-//! pages say. Only blocks marked `sh` are run. Those marked `text` need systemd, Docker or other
+//! Runs the shell commands of the README and the manual, as if a reader pasted them into a shell in
+//! an empty folder. They must do what the pages say.
+//!
+//! Only code blocks marked `sh` are run. Those marked `text` need systemd, Docker or other
 //! machines.
 
 use std::path::Path;
@@ -9,10 +11,10 @@ use leasehold_cluster_tests::leasehold_program;
 use leasehold_local_cluster::ports::reserve_port_block;
 use tokio::process::Command;
 
-/// Blocks that begin with this are not run, for this reason.
+/// The prefixes of blocks that are not run, each with the reason.
 const SKIPPED_BLOCKS: [(&str, &str); 1] =
     [("make ", "builds programs, and runs tests, even this one")];
-/// Pages that are not run, for this reason.
+/// Pages that are not run, each with the reason.
 const SKIPPED_PAGES: [(&str, &str); 2] = [
     (
         "troubleshooting.md",
@@ -31,30 +33,31 @@ const ADDRESS_PREFIXES: [&str; 2] = ["127.0.0.1:74", "127.0.0.1:75"];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_of_the_readme_lead_to_licenses_and_three_nodes() {
-    let (said, addresses) = run_pages(&["../README.md"]).await;
+    let (stdout, prefixes) = run_pages(&["../README.md"]).await;
+    // Finds the feature's row in the printed table, and returns its units in use.
     let in_use = |feature: &str| {
-        let mut rows = said.lines().map(|row| row.split_whitespace().collect::<Vec<_>>());
+        let mut rows = stdout.lines().map(|row| row.split_whitespace().collect::<Vec<_>>());
         rows.find_map(|row| (row.len() > 5 && row[3] == feature).then(|| row[5].to_owned()))
     };
-    assert_eq!(in_use("asr.tier1").as_deref(), Some("1"), "{said}");
-    assert_eq!(in_use("tts.chris").as_deref(), Some("2"), "{said}");
-    assert!(said.contains("checked in\n"), "{said}");
+    assert_eq!(in_use("asr.tier1").as_deref(), Some("1"), "{stdout}");
+    assert_eq!(in_use("tts.chris").as_deref(), Some("2"), "{stdout}");
+    assert!(stdout.contains("checked in\n"), "{stdout}");
     for (node, site) in [(1, "site-1"), (2, "site-2"), (3, "site-3")] {
-        let learned = format!("  {}1{node} ({site})\n", addresses[0]);
-        assert!(said.contains(&learned), "engines don't learn node {node}: {said}");
+        let endpoint_line = format!("  {}1{node} ({site})\n", prefixes[0]);
+        assert!(stdout.contains(&endpoint_line), "engines don't learn node {node}: {stdout}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_about_members_and_security_work_after_those_of_the_readme() {
-    let (said, _) = run_pages(&[&["../README.md"], PAGES_AFTER_README[0]].concat()).await;
-    assert!(said.contains("node 4 removed\n"), "{said}");
+    let (stdout, _) = run_pages(&[&["../README.md"], PAGES_AFTER_README[0]].concat()).await;
+    assert!(stdout.contains("node 4 removed\n"), "{stdout}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_about_sites_work_after_those_of_the_readme() {
-    let (said, _) = run_pages(&[&["../README.md"], PAGES_AFTER_README[1]].concat()).await;
-    assert!(said.contains("set spare is active\n"), "{said}");
+    let (stdout, _) = run_pages(&[&["../README.md"], PAGES_AFTER_README[1]].concat()).await;
+    assert!(stdout.contains("set spare is active\n"), "{stdout}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -66,7 +69,7 @@ async fn the_commands_of_other_pages_work_in_an_empty_folder() {
 
 #[test]
 fn every_page_with_commands_is_run_or_left_out_for_a_reason() {
-    for page in docs_dir().read_dir().unwrap().map(|it| it.unwrap().path()) {
+    for page in docs_dir().read_dir().unwrap().map(|entry| entry.unwrap().path()) {
         let name = page.file_name().unwrap().to_str().unwrap();
         if !page.is_file() || command_blocks(&std::fs::read_to_string(&page).unwrap()).is_empty() {
             continue;
@@ -78,8 +81,8 @@ fn every_page_with_commands_is_run_or_left_out_for_a_reason() {
     }
 }
 
-/// Runs the commands of these pages, one block after the other. Returns what they print, and how the
-/// addresses begin that they use in place of [`ADDRESS_PREFIXES`].
+/// Runs the commands of these pages in one shell, block after block. Returns their output, and the
+/// address prefixes that replaced [`ADDRESS_PREFIXES`].
 async fn run_pages(pages: &[&str]) -> (String, [String; 2]) {
     let home = tempfile::tempdir().unwrap();
     let programs = leasehold_program().parent().unwrap().display().to_string();
@@ -87,22 +90,23 @@ async fn run_pages(pages: &[&str]) -> (String, [String; 2]) {
     let texts = pages.iter().map(|page| std::fs::read_to_string(docs_dir().join(page)).unwrap());
     let commands: String = texts.flat_map(|text| command_blocks(&text)).collect();
     let mut script = format!("trap 'jobs -p | xargs -r kill' EXIT\n{commands}");
-    let addresses = ADDRESS_PREFIXES.map(|address| {
-        let free = format!("127.0.0.1:{}", reserve_port_block().unwrap() / 100);
-        script = script.replace(address, &free);
-        free
+    let prefixes = ADDRESS_PREFIXES.map(|address| {
+        let free_prefix = format!("127.0.0.1:{}", reserve_port_block().unwrap() / 100);
+        script = script.replace(address, &free_prefix);
+        free_prefix
     });
     // `timeout` also ends the nodes, which are in its process group.
     let mut shell = Command::new("timeout");
     shell.args(["180", "bash", "-euo", "pipefail", "-c", &script]);
     // The addresses that commands use unless others are given.
-    shell.env("LEASEHOLD_ENGINES", format!("{}00", addresses[0]));
-    shell.env("LEASEHOLD_ADMIN", format!("{}01", addresses[0]));
+    shell.env("LEASEHOLD_ENGINES", format!("{}00", prefixes[0]));
+    shell.env("LEASEHOLD_ADMIN", format!("{}01", prefixes[0]));
     shell.current_dir(&home).env("HOME", home.path()).stdin(Stdio::null());
     let output = shell.env("PATH", format!("{programs}:{path}")).output().await.unwrap();
-    let [said, errors] = [output.stdout, output.stderr].map(|it| String::from_utf8(it).unwrap());
-    assert!(output.status.success(), "{script}\n{said}\n{errors}");
-    (said, addresses)
+    let [stdout, stderr] =
+        [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+    assert!(output.status.success(), "{script}\n{stdout}\n{stderr}");
+    (stdout, prefixes)
 }
 
 fn docs_dir() -> &'static Path {
@@ -111,9 +115,12 @@ fn docs_dir() -> &'static Path {
 
 /// The blocks of commands on a page, without the indentation that they have in lists.
 fn command_blocks(page: &str) -> Vec<String> {
-    let (mut blocks, mut indentation) = (Vec::new(), None);
+    // `indentation` is `Some` inside a block.
+    let mut blocks = Vec::new();
+    let mut indentation = None;
     for line in page.lines() {
-        let (text, spaces) = (line.trim_start(), line.len() - line.trim_start().len());
+        let text = line.trim_start();
+        let spaces = line.len() - line.trim_start().len();
         match indentation {
             None if text == "```sh" => {
                 indentation = Some(spaces);
@@ -128,6 +135,6 @@ fn command_blocks(page: &str) -> Vec<String> {
             }
         }
     }
-    blocks.retain(|block| !SKIPPED_BLOCKS.iter().any(|(begin, _)| block.starts_with(begin)));
+    blocks.retain(|block| !SKIPPED_BLOCKS.iter().any(|(prefix, _)| block.starts_with(prefix)));
     blocks
 }

@@ -1,4 +1,5 @@
-//! A removed node in a container, whose manager restarts it whenever it ends.
+//! A node that is removed from its cluster while it runs in a container. Normally a removed node
+//! exits, but a container manager would restart it in an endless loop.
 
 use std::time::Duration;
 
@@ -6,11 +7,11 @@ use leasehold_cluster_tests::{Cluster, ClusterSettings, run_engine_cli, wait_unt
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// With `--stay-if-removed`, a removed node does not end. Otherwise Docker would restart it for
-/// ever.
+/// With `--stay-if-removed`, the node stays up and fails its health check, also after a restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removed_node_in_a_container_stays_up_and_says_why_it_does_nothing() {
     let mut cluster = Cluster::start(ClusterSettings::quick(), 2, &[("asr.tier1", 10)]).await;
+    // This writes the configuration of node 3.
     cluster.layout(3);
     cluster.start_node_with(3, &["--stay-if-removed"]);
     cluster.join(3, 1).await;

@@ -1,4 +1,6 @@
-//! A planned restart is no outage.
+//! A rolling restart must not activate a backup set, a license set that grants units only while a
+//! site is down. Each restart begins an outage of the node's site, but that must not count as a
+//! failover, or be reported to the vendor as one.
 
 use std::time::Duration;
 
@@ -32,6 +34,7 @@ async fn restarting_one_site_after_the_other_activates_no_backup_set() {
         (site["for_ms"].as_u64().unwrap() > ACTIVATED_AFTER_MS).then_some(status)
     })
     .await;
+    // An episode is a time in which a backup set was active.
     assert_eq!(status["episodes"], Value::Array(vec![]), "{status}");
     let sample = run_admin_json(&mut cluster, &["cloud", "sample"]).await;
     assert!(!sample.to_string().contains("activations"), "{sample}");

@@ -1,4 +1,6 @@
-//! A License Node behind nginx, as many vendors run it.
+//! The vendor's License Node behind nginx, as many vendors run it. Clusters must adapt their usage
+//! reports to the proxy's size limit, and the License Node must apply its rate limit to each
+//! sender, not to the proxy.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -12,7 +14,7 @@ use leasehold_cluster_tests::{
 use leasehold_local_cluster::ports::free_address;
 use leasehold_local_cluster::vendor::production_set;
 
-use crate::ways_to_the_vendor::{ProxyProcess, TIMEOUT, is_on_path};
+use crate::vendor_connectivity::{ProxyProcess, TIMEOUT, is_on_path};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_that_a_reverse_proxy_refuses_as_too_long_get_shorter() {
@@ -20,13 +22,14 @@ async fn reports_that_a_reverse_proxy_refuses_as_too_long_get_shorter() {
         return println!("skipped: there is no nginx; `make test` brings it");
     }
     let (mut cluster, license_node) = start_enrolled(ClusterSettings::quick(), 1, &[]).await;
+    // Use 60 features, so that a report with all their usage is too long for the proxy.
     let features: Vec<String> = (0..60).map(|number| format!("voice.{number:02}")).collect();
     let lines = features.iter().map(|feature| (feature.as_str(), 1));
     license_node.order_sets("voices", &[production_set("all", None, lines).unwrap()]).unwrap();
     run_admin(&mut cluster, 1, &["cloud", "sync"]).await;
     let client = EngineGroup::new().client(&cluster.engine_config(&[1], ""));
     for features in features.chunks(6) {
-        let call: Vec<(&str, u64)> = features.iter().map(|it| (it.as_str(), 1)).collect();
+        let call: Vec<(&str, u64)> = features.iter().map(|feature| (feature.as_str(), 1)).collect();
         let guard =
             wait_until("a call is licensed", TIMEOUT, async || client.checkout(&call).await.ok());
         let guard = guard.await;
@@ -36,8 +39,8 @@ async fn reports_that_a_reverse_proxy_refuses_as_too_long_get_shorter() {
         guard.checkin().await.unwrap();
     }
     client.flush().await;
-    let home = cluster.path("nginx");
-    let nginx = start_nginx(&home, license_node.address(), "5k").await;
+    let nginx_dir = cluster.path("nginx");
+    let nginx = start_nginx(&nginx_dir, license_node.address(), "5k").await;
     run_admin(&mut cluster, 1, &["cloud", "endpoints", &format!("http://{}", nginx.address)]).await;
     wait_until("the vendor knows the usage of all features", TIMEOUT, async || {
         run_admin(&mut cluster, 1, &["cloud", "sync"]).await;
@@ -45,11 +48,11 @@ async fn reports_that_a_reverse_proxy_refuses_as_too_long_get_shorter() {
         features.iter().all(|feature| usage.contains(feature.as_str())).then_some(())
     })
     .await;
-    let log = fs::read_to_string(home.join("access.log")).unwrap();
+    let log = fs::read_to_string(nginx_dir.join("access.log")).unwrap();
     assert!(log.contains("413"), "no report was too long: {log}");
 }
 
-/// The License Node allows sixty useless requests a minute from each address.
+/// The License Node allows sixty invalid requests a minute from each address.
 #[tokio::test(flavor = "multi_thread")]
 async fn behind_a_reverse_proxy_each_sender_has_a_limit_of_its_own() {
     if !is_on_path("nginx") {
@@ -57,10 +60,11 @@ async fn behind_a_reverse_proxy_each_sender_has_a_limit_of_its_own() {
     }
     let (mut cluster, license_node) = start_enrolled(ClusterSettings::quick(), 1, &[]).await;
     let address = free_address().unwrap();
-    let behind = ["--behind-proxy", "127.0.0.1"];
-    let _license_node = license_node.spawn_instance(address, &behind).await.unwrap();
+    let proxy_options = ["--behind-proxy", "127.0.0.1"];
+    let _license_node = license_node.spawn_instance(address, &proxy_options).await.unwrap();
     let nginx = start_nginx(&cluster.path("nginx"), address, "1m").await;
-    let answers = |sender: &str, count: usize| {
+    // Sends `count` invalid requests from the address `sender`, and returns their status codes.
+    let status_codes = |sender: &str, count: usize| {
         let url = format!("http://{}/v1/exchange?[1-{count}]", nginx.address);
         let mut curl = Command::new("curl");
         curl.args([
@@ -75,27 +79,32 @@ async fn behind_a_reverse_proxy_each_sender_has_a_limit_of_its_own() {
         let output = curl.args(["--write-out", "%{http_code} ", &url]).output().unwrap();
         String::from_utf8(output.stdout).unwrap()
     };
-    let robot = answers("127.0.0.2", 61);
-    assert!(robot.starts_with("400 ") && robot.ends_with("503 "), "{robot}");
-    assert_eq!(answers("127.0.0.3", 1), "400 ");
+    let flood_codes = status_codes("127.0.0.2", 61);
+    assert!(flood_codes.starts_with("400 ") && flood_codes.ends_with("503 "), "{flood_codes}");
+    assert_eq!(status_codes("127.0.0.3", 1), "400 ");
     run_admin(&mut cluster, 1, &["cloud", "endpoints", &format!("http://{}", nginx.address)]).await;
     run_admin(&mut cluster, 1, &["cloud", "sync"]).await;
 }
 
-/// Starts nginx in front of a License Node. It refuses requests that are longer than `body_max`.
-async fn start_nginx(home: &Path, license_node: SocketAddr, body_max: &str) -> ProxyProcess {
+/// Starts nginx in front of a License Node. It refuses requests that are longer than
+/// `max_body_size`.
+async fn start_nginx(
+    nginx_dir: &Path,
+    license_node: SocketAddr,
+    max_body_size: &str,
+) -> ProxyProcess {
     let address = free_address().unwrap();
-    fs::create_dir_all(home).unwrap();
+    fs::create_dir_all(nginx_dir).unwrap();
     let config = format!(
         "daemon off;\nmaster_process off;\npid nginx.pid;\nerror_log error.log;\nevents {{}}\n\
          http {{\n access_log access.log;\n client_body_temp_path bodies;\n proxy_temp_path answers;\n\
          fastcgi_temp_path fastcgi;\n uwsgi_temp_path uwsgi;\n scgi_temp_path scgi;\n\
-         server {{\n  listen {address};\n  client_max_body_size {body_max};\n\
+         server {{\n  listen {address};\n  client_max_body_size {max_body_size};\n\
          location / {{\n   proxy_pass http://{license_node};\n\
          proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;\n  }}\n }}\n}}\n"
     );
-    fs::write(home.join("nginx.conf"), config).unwrap();
+    fs::write(nginx_dir.join("nginx.conf"), config).unwrap();
     let mut nginx = Command::new("nginx");
-    nginx.arg("-p").arg(home).args(["-c", "nginx.conf", "-e", "error.log"]);
+    nginx.arg("-p").arg(nginx_dir).args(["-c", "nginx.conf", "-e", "error.log"]);
     ProxyProcess::start(&mut nginx, address, None).await
 }

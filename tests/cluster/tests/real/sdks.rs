@@ -1,5 +1,8 @@
-//! The SDKs of all languages at real nodes. `make slow T=sdk` runs these tests with the
-//! installed packages.
+//! The SDKs of all languages against real nodes: a test with faults, and a benchmark. `make slow
+//! T=sdk` runs both with the installed packages.
+//!
+//! A runner is a small program for one SDK. It reads text commands such as `checkout 7
+//! asr.tier1=1`, where 7 names the call, and answers each with a line.
 
 #![allow(clippy::print_stdout)] // Figures for people.
 
@@ -19,16 +22,17 @@ use crate::usage::wait_until_billed_once;
 
 const RUNNERS: [&str; 7] =
     ["rust", "c", "c-event-loop", "python", "python-asyncio", "java", "node"];
-/// Running calls of each runner. In each round, all of them work, and the oldest one makes room for a new one.
+/// The running calls of each runner. In each round, all of them report work, and a new call
+/// replaces the oldest one.
 const CALLS: u64 = 100;
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the packages: make slow T=sdk"]
 async fn each_sdk_keeps_its_calls_and_its_bill_through_restarts_faults_and_new_certificates() {
-    let shape = ClusterSettings::quick();
+    let settings = ClusterSettings::quick();
     let mut cluster =
-        Cluster::start(shape, 3, &[("asr.tier1", 3 * CALLS * RUNNERS.len() as u64)]).await;
+        Cluster::start(settings, 3, &[("asr.tier1", 3 * CALLS * RUNNERS.len() as u64)]).await;
     static IS_OVER: AtomicBool = AtomicBool::new(false);
     let engines = RUNNERS.map(|name| {
         let mut runner = open_runner(name, &mut cluster, &[1, 2, 3]);
@@ -40,35 +44,37 @@ async fn each_sdk_keeps_its_calls_and_its_bill_through_restarts_faults_and_new_c
     rolling_restart(&mut cluster).await;
     let leader = cluster.leader(1).await;
     cluster.kill_9(leader);
-    sleep_checkout_ttl(&shape).await;
+    sleep_checkout_ttl(&settings).await;
     cluster.start_node(leader);
     cluster.wait_until_ready(leader).await;
     for id in 1..=3 {
         cluster.process(id).pause();
-        sleep_checkout_ttl(&shape).await;
+        sleep_checkout_ttl(&settings).await;
         cluster.process(id).resume();
         cluster.wait_until_ready(id).await;
-        sleep_checkout_ttl(&shape).await;
+        sleep_checkout_ttl(&settings).await;
     }
     replace_all_certificates(&mut cluster).await;
     // No connection with an old certificate is left after this.
     rolling_restart(&mut cluster).await;
-    sleep_checkout_ttl(&shape).await;
+    sleep_checkout_ttl(&settings).await;
 
     IS_OVER.store(true, Ordering::Relaxed);
-    let mut done = 0;
+    let mut total_recognitions = 0;
     for (name, engine) in RUNNERS.into_iter().zip(engines) {
         let (calls, recognitions) = engine.await.unwrap();
         println!("{name}: {calls} calls, none lost, {recognitions} recognitions");
-        done += recognitions;
+        total_recognitions += recognitions;
     }
-    wait_until_billed_once(&mut cluster, done).await;
-    println!("all {done} recognitions are billed once");
+    wait_until_billed_once(&mut cluster, total_recognitions).await;
+    println!("all {total_recognitions} recognitions are billed once");
 }
 
-/// Returns the number of calls, and of recognitions. No license may lapse.
+/// Makes calls until `is_over`. Returns the numbers of calls and of recognitions. No license may
+/// lapse.
 fn call_until(is_over: &AtomicBool, mut runner: SdkRunner) -> (u64, u64) {
-    let (mut oldest, mut recognitions) = (0, 0);
+    let mut oldest = 0;
+    let mut recognitions = 0;
     while !is_over.load(Ordering::Relaxed) {
         for call in oldest..oldest + CALLS {
             expect_response(&mut runner, &format!("valid {call}"), "yes");
@@ -81,7 +87,8 @@ fn call_until(is_over: &AtomicBool, mut runner: SdkRunner) -> (u64, u64) {
             "granted",
         );
         expect_response(&mut runner, &format!("checkin {oldest}"), "ok");
-        (oldest, recognitions) = (oldest + 1, recognitions + CALLS);
+        oldest += 1;
+        recognitions += CALLS;
         Handle::current().block_on(sleep_for(ROUND_INTERVAL));
     }
     expect_response(&mut runner, "close", "ok");
@@ -97,46 +104,48 @@ async fn rolling_restart(cluster: &mut Cluster) {
     }
 }
 
-/// As in production: all trust both authorities, then all get new certificates, then the old one goes.
+/// Rotates the CA as in production: trust both CAs, replace all certificates, and drop the old CA.
 async fn replace_all_certificates(cluster: &mut Cluster) {
     let validity = ValidityPeriod::days(30);
-    let (renewed, certs) =
-        (DevelopmentCa::create("Renewed", validity).unwrap(), cluster.path("certs"));
+    let new_ca = DevelopmentCa::create("Renewed", validity).unwrap();
+    let certs = cluster.path("certs");
     let reload = async |cluster: &mut Cluster| {
         (1..=3).for_each(|id| cluster.process(id).send_sighup());
         sleep_for(2 * ROUND_INTERVAL).await;
     };
-    cluster.trust_ca(&renewed);
+    cluster.trust_ca(&new_ca);
     reload(cluster).await;
-    (1..=3).for_each(|id| write_certificate(cluster, id, &renewed));
+    (1..=3).for_each(|id| write_certificate(cluster, id, &new_ca));
     for (role, name) in [(Role::Engine, "engine"), (Role::Admin, "admin")] {
         let subject =
             CertificateSubject { identity: Identity::new(role, name), hosts: Vec::new(), validity };
-        let issued = renewed.issue(&subject).unwrap();
+        let issued = new_ca.issue(&subject).unwrap();
         std::fs::write(certs.join(format!("{name}-key.pem")), issued.key).unwrap();
         std::fs::write(certs.join(format!("{name}.pem")), issued.certificate).unwrap();
     }
     reload(cluster).await;
     rolling_restart(cluster).await;
-    std::fs::write(certs.join("ca.pem"), renewed.pem()).unwrap();
+    std::fs::write(certs.join("ca.pem"), new_ca.pem()).unwrap();
     reload(cluster).await;
 }
 
-/// The runners take turns, so that a machine that becomes slower meanwhile slows all of them.
+/// Prints the median of seven rounds. The runners alternate, so that a machine that becomes slower
+/// meanwhile slows all of them.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "measures the packages: make slow T=sdk"]
 async fn what_each_sdk_costs() {
-    const HELD: u64 = 5_000;
+    const HELD_LICENSES: u64 = 5_000;
     let mut cluster =
-        Cluster::start(ClusterSettings::standard(), 1, &[("asr.tier1", 2 * HELD)]).await;
+        Cluster::start(ClusterSettings::standard(), 1, &[("asr.tier1", 2 * HELD_LICENSES)]).await;
     let mut runners = RUNNERS.map(|name| open_runner(name, &mut cluster, &[1]));
-    let mut rounds = RUNNERS.map(|_| (Vec::new(), Vec::new()));
+    let mut measurements = RUNNERS.map(|_| (Vec::new(), Vec::new()));
     for _ in 0..7 {
-        for (runner, (calls, checks)) in runners.iter_mut().zip(&mut rounds) {
+        for (runner, (call_times_us, check_times_ns)) in runners.iter_mut().zip(&mut measurements) {
             expect_response(runner, "checkout timed asr.tier1=1", "granted");
-            let mut ns = |command: &str| runner.execute(command).unwrap().parse::<u64>().unwrap();
-            calls.push(ns("time-calls 500") / 500_000);
-            checks.push(ns("time-valid timed 1000000") / 1_000_000);
+            let mut measure_ns =
+                |command: &str| runner.execute(command).unwrap().parse::<u64>().unwrap();
+            call_times_us.push(measure_ns("time-calls 500") / 500_000);
+            check_times_ns.push(measure_ns("time-valid timed 1000000") / 1_000_000);
             expect_response(runner, "checkin-wait timed", "ok");
         }
     }
@@ -144,21 +153,22 @@ async fn what_each_sdk_costs() {
         "| SDK | checkout, report and check-in | is the license valid? | memory of the process | more for each license |"
     );
     println!("|---|--:|--:|--:|--:|");
-    for ((name, mut runner), (mut calls, mut checks)) in
-        RUNNERS.into_iter().zip(runners).zip(rounds)
+    for ((name, mut runner), (mut call_times_us, mut check_times_ns)) in
+        RUNNERS.into_iter().zip(runners).zip(measurements)
     {
-        let before = runner.resident_kib().unwrap();
-        (0..HELD).for_each(|call| {
+        let resident_kib = runner.resident_kib().unwrap();
+        (0..HELD_LICENSES).for_each(|call| {
             expect_response(&mut runner, &format!("checkout {call} asr.tier1=1"), "granted")
         });
-        let each = runner.resident_kib().unwrap().saturating_sub(before) * 1_024 / HELD;
-        calls.sort_unstable();
-        checks.sort_unstable();
+        let bytes_per_license =
+            runner.resident_kib().unwrap().saturating_sub(resident_kib) * 1_024 / HELD_LICENSES;
+        call_times_us.sort_unstable();
+        check_times_ns.sort_unstable();
         println!(
-            "| {name} | {} µs | {} ns | {} MiB | {each} bytes |",
-            calls[3],
-            checks[3],
-            before / 1_024
+            "| {name} | {} µs | {} ns | {} MiB | {bytes_per_license} bytes |",
+            call_times_us[3],
+            check_times_ns[3],
+            resident_kib / 1_024
         );
         expect_response(&mut runner, "close", "ok");
     }
@@ -170,7 +180,7 @@ fn open_runner(name: &str, cluster: &mut Cluster, nodes: &[u64]) -> SdkRunner {
     let nodes = cluster.engine_config(nodes, "").endpoints.into_iter();
     let nodes: Vec<String> = nodes.map(|node| format!("{}@{}", node.address, node.site)).collect();
     let files = ["ca.pem", "engine.pem", "engine-key.pem"]
-        .map(|it| cluster.path("certs").join(it).display().to_string());
+        .map(|file| cluster.path("certs").join(file).display().to_string());
     expect_response(
         &mut runner,
         &format!("open {} anywhere 2000 15000 {}", nodes.join(","), files.join(" ")),

@@ -1,4 +1,5 @@
-//! The messages that a node sends to the service manager that has started it.
+//! The systemd notification protocol (`sd_notify`). The test plays the service manager: it listens
+//! at `NOTIFY_SOCKET`, and expects the node to report that it is ready, alive and stopping.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ async fn the_service_manager_learns_that_the_node_serves_works_and_stops() {
     let mut cluster = Cluster::prepare(ClusterSettings::quick());
     let path = cluster.path("notify");
     let socket = UnixDatagram::bind(&path).unwrap();
-    let heard = async || {
+    let next_notification = async || {
         let mut message = [0; 256];
         let received = tokio::time::timeout(TIMEOUT, socket.recv(&mut message)).await;
         let length = received.expect("a message").unwrap();
@@ -22,12 +23,12 @@ async fn the_service_manager_learns_that_the_node_serves_works_and_stops() {
     let mut command = node_command(&cluster.layout(1).config_path());
     command.env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "2000000").kill_on_drop(true);
     let mut node = command.spawn().unwrap();
-    assert_eq!(heard().await, "READY=1");
+    assert_eq!(next_notification().await, "READY=1");
     for _ in 0..3 {
-        assert_eq!(heard().await, "WATCHDOG=1");
+        assert_eq!(next_notification().await, "WATCHDOG=1");
     }
     let process = node.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)).unwrap();
     kill_process(process, Signal::TERM).unwrap();
-    while heard().await != "STOPPING=1" {}
+    while next_notification().await != "STOPPING=1" {}
     assert!(node.wait().await.unwrap().success());
 }

@@ -1,4 +1,9 @@
-//! Sites die or are drained, and a backup set becomes active for them.
+//! Site failover. A backup set is a license set that grants units only while a site that it covers
+//! is down. These tests kill, disconnect and drain sites, and check when the backup set is active,
+//! draining (its units are coming back) and on standby.
+//!
+//! Node N is the only node of site `site-N`. An outage of a site lasts until the site has been
+//! healthy for a checkout's lifetime.
 
 use std::time::{Duration, Instant};
 
@@ -11,6 +16,8 @@ use leasehold_cluster_tests::{
 use leasehold_core::entitlement::LicenseSet;
 use leasehold_core::time::Timings;
 use leasehold_local_cluster::vendor::{backup_set, production_set};
+
+use crate::node_ids::{next_node, other_nodes};
 
 const FEATURE: &str = "asr.tier1";
 const CALL: &[(&str, u64)] = &[(FEATURE, 1)];
@@ -50,12 +57,12 @@ enum KilledRole {
 
 /// Kills a site while all production units are in use, so that new calls need the backup set.
 /// Later, the site comes back. `calls` is the number of calls at each site.
-async fn kill_site(shape: ClusterSettings, calls: usize, role: KilledRole) {
+async fn kill_site(settings: ClusterSettings, calls: usize, role: KilledRole) {
     let units = calls as u64;
-    let mut cluster = Cluster::start(shape, 3, &[(FEATURE, 3 * units)]).await;
+    let mut cluster = Cluster::start(settings, 3, &[(FEATURE, 3 * units)]).await;
     let leader = cluster.leader(1).await;
-    let dying = if role == KilledRole::Leader { leader } else { leader % 3 + 1 };
-    let alive: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != dying).collect();
+    let dying = if role == KilledRole::Leader { leader } else { next_node(leader) };
+    let survivors: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != dying).collect();
     let site = format!("site-{dying}");
     let sets = vec![
         production_set("production", None, [(FEATURE, 3 * units)]).unwrap(),
@@ -63,97 +70,103 @@ async fn kill_site(shape: ClusterSettings, calls: usize, role: KilledRole) {
     ];
     cluster.install_sets(sets).await;
     let mut engines = EngineGroup::new();
-    let record = engines.use_log().clone();
-    for id in [dying, alive[0], alive[1]] {
-        let mut near_first = vec![id];
-        near_first.extend((1..=3).filter(|it| *it != id));
-        let config = cluster.engine_config(&near_first, &format!("site-{id}"));
+    let use_log = engines.use_log().clone();
+    for id in [dying, survivors[0], survivors[1]] {
+        let mut endpoints = vec![id];
+        endpoints.extend((1..=3).filter(|other| *other != id));
+        let config = cluster.engine_config(&endpoints, &format!("site-{id}"));
         engines.add(calls / LONG_CALLS.concurrent_calls, &config, LONG_CALLS);
     }
-    wait_for_running_calls(&record, 3 * calls, TIMEOUT * 2).await;
+    wait_for_running_calls(&use_log, 3 * calls, TIMEOUT * 2).await;
 
     cluster.kill_9(dying);
-    let killed = Instant::now();
-    let elsewhere = cluster.engine_config(&alive, "");
-    engines.add(calls / LONG_CALLS.concurrent_calls, &elsewhere, LONG_CALLS);
-    wait_for_running_calls(&record, 4 * calls, activation_timeout(&shape.timings, role)).await;
-    println!("{role:?}: {calls} new calls run {:?} after site {site} died", killed.elapsed());
-    let status = failover_status(&mut cluster, alive[0]).await;
+    let killed_at = Instant::now();
+    let survivor_config = cluster.engine_config(&survivors, "");
+    engines.add(calls / LONG_CALLS.concurrent_calls, &survivor_config, LONG_CALLS);
+    wait_for_running_calls(&use_log, 4 * calls, activation_timeout(&settings.timings, role)).await;
+    println!("{role:?}: {calls} new calls run {:?} after site {site} died", killed_at.elapsed());
+    let status = failover_status(&mut cluster, survivors[0]).await;
     assert!(status.contains(&format!("{site}  down")), "{status}");
     assert!(status.contains(&format!("active for {site}, outage")), "{status}");
 
     cluster.start_node(dying);
     cluster.wait_until_ready(dying).await;
     // The outage ends when the site has been healthy for a checkout's lifetime.
-    let outage_max = Duration::from_millis(2 * shape.timings.unfreeze_after_ms()) + TIMEOUT;
-    wait_until("the backup set is draining", outage_max, async || {
-        failover_status(&mut cluster, alive[0]).await.contains("spare  draining").then_some(())
+    let max_outage = Duration::from_millis(2 * settings.timings.unfreeze_after_ms()) + TIMEOUT;
+    wait_until("the backup set is draining", max_outage, async || {
+        failover_status(&mut cluster, survivors[0]).await.contains("spare  draining").then_some(())
     })
     .await;
     assert_eq!(
-        record.calls_running(Clock::Steady.now()),
+        use_log.calls_running(Clock::Steady.now()),
         4 * calls,
         "calls on the backup set were lost"
     );
     engines.stop().await;
-    wait_until("the backup set is on standby", outage_max, async || {
-        failover_status(&mut cluster, alive[0]).await.contains("spare  standby").then_some(())
+    wait_until("the backup set is on standby", max_outage, async || {
+        failover_status(&mut cluster, survivors[0]).await.contains("spare  standby").then_some(())
     })
     .await;
-    assert_no_loss_or_over_issue(&record, &[(FEATURE, 4 * units)]);
+    assert_no_loss_or_over_issue(&use_log, &[(FEATURE, 4 * units)]);
 }
 
-/// The others can't know whether the site still grants the units of its set. So for the autonomy of
-/// a quarter of an hour, they can't use these units.
+/// A site with an autonomy may keep granting the units of its set while it is cut off. The other
+/// nodes can't tell that from a crash, so they can't use these units for the autonomy's 15 minutes.
 #[tokio::test(flavor = "multi_thread")]
 async fn running_calls_of_a_dead_site_with_autonomy_continue_on_backup_units() {
-    let shape = ClusterSettings::quick();
-    let mut cluster = Cluster::start(shape, 3, &[(FEATURE, 20)]).await;
+    let settings = ClusterSettings::quick();
+    let mut cluster = Cluster::start(settings, 3, &[(FEATURE, 20)]).await;
     let leader = cluster.leader(1).await;
-    let (dying, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let [dying, other] = other_nodes(leader);
     let site = format!("site-{dying}");
-    let homed = production_set("homed", Some(&site), [(FEATURE, 20)]).unwrap();
+    let home_set = production_set("homed", Some(&site), [(FEATURE, 20)]).unwrap();
     let sets = vec![
-        LicenseSet { autonomy_s: Some(900), ..homed },
+        LicenseSet { autonomy_s: Some(900), ..home_set },
         backup_set("spare", &[&site], [(FEATURE, 20)]).unwrap(),
     ];
     cluster.install_sets(sets).await;
     let mut engines = EngineGroup::new();
-    let record = engines.use_log().clone();
+    let use_log = engines.use_log().clone();
     engines.add(4, &cluster.engine_config(&[dying, leader, other], &site), LONG_CALLS);
-    wait_for_running_calls(&record, 20, TIMEOUT * 2).await;
+    wait_for_running_calls(&use_log, 20, TIMEOUT * 2).await;
 
     cluster.kill_9(dying);
-    sleep_for(Duration::from_millis(2 * shape.timings.checkout_ttl_ms)).await;
-    assert_eq!(record.calls_running(Clock::Steady.now()), 20);
+    sleep_for(Duration::from_millis(2 * settings.timings.checkout_ttl_ms)).await;
+    assert_eq!(use_log.calls_running(Clock::Steady.now()), 20);
     let status = failover_status(&mut cluster, other).await;
     assert!(status.contains(&format!("active for {site}, outage")), "{status}");
     engines.stop().await;
-    assert_none_lost(&record);
-    assert_no_loss_or_over_issue(&record, &[(FEATURE, 40)]);
+    assert_none_lost(&use_log);
+    assert_no_loss_or_over_issue(&use_log, &[(FEATURE, 40)]);
 }
 
 /// Each time, the site is healthy for less than a checkout's lifetime, so its outage does not end.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_site_that_comes_and_goes_has_one_outage() {
-    let shape = ClusterSettings { network_mode: NetworkMode::Mesh, ..ClusterSettings::quick() };
-    flap_link(shape, Duration::from_secs(4), Duration::from_secs(6), 4).await;
+    let settings = ClusterSettings { network_mode: NetworkMode::Mesh, ..ClusterSettings::quick() };
+    flap_link(settings, Duration::from_secs(4), Duration::from_secs(6), 4).await;
 }
 
 /// Uses the default timings.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes 12 minutes: make slow T=endurance"]
 async fn a_site_that_comes_and_goes_for_ten_minutes_has_one_outage() {
-    let shape = ClusterSettings { network_mode: NetworkMode::Mesh, ..ClusterSettings::standard() };
-    flap_link(shape, Duration::from_secs(20), Duration::from_secs(15), 17).await;
+    let settings =
+        ClusterSettings { network_mode: NetworkMode::Mesh, ..ClusterSettings::standard() };
+    flap_link(settings, Duration::from_secs(20), Duration::from_secs(15), 17).await;
 }
 
-/// Cuts a site off from the others for `down`, and connects it for `up`, again and again. Its
-/// engines always reach every node. In the middle, an operator lets the backup set stand down.
-async fn flap_link(shape: ClusterSettings, up: Duration, down: Duration, rounds: usize) {
-    let mut cluster = Cluster::start(shape, 3, &[(FEATURE, 60)]).await;
+/// Cuts a site off from the others for `down_time`, and connects it for `up_time`, in each round.
+/// Its engines always reach every node. Halfway through, an operator stands the backup set down.
+async fn flap_link(
+    settings: ClusterSettings,
+    up_time: Duration,
+    down_time: Duration,
+    rounds: usize,
+) {
+    let mut cluster = Cluster::start(settings, 3, &[(FEATURE, 60)]).await;
     let leader = cluster.leader(1).await;
-    let (flapping, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let [flapping, other] = other_nodes(leader);
     let site = format!("site-{flapping}");
     let sets = vec![
         production_set("production", None, [(FEATURE, 60)]).unwrap(),
@@ -161,14 +174,16 @@ async fn flap_link(shape: ClusterSettings, up: Duration, down: Duration, rounds:
     ];
     cluster.install_sets(sets).await;
     let mut engines = EngineGroup::new();
-    let record = engines.use_log().clone();
-    let long = CallPattern { duration_range_ms: (3_600_000, 3_600_000), ..LONG_CALLS };
-    engines.add(4, &cluster.engine_config(&[flapping, leader, other], &site), long);
-    wait_for_running_calls(&record, 20, TIMEOUT * 2).await;
+    let use_log = engines.use_log().clone();
+    let hour_long_calls = CallPattern { duration_range_ms: (3_600_000, 3_600_000), ..LONG_CALLS };
+    engines.add(4, &cluster.engine_config(&[flapping, leader, other], &site), hour_long_calls);
+    wait_for_running_calls(&use_log, 20, TIMEOUT * 2).await;
 
     for round in 0..rounds {
-        [leader, other].iter().for_each(|it| cluster.cut_both_ways(flapping, *it));
-        sleep_for(down).await;
+        for peer in [leader, other] {
+            cluster.cut_both_ways(flapping, peer);
+        }
+        sleep_for(down_time).await;
         if round == 0 {
             let status = failover_status(&mut cluster, other).await;
             assert!(status.contains(&format!("active for {site}, outage")), "{status}");
@@ -178,30 +193,30 @@ async fn flap_link(shape: ClusterSettings, up: Duration, down: Duration, rounds:
             assert_eq!(try_admin(&mut cluster, other, &command).await.code, Some(0));
         }
         cluster.heal();
-        sleep_for(up).await;
-        assert_eq!(record.calls_running(Clock::Steady.now()), 20, "in round {round}");
+        sleep_for(up_time).await;
+        assert_eq!(use_log.calls_running(Clock::Steady.now()), 20, "in round {round}");
     }
 
-    let outage_max = Duration::from_millis(2 * shape.timings.unfreeze_after_ms()) + TIMEOUT;
-    wait_until("the site is healthy and the backup set on standby", outage_max, async || {
+    let max_outage = Duration::from_millis(2 * settings.timings.unfreeze_after_ms()) + TIMEOUT;
+    wait_until("the site is healthy and the backup set on standby", max_outage, async || {
         let status = failover_status(&mut cluster, other).await;
         let is_over = status.contains("spare  standby") && !status.contains("recovering");
         (is_over && !status.contains("  down")).then_some(())
     })
     .await;
     let events = try_admin(&mut cluster, other, &["events"]).await.stdout;
-    let times = |what: &str| events.matches(what).count();
-    assert_eq!(times("site.well"), 1, "one outage: {events}");
+    let count_events = |kind: &str| events.matches(kind).count();
+    assert_eq!(count_events("site.well"), 1, "one outage: {events}");
     let episodes = failover_status(&mut cluster, other).await;
     let (_, episodes) = episodes.split_once("EPISODE").expect("one at least");
     assert_eq!(episodes.lines().count(), 2, "one episode and its heading: {episodes}");
     engines.stop().await;
-    assert_none_lost(&record);
-    assert_no_loss_or_over_issue(&record, &[(FEATURE, 80)]);
+    assert_none_lost(&use_log);
+    assert_no_loss_or_over_issue(&use_log, &[(FEATURE, 80)]);
 }
 
-/// How long the backup set may take until it grants units: until the lease ends, the wait after
-/// that, an election, and a second.
+/// How long the backup set may take until it grants units: the end of the dead node's lease, the
+/// activation delay, an election if the leader died, and a second of margin.
 fn activation_timeout(timings: &Timings, role: KilledRole) -> Duration {
     let election_ms = if role == KilledRole::Leader { 2 * timings.election_max_ms } else { 0 };
     let lease_ms = timings.end_lease_after_ms() + timings.heartbeat_ms;
@@ -210,20 +225,21 @@ fn activation_timeout(timings: &Timings, role: KilledRole) -> Duration {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_site_is_drained_stopped_and_resumed_without_a_denial() {
-    let shape = ClusterSettings::quick();
-    let mut cluster = Cluster::start(shape, 3, &[(FEATURE, 60)]).await;
+    let settings = ClusterSettings::quick();
+    let mut cluster = Cluster::start(settings, 3, &[(FEATURE, 60)]).await;
     let mut engines = EngineGroup::new();
-    let record = engines.use_log().clone();
-    let short = CallPattern { duration_range_ms: (200, 2_000), concurrent_calls: 2, ..LONG_CALLS };
+    let use_log = engines.use_log().clone();
+    let short_calls =
+        CallPattern { duration_range_ms: (200, 2_000), concurrent_calls: 2, ..LONG_CALLS };
     for id in 1..=3 {
-        engines.add(5, &cluster.engine_config(&[1, 2, 3], &format!("site-{id}")), short);
+        engines.add(5, &cluster.engine_config(&[1, 2, 3], &format!("site-{id}")), short_calls);
     }
-    wait_for_running_calls(&record, 20, TIMEOUT).await;
-    let planned = try_admin(&mut cluster, 1, &["failover", "what-if", "site-3"]).await;
-    assert!(planned.stdout.contains("units are in use at site-3"), "{planned:?}");
+    wait_for_running_calls(&use_log, 20, TIMEOUT).await;
+    let what_if = try_admin(&mut cluster, 1, &["failover", "what-if", "site-3"]).await;
+    assert!(what_if.stdout.contains("units are in use at site-3"), "{what_if:?}");
 
-    let dry = ["site", "drain", "site-3", "--dry-run", "--reason", "new disks"];
-    let output = try_admin(&mut cluster, 1, &dry).await;
+    let dry_run = ["site", "drain", "site-3", "--dry-run", "--reason", "new disks"];
+    let output = try_admin(&mut cluster, 1, &dry_run).await;
     assert!(
         output.stdout.starts_with("site site-3 could no longer use units of set"),
         "{output:?}"
@@ -248,8 +264,8 @@ async fn a_site_is_drained_stopped_and_resumed_without_a_denial() {
     })
     .await;
     engines.stop().await;
-    assert_none_lost(&record);
-    assert_no_loss_or_over_issue(&record, &[(FEATURE, 60)]);
+    assert_none_lost(&use_log);
+    assert_no_loss_or_over_issue(&use_log, &[(FEATURE, 60)]);
     let denied = engines.errors().denials();
     assert!(denied.is_empty(), "denied although half of the units were free: {denied:?}");
 }
@@ -265,21 +281,21 @@ async fn an_operator_activates_a_backup_set_and_stands_it_down() {
     ];
     cluster.install_sets(sets).await;
     let reason = ["--reason", "an exercise"];
-    let rows = [
+    let mistakes = [
         (vec!["failover", "activate", "production"], "only backup sets can be activated"),
         (vec!["failover", "activate", "sparse"], "no license set is called sparse"),
         (vec!["site", "drain", "site-1"], "the only site that grants units"),
         (vec!["site", "drain", "site-9"], "no site is called site-9"),
         (vec!["set", "place", "spare", "--home", "site-1"], "can't be placed so"),
     ];
-    for (mut command, expected) in rows {
+    for (mut command, expected) in mistakes {
         command.extend(reason);
         let refused = try_admin(&mut cluster, 1, &command).await;
         assert_eq!(refused.code, Some(1), "{command:?}: {refused:?}");
         assert!(refused.stderr.contains(expected), "{command:?}: {refused:?}");
     }
-    let idle = ["failover", "stand-down", "spare", "--reason", "an exercise"];
-    let unchanged = try_admin(&mut cluster, 1, &idle).await;
+    let needless_stand_down = ["failover", "stand-down", "spare", "--reason", "an exercise"];
+    let unchanged = try_admin(&mut cluster, 1, &needless_stand_down).await;
     assert_eq!(unchanged.code, Some(0), "{unchanged:?}");
     assert!(unchanged.stdout.contains("it is on standby already"), "{unchanged:?}");
     let activate = ["failover", "activate", "spare", "--for", "1h", "--reason", "an exercise"];
@@ -288,9 +304,9 @@ async fn an_operator_activates_a_backup_set_and_stands_it_down() {
     let status = failover_status(&mut cluster, 1).await;
     assert!(status.contains("active by an operator's order, for "), "{status}");
     assert!(status.contains("an exercise"), "{status}");
-    let down =
+    let stood_down =
         try_admin(&mut cluster, 1, &["failover", "stand-down", "spare", "--reason", "done"]).await;
-    assert_eq!(down.stdout, "set spare grants nothing new\n", "{down:?}");
+    assert_eq!(stood_down.stdout, "set spare grants nothing new\n", "{stood_down:?}");
     let place = ["set", "place", "spare", "--activate", "manual", "--reason", "we decide"];
     let placed = try_admin(&mut cluster, 1, &place).await;
     assert_eq!(placed.code, Some(0), "{placed:?}");
@@ -313,6 +329,7 @@ async fn failover_status(cluster: &mut Cluster, id: u64) -> String {
     output.stdout
 }
 
+/// Runs an admin command at node `id`, without asserting that it succeeds.
 async fn try_admin(cluster: &mut Cluster, id: u64, command: &[&str]) -> CliOutput {
     run_cli(cluster, id, "admin", command).await
 }

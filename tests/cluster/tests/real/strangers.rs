@@ -1,5 +1,8 @@
-//! Clients with a wrong certificate or protocol. The node refuses and counts them, and serves
-//! others.
+//! Clients with a wrong certificate or protocol, and slow TLS handshakes. The node must reject and
+//! count them, rate limit its log lines about them, and keep serving other clients.
+//!
+//! A node has three TLS listeners: for engines, for admins and for peers. The admin and peer
+//! listeners accept only certificates with a matching role.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
@@ -27,24 +30,25 @@ async fn a_certificate_opens_only_the_ports_of_its_role() {
     let ports = cluster.layout(1).ports;
     for name in ["engine", "node-2"] {
         let channel = channel(ports.admin, cluster.client_tls(name));
-        let asked = AdminClient::new(channel).status(v1::StatusRequest {}).await;
-        asked.expect_err("not an administrator");
+        let response = AdminClient::new(channel).status(v1::StatusRequest {}).await;
+        response.expect_err("not an administrator");
     }
     for name in ["engine", "admin"] {
         let channel = channel(ports.peers, cluster.client_tls(name));
-        let asked =
+        let response =
             MembershipClient::new(channel).describe(internal::DescribeRequest { node_id: 0 }).await;
-        asked.expect_err("not a peer");
+        response.expect_err("not a peer");
     }
     let ca = std::fs::read(cluster.path("certs").join("ca.pem")).unwrap();
-    let nameless = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca));
-    let asked = AdminClient::new(channel(ports.admin, nameless)).status(v1::StatusRequest {}).await;
-    asked.expect_err("no certificate");
+    let no_certificate = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca));
+    let response =
+        AdminClient::new(channel(ports.admin, no_certificate)).status(v1::StatusRequest {}).await;
+    response.expect_err("no certificate");
 
-    for (listener, reason, least) in
+    for (listener, reason, min_count) in
         [("admin", "wrong_role", 2), ("peers", "wrong_role", 2), ("admin", "no_certificate", 1)]
     {
-        assert_rejections_counted(ports.http, listener, reason, least).await;
+        assert_rejections_counted(ports.http, listener, reason, min_count).await;
     }
     assert_still_grants(&mut cluster).await;
 }
@@ -52,25 +56,27 @@ async fn a_certificate_opens_only_the_ports_of_its_role() {
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_that_are_expired_or_of_another_authority_are_refused() {
     let mut cluster = Cluster::prepare(ClusterSettings::standard());
-    let own = DevelopmentCa::create("Own", ValidityPeriod::days(1)).unwrap();
-    cluster.trust_ca(&own);
+    let trusted_ca = DevelopmentCa::create("Own", ValidityPeriod::days(1)).unwrap();
+    cluster.trust_ca(&trusted_ca);
     cluster.form(1, &ENTITLED).await;
     let ports = cluster.layout(1).ports;
-    // It has the name of the cluster's own authority, so only its key differs.
-    let stranger =
+    // It has the name of the cluster's own CA, so only its key differs.
+    let untrusted_ca =
         DevelopmentCa::create("Leasehold development authority", ValidityPeriod::days(1)).unwrap();
     let day = Duration::from_secs(86_400);
-    let past = ValidityPeriod { from: SystemTime::now() - 2 * day, until: SystemTime::now() - day };
+    let expired =
+        ValidityPeriod { from: SystemTime::now() - 2 * day, until: SystemTime::now() - day };
     let ca = std::fs::read(cluster.path("certs").join("ca.pem")).unwrap();
-    for (authority, validity) in [(&stranger, ValidityPeriod::days(1)), (&own, past)] {
+    for (issuer, validity) in [(&untrusted_ca, ValidityPeriod::days(1)), (&trusted_ca, expired)] {
         let identity = Identity::new(Role::Admin, "mallory");
         let issued =
-            authority.issue(&CertificateSubject { identity, hosts: vec![], validity }).unwrap();
+            issuer.issue(&CertificateSubject { identity, hosts: vec![], validity }).unwrap();
         let identity = tonic::transport::Identity::from_pem(issued.certificate, issued.key);
         let tls =
             ClientTlsConfig::new().ca_certificate(Certificate::from_pem(&ca)).identity(identity);
-        let asked = AdminClient::new(channel(ports.admin, tls)).status(v1::StatusRequest {}).await;
-        asked.expect_err("the certificate is invalid");
+        let response =
+            AdminClient::new(channel(ports.admin, tls)).status(v1::StatusRequest {}).await;
+        response.expect_err("the certificate is invalid");
     }
     assert_rejections_counted(ports.http, "admin", "wrong_authority", 1).await;
     assert_rejections_counted(ports.http, "admin", "expired_certificate", 1).await;
@@ -78,10 +84,11 @@ async fn certificates_that_are_expired_or_of_another_authority_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn plain_text_and_garbage_at_a_tls_port_are_refused_and_the_node_goes_on() {
+async fn plain_text_and_garbage_at_a_tls_port_are_refused_and_the_node_keeps_serving() {
     let mut cluster = Cluster::start(ClusterSettings::standard(), 1, &ENTITLED).await;
     let ports = cluster.layout(1).ports;
     let listeners = [("engines", ports.engines), ("admin", ports.admin), ("peers", ports.peers)];
+    // The third input below is the start of a TLS record that never continues, so it times out.
     let garbage: Vec<u8> = (0..4_096_u32).map(|number| (number * 31 % 251) as u8).collect();
     for (listener, address) in listeners {
         for bytes in [b"GET / HTTP/1.1\r\nhost: node\r\n\r\n".as_slice(), &garbage, &[0x16, 3, 1]] {
@@ -98,7 +105,7 @@ async fn plain_text_and_garbage_at_a_tls_port_are_refused_and_the_node_goes_on()
 async fn slow_handshakes_are_closed_and_delay_no_other_client() {
     let mut cluster = Cluster::start(ClusterSettings::standard(), 1, &ENTITLED).await;
     let ports = cluster.layout(1).ports;
-    let drips: Vec<_> = [ports.engines, ports.admin, ports.peers]
+    let slow_clients: Vec<_> = [ports.engines, ports.admin, ports.peers]
         .into_iter()
         .cycle()
         .take(SLOW_HANDSHAKES)
@@ -109,11 +116,15 @@ async fn slow_handshakes_are_closed_and_delay_no_other_client() {
         (fetch_metric(ports.http, name).await? >= SLOW_HANDSHAKES as u64 / 3).then_some(())
     })
     .await;
-    let asked = Instant::now();
+    let checkout_started_at = Instant::now();
     assert_still_grants(&mut cluster).await;
-    assert!(asked.elapsed() < Duration::from_secs(3), "it took {:?}", asked.elapsed());
-    for drip in drips {
-        let lasted = drip.await.unwrap();
+    assert!(
+        checkout_started_at.elapsed() < Duration::from_secs(3),
+        "it took {:?}",
+        checkout_started_at.elapsed()
+    );
+    for slow_client in slow_clients {
+        let lasted = slow_client.await.unwrap();
         assert!(lasted < Duration::from_secs(8), "a slow handshake lasted {lasted:?}");
     }
     for listener in ["engines", "admin", "peers"] {
@@ -140,7 +151,7 @@ async fn a_node_of_another_cluster_and_one_with_a_used_id_change_nothing() {
     let leader = cluster.leader(1).await;
     let term = cluster.status(leader).await.term;
     let peers = cluster.layout(leader).ports.peers;
-    let mut foreign = RaftClient::new(channel(peers, cluster.client_tls("node-4")));
+    let mut foreign_peer = RaftClient::new(channel(peers, cluster.client_tls("node-4")));
     let header = internal::Header {
         cluster_id: vec![9; 16].into(),
         from_node: 4,
@@ -153,21 +164,21 @@ async fn a_node_of_another_cluster_and_one_with_a_used_id_change_nothing() {
     for _ in 0..3 {
         let request =
             internal::RaftRequest { header: Some(header.clone()), payload: vec![1].into() };
-        let refused = foreign.vote(request).await.expect_err("a message of another cluster");
+        let refused = foreign_peer.vote(request).await.expect_err("a message of another cluster");
         assert!(refused.message().contains("the message is for another cluster"), "{refused}");
     }
-    let name = "leasehold_network_peer_refused_total{reason=\"other_cluster\"}";
+    let refusal_metric = "leasehold_network_peer_refused_total{reason=\"other_cluster\"}";
     let http = cluster.layout(leader).ports.http;
-    assert_eq!(fetch_metric(http, name).await, Some(3));
+    assert_eq!(fetch_metric(http, refusal_metric).await, Some(3));
     let log = std::fs::read_to_string(cluster.layout(leader).log_path()).unwrap();
     assert_eq!(log.matches("this node rejects the messages of another node").count(), 1, "{log}");
 
     // A voter that has lost its disk has forgotten its votes. It can't join again with its old id.
-    let reborn = if leader == 3 { 2 } else { 3 };
-    cluster.kill_9(reborn);
-    std::fs::remove_dir_all(cluster.layout(reborn).data_dir()).unwrap();
-    cluster.start_node(reborn);
-    let refused = cluster.try_join(reborn, leader).await.expect_err("its id is used");
+    let wiped = if leader == 3 { 2 } else { 3 };
+    cluster.kill_9(wiped);
+    std::fs::remove_dir_all(cluster.layout(wiped).data_dir()).unwrap();
+    cluster.start_node(wiped);
+    let refused = cluster.try_join(wiped, leader).await.expect_err("its id is used");
     assert!(refused.message().contains("is a member already"), "{refused}");
     let status = cluster.status(leader).await;
     assert_eq!((status.term, status.leader), (term, Some(leader)), "there was an election");
@@ -178,7 +189,7 @@ async fn a_node_of_another_cluster_and_one_with_a_used_id_change_nothing() {
 
 /// Sends a TLS handshake one byte after another. Returns how long the node tolerated that.
 async fn slow_handshake(address: SocketAddr) -> Duration {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let mut connection = TcpStream::connect(address).await.unwrap();
     // The beginning of a ClientHello in a record of 512 bytes. The rest never comes in time.
     let bytes = [0x16, 3, 1, 2, 0, 1, 0, 1, 0xFC, 3, 3].into_iter().chain(std::iter::repeat(0));
@@ -192,7 +203,7 @@ async fn slow_handshake(address: SocketAddr) -> Duration {
             break;
         }
     }
-    began.elapsed()
+    started_at.elapsed()
 }
 
 fn channel(address: SocketAddr, tls: ClientTlsConfig) -> Channel {
@@ -217,21 +228,24 @@ fn rejection_metric(listener: &str, reason: &str) -> String {
     format!("leasehold_tls_rejected_total{{listener=\"{listener}\",reason=\"{reason}\"}}")
 }
 
-async fn assert_rejections_counted(http: SocketAddr, listener: &str, reason: &str, least: u64) {
+async fn assert_rejections_counted(http: SocketAddr, listener: &str, reason: &str, min_count: u64) {
     let name = rejection_metric(listener, reason);
-    wait_until(&format!("{name} is {least} or more"), Duration::from_secs(5), async || {
-        (fetch_metric(http, &name).await? >= least).then_some(())
+    wait_until(&format!("{name} is {min_count} or more"), Duration::from_secs(5), async || {
+        (fetch_metric(http, &name).await? >= min_count).then_some(())
     })
     .await;
 }
 
 /// Checks that each listener has logged one refusal: it logs one for each address and minute.
-fn assert_logged_once(cluster: &mut Cluster, what: &str, listeners: &[&str]) {
+fn assert_logged_once(cluster: &mut Cluster, message: &str, listeners: &[&str]) {
     let log = std::fs::read_to_string(cluster.layout(1).log_path()).unwrap();
     for listener in listeners {
-        let of = format!("listener=\"{listener}\"");
-        let lines = log.lines().filter(|line| line.contains(what) && line.contains(&of)).count();
-        assert_eq!(lines, 1, "{what} at {listener} in:\n{log}");
+        let listener_field = format!("listener=\"{listener}\"");
+        let lines = log
+            .lines()
+            .filter(|line| line.contains(message) && line.contains(&listener_field))
+            .count();
+        assert_eq!(lines, 1, "{message} at {listener} in:\n{log}");
     }
 }
 

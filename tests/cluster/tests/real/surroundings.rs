@@ -1,8 +1,11 @@
-//! Something around all nodes breaks, and the leader dies under load. No call is lost, no unit is
-//! granted twice, and new calls are served as quickly as without the breakdown. The nodes show it
-//! until it is repaired.
+//! Failover while an external dependency of all nodes is broken, such as DNS, the disk of the log,
+//! syslog or the vendor.
 //!
-//! `make test` runs the first two tests, and `make chaos` all. They need root.
+//! Each test breaks one dependency, and kills the leader under load. No call may be lost, no unit
+//! granted twice, and new calls must be served as quickly as without the fault. The nodes must
+//! report the fault until it is repaired.
+//!
+//! `make test` runs the first two tests, and `make chaos` runs all. They need root.
 
 use std::time::Duration;
 
@@ -28,12 +31,13 @@ async fn failover_works_while_the_disk_of_the_log_is_full() {
     fail_over(name, DependencyFault::Log(WriteFault::Full)).await;
 }
 
+/// Defines an ignored test for each `name: fault` pair. `make chaos` runs these.
 macro_rules! tests_of_make_chaos {
-    ($($name:ident: $breakdown:expr,)*) => {$(
+    ($($name:ident: $fault:expr,)*) => {$(
         #[tokio::test(flavor = "multi_thread")]
         #[ignore = "takes half a minute: make chaos"]
         async fn $name() {
-            fail_over(stringify!($name), $breakdown).await;
+            fail_over(stringify!($name), $fault).await;
         }
     )*};
 }
@@ -71,7 +75,7 @@ tests_of_make_chaos! {
     failover_works_while_threads_are_exhausted: DependencyFault::Threads,
 }
 
-/// Engines want more of the last feature than there is, so a unit that is granted twice shows.
+/// Engines request more of the last feature than there is, so a unit that is granted twice shows.
 const ENTITLED: [(&str, u64); 3] = [("asr.tier1", 100), ("cpa", 1_000), ("asr.tier4", 4)];
 /// These calls run through the whole test.
 const LONG_CALLS: CallPattern = CallPattern {
@@ -88,8 +92,10 @@ const SCARCE_CALLS: CallPattern = CallPattern {
 };
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-async fn fail_over(test: &str, breakdown: DependencyFault) {
-    if !rerun_in_own_namespaces(&format!("surroundings::{test}")) {
+/// Runs the scenario. `test_name` must be the name of the calling test, because it is rerun by that
+/// name in namespaces of its own.
+async fn fail_over(test_name: &str, fault: DependencyFault) {
+    if !rerun_in_own_namespaces(&format!("surroundings::{test_name}")) {
         return;
     }
     let mut cluster = Cluster::prepare(ClusterSettings {
@@ -98,13 +104,12 @@ async fn fail_over(test: &str, breakdown: DependencyFault) {
         ..ClusterSettings::quick()
     });
     let sets = [production_set("production", None, ENTITLED).unwrap()];
-    let mut surroundings =
-        ClusterDependencies::form_cluster(&mut cluster, &sets, &[breakdown]).await;
+    let mut dependencies = ClusterDependencies::form_cluster(&mut cluster, &sets, &[fault]).await;
     let mut engines = EngineGroup::new();
-    let sites = breakdown.servable_sites(cluster.leader(1).await);
-    for habits in [LONG_CALLS, SCARCE_CALLS] {
+    let sites = fault.servable_sites(cluster.leader(1).await);
+    for call_pattern in [LONG_CALLS, SCARCE_CALLS] {
         for id in &sites {
-            engines.add(1, &cluster.engine_config(&NODES, &format!("site-{id}")), habits);
+            engines.add(1, &cluster.engine_config(&NODES, &format!("site-{id}")), call_pattern);
         }
         wait_for_running_calls(
             engines.use_log(),
@@ -113,11 +118,11 @@ async fn fail_over(test: &str, breakdown: DependencyFault) {
         )
         .await;
     }
-    let shown = surroundings.fail_over(&mut cluster, &engines, breakdown).await;
-    // The control comes last, because it opens connections that would hide a breakdown.
-    let (_, control) = ClusterDependencies::measure_baseline(&mut cluster, &engines).await;
-    println!("while {breakdown}, {shown}. Without that, new calls waited {control}");
-    shown.latency.assert_close_to(control);
+    let outcome = dependencies.fail_over(&mut cluster, &engines, fault).await;
+    // Measure the baseline last, because that opens connections that would hide the fault.
+    let (_, baseline) = ClusterDependencies::measure_baseline(&mut cluster, &engines).await;
+    println!("while {fault}, {outcome}. Without that, new calls waited {baseline}");
+    outcome.latency.assert_close_to(baseline);
     engines.stop().await;
     assert_no_loss_or_over_issue(engines.use_log(), &ENTITLED);
 }

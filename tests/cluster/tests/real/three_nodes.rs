@@ -1,4 +1,8 @@
-//! Three nodes at three sites, under load. Any of them may be killed, and all may restart.
+//! Basic fault tolerance of three nodes at three sites, under load. Any node may be killed, and all
+//! may restart. No call may be lost, and no unit granted twice.
+//!
+//! A draw is a node's request to the leader for more units. It needs a commit, so the time of the
+//! first draw after a leader's death measures how long the failover takes.
 
 use std::time::{Duration, Instant};
 
@@ -23,8 +27,8 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_call_is_lost_when_a_follower_and_then_each_leader_is_killed() {
-    let shape = ClusterSettings::standard();
-    let mut cluster = Cluster::start(shape, 3, &ENTITLED).await;
+    let settings = ClusterSettings::standard();
+    let mut cluster = Cluster::start(settings, 3, &ENTITLED).await;
     let mut engines = start_load(&mut cluster);
     wait_until_busy(&engines).await;
 
@@ -36,10 +40,10 @@ async fn no_call_is_lost_when_a_follower_and_then_each_leader_is_killed() {
     cluster.wait_until_ready(follower).await;
 
     for _ in NODES {
-        let resumed = kill_the_leader(&mut cluster).await;
-        assert!(resumed <= MAX_DRAW_TIME, "the first draw took {resumed:?}");
+        let draw_time = kill_the_leader(&mut cluster).await;
+        assert!(draw_time <= MAX_DRAW_TIME, "the first draw took {draw_time:?}");
     }
-    sleep_checkout_ttl(&shape).await;
+    sleep_checkout_ttl(&settings).await;
     engines.stop().await;
     assert_no_loss_or_over_issue(engines.use_log(), &ENTITLED);
 }
@@ -48,19 +52,19 @@ async fn no_call_is_lost_when_a_follower_and_then_each_leader_is_killed() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes three minutes: make slow T=endurance"]
 async fn draws_resume_soon_after_each_of_twenty_deaths_of_a_leader() {
-    let shape = ClusterSettings::standard();
-    let mut cluster = Cluster::start(shape, 3, &ENTITLED).await;
+    let settings = ClusterSettings::standard();
+    let mut cluster = Cluster::start(settings, 3, &ENTITLED).await;
     let mut engines = start_load(&mut cluster);
     wait_until_busy(&engines).await;
-    let mut resumed = Vec::new();
+    let mut draw_times = Vec::new();
     for _ in 0..LEADER_KILLS {
-        resumed.push(kill_the_leader(&mut cluster).await);
+        draw_times.push(kill_the_leader(&mut cluster).await);
     }
-    resumed.sort_unstable();
-    println!("first draws after the leader's death: {resumed:.2?}");
-    assert!(resumed[LEADER_KILLS * 9 / 10 - 1] <= MAX_P90_DRAW_TIME, "{resumed:?}");
-    assert!(resumed[LEADER_KILLS - 1] <= MAX_DRAW_TIME, "{resumed:?}");
-    sleep_checkout_ttl(&shape).await;
+    draw_times.sort_unstable();
+    println!("first draws after the leader's death: {draw_times:.2?}");
+    assert!(draw_times[LEADER_KILLS * 9 / 10 - 1] <= MAX_P90_DRAW_TIME, "{draw_times:?}");
+    assert!(draw_times[LEADER_KILLS - 1] <= MAX_DRAW_TIME, "{draw_times:?}");
+    sleep_checkout_ttl(&settings).await;
     engines.stop().await;
     assert_no_loss_or_over_issue(engines.use_log(), &ENTITLED);
 }
@@ -77,13 +81,13 @@ async fn kill_the_leader(cluster: &mut Cluster) -> Duration {
     )
     .await;
     cluster.kill_9(leader);
-    let killed = Instant::now();
+    let killed_at = Instant::now();
     cluster.draw_units(survivor, "cpa", DRAWN_UNITS).await;
-    let resumed = killed.elapsed();
-    println!("the first draw after the leader's death took {resumed:?}");
+    let draw_time = killed_at.elapsed();
+    println!("the first draw after the leader's death took {draw_time:?}");
     cluster.start_node(leader);
     cluster.wait_until_ready(leader).await;
-    resumed
+    draw_time
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -105,9 +109,9 @@ async fn no_call_is_lost_in_a_rolling_restart_of_all_nodes() {
 async fn no_call_is_lost_when_all_nodes_are_killed_at_once_and_come_back() {
     // Within a checkout's lifetime, three nodes must start and 45 engines connect to them again. A
     // busy machine needs longer for that than the usual 8 s.
-    let mut shape = ClusterSettings::quick();
-    shape.timings.checkout_ttl_ms = 16_000;
-    let mut cluster = Cluster::start(shape, 3, &ENTITLED).await;
+    let mut settings = ClusterSettings::quick();
+    settings.timings.checkout_ttl_ms = 16_000;
+    let mut cluster = Cluster::start(settings, 3, &ENTITLED).await;
     let mut engines = start_load(&mut cluster);
     wait_until_busy(&engines).await;
     for id in NODES {
@@ -120,7 +124,7 @@ async fn no_call_is_lost_when_all_nodes_are_killed_at_once_and_come_back() {
         cluster.wait_until_ready(id).await;
         cluster.draw_units(id, "cpa", DRAWN_UNITS).await;
     }
-    sleep_checkout_ttl(&shape).await;
+    sleep_checkout_ttl(&settings).await;
     engines.stop().await;
     assert_no_loss_or_over_issue(engines.use_log(), &ENTITLED);
 }
@@ -130,15 +134,16 @@ fn start_load(cluster: &mut Cluster) -> EngineGroup {
     let mut engines = EngineGroup::new();
     for id in NODES {
         let config = cluster.engine_config(&NODES, &format!("site-{id}"));
-        let long = CallPattern {
+        let long_calls = CallPattern {
             features: CALL,
             concurrent_calls: 4,
             duration_range_ms: (600_000, 600_000),
             wait_ms: 0,
         };
-        engines.add(5, &config, long);
-        let short = CallPattern { concurrent_calls: 1, duration_range_ms: (200, 2_000), ..long };
-        engines.add(10, &config, short);
+        engines.add(5, &config, long_calls);
+        let short_calls =
+            CallPattern { concurrent_calls: 1, duration_range_ms: (200, 2_000), ..long_calls };
+        engines.add(10, &config, short_calls);
     }
     engines
 }

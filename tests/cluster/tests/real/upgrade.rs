@@ -1,5 +1,6 @@
-//! An upgrade of a cluster and its License Node from the newest release to today's programs, while
-//! engines of both versions make calls.
+//! A rolling upgrade from the newest release to the current build, with a rollback. It covers a
+//! cluster and the vendor's License Node, while engines with the SDKs of both versions make calls.
+//! No call may be lost, and no usage billed twice.
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -19,7 +20,7 @@ use leasehold_local_cluster::vendor::production_set;
 use serde_json::Value;
 
 const FEATURE: &str = "asr.tier1";
-/// The engines of each version want a few more than half of these units.
+/// The engines of each version request a few more than half of these units.
 const UNITS: u64 = 40;
 /// The calls of each engine program at the same time.
 const CALLS: &str = "22";
@@ -30,64 +31,78 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// `LEASEHOLD_RELEASED` names the folder with the release's programs. `LEASEHOLD_UPGRADES` is the
 /// number of upgrades. If there are several, the cluster goes back to the release after each.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_upgrade_and_the_way_back_lose_no_call_and_bill_nothing_twice() {
+async fn an_upgrade_and_a_rollback_lose_no_call_and_bill_nothing_twice() {
     let Some(released) = std::env::var_os("LEASEHOLD_RELEASED").map(PathBuf::from) else {
         return println!(
             "skipped: run it by `make test` or `make slow T=upgrade`, in a clone with history"
         );
     };
     let rounds = std::env::var("LEASEHOLD_UPGRADES").map_or(1, |rounds| rounds.parse().unwrap());
-    let (old, new) = (released.join("leasehold"), leasehold_program());
+    let old_program = released.join("leasehold");
+    let new_program = leasehold_program();
     let mut cluster = Cluster::prepare(ClusterSettings::quick());
-    cluster.set_program(&old);
+    cluster.set_program(&old_program);
     cluster.form(3, &[(FEATURE, UNITS)]).await;
     let folder = cluster.path("license-node");
-    let mut license_node = LicenseNode::prepare(&old, folder.clone(), Some(&vendor_key())).unwrap();
+    let mut license_node =
+        LicenseNode::prepare(&old_program, folder.clone(), Some(&vendor_key())).unwrap();
     license_node
         .order_sets("PO-1", &[production_set("all", None, [(FEATURE, UNITS)]).unwrap()])
         .unwrap();
     license_node.start(&[]).await.unwrap();
-    let (address, code) = (license_node.address(), license_node.new_activation_code().unwrap());
+    let address = license_node.address();
+    let code = license_node.new_activation_code().unwrap();
     run_admin(&mut cluster, 1, &["cloud", "enrol", "--url", &license_node.url(), &code]).await;
 
-    let record = Arc::new(UseLog::default());
-    let own = new.parent().unwrap().join("examples");
-    let engines = [released.as_path(), &own].into_iter().enumerate();
+    let use_log = Arc::new(UseLog::default());
+    let current_examples = new_program.parent().unwrap().join("examples");
+    let engines = [released.as_path(), &current_examples].into_iter().enumerate();
     let engines: Vec<EngineProgram> = engines
-        .map(|(index, programs)| EngineProgram::start(programs, index, &mut cluster, &record))
+        .map(|(index, programs)| EngineProgram::start(programs, index, &mut cluster, &use_log))
         .collect();
     for _ in 0..rounds {
-        for (id, version) in [(1, &new), (2, &new), (2, &old), (2, &new), (3, &new)] {
-            restart(&mut cluster, id, version, &record).await;
+        // Node 2 is rolled back once in the middle of the upgrade.
+        for (id, version) in [
+            (1, &new_program),
+            (2, &new_program),
+            (2, &old_program),
+            (2, &new_program),
+            (3, &new_program),
+        ] {
+            restart(&mut cluster, id, version, &use_log).await;
         }
         // Operators may still have the release's program on their own machines.
         for line in ["status", "set list", "node list", "failover status", "usage totals", "events"]
         {
-            expect_success(&old, &mut cluster, line);
+            expect_success(&old_program, &mut cluster, line);
         }
         license_node.kill();
-        license_node = LicenseNode::new(address, &new, folder.clone()).unwrap();
+        license_node = LicenseNode::new(address, &new_program, folder.clone()).unwrap();
         license_node.start(&[]).await.unwrap();
         run_admin(&mut cluster, 1, &["cloud", "sync"]).await;
         if rounds > 1 {
             for id in 1..=3 {
-                restart(&mut cluster, id, &old, &record).await;
+                restart(&mut cluster, id, &old_program, &use_log).await;
             }
         }
     }
-    let done: u64 = engines.into_iter().map(EngineProgram::stop).sum();
-    assert_no_loss_or_over_issue(&record, &[(FEATURE, UNITS)]);
-    let counted = billed_recognitions(&mut cluster).await;
+    let performed: u64 = engines.into_iter().map(EngineProgram::stop).sum();
+    assert_no_loss_or_over_issue(&use_log, &[(FEATURE, UNITS)]);
+    let billed = billed_recognitions(&mut cluster).await;
     println!(
-        "{} calls; {done} recognitions, of which {counted} are billed",
-        record.calls_started()
+        "{} calls; {performed} recognitions, of which {billed} are billed",
+        use_log.calls_started()
     );
-    assert!((1..=done).contains(&counted), "{counted} recognitions are billed, {done} were done");
+    assert!(
+        (1..=performed).contains(&billed),
+        "{billed} recognitions are billed, {performed} were done"
+    );
 }
 
 /// Restarts node `id` with this version, once some new calls have begun.
-async fn restart(cluster: &mut Cluster, id: u64, version: &Path, record: &UseLog) {
-    wait_for_started_calls(record, record.calls_started() + CALLS_BETWEEN_RESTARTS, TIMEOUT).await;
+async fn restart(cluster: &mut Cluster, id: u64, version: &Path, use_log: &UseLog) {
+    wait_for_started_calls(use_log, use_log.calls_started() + CALLS_BETWEEN_RESTARTS, TIMEOUT)
+        .await;
     cluster.stop(id).await;
     cluster.set_program(version);
     cluster.start_node(id);
@@ -102,17 +117,22 @@ fn expect_success(program: &Path, cluster: &mut Cluster, line: &str) {
     assert!(output.status.success(), "{line}: {output:?}");
 }
 
-/// The recognitions in the totals. Waits until no journal has any more.
+/// The recognitions in the cluster's usage totals. Waits until the nodes' journals have none left
+/// to add.
 async fn billed_recognitions(cluster: &mut Cluster) -> u64 {
     wait_until("all usage is in the totals", TIMEOUT, async || {
         let totals = run_admin(cluster, 1, &["usage", "totals", "--output", "json"]).await;
         let totals: Value = serde_json::from_str(&totals).unwrap();
         let rows = totals["rows"].as_array().unwrap();
         let rows = rows.iter().filter(|row| row["counter"] == "recognitions");
-        let rows =
-            rows.map(|row| (row["folded"].as_u64().unwrap(), row["waiting"].as_u64().unwrap()));
-        let (folded, waiting) = rows.fold((0, 0), |sum, row| (sum.0 + row.0, sum.1 + row.1));
-        (waiting == 0).then_some(folded)
+        let mut aggregated = 0;
+        let mut waiting = 0;
+        for row in rows {
+            // The JSON calls the aggregated count "folded".
+            aggregated += row["folded"].as_u64().unwrap();
+            waiting += row["waiting"].as_u64().unwrap();
+        }
+        (waiting == 0).then_some(aggregated)
     })
     .await
 }
@@ -120,27 +140,29 @@ async fn billed_recognitions(cluster: &mut Cluster) -> u64 {
 /// A running `crates/client/examples/calls.rs`, built with the SDK of one version.
 struct EngineProgram {
     process: Child,
-    /// Ends with the number of recognitions that were made.
+    /// Copies the events that the program prints into the use log. Returns the number of
+    /// recognitions.
     reader: JoinHandle<u64>,
 }
 
 impl EngineProgram {
-    fn start(programs: &Path, index: usize, cluster: &mut Cluster, record: &Arc<UseLog>) -> Self {
+    fn start(programs: &Path, index: usize, cluster: &mut Cluster, use_log: &Arc<UseLog>) -> Self {
         let addresses = [1, 2, 3].map(|id| cluster.layout(id).ports.engines.to_string());
         let mut command = Command::new(programs.join("calls"));
         command.arg(addresses.join(",")).arg(cluster.path("certs")).args([CALLS, FEATURE]);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = command.spawn().unwrap();
         let lines = BufReader::new(process.stdout.take().unwrap()).lines();
-        let witness = record.observer(index);
+        let observer = use_log.observer(index);
         let reader = std::thread::spawn(move || {
             let mut recognitions = 0;
             for line in lines {
                 let line = line.unwrap();
-                let (what, numbers) = line.split_once(' ').unwrap();
-                let numbers: Vec<u64> = numbers.split(' ').map(|it| it.parse().unwrap()).collect();
-                match parse_use_event(what, &numbers) {
-                    Some(event) => witness.on_use(&event),
+                let (event_kind, numbers) = line.split_once(' ').unwrap();
+                let numbers: Vec<u64> =
+                    numbers.split(' ').map(|number| number.parse().unwrap()).collect();
+                match parse_use_event(event_kind, &numbers) {
+                    Some(event) => observer.on_use(&event),
                     None => recognitions = numbers[0],
                 }
             }
@@ -149,6 +171,7 @@ impl EngineProgram {
         Self { process, reader }
     }
 
+    /// Stops the program by closing its input, and returns the number of its recognitions.
     fn stop(mut self) -> u64 {
         drop(self.process.stdin.take());
         let recognitions = self.reader.join().unwrap();
@@ -158,8 +181,8 @@ impl EngineProgram {
 }
 
 /// The event in a line of the engine program. `None`: the line has the number of recognitions.
-fn parse_use_event(what: &str, numbers: &[u64]) -> Option<Use> {
-    Some(match (what, numbers) {
+fn parse_use_event(event_kind: &str, numbers: &[u64]) -> Option<Use> {
+    Some(match (event_kind, numbers) {
         ("began", &[guard, at_ms, valid_until_ms]) => {
             let lines = vec![(FEATURE.to_owned(), 1)];
             Use::Began { guard, lines, sent_ms: at_ms, at_ms, valid_until_ms }

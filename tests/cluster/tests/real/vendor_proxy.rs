@@ -1,4 +1,5 @@
-//! A proxy between a cluster and a License Node. A test can let it lose requests and replies.
+//! A fault-injecting HTTP proxy between a cluster and the vendor's License Node. A test can make it
+//! refuse connections, or drop requests or replies, and can inspect the requests that it has read.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -42,20 +43,24 @@ impl VendorProxy {
     pub(crate) async fn start(license_node: SocketAddr) -> Self {
         let address = free_address().unwrap();
         let listener = TcpListener::bind(address).await.unwrap();
-        let (fate, seen) = (
-            watch::Sender::new(RequestHandling::Forward),
-            Arc::new(Mutex::new(ProxiedTraffic::default())),
-        );
-        let (fates, noted) = (fate.subscribe(), Arc::clone(&seen));
+        let handling = watch::Sender::new(RequestHandling::Forward);
+        let traffic = Arc::new(Mutex::new(ProxiedTraffic::default()));
+        let current_handling = handling.subscribe();
+        let shared_traffic = Arc::clone(&traffic);
         tokio::spawn(async move {
-            while let Ok((caller, _)) = listener.accept().await {
-                let fate = *fates.borrow();
-                if fate != RequestHandling::Refuse {
-                    tokio::spawn(handle_connection(caller, license_node, fate, Arc::clone(&noted)));
+            while let Ok((client, _)) = listener.accept().await {
+                let handling = *current_handling.borrow();
+                if handling != RequestHandling::Refuse {
+                    tokio::spawn(handle_connection(
+                        client,
+                        license_node,
+                        handling,
+                        Arc::clone(&shared_traffic),
+                    ));
                 }
             }
         });
-        Self { address, handling: fate, traffic: seen }
+        Self { address, handling, traffic }
     }
 
     pub(crate) fn url(&self) -> String {
@@ -63,8 +68,8 @@ impl VendorProxy {
     }
 
     /// Sets what happens to the requests on new connections.
-    pub(crate) fn set_handling(&self, fate: RequestHandling) {
-        self.handling.send_replace(fate);
+    pub(crate) fn set_handling(&self, handling: RequestHandling) {
+        self.handling.send_replace(handling);
     }
 
     pub(crate) fn requests(&self) -> Vec<Vec<u8>> {
@@ -75,11 +80,11 @@ impl VendorProxy {
         self.traffic.lock().unwrap().reply_count
     }
 
-    /// Waits until the proxy has read so many requests and replies.
+    /// Waits until the proxy has read at least these numbers of requests and replies.
     pub(crate) async fn wait_for(&self, requests: usize, replies: usize) {
-        let is_there = || self.requests().len() >= requests && self.reply_count() >= replies;
+        let has_read_enough = || self.requests().len() >= requests && self.reply_count() >= replies;
         wait_until("the proxy has read a request or reply", Duration::from_secs(60), async || {
-            is_there().then_some(())
+            has_read_enough().then_some(())
         })
         .await;
     }
@@ -87,42 +92,43 @@ impl VendorProxy {
 
 /// Handles the requests on one connection.
 async fn handle_connection(
-    mut caller: TcpStream,
-    to: SocketAddr,
-    fate: RequestHandling,
-    seen: Arc<Mutex<ProxiedTraffic>>,
+    mut client: TcpStream,
+    upstream: SocketAddr,
+    handling: RequestHandling,
+    traffic: Arc<Mutex<ProxiedTraffic>>,
 ) {
-    while let Some(request) = read_http_message(&mut caller).await {
-        seen.lock().unwrap().requests.push(request.clone());
-        if fate == RequestHandling::DropRequest {
+    while let Some(request) = read_http_message(&mut client).await {
+        traffic.lock().unwrap().requests.push(request.clone());
+        if handling == RequestHandling::DropRequest {
+            // Keep the connection open, and never answer.
             return std::future::pending().await;
         }
-        let Ok(mut license_node) = TcpStream::connect(to).await else { return };
+        let Ok(mut license_node) = TcpStream::connect(upstream).await else { return };
         license_node.write_all(&request).await.unwrap();
         let Some(reply) = read_http_message(&mut license_node).await else { return };
-        seen.lock().unwrap().reply_count += 1;
-        if fate == RequestHandling::DropReply {
+        traffic.lock().unwrap().reply_count += 1;
+        if handling == RequestHandling::DropReply {
             return std::future::pending().await;
         }
-        if caller.write_all(&reply).await.is_err() {
+        if client.write_all(&reply).await.is_err() {
             return;
         }
     }
 }
 
 /// The next HTTP message. Its header says how long it is. `None`: the connection has ended.
-async fn read_http_message(from: &mut TcpStream) -> Option<Vec<u8>> {
+async fn read_http_message(stream: &mut TcpStream) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     loop {
-        if let Some(end) = bytes.windows(4).position(|four| four == b"\r\n\r\n") {
-            let head = String::from_utf8_lossy(&bytes[..end]).to_lowercase();
+        if let Some(head_end) = bytes.windows(4).position(|window| window == b"\r\n\r\n") {
+            let head = String::from_utf8_lossy(&bytes[..head_end]).to_lowercase();
             let length = head.lines().find_map(|line| line.strip_prefix("content-length:"));
             let length: usize = length.map_or(0, |length| length.trim().parse().unwrap());
-            if bytes.len() >= end + 4 + length {
+            if bytes.len() >= head_end + 4 + length {
                 return Some(bytes);
             }
         }
-        if from.read_buf(&mut bytes).await.ok()? == 0 {
+        if stream.read_buf(&mut bytes).await.ok()? == 0 {
             return None;
         }
     }

@@ -1,5 +1,6 @@
-//! Sites far from each other. There is no election, checkouts are local, and a draw takes a few
-//! round trips.
+//! Latency across a wide-area network. With 20 or 80 ms between sites, there must be no election,
+//! and nodes must answer checkouts locally. A draw (a node's request to the leader for more units)
+//! may take a few round trips.
 //!
 //! `LEASEHOLD_WAN_SECONDS=600 make slow T=endurance` measures for ten minutes at each distance.
 
@@ -19,13 +20,14 @@ const ENTITLED: [(&str, u64); 2] = [("asr.tier1", 300), ("tts.chris", 300)];
 const CALL: &[(&str, u64)] = &[("asr.tier1", 1), ("tts.chris", 1)];
 /// How long checkouts are measured, by default.
 const DEFAULT_MEASURE_SECONDS: u64 = 14;
-/// Features that no engine has used yet, so that no grantor has units of them.
+/// Features that no engine uses, so that a checkout of one always needs a draw. These are drawn
+/// before the network delay is added, and `COLD_FAR` after that.
 const COLD_NEAR: [&str; 3] = ["cold.near.1", "cold.near.2", "cold.near.3"];
 const COLD_FAR: [&str; 9] =
     ["cold.1", "cold.2", "cold.3", "cold.4", "cold.5", "cold.6", "cold.7", "cold.8", "cold.9"];
 const COLD_UNITS: u64 = 100;
-/// The pause between two draws. After a draw, a grantor fills its headroom, and it has one operation
-/// at a time.
+/// The pause between two draws. After a draw, a node requests spare units, and it has only one such
+/// request in flight at a time.
 const DRAW_INTERVAL: Duration = Duration::from_secs(1);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -41,42 +43,54 @@ async fn sites_80_ms_apart_need_no_election_and_grant_units_locally() {
 
 /// Compares draws with and without this round trip between sites, and measures checkouts with it.
 async fn measure_with_round_trip(round_trip: Duration) {
-    let shape = ClusterSettings { network_mode: NetworkMode::Mesh, ..ClusterSettings::standard() };
+    let settings =
+        ClusterSettings { network_mode: NetworkMode::Mesh, ..ClusterSettings::standard() };
     let cold = COLD_NEAR.iter().chain(&COLD_FAR).map(|feature| (*feature, COLD_UNITS));
     let features: Vec<(&str, u64)> = ENTITLED.into_iter().chain(cold).collect();
-    let mut cluster = Cluster::start(shape, 3, &features).await;
+    let mut cluster = Cluster::start(settings, 3, &features).await;
     let leader = cluster.leader(1).await;
     let follower = if leader == 1 { 2 } else { 1 };
     let mut engines = EngineGroup::new();
-    let (measured, checkouts) = mpsc::channel();
-    let mut short_calls = start_calls(&mut cluster, &mut engines, &measured);
+    let (measurements, checkouts) = mpsc::channel();
+    let mut short_calls = start_calls(&mut cluster, &mut engines, &measurements);
     wait_for_started_calls(engines.use_log(), 100, Duration::from_secs(20)).await;
-    let drawn_near = time_draws(&mut cluster, follower, &COLD_NEAR).await;
+    let near_draw_times = time_draws(&mut cluster, follower, &COLD_NEAR).await;
 
-    for (one, other) in [(1, 2), (1, 3), (2, 3)] {
-        cluster.mesh().set_round_trip(one, other, round_trip);
+    for (from, to) in [(1, 2), (1, 3), (2, 3)] {
+        cluster.mesh().set_round_trip(from, to, round_trip);
     }
     let term = cluster.status(follower).await.term;
-    let drawn_far = time_draws(&mut cluster, follower, &COLD_FAR).await;
+    let far_draw_times = time_draws(&mut cluster, follower, &COLD_FAR).await;
+    // Discard the measurements so far.
     checkouts.try_iter().for_each(drop);
     sleep_for(Duration::from_secs(measure_seconds())).await;
     let checkouts: Vec<MeasuredCheckout> = checkouts.try_iter().collect();
-    let took = percentile(checkouts.iter().map(|checkout| checkout.latency), 50);
-    let beyond_local = percentile(checkouts.iter().map(|checkout| checkout.extra_latency), 99);
+    let median_latency = percentile(checkouts.iter().map(|checkout| checkout.latency), 50);
+    let p99_extra_latency = percentile(checkouts.iter().map(|checkout| checkout.extra_latency), 99);
     println!(
-        "{round_trip:?} apart: draws {drawn_far:.1?} (near {drawn_near:.1?}), the median checkout \
-         {took:.1?}, 99 of 100 within {beyond_local:.1?} of a local answer"
+        "{round_trip:?} apart: draws {far_draw_times:.1?} (near {near_draw_times:.1?}), the median checkout \
+         {median_latency:.1?}, 99 of 100 within {p99_extra_latency:.1?} of a local answer"
     );
     for id in NODES {
         let status = cluster.status(id).await;
         assert_eq!((status.term, status.leader), (term, Some(leader)), "there was an election");
     }
-    assert!(drawn_far[0] >= round_trip, "a draw in {:?} was not at the leader", drawn_far[0]);
-    let on_the_way = median(&drawn_far).saturating_sub(median(&drawn_near));
-    assert!(on_the_way <= 3 * round_trip, "the distance adds {on_the_way:?} to a draw");
+    assert!(
+        far_draw_times[0] >= round_trip,
+        "a draw in {:?} was not at the leader",
+        far_draw_times[0]
+    );
+    let added_by_distance = median(&far_draw_times).saturating_sub(median(&near_draw_times));
+    assert!(
+        added_by_distance <= 3 * round_trip,
+        "the distance adds {added_by_distance:?} to a draw"
+    );
     // A checkout that needs another site takes a whole round trip. At most one of a hundred does.
-    assert!(beyond_local < round_trip / 2, "p99 is {beyond_local:?} slower than a local answer");
-    assert!(took < round_trip, "the median checkout took {took:?}");
+    assert!(
+        p99_extra_latency < round_trip / 2,
+        "p99 is {p99_extra_latency:?} slower than a local answer"
+    );
+    assert!(median_latency < round_trip, "the median checkout took {median_latency:?}");
     assert!(short_calls.try_join_next().is_none(), "an engine has failed");
     short_calls.shutdown().await;
     engines.stop().await;
@@ -93,7 +107,7 @@ struct MeasuredCheckout {
 fn start_calls(
     cluster: &mut Cluster,
     engines: &mut EngineGroup,
-    measured: &mpsc::Sender<MeasuredCheckout>,
+    measurements: &mpsc::Sender<MeasuredCheckout>,
 ) -> JoinSet<()> {
     let mut short_calls = JoinSet::new();
     for id in NODES {
@@ -107,7 +121,7 @@ fn start_calls(
         engines.add(5, &config, long);
         for engine in 0..15 {
             let rng = SeededRng::new(100 * id + engine);
-            short_calls.spawn(make_short_calls(engines.client(&config), rng, measured.clone()));
+            short_calls.spawn(make_short_calls(engines.client(&config), rng, measurements.clone()));
         }
     }
     short_calls
@@ -118,32 +132,32 @@ fn start_calls(
 async fn make_short_calls(
     client: Client,
     mut rng: SeededRng,
-    measured: mpsc::Sender<MeasuredCheckout>,
+    measurements: mpsc::Sender<MeasuredCheckout>,
 ) {
     loop {
-        let began = Instant::now();
-        let ((call, took), (unknown, local)) =
-            tokio::join!(async { (client.checkout(CALL).await, began.elapsed()) }, async {
-                (client.checkout(&[("unknown", 1)]).await, began.elapsed())
-            },);
+        let started_at = Instant::now();
+        let timed_call = async { (client.checkout(CALL).await, started_at.elapsed()) };
+        let timed_denial =
+            async { (client.checkout(&[("unknown", 1)]).await, started_at.elapsed()) };
+        let ((call, latency), (unknown, local_latency)) = tokio::join!(timed_call, timed_denial);
         assert!(unknown.is_err());
         if call.is_ok() {
-            let beyond_local = took.saturating_sub(local);
-            measured.send(MeasuredCheckout { latency: took, extra_latency: beyond_local }).unwrap();
+            let extra_latency = latency.saturating_sub(local_latency);
+            measurements.send(MeasuredCheckout { latency, extra_latency }).unwrap();
         }
         tokio::time::sleep(Duration::from_millis(200 + rng.below(1_800))).await;
     }
 }
 
-/// How long a draw takes, the shortest first.
+/// Draws each feature at node `id`. Returns the durations, sorted.
 async fn time_draws(cluster: &mut Cluster, id: u64, features: &[&str]) -> Vec<Duration> {
-    let mut took = Vec::new();
+    let mut durations = Vec::new();
     for feature in features {
         sleep_for(DRAW_INTERVAL).await;
-        took.push(cluster.draw_units(id, feature, COLD_UNITS).await);
+        durations.push(cluster.draw_units(id, feature, COLD_UNITS).await);
     }
-    took.sort_unstable();
-    took
+    durations.sort_unstable();
+    durations
 }
 
 fn median(sorted: &[Duration]) -> Duration {
@@ -159,8 +173,8 @@ fn percentile(durations: impl Iterator<Item = Duration>, percent: usize) -> Dura
 
 /// How long to measure with a distance.
 fn measure_seconds() -> u64 {
-    let wanted = std::env::var("LEASEHOLD_WAN_SECONDS").ok();
-    wanted.map_or(DEFAULT_MEASURE_SECONDS, |wanted| {
-        wanted.parse().expect("LEASEHOLD_WAN_SECONDS in seconds")
+    let seconds = std::env::var("LEASEHOLD_WAN_SECONDS").ok();
+    seconds.map_or(DEFAULT_MEASURE_SECONDS, |seconds| {
+        seconds.parse().expect("LEASEHOLD_WAN_SECONDS in seconds")
     })
 }

@@ -1,4 +1,8 @@
-//! Alerts on licenses, certificates and clients: one node is enough.
+//! Prometheus alerts on licenses, certificates and clients, each at a cluster of one node.
+//!
+//! Each test puts the node into a series of conditions. After each step, `expect_alerts(condition,
+//! alerts)` evaluates the alert rules on the node's real metrics, and waits until exactly these
+//! alerts fire. An empty list means that all alerts have resolved.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -35,32 +39,33 @@ async fn alerts_on_licenses_fire_at_a_real_node_and_resolve() {
     let mut cluster = Cluster::prepare(cluster_settings());
     cluster.start_node(1);
     cluster.bootstrap().await;
-    let mut watched = MonitoredCluster::new(cluster, 1);
+    let mut monitored = MonitoredCluster::new(cluster, 1);
     let mut engines = EngineGroup::new();
-    engines.add(UNITS, &watched.cluster.engine_config(&[1], "site-1"), LONG_CALLS);
-    let nothing_to_lend =
+    engines.add(UNITS, &monitored.cluster.engine_config(&[1], "site-1"), LONG_CALLS);
+    let no_entitlement_alerts =
         ["LeaseholdDenied", "LeaseholdEntitlementMissing", "LeaseholdNodeNotReady"];
-    watched.expect_alerts("no entitlement is installed", &nothing_to_lend).await;
+    monitored.expect_alerts("no entitlement is installed", &no_entitlement_alerts).await;
 
-    watched.cluster.install_features(&[(FEATURE, UNITS as u64)]).await;
+    monitored.cluster.install_features(&[(FEATURE, UNITS as u64)]).await;
     wait_for_running_calls(engines.use_log(), UNITS, TIMEOUT).await;
-    watched.expect_alerts("all units are in use, and no engine is denied", &[]).await;
-    let mut denied = engines.successor_group();
-    denied.add(1, &watched.cluster.engine_config(&[1], "site-1"), LONG_CALLS);
-    watched.expect_alerts("an engine is denied", &["LeaseholdPoolExhausted"]).await;
-    denied.stop().await;
+    monitored.expect_alerts("all units are in use, and no engine is denied", &[]).await;
+    let mut denied_engines = engines.successor_group();
+    denied_engines.add(1, &monitored.cluster.engine_config(&[1], "site-1"), LONG_CALLS);
+    monitored.expect_alerts("an engine is denied", &["LeaseholdPoolExhausted"]).await;
+    denied_engines.stop().await;
     engines.stop().await;
-    watched.expect_alerts("the engines have stopped", &[]).await;
+    monitored.expect_alerts("the engines have stopped", &[]).await;
 
-    watched.cluster.install_sets(vec![set_ending_in(10)]).await;
-    watched.expect_alerts("the contract ends in ten days", &["LeaseholdSetEnds"]).await;
-    watched.cluster.install_sets(set_with_renewal(&set_ending_in(300), 10).to_vec()).await;
-    watched.expect_alerts("it ends in ten days, and another set replaces its units", &[]).await;
-    watched.cluster.install_sets(vec![set_ending_in(-1)]).await;
-    let ended = ["LeaseholdSetEnded", "LeaseholdSetEnds"];
-    watched.expect_alerts("the contract ended yesterday", &ended).await;
+    monitored.cluster.install_sets(vec![set_ending_in(10)]).await;
+    monitored.expect_alerts("the contract ends in ten days", &["LeaseholdSetEnds"]).await;
+    monitored.cluster.install_sets(set_with_renewal(&set_ending_in(300), 10).to_vec()).await;
+    monitored.expect_alerts("it ends in ten days, and another set replaces its units", &[]).await;
+    monitored.cluster.install_sets(vec![set_ending_in(-1)]).await;
+    let contract_ended_alerts = ["LeaseholdSetEnded", "LeaseholdSetEnds"];
+    monitored.expect_alerts("the contract ended yesterday", &contract_ended_alerts).await;
 }
 
+/// A license set whose contract ends in `days` days. A negative number is in the past.
 fn set_ending_in(days: i64) -> LicenseSet {
     let end = date_in_days(days);
     let set = production_set("production", None, [(FEATURE, UNITS as u64)]).unwrap();
@@ -71,35 +76,36 @@ fn set_ending_in(days: i64) -> LicenseSet {
 #[tokio::test(flavor = "multi_thread")]
 async fn alerts_on_certificates_fire_before_and_after_one_expires() {
     let cluster = Cluster::start(cluster_settings(), 1, &[(FEATURE, 5)]).await;
-    let mut watched = MonitoredCluster::new(cluster, 1);
-    let authority = DevelopmentCa::create("Renewed", ValidityPeriod::days(300)).unwrap();
-    watched.cluster.trust_ca(&authority);
-    renew_certificate(&mut watched.cluster, &authority, 5 * DAY);
-    watched
+    let mut monitored = MonitoredCluster::new(cluster, 1);
+    let ca = DevelopmentCa::create("Renewed", ValidityPeriod::days(300)).unwrap();
+    monitored.cluster.trust_ca(&ca);
+    renew_certificate(&mut monitored.cluster, &ca, 5 * DAY);
+    monitored
         .expect_alerts("the certificate expires in five days", &["LeaseholdCertificateExpires"])
         .await;
 
-    renew_certificate(&mut watched.cluster, &authority, Duration::from_secs(3));
-    let http = watched.cluster.layout(1).ports.http;
+    renew_certificate(&mut monitored.cluster, &ca, Duration::from_secs(3));
+    let http = monitored.cluster.layout(1).ports.http;
     wait_until("the page says that the certificate has expired", TIMEOUT, async || {
         let (status, page) = http_get(http, "/readyz").await?;
         (status == 503 && page.contains("node-1.pem has expired on")).then_some(())
     })
     .await;
-    let expired = ["LeaseholdCertificateExpires", "LeaseholdNodeNotReady"];
-    watched.expect_alerts("the certificate has expired", &expired).await;
-    renew_certificate(&mut watched.cluster, &authority, 200 * DAY);
-    watched.expect_alerts("the certificate was renewed", &[]).await;
+    let expired_alerts = ["LeaseholdCertificateExpires", "LeaseholdNodeNotReady"];
+    monitored.expect_alerts("the certificate has expired", &expired_alerts).await;
+    renew_certificate(&mut monitored.cluster, &ca, 200 * DAY);
+    monitored.expect_alerts("the certificate was renewed", &[]).await;
 }
 
-fn renew_certificate(cluster: &mut Cluster, authority: &DevelopmentCa, good_for: Duration) {
+/// Gives node 1 a certificate that expires after `remaining_validity`, and makes the node load it.
+fn renew_certificate(cluster: &mut Cluster, ca: &DevelopmentCa, remaining_validity: Duration) {
     let now = SystemTime::now();
     let subject = CertificateSubject {
         identity: Identity::for_node(NodeId(1), "node-1"),
         hosts: vec!["127.0.0.1".to_owned()],
-        validity: ValidityPeriod { from: now - 60 * DAY, until: now + good_for },
+        validity: ValidityPeriod { from: now - 60 * DAY, until: now + remaining_validity },
     };
-    let issued = authority.issue(&subject).unwrap();
+    let issued = ca.issue(&subject).unwrap();
     let certs = cluster.path("certs");
     std::fs::write(certs.join("node-1-key.pem"), issued.key).unwrap();
     std::fs::write(certs.join("node-1.pem"), issued.certificate).unwrap();
@@ -115,51 +121,58 @@ async fn alerts_on_clients_and_their_usage_fire_at_a_real_node_and_resolve() {
     std::fs::write(&config, text.replace("[engines]\n", "[engines]\nconnections_max = 10\n"))
         .unwrap();
     cluster.form(1, &[(FEATURE, 5)]).await;
-    let mut watched = MonitoredCluster::new(cluster, 1);
-    watched.expect_alerts("all is well", &[]).await;
+    let mut monitored = MonitoredCluster::new(cluster, 1);
+    monitored.expect_alerts("all is well", &[]).await;
 
-    report_usage(&mut watched.cluster, 5_000).await;
-    watched.expect_alerts("an engine went on without a license", &["LeaseholdOverrun"]).await;
-    watched.expect_alerts("it has a license again", &[]).await;
+    report_usage(&mut monitored.cluster, 5_000).await;
+    monitored.expect_alerts("an engine went on without a license", &["LeaseholdOverrun"]).await;
+    monitored.expect_alerts("it has a license again", &[]).await;
 
-    let engines = watched.cluster.layout(1).ports.engines;
-    let crowd = tokio::spawn(keep_connecting(engines, watched.cluster.client_tls("engine")));
-    watched.expect_alerts("a client opens too many connections", &["LeaseholdClientAtLimit"]).await;
-    crowd.abort();
-    watched.expect_alerts("it has stopped", &[]).await;
+    let engine_address = monitored.cluster.layout(1).ports.engines;
+    let greedy_client =
+        tokio::spawn(keep_connecting(engine_address, monitored.cluster.client_tls("engine")));
+    monitored
+        .expect_alerts("a client opens too many connections", &["LeaseholdClientAtLimit"])
+        .await;
+    greedy_client.abort();
+    monitored.expect_alerts("it has stopped", &[]).await;
 
-    let knocks = tokio::spawn(keep_connecting(engines, tls_with_other_ca()));
-    watched.expect_alerts("a client distrusts the node", &["LeaseholdCertificatesRejected"]).await;
-    knocks.abort();
-    watched.expect_alerts("it has gone", &[]).await;
+    let distrustful_client = tokio::spawn(keep_connecting(engine_address, tls_with_other_ca()));
+    monitored
+        .expect_alerts("a client distrusts the node", &["LeaseholdCertificatesRejected"])
+        .await;
+    distrustful_client.abort();
+    monitored.expect_alerts("it has gone", &[]).await;
 
-    let journal = watched.cluster.layout(1).data_dir().join("usage");
-    let aside = journal.with_extension("aside");
-    std::fs::rename(&journal, &aside).unwrap();
+    // Put a plain file in the place of the usage journal's directory, so that writes fail.
+    let journal = monitored.cluster.layout(1).data_dir().join("usage");
+    let moved_journal = journal.with_extension("aside");
+    std::fs::rename(&journal, &moved_journal).unwrap();
     std::fs::write(&journal, "no directory").unwrap();
-    report_usage(&mut watched.cluster, 0).await;
-    watched.expect_alerts("the journal can't be written", &["LeaseholdUsageUnsaved"]).await;
+    report_usage(&mut monitored.cluster, 0).await;
+    monitored.expect_alerts("the journal can't be written", &["LeaseholdUsageUnsaved"]).await;
     std::fs::remove_file(&journal).unwrap();
-    std::fs::rename(&aside, &journal).unwrap();
-    watched.expect_alerts("the journal can be written again", &[]).await;
+    std::fs::rename(&moved_journal, &journal).unwrap();
+    monitored.expect_alerts("the journal can be written again", &[]).await;
 }
 
-/// Keeps the newest connections open. The node accepts fewer from one client.
-async fn keep_connecting(engines: SocketAddr, tls: ClientTlsConfig) {
-    let endpoint = Endpoint::from_shared(format!("https://{engines}")).unwrap();
+/// Opens a connection every 100 ms, and keeps the newest 20 open. That is more than the node
+/// accepts from one client.
+async fn keep_connecting(engine_address: SocketAddr, tls: ClientTlsConfig) {
+    let endpoint = Endpoint::from_shared(format!("https://{engine_address}")).unwrap();
     let endpoint = endpoint.tls_config(tls).unwrap();
-    let mut open = VecDeque::new();
+    let mut connections = VecDeque::new();
     let mut ticks = tokio::time::interval(Duration::from_millis(100));
     loop {
         ticks.tick().await;
-        open.push_back(endpoint.connect().await);
-        if open.len() > 20 {
-            open.pop_front();
+        connections.push_back(endpoint.connect().await);
+        if connections.len() > 20 {
+            connections.pop_front();
         }
     }
 }
 
-/// Checks units out, and returns the receipt.
+/// Checks out `units` at node 1, and returns the receipt.
 pub(super) async fn checkout(cluster: &mut Cluster, units: u64) -> Bytes {
     let mut engine = cluster.licensing_client(1).await;
     let lines = vec![v1::CheckoutLine { feature: FEATURE.to_owned(), units }];
@@ -171,7 +184,8 @@ pub(super) async fn checkout(cluster: &mut Cluster, units: u64) -> Bytes {
     granted.receipt
 }
 
-/// An engine makes a call, and reports its work and for how long it had no license.
+/// Acts as an engine that makes one call. Its check-in reports three recognitions, and that the
+/// call ran for `overrun_ms` without a license.
 async fn report_usage(cluster: &mut Cluster, overrun_ms: u64) {
     let receipt = checkout(cluster, 1).await;
     let usage =
@@ -181,8 +195,8 @@ async fn report_usage(cluster: &mut Cluster, overrun_ms: u64) {
     cluster.licensing_client(1).await.checkin(request).await.unwrap();
 }
 
-/// A client that trusts only another authority.
+/// The TLS settings of a client that does not trust the cluster's CA.
 fn tls_with_other_ca() -> ClientTlsConfig {
-    let authority = DevelopmentCa::create("Another", ValidityPeriod::days(1)).unwrap();
-    ClientTlsConfig::new().ca_certificate(tonic::transport::Certificate::from_pem(authority.pem()))
+    let ca = DevelopmentCa::create("Another", ValidityPeriod::days(1)).unwrap();
+    ClientTlsConfig::new().ca_certificate(tonic::transport::Certificate::from_pem(ca.pem()))
 }

@@ -1,9 +1,12 @@
-//! Each alert of `deploy/prometheus/rules.yml` fires from the metrics of real nodes, and resolves;
-//! and in an ordinary week none fires.
+//! End-to-end tests of the Prometheus alert rules in `deploy/prometheus/rules.yml`. Each alert
+//! fires from the metrics of real nodes and resolves, and in an ordinary week none fires.
 //!
-//! Each test brings nodes into the conditions, and `promtool` evaluates the rules on their pages.
-//! `make test` runs the quick ones, and `make slow T=alerts` all. `deploy/check-metrics` fails if
-//! an alert is named nowhere in this folder.
+//! A test puts nodes into a condition and scrapes their `/metrics` pages. It does not wait for an
+//! alert's `for` time: [`MonitoredCluster`] extrapolates the scrapes over an hour or over weeks,
+//! and `promtool` evaluates the rules on that recording.
+//!
+//! `make test` runs the quick tests, and `make slow T=alerts` runs all. `deploy/check-metrics`
+//! fails if an alert is named nowhere in this folder.
 
 mod licenses;
 mod machines;
@@ -21,108 +24,115 @@ use recording::{ClusterScrape, MetricsRecording};
 
 use crate::scripts::assert_succeeds;
 
-/// Alerts whose condition only a defect in the product can bring about. `rules.test.yml` shows from
-/// made-up metrics that they fire.
+/// Alerts that only a defect in the product can trigger, each with the reason. `rules.test.yml`
+/// shows with synthetic metrics that they fire.
 const ONLY_BY_DEFECTS: [(&str, &str); 3] = [
     ("LeaseholdActorRestarted", "an actor fails only because of a bug"),
     (
         "LeaseholdInvariantViolated",
-        "the books of a node contradict each other only because of a bug",
+        "the counts of a node contradict each other only because of a bug",
     ),
     ("LeaseholdReplicasDiffer", "ledgers differ only after a bug, or if a disk returns wrong data"),
 ];
 
-/// The time between two readings of a page. Nodes renew their pages each second.
+/// The time between two scrapes. Nodes refresh their metrics every second.
 const SCRAPE_INTERVAL: Duration = Duration::from_millis(1_500);
-/// Pages are held for a little more than an hour, because alerts look back so far.
+/// The length and number of steps that cover a little more than an hour, because alert rules look
+/// back that far.
 const HOUR_OF_STEPS: (Duration, usize) = (Duration::from_secs(60), 66);
-/// Pages are held for eight weeks, until the vendor must answer.
+/// The length and number of steps that cover eight weeks, by which time the vendor must answer.
 const WEEKS_OF_STEPS: (Duration, usize) = (Duration::from_secs(6 * 3_600), 224);
-/// How long a node may take until it is in the expected condition and shows it.
+/// How long a node may take to get into the expected condition and show it in its metrics.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A cluster whose pages are put on a tape.
+/// A cluster, with the recording of its metrics on which the alert rules are evaluated.
 struct MonitoredCluster {
     cluster: Cluster,
+    /// The id and the HTTP address of each node.
     nodes: Vec<(u64, SocketAddr)>,
     recording: MetricsRecording,
-    /// For how many steps of the tape each page is held.
+    /// The number of steps over which each scrape is extrapolated.
     steps: usize,
 }
 
 impl MonitoredCluster {
-    fn new(cluster: Cluster, nodes: u64) -> Self {
-        Self::with_steps(HOUR_OF_STEPS, cluster, nodes)
+    fn new(cluster: Cluster, node_count: u64) -> Self {
+        Self::with_steps(HOUR_OF_STEPS, cluster, node_count)
     }
 
-    fn for_weeks(cluster: Cluster, nodes: u64) -> Self {
-        Self::with_steps(WEEKS_OF_STEPS, cluster, nodes)
+    fn for_weeks(cluster: Cluster, node_count: u64) -> Self {
+        Self::with_steps(WEEKS_OF_STEPS, cluster, node_count)
     }
 
-    fn with_steps((step, steps): (Duration, usize), mut cluster: Cluster, nodes: u64) -> Self {
-        let nodes = (1..=nodes).map(|id| (id, cluster.layout(id).ports.http)).collect();
+    fn with_steps((step, steps): (Duration, usize), mut cluster: Cluster, node_count: u64) -> Self {
+        let nodes = (1..=node_count).map(|id| (id, cluster.layout(id).ports.http)).collect();
         Self { cluster, nodes, recording: MetricsRecording::with_step(step), steps }
     }
 
-    /// Waits until the pages show a state in which exactly these alerts fire, and puts it on the
-    /// tape. No alerts: those that fired before have resolved, and what is regular goes on.
-    async fn expect_alerts(&mut self, state: &str, alerts: &[&str]) {
-        let began = Instant::now();
+    /// Waits until the metrics trigger exactly these alerts, and appends them to the recording. An
+    /// empty list means that earlier alerts have resolved, and that normal operation triggers none.
+    /// `condition` describes the situation in the message of a failure.
+    async fn expect_alerts(&mut self, condition: &str, alerts: &[&str]) {
+        let started_at = Instant::now();
         loop {
             let older = ClusterScrape::take(&self.nodes).await;
             sleep_for(SCRAPE_INTERVAL).await;
             let newer = ClusterScrape::take(&self.nodes).await;
-            let mut tape = self.recording.clone();
-            tape.keep_last(self.steps);
-            tape.extrapolate(&older, &newer, self.steps, !alerts.is_empty());
+            // Work on a copy, because the nodes may not be in the expected condition yet.
+            let mut candidate = self.recording.clone();
+            candidate.keep_last(self.steps);
+            candidate.extrapolate(&older, &newer, self.steps, !alerts.is_empty());
             let directory = self.cluster.path("");
-            let fires = match alerts {
-                [] => tape.check_firing_at_end(&directory, alerts),
-                _ => tape.check_fired_within(&directory, self.steps, alerts),
+            let check = match alerts {
+                [] => candidate.check_firing_at_end(&directory, alerts),
+                _ => candidate.check_fired_within(&directory, self.steps, alerts),
             };
-            match fires {
+            match check {
                 Ok(()) => {
-                    self.recording = tape;
+                    self.recording = candidate;
                     return;
                 }
-                Err(said) => assert!(began.elapsed() < TIMEOUT, "{state}: {said}"),
+                Err(promtool_output) => {
+                    assert!(started_at.elapsed() < TIMEOUT, "{condition}: {promtool_output}")
+                }
             }
         }
     }
 }
 
-/// Nodes whose certificates last for a year, as operators have them.
+/// Settings with certificates that are valid for a year, as in production.
 fn cluster_settings() -> ClusterSettings {
     ClusterSettings { certificate_years: 1, ..ClusterSettings::quick() }
 }
 
-/// The set with a contract that ends soon, and the set that replaces it after that day.
+/// Returns `set` with a contract that ends in `days_left` days, and a set that replaces it on the
+/// day after.
 fn set_with_renewal(set: &LicenseSet, days_left: i64) -> [LicenseSet; 2] {
     let starts = date_in_days(days_left + 1);
     let name = format!("{}-{starts}", set.name).parse().unwrap();
-    let old = LicenseSet { contract_end: date_in_days(days_left), ..set.clone() };
-    [old, LicenseSet { name, starts, ..set.clone() }]
+    let ending_set = LicenseSet { contract_end: date_in_days(days_left), ..set.clone() };
+    [ending_set, LicenseSet { name, starts, ..set.clone() }]
 }
 
 fn date_in_days(days: i64) -> Date {
-    let today = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis();
-    Date::from_unix_ms(i64::try_from(today).unwrap() + days * 86_400_000).unwrap()
+    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis();
+    Date::from_unix_ms(i64::try_from(now_ms).unwrap() + days * 86_400_000).unwrap()
 }
 
 #[test]
 fn each_rule_fires_as_expected_from_made_up_metrics() {
-    for tests in ["rules.test.yml", "rules-day.test.yml"] {
-        assert_succeeds("promtool", &["test", "rules", &format!("deploy/prometheus/{tests}")]);
+    for test_file in ["rules.test.yml", "rules-day.test.yml"] {
+        assert_succeeds("promtool", &["test", "rules", &format!("deploy/prometheus/{test_file}")]);
     }
 }
 
 #[test]
 fn the_rules_contain_each_alert_that_only_a_defect_can_cause() {
     let rules = std::fs::read_to_string(recording::rules_path()).unwrap();
-    for (alert, why) in ONLY_BY_DEFECTS {
+    for (alert, reason) in ONLY_BY_DEFECTS {
         assert!(
             rules.contains(&format!("- alert: {alert}\n")),
-            "{alert} is listed here, because {why}"
+            "{alert} is listed here, because {reason}"
         );
     }
 }

@@ -1,13 +1,14 @@
-//! What Prometheus would have read from the `/metrics` pages of real nodes, and which alerts it
-//! sends for that.
+//! A stand-in for Prometheus in the alert tests. It scrapes real nodes, extrapolates the scrapes
+//! into time series, and lets `promtool` evaluate the alert rules on them. So a test needs only
+//! seconds for an alert that fires after an hour.
 //!
 //! ```text
-//!  nodes ── /metrics ──▶ Reading ──▶ Tape ──▶ promtool test rules ──▶ alerts that fire
-//!                                     └ a page is held for as long as the rules need
+//!  /metrics ──▶ ClusterScrape ──▶ MetricsRecording ──▶ promtool test rules ──▶ firing alerts
 //! ```
 //!
-//! While a page is held, counters grow as fast as they did between two readings. If the page shows
-//! a failure, this lasts: gauges that measure its time grow, too, such as the age of a drain.
+//! In the extrapolation, counters keep the rate that they had between two scrapes, and gauges stay
+//! constant. A failure is assumed to last, so gauges that measure its duration keep running, such
+//! as the age of a drain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -18,10 +19,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use leasehold_cluster_tests::http_get;
 
-/// Values above this are points in time, and not durations: 2001 in seconds.
+/// Values above this are Unix timestamps, not durations. It is a time in 2001, in seconds.
 const MIN_UNIX_TIMESTAMP: f64 = 1e9;
 
-/// The pages of all nodes at one time.
+/// The metrics of all nodes at one time.
 pub(super) struct ClusterScrape {
     at_s: f64,
     /// The value of each series. A node that does not answer has only `up`.
@@ -31,35 +32,36 @@ pub(super) struct ClusterScrape {
 }
 
 impl ClusterScrape {
-    /// Reads the page of each node, which is named by its id and address.
+    /// Scrapes each node, given by its id and HTTP address.
     pub(super) async fn take(nodes: &[(u64, SocketAddr)]) -> Self {
-        let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-        let mut reading =
-            Self { at_s: at.as_secs_f64(), values: BTreeMap::new(), counters: BTreeSet::new() };
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+        let mut scrape =
+            Self { at_s: now.as_secs_f64(), values: BTreeMap::new(), counters: BTreeSet::new() };
         for (id, http) in nodes {
-            let target = format!("job=\"leasehold\",instance=\"node-{id}\"");
+            let target_labels = format!("job=\"leasehold\",instance=\"node-{id}\"");
             let page = http_get(*http, "/metrics").await;
             let is_up = f64::from(u8::from(page.is_some()));
-            reading.values.insert(format!("up{{{target}}}"), is_up);
-            reading.add_page(&page.map(|(_, page)| page).unwrap_or_default(), &target);
+            scrape.values.insert(format!("up{{{target_labels}}}"), is_up);
+            scrape.add_page(&page.map(|(_, page)| page).unwrap_or_default(), &target_labels);
         }
-        reading
+        scrape
     }
 
-    fn add_page(&mut self, page: &str, target: &str) {
-        let mut kind = "";
+    /// Parses a page in the Prometheus text format, and adds `target_labels` to each series.
+    fn add_page(&mut self, page: &str, target_labels: &str) {
+        let mut metric_type = "";
         for line in page.lines() {
-            if let Some(described) = line.strip_prefix("# TYPE ") {
-                kind = described.rsplit(' ').next().unwrap();
+            if let Some(name_and_type) = line.strip_prefix("# TYPE ") {
+                metric_type = name_and_type.rsplit(' ').next().unwrap();
             }
-            let Some((series, value)) = line.rsplit_once(' ').filter(|_| !line.starts_with('#'))
-            else {
+            if line.starts_with('#') {
                 continue;
-            };
+            }
+            let Some((series, value)) = line.rsplit_once(' ') else { continue };
             let (name, labels) = series.split_once('{').unwrap_or((series, "}"));
             let comma = if labels == "}" { "" } else { "," };
-            let series = format!("{name}{{{target}{comma}{labels}");
-            if kind != "gauge" {
+            let series = format!("{name}{{{target_labels}{comma}{labels}");
+            if metric_type != "gauge" {
                 self.counters.insert(series.clone());
             }
             self.values.insert(series, value.parse().unwrap());
@@ -67,18 +69,18 @@ impl ClusterScrape {
     }
 }
 
-/// Samples of each series, one for each step.
+/// Time series with one sample for each step. A sample is `None` while its series does not exist.
 #[derive(Clone)]
 pub(super) struct MetricsRecording {
     step_s: u32,
-    /// When the first page was read.
+    /// The Unix time of the first scrape.
     started_at_s: Option<f64>,
     step_count: usize,
     series: BTreeMap<String, Vec<Option<f64>>>,
     /// Whether the nodes have a disk of their own. The disk of the machine that runs the tests may
     /// be slow, and this says nothing about the rules.
     has_own_disk: bool,
-    /// What nodes really showed last. The tape shows more, after a page was held.
+    /// The real values of the last scrape. Extrapolated counters in `series` may be higher.
     last_scraped: BTreeMap<String, f64>,
 }
 
@@ -98,7 +100,11 @@ impl MetricsRecording {
         self.has_own_disk = true;
     }
 
-    /// Holds the newer page for so many steps. The older one shows how fast counters grow.
+    /// Appends `steps` samples to each series, starting from the `newer` scrape. The `older` scrape
+    /// gives the rates.
+    ///
+    /// For example, a counter that went from 10 to 13 in 1.5 s grows by 2 a second. With steps of
+    /// 60 s, its first samples are 13, 133 and 253.
     pub(super) fn extrapolate(
         &mut self,
         older: &ClusterScrape,
@@ -106,52 +112,58 @@ impl MetricsRecording {
         steps: usize,
         is_failure: bool,
     ) {
-        let began_s = *self.started_at_s.get_or_insert(older.at_s);
-        let passed_s = newer.at_s - older.at_s;
-        // Prometheus could miss a gauge that comes and goes, so both pages must show it.
-        let is_lasting = |series: &&String| {
+        let origin_s = *self.started_at_s.get_or_insert(older.at_s);
+        let elapsed_s = newer.at_s - older.at_s;
+        // Prometheus could miss a gauge that comes and goes, so both scrapes must show it.
+        let is_persistent = |series: &&String| {
             newer.counters.contains(*series) || older.values.contains_key(*series)
         };
-        for (series, value) in newer.values.iter().filter(|(series, _)| is_lasting(series)) {
-            let known = self.series.entry(series.clone()).or_default();
-            known.resize(self.step_count, None);
-            let grown = older.values.get(series).map_or(0.0, |before| value - before);
+        for (series, value) in newer.values.iter().filter(|(series, _)| is_persistent(series)) {
+            let samples = self.series.entry(series.clone()).or_default();
+            samples.resize(self.step_count, None);
+            let increase = older.values.get(series).map_or(0.0, |previous| value - previous);
             let is_counter = newer.counters.contains(series);
-            let first = match (is_counter, known.last(), self.last_scraped.get(series)) {
-                (true, Some(Some(shown)), Some(read)) if value >= read => shown + value - read,
-                _ if !is_counter && *value > MIN_UNIX_TIMESTAMP => value - began_s,
+            let first_sample = match (is_counter, samples.last(), self.last_scraped.get(series)) {
+                // Continue a counter from its last extrapolated sample, so that it does not look
+                // like a reset.
+                (true, Some(Some(last_sample)), Some(last_value)) if value >= last_value => {
+                    last_sample + value - last_value
+                }
+                // promtool's clock starts at 0, so make timestamps relative to the first scrape.
+                _ if !is_counter && *value > MIN_UNIX_TIMESTAMP => value - origin_s,
                 _ => *value,
             };
-            let is_time = is_failure && is_time_gauge(series, *value, grown, passed_s);
-            let per_step = match passed_s > 0.0 {
-                true if is_counter => grown.max(0.0) / passed_s * f64::from(self.step_s),
-                true if is_time => grown.signum() * f64::from(self.step_s),
+            let measures_time = is_failure && is_time_gauge(series, *value, increase, elapsed_s);
+            let per_step = match elapsed_s > 0.0 {
+                true if is_counter => increase.max(0.0) / elapsed_s * f64::from(self.step_s),
+                true if measures_time => increase.signum() * f64::from(self.step_s),
                 _ => 0.0,
             };
-            let mut value = first;
+            let mut value = first_sample;
             for _ in 0..steps {
-                known.push(Some(value));
-                // A time that has run out stays at 0.
-                value = if first >= 0.0 { (value + per_step).max(0.0) } else { value };
+                samples.push(Some(value));
+                // A countdown that has run out stays at 0.
+                value = if first_sample >= 0.0 { (value + per_step).max(0.0) } else { value };
             }
         }
         self.step_count += steps;
         self.last_scraped.clone_from(&newer.values);
+        // Pad the series that were missing in these scrapes.
         self.series.values_mut().for_each(|samples| samples.resize(self.step_count, None));
     }
 
-    /// Forgets all but the last `steps`, further back than any rule looks.
+    /// Drops all but the last `steps` samples. No rule looks further back than that.
     pub(super) fn keep_last(&mut self, steps: usize) {
-        let forgotten = self.step_count.saturating_sub(steps);
-        self.series.values_mut().for_each(|samples| drop(samples.drain(..forgotten)));
+        let dropped = self.step_count.saturating_sub(steps);
+        self.series.values_mut().for_each(|samples| drop(samples.drain(..dropped)));
         self.series.retain(|_, samples| samples.iter().any(Option::is_some));
-        self.step_count -= forgotten;
+        self.step_count -= dropped;
     }
 
-    /// Checks that exactly these alerts fire at the end of the tape.
+    /// Checks that exactly these alerts fire at the end of the recording.
     ///
     /// # Errors
-    /// What promtool says about the difference.
+    /// promtool's description of the difference.
     pub(super) fn check_firing_at_end(
         &self,
         directory: &Path,
@@ -164,7 +176,7 @@ impl MetricsRecording {
     /// Checks that exactly these alerts have fired within the last `steps`.
     ///
     /// # Errors
-    /// What promtool says about the difference.
+    /// promtool's description of the difference.
     pub(super) fn check_fired_within(
         &self,
         directory: &Path,
@@ -174,10 +186,10 @@ impl MetricsRecording {
         self.run_promtool(directory, &rules_path(), &self.fired_query(steps), alerts)
     }
 
-    /// Checks that by other rules, too, no alerts but these have ever fired.
+    /// Checks that exactly these alerts of the file `rules` have fired in the whole recording.
     ///
     /// # Errors
-    /// What promtool says about the difference.
+    /// promtool's description of the difference.
     pub(super) fn check_ever_fired(
         &self,
         directory: &Path,
@@ -187,10 +199,11 @@ impl MetricsRecording {
         self.run_promtool(directory, rules, &self.fired_query(self.step_count), alerts)
     }
 
+    /// A PromQL query that returns 1 for each alert that has fired within the last `steps`.
     fn fired_query(&self, steps: usize) -> String {
         let within_s = (steps - 1) * usize::try_from(self.step_s).unwrap();
-        let ever = format!("last_over_time(ALERTS{{alertstate=\"firing\"}}[{within_s}s])");
-        format!("count by (alertname) ({ever}) > bool 0")
+        let fired = format!("last_over_time(ALERTS{{alertstate=\"firing\"}}[{within_s}s])");
+        format!("count by (alertname) ({fired}) > bool 0")
     }
 
     fn run_promtool(
@@ -205,18 +218,21 @@ impl MetricsRecording {
         let output = Command::new("promtool").args(["test", "rules"]).arg(&file).output();
         let output =
             output.expect("no `promtool` on the PATH: run this through `scripts/test-tools`");
-        let said = [output.stdout, output.stderr].concat();
+        let printed = [output.stdout, output.stderr].concat();
         if output.status.success() {
             Ok(())
         } else {
-            Err(String::from_utf8_lossy(&said).into_owned())
+            Err(String::from_utf8_lossy(&printed).into_owned())
         }
     }
 
+    /// The YAML of a promtool unit test, which expects `query` to return exactly `alerts`. It
+    /// includes only the series that the rules mention.
     fn promtool_test(&self, rules: &Path, query: &str, alerts: &[&str]) -> String {
         let text = std::fs::read_to_string(rules).unwrap();
-        let used: BTreeSet<&str> =
-            text.split(|it: char| !it.is_ascii_alphanumeric() && it != '_').collect();
+        let words_in_rules: BTreeSet<&str> = text
+            .split(|character: char| !character.is_ascii_alphanumeric() && character != '_')
+            .collect();
         let step_s = self.step_s;
         let mut test = format!(
             "rule_files: [{}]\n\
@@ -226,8 +242,8 @@ impl MetricsRecording {
         );
         for (series, samples) in &self.series {
             let name = series.split('{').next().unwrap();
-            let is_of_disk = name.starts_with("leasehold_disk_wal_fsync");
-            if used.contains(name) && (self.has_own_disk || !is_of_disk) {
+            let is_disk_metric = name.starts_with("leasehold_disk_wal_fsync");
+            if words_in_rules.contains(name) && (self.has_own_disk || !is_disk_metric) {
                 let _ = writeln!(
                     test,
                     "      - series: '{series}'\n        values: '{}'",
@@ -249,29 +265,31 @@ impl MetricsRecording {
     }
 }
 
-/// Whether a gauge has changed by about as much as time has passed.
-fn is_time_gauge(series: &str, value: f64, grown: f64, passed_s: f64) -> bool {
-    // Nodes add their usage to the totals every ten seconds.
-    let is_regular = series.starts_with("leasehold_usage_unfolded_seconds") && value < 20.0;
-    series.contains("_seconds{") && !is_regular && (grown.abs() - passed_s).abs() < 0.5 * passed_s
+/// Whether a gauge measures time: it is in seconds, and has changed by about the time that passed.
+fn is_time_gauge(series: &str, value: f64, increase: f64, elapsed_s: f64) -> bool {
+    // Nodes add their usage to the totals every ten seconds, so an age below 20 s is no failure.
+    let is_normal_delay = series.starts_with("leasehold_usage_unfolded_seconds") && value < 20.0;
+    series.contains("_seconds{")
+        && !is_normal_delay
+        && (increase.abs() - elapsed_s).abs() < 0.5 * elapsed_s
 }
 
-/// Samples as promtool reads them. A series that ends is marked as Prometheus marks it.
+/// Formats samples for promtool. A series that ends gets a staleness marker, as in Prometheus.
 fn format_samples(samples: &[Option<f64>]) -> String {
     let mut text = String::new();
-    let mut before = None;
+    let mut previous = None;
     for sample in samples {
-        let _ = match (before, sample) {
+        let _ = match (previous, sample) {
             (_, Some(value)) => write!(text, "{value} "),
             (Some(_), None) => write!(text, "stale "),
             (None, None) => write!(text, "_ "),
         };
-        before = *sample;
+        previous = *sample;
     }
     text
 }
 
-/// The rules that operators get.
+/// The alert rules that are shipped to operators.
 pub(super) fn rules_path() -> PathBuf {
     repository_root().join("deploy/prometheus/rules.yml")
 }

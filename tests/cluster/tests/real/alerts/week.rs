@@ -1,4 +1,6 @@
-//! An ordinary week in short: nothing in it may wake anybody.
+//! A test for false alarms. It runs the routine maintenance of a week in quick succession: rolling
+//! restarts, a drained site, renewed contracts and renewed certificates. A background task records
+//! the nodes' metrics, and no Prometheus alert may fire on that recording.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -22,31 +24,32 @@ const CALL: &[(&str, u64)] = &[(FEATURE, 1)];
 const UNITS: u64 = 30;
 const TIMEOUT: Duration = Duration::from_secs(20);
 const SECOND: Duration = Duration::from_secs(1);
-/// Longer than any alert looks back that such a week could cause.
+/// The quiet time that is appended to the recording. It is longer than the look-back of any alert
+/// that this maintenance could trigger.
 const QUIET_SECONDS: usize = 1_000;
 
-/// At the timings that operators find. The rules of earlier releases stay silent, too, except for
-/// those that don't know whether another license set replaces one that ends.
+/// Uses the default timings. The rules of earlier releases stay silent too, except for those that
+/// can't tell whether another license set replaces one that ends.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes a minute and a half: make slow T=alerts"]
 async fn an_ordinary_week_sends_no_alert() {
-    let shape = ClusterSettings { certificate_years: 1, ..ClusterSettings::standard() };
-    let mut cluster = Cluster::start(shape, 3, &[(FEATURE, UNITS)]).await;
+    let settings = ClusterSettings { certificate_years: 1, ..ClusterSettings::standard() };
+    let mut cluster = Cluster::start(settings, 3, &[(FEATURE, UNITS)]).await;
     let sets = || {
         let spare = backup_set("spare", &["site-2"], [(FEATURE, UNITS)]).unwrap();
         vec![production_set("production", None, [(FEATURE, UNITS)]).unwrap(), spare]
     };
     cluster.install_sets(sets()).await;
     let mut engines = EngineGroup::new();
-    let habits = CallPattern {
+    let call_pattern = CallPattern {
         features: CALL,
         concurrent_calls: 10,
         duration_range_ms: (600_000, 600_000),
         wait_ms: 1_000,
     };
-    engines.add(3, &cluster.engine_config(&[1, 2, 3], ""), habits);
+    engines.add(3, &cluster.engine_config(&[1, 2, 3], ""), call_pattern);
     wait_for_running_calls(engines.use_log(), 30, TIMEOUT).await;
-    let watcher = BackgroundScraper::start(&mut cluster);
+    let scraper = BackgroundScraper::start(&mut cluster);
 
     for id in 1..=3 {
         restart(&mut cluster, id).await;
@@ -55,25 +58,27 @@ async fn an_ordinary_week_sends_no_alert() {
     restart(&mut cluster, 2).await;
     run_admin(&mut cluster, 1, &["site", "resume", "site-2"]).await;
     cluster.install_sets(sets().iter().flat_map(|set| set_with_renewal(set, 5)).collect()).await;
-    let authority = DevelopmentCa::create("Renewed", ValidityPeriod::days(300)).unwrap();
-    cluster.trust_ca(&authority);
+    let ca = DevelopmentCa::create("Renewed", ValidityPeriod::days(300)).unwrap();
+    cluster.trust_ca(&ca);
     for id in 1..=3 {
-        write_certificate(&cluster, id, &authority);
+        write_certificate(&cluster, id, &ca);
         cluster.process(id).send_sighup();
     }
     let http = cluster.layout(1).ports.http;
     wait_until("the backup set is on standby again", 6 * TIMEOUT, async || {
-        fetch_metric(http, "leasehold_backup_set_active{set=\"spare\"}").await.filter(|it| *it == 0)
+        fetch_metric(http, "leasehold_backup_set_active{set=\"spare\"}")
+            .await
+            .filter(|is_active| *is_active == 0)
     })
     .await;
 
-    let tape = watcher.finish().await;
-    tape.check_ever_fired(&cluster.path(""), &rules_path(), &[]).unwrap();
+    let metrics = scraper.finish().await;
+    metrics.check_ever_fired(&cluster.path(""), &rules_path(), &[]).unwrap();
     for rules in released_rules() {
         let text = std::fs::read_to_string(&rules).unwrap();
-        let knows_no_successor = text.contains("leasehold_set_ends_seconds");
-        let fired = if knows_no_successor { &["LeaseholdSetEnds"][..] } else { &[] };
-        tape.check_ever_fired(&cluster.path(""), &rules, fired).unwrap();
+        let ignores_renewals = text.contains("leasehold_set_ends_seconds");
+        let expected_alerts = if ignores_renewals { &["LeaseholdSetEnds"][..] } else { &[] };
+        metrics.check_ever_fired(&cluster.path(""), &rules, expected_alerts).unwrap();
     }
     engines.stop().await;
     assert_no_loss_or_over_issue(engines.use_log(), &[(FEATURE, 2 * UNITS)]);
@@ -85,16 +90,16 @@ async fn restart(cluster: &mut Cluster, id: u64) {
     sleep_for(TIMEOUT / 4).await;
 }
 
-/// Those that operators may still use.
+/// The rule files of earlier releases, which operators may still use.
 fn released_rules() -> Vec<PathBuf> {
     let releases = std::fs::read_dir(repository_root().join("tests/releases")).unwrap();
     releases.map(|release| release.unwrap().path().join("rules.yml")).collect()
 }
 
-/// Reads the pages each second, as long as the week lasts.
+/// Scrapes all nodes every second, until [`BackgroundScraper::finish`] is called.
 struct BackgroundScraper {
     stop: watch::Sender<bool>,
-    reader: JoinHandle<MetricsRecording>,
+    task: JoinHandle<MetricsRecording>,
 }
 
 impl BackgroundScraper {
@@ -102,24 +107,24 @@ impl BackgroundScraper {
         let nodes: Vec<(u64, SocketAddr)> =
             (1..=3).map(|id| (id, cluster.layout(id).ports.http)).collect();
         let (stop, stopped) = watch::channel(false);
-        let reader = tokio::spawn(async move {
-            let mut tape = MetricsRecording::with_step(SECOND);
-            let mut seconds = tokio::time::interval(SECOND);
+        let task = tokio::spawn(async move {
+            let mut metrics = MetricsRecording::with_step(SECOND);
+            let mut ticks = tokio::time::interval(SECOND);
             loop {
-                seconds.tick().await;
-                let reading = ClusterScrape::take(&nodes).await;
+                ticks.tick().await;
+                let scrape = ClusterScrape::take(&nodes).await;
                 if *stopped.borrow() {
-                    tape.extrapolate(&reading, &reading, QUIET_SECONDS, false);
-                    return tape;
+                    metrics.extrapolate(&scrape, &scrape, QUIET_SECONDS, false);
+                    return metrics;
                 }
-                tape.extrapolate(&reading, &reading, 1, false);
+                metrics.extrapolate(&scrape, &scrape, 1, false);
             }
         });
-        Self { stop, reader }
+        Self { stop, task }
     }
 
     async fn finish(self) -> MetricsRecording {
         self.stop.send_replace(true);
-        self.reader.await.unwrap()
+        self.task.await.unwrap()
     }
 }

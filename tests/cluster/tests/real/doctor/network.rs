@@ -1,4 +1,8 @@
-//! A network of a test's own, and the servers in it. Nothing can leave this network.
+//! The sandbox network for the tests of `leasehold doctor`, and the servers in it: a name server,
+//! nginx and tinyproxy.
+//!
+//! A test reruns itself in new network and mount namespaces, so no packet can leave the sandbox. In
+//! there, each node has a namespace of its own, connected to a bridge: the hub.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -13,49 +17,51 @@ use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPer
 use leasehold_transport::{Identity, Role};
 use tokio::net::UdpSocket;
 
-use crate::ways_to_the_vendor::{ProxyProcess, TIMEOUT, is_on_path};
+use crate::vendor_connectivity::{ProxyProcess, TIMEOUT, is_on_path};
 
-/// The address of the test's process, at which nodes reach the vendor and the proxies.
+/// The address of the test's own process on the bridge. The vendor and the proxies listen there.
 pub(super) const HUB: &str = "10.83.0.254";
 /// Set in the process that has namespaces of its own.
 const IN_NAMESPACES_VAR: &str = "LEASEHOLD_TEST_IN_NAMESPACES";
 const UNSHARE: &str = "unshare --map-root-user --net --mount";
 
-/// Returns `true` in a process with namespaces of its own. Any other process runs the test `name` in
-/// such a process, and returns `false` when it has passed there.
+/// Returns whether the caller should run the body of the test `name`, which is so in a process that
+/// is already in the sandbox. Any other process reruns the test in a sandbox, asserts that it
+/// passes, and returns `false`. It skips the test if this machine can't make a sandbox.
 pub(super) fn rerun_in_own_network(name: &str) -> bool {
     if std::env::var_os(IN_NAMESPACES_VAR).is_some() {
         return true;
     }
-    let missing =
-        ["ip", "nft", "nginx", "tinyproxy", "faketime"].into_iter().find(|it| !is_on_path(it));
+    let missing = ["ip", "nft", "nginx", "tinyproxy", "faketime"]
+        .into_iter()
+        .find(|program| !is_on_path(program));
     if let Some(program) = missing {
         println!("skipped: there is no {program}; `make test` brings it");
         return false;
     }
-    let tries = ["ip link add hub type bridge", "nft add table inet faults"];
+    let probes = ["ip link add hub type bridge", "nft add table inet faults"];
     if let Some(error) =
-        tries.iter().find_map(|line| run_command(&format!("{UNSHARE} {line}")).err())
+        probes.iter().find_map(|line| run_command(&format!("{UNSHARE} {line}")).err())
     {
         println!("skipped: this machine allows no network of a test's own: {error}");
         return false;
     }
-    let mut again = Command::new("unshare");
-    again.args(UNSHARE.split(' ').skip(1)).arg(std::env::current_exe().unwrap());
-    again
+    let mut rerun = Command::new("unshare");
+    rerun.args(UNSHARE.split(' ').skip(1)).arg(std::env::current_exe().unwrap());
+    rerun
         .args(["--exact", &format!("doctor::{name}"), "--nocapture"])
         .env(IN_NAMESPACES_VAR, "yes");
-    let output = again.output().unwrap();
+    let output = rerun.output().unwrap();
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     println!("{printed}");
     assert!(output.status.success() && printed.contains(" 1 passed"), "{name} has failed");
     false
 }
 
-pub(super) fn cluster_settings(ids: u64) -> ClusterSettings {
+pub(super) fn cluster_settings(max_node_id: u64) -> ClusterSettings {
     ClusterSettings {
         network_mode: NetworkMode::Namespaces,
-        max_node_id: ids,
+        max_node_id,
         ..ClusterSettings::quick()
     }
 }
@@ -72,12 +78,13 @@ pub(super) fn use_jumbo_frames(cluster: &Cluster, id: u64) {
     run_in_namespace(cluster, id, "ip link set wire mtu 9000");
 }
 
-/// Makes a name server that knows no name the only one. `known` is in `/etc/hosts`, as the hub.
-pub(super) async fn start_name_server(cluster: &Cluster, known: &str) {
+/// Starts a DNS server that answers every query with NXDOMAIN, and makes it the only one. Only
+/// `known_host` resolves: `/etc/hosts` maps it to the hub.
+pub(super) async fn start_name_server(cluster: &Cluster, known_host: &str) {
     let files = [
         ("resolv.conf", format!("nameserver {HUB}\n")),
         ("nsswitch.conf", "passwd: files\ngroup: files\nhosts: files dns\n".to_owned()),
-        ("hosts", format!("127.0.0.1 localhost\n{HUB} {known}\n")),
+        ("hosts", format!("127.0.0.1 localhost\n{HUB} {known_host}\n")),
     ];
     for (name, text) in files {
         fs::write(cluster.path(name), text).unwrap();
@@ -87,10 +94,10 @@ pub(super) async fn start_name_server(cluster: &Cluster, known: &str) {
     let socket = UdpSocket::bind((HUB, 53)).await.unwrap();
     tokio::spawn(async move {
         let mut message = [0; 512];
-        while let Ok((length, asker)) = socket.recv_from(&mut message).await {
-            // These flags turn the question into the answer "no such name".
+        while let Ok((length, client)) = socket.recv_from(&mut message).await {
+            // These header flags turn the query into the response "no such name".
             message[2..4].copy_from_slice(&[0x81, 0x83]);
-            socket.send_to(&message[..length], asker).await.unwrap();
+            socket.send_to(&message[..length], client).await.unwrap();
         }
     });
 }
@@ -99,46 +106,46 @@ pub(super) fn hub_address(port: u16) -> SocketAddr {
     SocketAddr::new(HUB.parse().unwrap(), port)
 }
 
-/// A time that ended a day ago.
+/// A validity period that ended a day ago.
 pub(super) fn expired_validity() -> ValidityPeriod {
     let until = SystemTime::now() - Duration::from_secs(86_400);
     ValidityPeriod { from: until - Duration::from_secs(86_400), until }
 }
 
-/// Issues a certificate for `host`. Returns the lines with which nginx shows it.
+/// Issues a certificate for `host`. Returns the nginx directives that serve it.
 pub(super) fn nginx_certificate_lines(
     directory: &Path,
-    authority: &DevelopmentCa,
+    ca: &DevelopmentCa,
     host: &str,
     validity: ValidityPeriod,
 ) -> String {
     let identity = Identity::new(Role::Peer, host);
-    let issued =
-        authority.issue(&CertificateSubject { identity, hosts: vec![host.to_owned()], validity });
+    let issued = ca.issue(&CertificateSubject { identity, hosts: vec![host.to_owned()], validity });
     fs::create_dir_all(directory).unwrap();
     let files = issued.unwrap().write(directory, "server").unwrap();
-    let (certificate, key) = (files.certificate.display(), files.key.display());
+    let certificate = files.certificate.display();
+    let key = files.key.display();
     format!("ssl_certificate {certificate}; ssl_certificate_key {key};")
 }
 
-/// Starts nginx with these `server` blocks, after the words of `launcher`. One block listens at
-/// `address`.
+/// Starts nginx with these `server` blocks, and `launcher` as the prefix of its command. Waits
+/// until it listens at `address`.
 pub(super) async fn start_nginx(
-    home: &Path,
+    nginx_dir: &Path,
     launcher: &[String],
     address: SocketAddr,
     servers: &[String],
 ) -> ProxyProcess {
-    fs::create_dir_all(home).unwrap();
+    fs::create_dir_all(nginx_dir).unwrap();
     let servers: String = servers.iter().map(|lines| format!("server {{ {lines} }}\n")).collect();
     let config = format!(
         "daemon off;\nmaster_process off;\nuser root;\npid nginx.pid;\nevents {{}}\n\
          http {{\n access_log off;\n client_body_temp_path bodies;\n proxy_temp_path answers;\n\
          fastcgi_temp_path fastcgi;\n uwsgi_temp_path uwsgi;\n scgi_temp_path scgi;\n{servers}}}\n"
     );
-    fs::write(home.join("nginx.conf"), config).unwrap();
+    fs::write(nginx_dir.join("nginx.conf"), config).unwrap();
     let mut nginx = Command::new("env");
-    nginx.args(launcher).args(["nginx", "-p"]).arg(home);
+    nginx.args(launcher).args(["nginx", "-p"]).arg(nginx_dir);
     ProxyProcess::start(nginx.args(["-c", "nginx.conf", "-e", "error.log"]), address, None).await
 }
 

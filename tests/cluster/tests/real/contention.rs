@@ -1,4 +1,8 @@
-//! Many engines compete for a few units.
+//! Contention: many engines compete for a few units. No unit may be granted twice, and none may
+//! stay idle for long while engines need it. With several nodes, idle units must move to the node
+//! that needs them, but not so often that they thrash.
+//!
+//! The engines record when they use each unit, and the tests check that log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,7 +46,7 @@ async fn ten_units_for_fifty_engines_at_three_nodes_are_never_idle_for_two_secon
 async fn units_follow_the_calls_to_another_site_within_two_seconds() {
     let mut cluster = Cluster::start(ClusterSettings::standard(), 3, &ENTITLED).await;
     let units = usize::try_from(UNITS).expect("a few");
-    let habits = CallPattern {
+    let call_pattern = CallPattern {
         features: CALL,
         concurrent_calls: 1,
         duration_range_ms: (3_600_000, 3_600_000),
@@ -50,12 +54,12 @@ async fn units_follow_the_calls_to_another_site_within_two_seconds() {
     };
     for node in [1, 2, 3, 1] {
         let mut engines = EngineGroup::new();
-        let began_ms = Clock::Steady.now();
-        engines.add(units, &cluster.engine_config(&[node], &format!("site-{node}")), habits);
+        let started_ms = Clock::Steady.now();
+        engines.add(units, &cluster.engine_config(&[node], &format!("site-{node}")), call_pattern);
         wait_for_running_calls(engines.use_log(), units, GRANT_TIMEOUT).await;
-        let shifted_ms = Clock::Steady.now() - began_ms;
-        println!("node {node} had all {units} units in use after {shifted_ms} ms");
-        assert!(shifted_ms <= 2_000, "node {node}: {shifted_ms} ms");
+        let elapsed_ms = Clock::Steady.now() - started_ms;
+        println!("node {node} had all {units} units in use after {elapsed_ms} ms");
+        assert!(elapsed_ms <= 2_000, "node {node}: {elapsed_ms} ms");
         engines.stop().await;
         assert_no_loss_or_over_issue(engines.use_log(), &ENTITLED);
     }
@@ -64,37 +68,38 @@ async fn units_follow_the_calls_to_another_site_within_two_seconds() {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_node_passes_the_last_unit_on_more_than_four_times_a_second() {
     let mut cluster = Cluster::start(ClusterSettings::standard(), 3, &[("asr.tier4", 1)]).await;
-    let began_ms = Clock::Steady.now();
+    let started_ms = Clock::Steady.now();
     let stop = watch::Sender::new(false);
     // Each engine knows only one node, so its calls show where the unit is.
-    let (mut records, mut at_work) = (Vec::new(), JoinSet::new());
+    let mut use_logs = Vec::new();
+    let mut engine_tasks = JoinSet::new();
     for node in [1, 2, 3] {
         let engines = EngineGroup::new();
         let client = engines.client(&cluster.engine_config(&[node], ""));
-        at_work.spawn(make_short_calls(client, stop.subscribe()));
-        records.push(engines.use_log().clone());
+        engine_tasks.spawn(make_short_calls(client, stop.subscribe()));
+        use_logs.push(engines.use_log().clone());
     }
     sleep_for(Duration::from_millis(CONTENTION_MS)).await;
     wait_until("the unit has moved to another node", GRANT_TIMEOUT, async || {
-        (transfers_by_node(&uses_by_start(&records)).iter().sum::<u64>() > 0).then_some(())
+        (transfers_by_node(&uses_by_start(&use_logs)).iter().sum::<u64>() > 0).then_some(())
     })
     .await;
     stop.send_replace(true);
-    while let Some(ended) = at_work.join_next().await {
-        ended.expect("an engine does not panic");
+    while let Some(result) = engine_tasks.join_next().await {
+        result.expect("an engine does not panic");
     }
 
-    let seconds = (Clock::Steady.now() - began_ms) / 1_000;
-    let uses = uses_by_start(&records);
+    let seconds = (Clock::Steady.now() - started_ms) / 1_000;
+    let uses = uses_by_start(&use_logs);
     assert!(uses.len() > 50, "only {} calls", uses.len());
     for pair in uses.windows(2) {
         let [(_, earlier), (_, later)] = pair else { continue };
         assert!(earlier.until_ms <= later.from_ms, "in use twice: {earlier:?}, {later:?}");
     }
-    let passes = transfers_by_node(&uses);
-    println!("{} calls; passed on by each node {passes:?} times in {seconds} s", uses.len());
-    for (node, passes) in passes.into_iter().enumerate() {
-        assert!(passes <= 4 * seconds + 1, "node {}: {passes} times", node + 1);
+    let transfers = transfers_by_node(&uses);
+    println!("{} calls; passed on by each node {transfers:?} times in {seconds} s", uses.len());
+    for (node, transfers) in transfers.into_iter().enumerate() {
+        assert!(transfers <= 4 * seconds + 1, "node {}: {transfers} times", node + 1);
     }
 }
 
@@ -110,29 +115,29 @@ async fn make_short_calls(client: Client, stop: watch::Receiver<bool>) {
     }
 }
 
-/// All uses, each with the number of its node, in the order of their beginnings.
-fn uses_by_start(records: &[Arc<UseLog>]) -> Vec<(usize, UseInterval)> {
-    let of = |(node, record): (usize, &Arc<UseLog>)| {
-        record.intervals().into_iter().map(move |interval| (node, interval))
+/// All uses, sorted by start time. Each has the index of its node in `use_logs`.
+fn uses_by_start(use_logs: &[Arc<UseLog>]) -> Vec<(usize, UseInterval)> {
+    let uses_at_node = |(node, use_log): (usize, &Arc<UseLog>)| {
+        use_log.intervals().into_iter().map(move |interval| (node, interval))
     };
-    let mut uses: Vec<_> = records.iter().enumerate().flat_map(of).collect();
+    let mut uses: Vec<_> = use_logs.iter().enumerate().flat_map(uses_at_node).collect();
     uses.sort_by_key(|(_, interval)| interval.from_ms);
     uses
 }
 
 /// How often each node has passed the unit to another one.
 fn transfers_by_node(uses: &[(usize, UseInterval)]) -> [u64; 3] {
-    let mut passes = [0; 3];
+    let mut transfers = [0; 3];
     for pair in uses.windows(2) {
         let [(from, _), (to, _)] = pair else { continue };
-        passes[*from] += u64::from(from != to);
+        transfers[*from] += u64::from(from != to);
     }
-    passes
+    transfers
 }
 
-/// Lets fifty engines compete for the units. Half of them wait for a unit, and the others want an
-/// answer at once. No unit may be idle for longer than `idle_ms_most`.
-async fn contend(cluster: &mut Cluster, nodes: &[u64], idle_ms_most: u64) {
+/// Lets fifty engines compete for the units. Half of them wait for a unit, and the others need an
+/// answer at once. No unit may be idle for longer than `max_idle_ms`.
+async fn contend(cluster: &mut Cluster, nodes: &[u64], max_idle_ms: u64) {
     let mut engines = EngineGroup::new();
     for number in 0..50 {
         let node = nodes[number % nodes.len()];
@@ -149,25 +154,25 @@ async fn contend(cluster: &mut Cluster, nodes: &[u64], idle_ms_most: u64) {
             },
         );
     }
-    let record = engines.use_log().clone();
-    let began_ms = wait_until("all units are in use", Duration::from_secs(10), async || {
+    let use_log = engines.use_log().clone();
+    let started_ms = wait_until("all units are in use", Duration::from_secs(10), async || {
         let now = Clock::Steady.now();
-        (record.summary().peak_in_use("asr.tier4") == UNITS).then_some(now)
+        (use_log.summary().peak_in_use("asr.tier4") == UNITS).then_some(now)
     })
     .await;
-    let end_ms = began_ms + CONTENTION_MS;
+    let end_ms = started_ms + CONTENTION_MS;
     sleep_for(Duration::from_millis(end_ms.saturating_sub(Clock::Steady.now()))).await;
     engines.stop().await;
 
-    let verdict = record.summary();
-    assert_no_loss_or_over_issue(&record, &ENTITLED);
-    let calls = verdict.count_started_between(began_ms, end_ms);
+    let summary = use_log.summary();
+    assert_no_loss_or_over_issue(&use_log, &ENTITLED);
+    let calls = summary.count_started_between(started_ms, end_ms);
     assert!(calls > 50, "only {calls} calls in {CONTENTION_MS} ms");
-    let idle_ms = verdict.longest_time_below("asr.tier4", UNITS, began_ms, end_ms);
-    assert!(idle_ms <= idle_ms_most, "a unit was idle for {idle_ms} ms");
-    let denied = engines.errors().denials();
-    assert!(denied.len() > 50, "only {} denials", denied.len());
-    for denial in denied {
+    let idle_ms = summary.longest_time_below("asr.tier4", UNITS, started_ms, end_ms);
+    assert!(idle_ms <= max_idle_ms, "a unit was idle for {idle_ms} ms");
+    let denials = engines.errors().denials();
+    assert!(denials.len() > 50, "only {} denials", denials.len());
+    for denial in denials {
         assert_eq!(denial.reason, Reason::Exhausted, "{denial}");
         assert_eq!(denial.units_entitled, UNITS, "{denial}");
         assert!((1..=UNITS).contains(&denial.units_in_use), "{denial}");

@@ -1,5 +1,8 @@
-//! Reports arrive over HTTP and HTTPS, by name, over IPv4 and IPv6, and through proxies. No proxy
-//! can read them.
+//! Connectivity to the vendor's License Node. A cluster's usage reports must arrive over HTTP and
+//! HTTPS, by host name, over IPv4 and IPv6, and through real proxies (tinyproxy and squid). Reports
+//! are encrypted end to end, so no proxy can read them.
+//!
+//! In the tests, `cloud endpoints` sets the vendor's URL, and `cloud sync` sends a report.
 
 use std::fs::{self, Permissions};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -33,21 +36,22 @@ async fn a_report_arrives_by_http_and_https_and_by_name_and_both_kinds_of_addres
     let (mut cluster, license_node) = start_enrolled(ClusterSettings::quick(), 1, &[]).await;
     let (certificate, key, ca) = write_vendor_certificates(&cluster.path("vendor"));
     let tls = ["--tls-certificate", &certificate, "--tls-key", &key, "--tls-ca", &ca];
-    let (four, port) = (license_node.address(), free_address().unwrap().port());
-    let six = SocketAddr::from((Ipv6Addr::LOCALHOST, port));
-    let secure = free_address().unwrap();
-    let _six = license_node.spawn_instance(six, &[]).await.unwrap();
-    let _secure = license_node.spawn_instance(secure, &tls).await.unwrap();
-    let ways = [
-        format!("http://{four}"),
-        format!("http://localhost:{}/", four.port()),
-        format!("http://{six}"),
+    let ipv4 = license_node.address();
+    let port = free_address().unwrap().port();
+    let ipv6 = SocketAddr::from((Ipv6Addr::LOCALHOST, port));
+    let https_address = free_address().unwrap();
+    let _ipv6_instance = license_node.spawn_instance(ipv6, &[]).await.unwrap();
+    let _https_instance = license_node.spawn_instance(https_address, &tls).await.unwrap();
+    let urls = [
+        format!("http://{ipv4}"),
+        format!("http://localhost:{}/", ipv4.port()),
+        format!("http://{ipv6}"),
     ];
-    for way in ways {
-        run_admin(&mut cluster, 1, &["cloud", "endpoints", &way]).await;
+    for url in urls {
+        run_admin(&mut cluster, 1, &["cloud", "endpoints", &url]).await;
         run_admin(&mut cluster, 1, &["cloud", "sync"]).await;
     }
-    let by_name = format!("https://localhost:{}", secure.port());
+    let by_name = format!("https://localhost:{}", https_address.port());
     run_admin(&mut cluster, 1, &["cloud", "endpoints", &by_name]).await;
     let refused = run_cli(&mut cluster, 1, "admin", &["cloud", "sync"]).await;
     assert!(refused.stderr.contains("name its authority as [cloud] ca_file"), "{refused:?}");
@@ -59,13 +63,13 @@ async fn a_report_arrives_by_http_and_https_and_by_name_and_both_kinds_of_addres
         (output.code == Some(0)).then_some(())
     })
     .await;
-    let known = license_node.run(&["cluster", "list"]).unwrap();
-    assert!(known.contains("https"), "{known}");
+    let cluster_list = license_node.run(&["cluster", "list"]).unwrap();
+    assert!(cluster_list.contains("https"), "{cluster_list}");
 }
 
-/// Container images often lack the certificates of authorities, and HTTP needs none.
+/// Container images often have no CA certificates, and HTTP needs none.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_on_a_machine_without_authorities_reports_over_http() {
+async fn a_node_on_a_machine_without_ca_certificates_reports_over_http() {
     let (mut cluster, license_node) = start_enrolled(ClusterSettings::quick(), 1, &[]).await;
     cluster.stop(1).await;
     let launcher = ["env", "SSL_CERT_FILE=/dev/null", "SSL_CERT_DIR=/dev/null"];
@@ -76,18 +80,19 @@ async fn a_node_on_a_machine_without_authorities_reports_over_http() {
     let (certificate, key, ca) = write_vendor_certificates(&cluster.path("vendor"));
     let tls = ["--tls-certificate", &certificate, "--tls-key", &key, "--tls-ca", &ca];
     let secure = free_address().unwrap();
-    let _secure = license_node.spawn_instance(secure, &tls).await.unwrap();
+    let _https_instance = license_node.spawn_instance(secure, &tls).await.unwrap();
     let by_name = format!("https://localhost:{}", secure.port());
     run_admin(&mut cluster, 1, &["cloud", "endpoints", &by_name]).await;
     let refused = run_cli(&mut cluster, 1, "admin", &["cloud", "sync"]).await;
     assert!(refused.stderr.contains("install ca-certificates"), "{refused:?}");
 }
 
-/// In this test, a day takes a second. Only one node of three has a way to the vendor.
+/// In this test, a day takes a second. Only one node of three can reach the vendor.
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_moves_to_the_node_that_reaches_the_vendor() {
-    let shape = ClusterSettings { contact_day_ms: 1_000, ..ClusterSettings::quick() };
-    let (mut cluster, _license_node) = start_enrolled(shape, 3, &["--accept-test-clusters"]).await;
+    let settings = ClusterSettings { contact_day_ms: 1_000, ..ClusterSettings::quick() };
+    let (mut cluster, _license_node) =
+        start_enrolled(settings, 3, &["--accept-test-clusters"]).await;
     for id in [1, 2] {
         cluster.stop(id).await;
         // Nothing listens at this address.
@@ -116,24 +121,28 @@ async fn reports_over_plain_http_are_encrypted_and_have_no_bytes_in_common() {
     let requests = proxy.requests();
     let bodies: Vec<&[u8]> = requests.iter().map(|request| split_http_request(request).1).collect();
     let id = cluster.id();
-    let spelled = id.to_string();
+    let id_text = id.to_string();
     for request in &requests {
         let (head, body) = split_http_request(request);
-        let readable = [&b"cluster"[..], b"usage", b"asr", b"format", spelled.as_bytes()];
-        let is_in = |part: &[u8]| request.windows(part.len()).any(|window| window == part);
-        assert!(!readable.into_iter().any(is_in) && !is_in(&id.0), "{head}");
+        let plain_texts = [&b"cluster"[..], b"usage", b"asr", b"format", id_text.as_bytes()];
+        let request_contains =
+            |part: &[u8]| request.windows(part.len()).any(|window| window == part);
+        assert!(
+            !plain_texts.into_iter().any(request_contains) && !request_contains(&id.0),
+            "{head}"
+        );
         assert!(!head.contains("node-") && !head.contains("cookie"), "{head}");
         assert_eq!(&body[..4], b"LHEX");
     }
     // The first 16 bytes are equal, because they name the format and the vendor's key.
     let [first, second] = bodies[..] else { panic!("{} requests", bodies.len()) };
-    let seen: std::collections::BTreeSet<&[u8]> = first[16..].windows(8).collect();
-    assert!(second[16..].windows(8).all(|window| !seen.contains(window)));
+    let first_windows: std::collections::BTreeSet<&[u8]> = first[16..].windows(8).collect();
+    assert!(second[16..].windows(8).all(|window| !first_windows.contains(window)));
 }
 
 /// The header and the body of an HTTP request.
 fn split_http_request(request: &[u8]) -> (String, &[u8]) {
-    let end = request.windows(4).position(|four| four == b"\r\n\r\n").unwrap();
+    let end = request.windows(4).position(|window| window == b"\r\n\r\n").unwrap();
     (String::from_utf8_lossy(&request[..end]).to_lowercase(), &request[end + 4..])
 }
 
@@ -143,17 +152,17 @@ async fn a_report_arrives_through_a_proxy_without_a_password() {
         return println!("skipped: there is no tinyproxy or no squid; `make test` brings them");
     }
     let (mut cluster, license_node) = start_enrolled(ClusterSettings::quick(), 1, &[]).await;
-    let (_secure, urls, ca) = start_https_instance(&cluster, &license_node).await;
+    let (_https_instance, urls, ca_setting) = start_https_instance(&cluster, &license_node).await;
     let home = cluster.path("proxies");
     let tinyproxy = ProxyProcess::tinyproxy(&home).await;
     let squid = ProxyProcess::squid(&home).await;
-    for (proxy, is_let_through) in [(&tinyproxy, true), (&squid, false)] {
-        use_proxy(&mut cluster, proxy, &ca).await;
+    for (proxy, should_pass) in [(&tinyproxy, true), (&squid, false)] {
+        use_proxy(&mut cluster, proxy, &ca_setting).await;
         for url in &urls {
-            let said = sync_via(&mut cluster, url).await;
-            assert_eq!(said.is_empty(), is_let_through, "{url}: {said}");
-            let wants_user = said.contains("the proxy wants a user and a password");
-            assert_eq!(wants_user, !is_let_through, "{said}");
+            let error = sync_via(&mut cluster, url).await;
+            assert_eq!(error.is_empty(), should_pass, "{url}: {error}");
+            let asks_for_password = error.contains("the proxy wants a user and a password");
+            assert_eq!(asks_for_password, !should_pass, "{error}");
         }
     }
 }
@@ -165,34 +174,35 @@ async fn a_proxy_gets_a_wrong_password_once_and_what_it_blocks_is_named() {
         return println!("skipped: there is no squid; `make test` brings it");
     }
     let (mut cluster, license_node) = start_enrolled(ClusterSettings::quick(), 1, &[]).await;
-    let (_secure, urls, ca) = start_https_instance(&cluster, &license_node).await;
+    let (_https_instance, urls, ca_setting) = start_https_instance(&cluster, &license_node).await;
     let home = cluster.path("proxies");
     let squid = ProxyProcess::squid(&home).await;
-    let password = home.join("password");
-    fs::write(&password, "open barley").unwrap();
-    let user = format!(
-        "proxy_user = \"leasehold\"\nproxy_password_file = \"{}\"\n{ca}",
-        password.display()
+    let password_file = home.join("password");
+    fs::write(&password_file, "open barley").unwrap();
+    let proxy_settings = format!(
+        "proxy_user = \"leasehold\"\nproxy_password_file = \"{}\"\n{ca_setting}",
+        password_file.display()
     );
-    use_proxy(&mut cluster, &squid, &user).await;
+    use_proxy(&mut cluster, &squid, &proxy_settings).await;
     let [plain, secure] = &urls;
-    let rows = [(plain, "the proxy wants a user and a password, or other ones")];
-    let never_again =
+    let first_attempt = [(plain, "the proxy wants a user and a password, or other ones")];
+    let later_attempts =
         urls.iter().map(|url| (url, "the proxy has refused the user and password in"));
-    for (url, expected) in rows.into_iter().chain(never_again) {
-        let said = sync_via(&mut cluster, url).await;
-        assert!(said.contains(expected), "{url}: {said}");
+    for (url, expected) in first_attempt.into_iter().chain(later_attempts) {
+        let error = sync_via(&mut cluster, url).await;
+        assert!(error.contains(expected), "{url}: {error}");
     }
     // The node reads the file again before each attempt.
-    fs::write(&password, format!("{PASSWORD}\n")).unwrap();
+    fs::write(&password_file, format!("{PASSWORD}\n")).unwrap();
     for url in [plain, secure] {
         assert_eq!(sync_via(&mut cluster, url).await, "", "{url}");
     }
-    let log = wait_until("squid has noted the last request", TIMEOUT, async || {
+    let log = wait_until("squid has logged the last request", TIMEOUT, async || {
         let log = fs::read_to_string(squid.log_path()).unwrap();
         log.contains("CONNECT").then_some(log)
     });
     let log = log.await;
+    // 407 is the proxy's answer to a wrong password.
     assert_eq!(log.matches("/407 ").count(), 1, "{log}");
 
     let blocked = [
@@ -200,13 +210,13 @@ async fn a_proxy_gets_a_wrong_password_once_and_what_it_blocks_is_named() {
         (format!("https://{BLOCKED_ADDRESS}:7500"), "the proxy blocks this host and port"),
     ];
     for (url, expected) in blocked {
-        let said = sync_via(&mut cluster, &url).await;
-        assert!(said.contains(expected), "{url}: {said}");
+        let error = sync_via(&mut cluster, &url).await;
+        assert!(error.contains(expected), "{url}: {error}");
     }
 }
 
-/// Starts a License Node for HTTPS beside the one for HTTP. Returns its process, the URLs of both, and
-/// the setting that makes a node trust it.
+/// Starts a License Node for HTTPS in addition to the one for HTTP. Returns its process, the URLs
+/// of both, and the setting that makes a node trust it.
 async fn start_https_instance(
     cluster: &Cluster,
     license_node: &LicenseNode,
@@ -219,15 +229,15 @@ async fn start_https_instance(
     (process, urls, format!("ca_file = \"{ca}\"\n"))
 }
 
-/// Restarts the cluster's node with a proxy, and `more` settings for the connection.
-async fn use_proxy(cluster: &mut Cluster, proxy: &ProxyProcess, more: &str) {
+/// Restarts the cluster's node with a proxy, and `extra_settings` for the connection.
+async fn use_proxy(cluster: &mut Cluster, proxy: &ProxyProcess, extra_settings: &str) {
     cluster.stop(1).await;
-    cluster.configure_cloud(1, &format!("proxy = \"http://{}\"\n{more}", proxy.address));
+    cluster.configure_cloud(1, &format!("proxy = \"http://{}\"\n{extra_settings}", proxy.address));
     cluster.start_node(1);
     cluster.wait_until_ready(1).await;
 }
 
-/// Sends a report to `url`. Returns why that was not possible, or an empty text.
+/// Sends a report to `url`. Returns the error message, which is empty on success.
 async fn sync_via(cluster: &mut Cluster, url: &str) -> String {
     run_admin(cluster, 1, &["cloud", "endpoints", url]).await;
     let output = run_cli(cluster, 1, "admin", &["cloud", "sync"]).await;
@@ -258,11 +268,11 @@ impl ProxyProcess {
     async fn squid(home: &Path) -> Self {
         fs::create_dir_all(home).unwrap();
         let address = free_address().unwrap();
-        // Squid runs as another user than root. That user must be able to read the passwords, and to
-        // write a log.
-        let open = tempfile::tempdir().unwrap();
-        fs::set_permissions(open.path(), Permissions::from_mode(0o777)).unwrap();
-        let passwords = open.path().join("passwords");
+        // Squid does not run as root. Its user must be able to read the passwords, and to write a
+        // log.
+        let public_dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(public_dir.path(), Permissions::from_mode(0o777)).unwrap();
+        let passwords = public_dir.path().join("passwords");
         let hashed = Command::new("openssl").args(["passwd", "-apr1", PASSWORD]).output().unwrap();
         let hashed = String::from_utf8(hashed.stdout).unwrap();
         fs::write(&passwords, format!("leasehold:{hashed}")).unwrap();
@@ -273,21 +283,22 @@ impl ProxyProcess {
              acl known proxy_auth REQUIRED\nhttp_access allow known\nhttp_access deny all\n\
              shutdown_lifetime 0 seconds\ncache_effective_user proxy\n",
             address.port(),
-            open.path().join(ACCESS_LOG).display(),
+            public_dir.path().join(ACCESS_LOG).display(),
             passwords.display()
         );
         let path = home.join("squid.conf");
         fs::write(&path, config).unwrap();
-        Self::start(Command::new("squid").args(["-N", "-f"]).arg(path), address, Some(open)).await
+        Self::start(Command::new("squid").args(["-N", "-f"]).arg(path), address, Some(public_dir))
+            .await
     }
 
     pub(crate) async fn start(
         command: &mut Command,
         address: SocketAddr,
-        open: Option<TempDir>,
+        public_dir: Option<TempDir>,
     ) -> Self {
         let quiet = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        let proxy = Self { process: quiet.spawn().unwrap(), address, public_dir: open };
+        let proxy = Self { process: quiet.spawn().unwrap(), address, public_dir };
         wait_until("the proxy listens", TIMEOUT, async || TcpStream::connect(address).await.ok())
             .await;
         proxy
@@ -312,15 +323,15 @@ pub(crate) fn is_on_path(program: &str) -> bool {
 }
 
 /// Makes a certificate for a License Node at localhost. Returns the paths of the certificate, its
-/// key and its authority.
+/// key and its CA.
 fn write_vendor_certificates(directory: &Path) -> (String, String, String) {
-    let what = DevelopmentCertificates {
+    let certificates = DevelopmentCertificates {
         clients: Vec::new(),
         nodes: vec![(NodeId(1), "vendor".to_owned())],
         hosts: vec!["localhost".to_owned(), Ipv4Addr::LOCALHOST.to_string()],
         validity: ValidityPeriod::days(1),
     };
-    write_development_certificates(directory, &what).unwrap();
+    write_development_certificates(directory, &certificates).unwrap();
     let file = |name: &str| directory.join(name).display().to_string();
     (file("vendor.pem"), file("vendor-key.pem"), file("ca.pem"))
 }

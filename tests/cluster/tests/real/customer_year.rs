@@ -1,6 +1,10 @@
-//! A year in the life of a customer. The vendor sells more units, replaces a feature, equips a second
-//! site, takes an order back, and renews one contract early and the other one late. On each day, engines
-//! at both sites get the units that were sold for that day. Reports and replies are lost at times.
+//! A simulated year of one customer, with the real License Node (the vendor's server) and a cluster
+//! that is only a ledger in memory.
+//!
+//! The vendor sells more units, replaces a feature, equips a second site, cancels an order, and
+//! renews one contract early and the other one late. `sale_on` lists these orders, and
+//! `UNITS_BY_DATE` the expected result. On each day, engines at both sites must get the units that
+//! were sold for that day. The cluster reports weekly, and some reports and replies are lost.
 
 use std::collections::BTreeMap;
 use std::process;
@@ -23,7 +27,8 @@ enum Sale {
 
 const FEATURES: [&str; 3] = ["cpa", "tts.old", "tts.new"];
 
-/// The units of each feature from a day on: those for both sites, and those for the site west alone.
+/// From each date on, the units of each of [`FEATURES`]: those for both sites, and those only for
+/// the site west.
 const UNITS_BY_DATE: [(&str, [u64; 3], [u64; 3]); 7] = [
     ("2026-01-05", [200, 20, 0], [0, 0, 0]),
     ("2026-03-02", [250, 20, 0], [0, 0, 0]),
@@ -35,6 +40,7 @@ const UNITS_BY_DATE: [(&str, [u64; 3], [u64; 3]); 7] = [
 ];
 const WEST_OPENS: &str = "2026-08-03";
 
+/// The order that the vendor places on `day`, if there is one.
 fn sale_on(day: &str) -> Option<Sale> {
     Some(match day {
         "2026-01-05" => Sale::Sets(set_toml("all", "2026", &[("cpa", 200), ("tts.old", 20)])),
@@ -70,7 +76,7 @@ fn date(text: &str) -> Date {
     text.parse().unwrap()
 }
 
-/// Runs `license-node` on a certain day.
+/// Runs `license-node` with its clock set to `day`.
 fn run_on(day: Date, vendor: &VendorFixture, arguments: &[&str]) {
     let mut command = process::Command::new(leasehold_program().with_file_name("license-node"));
     command.args(arguments).env("LICENSE_NODE_DIR", vendor.home().join("license-node"));
@@ -100,7 +106,8 @@ fn place_order(day: Date, vendor: &VendorFixture, sale: Sale) {
 fn open_west(cluster: &mut LedgerOnlyCluster) {
     let node = NodeId(2);
     cluster.apply(Command::Admit { node, site: "west".parse().unwrap(), name: node.into() });
-    let (process, after) = (ProcessId([2; 16]), Epoch(0));
+    let process = ProcessId([2; 16]);
+    let after = Epoch(0);
     let open =
         Command::OpenLease { node, process, after, dead_processes: Vec::new(), takeover_seq: None };
     assert!(matches!(cluster.ledger.apply(&open), CommandOutcome::Opened { .. }));
@@ -108,18 +115,20 @@ fn open_west(cluster: &mut LedgerOnlyCluster) {
 
 /// The units of a feature that engines at a site can get. The engines were built on the same day.
 fn available_units(cluster: &LedgerOnlyCluster, site: &str, feature: &str, day: Date) -> u64 {
-    let (ledger, site, feature) =
-        (&cluster.ledger, site.parse().unwrap(), feature.parse().unwrap());
+    let ledger = &cluster.ledger;
+    let site = site.parse().unwrap();
+    let feature = feature.parse().unwrap();
     if denial_reason(ledger, &site, &feature, Some(day)).is_some() {
         return 0;
     }
     let pools = ledger.pools().values().map(|pool| &pool.spec);
-    let open =
-        pools.filter(|it| it.feature == feature && ledger.sets().check_draw(it, &site).is_ok());
-    open.map(|terms| terms.entitled.get()).sum()
+    let usable_pools = pools
+        .filter(|spec| spec.feature == feature && ledger.sets().check_draw(spec, &site).is_ok());
+    usable_pools.map(|spec| spec.entitled.get()).sum()
 }
 
-/// In some weeks, a report is lost on its way, and in others the reply. The leader sends it again later.
+/// Loses nothing, the report or the reply, in rotation by `week`. The next exchange sends the
+/// report again.
 fn lose_a_message(cluster: &mut LedgerOnlyCluster, vendor: &VendorFixture, week: u64) {
     match week % 3 {
         0 => {}
@@ -142,9 +151,9 @@ fn billed_by_day(vendor: &VendorFixture) -> BTreeMap<String, u64> {
 fn all_year_engines_at_both_sites_have_what_was_sold_and_each_recognition_is_billed_once() {
     let vendor = VendorFixture::new();
     let mut cluster = LedgerOnlyCluster::bootstrap(1);
-    let mut done = BTreeMap::new();
-    for number in 0..400 {
-        let start_ms = date(UNITS_BY_DATE[0].0).start_ms() + number * DAY_MS;
+    let mut performed_by_day = BTreeMap::new();
+    for day_number in 0..400 {
+        let start_ms = date(UNITS_BY_DATE[0].0).start_ms() + day_number * DAY_MS;
         let day = Date::from_unix_ms(start_ms.try_into().unwrap()).unwrap();
         cluster.apply(Command::SetDay { day });
         if day == date(WEST_OPENS) {
@@ -153,29 +162,35 @@ fn all_year_engines_at_both_sites_have_what_was_sold_and_each_recognition_is_bil
         if let Some(sale) = sale_on(&day.to_string()) {
             place_order(day, &vendor, sale);
         }
-        if number == 0 {
+        if day_number == 0 {
             cluster.enroll_for(&vendor, "1");
             cluster.exchange(&vendor);
         }
-        if number % 7 == 0 {
-            lose_a_message(&mut cluster, &vendor, number / 7);
+        if day_number % 7 == 0 {
+            lose_a_message(&mut cluster, &vendor, day_number / 7);
         }
-        for (node, count) in [(1, 1 + number), (2, 1_000 + number)] {
+        for (node, count) in [(1, 1 + day_number), (2, 1_000 + day_number)] {
             if cluster.ledger.node(NodeId(node)).is_some() {
                 cluster.add_recognitions_at(NodeId(node), day, count);
-                *done.entry(day.to_string()).or_default() += count;
+                *performed_by_day.entry(day.to_string()).or_default() += count;
             }
         }
-        if number % 7 == 0 {
+        if day_number % 7 == 0 {
             assert_eq!(cluster.exchange(&vendor), ReportVerdict::Accepted, "{day}");
         }
-        let (_, both, west) = UNITS_BY_DATE.iter().rfind(|(from, ..)| date(from) <= day).unwrap();
+        let (_, shared_units, west_units) =
+            UNITS_BY_DATE.iter().rfind(|(from, ..)| date(from) <= day).unwrap();
         for (index, feature) in FEATURES.into_iter().enumerate() {
-            let has = ["east", "west"].map(|site| available_units(&cluster, site, feature, day));
-            assert_eq!(has, [both[index], both[index] + west[index]], "{day}: {feature}");
+            let available =
+                ["east", "west"].map(|site| available_units(&cluster, site, feature, day));
+            assert_eq!(
+                available,
+                [shared_units[index], shared_units[index] + west_units[index]],
+                "{day}: {feature}"
+            );
         }
     }
     cluster.exchange(&vendor);
-    assert_eq!(billed_by_day(&vendor), done);
-    assert_eq!(vendor.recognitions(), done.values().sum::<u64>());
+    assert_eq!(billed_by_day(&vendor), performed_by_day);
+    assert_eq!(vendor.recognitions(), performed_by_day.values().sum::<u64>());
 }
