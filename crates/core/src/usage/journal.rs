@@ -55,6 +55,15 @@ pub struct DroppedSegments {
     pub last: u64,
 }
 
+/// What became of an engine's report that was offered to the journal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AddReportOutcome {
+    Added,
+    /// The queue has this report already: the engine has retried it.
+    Duplicate,
+    QueueFull,
+}
+
 impl Journal {
     /// An empty journal. `last_number` is the number of this node's last segment in the ledger, or
     /// 0 if there is none.
@@ -102,17 +111,16 @@ impl Journal {
         self.open.counted.add_all(usage);
     }
 
-    /// Queues an engine's report. Returns `Some(true)` if it was added, `Some(false)` if it is a
-    /// duplicate of a queued one, and `None` if the queue is full.
-    pub fn add_report(&mut self, report: EngineReport) -> Option<bool> {
+    /// Queues an engine's report, unless it is queued already or the queue is full.
+    pub fn add_report(&mut self, report: EngineReport) -> AddReportOutcome {
         if self.reports.iter().any(|queued| queued.id() == report.id()) {
-            return Some(false);
+            return AddReportOutcome::Duplicate;
         }
         if self.reports.len() >= REPORTS_WAITING_MAX {
-            return None;
+            return AddReportOutcome::QueueFull;
         }
         self.reports.push_back(report);
-        Some(true)
+        AddReportOutcome::Added
     }
 
     /// The next batch of reports to propose: the oldest, as many as fit into one ledger command.

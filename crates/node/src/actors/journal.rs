@@ -16,7 +16,7 @@ use leasehold_core::id::CheckoutId;
 use leasehold_core::ledger::Replica;
 use leasehold_core::ledger::command::{Command, CommandOutcome, CommandRefusal, MemberChange};
 use leasehold_core::limits::REPORTS_PER_COMMAND_MAX;
-use leasehold_core::usage::journal::{DroppedSegments, Journal};
+use leasehold_core::usage::journal::{AddReportOutcome, DroppedSegments, Journal};
 use leasehold_core::usage::{EngineReport, UsageCounter, UsageCounts};
 use leasehold_storage::{StorageError, StoredJournal, UsageStore};
 use metrics::{counter, gauge};
@@ -185,13 +185,13 @@ impl JournalTask {
         match request {
             JournalRequest::StoreReport { report, reply } => {
                 let counted = report.counted.clone();
-                // The journal rejects a report if it is full, and ignores one that it already has.
-                let Some(is_new) = self.journal().add_report(report) else {
-                    reply.send(None);
-                    return Ok(());
-                };
-                if is_new {
-                    record_usage_metrics(&counted);
+                match self.journal().add_report(report) {
+                    AddReportOutcome::Added => record_usage_metrics(&counted),
+                    AddReportOutcome::Duplicate => {}
+                    AddReportOutcome::QueueFull => {
+                        reply.send(None);
+                        return Ok(());
+                    }
                 }
                 // The next tick saves all reports that have arrived since the last one.
                 self.is_saved = false;

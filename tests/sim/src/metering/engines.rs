@@ -10,6 +10,7 @@
 use leasehold_core::id::{EngineId, NodeId};
 use leasehold_core::ledger::Level;
 use leasehold_core::ledger::command::Command;
+use leasehold_core::usage::journal::AddReportOutcome;
 use leasehold_core::usage::{EngineReport, Series, UsageCounts};
 
 use super::MeteringWorld;
@@ -160,7 +161,8 @@ impl MeteringWorld {
         let received_ms = self.ledger.clock_ms();
         self.record_series(&report.counted);
         let report = EngineReport { received_ms, series, ..report };
-        let has_room = self.nodes[node_index].journal.add_report(report).is_some();
+        let outcome = self.nodes[node_index].journal.add_report(report);
+        let has_room = outcome != AddReportOutcome::QueueFull;
         self.nodes[node_index].is_saved = false;
         if self.mutation == Some(Mutation::ReportAnsweredUnsaved) {
             return has_room;

@@ -27,19 +27,14 @@ pub(crate) struct AllocationTable {
     live: BTreeMap<NodeId, BTreeSet<AllocationId>>,
     /// The live allocations that are not bound to (reserved for) one moved checkout. A lease has at
     /// most one in each pool.
-    #[serde(rename = "open")]
     unbound: BTreeMap<(NodeId, PoolId), BTreeSet<AllocationId>>,
     frozen: BTreeSet<AllocationId>,
     /// The frozen allocations whose old holder may still be granting their units.
-    #[serde(rename = "may_run")]
     maybe_live: BTreeSet<AllocationId>,
-    #[serde(rename = "lent")]
     pool_sums: BTreeMap<PoolId, AllocatedSums>,
-    #[serde(rename = "lent_to")]
     node_sums: BTreeMap<NodeId, AllocatedSums>,
     changes: BTreeMap<NodeId, NodeChangeLog>,
     /// The version from which on `changes` are recorded. `None` before the first command.
-    #[serde(rename = "noted_since")]
     tracked_since: Option<u64>,
     /// The version of the ledger after the command that is being applied.
     version: u64,

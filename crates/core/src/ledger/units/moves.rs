@@ -51,7 +51,6 @@ use crate::units::Units;
 #[serde(from = "BTreeMap<(AllocationId, CheckoutId), AllocationId>")]
 pub(crate) struct ForwardingRecords {
     /// Maps (source allocation, checkout) to the allocation that the checkout went to.
-    #[serde(rename = "to")]
     targets: BTreeMap<(AllocationId, CheckoutId), AllocationId>,
     /// An index of the keys of `targets`, ordered by checkout. Not stored.
     sources: BTreeSet<(CheckoutId, AllocationId)>,

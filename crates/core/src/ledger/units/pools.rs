@@ -42,7 +42,6 @@ pub struct PoolSpec {
 pub(crate) struct PoolTable {
     rows: BTreeMap<PoolId, Pool>,
     /// The number of the next pool. Numbers of deleted pools are never reused.
-    #[serde(rename = "next")]
     next_id: PoolId,
     /// The pools with a negative reserve. This index is derived from `rows`, and is not stored.
     overdrawn: BTreeSet<PoolId>,
