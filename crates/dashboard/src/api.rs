@@ -1,4 +1,8 @@
-//! Clients of the operators' API that call it within this process.
+//! An in-process gRPC transport. The dashboard calls the node's admin API with the generated
+//! clients, but a request goes straight to the services, without a socket.
+//!
+//! Each request carries the identity of the signed-in user, so the API checks roles and writes the
+//! audit trail as it does for the command line.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
@@ -19,17 +23,17 @@ use tonic::body::Body;
 use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceExt};
 
-/// All gRPC services for operators.
+/// All gRPC services of the admin API, as one tower service.
 pub type AdminServices = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 
-/// The largest answer: diagnostics of all paths between a hundred nodes.
+/// Fits the largest response: the diagnostics of all paths between a hundred nodes.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// The API, as one person uses it.
+/// A channel to the admin API that acts for one signed-in user.
 #[derive(Clone)]
 pub(crate) struct InProcessApi {
     pub(crate) services: AdminServices,
-    /// The browser's address, and the identity of the person who has signed in.
+    /// The browser's address, and the identity of the signed-in user.
     pub(crate) peer: PeerInfo,
 }
 
@@ -81,6 +85,7 @@ impl Service<Request<Body>> for InProcessApi {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        // The services read the caller's identity from this extension.
         request.extensions_mut().insert(self.peer.clone());
         Box::pin(self.services.clone().oneshot(request))
     }

@@ -1,4 +1,10 @@
-//! What needs a person: each cause, what to do about it, and the buttons for that.
+//! The dashboard's health rules. Each rule looks at the cluster's status, and may raise a
+//! [`Concern`]: what is wrong, what to do about it, and buttons for that.
+//!
+//! The home page lists all concerns, and the page of a node lists its own. The rules cover the
+//! leader, sites, node leases, features that run out of license units, and the contact with the
+//! vendor. *Frozen* units belonged to a node whose lease has ended. No node may grant them until
+//! the calls that might use them have ended.
 
 use std::cmp::Reverse;
 
@@ -13,18 +19,22 @@ use crate::pages::{PageContext, feature_url, node_url};
 use crate::query::build_url;
 use crate::view::{Button, Concern, Tone};
 
-/// Denials are shown for so long after they happened.
+/// How long a denial counts as recent.
 const RECENT_DENIALS_WINDOW_S: u64 = 600;
-/// A commit waits for the disk, and heartbeats wait for commits. At this speed they begin to be late.
+/// A disk sync that takes this long is slow. A commit waits for the disk, and heartbeats wait for
+/// commits, so heartbeats begin to be late.
 pub(crate) const SLOW_SYNC_US: u64 = 100_000;
-/// From this share on, in thousandths, a feature is about to run out.
+/// At or above this utilization, a feature is about to run out.
 const HIGH_UTILIZATION_PER_MILLE: u64 = 900;
 /// How many of the tightest features are looked up in the history.
 const MAX_FEATURES_CHECKED: usize = 50;
+/// How many backup sets the advice for a failed site mentions.
+const MAX_BACKUP_SETS_MENTIONED: usize = 3;
 
-/// Everything that needs a person, the worst first.
+/// Returns all concerns, the worst first.
 pub(crate) async fn collect_all(context: &PageContext) -> Vec<Concern> {
     let overview = &context.overview;
+    // A node that is not a working member knows nothing about a cluster, so no other rule applies.
     if !overview.status.counted_by_cluster_id.is_empty() {
         let what = "A cluster counts this node as a member, but its data directory is empty.";
         let advice = "Start the node with its data. If that is lost, remove the node from the \
@@ -54,22 +64,29 @@ pub(crate) async fn collect_all(context: &PageContext) -> Vec<Concern> {
         );
     }
     concerns.extend(vendor_unreachable_concern(context));
-    // The concern above says the same as this warning, with the cause and with buttons.
-    let is_new = |text: &&String| !text.starts_with("the last report did not reach the vendor");
+    // Skip the status warning that the concern above repeats with the cause and with buttons.
+    let is_not_duplicate =
+        |text: &&String| !text.starts_with("the last report did not reach the vendor");
     concerns.extend(
-        overview.status.warnings.iter().filter(is_new).map(|text| status_warning_concern(text)),
+        overview
+            .status
+            .warnings
+            .iter()
+            .filter(is_not_duplicate)
+            .map(|text| status_warning_concern(text)),
     );
     concerns.sort_by_key(|concern| Reverse(concern.tone));
     concerns
 }
 
 fn no_leader_concern(context: &PageContext, leaderless: &v1::Leaderless) -> Concern {
-    let silent = leaderless.voters.iter().filter(|voter| !voter.answers);
-    let silent = format_list(silent.map(|voter| context.overview.node_name(voter.node_id)));
+    let silent_voters = leaderless.voters.iter().filter(|voter| !voter.answers);
+    let silent = format_list(silent_voters.map(|voter| context.overview.node_name(voter.node_id)));
     let answering = leaderless.voters.iter().filter(|voter| voter.answers).count();
-    let (all, needed) = (leaderless.voters.len(), leaderless.needed);
+    let voter_count = leaderless.voters.len();
+    let quorum = leaderless.needed;
     let what = format!(
-        "There is no leader: this node reaches {answering} of {all} voters, and needs {needed}."
+        "There is no leader: this node reaches {answering} of {voter_count} voters, and needs {quorum}."
     );
     let advice = match silent.as_str() {
         "" => "All voters answer, so an election is in progress. If it lasts, run the diagnostics."
@@ -83,19 +100,27 @@ fn no_leader_concern(context: &PageContext, leaderless: &v1::Leaderless) -> Conc
 }
 
 fn site_down_concern(context: &PageContext, site: &v1::SiteRecord) -> Option<Concern> {
-    let outage = site.outage.as_ref().filter(|_| !site.up && site.drain.is_none())?;
-    let covers = |set: &&v1::BackupSet| set.covers.iter().any(|it| *it == site.name || it == "any");
+    // A site that is drained or recovering also has an outage, but needs no repair.
+    if site.up || site.drain.is_some() {
+        return None;
+    }
+    let outage = site.outage.as_ref()?;
+    let covers_site = |set: &&v1::BackupSet| {
+        set.covers.iter().any(|covered| *covered == site.name || covered == "any")
+    };
     let mut advice =
         "Its engines use other sites. Start its nodes, or repair its network.".to_owned();
     let mut buttons = vec![diagnostics_button()];
-    for set in context.overview.failover.sets.iter().filter(covers).take(3) {
+    for set in
+        context.overview.failover.sets.iter().filter(covers_site).take(MAX_BACKUP_SETS_MENTIONED)
+    {
         let name = &set.name;
         advice += &match (set.state(), &set.next) {
             (v1::SetState::Active, _) => format!(" The backup set {name} is active."),
-            (_, Some(next)) => {
+            (_, Some(activation)) => {
                 format!(
                     " The backup set {name} becomes active in {}.",
-                    format_rough_duration(next.in_ms)
+                    format_rough_duration(activation.in_ms)
                 )
             }
             (_, None) => format!(" The backup set {name} waits for you to activate it."),
@@ -109,9 +134,9 @@ fn site_down_concern(context: &PageContext, site: &v1::SiteRecord) -> Option<Con
     Some(Concern::new(Tone::Bad, what, advice).with_buttons(buttons))
 }
 
-/// What is wrong with a node.
+/// The concerns about one node: its lease, a competing process, its disk, and rejected engines.
 pub(crate) fn node_concerns(context: &PageContext, node: &v1::NodeStatus) -> Vec<Concern> {
-    let page = || Button::link(format!("Open {}", node.name), node_url(node.node_id));
+    let node_page_button = || Button::link(format!("Open {}", node.name), node_url(node.node_id));
     let mut concerns: Vec<Concern> = lease_concern(context, node).into_iter().collect();
     if node.is_contested {
         let what = format!("A second process has asked for the lease of node {}.", node.name);
@@ -127,31 +152,38 @@ pub(crate) fn node_concerns(context: &PageContext, node: &v1::NodeStatus) -> Vec
         );
         let advice = "A slow disk delays heartbeats, and causes elections. Let another node lead, and \
                       move this node's data directory to a faster disk.";
-        let leads = node.role() == v1::NodeRole::Leader;
-        let step_down =
-            leads.then(|| context.action_button(&OperatorAction::StepDown { node: node.node_id }));
+        let is_leader = node.role() == v1::NodeRole::Leader;
+        let step_down = is_leader
+            .then(|| context.action_button(&OperatorAction::StepDown { node: node.node_id }));
         concerns.push(Concern::new(Tone::Warn, what, advice).with_buttons(step_down));
     }
-    if let Some(most) = node.rejected_engines.iter().max_by_key(|it| it.times) {
-        let v1::RejectedEngines { address, why, times, .. } = most;
+    if let Some(most_frequent) = node.rejected_engines.iter().max_by_key(|rejected| rejected.times)
+    {
+        let v1::RejectedEngines { address, why, times, .. } = most_frequent;
         let connections = format_count(*times, "connection");
         let what =
             format!("{} has rejected {connections} of engines from {address}: {why}.", node.name);
         let engines = Button::link("Rejected connections", "/engines#rejected-connections");
-        concerns
-            .push(Concern::new(Tone::Warn, what, rejection_advice(most)).with_buttons([engines]));
+        concerns.push(
+            Concern::new(Tone::Warn, what, rejection_advice(most_frequent)).with_buttons([engines]),
+        );
     }
-    let is_elsewhere = context.query.path != "/node";
-    concerns.into_iter().map(|it| it.with_buttons(is_elsewhere.then(page))).collect()
+    // The node's own page needs no link to itself.
+    let needs_link = context.query.path != "/node";
+    concerns
+        .into_iter()
+        .map(|concern| concern.with_buttons(needs_link.then(node_page_button)))
+        .collect()
 }
 
 fn lease_concern(context: &PageContext, node: &v1::NodeStatus) -> Option<Concern> {
-    let (name, id) = (&node.name, node.node_id);
+    let name = &node.name;
+    let id = node.node_id;
     let silence = node
         .last_beat_ms_ago
         .map(|ms| format!(" for {}", format_rough_duration(ms)))
         .unwrap_or_default();
-    let units = match node.units_frozen {
+    let frozen_text = match node.units_frozen {
         0 => String::new(),
         units => {
             format!(" Frozen until its calls must have ended: {}.", format_count(units, "unit"))
@@ -159,11 +191,12 @@ fn lease_concern(context: &PageContext, node: &v1::NodeStatus) -> Option<Concern
     };
     let advice = "Its calls move to other nodes by themselves. Start the node. If it runs, it is cut \
                   off: run the diagnostics.";
-    let (what, advice, change) = match node.lease() {
+    let (what, advice, action) = match node.lease() {
         LeaseState::Live | LeaseState::Removed | LeaseState::Unspecified => return None,
         LeaseState::Silent | LeaseState::Ended | LeaseState::None => {
-            (format!("Node {name} has sent no heartbeat{silence}.{units}"), advice, None)
+            (format!("Node {name} has sent no heartbeat{silence}.{frozen_text}"), advice, None)
         }
+        // An isolated node may keep granting its units for a set time, the *autonomy*.
         LeaseState::Alone => (
             format!(
                 "Node {name} is isolated or down, and holds {}.",
@@ -174,12 +207,12 @@ fn lease_concern(context: &PageContext, node: &v1::NodeStatus) -> Option<Concern
             Some(OperatorAction::Fence { node: id, powered_off: true }),
         ),
         LeaseState::Fenced => (
-            format!("Node {name} is fenced, and grants nothing.{units}"),
+            format!("Node {name} is fenced, and grants nothing.{frozen_text}"),
             "Unfence it when it is repaired.",
             Some(OperatorAction::Unfence { node: id }),
         ),
     };
-    let buttons = change.map(|change| context.action_button(&change)).into_iter();
+    let buttons = action.map(|action| context.action_button(&action)).into_iter();
     let is_fenced = node.lease() == LeaseState::Fenced;
     Some(
         Concern::new(Tone::Warn, what, advice)
@@ -188,7 +221,7 @@ fn lease_concern(context: &PageContext, node: &v1::NodeStatus) -> Option<Concern
     )
 }
 
-/// What lets rejected engines connect.
+/// What the operator must do so that rejected engines can connect.
 pub(crate) fn rejection_advice(rejected: &v1::RejectedEngines) -> &'static str {
     match rejected.reason.as_str() {
         "wrong_role" => "Give these engines a certificate with the role engine.",
@@ -212,83 +245,97 @@ pub(crate) fn rejection_advice(rejected: &v1::RejectedEngines) -> &'static str {
 /// Features that have run out, or are about to.
 async fn feature_concerns(context: &PageContext) -> Vec<Concern> {
     let features = context.overview.features.iter();
-    let is_tight = |it: &FeatureAvailability| {
-        it.utilization_per_mille() >= HIGH_UTILIZATION_PER_MILLE
-            || it.denied > 0
-            || !it.exhausted_sites.is_empty()
+    let is_tight = |feature: &FeatureAvailability| {
+        feature.utilization_per_mille() >= HIGH_UTILIZATION_PER_MILLE
+            || feature.denied > 0
+            || !feature.exhausted_sites.is_empty()
     };
-    let mut tight: Vec<_> = features.filter(|(_, it)| is_tight(it)).collect();
-    tight.sort_by_key(|(_, it)| {
-        Reverse((it.exhausted_sites.len(), it.utilization_per_mille(), it.denied))
+    let mut tight: Vec<_> = features.filter(|(_, feature)| is_tight(feature)).collect();
+    tight.sort_by_key(|(_, feature)| {
+        Reverse((feature.exhausted_sites.len(), feature.utilization_per_mille(), feature.denied))
     });
     tight.truncate(MAX_FEATURES_CHECKED);
     let names = tight.iter().map(|(name, _)| name.as_str());
     let history =
         context.fetch_history(names, RECENT_DENIALS_WINDOW_S, v1::HistoryStep::Unspecified).await;
     let history = history.unwrap_or_default();
-    let concerns = tight.into_iter().filter_map(|(name, used)| {
-        let without =
-            history.feature_rows(name).into_iter().filter_map(|row| row.used).map(|it| it.without);
+    let concerns = tight.into_iter().filter_map(|(name, availability)| {
+        let denied_callers = history
+            .feature_rows(name)
+            .into_iter()
+            .filter_map(|row| row.used)
+            .map(|used| used.without);
         let buttons = [
             Button::link(format!("Who holds {name}"), feature_url(name)),
             Button::link("Explain", build_url("/denials", &[("feature", name)])),
         ];
         Some(
-            feature_concern(context, name, used, without.reduce(u64::saturating_add))?
-                .with_buttons(buttons),
+            feature_concern(
+                context,
+                name,
+                availability,
+                denied_callers.reduce(u64::saturating_add),
+            )?
+            .with_buttons(buttons),
         )
     });
     concerns.collect()
 }
 
-/// What is wrong with a feature. `without`: how many callers went without it lately, if that is known.
+/// The concern about a feature, if it has run out, has recently denied callers, or is nearly full.
+/// `denied_callers` is how many callers recently went without a license, if that is known.
 fn feature_concern(
     context: &PageContext,
     name: &str,
-    used: &FeatureAvailability,
-    without: Option<u64>,
+    availability: &FeatureAvailability,
+    denied_callers: Option<u64>,
 ) -> Option<Concern> {
-    let FeatureAvailability {
-        entitled, in_use, frozen, free, exhausted_sites: ref full_at, ..
-    } = *used;
-    let lately = without.filter(|callers| *callers > 0).map(|callers| {
+    let FeatureAvailability { entitled, in_use, frozen, free, ref exhausted_sites, .. } =
+        *availability;
+    let recent_denials = denied_callers.filter(|callers| *callers > 0).map(|callers| {
         format!(
             "In the last {} minutes, {} went without {name}.",
             RECENT_DENIALS_WINDOW_S / 60,
             format_count(callers, "caller")
         )
     });
-    if used.is_exhausted() || !full_at.is_empty() {
+    if availability.is_exhausted() || !exhausted_sites.is_empty() {
         let frozen = if frozen > 0 { format!(", and {frozen} frozen") } else { String::new() };
-        let what = if used.is_exhausted() {
+        let what = if availability.is_exhausted() {
             format!("No unit of {name} is free: {in_use} of {entitled} are in use{frozen}. ")
         } else {
             format!(
                 "No unit of {name} is free at {}: the free ones are for other sites. ",
-                format_list(full_at)
+                format_list(exhausted_sites)
             )
         };
-        let what = what + &lately.unwrap_or_default();
+        let what = what + &recent_denials.unwrap_or_default();
         let advice = "Check whether an engine holds units for longer than a call lasts. If all are real \
                       calls, activate a backup set, or buy more units.";
         let pools = context.overview.status.pools.iter();
         let mut standby =
-            pools.filter(|it| it.feature == name && it.state() == v1::SetState::Standby);
+            pools.filter(|pool| pool.feature == name && pool.state() == v1::SetState::Standby);
         let activate =
             standby.next().map(|pool| context.action_button(&OperatorAction::activate(&pool.set)));
         Some(Concern::new(Tone::Bad, what, advice).with_buttons(activate))
-    } else if let Some(lately) = lately {
-        Some(Concern::new(Tone::Warn, lately, format!("Free now: {}.", format_count(free, "unit"))))
+    } else if let Some(recent_denials) = recent_denials {
+        Some(Concern::new(
+            Tone::Warn,
+            recent_denials,
+            format!("Free now: {}.", format_count(free, "unit")),
+        ))
     } else {
         let what = format!("Only {free} of {entitled} units of {name} are free.");
-        (used.utilization_per_mille() >= HIGH_UTILIZATION_PER_MILLE)
+        (availability.utilization_per_mille() >= HIGH_UTILIZATION_PER_MILLE)
             .then(|| Concern::new(Tone::Warn, what, "Compare this with its usual peak."))
     }
 }
 
 fn vendor_unreachable_concern(context: &PageContext) -> Option<Concern> {
-    let last = context.overview.cloud.exchanges.last().filter(|it| it.verdict.is_empty())?;
-    let failure = last.failures.last()?;
+    // An exchange has no verdict if the vendor gave no valid reply.
+    let last_exchange =
+        context.overview.cloud.exchanges.last().filter(|exchange| exchange.verdict.is_empty())?;
+    let failure = last_exchange.failures.last()?;
     let what =
         format!("The last report did not reach the vendor at {}: {}", failure.url, failure.text);
     let advice =
@@ -301,8 +348,9 @@ fn vendor_unreachable_concern(context: &PageContext) -> Option<Concern> {
     Some(Concern::new(Tone::Warn, to_sentence(&what), advice).with_buttons(buttons))
 }
 
-/// A warning of `leasehold status`, with the page that has the details.
+/// Turns a warning of `leasehold status` into a concern, with a link to the page of its details.
 fn status_warning_concern(text: &str) -> Concern {
+    // A keyword in the warning, and the label and URL of the link. The first match counts.
     const PAGES: [(&str, &str, &str); 6] = [
         ("what issued it", "Certificates", "/settings#certificates"),
         ("contract", "Entitlement", "/vendor"),
@@ -311,7 +359,7 @@ fn status_warning_concern(text: &str) -> Concern {
         ("set ", "License sets", "/sets"),
         ("site ", "Sites and nodes", "/nodes"),
     ];
-    let page = PAGES.into_iter().find(|(word, ..)| text.contains(word));
+    let page = PAGES.into_iter().find(|(keyword, ..)| text.contains(keyword));
     let has_ended = text.starts_with("ENDED") || text.contains("has expired");
     let tone = if has_ended { Tone::Bad } else { Tone::Warn };
     Concern::new(tone, to_sentence(text), "")

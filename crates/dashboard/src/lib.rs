@@ -1,16 +1,16 @@
-//! The dashboard: pages for operators, served by a node.
+//! The web dashboard for operators: server-rendered HTML pages that each node can serve.
 //!
 //! ```text
-//!  browser ─▶ server ─▶ sessions: who is it?
-//!               ├─▶ pages, changes ─▶ api ─▶ the operators' API of this node, with roles and audit
-//!               └─▶ live: the same pages again, each second, over one stream
+//!  browser ─▶ server ─▶ sessions: authenticates the user
+//!               ├─▶ pages, changes ─▶ api ─▶ this node's admin API, which checks roles and audits
+//!               └─▶ live: renders the open page each second, and sends it as server-sent events
 //! ```
 //!
-//! The dashboard knows nothing that the command line can't ask, and has no rights of its own. It sends
-//! each request in the name of the certificate that asked for the sign-in link.
+//! The dashboard is only a client of the admin API, like the command line, and has no rights of its
+//! own. It sends each request in the name of the certificate that asked for the sign-in link.
 //!
-//! Pages are data (`view`), and only the templates write HTML. They escape every text, so nothing that
-//! people type can become markup.
+//! Pages are data (`view`), and only the templates write HTML. They escape every text, so user
+//! input can't become markup.
 
 mod api;
 mod changes;
@@ -34,18 +34,19 @@ use tokio_util::sync::CancellationToken;
 
 /// What the dashboard needs of its node.
 pub struct DashboardBackend {
-    /// The operators' API, behind the checks of roles.
+    /// The admin API, including its role checks.
     pub services: AdminServices,
-    /// The least role for a request, by its gRPC path.
+    /// Returns the minimum role for a request, given its gRPC path.
     pub required_role: fn(&str) -> Role,
     /// Adds an entry to the audit trail. The node fills in its id and the time.
     pub record_audit: Arc<dyn Fn(v1::AuditEntry) + Send + Sync>,
     pub sessions: SessionStore,
-    /// The node's id and the listener's port. They are part of the cookie's name, because browsers send a
-    /// cookie to all ports of a host.
+    /// The node's id and the listener's port. They are part of the cookie's name, because browsers
+    /// send a cookie to all ports of a host.
     pub node_id: u64,
     pub port: u16,
+    /// Whether the listener uses TLS. If so, the session cookie is marked `Secure`.
     pub is_encrypted: bool,
-    /// Ends the streams.
+    /// Ends the streams of open pages when it is canceled.
     pub shutdown: CancellationToken,
 }

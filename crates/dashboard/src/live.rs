@@ -1,4 +1,8 @@
-//! Sends an open page again and again, as server-sent events.
+//! Live updates by server-sent events. The node renders an open page again about once a second and
+//! streams the HTML. The script `assets/live.js` patches what has changed.
+//!
+//! Semaphores limit the streams of each session and of the node, and the concurrent renders. A tab
+//! that gets no stream polls the same endpoint instead.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -22,101 +26,114 @@ use crate::view::LiveFragment;
 
 /// Nodes report once a second, so nothing changes faster.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// A page that took long to make waits this many times as long, up to `MAX_REFRESH_INTERVAL`. Such a page has read
-/// much history, or many checkouts at all nodes.
+/// After a render, a stream pauses this many times as long as the render took, up to
+/// `MAX_REFRESH_INTERVAL`. This slows down pages that read much history, or many checkouts at all
+/// nodes.
 const SLOW_PAGE_BACKOFF_FACTOR: u32 = 10;
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
-/// Between two pages, the node says this often that it still runs.
+/// How often the node sends a keepalive between two updates, so the browser knows that it is up.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// Pages that streams make at the same time. This leaves room for commands, which ask the same services.
+/// How many pages all streams may render at the same time. This leaves capacity for the command
+/// line, which uses the same services.
 const MAX_CONCURRENT_RENDERS: usize = 4;
-/// A stream ends after this time, and the browser opens the next one. So no connection becomes too old
-/// for its listener.
+/// A stream ends after this time, and the browser opens the next one. So no connection exceeds the
+/// listener's maximum age.
 const STREAM_LIFETIME: Duration = Duration::from_secs(300);
 /// How long the browser waits before it opens the next stream.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
-/// Streams of all sessions. Further tabs ask every two seconds.
+/// The limit for the streams of all sessions. Further tabs poll every two seconds.
 const MAX_STREAMS_PER_NODE: usize = 64;
 
+/// The state that all streams of a node share.
 pub(crate) struct PageStreams {
     stream_permits: Arc<Semaphore>,
     render_permits: Semaphore,
-    /// All streams share one overview, so that the leader is asked only once a second. Every role may
-    /// read it.
+    /// All streams share one overview, so that the leader is asked only once a second. Sharing is
+    /// safe because every role may read it.
     cached_overview: Mutex<Option<Arc<ClusterOverview>>>,
 }
 
 impl Default for PageStreams {
     fn default() -> Self {
-        let (free, rendering) = (
-            Arc::new(Semaphore::new(MAX_STREAMS_PER_NODE)),
-            Semaphore::new(MAX_CONCURRENT_RENDERS),
-        );
-        Self { stream_permits: free, render_permits: rendering, cached_overview: Mutex::default() }
+        Self {
+            stream_permits: Arc::new(Semaphore::new(MAX_STREAMS_PER_NODE)),
+            render_permits: Semaphore::new(MAX_CONCURRENT_RENDERS),
+            cached_overview: Mutex::default(),
+        }
     }
 }
 
-/// Answers with a stream of the page in the field `page`. With the field `once`, answers with that page.
+/// Handles `GET /live`: streams the page whose URL is in the query field `page`. If the field
+/// `once` is set, the browser is polling, and gets a single render.
 pub(crate) async fn stream_page(
     State(server): State<Arc<DashboardServer>>,
     head: Parts,
 ) -> HandlerResult {
-    let (visitor, query) = (server.authenticate(&head)?, parse_query(&head)?);
+    let user = server.authenticate(&head)?;
+    let query = parse_query(&head)?;
     let page = PageQuery::from_url(query.text("page"));
     if !query.text("once").is_empty() {
-        let page = render(&server, &visitor, page).await;
-        return Ok(page
+        let rendered = render(&server, &user, page).await;
+        return Ok(rendered
             .map(|(html, _)| Html(html))
             .ok_or(StatusCode::SERVICE_UNAVAILABLE)
             .into_response());
     }
-    let places = [&visitor.session.stream_permits, &server.streams.stream_permits];
-    let [Ok(of_session), Ok(of_node)] = places.map(|it| Arc::clone(it).try_acquire_owned()) else {
+    let semaphores = [&user.session.stream_permits, &server.streams.stream_permits];
+    let [Ok(session_permit), Ok(node_permit)] =
+        semaphores.map(|semaphore| Arc::clone(semaphore).try_acquire_owned())
+    else {
         // After this status a browser does not ask for the stream again.
         return Ok(StatusCode::NO_CONTENT.into_response());
     };
-    let (began, stop) = (Instant::now(), server.backend.shutdown.clone());
-    let state = (server, visitor, page, [of_session, of_node]);
-    let pages = stream::unfold((state, REFRESH_INTERVAL), move |(state, pause)| async move {
-        let (server, visitor, page, _places) = &state;
+    let started_at = Instant::now();
+    let shutdown = server.backend.shutdown.clone();
+    // The permits are part of the stream's state, so they are released when it is dropped.
+    let state = (server, user, page, [session_permit, node_permit]);
+    let updates = stream::unfold((state, REFRESH_INTERVAL), move |(state, pause)| async move {
+        let (server, user, page, _permits) = &state;
         sleep(pause).await;
-        let is_open = server.backend.sessions.find(&visitor.session_secret).is_some();
-        if !is_open || began.elapsed() > STREAM_LIFETIME {
+        let is_signed_in = server.backend.sessions.find(&user.session_secret).is_some();
+        if !is_signed_in || started_at.elapsed() > STREAM_LIFETIME {
             return None;
         }
-        let (html, took) = render(server, visitor, page.clone()).await?;
-        let pause = (took * SLOW_PAGE_BACKOFF_FACTOR).clamp(REFRESH_INTERVAL, MAX_REFRESH_INTERVAL);
-        // A carriage return would end a line of the stream. In HTML it means the same as a line feed.
+        let (html, render_time) = render(server, user, page.clone()).await?;
+        let pause =
+            (render_time * SLOW_PAGE_BACKOFF_FACTOR).clamp(REFRESH_INTERVAL, MAX_REFRESH_INTERVAL);
+        // A carriage return would end a line of the event stream. In HTML it means the same as a
+        // line feed.
         Some((Event::default().data(html.replace('\r', "\n")), (state, pause)))
     });
-    let events = stream::iter([Event::default().retry(RECONNECT_DELAY)]).chain(pages);
-    let events = events.take_until(stop.cancelled_owned()).map(Ok::<_, Infallible>);
-    let alive = KeepAlive::new()
+    let events = stream::iter([Event::default().retry(RECONNECT_DELAY)]).chain(updates);
+    let events = events.take_until(shutdown.cancelled_owned()).map(Ok::<_, Infallible>);
+    let keepalive = KeepAlive::new()
         .interval(KEEPALIVE_INTERVAL)
         .event(Event::default().event("alive").data("yes"));
-    // The header keeps nginx from holding events back.
-    Ok(([("x-accel-buffering", "no")], Sse::new(events).keep_alive(alive)).into_response())
+    // The header keeps nginx from buffering the events.
+    Ok(([("x-accel-buffering", "no")], Sse::new(events).keep_alive(keepalive)).into_response())
 }
 
-/// Returns the page, and how long it took in addition to the overview.
+/// Returns the page's HTML and its render time, which excludes fetching the overview. Returns
+/// `None` if the overview can't be fetched or the page can't be rendered.
 async fn render(
     server: &DashboardServer,
-    visitor: &SignedInUser,
+    user: &SignedInUser,
     query: PageQuery,
 ) -> Option<(String, Duration)> {
     let overview = {
-        let mut shared = server.streams.cached_overview.lock().await;
-        if shared.as_ref().is_none_or(|overview| overview.fetched_at.elapsed() >= REFRESH_INTERVAL)
+        // The lock is held during the fetch, so other streams wait for its result.
+        let mut cached = server.streams.cached_overview.lock().await;
+        if cached.as_ref().is_none_or(|overview| overview.fetched_at.elapsed() >= REFRESH_INTERVAL)
         {
-            *shared = ClusterOverview::fetch(&visitor.api).await.ok().map(Arc::new);
+            *cached = ClusterOverview::fetch(&user.api).await.ok().map(Arc::new);
         }
-        shared.clone()?
+        cached.clone()?
     };
-    let _turn = server.streams.render_permits.acquire().await.ok()?;
-    let began = Instant::now();
-    let context = PageContext::new(&server.backend, visitor, query, overview);
+    let _permit = server.streams.render_permits.acquire().await.ok()?;
+    let started_at = Instant::now();
+    let context = PageContext::new(&server.backend, user, query, overview);
     let page = pages::render(&context).await?;
     let html =
         LiveFragment { headline: Some(context.overview.headline()), page: &page }.render().ok()?;
-    Some((html, began.elapsed()))
+    Some((html, started_at.elapsed()))
 }

@@ -1,4 +1,8 @@
-//! What every page needs to know of the cluster, and the one sentence that sums it up.
+//! A snapshot of the cluster's state that every page is rendered from, and the headline that says
+//! in one sentence whether calls get licenses.
+//!
+//! The admin API counts units by *pool*, which is one feature of one license set. Operators think
+//! in features, so [`FeatureAvailability`] adds up the pools of each feature.
 
 use std::collections::BTreeMap;
 
@@ -16,6 +20,7 @@ pub(crate) struct ClusterOverview {
     /// Present if the cluster has no leader.
     pub(crate) leaderless: Option<v1::Leaderless>,
     pub(crate) failover: v1::ShowFailoverResponse,
+    /// The contact with the vendor.
     pub(crate) cloud: v1::CloudStatusResponse,
     pub(crate) features: BTreeMap<String, FeatureAvailability>,
     pub(crate) fetched_at: Instant,
@@ -28,7 +33,10 @@ pub(crate) struct FeatureAvailability {
     pub(crate) entitled: u64,
     pub(crate) in_use: u64,
     pub(crate) free: u64,
+    /// Units of nodes whose lease has ended. They can't be granted yet, because engines may still
+    /// use them.
     pub(crate) frozen: u64,
+    /// Units that queued requests wait for.
     pub(crate) waiting: u64,
     /// The sites that may use some of the units, but none of the free ones.
     pub(crate) exhausted_sites: Vec<String>,
@@ -47,7 +55,7 @@ impl ClusterOverview {
                 api.admin().show_leader(v1::ShowLeaderRequest {}).await?.into_inner().leaderless
             }
         };
-        // A node that belongs to no cluster refuses these two.
+        // A node that belongs to no cluster rejects these two requests, so errors give defaults.
         let failover = api.failover().show_failover(v1::ShowFailoverRequest {}).await;
         let cloud = api.cloud().cloud_status(v1::CloudStatusRequest {}).await;
         Ok(Self {
@@ -58,16 +66,23 @@ impl ClusterOverview {
         })
     }
 
+    /// An overview from the status only. The other responses have their default values.
     pub(crate) fn from_status(status: v1::StatusResponse) -> Self {
         let mut pools: Vec<&v1::PoolStatus> = status.pools.iter().collect();
         pools.sort_by_key(|pool| &pool.feature);
-        let features = pools.chunk_by(|one, other| one.feature == other.feature);
-        let features = features.map(|pools| {
+        let pools_by_feature = pools.chunk_by(|left, right| left.feature == right.feature);
+        let features = pools_by_feature.map(|pools| {
             (pools[0].feature.clone(), FeatureAvailability::from_pools(pools, &status.sites))
         });
         let features = features.collect();
-        let (leaderless, failover, cloud) = Default::default();
-        Self { status, leaderless, failover, cloud, features, fetched_at: Instant::now() }
+        Self {
+            status,
+            leaderless: None,
+            failover: v1::ShowFailoverResponse::default(),
+            cloud: v1::CloudStatusResponse::default(),
+            features,
+            fetched_at: Instant::now(),
+        }
     }
 
     /// The members, without nodes that were removed.
@@ -85,28 +100,31 @@ impl ClusterOverview {
         self.node(id).map_or_else(|| format!("node {id}"), |node| node.name.clone())
     }
 
+    /// The top of every page: the cluster's health, and the source and age of the numbers.
     pub(crate) fn headline(&self) -> Headline {
         let (tone, sentence) = self.health();
         let leader = self.status.leader.map_or("none".to_owned(), |id| self.node_name(id));
-        let of_picture = self.leaderless.as_ref().map(|it| it.picture_age_ms);
-        let age_ms = of_picture.or(self.status.figures_age_ms).unwrap_or(0);
-        let waited_ms = u64::try_from(self.fetched_at.elapsed().as_millis()).unwrap_or(0);
-        let lacking =
+        // Without a leader, the state is as old as the last heartbeat that this node has applied.
+        let leaderless_age_ms =
+            self.leaderless.as_ref().map(|leaderless| leaderless.picture_age_ms);
+        let age_ms = leaderless_age_ms.or(self.status.figures_age_ms).unwrap_or(0);
+        let cached_for_ms = u64::try_from(self.fetched_at.elapsed().as_millis()).unwrap_or(0);
+        let incomplete_notice =
             if self.status.cluster_wide { "" } else { " They lack nodes that have not reported." };
         let source = format!(
-            "Answered by {} at {}, with numbers up to {} old.{lacking} Leader: {leader}.",
+            "Answered by {} at {}, with numbers up to {} old.{incomplete_notice} Leader: {leader}.",
             self.node_name(self.status.answering_node),
             format_time(Timestamp::now().as_millisecond()),
-            format_rough_duration(age_ms.saturating_add(waited_ms)),
+            format_rough_duration(age_ms.saturating_add(cached_for_ms)),
         );
         Headline { tone, sentence, source }
     }
 
-    /// Whether calls get licenses.
+    /// Says in one sentence whether calls get licenses, and where they don't.
     fn health(&self) -> (Tone, String) {
         if self.leaderless.is_some() {
-            let own = self.node(self.status.answering_node);
-            let text = if own.is_some_and(|node| node.lease() == LeaseState::Alone) {
+            let answering_node = self.node(self.status.answering_node);
+            let text = if answering_node.is_some_and(|node| node.lease() == LeaseState::Alone) {
                 "This node has no leader, so it grants only the license sets with an autonomy."
             } else {
                 "This node has no leader, so it stops granting licenses. Other nodes may have one."
@@ -118,20 +136,24 @@ impl ClusterOverview {
         }
         let sites = &self.status.sites;
         let serving = sites.iter().filter(|site| site.live_nodes > 0 && !site.drained).count();
-        let at = match sites.len() {
+        let at_sites = match sites.len() {
             1 => String::new(),
-            all if all == serving => format!(" at all {all} sites"),
-            all => format!(" at {serving} of {}", format_count(all as u64, "site")),
+            site_count if site_count == serving => format!(" at all {site_count} sites"),
+            site_count => format!(" at {serving} of {}", format_count(site_count as u64, "site")),
         };
-        let lacking = self.features.iter().filter_map(|(name, it)| match &it.exhausted_sites[..] {
-            _ if it.is_unavailable() => Some(name.clone()),
-            [] => None,
-            sites => Some(format!("{name} at {}", format_list(sites))),
-        });
-        match format_list(lacking).as_str() {
-            "" if serving == sites.len() => (Tone::Good, format!("Calls get licenses{at}.")),
-            "" => (Tone::Warn, format!("Calls get licenses{at}.")),
-            lacking => (Tone::Bad, format!("Calls get licenses{at}, except for {lacking}.")),
+        let unavailable_features =
+            self.features.iter().filter_map(|(name, feature)| match &feature.exhausted_sites[..] {
+                _ if feature.is_unavailable() => Some(name.clone()),
+                [] => None,
+                sites => Some(format!("{name} at {}", format_list(sites))),
+            });
+        match format_list(unavailable_features).as_str() {
+            "" if serving == sites.len() => (Tone::Good, format!("Calls get licenses{at_sites}.")),
+            "" => (Tone::Warn, format!("Calls get licenses{at_sites}.")),
+            unavailable_features => (
+                Tone::Bad,
+                format!("Calls get licenses{at_sites}, except for {unavailable_features}."),
+            ),
         }
     }
 
@@ -162,19 +184,24 @@ fn free_units(pool: &v1::PoolStatus) -> u64 {
 impl FeatureAvailability {
     fn from_pools(pools: &[&v1::PoolStatus], sites: &[v1::SiteStatus]) -> Self {
         let serving = sites.iter().filter(|site| site.live_nodes > 0 && !site.drained);
-        let full_at = serving.map(|site| &site.name).filter(|site| {
+        // `max` is `None` at a site that may use none of the pools. Such a site is not exhausted.
+        let exhausted_sites = serving.map(|site| &site.name).filter(|site| {
             let usable = pools.iter().filter(|pool| pool.usable_at.contains(site));
             usable.map(|pool| free_units(pool)).max() == Some(0)
         });
-        let mut used = Self { exhausted_sites: full_at.cloned().collect(), ..Self::default() };
-        pools.iter().for_each(|pool| used.add_pool(pool));
-        used
+        let mut availability =
+            Self { exhausted_sites: exhausted_sites.cloned().collect(), ..Self::default() };
+        pools.iter().for_each(|pool| availability.add_pool(pool));
+        availability
     }
 
     fn add_pool(&mut self, pool: &v1::PoolStatus) {
         self.in_use = self.in_use.saturating_add(pool.in_use);
         self.frozen = self.frozen.saturating_add(pool.frozen);
-        (self.waiting, self.denied) = (pool.waiting, pool.denied);
+        // These two count the whole feature, and each of its pools repeats them.
+        self.waiting = pool.waiting;
+        self.denied = pool.denied;
+        // A `withheld_reason` other than 0 means that the pool grants nothing.
         match (pool.withheld_reason, pool.state()) {
             (0, v1::SetState::Active) => {
                 self.entitled += pool.entitled;
@@ -189,8 +216,8 @@ impl FeatureAvailability {
         self.entitled > 0 && self.free == 0
     }
 
-    /// Whether a new call gets no unit. A feature without any set in force counts once engines have
-    /// asked for it, because the customer may have given it up.
+    /// Whether a new call gets no unit. A feature without any set in force counts only after
+    /// engines have asked for it, because the customer may have stopped using it.
     fn is_unavailable(&self) -> bool {
         self.is_exhausted() || (self.entitled == 0 && self.denied > 0)
     }
@@ -223,6 +250,7 @@ mod tests {
         }
     }
 
+    /// Adds a pool whose units are all in use, and which is the only one that site west may use.
     fn exhaust_west_set(status: &mut v1::StatusResponse) {
         status.sites[0].name = "west".to_owned();
         let usable_at = vec!["west".to_owned()];
@@ -230,23 +258,36 @@ mod tests {
     }
 
     #[test]
-    fn the_sentence_is_good_only_if_calls_get_licenses_everywhere() {
+    fn the_headline_is_good_only_if_calls_get_licenses_everywhere() {
         type Change = fn(&mut v1::StatusResponse);
-        let rows: [(Change, Tone, &str); 8] = [
+        // A change to a healthy status, and the expected tone and end of the headline.
+        let cases: [(Change, Tone, &str); 8] = [
             (exhaust_west_set, Tone::Bad, "except for cpa at west."),
             (|_| {}, Tone::Good, "at all 2 sites."),
-            (|it| it.sites[0].live_nodes = 0, Tone::Warn, "at 1 of 2 sites."),
-            (|it| it.sites[0].drained = true, Tone::Warn, "at 1 of 2 sites."),
-            (|it| (it.pools[0].in_use, it.pools[0].frozen) = (3, 2), Tone::Bad, "except for cpa."),
-            (|it| it.pools[0].withheld_reason = 1, Tone::Bad, "no license set is in force."),
-            (|it| it.nodes[0].lease = LeaseState::Fenced.into(), Tone::Bad, "no node has a lease."),
-            (|it| it.entitlement_serial = 0, Tone::Bad, "no entitlement is installed."),
+            (|status| status.sites[0].live_nodes = 0, Tone::Warn, "at 1 of 2 sites."),
+            (|status| status.sites[0].drained = true, Tone::Warn, "at 1 of 2 sites."),
+            (
+                |status| (status.pools[0].in_use, status.pools[0].frozen) = (3, 2),
+                Tone::Bad,
+                "except for cpa.",
+            ),
+            (
+                |status| status.pools[0].withheld_reason = 1,
+                Tone::Bad,
+                "no license set is in force.",
+            ),
+            (
+                |status| status.nodes[0].lease = LeaseState::Fenced.into(),
+                Tone::Bad,
+                "no node has a lease.",
+            ),
+            (|status| status.entitlement_serial = 0, Tone::Bad, "no entitlement is installed."),
         ];
-        for (change, tone, end) in rows {
+        for (change, tone, expected_end) in cases {
             let mut status = healthy_status();
             change(&mut status);
             let health = ClusterOverview::from_status(status).health();
-            assert!(health.0 == tone && health.1.ends_with(end), "{health:?}");
+            assert!(health.0 == tone && health.1.ends_with(expected_end), "{health:?}");
         }
         let mut lapsed = ClusterOverview::from_status(healthy_status());
         lapsed.cloud.contact = v1::ContactState::Lapsed.into();
@@ -254,6 +295,6 @@ mod tests {
             leaderless: Some(Default::default()),
             ..ClusterOverview::from_status(healthy_status())
         };
-        assert_eq!([lapsed, leaderless].map(|it| it.health().0), [Tone::Bad; 2]);
+        assert_eq!([lapsed, leaderless].map(|overview| overview.health().0), [Tone::Bad; 2]);
     }
 }

@@ -1,8 +1,11 @@
-//! The fields of a URL or a form, and URLs with other fields.
+//! Parses and builds URL query strings. The fields of a posted form use the same type.
+//!
+//! The state of a page, such as a table's filter and order, is in its URL. So most links are the
+//! current URL with one field changed.
 
 use std::collections::BTreeMap;
 
-/// A path and its fields.
+/// The path of a request, and the fields of its query string or form.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PageQuery {
     pub(crate) path: String,
@@ -38,8 +41,8 @@ impl PageQuery {
     }
 
     /// All fields except some.
-    pub(crate) fn fields_except(&self, left_out: &[&str]) -> Vec<(String, String)> {
-        let fields = self.fields.iter().filter(|(name, _)| !left_out.contains(&name.as_str()));
+    pub(crate) fn fields_except(&self, excluded: &[&str]) -> Vec<(String, String)> {
+        let fields = self.fields.iter().filter(|(name, _)| !excluded.contains(&name.as_str()));
         fields.map(|(name, text)| (name.clone(), text.clone())).collect()
     }
 
@@ -64,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_people_type_stays_one_field() {
+    fn user_input_with_special_characters_stays_one_field() {
         let typed = "a&page=9#<b> é";
         let query =
             PageQuery::from_url(&build_url("/engines", &[("client", typed), ("page", "2")]));

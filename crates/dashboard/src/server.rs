@@ -1,7 +1,10 @@
-//! The HTTP server: routes, the sign-in, and the checks of each request.
+//! The dashboard's HTTP server (axum): routes, cookie sessions, and CSRF protection.
 //!
-//! A request that changes something must be a POST from a page of this dashboard, with the cookie of a
-//! session and its form token. Each refusal is in the audit trail.
+//! There are no passwords. `leasehold dashboard` gets a one-time link from the admin API, and the
+//! browser trades it for a session cookie with the role of the operator's certificate.
+//!
+//! A request that changes something must be a same-origin POST with that cookie and the session's
+//! CSRF token. Each request that fails these checks is recorded in the audit trail.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,11 +52,12 @@ const SECURITY_HEADERS: [(&str, &str); 5] = [
 ];
 /// The largest form: an entitlement in Base64, and a few short fields.
 const MAX_FORM_BYTES: usize = 2 * ENTITLEMENT_BYTES_MAX;
-/// The form of the sign-in has one secret.
+/// The sign-in form contains only the link's secret.
 const MAX_SIGN_IN_BYTES: usize = 1_024;
-/// Enough for the largest form on a slow line.
+/// Enough for the largest form on a slow connection.
 const FORM_READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longer URLs come from no page. Each link of a page repeats the fields of its URL.
+/// No page produces a longer query. The limit also bounds the size of a page, because each of its
+/// links repeats the query.
 const MAX_QUERY_BYTES: usize = 2_048;
 
 const HOW_TO_SIGN_IN: &str =
@@ -64,7 +68,7 @@ pub(crate) struct DashboardServer {
     pub(crate) streams: PageStreams,
 }
 
-/// A request of a person who has signed in.
+/// The authenticated user of a request.
 pub(crate) struct SignedInUser {
     pub(crate) session: Arc<Session>,
     /// The secret in the cookie.
@@ -72,7 +76,7 @@ pub(crate) struct SignedInUser {
     pub(crate) api: InProcessApi,
 }
 
-/// A response that ends a request early.
+/// An error response that ends a request early.
 pub(crate) struct RejectionResponse(Box<Response>);
 
 pub(crate) type HandlerResult = Result<Response, RejectionResponse>;
@@ -91,7 +95,9 @@ impl IntoResponse for RejectionResponse {
 
 /// All routes. Each request must have a [`PeerInfo`] in its extensions.
 pub fn router(backend: DashboardBackend) -> Router {
-    let asset = |kind: &'static str, text: &'static str| get(([(CONTENT_TYPE, kind)], text));
+    let asset = |content_type: &'static str, text: &'static str| {
+        get(([(CONTENT_TYPE, content_type)], text))
+    };
     Router::new()
         .route("/style.css", asset("text/css; charset=utf-8", include_str!("../assets/style.css")))
         .route("/live.js", asset("text/javascript", include_str!("../assets/live.js")))
@@ -113,17 +119,17 @@ pub fn router(backend: DashboardBackend) -> Router {
 }
 
 async fn show_page(State(server): State<Arc<DashboardServer>>, head: Parts) -> HandlerResult {
-    let visitor = server.authenticate(&head)?;
-    let context = server.page_context(&visitor, parse_query(&head)?).await?;
+    let user = server.authenticate(&head)?;
+    let context = server.page_context(&user, parse_query(&head)?).await?;
     if context.query.path == "/change" {
         return Ok(render_with_menu(&context, &changes::preview::page(&context, None).await, None));
     }
     Ok(match pages::render(&context).await {
-        Some(page) => render_with_menu(
-            &context,
-            &page,
-            Some(build_url("/live", &[("page", &context.query.url_with(&[]))])),
-        ),
+        Some(page) => {
+            let page_url = context.query.url_with(&[]);
+            let stream_url = build_url("/live", &[("page", &page_url)]);
+            render_with_menu(&context, &page, Some(stream_url))
+        }
         None => {
             let page = Page::failure("Not found", "There is no such page.", "Use the menu.");
             (StatusCode::NOT_FOUND, render_with_menu(&context, &page, None)).into_response()
@@ -131,7 +137,8 @@ async fn show_page(State(server): State<Arc<DashboardServer>>, head: Parts) -> H
     })
 }
 
-/// Opening a link uses nothing up, because chat programs open links to make previews of them.
+/// Shows a form that posts the link's secret. The GET itself does not consume the link, because
+/// chat programs fetch links to make previews of them.
 async fn show_sign_in(head: Parts) -> HandlerResult {
     let link = parse_query(&head)?.text("link").to_owned();
     let submit = "Sign in".to_owned();
@@ -151,10 +158,10 @@ async fn sign_in(State(server): State<Arc<DashboardServer>>, request: Request) -
     let Some((session, secret)) = server.backend.sessions.sign_in(form.text("token"), address)
     else {
         let seconds = LINK_LIFETIME.as_secs();
-        let why = format!(
+        let reason = format!(
             "The link was used already, is older than {seconds} s, or is not for this node."
         );
-        return Err(server.reject(&head, None, "SignIn", &why));
+        return Err(server.reject(&head, None, "SignIn", &reason));
     };
     server.record_audit(&head, Some(&session.user), "SignIn", None);
     Ok(([(SET_COOKIE, server.cookie(&secret))], Redirect::to("/")).into_response())
@@ -162,9 +169,9 @@ async fn sign_in(State(server): State<Arc<DashboardServer>>, request: Request) -
 
 async fn sign_out(State(server): State<Arc<DashboardServer>>, request: Request) -> HandlerResult {
     let (head, body) = request.into_parts();
-    let (visitor, _) = server.read_verified_form(&head, body).await?;
-    server.backend.sessions.sign_out(&visitor.session_secret);
-    server.record_audit(&head, Some(&visitor.session.user), "SignOut", None);
+    let (user, _) = server.read_verified_form(&head, body).await?;
+    server.backend.sessions.sign_out(&user.session_secret);
+    server.record_audit(&head, Some(&user.session.user), "SignOut", None);
     let section = Section::new("To sign in again", [Block::text(HOW_TO_SIGN_IN)]);
     let page = render_without_menu(StatusCode::OK, &Page::new("You have signed out", [section]));
     Ok(([(SET_COOKIE, server.cookie("") + "; Max-Age=0")], page).into_response())
@@ -175,12 +182,12 @@ async fn submit_action(
     request: Request,
 ) -> HandlerResult {
     let (head, body) = request.into_parts();
-    let (visitor, form) = server.read_verified_form(&head, body).await?;
-    let context = server.page_context(&visitor, form).await?;
+    let (user, form) = server.read_verified_form(&head, body).await?;
+    let context = server.page_context(&user, form).await?;
     match changes::perform(&context).await {
-        Ok(OperatorActionOutcome { notice, result_page: next }) => {
-            visitor.session.replace_notice(Some(notice));
-            Ok(Redirect::to(next).into_response())
+        Ok(OperatorActionOutcome { notice, result_page }) => {
+            user.session.replace_notice(Some(notice));
+            Ok(Redirect::to(result_page).into_response())
         }
         Err(status) => Ok(render_with_menu(
             &context,
@@ -190,14 +197,14 @@ async fn submit_action(
     }
 }
 
-/// Shows what a change would do whose fields are too large for a URL.
+/// Shows the preview of an action whose fields are too large for a URL, such as an entitlement.
 async fn preview_upload(
     State(server): State<Arc<DashboardServer>>,
     request: Request,
 ) -> HandlerResult {
     let (head, body) = request.into_parts();
-    let (visitor, form) = server.read_verified_form(&head, body).await?;
-    let context = server.page_context(&visitor, form).await?;
+    let (user, form) = server.read_verified_form(&head, body).await?;
+    let context = server.page_context(&user, form).await?;
     Ok(render_with_menu(&context, &changes::preview::page(&context, None).await, None))
 }
 
@@ -206,16 +213,16 @@ async fn run_diagnostics(
     request: Request,
 ) -> HandlerResult {
     let (head, body) = request.into_parts();
-    let (visitor, form) = server.read_verified_form(&head, body).await?;
+    let (user, form) = server.read_verified_form(&head, body).await?;
     let request = v1::RunDiagnosticsRequest { all: form.text("from") == "all" };
-    match visitor.api.diagnostics().run_diagnostics(request).await {
+    match user.api.diagnostics().run_diagnostics(request).await {
         Ok(_) => Ok(Redirect::to("/diagnostics").into_response()),
         Err(status) => {
             let page = Page::new(
                 "Diagnostics",
                 [Section::from_result("The checks did not run", Err(status))],
             );
-            Ok(render_with_menu(&server.page_context(&visitor, form).await?, &page, None))
+            Ok(render_with_menu(&server.page_context(&user, form).await?, &page, None))
         }
     }
 }
@@ -224,15 +231,19 @@ const CROSS_ORIGIN_TEXT: &str = "The form came from another site. If a proxy is 
                           must pass the header Host on unchanged.";
 
 impl DashboardServer {
-    /// Finds the session of a request.
+    /// Finds the session that the request's cookie names.
     pub(crate) fn authenticate(&self, head: &Parts) -> Result<SignedInUser, RejectionResponse> {
-        let name = self.cookie_name();
-        let cookies = head.headers.get_all(COOKIE).iter().filter_map(|it| it.to_str().ok());
-        let cookies =
-            cookies.flat_map(|it| it.split(';')).filter_map(|it| it.trim().split_once('='));
-        let mut secrets = cookies.filter(|(known, _)| *known == name).map(|(_, secret)| secret);
-        let found = secrets.find_map(|it| Some((self.backend.sessions.find(it)?, it.to_owned())));
-        let Some((session, secret)) = found else {
+        let cookie_name = self.cookie_name();
+        let cookie_headers =
+            head.headers.get_all(COOKIE).iter().filter_map(|header| header.to_str().ok());
+        let cookies = cookie_headers
+            .flat_map(|header| header.split(';'))
+            .filter_map(|cookie| cookie.trim().split_once('='));
+        let mut secrets =
+            cookies.filter(|(name, _)| *name == cookie_name).map(|(_, secret)| secret);
+        let valid_session = secrets
+            .find_map(|secret| Some((self.backend.sessions.find(secret)?, secret.to_owned())));
+        let Some((session, session_secret)) = valid_session else {
             let what = "You are not signed in at this node, or your session has ended.";
             return Err(RejectionResponse::new(
                 StatusCode::UNAUTHORIZED,
@@ -241,22 +252,23 @@ impl DashboardServer {
                 HOW_TO_SIGN_IN,
             ));
         };
+        // The API sees the browser's address, with the identity of the session's certificate.
         let mut peer = peer_info(head)?.clone();
         peer.identity.clone_from(&session.user.identity);
         Ok(SignedInUser {
             session,
-            session_secret: secret,
+            session_secret,
             api: InProcessApi { services: self.backend.services.clone(), peer },
         })
     }
 
-    /// What a page needs, with a new overview of the cluster.
+    /// Builds the context of a page, with a fresh overview of the cluster.
     async fn page_context(
         &self,
-        visitor: &SignedInUser,
+        user: &SignedInUser,
         query: PageQuery,
     ) -> Result<PageContext, RejectionResponse> {
-        let overview = ClusterOverview::fetch(&visitor.api).await.map_err(|status| {
+        let overview = ClusterOverview::fetch(&user.api).await.map_err(|status| {
             RejectionResponse::new(
                 StatusCode::SERVICE_UNAVAILABLE,
                 "No answer",
@@ -264,55 +276,58 @@ impl DashboardServer {
                 "Try another node.",
             )
         })?;
-        Ok(PageContext::new(&self.backend, visitor, query, Arc::new(overview)))
+        Ok(PageContext::new(&self.backend, user, query, Arc::new(overview)))
     }
 
-    /// Checks a form that a person has posted, and reads it.
+    /// Reads a posted form, and verifies its session, its origin and its CSRF token.
     async fn read_verified_form(
         &self,
         head: &Parts,
         body: Body,
     ) -> Result<(SignedInUser, PageQuery), RejectionResponse> {
-        let visitor = self.authenticate(head).inspect_err(|_| {
+        let user = self.authenticate(head).inspect_err(|_| {
             self.record_audit(head, None, "PostForm", Some("The browser has no session."));
         })?;
-        let person = Some(&visitor.session.user);
+        let identity = Some(&user.session.user);
         if !is_same_origin(&head.headers) {
-            return Err(self.reject(head, person, "PostForm", CROSS_ORIGIN_TEXT));
+            return Err(self.reject(head, identity, "PostForm", CROSS_ORIGIN_TEXT));
         }
         let form = read_form(head, body, MAX_FORM_BYTES).await?;
-        if !visitor.session.has_csrf_token(form.text("token")) {
-            let why = "The form is not from this session. Open its page again.";
-            return Err(self.reject(head, person, "PostForm", why));
+        if !user.session.has_csrf_token(form.text("token")) {
+            let reason = "The form is not from this session. Open its page again.";
+            return Err(self.reject(head, identity, "PostForm", reason));
         }
-        Ok((visitor, form))
+        Ok((user, form))
     }
 
+    /// Records a refused request in the audit trail, and returns the page that says why.
     fn reject(
         &self,
         head: &Parts,
-        person: Option<&UserIdentity>,
+        user: Option<&UserIdentity>,
         action: &str,
-        why: &str,
+        reason: &str,
     ) -> RejectionResponse {
-        self.record_audit(head, person, action, Some(why));
-        let advice = if person.is_none() { HOW_TO_SIGN_IN } else { "Nothing was changed." };
-        RejectionResponse::new(StatusCode::FORBIDDEN, "Refused", why, advice)
+        self.record_audit(head, user, action, Some(reason));
+        let advice = if user.is_none() { HOW_TO_SIGN_IN } else { "Nothing was changed." };
+        RejectionResponse::new(StatusCode::FORBIDDEN, "Refused", reason, advice)
     }
 
     /// Adds an entry to the audit trail. `refusal` says why the action was refused.
     fn record_audit(
         &self,
         head: &Parts,
-        person: Option<&UserIdentity>,
+        user: Option<&UserIdentity>,
         action: &str,
         refusal: Option<&str>,
     ) {
         let result = refusal.map_or(v1::AuditResult::Done, |_| v1::AuditResult::Refused);
-        let with_certificate = person.filter(|person| person.identity.is_some());
+        let user_with_certificate = user.filter(|user| user.identity.is_some());
         (self.backend.record_audit)(v1::AuditEntry {
-            who: person.map(|it| ShortText::from_text_lossy(&it.name()).into()).unwrap_or_default(),
-            role: with_certificate.map_or("", |it| it.role().as_str()).to_owned(),
+            who: user
+                .map(|user| ShortText::from_text_lossy(&user.name()).into())
+                .unwrap_or_default(),
+            role: user_with_certificate.map_or("", |user| user.role().as_str()).to_owned(),
             address: peer_info(head).map(|peer| peer.address.to_string()).unwrap_or_default(),
             action: action.to_owned(),
             result: result.into(),
@@ -322,6 +337,7 @@ impl DashboardServer {
     }
 
     fn cookie_name(&self) -> String {
+        // Browsers accept a `__Host-` cookie only over TLS, and bind it to this exact host.
         let prefix = if self.backend.is_encrypted { "__Host-" } else { "" };
         format!("{prefix}leasehold-{}-{}", self.backend.node_id, self.backend.port)
     }
@@ -352,30 +368,34 @@ pub(crate) fn parse_query(head: &Parts) -> Result<PageQuery, RejectionResponse> 
     Ok(PageQuery::parse(head.uri.path(), fields.as_bytes()))
 }
 
-/// Whether the browser says that a page of this dashboard has sent the request.
+/// Whether a page of this dashboard has sent the request: `Origin` must match `Host`, and
+/// `Sec-Fetch-Site` must agree if the browser sends it.
 fn is_same_origin(headers: &HeaderMap) -> bool {
-    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    let origin = text(ORIGIN.as_str()).and_then(|it| it.split_once("://")).map(|(_, host)| host);
+    let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    let origin =
+        header(ORIGIN.as_str()).and_then(|url| url.split_once("://")).map(|(_, host)| host);
     origin.is_some()
-        && origin == text(HOST.as_str())
-        && text("sec-fetch-site").is_none_or(|site| site == "same-origin")
+        && origin == header(HOST.as_str())
+        && header("sec-fetch-site").is_none_or(|site| site == "same-origin")
 }
 
-/// Reads a form. The content of a file becomes a field in Base64.
+/// Reads a URL-encoded or multipart form. The content of a file becomes a field in Base64.
 async fn read_form(
     head: &Parts,
     body: Body,
-    bytes_max: usize,
+    max_bytes: usize,
 ) -> Result<PageQuery, RejectionResponse> {
     let unreadable = || {
         let what = "The form is too large, or has not arrived whole.";
         let advice = "An entitlement has at most 1 MiB. Go back, and check the file.";
         RejectionResponse::new(StatusCode::BAD_REQUEST, "Refused", what, advice)
     };
-    let read = tokio::time::timeout(FORM_READ_TIMEOUT, to_bytes(body, bytes_max)).await;
+    let read = tokio::time::timeout(FORM_READ_TIMEOUT, to_bytes(body, max_bytes)).await;
     let bytes = read.ok().and_then(Result::ok).ok_or_else(unreadable)?;
-    let kind = head.headers.get(CONTENT_TYPE).and_then(|it| it.to_str().ok()).unwrap_or_default();
-    let Ok(boundary) = multer::parse_boundary(kind) else {
+    let content_type =
+        head.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let Ok(boundary) = multer::parse_boundary(content_type) else {
+        // Without a multipart boundary, the form is URL-encoded.
         return Ok(PageQuery::parse(head.uri.path(), &bytes));
     };
     let mut parts = multer::Multipart::new(Body::from(bytes).into_data_stream(), boundary);
@@ -391,12 +411,12 @@ async fn read_form(
     Ok(form)
 }
 
-/// A page with the menu around it.
+/// Renders a page for a signed-in user. `stream` is the URL of its live updates, if it has any.
 fn render_with_menu(context: &PageContext, page: &Page, stream: Option<String>) -> Response {
-    let Session { user: person, csrf_token: form_token, .. } = &*context.session;
+    let Session { user, csrf_token, .. } = &*context.session;
     let frame = PageFrame {
-        who: format!("{} ({})", person.name(), person.role().as_str()),
-        form_token,
+        who: format!("{} ({})", user.name(), user.role().as_str()),
+        csrf_token,
         notice: context.session.replace_notice(None),
         menu: &MENU,
         path: &context.query.path,
@@ -405,7 +425,7 @@ fn render_with_menu(context: &PageContext, page: &Page, stream: Option<String>) 
     html_response(StatusCode::OK, &HtmlDocument { live, stream, frame: Some(frame) })
 }
 
-/// A page that says nothing about the cluster.
+/// Renders a page that reveals nothing about the cluster, so it needs no session.
 fn render_without_menu(status: StatusCode, page: &Page) -> Response {
     html_response(
         status,

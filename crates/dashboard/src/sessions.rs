@@ -1,7 +1,10 @@
-//! Sign-in links and sessions. They exist only in the memory of one node.
+//! The session store of the dashboard: one-time sign-in links, and the sessions that they open.
+//! Both exist only in the memory of one node.
 //!
-//! A link and a session stand for the certificate that asked for the link. They end when the node would
-//! reject that certificate. Only hashes of their secrets are kept, so a lookup reveals none by its timing.
+//! The admin API creates a link for `leasehold dashboard`, and the HTTP server trades it for a
+//! session. Both stand for the client certificate that asked for the link, and end when the node
+//! would reject that certificate. Only hashes of their secrets are stored, so the timing of a
+//! lookup reveals no secret.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,11 +21,11 @@ use tokio::time::Instant;
 
 /// Long enough to copy a link from a terminal into a browser.
 pub const LINK_LIFETIME: Duration = Duration::from_secs(60);
-/// A session ends if no page was asked for or was visible for so long.
+/// A session ends after this time without a request. A visible page keeps its session alive.
 const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// One shift of work.
 const MAX_SESSION_AGE: Duration = Duration::from_secs(8 * 3_600);
-/// Links, and sessions, for one name. The next one replaces the oldest.
+/// The limit for one user's links, and for that user's sessions. A further one evicts the oldest.
 const MAX_ENTRIES_PER_USER: usize = 16;
 /// Browsers open six connections to a host, and each stream takes one.
 const MAX_STREAMS_PER_SESSION: usize = 4;
@@ -35,7 +38,7 @@ pub struct SessionStore(Arc<Mutex<SessionTables>>);
 struct SessionTables {
     links: BTreeMap<SecretHash, SessionEntry<UserIdentity>>,
     sessions: BTreeMap<SecretHash, SessionEntry<Arc<Session>>>,
-    /// How many links and sessions were made.
+    /// How many links and sessions were created. It gives each entry its number.
     entries_created: u64,
 }
 
@@ -50,10 +53,10 @@ struct SessionEntry<T> {
     last_used_at: Instant,
 }
 
-/// The holder of a certificate.
+/// The user for whom a link or a session stands.
 #[derive(Clone, Debug)]
 pub(crate) struct UserIdentity {
-    /// `None`: the operators' port is plain text on loopback.
+    /// `None` if the admin port is plain text on loopback, where clients have no certificate.
     pub(crate) identity: Option<Arc<Identity>>,
     certificate: Option<ClientCertificate>,
 }
@@ -64,23 +67,24 @@ pub(crate) struct Session {
     /// Each form that changes something contains this secret, so no other site can send one.
     pub(crate) csrf_token: String,
     pub(crate) stream_permits: Arc<Semaphore>,
-    /// What the last change did, until the next page shows it.
+    /// A flash message: the result of the last action, until the next page shows it.
     notice: Mutex<Option<String>>,
     address: IpAddr,
 }
 
 impl SessionStore {
-    /// Returns the secret of a new link. `None`: the operating system gave no random bytes.
+    /// Returns the secret of a new link, or `None` if the operating system gave no random bytes.
     #[must_use]
     pub fn create_link(
         &self,
         identity: Option<Arc<Identity>>,
         certificate: Option<ClientCertificate>,
     ) -> Option<String> {
-        let (person, secret) = (UserIdentity { identity, certificate }, generate_secret()?);
-        let mut known = self.lock_and_prune();
-        let entry = known.new_entry(person.name(), person);
-        insert_evicting_oldest(&mut known.links, &secret, entry);
+        let user = UserIdentity { identity, certificate };
+        let secret = generate_secret()?;
+        let mut tables = self.lock_and_prune();
+        let entry = tables.new_entry(user.name(), user);
+        insert_evicting_oldest(&mut tables.links, &secret, entry);
         Some(secret)
     }
 
@@ -88,8 +92,8 @@ impl SessionStore {
     #[must_use]
     pub fn list(&self) -> Vec<v1::DashboardSession> {
         let ms_since = |at: Instant| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let known = self.lock_and_prune();
-        let sessions = known.sessions.values().map(|entry| v1::DashboardSession {
+        let tables = self.lock_and_prune();
+        let sessions = tables.sessions.values().map(|entry| v1::DashboardSession {
             number: entry.number,
             who: entry.user_name.clone(),
             role: entry.value.user.role().as_str().to_owned(),
@@ -107,30 +111,31 @@ impl SessionStore {
         self.lock_and_prune().sessions.extract_if(.., |_, entry| entry.number == number).count() > 0
     }
 
-    /// Uses up a link. Returns the new session and its secret. `None`: the link is not valid.
+    /// Consumes a link. Returns the new session and its secret, or `None` if the link is not valid.
     pub(crate) fn sign_in(&self, link: &str, address: IpAddr) -> Option<(Arc<Session>, String)> {
-        let person = self.lock_and_prune().links.remove(&hash(link))?.value;
-        let person = Some(person).filter(UserIdentity::is_accepted)?;
-        let (streams, notice) =
-            (Arc::new(Semaphore::new(MAX_STREAMS_PER_SESSION)), Mutex::default());
+        let user = self.lock_and_prune().links.remove(&hash(link))?.value;
+        if !user.is_accepted() {
+            return None;
+        }
         let session = Arc::new(Session {
-            user: person,
+            user,
             csrf_token: generate_secret()?,
-            stream_permits: streams,
-            notice,
+            stream_permits: Arc::new(Semaphore::new(MAX_STREAMS_PER_SESSION)),
+            notice: Mutex::default(),
             address,
         });
-        let (secret, mut known) = (generate_secret()?, self.lock_and_prune());
-        let entry = known.new_entry(session.user.name(), Arc::clone(&session));
-        insert_evicting_oldest(&mut known.sessions, &secret, entry);
+        let secret = generate_secret()?;
+        let mut tables = self.lock_and_prune();
+        let entry = tables.new_entry(session.user.name(), Arc::clone(&session));
+        insert_evicting_oldest(&mut tables.sessions, &secret, entry);
         Some((session, secret))
     }
 
-    /// Finds a session, and notes that it is used.
+    /// Finds a session and resets its idle timer. Ends it if its certificate is no longer accepted.
     pub(crate) fn find(&self, secret: &str) -> Option<Arc<Session>> {
         let session = {
-            let mut known = self.lock_and_prune();
-            let entry = known.sessions.get_mut(&hash(secret))?;
+            let mut tables = self.lock_and_prune();
+            let entry = tables.sessions.get_mut(&hash(secret))?;
             entry.last_used_at = Instant::now();
             Arc::clone(&entry.value)
         };
@@ -145,39 +150,42 @@ impl SessionStore {
         self.lock_and_prune().sessions.remove(&hash(secret));
     }
 
-    /// The links and sessions that have not expired.
+    /// Locks the tables, and removes the links and sessions that have expired.
     fn lock_and_prune(&self) -> MutexGuard<'_, SessionTables> {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.links.retain(|_, link| link.created_at.elapsed() < LINK_LIFETIME);
-        known.sessions.retain(|_, it| {
-            it.last_used_at.elapsed() < SESSION_IDLE_TIMEOUT
-                && it.created_at.elapsed() < MAX_SESSION_AGE
+        let mut tables = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        tables.links.retain(|_, link| link.created_at.elapsed() < LINK_LIFETIME);
+        tables.sessions.retain(|_, session| {
+            session.last_used_at.elapsed() < SESSION_IDLE_TIMEOUT
+                && session.created_at.elapsed() < MAX_SESSION_AGE
         });
-        known
+        tables
     }
 }
 
 impl SessionTables {
-    fn new_entry<T>(&mut self, name: String, value: T) -> SessionEntry<T> {
+    fn new_entry<T>(&mut self, user_name: String, value: T) -> SessionEntry<T> {
         self.entries_created += 1;
         SessionEntry {
             value,
             number: self.entries_created,
-            user_name: name,
+            user_name,
             created_at: Instant::now(),
             last_used_at: Instant::now(),
         }
     }
 }
 
+/// Inserts a link or a session. If its user is at the limit, evicts that user's oldest entry.
 fn insert_evicting_oldest<T>(
     entries: &mut BTreeMap<SecretHash, SessionEntry<T>>,
     secret: &str,
     entry: SessionEntry<T>,
 ) {
-    let of_name = || entries.iter().filter(|(_, it)| it.user_name == entry.user_name);
-    let oldest = of_name().min_by_key(|(_, it)| it.number).map(|(hash, _)| *hash);
-    if let Some(oldest) = oldest.filter(|_| of_name().count() >= MAX_ENTRIES_PER_USER) {
+    let user_entries = || entries.iter().filter(|(_, other)| other.user_name == entry.user_name);
+    let oldest = user_entries().min_by_key(|(_, other)| other.number).map(|(hash, _)| *hash);
+    if let Some(oldest) = oldest
+        && user_entries().count() >= MAX_ENTRIES_PER_USER
+    {
         entries.remove(&oldest);
     }
     entries.insert(hash(secret), entry);
@@ -186,13 +194,14 @@ fn insert_evicting_oldest<T>(
 impl UserIdentity {
     /// The name in the certificate. Empty if there is none.
     pub(crate) fn name(&self) -> String {
-        self.identity.as_ref().and_then(|it| it.name.clone()).unwrap_or_default()
+        self.identity.as_ref().and_then(|identity| identity.name.clone()).unwrap_or_default()
     }
 
     pub(crate) fn role(&self) -> Role {
         Role::highest_operator_role(self.identity.as_deref()).unwrap_or(Role::Viewer)
     }
 
+    /// Whether the node would still accept the user's certificate.
     fn is_accepted(&self) -> bool {
         self.certificate.as_ref().is_none_or(ClientCertificate::is_accepted)
     }
@@ -200,10 +209,11 @@ impl UserIdentity {
 
 impl Session {
     pub(crate) fn has_csrf_token(&self, token: &str) -> bool {
+        // Compares hashes, so that the timing reveals nothing about the token.
         hash(token) == hash(&self.csrf_token)
     }
 
-    /// Sets what the next page says at its top. Returns what was set before.
+    /// Sets the flash message for the next page, and returns the previous one.
     pub(crate) fn replace_notice(&self, notice: Option<String>) -> Option<String> {
         std::mem::replace(&mut self.notice.lock().unwrap_or_else(PoisonError::into_inner), notice)
     }
@@ -261,13 +271,13 @@ mod tests {
     }
 
     #[test]
-    fn many_sessions_of_one_person_replace_only_that_persons_oldest() {
+    fn many_sessions_of_one_user_evict_only_that_users_oldest() {
         let sessions = SessionStore::default();
         let bob = session(&sessions, "bob");
         let alice: Vec<String> = (0..100).map(|_| session(&sessions, "alice")).collect();
         assert_eq!(sessions.list().len(), MAX_ENTRIES_PER_USER + 1);
-        let found = [&bob, &alice[0], &alice[99]].map(|it| sessions.find(it).is_some());
-        assert_eq!(found, [true, false, true]);
+        let is_alive = [&bob, &alice[0], &alice[99]].map(|secret| sessions.find(secret).is_some());
+        assert_eq!(is_alive, [true, false, true]);
         assert!(sessions.end(sessions.list()[0].number) && sessions.find(&bob).is_none());
     }
 }

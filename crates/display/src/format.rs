@@ -1,5 +1,6 @@
-//! Durations, times, counts and lists as text.
+//! Formats durations, times, counts and lists, for the command line and the dashboard.
 
+use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 
 /// A duration, rounded up to the second, such as `1h 30m`.
@@ -26,38 +27,66 @@ pub fn format_us_as_ms(us: u64) -> String {
     format!("{}.{} ms", us / 1_000, us % 1_000 / 100)
 }
 
-/// A Unix time, such as `2026-12-24 18:55:52 UTC`.
+/// A Unix time for people, such as `2026-12-24 18:55:52 UTC`. The API sends 0 for an unknown time.
 #[must_use]
 pub fn format_time(unix_ms: i64) -> String {
-    let at = Timestamp::from_millisecond(unix_ms).ok().filter(|_| unix_ms != 0);
-    at.map_or("not known".to_owned(), |at| at.strftime("%Y-%m-%d %H:%M:%S UTC").to_string())
+    match Timestamp::from_millisecond(unix_ms) {
+        Ok(time) if unix_ms != 0 => time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string(),
+        Ok(_) | Err(_) => "not known".to_owned(),
+    }
 }
 
-/// How many milliseconds ago a Unix time was.
+/// A Unix time in RFC 3339, such as `2026-12-19T08:00:00Z`. The command line uses this instead of
+/// [`format_time`], because it is the released form in its JSON and its tables. Returns `None` for
+/// an unknown time, which the API sends as 0.
+#[must_use]
+pub fn format_timestamp(unix_ms: i64) -> Option<String> {
+    if unix_ms <= 0 {
+        return None;
+    }
+    let time = Timestamp::from_millisecond(unix_ms).ok()?;
+    Some(format!("{time:.0}"))
+}
+
+/// A Unix time in a time zone, to the minute, such as `2026-11-25 13:30`.
+#[must_use]
+pub fn format_local_minute(unix_s: i64, time_zone: &TimeZone) -> String {
+    let time = Timestamp::from_second(unix_s).unwrap_or_default();
+    time_zone.to_datetime(time).strftime("%Y-%m-%d %H:%M").to_string()
+}
+
+/// How many milliseconds ago a Unix time was. Returns 0 for a time in the future.
 #[must_use]
 pub fn ms_since(unix_ms: i64) -> u64 {
     u64::try_from(Timestamp::now().as_millisecond().saturating_sub(unix_ms)).unwrap_or(0)
 }
 
-/// A number of things, such as `1 unit` or `2 units`.
+/// A number of tenths as a decimal, such as `1.5` for 15.
 #[must_use]
-pub fn format_count(number: u64, thing: &str) -> String {
-    format!("{number} {thing}{}", if number == 1 { "" } else { "s" })
+pub fn format_tenths(tenths: u64) -> String {
+    format!("{}.{}", tenths / 10, tenths % 10)
 }
 
-/// The first few of some names, such as `a, b, c, d, e and 7 more`.
+/// A count with its noun, such as `1 unit` or `2 units`.
+#[must_use]
+pub fn format_count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+/// A comma-separated list that is cut after five names, such as `a, b, c, d, e and 7 more`.
 #[must_use]
 pub fn format_list(names: impl IntoIterator<Item = impl ToString>) -> String {
-    const SHOWN: usize = 5;
+    const MAX_SHOWN: usize = 5;
     let mut names = names.into_iter();
-    let first: Vec<String> = names.by_ref().take(SHOWN).map(|name| name.to_string()).collect();
+    let shown: Vec<String> = names.by_ref().take(MAX_SHOWN).map(|name| name.to_string()).collect();
     match names.count() {
-        0 => first.join(", "),
-        more => format!("{} and {more} more", first.join(", ")),
+        0 => shown.join(", "),
+        omitted => format!("{} and {omitted} more", shown.join(", ")),
     }
 }
 
-/// The name of a value of an enum without its prefix, such as `on standby` for `STATE_ON_STANDBY`.
+/// A protobuf enum value in lower case and without its prefix, such as `on standby` for
+/// `STATE_ON_STANDBY`.
 #[must_use]
 pub fn format_enum_name(name: &str, prefix: &str) -> String {
     name.trim_start_matches(prefix).to_lowercase().replace('_', " ")

@@ -1,10 +1,34 @@
-//! The wording that the command line, the dashboard and the demo share, so that one state has one name
-//! everywhere. It makes plain text only: the dashboard's templates escape it.
+//! The wording that the command line, the dashboard and the demo share: it turns values of the
+//! admin API into text. The text is plain, and the dashboard's templates escape it.
+//!
+//! A `*_name` function returns the value that the command line prints in JSON, and mostly in its
+//! tables too. A `*_label` function returns the text for people, which the dashboard shows. Scripts
+//! match on released names, so a name can't follow its label where the two differ (`alone` and
+//! `isolated`). Such pairs stand side by side, so that a new value gets both.
 
-mod describe;
+mod audit;
+mod denials;
+mod diagnostics;
 mod format;
+mod states;
 mod table;
 
-pub use describe::*;
-pub use format::*;
-pub use table::*;
+pub use audit::{
+    audit_result_name, audit_user_label, describe_audit_action, describe_audit_result,
+};
+pub use denials::{
+    denied_caller_name, describe_denied_caller, describe_expectation, describe_obstacle,
+    describe_reason, format_repeated_reason, reason_name,
+};
+pub use diagnostics::{diagnostic_result_name, diagnostic_step_label, diagnostic_step_name};
+pub use format::{
+    format_count, format_duration, format_enum_name, format_list, format_local_minute,
+    format_rough_duration, format_tenths, format_time, format_timestamp, format_us_as_ms, ms_since,
+    to_sentence,
+};
+pub use states::{
+    SiteState, contact_state_label, contact_state_name, lease_state_label, lease_state_name,
+    node_role_label, node_role_name, set_kind_label, set_kind_name, set_state_label,
+    set_state_name,
+};
+pub use table::{new_table, render_table};

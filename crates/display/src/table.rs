@@ -1,15 +1,15 @@
-//! Tables for a terminal.
+//! Plain-text tables for a terminal, built with `comfy_table`.
 
 use comfy_table::{CellAlignment, Table, presets};
 
-/// Makes a table without ruled lines. Two blanks separate the columns, which suits both `awk` and
-/// people.
+/// Makes a table without ruled lines. Two spaces separate the columns, which suits both `awk` and
+/// people. `right_aligned` lists the headers of the columns that are aligned to the right.
 #[must_use]
-pub fn new_table(head: &[&str], right_aligned: &[&str]) -> Table {
+pub fn new_table(headers: &[&str], right_aligned: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
-    table.set_header(head.iter().copied());
-    for (index, name) in head.iter().enumerate() {
+    table.set_header(headers.iter().copied());
+    for (index, name) in headers.iter().enumerate() {
         if let Some(column) = table.column_mut(index) {
             column.set_padding((0, 2));
             if right_aligned.contains(name) {
@@ -20,7 +20,7 @@ pub fn new_table(head: &[&str], right_aligned: &[&str]) -> Table {
     table
 }
 
-/// Returns the table as text. No line ends with blanks.
+/// Returns the table as text. No line has trailing spaces.
 #[must_use]
 pub fn render_table(table: &Table) -> String {
     let text = table.to_string();

@@ -1,4 +1,5 @@
-//! Tests of the program in real processes: exit codes, errors, and the files that remain.
+//! End-to-end tests that run the `leasehold` binary as a child process, and check its exit code,
+//! its output, and the files and processes that it leaves behind.
 #![allow(clippy::unwrap_used)] // clippy.toml allows it in tests, but not in their helpers.
 
 use std::io::{BufRead, BufReader};
@@ -9,6 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_leasehold");
 
+/// Runs the program without the `LEASEHOLD_*` variables of the developer's shell.
 fn run(arguments: &[&str]) -> Output {
     let mut command = Command::new(PROGRAM);
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("LEASEHOLD_")) {
@@ -17,28 +19,37 @@ fn run(arguments: &[&str]) -> Output {
     command.args(arguments).output().unwrap()
 }
 
-fn assert_refused(arguments: &[&str], code: i32, words: &[&str]) {
+/// Asserts that a command exits with `code`, and that its standard error has each expected text.
+fn assert_refused(arguments: &[&str], code: i32, expected_texts: &[&str]) {
     let output = run(arguments);
     let error = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(code), "{arguments:?}: {error}");
-    for word in words {
-        assert!(error.contains(word), "{arguments:?} does not say `{word}`: {error}");
+    for expected in expected_texts {
+        assert!(error.contains(expected), "{arguments:?} does not say `{expected}`: {error}");
     }
 }
 
 #[test]
 fn a_command_that_fails_has_the_right_exit_code_and_names_the_cause() {
     let directory = tempfile::tempdir().unwrap();
-    let at = |name: &str| directory.path().join(name).display().to_string();
-    std::fs::write(at("bad.toml"), "[node]\nid = 1\nsitee = \"east\"\n").unwrap();
-    assert_refused(&["serve", "--config", &at("none.toml")], 1, &["none.toml", "check the path"]);
-    assert_refused(&["serve", "--config", &at("bad.toml")], 1, &["bad.toml", "sitee", "line 3"]);
+    let path_of = |name: &str| directory.path().join(name).display().to_string();
+    std::fs::write(path_of("bad.toml"), "[node]\nid = 1\nsitee = \"east\"\n").unwrap();
+    assert_refused(
+        &["serve", "--config", &path_of("none.toml")],
+        1,
+        &["none.toml", "check the path"],
+    );
+    assert_refused(
+        &["serve", "--config", &path_of("bad.toml")],
+        1,
+        &["bad.toml", "sitee", "line 3"],
+    );
     assert_refused(&["status"], 2, &["--ca", "--plain-text"]);
     assert_refused(&["checkout", "cpa"], 2, &["--ca", "--plain-text"]);
-    let nowhere = ["status", "--plain-text", "--admin", "127.0.0.1:1"];
-    assert_refused(&nowhere, 3, &["127.0.0.1:1", "does the node run"]);
-    let nowhere = ["checkout", "cpa", "--plain-text", "--engines", "127.0.0.1:1"];
-    assert_refused(&nowhere, 3, &["127.0.0.1:1", "engines' port"]);
+    let closed_port = ["status", "--plain-text", "--admin", "127.0.0.1:1"];
+    assert_refused(&closed_port, 3, &["127.0.0.1:1", "does the node run"]);
+    let closed_port = ["checkout", "cpa", "--plain-text", "--engines", "127.0.0.1:1"];
+    assert_refused(&closed_port, 3, &["127.0.0.1:1", "engines' port"]);
     assert_refused(&["status", "--plain-text", "--admin", "here"], 2, &["`here`", "HOST:PORT"]);
 }
 
@@ -94,17 +105,17 @@ fn an_interrupted_demo_leaves_nothing_behind() {
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(demo.stdout.take().unwrap()).lines();
-    let formed =
+    let first_grant =
         lines.by_ref().find(|line| line.as_ref().unwrap().contains("first checkout is granted"));
-    assert!(formed.is_some(), "the demo ended before its cluster granted a license");
+    assert!(first_grant.is_some(), "the demo ended before its cluster granted a license");
     let nodes = node_process_ids(directory.path());
     assert_eq!(nodes.len(), 3);
     interrupt(&demo);
     assert_eq!(demo.wait().unwrap().code(), Some(130));
     assert_eq!(directory.path().read_dir().unwrap().count(), 0, "files were left");
-    let left: Vec<&String> =
+    let survivors: Vec<&String> =
         nodes.iter().filter(|node| Path::new("/proc").join(node).exists()).collect();
-    assert!(left.is_empty(), "nodes were left running: {left:?}");
+    assert!(survivors.is_empty(), "nodes were left running: {survivors:?}");
     assert!(lines.any(|line| line.unwrap().starts_with("Interrupted")));
 }
 

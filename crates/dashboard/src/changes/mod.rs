@@ -1,5 +1,9 @@
-//! The changes that pages offer. Each one has a preview and needs a reason. The operators' API then
-//! checks the role, makes the change, and adds it to the audit trail.
+//! The actions that an operator can take in the dashboard, such as fencing a node (ending its
+//! lease) or draining a site (stopping new grants there).
+//!
+//! An action takes two requests. A button opens the [`preview`], which shows the effects and asks
+//! for a reason. Its form is then posted to [`perform`], which calls the admin API. The API checks
+//! the user's role, makes the change, and adds it to the audit trail.
 
 pub(crate) mod preview;
 
@@ -13,6 +17,8 @@ use crate::overview::ClusterOverview;
 use crate::pages::PageContext;
 use crate::query::{PageQuery, build_url};
 
+/// A change to the cluster or to this node. [`OperatorAction::form_fields`] encodes it for a URL or
+/// a form.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum OperatorAction {
     Fence {
@@ -25,6 +31,7 @@ pub(crate) enum OperatorAction {
     Remove {
         node: u64,
     },
+    /// Makes the leader hand its leadership to another voter.
     StepDown {
         node: u64,
     },
@@ -37,6 +44,7 @@ pub(crate) enum OperatorAction {
     Activate {
         set: String,
     },
+    /// Returns a backup set to standby.
     StandDown {
         set: String,
     },
@@ -50,33 +58,36 @@ pub(crate) enum OperatorAction {
     },
 }
 
-/// A change that was made.
+/// The result of an action that succeeded.
 pub(crate) struct OperatorActionOutcome {
+    /// The confirmation at the top of the next page.
     pub(crate) notice: String,
     /// The page that shows the result.
     pub(crate) result_page: &'static str,
 }
 
-/// Makes the change that a posted form describes.
+/// Validates a posted form, and performs the action that it describes.
 pub(crate) async fn perform(context: &PageContext) -> Result<OperatorActionOutcome, Status> {
     let form = &context.query;
-    let change = OperatorAction::from_query(form)
+    let action = OperatorAction::from_query(form)
         .ok_or_else(|| Status::invalid_argument("there is no such change"))?;
-    // A person who lacks the role goes on to the API, so that the attempt is in the audit trail.
-    if context.missing_role(change.rpc_method()).is_none() {
+    // A user who lacks the role skips these checks. The API then rejects the request, and so
+    // records the attempt in the audit trail.
+    if context.missing_role(action.rpc_method()).is_none() {
         if form.text("reason").is_empty() {
             return Err(Status::invalid_argument("give a reason: it goes into the audit trail"));
         }
-        let name = change.confirmation_name(&context.overview);
-        if let Some(name) = name.filter(|name| name != form.text("confirm")) {
+        if let Some(name) = action.confirmation_name(&context.overview)
+            && name != form.text("confirm")
+        {
             return Err(Status::invalid_argument(format!("to confirm this, type the name {name}")));
         }
     }
-    Box::pin(change.send(&context.api, form.text("reason").to_owned(), form.number("for_ms")))
-        .await?;
+    let reason = form.text("reason").to_owned();
+    Box::pin(action.send(&context.api, reason, form.number("for_ms"))).await?;
     Ok(OperatorActionOutcome {
-        notice: format!("Done: {}.", change.label(&context.overview)),
-        result_page: change.result_page(),
+        notice: format!("Done: {}.", action.label(&context.overview)),
+        result_page: action.result_page(),
     })
 }
 
@@ -87,7 +98,9 @@ impl OperatorAction {
 
     /// Reads what [`OperatorAction::form_fields`] wrote.
     fn from_query(query: &PageQuery) -> Option<Self> {
-        let (node, name) = (query.number("of"), query.text("of").to_owned());
+        // The field `of` is the target: a node id, a session number, or a site's or set's name.
+        let node = query.number("of");
+        let name = query.text("of").to_owned();
         Some(match query.text("what") {
             "fence" => Self::Fence { node, powered_off: false },
             "fence-off" => Self::Fence { node, powered_off: true },
@@ -100,14 +113,14 @@ impl OperatorAction {
             "stand-down" => Self::StandDown { set: name },
             "install" => Self::Install { file: query.text("file").to_owned() },
             "sync" => Self::SyncWithVendor,
-            "end-session" => Self::EndSession { number: node },
+            "end-session" => Self::EndSession { number: query.number("of") },
             _ => return None,
         })
     }
 
-    /// The fields that name this change in a URL or a form.
+    /// The fields that encode this action in a URL or a form.
     pub(crate) fn form_fields(&self) -> Vec<(String, String)> {
-        let (what, field, value) = match self {
+        let (kind, field, value) = match self {
             Self::Fence { node, powered_off: false } => ("fence", "of", node.to_string()),
             Self::Fence { node, powered_off: true } => ("fence-off", "of", node.to_string()),
             Self::Unfence { node } => ("unfence", "of", node.to_string()),
@@ -121,19 +134,19 @@ impl OperatorAction {
             Self::SyncWithVendor => ("sync", "of", String::new()),
             Self::EndSession { number } => ("end-session", "of", number.to_string()),
         };
-        let fields = [("what".to_owned(), what.to_owned()), (field.to_owned(), value)];
+        let fields = [("what".to_owned(), kind.to_owned()), (field.to_owned(), value)];
         fields.into_iter().filter(|(_, value)| !value.is_empty()).collect()
     }
 
-    /// The address of the preview.
+    /// The URL of this action's preview page.
     pub(crate) fn preview_url(&self) -> String {
         let fields = self.form_fields();
-        build_url(
-            "/change",
-            &fields.iter().map(|(name, value)| (&**name, &**value)).collect::<Vec<_>>(),
-        )
+        let borrowed: Vec<_> =
+            fields.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+        build_url("/change", &borrowed)
     }
 
+    /// The text on this action's button, which is also the title of its preview.
     pub(crate) fn label(&self, overview: &ClusterOverview) -> String {
         let name = |node: &u64| overview.node_name(*node);
         match self {
@@ -154,7 +167,7 @@ impl OperatorAction {
         }
     }
 
-    /// The service and method of the API that makes this change.
+    /// The service and method of the API that performs this action. It decides the required role.
     pub(crate) fn rpc_method(&self) -> &'static str {
         match self {
             Self::Fence { .. } => "Admin/FenceNode",
@@ -185,7 +198,8 @@ impl OperatorAction {
         }
     }
 
-    /// The name that a person must type, because a mistake in this change can't be taken back.
+    /// The name that the user must type to confirm an action that can't be undone. Returns `None`
+    /// for all other actions.
     fn confirmation_name(&self, overview: &ClusterOverview) -> Option<String> {
         let (Self::Remove { node } | Self::Fence { node, powered_off: true }) = self else {
             return None;
@@ -193,9 +207,11 @@ impl OperatorAction {
         Some(overview.node_name(*node))
     }
 
-    /// `for_ms` is how long a drain or an activation lasts. 0: until an operator ends it.
+    /// Sends the request to the admin API. `for_ms` is how long a drain or an activation lasts, and
+    /// 0 means until an operator ends it.
     async fn send(&self, api: &InProcessApi, reason: String, for_ms: u64) -> Result<(), Status> {
-        let (mut admin, mut failover) = (api.admin(), api.failover());
+        let mut admin = api.admin();
+        let mut failover = api.failover();
         match self.clone() {
             Self::Fence { node: node_id, powered_off } => admin
                 .fence_node(v1::FenceNodeRequest { node_id, powered_off, reason })
@@ -241,6 +257,7 @@ impl OperatorAction {
     }
 }
 
+/// Decodes an uploaded file, which forms carry as a field in Base64.
 fn decode_upload(file: &str) -> Result<Vec<u8>, Status> {
     URL_SAFE_NO_PAD
         .decode(file)

@@ -1,4 +1,7 @@
-//! The page that shows what a change will do, and asks for a reason.
+//! The confirmation page of an operator action, such as fencing a node or draining a site.
+//!
+//! It explains the action, shows a dry run of its effects on this cluster, and asks for a reason.
+//! Its form is posted to [`super::perform`]. If that fails, the page is shown again with the error.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,51 +16,59 @@ use crate::view::{
     Block, Button, Cell, Form, FormField, Input, Page, ROWS_PER_PAGE, Section, Table, Tone,
 };
 
-/// `failure` is why the last attempt to make the change did not succeed.
+const HOUR_MS: u64 = 3_600_000;
+
+/// Builds the page. `failure` is the error of the previous attempt, if there was one.
 pub(crate) async fn page(context: &PageContext, failure: Option<Status>) -> Page {
-    let Some(change) = OperatorAction::from_query(&context.query) else {
+    let Some(action) = OperatorAction::from_query(&context.query) else {
         return Page::failure("No such change", "This address names no change.", "Use the menu.");
     };
     let mut sections: Vec<Section> =
-        failure.map(|it| Section::from_result("Not done", Err(it))).into_iter().collect();
-    let back = Block::Buttons(vec![Button::link("Cancel", change.result_page())]);
-    let mut blocks = vec![Block::text(describe_action(&change))];
-    let effects = Box::pin(preview_effects(context, &change)).await;
-    // Without a leader there is no forecast, but the operator may still know what to do.
-    let may_go_on = effects.as_ref().err().is_none_or(|it| it.code() == tonic::Code::Unavailable);
+        failure.map(|status| Section::from_result("Not done", Err(status))).into_iter().collect();
+    let cancel_button = Block::Buttons(vec![Button::link("Cancel", action.result_page())]);
+    let mut blocks = vec![Block::text(describe_action(&action))];
+    let effects = Box::pin(preview_effects(context, &action)).await;
+    // Without a leader there is no dry run, but the operator may still know what to do. Any other
+    // error of the dry run blocks the action.
+    let may_proceed =
+        effects.as_ref().err().is_none_or(|status| status.code() == tonic::Code::Unavailable);
     blocks.extend(effects.unwrap_or_else(|status| vec![Block::failure(&status)]));
     sections.push(Section::new("What it will do", blocks));
-    sections.push(match context.missing_role(change.rpc_method()) {
-        _ if !may_go_on => Section::new("This is not possible now", [back]),
+    sections.push(match context.missing_role(action.rpc_method()) {
+        _ if !may_proceed => Section::new("This is not possible now", [cancel_button]),
         Some(role) => {
             let text = format!("This change needs a certificate with the role {}.", role.as_str());
-            Section::new("You may not do this", [Block::text(text), back])
+            Section::new("You may not do this", [Block::text(text), cancel_button])
         }
-        None => Section::new("Confirm", [Block::Form(confirmation_form(context, &change)), back]),
+        None => Section::new(
+            "Confirm",
+            [Block::Form(confirmation_form(context, &action)), cancel_button],
+        ),
     });
-    Page::new(change.label(&context.overview), sections)
+    Page::new(action.label(&context.overview), sections)
 }
 
-fn confirmation_form(context: &PageContext, change: &OperatorAction) -> Form {
-    let typed = |name| context.query.text(name);
+fn confirmation_form(context: &PageContext, action: &OperatorAction) -> Form {
+    // After a failed attempt, the form keeps what the user has entered.
+    let entered_text = |name| context.query.text(name);
     let mut fields = vec![FormField::new(
         "reason",
         "Reason, for the audit trail",
-        typed("reason"),
+        entered_text("reason"),
         Input::Required,
     )];
-    if matches!(change, OperatorAction::Drain { .. } | OperatorAction::Activate { .. }) {
-        let hours = [1, 4, 24]
-            .map(|hours| ((hours * 3_600_000_u64).to_string(), format_count(hours, "hour")));
-        let choices = hours.into_iter().chain([("0".to_owned(), "until I end it".to_owned())]);
+    if matches!(action, OperatorAction::Drain { .. } | OperatorAction::Activate { .. }) {
+        let durations =
+            [1, 4, 24].map(|hours| ((hours * HOUR_MS).to_string(), format_count(hours, "hour")));
+        let choices = durations.into_iter().chain([("0".to_owned(), "until I end it".to_owned())]);
         fields.push(FormField::new(
             "for_ms",
             "For how long",
-            typed("for_ms"),
+            entered_text("for_ms"),
             Input::Choice(choices.collect()),
         ));
     }
-    if let Some(name) = change.confirmation_name(&context.overview) {
+    if let Some(name) = action.confirmation_name(&context.overview) {
         fields.push(FormField::new(
             "confirm",
             format!("Type {name} to confirm"),
@@ -66,13 +77,13 @@ fn confirmation_form(context: &PageContext, change: &OperatorAction) -> Form {
         ));
     }
     Form {
-        hidden: change.form_fields(),
-        ..context.post_form("/change", fields, &change.label(&context.overview))
+        hidden: action.form_fields(),
+        ..context.post_form("/change", fields, &action.label(&context.overview))
     }
 }
 
-fn describe_action(change: &OperatorAction) -> &'static str {
-    match change {
+fn describe_action(action: &OperatorAction) -> &'static str {
+    match action {
         OperatorAction::Fence { powered_off: false, .. } => {
             "The node's lease ends. It grants and renews nothing until you unfence it, and keeps its \
              vote. Its calls move to other nodes."
@@ -114,32 +125,27 @@ fn describe_action(change: &OperatorAction) -> &'static str {
     }
 }
 
-/// What the change would mean for this cluster at this moment.
+/// What the action would do to this cluster at this moment.
 async fn preview_effects(
     context: &PageContext,
-    change: &OperatorAction,
+    action: &OperatorAction,
 ) -> Result<Vec<Block>, Status> {
-    let without = |site: &str, node_id: u64, departure: Departure| {
+    let simulate_loss = |site: &str, node_id: u64, departure: Departure| {
         let request =
             v1::WhatIfRequest { site: site.to_owned(), node_id, departure: departure.into() };
         async move {
-            Ok::<_, Status>(what_if_blocks(
-                context.api.failover().what_if(request).await?.get_ref(),
-            ))
+            let response = context.api.failover().what_if(request).await?;
+            Ok::<_, Status>(what_if_blocks(response.get_ref()))
         }
     };
-    match change {
-        OperatorAction::Fence { node, .. } => without("", *node, Departure::Fenced).await,
-        OperatorAction::Remove { node } => without("", *node, Departure::Removed).await,
+    match action {
+        OperatorAction::Fence { node, .. } => simulate_loss("", *node, Departure::Fenced).await,
+        OperatorAction::Remove { node } => simulate_loss("", *node, Departure::Removed).await,
         OperatorAction::Drain { site } => {
-            let stopped = Block::text("If the site's nodes stopped while these calls run:");
-            let left = without(site, 0, Departure::Unspecified).await?;
-            Ok(preview_drain(context, change, site)
-                .await?
-                .into_iter()
-                .chain([stopped])
-                .chain(left)
-                .collect())
+            let introduction = Block::text("If the site's nodes stopped while these calls run:");
+            let loss_blocks = simulate_loss(site, 0, Departure::Unspecified).await?;
+            let access_changes = preview_drain(context, action, site).await?;
+            Ok(access_changes.into_iter().chain([introduction]).chain(loss_blocks).collect())
         }
         OperatorAction::Activate { set } | OperatorAction::StandDown { set } => {
             set_units_blocks(context, set)
@@ -147,9 +153,8 @@ async fn preview_effects(
         OperatorAction::Install { file } => {
             let request =
                 v1::PreviewEntitlementRequest { entitlement: decode_upload(file)?.into() };
-            Ok(entitlement_diff_blocks(
-                context.api.admin().preview_entitlement(request).await?.get_ref(),
-            ))
+            let response = context.api.admin().preview_entitlement(request).await?;
+            Ok(entitlement_diff_blocks(response.get_ref()))
         }
         OperatorAction::Unfence { .. }
         | OperatorAction::StepDown { .. }
@@ -159,46 +164,56 @@ async fn preview_effects(
     }
 }
 
-/// What would be left without a site or a node.
-pub(crate) fn what_if_blocks(answer: &v1::WhatIfResponse) -> Vec<Block> {
-    let mut losses: Vec<_> = answer.losses.iter().filter(|loss| loss.running > 0).collect();
+/// Shows what would be left without a site or a node: whether a quorum remains, and whether the
+/// running calls there would find license units elsewhere.
+pub(crate) fn what_if_blocks(response: &v1::WhatIfResponse) -> Vec<Block> {
+    let mut losses: Vec<_> = response.losses.iter().filter(|loss| loss.running > 0).collect();
     losses.sort_by_key(|loss| Reverse((loss.uncovered, loss.running)));
-    let sum =
-        |of: fn(&v1::Loss) -> u64| losses.iter().map(|it| of(it)).fold(0, u64::saturating_add);
-    let has_majority = answer.votes_left >= answer.votes_needed;
-    let votes = format!("{} ({} needed)", answer.votes_left, answer.votes_needed);
+    let sum = |field: fn(&v1::Loss) -> u64| {
+        losses.iter().map(|loss| field(loss)).fold(0, u64::saturating_add)
+    };
+    let has_quorum = response.votes_left >= response.votes_needed;
+    let votes = format!("{} ({} needed)", response.votes_left, response.votes_needed);
     let facts = Block::Facts(vec![
         (
             "Votes left",
-            Cell::from(votes).with_tone(if has_majority { Tone::Good } else { Tone::Bad }),
+            Cell::from(votes).with_tone(if has_quorum { Tone::Good } else { Tone::Bad }),
         ),
-        ("Units in calls that must move", sum(|it| it.running).into()),
-        ("Of these, not covered elsewhere", Cell::from(sum(|it| it.uncovered)).warn_if_any()),
-        ("Its other units are free after", format_duration(answer.frozen_for_ms).into()),
+        ("Units in calls that must move", sum(|loss| loss.running).into()),
+        ("Of these, not covered elsewhere", Cell::from(sum(|loss| loss.uncovered)).warn_if_any()),
+        ("Its other units are free after", format_duration(response.frozen_for_ms).into()),
     ]);
-    let rows = losses.iter().take(ROWS_PER_PAGE).map(|it| {
-        let uncovered = Cell::from(it.uncovered).warn_if_any();
-        [(&it.feature).into(), it.running.into(), it.free.into(), it.backup.into(), uncovered]
+    let rows = losses.iter().take(ROWS_PER_PAGE).map(|loss| {
+        let uncovered = Cell::from(loss.uncovered).warn_if_any();
+        [
+            (&loss.feature).into(),
+            loss.running.into(),
+            loss.free.into(),
+            loss.backup.into(),
+            uncovered,
+        ]
     });
-    let heads = ["Feature", "#In calls", "#Free elsewhere", "#In backup sets", "#Not covered"];
-    let table = Table::new("losses", &heads, rows).with_empty_text("No call runs there.");
-    warning_blocks(&answer.warnings).chain([facts, Block::Table(table)]).collect()
+    let headers = ["Feature", "#In calls", "#Free elsewhere", "#In backup sets", "#Not covered"];
+    let table = Table::new("losses", &headers, rows).with_empty_text("No call runs there.");
+    warning_blocks(&response.warnings).chain([facts, Block::Table(table)]).collect()
 }
 
-/// Which sites would gain or lose a license set. `None`: this person may not try the drain.
+/// Shows which sites would gain or lose a license set. Returns `None` if the user lacks the role
+/// to drain, because the dry run is the same request as the drain.
 async fn preview_drain(
     context: &PageContext,
-    change: &OperatorAction,
+    action: &OperatorAction,
     site: &str,
 ) -> Result<Option<Block>, Status> {
-    if context.missing_role(change.rpc_method()).is_some() {
+    if context.missing_role(action.rpc_method()).is_some() {
         return Ok(None);
     }
     let request =
         v1::DrainSiteRequest { site: site.to_owned(), dry_run: true, ..Default::default() };
     let changes = context.api.failover().drain_site(request).await?.into_inner().changes;
-    let rows = changes.iter().map(|it| {
-        [(&it.site).into(), (&it.set).into(), if it.may_draw { "yes" } else { "no" }.into()]
+    let rows = changes.iter().map(|change| {
+        let may_use = if change.may_draw { "yes" } else { "no" };
+        [(&change.site).into(), (&change.set).into(), may_use.into()]
     });
     let table = Table::new("changes", &["Site", "License set", "May use it afterwards"], rows);
     Ok(Some(Block::Table(
@@ -206,6 +221,7 @@ async fn preview_drain(
     )))
 }
 
+/// Shows the units of a license set. A set has one pool for each of its features.
 fn set_units_blocks(context: &PageContext, set: &str) -> Result<Vec<Block>, Status> {
     let pools = || context.overview.status.pools.iter().filter(|pool| pool.set == set);
     if pools().next().is_none() {
@@ -217,35 +233,36 @@ fn set_units_blocks(context: &PageContext, set: &str) -> Result<Vec<Block>, Stat
 }
 
 /// How an entitlement differs from the one in force.
-fn entitlement_diff_blocks(answer: &v1::PreviewEntitlementResponse) -> Vec<Block> {
+fn entitlement_diff_blocks(response: &v1::PreviewEntitlementResponse) -> Vec<Block> {
+    // Maps a set's name and one of its properties to the values before and after.
     let mut values: BTreeMap<(&str, String), [Option<String>; 2]> = BTreeMap::new();
-    for (side, sets) in [&answer.before, &answer.after].into_iter().enumerate() {
+    for (side, sets) in [&response.before, &response.after].into_iter().enumerate() {
         for set in sets {
             let days = [
                 ("contract starts", &set.contract_start),
                 ("contract ends", &set.contract_end),
                 ("maintenance ends", &set.maintenance_until),
             ];
-            let days = days.map(|(what, day)| (what.to_owned(), day.clone()));
+            let days = days.map(|(property, day)| (property.to_owned(), day.clone()));
             let units = set
                 .features
                 .iter()
-                .map(|it| (format!("units of {}", it.feature), it.units.to_string()));
-            for (what, value) in days.into_iter().chain(units) {
-                values.entry((&set.name, what)).or_default()[side] = Some(value);
+                .map(|line| (format!("units of {}", line.feature), line.units.to_string()));
+            for (property, value) in days.into_iter().chain(units) {
+                values.entry((&set.name, property)).or_default()[side] = Some(value);
             }
         }
     }
     let changed = values.into_iter().filter(|(_, [before, after])| before != after);
-    let rows = changed.map(|((set, what), [before, after])| {
-        [set.into(), what.into(), before.into(), after.into()]
+    let rows = changed.map(|((set, property), [before, after])| {
+        [set.into(), property.into(), before.into(), after.into()]
     });
     let table = Table::new("differences", &["Set", "What", "Now", "Afterwards"], rows);
     let serial = Block::Facts(vec![(
         "Signed by your vendor for this cluster, with serial",
-        answer.serial.into(),
+        response.serial.into(),
     )]);
-    warning_blocks(&answer.warnings)
+    warning_blocks(&response.warnings)
         .chain([serial, Block::Table(table.with_empty_text("No unit and no date changes."))])
         .collect()
 }

@@ -1,8 +1,10 @@
-//! What a checkout would be told now, and the last checkouts that were denied.
+//! The page "Denials and explain". It has a dry run of a checkout (an engine's request for license
+//! units) at each site, and the list of recently denied checkouts. The commands `leasehold explain`
+//! and `leasehold denials` show the same.
 
 use leasehold_display::{
-    describe_expectation, describe_obstacle, describe_reason, format_duration, format_enum_name,
-    format_list, format_time, to_sentence,
+    describe_denied_caller, describe_expectation, describe_obstacle, describe_reason, format_list,
+    format_repeated_reason, format_time, reason_name, to_sentence,
 };
 use leasehold_proto::v1::{self, DeniedCaller};
 use tonic::Status;
@@ -39,10 +41,14 @@ async fn explain_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
     if !text("units").is_empty() && context.query.number("units") == 0 {
         return Err(Status::invalid_argument("the units must be a whole number above 0"));
     }
-    let (feature, site, units) = (text("feature"), text("site"), context.query.number("units"));
-    let request = v1::ExplainRequest { feature, site, units, ..v1::ExplainRequest::default() };
-    let answer = context.api.engines().explain(request).await?.into_inner();
-    let rows = answer.sites.iter().flat_map(|site| {
+    let request = v1::ExplainRequest {
+        feature: text("feature"),
+        site: text("site"),
+        units: context.query.number("units"),
+        ..v1::ExplainRequest::default()
+    };
+    let response = context.api.engines().explain(request).await?.into_inner();
+    let rows = response.sites.iter().flat_map(|site| {
         site.sets.iter().map(|set| {
             [
                 Cell::from(&site.site),
@@ -55,31 +61,34 @@ async fn explain_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
             ]
         })
     });
-    let heads = ["Site", "Set", "#Entitled", "#In use", "#Free", "#Frozen", "Serves the engine"];
-    let sets = Table::new("sets", &heads, rows).with_empty_text("No license set has this feature.");
+    let headers = ["Site", "Set", "#Entitled", "#In use", "#Free", "#Frozen", "Serves the engine"];
+    let sets =
+        Table::new("sets", &headers, rows).with_empty_text("No license set has this feature.");
     let blocks = [
-        Block::Concerns(answer.sites.iter().map(site_verdict).collect()),
+        Block::Concerns(response.sites.iter().map(site_verdict).collect()),
         Block::Table(sets.apply_query(&context.query)),
         // The API has accepted the name, so it has nothing that a shell would interpret.
         Block::command(format!("explain {}", text("feature"))),
     ];
-    Ok(context.silent_nodes_notice(&answer.silent_nodes).into_iter().chain(blocks).collect())
+    Ok(context.silent_nodes_notice(&response.silent_nodes).into_iter().chain(blocks).collect())
 }
 
-fn site_verdict(outlook: &v1::SiteOutlook) -> Concern {
-    let site = &outlook.site;
-    if outlook.node_id == 0 {
+/// The result of the dry run at one site.
+fn site_verdict(dry_run: &v1::SiteOutlook) -> Concern {
+    let site = &dry_run.site;
+    if dry_run.node_id == 0 {
         return Concern::new(
             Tone::Warn,
             format!("At {site}, no node answers."),
             "Its engines ask other sites.",
         );
     }
-    if outlook.granted {
+    if dry_run.granted {
         return Concern::new(Tone::Good, format!("At {site}, the checkout is granted."), "");
     }
-    let (name, meaning) = (reason_name(outlook.reason()), describe_reason(outlook.reason()));
-    let expected = describe_expectation(outlook).map(|text| to_sentence(&text)).unwrap_or_default();
+    let name = reason_name(dry_run.reason());
+    let meaning = describe_reason(dry_run.reason());
+    let expected = describe_expectation(dry_run).map(|text| to_sentence(&text)).unwrap_or_default();
     Concern::new(
         Tone::Bad,
         format!("At {site}, the checkout is denied as {name}: {meaning}."),
@@ -90,52 +99,40 @@ fn site_verdict(outlook: &v1::SiteOutlook) -> Concern {
 async fn denial_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
     let feature = context.query.text("feature").to_owned();
     let request = v1::ListDenialsRequest { feature, limit: MAX_DENIALS_SHOWN };
-    let answer = context.api.engines().list_denials(request).await?.into_inner();
-    let callers = |caller| {
-        Cell::from(answer.denials.iter().filter(|it| it.caller() == caller).count() as u64)
+    let response = context.api.engines().list_denials(request).await?.into_inner();
+    let count_callers = |caller| {
+        Cell::from(response.denials.iter().filter(|denied| denied.caller() == caller).count() as u64)
     };
     let sums = Block::Facts(vec![
-        ("Denials in this list", (answer.denials.len() as u64).into()),
-        ("Went without", callers(DeniedCaller::WentWithout).warn_if_any()),
-        ("Got it soon after", callers(DeniedCaller::GotItLater)),
+        ("Denials in this list", (response.denials.len() as u64).into()),
+        ("Went without", count_callers(DeniedCaller::WentWithout).warn_if_any()),
+        ("Got it soon after", count_callers(DeniedCaller::GotItLater)),
     ]);
-    let heads = ["Time", "Client", "Wanted", "Reason", "#In use then", "Node", "The caller"];
+    let headers = ["Time", "Client", "Wanted", "Reason", "#In use then", "Node", "The caller"];
     let table = Table::new(
         "denials",
-        &heads,
-        answer.denials.iter().rev().map(|it| denial_row(context, it)),
+        &headers,
+        response.denials.iter().rev().map(|denied| denial_row(context, denied)),
     );
     let table = table
         .with_empty_text("The nodes know of no such denial since they started.")
         .apply_query(&context.query);
     let blocks = [sums, Block::Table(table), Block::command("denials")];
-    Ok(context.silent_nodes_notice(&answer.silent_nodes).into_iter().chain(blocks).collect())
+    Ok(context.silent_nodes_notice(&response.silent_nodes).into_iter().chain(blocks).collect())
 }
 
 fn denial_row(context: &PageContext, denied: &v1::DeniedCheckout) -> [Cell; 7] {
-    let times = if denied.times > 1 { format!(" ({} times)", denied.times) } else { String::new() };
+    let requested = denied.wanted.iter().map(|line| format!("{} {}", line.units, line.feature));
     let in_use = format!("{} of {}", denied.units_in_use, denied.units_entitled);
-    let caller = format_enum_name(denied.caller().as_str_name(), "DENIED_CALLER_");
-    let caller = match denied.caller() {
-        DeniedCaller::GotItLater => {
-            format!("got it {} later", format_duration(denied.got_it_after_ms)).into()
-        }
-        DeniedCaller::WentWithout => Cell::from(caller).with_tone(Tone::Bad),
-        DeniedCaller::Undecided | DeniedCaller::AskedElsewhere | DeniedCaller::Unspecified => {
-            caller.into()
-        }
-    };
+    let outcome = describe_denied_caller(denied.caller(), Some(denied.got_it_after_ms));
+    let tone = if denied.caller() == DeniedCaller::WentWithout { Tone::Bad } else { Tone::Plain };
     [
         format_time(denied.unix_ms).into(),
         or_dash(&denied.client),
-        format_list(denied.wanted.iter().map(|it| format!("{} {}", it.units, it.feature))).into(),
-        (reason_name(denied.reason()).to_owned() + &times).into(),
+        format_list(requested).into(),
+        format_repeated_reason(denied.reason(), denied.times).into(),
         (denied.units_entitled > 0).then_some(in_use).into(),
         context.node_cell(denied.node_id),
-        caller,
+        Cell::from(outcome).with_tone(tone),
     ]
-}
-
-fn reason_name(reason: v1::Reason) -> &'static str {
-    reason.as_str_name().trim_start_matches("REASON_")
 }

@@ -1,10 +1,14 @@
-//! Network diagnostics: the paths between nodes and to the vendor, step by step.
+//! The page "Diagnostics", which shows the same network checks as `leasehold doctor`.
+//!
+//! A *run* checks *paths*: from a node to another node, or to the vendor. Each path is checked in
+//! *steps* (name, connection, TLS, ...). The node stores its runs, so the page can show an earlier
+//! one (query field `run`), compare two (`compare`), and show the steps of one path (`path`).
 
 use std::cmp::Reverse;
 
 use leasehold_display::{
-    format_enum_name, format_list, format_rough_duration, format_time, format_us_as_ms, ms_since,
-    to_sentence,
+    diagnostic_result_name, diagnostic_step_label, diagnostic_step_name, format_list,
+    format_rough_duration, format_time, format_us_as_ms, ms_since, to_sentence,
 };
 use leasehold_proto::v1::{self, DiagnosticResult, DiagnosticStepKind};
 use tonic::{Code, Status};
@@ -20,15 +24,18 @@ const MAX_NODES_FOR_ALL_PATHS: usize = 12;
 
 pub(super) async fn page(context: &PageContext) -> Page {
     let mut sections = vec![Section::new("Check the network", start_run_blocks(context))];
-    let (number, compare_with) = (context.query.number("run"), context.query.number("compare"));
+    // If a field is missing, it is 0: the newest run, compared with the one before it.
+    let number = context.query.number("run");
+    let compare_with = context.query.number("compare");
     let is_large = context.overview.nodes().count() > MAX_NODES_FOR_ALL_PATHS;
-    let from = Some(context.query.number("from")).filter(|node| *node > 0);
+    let selected_node = Some(context.query.number("from")).filter(|node| *node > 0);
+    // Failed paths are always shown. 0 asks for the passed paths of all nodes.
     let passed_only_from =
-        if is_large { from.unwrap_or(context.overview.status.answering_node) } else { 0 };
+        if is_large { selected_node.unwrap_or(context.overview.status.answering_node) } else { 0 };
     sections.extend(is_large.then(|| node_selector(context, passed_only_from)));
     let request = v1::ShowDiagnosticsRequest { number, compare_with, passed_only_from };
     match context.api.diagnostics().show_diagnostics(request).await {
-        Ok(answer) => sections.extend(result_sections(context, answer.into_inner())),
+        Ok(response) => sections.extend(result_sections(context, response.into_inner())),
         Err(status) if status.code() == Code::NotFound && number == 0 => {
             sections
                 .push(Section::new("Results", [Block::text("This node has run no check yet.")]));
@@ -39,6 +46,7 @@ pub(super) async fn page(context: &PageContext) -> Page {
     Page::new("Diagnostics", sections)
 }
 
+/// The form that starts a run, or a disabled button if the user lacks the role.
 fn start_run_blocks(context: &PageContext) -> Vec<Block> {
     let text = "A check tests name, connection, proxy, TLS, answer, clock and large bodies, to each other \
                 node and to the vendor. It changes nothing, and takes up to 15 seconds.";
@@ -50,24 +58,24 @@ fn start_run_blocks(context: &PageContext) -> Vec<Block> {
             let from = FormField::new("from", "From", "all", Input::Choice(choices));
             Block::Form(context.post_form("/diagnose", vec![from], submit))
         }
-        lacks => Block::Buttons(vec![Button { missing_role: lacks, ..Button::link(submit, "") }]),
+        missing_role => Block::Buttons(vec![Button { missing_role, ..Button::link(submit, "") }]),
     };
     vec![Block::text(text), start, Block::command("doctor --all")]
 }
 
-fn node_selector(context: &PageContext, chosen: u64) -> Section {
+fn node_selector(context: &PageContext, selected_node: u64) -> Section {
     let nodes = context.overview.nodes().map(|node| (node.node_id.to_string(), node.name.clone()));
     let field = FormField::new(
         "from",
         "Also show paths that work from",
-        &chosen.to_string(),
+        &selected_node.to_string(),
         Input::Choice(nodes.collect()),
     );
     Section::new("What to show", [context.query_form(vec![field], "Show")])
 }
 
-fn result_sections(context: &PageContext, answer: v1::ShowDiagnosticsResponse) -> Vec<Section> {
-    let mut run = answer.run.unwrap_or_default();
+fn result_sections(context: &PageContext, response: v1::ShowDiagnosticsResponse) -> Vec<Section> {
+    let mut run = response.run.unwrap_or_default();
     run.paths.sort_by_key(|path| Reverse(result_tone(path.result())));
     let age = format!(
         "Run {} is {} old, from {}.",
@@ -75,17 +83,25 @@ fn result_sections(context: &PageContext, answer: v1::ShowDiagnosticsResponse) -
         format_rough_duration(ms_since(run.unix_ms)),
         format_time(run.unix_ms)
     );
+    let mut sections = vec![Section::new("Results", run_blocks(context, &run)).with_age(&age)];
+    if let Some(path) = run.paths.iter().find(|path| path_key(path) == context.query.text("path")) {
+        sections.push(Section::new("Steps", step_blocks(context, path)).with_age(&age));
+    }
+    if response.compared_with > 0 {
+        let heading = format!("Compared with run {}", response.compared_with);
+        let table = changes_table(context, &response.changes);
+        sections.push(Section::new(heading, [table]).with_age(age));
+    }
+    sections
+}
+
+/// The counts of a run, its first failures with their repairs, and the table of its paths.
+fn run_blocks(context: &PageContext, run: &v1::DiagnosticRun) -> Vec<Block> {
+    let failed_tone = if run.failed > 0 { Tone::Bad } else { Tone::Plain };
     let mut blocks = vec![Block::Facts(vec![
         ("Paths that work", u64::from(run.passed).into()),
         ("With a warning", Cell::from(u64::from(run.warned)).warn_if_any()),
-        (
-            "Failed",
-            Cell::from(u64::from(run.failed)).with_tone(if run.failed > 0 {
-                Tone::Bad
-            } else {
-                Tone::Plain
-            }),
-        ),
+        ("Failed", Cell::from(u64::from(run.failed)).with_tone(failed_tone)),
     ])];
     blocks.extend(context.silent_nodes_notice(&run.silent_nodes));
     if !run.older_nodes.is_empty() {
@@ -97,36 +113,29 @@ fn result_sections(context: &PageContext, answer: v1::ShowDiagnosticsResponse) -
     }
     let failures = run.paths.iter().flat_map(|path| failure_concerns(context, path));
     let failures: Vec<Concern> = failures.take(MAX_FAILURES_SHOWN).collect();
-    blocks.extend((!failures.is_empty()).then_some(Block::Concerns(failures)));
-    blocks.push(paths_table(context, &run));
-    let mut sections = vec![Section::new("Results", blocks).with_age(&age)];
-    let chosen = run.paths.iter().find(|path| path_key(path) == context.query.text("path"));
-    sections.extend(
-        chosen.map(|path| Section::new("Steps", step_blocks(context, path)).with_age(&age)),
-    );
-    if answer.compared_with > 0 {
-        let rows = answer.changes.iter().map(|it| {
-            let (from, to) =
-                (context.overview.node_name(it.from_node), target_name(context, it.to_node));
-            [
-                from.into(),
-                to.into(),
-                result_cell(it.before()),
-                result_cell(it.now()),
-                (&it.text).into(),
-            ]
-        });
-        let table = Table::new("changes", &["From", "To", "Before", "After", "What differs"], rows);
-        let table =
-            Block::Table(table.with_empty_text("Nothing has changed.").apply_query(&context.query));
-        sections.push(
-            Section::new(format!("Compared with run {}", answer.compared_with), [table])
-                .with_age(age),
-        );
+    if !failures.is_empty() {
+        blocks.push(Block::Concerns(failures));
     }
-    sections
+    blocks.push(paths_table(context, run));
+    blocks
 }
 
+/// The paths that differ between two runs.
+fn changes_table(context: &PageContext, changes: &[v1::DiagnosticChange]) -> Block {
+    let rows = changes.iter().map(|change| {
+        [
+            context.overview.node_name(change.from_node).into(),
+            target_name(context, change.to_node).into(),
+            result_cell(change.before()),
+            result_cell(change.now()),
+            (&change.text).into(),
+        ]
+    });
+    let table = Table::new("changes", &["From", "To", "Before", "After", "What differs"], rows);
+    Block::Table(table.with_empty_text("Nothing has changed.").apply_query(&context.query))
+}
+
+/// A concern for each step of a path that failed or has a warning.
 fn failure_concerns<'a>(
     context: &'a PageContext,
     path: &'a v1::DiagnosticPath,
@@ -135,7 +144,7 @@ fn failure_concerns<'a>(
         let what = format!(
             "{}, step {}: {}",
             describe_path(context, path),
-            step_name(step.kind()),
+            step_label(step.kind()),
             step.seen
         );
         Concern::new(result_tone(step.result()), to_sentence(&what), to_sentence(&step.repair))
@@ -144,23 +153,24 @@ fn failure_concerns<'a>(
 
 fn paths_table(context: &PageContext, run: &v1::DiagnosticRun) -> Block {
     let rows = run.paths.iter().map(|path| {
-        let worst = path.steps.iter().find(|step| result_tone(step.result()) >= Tone::Warn);
+        let first_problem = path.steps.iter().find(|step| result_tone(step.result()) >= Tone::Warn);
         let round_trip = Some(path.round_trip_us).filter(|us| *us > 0);
         [
             context.overview.node_name(path.from_node).into(),
             target_name(context, path.to_node).into(),
             (&path.address).into(),
             result_cell(path.result()),
-            worst.map(|step| step_name(step.kind())).into(),
+            first_problem.map(|step| step_label(step.kind())).into(),
             round_trip.map(|us| Cell::with_sort_key(format_us_as_ms(us), us)).into(),
             path_key(path).into(),
         ]
     });
-    let heads = ["From", "To", "Address", "Result", "At step", "#Round trip", "Details"];
-    let mut table =
-        Table::new("paths", &heads, rows).with_empty_text("There is no other node, and no vendor.");
+    let headers = ["From", "To", "Address", "Result", "At step", "#Round trip", "Details"];
+    let mut table = Table::new("paths", &headers, rows)
+        .with_empty_text("There is no other node, and no vendor.");
     table = table.apply_query(&context.query);
-    // Only the shown rows get a link, because a hundred nodes have ten thousand paths.
+    // Only the shown rows get a link, because a hundred nodes have ten thousand paths. Up to here,
+    // the last cell of a row holds the key of its path.
     for details in table.rows.iter_mut().filter_map(|row| row.last_mut()) {
         *details = Cell::from("Steps")
             .with_link(context.query.url_with(&[("path", &details.text)]) + "#steps");
@@ -170,11 +180,11 @@ fn paths_table(context: &PageContext, run: &v1::DiagnosticRun) -> Block {
 
 fn step_blocks(context: &PageContext, path: &v1::DiagnosticPath) -> [Block; 2] {
     let rows = path.steps.iter().map(|step| {
-        let took = format_us_as_ms(step.took_us).into();
+        let duration = format_us_as_ms(step.took_us).into();
         [
-            step_name(step.kind()).into(),
+            step_label(step.kind()).into(),
             result_cell(step.result()),
-            took,
+            duration,
             or_dash(&step.seen),
             or_dash(&step.repair),
         ]
@@ -185,8 +195,9 @@ fn step_blocks(context: &PageContext, path: &v1::DiagnosticPath) -> [Block; 2] {
 }
 
 async fn earlier_runs_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
-    let answer = context.api.diagnostics().list_diagnostics(v1::ListDiagnosticsRequest {}).await?;
-    let rows = answer.into_inner().runs.into_iter().map(|run| {
+    let response =
+        context.api.diagnostics().list_diagnostics(v1::ListDiagnosticsRequest {}).await?;
+    let rows = response.into_inner().runs.into_iter().map(|run| {
         let number = run.number.to_string();
         let link = |field: &str| context.query.url_with(&[(field, &number), ("path", "")]);
         [
@@ -200,11 +211,12 @@ async fn earlier_runs_blocks(context: &PageContext) -> Result<Vec<Block>, Status
             Cell::from(format!("Compare with {number}")).with_link(link("compare")),
         ]
     });
-    let heads = ["Run", "Time", "By", "From", "#Work", "#Warnings", "#Failed", "Compare"];
-    Ok(vec![Block::Table(Table::new("runs", &heads, rows))])
+    let headers = ["Run", "Time", "By", "From", "#Work", "#Warnings", "#Failed", "Compare"];
+    Ok(vec![Block::Table(Table::new("runs", &headers, rows))])
 }
 
-/// Names a path in a URL. The vendor may have several addresses.
+/// Identifies a path in a URL. It has the address instead of the target, because the vendor may
+/// have several addresses.
 fn path_key(path: &v1::DiagnosticPath) -> String {
     format!("{} {}", path.from_node, path.address)
 }
@@ -214,18 +226,18 @@ fn describe_path(context: &PageContext, path: &v1::DiagnosticPath) -> String {
     format!("from {from} to {} at {}", target_name(context, path.to_node), path.address)
 }
 
+/// The name of a path's target. The node id 0 stands for the vendor.
 fn target_name(context: &PageContext, node: u64) -> String {
     if node == 0 { "the vendor".to_owned() } else { context.overview.node_name(node) }
 }
 
-fn step_name(kind: DiagnosticStepKind) -> String {
-    format_enum_name(kind.as_str_name(), "DIAGNOSTIC_STEP_KIND_").replace("tls", "TLS")
+fn step_label(kind: DiagnosticStepKind) -> String {
+    diagnostic_step_label(&diagnostic_step_name(kind))
 }
 
 fn result_cell(result: DiagnosticResult) -> Cell {
-    let known = Some(result).filter(|it| *it != DiagnosticResult::Unspecified);
-    Cell::from(known.map(|it| format_enum_name(it.as_str_name(), "DIAGNOSTIC_RESULT_")))
-        .with_tone(result_tone(result))
+    let name = (result != DiagnosticResult::Unspecified).then(|| diagnostic_result_name(result));
+    Cell::from(name).with_tone(result_tone(result))
 }
 
 fn result_tone(result: DiagnosticResult) -> Tone {

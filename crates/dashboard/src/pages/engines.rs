@@ -1,4 +1,5 @@
-//! Engines: which ones hold licenses, and which ones can't connect.
+//! The page "Engines": which speech engines hold license units (as `leasehold who` shows), and
+//! which ones the nodes have recently refused a connection.
 
 use leasehold_display::{format_rough_duration, ms_since};
 use leasehold_proto::v1;
@@ -27,8 +28,8 @@ pub(super) async fn page(context: &PageContext) -> Page {
     };
     let mut blocks = vec![context.query_form(fields, "Show")];
     match fetch_holders(context, request).await {
-        Ok((answer, table)) => {
-            blocks.extend(context.silent_nodes_notice(&answer.silent_nodes));
+        Ok((response, table)) => {
+            blocks.extend(context.silent_nodes_notice(&response.silent_nodes));
             blocks.extend([table, Block::command("who")]);
         }
         Err(status) => blocks.push(Block::failure(&status)),
@@ -41,18 +42,21 @@ pub(super) async fn page(context: &PageContext) -> Page {
     Page::new("Engines", sections)
 }
 
-/// Asks for the page of holders that the URL names.
+/// Fetches the page of holders that the URL asks for, and returns the response and its table. A
+/// holder is one client with its units of one feature at one node.
 pub(super) async fn fetch_holders(
     context: &PageContext,
     request: v1::ListHoldersRequest,
 ) -> Result<(v1::ListHoldersResponse, Block), Status> {
     let page = Table::requested_page("holders", &context.query);
-    let [skip, limit] =
-        [page * ROWS_PER_PAGE, ROWS_PER_PAGE].map(|it| u32::try_from(it).unwrap_or(u32::MAX));
+    let to_u32 = |rows: usize| u32::try_from(rows).unwrap_or(u32::MAX);
+    let skip = to_u32(page * ROWS_PER_PAGE);
+    let limit = to_u32(ROWS_PER_PAGE);
+    // The sums by node and feature can be most of the response. Only a feature's page shows them.
     let without_sums = request.feature.is_empty();
     let request = v1::ListHoldersRequest { skip, limit, without_sums, ..request };
-    let answer = context.api.engines().list_holders(request).await?.into_inner();
-    let rows = answer.holders.iter().map(|holder| {
+    let response = context.api.engines().list_holders(request).await?.into_inner();
+    let rows = response.holders.iter().map(|holder| {
         [
             or_dash(&holder.client),
             feature_cell(&holder.feature),
@@ -63,23 +67,23 @@ pub(super) async fn fetch_holders(
             format_rough_duration(ms_since(holder.since_unix_ms)).into(),
         ]
     });
-    let heads = ["Client", "Feature", "Site", "Node", "#Units", "#Checkouts", "#Oldest checkout"];
-    let count = usize::try_from(answer.count).unwrap_or(usize::MAX);
+    let headers = ["Client", "Feature", "Site", "Node", "#Units", "#Checkouts", "#Oldest checkout"];
+    let total_rows = usize::try_from(response.count).unwrap_or(usize::MAX);
     let table =
-        Table::new("holders", &heads, rows).with_empty_text("No such client holds a license.");
-    Ok((answer, Block::Table(table.with_pagination(&context.query, page, count))))
+        Table::new("holders", &headers, rows).with_empty_text("No such client holds a license.");
+    Ok((response, Block::Table(table.with_pagination(&context.query, page, total_rows))))
 }
 
 fn rejections_table(context: &PageContext) -> Block {
     let rows = context.overview.nodes().flat_map(|node| {
-        node.rejected_engines.iter().map(|it| {
+        node.rejected_engines.iter().map(|rejected| {
             let node = context.node_cell(node.node_id);
             [
-                Cell::from(&it.address),
+                Cell::from(&rejected.address),
                 node,
-                it.times.into(),
-                (&it.why).into(),
-                rejection_advice(it).into(),
+                rejected.times.into(),
+                (&rejected.why).into(),
+                rejection_advice(rejected).into(),
             ]
         })
     });

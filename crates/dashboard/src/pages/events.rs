@@ -1,8 +1,9 @@
-//! The event log, and the audit trail.
+//! The page "Events and audit": the cluster's event log, and the audit trail of who changed the
+//! cluster or tried to. The commands `leasehold events` and `leasehold audit` show the same.
 
-use std::collections::BTreeMap;
-
-use leasehold_display::{format_enum_name, format_time, to_sentence};
+use leasehold_display::{
+    audit_user_label, describe_audit_action, describe_audit_result, format_time, to_sentence,
+};
 use leasehold_proto::v1::{self, AuditResult};
 use tonic::Status;
 
@@ -40,29 +41,21 @@ pub(super) fn events_table<'a>(
 
 async fn audit_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
     let request = v1::ListAuditRequest { limit: MAX_AUDIT_ENTRIES_SHOWN, without_done: false };
-    let answer = context.api.audit().list_audit(request).await?.into_inner();
-    let rows = answer.entries.iter().rev().map(|entry| {
-        let parameters: BTreeMap<_, _> = entry.parameters.iter().collect();
-        let parameters = parameters.into_iter().map(|(name, value)| format!(" {name}={value}"));
-        let who = if entry.who.is_empty() { "no name" } else { &entry.who };
+    let response = context.api.audit().list_audit(request).await?.into_inner();
+    let rows = response.entries.iter().rev().map(|entry| {
+        let user = audit_user_label(entry);
         let host = entry.address.rsplit_once(':').map_or("", |(host, _)| host);
-        let detail =
-            if entry.detail.is_empty() { String::new() } else { format!(": {}", entry.detail) };
-        let times = if entry.times > 1 { format!(" {} times", entry.times) } else { String::new() };
         let tone = if entry.result() == AuditResult::Done { Tone::Good } else { Tone::Warn };
         [
             format_time(entry.unix_ms).into(),
-            format!("{who} from {host} at {}", context.overview.node_name(entry.node_id)).into(),
-            (entry.action.clone() + &parameters.collect::<String>()).into(),
+            format!("{user} from {host} at {}", context.overview.node_name(entry.node_id)).into(),
+            describe_audit_action(entry).into(),
             or_dash(&entry.reason),
-            Cell::from(
-                format_enum_name(entry.result().as_str_name(), "AUDIT_RESULT_") + &times + &detail,
-            )
-            .with_tone(tone),
+            Cell::from(describe_audit_result(entry)).with_tone(tone),
         ]
     });
-    let heads = ["Time", "Who", "Action", "Reason", "Result"];
-    let table = Table::new("entries", &heads, rows).apply_query(&context.query);
+    let headers = ["Time", "Who", "Action", "Reason", "Result"];
+    let table = Table::new("entries", &headers, rows).apply_query(&context.query);
     let blocks = [Block::Table(table), Block::command("audit --limit 1000")];
-    Ok(context.silent_nodes_notice(&answer.silent_nodes).into_iter().chain(blocks).collect())
+    Ok(context.silent_nodes_notice(&response.silent_nodes).into_iter().chain(blocks).collect())
 }

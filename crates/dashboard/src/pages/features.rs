@@ -1,4 +1,8 @@
-//! All features, and one feature: its units, who holds them, and how its use has changed.
+//! The list of all features, and the page of one feature: its units, who holds them, and its use in
+//! the last 24 hours.
+//!
+//! A feature is what an engine asks a license for, such as `asr.tier1`. Its units come from one
+//! *pool* in each license set that has it. A pool's *reserve* is allocated to no node yet.
 
 use std::cmp::Reverse;
 
@@ -23,21 +27,21 @@ pub(super) async fn list_page(context: &PageContext) -> Page {
 /// A row for each feature, the tightest first.
 pub(super) fn features_table(context: &PageContext) -> Table {
     let mut features: Vec<_> = context.overview.features.iter().collect();
-    features.sort_by_key(|(_, used)| Reverse(used.utilization_per_mille()));
-    let rows = features.into_iter().map(|(name, used)| {
-        let tone = if used.is_exhausted() { Tone::Bad } else { Tone::Plain };
+    features.sort_by_key(|(_, availability)| Reverse(availability.utilization_per_mille()));
+    let rows = features.into_iter().map(|(name, availability)| {
+        let tone = if availability.is_exhausted() { Tone::Bad } else { Tone::Plain };
         [
             feature_cell(name),
-            Cell::percentage(used.entitled - used.free, used.entitled),
-            used.entitled.into(),
-            used.in_use.into(),
-            Cell::from(used.free).with_tone(tone),
-            Cell::from(used.frozen).warn_if_any(),
-            Cell::from(used.waiting).warn_if_any(),
-            used.on_standby.into(),
+            Cell::percentage(availability.entitled - availability.free, availability.entitled),
+            availability.entitled.into(),
+            availability.in_use.into(),
+            Cell::from(availability.free).with_tone(tone),
+            Cell::from(availability.frozen).warn_if_any(),
+            Cell::from(availability.waiting).warn_if_any(),
+            availability.on_standby.into(),
         ]
     });
-    let heads = [
+    let headers = [
         "Feature",
         "#Taken",
         "#Entitled",
@@ -47,10 +51,11 @@ pub(super) fn features_table(context: &PageContext) -> Table {
         "#Waiting",
         "#On standby",
     ];
-    Table::new("features", &heads, rows).with_empty_text("No entitlement is installed.")
+    Table::new("features", &headers, rows).with_empty_text("No entitlement is installed.")
 }
 
-/// Adds the peaks of the last 24 hours to the rows of a table of features.
+/// Adds a column with the peaks of the last 24 hours. The first cell of each row must be the name
+/// of a feature.
 pub(super) async fn with_last_day_peaks(context: &PageContext, mut table: Table) -> Block {
     let names: Vec<String> = table.rows.iter().map(|row| row[0].text.clone()).collect();
     let history =
@@ -59,28 +64,24 @@ pub(super) async fn with_last_day_peaks(context: &PageContext, mut table: Table)
     table.add_column("Peak in 24 hours", |row| {
         let rows = history.feature_rows(&row[0].text);
         let peak = rows.iter().filter_map(|row| row.used).map(|used| used.peak).max();
-        let entitled = context.overview.features.get(&row[0].text).map_or(0, |it| it.entitled);
+        let entitled =
+            context.overview.features.get(&row[0].text).map_or(0, |feature| feature.entitled);
         Cell::from(peak).with_sparkline(sparkline(&rows, entitled))
     });
     Block::Table(table)
 }
 
+/// Returns `None` if the URL names no known feature.
 pub(super) async fn detail_page(context: &PageContext) -> Option<Page> {
     let name = context.query.text("name");
-    let used = context.overview.features.get(name)?;
+    let availability = context.overview.features.get(name)?;
+    let free_tone = if availability.is_exhausted() { Tone::Bad } else { Tone::Plain };
     let facts = Block::Facts(vec![
-        ("Entitled", used.entitled.into()),
-        ("In use", used.in_use.into()),
-        (
-            "Free",
-            Cell::from(used.free).with_tone(if used.is_exhausted() {
-                Tone::Bad
-            } else {
-                Tone::Plain
-            }),
-        ),
-        ("Frozen", Cell::from(used.frozen).warn_if_any()),
-        ("Waiting", Cell::from(used.waiting).warn_if_any()),
+        ("Entitled", availability.entitled.into()),
+        ("In use", availability.in_use.into()),
+        ("Free", Cell::from(availability.free).with_tone(free_tone)),
+        ("Frozen", Cell::from(availability.frozen).warn_if_any()),
+        ("Waiting", Cell::from(availability.waiting).warn_if_any()),
     ]);
     let links = Block::Buttons(vec![
         Button::link("Explain and denials", build_url("/denials", &[("feature", name)])),
@@ -111,6 +112,7 @@ fn pools_table(context: &PageContext, feature: &str) -> Block {
             pool.entitled.into(),
             pool.in_use.into(),
             pool.free_at_nodes.into(),
+            // The reserve is negative after a smaller entitlement, until enough units are returned.
             Cell::with_sort_key(pool.reserve.to_string(), pool.reserve.max(0).cast_unsigned()),
             pool.frozen.into(),
             Cell::buttons(
@@ -118,9 +120,9 @@ fn pools_table(context: &PageContext, feature: &str) -> Block {
             ),
         ]
     });
-    let heads =
+    let headers =
         ["Set", "State", "#Entitled", "#In use", "#Free at nodes", "#Reserve", "#Frozen", "Change"];
-    Block::Table(Table::new("sets", &heads, rows).apply_query(&context.query))
+    Block::Table(Table::new("sets", &headers, rows).apply_query(&context.query))
 }
 
 async fn holder_sections(context: &PageContext, feature: &str) -> Vec<Section> {
@@ -129,15 +131,18 @@ async fn holder_sections(context: &PageContext, feature: &str) -> Vec<Section> {
         oldest_first: true,
         ..Default::default()
     };
-    let (answer, table) = match engines::fetch_holders(context, request).await {
+    let (response, table) = match engines::fetch_holders(context, request).await {
         Ok(holders) => holders,
         Err(status) => return vec![Section::from_result("Who holds it", Err(status))],
     };
     let is_first_page = Table::requested_page("holders", &context.query) == 0;
-    let is_full =
+    let is_exhausted =
         context.overview.features.get(feature).is_some_and(FeatureAvailability::is_exhausted);
-    let oldest = answer.holders.first().filter(|_| is_full && is_first_page).map(|holder| {
-        let (client, age) = (&holder.client, format_rough_duration(ms_since(holder.since_unix_ms)));
+    // If the feature has run out, an engine may have leaked units. The oldest checkout shows that.
+    let oldest_holder = if is_exhausted && is_first_page { response.holders.first() } else { None };
+    let leak_hint = oldest_holder.map(|holder| {
+let client = &holder.client;
+let age = format_rough_duration(ms_since(holder.since_unix_ms));
         Block::text(format!(
             "The oldest checkout belongs to {client}, and has run for {age}. If no call lasts so long, \
              that engine has not returned its units: restart it."
@@ -145,21 +150,21 @@ async fn holder_sections(context: &PageContext, feature: &str) -> Vec<Section> {
     });
     let command = Block::command(format!("who {feature} --oldest"));
     let blocks = context
-        .silent_nodes_notice(&answer.silent_nodes)
+        .silent_nodes_notice(&response.silent_nodes)
         .into_iter()
-        .chain(oldest)
+        .chain(leak_hint)
         .chain([table, command]);
-    let rows = answer.features.iter().map(|it| {
+    let rows = response.features.iter().map(|node_totals| {
         [
-            context.node_cell(it.node_id),
-            (&it.site).into(),
-            it.units.into(),
-            it.checkouts.into(),
-            it.clients.into(),
+            context.node_cell(node_totals.node_id),
+            (&node_totals.site).into(),
+            node_totals.units.into(),
+            node_totals.checkouts.into(),
+            node_totals.clients.into(),
         ]
     });
-    let heads = ["Node", "Site", "#Units", "#Checkouts", "#Clients"];
-    let by_node = Table::new("nodes", &heads, rows)
+    let headers = ["Node", "Site", "#Units", "#Checkouts", "#Clients"];
+    let by_node = Table::new("nodes", &headers, rows)
         .with_empty_text("No unit is in use.")
         .apply_query(&context.query);
     vec![

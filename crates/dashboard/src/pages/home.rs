@@ -1,4 +1,5 @@
-//! The overview: what needs a person, and the figures that matter most.
+//! The dashboard's home page: the concerns that need an operator, the key figures of the cluster,
+//! and the features that are closest to running out of license units.
 
 use leasehold_display::format_rough_duration;
 use leasehold_proto::v1;
@@ -13,20 +14,20 @@ const MAX_FEATURES_SHOWN: usize = 8;
 
 pub(super) async fn page(context: &PageContext) -> Page {
     let mut concerns = concerns::collect_all(context).await;
-    let more = concerns.len().saturating_sub(MAX_CONCERNS_SHOWN);
+    let omitted = concerns.len().saturating_sub(MAX_CONCERNS_SHOWN);
     concerns.truncate(MAX_CONCERNS_SHOWN);
-    let mut needs = vec![match concerns.len() {
+    let mut concern_blocks = vec![match concerns.len() {
         0 => Block::text("Nothing needs you."),
         _ => Block::Concerns(concerns),
     }];
-    needs.extend(
-        (more > 0).then(|| Block::text(format!("There are {more} more. See the other pages."))),
-    );
+    if omitted > 0 {
+        concern_blocks.push(Block::text(format!("There are {omitted} more. See the other pages.")));
+    }
     let mut tightest = features::features_table(context);
     tightest.rows.truncate(MAX_FEATURES_SHOWN);
     let tightest = features::with_last_day_peaks(context, tightest).await;
     let sections = [
-        Section::new("Needs you", needs),
+        Section::new("Needs you", concern_blocks),
         Section::new(
             "Now",
             [key_figures(context), nodes::sites_table(context), Block::command("status")],
@@ -41,19 +42,21 @@ fn key_figures(context: &PageContext) -> Block {
     let features = || overview.features.values();
     let sum =
         |numbers: &mut dyn Iterator<Item = u64>| Cell::from(numbers.fold(0, u64::saturating_add));
-    let live = overview.nodes().filter(|node| node.lease() == v1::LeaseState::Live).count();
+    let live_nodes = overview.nodes().filter(|node| node.lease() == v1::LeaseState::Live).count();
     let cloud = &overview.cloud;
+    // The cluster stops granting if it can't reach the vendor for too long. That time is counted
+    // only after an entitlement is installed.
     let is_counted =
         !matches!(cloud.contact(), v1::ContactState::NotCounted | v1::ContactState::Unspecified);
-    let left = is_counted.then(|| {
+    let contact_time_left = is_counted.then(|| {
         format_rough_duration(cloud.contact_limit_ms.saturating_sub(cloud.contact_age_ms))
     });
     Block::Facts(vec![
         ("Running checkouts", sum(&mut overview.status.sites.iter().map(|site| site.checkouts))),
-        ("Units in use", sum(&mut features().map(|it| it.in_use))),
-        ("Units waited for", sum(&mut features().map(|it| it.waiting)).warn_if_any()),
-        ("Units frozen", sum(&mut features().map(|it| it.frozen)).warn_if_any()),
-        ("Live nodes", format!("{live} of {}", overview.nodes().count()).into()),
-        ("Time left to reach the vendor", left.into()),
+        ("Units in use", sum(&mut features().map(|feature| feature.in_use))),
+        ("Units waited for", sum(&mut features().map(|feature| feature.waiting)).warn_if_any()),
+        ("Units frozen", sum(&mut features().map(|feature| feature.frozen)).warn_if_any()),
+        ("Live nodes", format!("{live_nodes} of {}", overview.nodes().count()).into()),
+        ("Time left to reach the vendor", contact_time_left.into()),
     ])
 }

@@ -1,4 +1,8 @@
-//! The pages. Each one asks the operators' API, and arranges the answers.
+//! Routes a URL to its page, and has what all pages share.
+//!
+//! Each page is a function that gets a [`PageContext`], calls the admin API, and returns a [`Page`]
+//! of sections and blocks. The server calls [`render`] for a normal request, and the module `live`
+//! calls it for each update of an open page.
 
 mod denials;
 mod diagnostics;
@@ -15,9 +19,8 @@ mod vendor;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use leasehold_display::format_list;
+use leasehold_display::{format_list, format_local_minute};
 use leasehold_proto::v1;
 use leasehold_transport::Role;
 use tonic::Status;
@@ -47,12 +50,12 @@ pub(crate) const MENU: [(&str, &str); 11] = [
 ];
 
 const DAY_S: u64 = 86_400;
-/// The age of what all nodes were asked for this page.
+/// The age of a section whose data was fetched from all nodes for this render.
 const JUST_FETCHED_TEXT: &str = "The nodes were asked for this at the time above.";
 
-/// Makes the page that the URL asks for. `None`: there is no such page.
+/// Builds the page that the URL asks for. Returns `None` if there is no such page.
 pub(crate) async fn render(context: &PageContext) -> Option<Page> {
-    // Boxed, because each page keeps the answers of several requests while it waits.
+    // The futures are boxed because they are large: each holds the responses of several requests.
     Some(match context.query.path.as_str() {
         "/" => Box::pin(home::page(context)).await,
         "/features" => Box::pin(features::list_page(context)).await,
@@ -71,7 +74,7 @@ pub(crate) async fn render(context: &PageContext) -> Option<Page> {
     })
 }
 
-/// Who asks for which page, and what is known of the cluster.
+/// The input of a page: the user's session and API client, the URL, and the cluster's state.
 pub(crate) struct PageContext {
     pub(crate) api: InProcessApi,
     pub(crate) session: Arc<Session>,
@@ -80,7 +83,7 @@ pub(crate) struct PageContext {
     required_role: fn(&str) -> Role,
 }
 
-/// The history of some features.
+/// The time series of units in use, by feature.
 #[derive(Default)]
 pub(crate) struct FeatureHistory {
     rows: BTreeMap<String, Vec<v1::HistoryRow>>,
@@ -90,43 +93,48 @@ pub(crate) struct FeatureHistory {
 impl PageContext {
     pub(crate) fn new(
         backend: &DashboardBackend,
-        visitor: &SignedInUser,
+        user: &SignedInUser,
         query: PageQuery,
         overview: Arc<ClusterOverview>,
     ) -> Self {
-        let (api, session) = (visitor.api.clone(), Arc::clone(&visitor.session));
+        let api = user.api.clone();
+        let session = Arc::clone(&user.session);
         Self { api, session, query, overview, required_role: backend.required_role }
     }
 
-    /// The role that a request needs, if this person lacks it. The API checks the role in any case.
+    /// Returns the role that an API method requires, if the user lacks it. This only decides what a
+    /// page offers: the API checks the role in any case.
     pub(crate) fn missing_role(&self, method: &str) -> Option<Role> {
-        let least = (self.required_role)(&format!("/leasehold.v1.{method}"));
-        (self.session.user.role() < least).then_some(least)
+        let required = (self.required_role)(&format!("/leasehold.v1.{method}"));
+        (self.session.user.role() < required).then_some(required)
     }
 
-    /// The button that leads to the preview of a change.
-    pub(crate) fn action_button(&self, change: &OperatorAction) -> Button {
-        let label = change.label(&self.overview) + "…";
+    /// The button that leads to the preview of an action.
+    pub(crate) fn action_button(&self, action: &OperatorAction) -> Button {
+        let label = action.label(&self.overview) + "…";
         Button {
             label,
-            href: change.preview_url(),
-            missing_role: self.missing_role(change.rpc_method()),
+            href: action.preview_url(),
+            missing_role: self.missing_role(action.rpc_method()),
         }
     }
 
-    /// A form that is posted to `action`.
+    /// A form that is posted to the path `action`, with the session's CSRF token.
     pub(crate) fn post_form(&self, action: &str, fields: Vec<FormField>, submit: &str) -> Form {
-        let (action, token) = (action.to_owned(), Some(self.session.csrf_token.clone()));
+        let action = action.to_owned();
+        let token = Some(self.session.csrf_token.clone());
         Form { action, token, fields, submit: submit.to_owned(), hidden: Vec::new() }
     }
 
-    /// A form that asks for this page with other fields.
+    /// A GET form that reloads this page with other query fields.
     fn query_form(&self, fields: Vec<FormField>, submit: &str) -> Block {
-        let (action, submit) = (self.query.path.clone(), submit.to_owned());
+        let action = self.query.path.clone();
+        let submit = submit.to_owned();
         Block::Form(Form { action, fields, submit, ..Form::default() })
     }
 
-    /// The use of features in the last seconds.
+    /// Fetches the use of `features` in the last `last_s` seconds, with one row for each `step`.
+    /// `HistoryStep::Unspecified` gives one row for the whole time.
     pub(crate) async fn fetch_history<'a>(
         &self,
         features: impl Iterator<Item = &'a str>,
@@ -151,14 +159,14 @@ impl PageContext {
         let request = v1::EventsRequest { since: 0, follow: false };
         let mut stream = self.api.admin().events(request).await?.into_inner();
         let mut events = Vec::new();
-        while let Some(answer) = stream.message().await? {
-            events.extend(answer.event);
+        while let Some(response) = stream.message().await? {
+            events.extend(response.event);
         }
         events.reverse();
         Ok(events)
     }
 
-    /// Says which nodes are missing in an answer, if any are.
+    /// A warning that names the nodes that did not answer a fanout request, if there are any.
     fn silent_nodes_notice(&self, nodes: &[u64]) -> Option<Block> {
         let names = format_list(nodes.iter().map(|id| self.overview.node_name(*id)));
         let text = format!("These nodes did not answer, so their part is missing: {names}.");
@@ -171,12 +179,12 @@ impl PageContext {
 }
 
 impl From<v1::ShowHistoryResponse> for FeatureHistory {
-    fn from(answer: v1::ShowHistoryResponse) -> Self {
+    fn from(response: v1::ShowHistoryResponse) -> Self {
         let mut rows: BTreeMap<String, Vec<v1::HistoryRow>> = BTreeMap::new();
-        for row in answer.rows {
+        for row in response.rows {
             rows.entry(row.feature.clone()).or_default().push(row);
         }
-        Self { rows, time_zone: TimeZone::get(&answer.time_zone).ok() }
+        Self { rows, time_zone: TimeZone::get(&response.time_zone).ok() }
     }
 }
 
@@ -187,9 +195,7 @@ impl FeatureHistory {
 
     /// A time in the time zone of the node's configuration.
     fn format_time(&self, unix_s: i64) -> String {
-        let at = Timestamp::from_second(unix_s).unwrap_or_default();
-        let at = self.time_zone.as_ref().unwrap_or(&TimeZone::UTC).to_datetime(at);
-        at.strftime("%Y-%m-%d %H:%M").to_string()
+        format_local_minute(unix_s, self.time_zone.as_ref().unwrap_or(&TimeZone::UTC))
     }
 
     fn freshness_text(&self) -> String {
@@ -198,10 +204,11 @@ impl FeatureHistory {
     }
 
     fn chart(&self, context: &PageContext, feature: &str) -> Block {
-        let entitled = context.overview.features.get(feature).map_or(0, |it| it.entitled);
+        let availability = context.overview.features.get(feature);
+        let entitled = availability.map_or(0, |availability| availability.entitled);
         let title = format!("{feature} in use");
-        Block::Chart(Chart::new(title, &self.feature_rows(feature), entitled, |at| {
-            self.format_time(at)
+        Block::Chart(Chart::new(title, &self.feature_rows(feature), entitled, |unix_s| {
+            self.format_time(unix_s)
         }))
     }
 }

@@ -1,6 +1,9 @@
-//! Sites and nodes, and one node.
+//! The page "Sites and nodes", and the page of one node with the actions that it allows.
+//!
+//! A site is a data center. A node may grant licenses only while it has a *lease*, which its
+//! heartbeats renew.
 
-use leasehold_display::{format_enum_name, format_rough_duration, format_us_as_ms};
+use leasehold_display::{SiteState, format_us_as_ms, lease_state_label, node_role_label};
 use leasehold_proto::v1::{self, LeaseState};
 
 use super::{PageContext, events, or_dash};
@@ -23,7 +26,7 @@ pub(super) fn list_page(context: &PageContext) -> Page {
             or_dash(&node.software_version),
         ]
     });
-    let heads = [
+    let headers = [
         "Node",
         "Site",
         "Role",
@@ -35,7 +38,7 @@ pub(super) fn list_page(context: &PageContext) -> Page {
         "#Disk sync",
         "Version",
     ];
-    let nodes = Block::Table(Table::new("nodes", &heads, rows).apply_query(&context.query));
+    let nodes = Block::Table(Table::new("nodes", &headers, rows).apply_query(&context.query));
     let sections = [
         Section::new("Sites", [sites_table(context)]),
         Section::new("Nodes", [nodes, Block::command("node list")]),
@@ -45,38 +48,47 @@ pub(super) fn list_page(context: &PageContext) -> Page {
 
 pub(super) fn sites_table(context: &PageContext) -> Block {
     let rows = context.overview.status.sites.iter().map(|site| {
-        let (state, tone) = match site {
-            _ if context.overview.leaderless.is_some() => ("not known", Tone::Warn),
-            v1::SiteStatus { drained: true, .. } => ("drained", Tone::Warn),
-            v1::SiteStatus { live_nodes: 1.., .. } => ("up", Tone::Good),
-            v1::SiteStatus { silent_nodes: 1.., .. } => ("silent", Tone::Warn),
-            v1::SiteStatus { .. } => ("down", Tone::Bad),
-        };
         let name = site.name.clone();
-        let change = if site.drained {
+        let action = if site.drained {
             OperatorAction::Resume { site: name }
         } else {
             OperatorAction::Drain { site: name }
         };
         [
             (&site.name).into(),
-            Cell::from(state).with_tone(tone),
+            site_state_cell(context, site),
             Cell::with_sort_key(
                 format!("{} of {}", site.live_nodes, site.nodes),
                 site.live_nodes.into(),
             ),
-            Some(site.checkouts).filter(|_| site.live_nodes > 0).into(),
+            (site.live_nodes > 0).then_some(site.checkouts).into(),
             site.units_lent.into(),
-            Cell::buttons([context.action_button(&change)]),
+            Cell::buttons([context.action_button(&action)]),
         ]
     });
-    let heads = ["Site", "State", "#Live nodes", "#Checkouts", "#Units at its nodes", "Change"];
-    Block::Table(Table::new("sites", &heads, rows).apply_query(&context.query))
+    let headers = ["Site", "State", "#Live nodes", "#Checkouts", "#Units at its nodes", "Change"];
+    Block::Table(Table::new("sites", &headers, rows).apply_query(&context.query))
 }
 
+fn site_state_cell(context: &PageContext, site: &v1::SiteStatus) -> Cell {
+    // Without a leader no heartbeat is committed, so the state may be out of date.
+    if context.overview.leaderless.is_some() {
+        return Cell::from("not known").with_tone(Tone::Warn);
+    }
+    let state = SiteState::from_status(site);
+    let tone = match state {
+        SiteState::Up => Tone::Good,
+        SiteState::Silent | SiteState::Drained => Tone::Warn,
+        SiteState::Down => Tone::Bad,
+    };
+    Cell::from(state.name()).with_tone(tone)
+}
+
+/// Returns `None` if the URL names no known node.
 pub(super) async fn detail_page(context: &PageContext) -> Option<Page> {
     let node = context.overview.node(context.query.number("id"))?;
-    let concerns = Some(concerns::node_concerns(context, node)).filter(|it| !it.is_empty());
+    let concerns = concerns::node_concerns(context, node);
+    let concerns_block = (!concerns.is_empty()).then_some(Block::Concerns(concerns));
     let state = Block::Facts(vec![
         ("Site", (&node.site).into()),
         ("Role", role_cell(node)),
@@ -97,8 +109,8 @@ pub(super) async fn detail_page(context: &PageContext) -> Option<Page> {
         ("For other nodes", or_dash(&node.peer_address)),
     ]);
     let buttons =
-        available_actions(node).iter().map(|change| context.action_button(change)).collect();
-    let now = concerns.map(Block::Concerns).into_iter().chain([state, Block::Buttons(buttons)]);
+        available_actions(node).iter().map(|action| context.action_button(action)).collect();
+    let now = concerns_block.into_iter().chain([state, Block::Buttons(buttons)]);
     let events = context.fetch_events().await.map(|events| {
         vec![events::events_table(
             context,
@@ -116,7 +128,7 @@ pub(super) async fn detail_page(context: &PageContext) -> Option<Page> {
 /// What can be done with a node in its present state.
 fn available_actions(status: &v1::NodeStatus) -> Vec<OperatorAction> {
     let node = status.node_id;
-    let mut changes = match status.lease() {
+    let mut actions = match status.lease() {
         LeaseState::Removed => return Vec::new(),
         LeaseState::Fenced => vec![OperatorAction::Unfence { node }],
         LeaseState::Live => vec![OperatorAction::Fence { node, powered_off: false }],
@@ -125,39 +137,41 @@ fn available_actions(status: &v1::NodeStatus) -> Vec<OperatorAction> {
         | LeaseState::Ended
         | LeaseState::Silent
         | LeaseState::Alone => {
+            // No heartbeats arrive, so the machine may be off. Offer both kinds of fence.
             [false, true].map(|powered_off| OperatorAction::Fence { node, powered_off }).into()
         }
     };
-    changes.extend(
-        (status.role() == v1::NodeRole::Leader).then_some(OperatorAction::StepDown { node }),
-    );
-    changes.push(OperatorAction::Remove { node });
-    changes
+    if status.role() == v1::NodeRole::Leader {
+        actions.push(OperatorAction::StepDown { node });
+    }
+    actions.push(OperatorAction::Remove { node });
+    actions
 }
 
 fn role_cell(node: &v1::NodeStatus) -> Cell {
-    let role = Some(node.role()).filter(|role| *role != v1::NodeRole::Unspecified);
-    role.map(|role| format_enum_name(role.as_str_name(), "NODE_ROLE_")).into()
+    node_role_label(node.role()).into()
 }
 
 fn lease_cell(context: &PageContext, node: &v1::NodeStatus) -> Cell {
-    let (text, tone) = match node.lease() {
-        LeaseState::Live if context.overview.leaderless.is_some() => ("not known", Tone::Warn),
-        LeaseState::Live => ("live", Tone::Good),
-        LeaseState::Silent => ("silent", Tone::Warn),
-        LeaseState::Alone => ("isolated", Tone::Warn),
-        LeaseState::Fenced => ("fenced", Tone::Warn),
-        LeaseState::Ended => ("ended", Tone::Bad),
-        LeaseState::Removed => ("removed", Tone::Plain),
-        LeaseState::None | LeaseState::Unspecified => ("none", Tone::Warn),
+    // Without a leader, this node can't tell whether a lease is still live.
+    if node.lease() == LeaseState::Live && context.overview.leaderless.is_some() {
+        return Cell::from("not known").with_tone(Tone::Warn);
+    }
+    let tone = match node.lease() {
+        LeaseState::Live => Tone::Good,
+        LeaseState::Silent
+        | LeaseState::Alone
+        | LeaseState::Fenced
+        | LeaseState::None
+        | LeaseState::Unspecified => Tone::Warn,
+        LeaseState::Ended => Tone::Bad,
+        LeaseState::Removed => Tone::Plain,
     };
-    Cell::from(text).with_tone(tone)
+    Cell::from(lease_state_label(node.lease())).with_tone(tone)
 }
 
 fn heartbeat_cell(node: &v1::NodeStatus) -> Cell {
-    node.last_beat_ms_ago
-        .map(|ms| Cell::with_sort_key(format!("{} ago", format_rough_duration(ms)), ms))
-        .into()
+    node.last_beat_ms_ago.map(Cell::time_ago).into()
 }
 
 fn disk_sync_cell(node: &v1::NodeStatus) -> Cell {

@@ -1,6 +1,12 @@
-//! License sets, and how backup sets replace a site that fails.
+//! The page "License sets and failover".
+//!
+//! A license set is a bundle of licenses that the customer has bought. A *backup set* stays on
+//! standby until a site that it covers has an outage, or an operator activates it. The time from an
+//! activation until the set is on standby again is an *episode*.
 
-use leasehold_display::{format_duration, format_list, format_rough_duration};
+use leasehold_display::{
+    format_duration, format_list, format_rough_duration, set_kind_label, set_state_label,
+};
 use leasehold_proto::v1::{self, SetKind, SetState};
 use tonic::Status;
 
@@ -23,18 +29,19 @@ pub(super) async fn page(context: &PageContext) -> Page {
 }
 
 pub(super) fn state_cell(kind: SetKind, state: SetState) -> Cell {
-    let (text, tone) = match state {
-        SetState::Active if kind == SetKind::Backup => ("active", Tone::Warn),
-        SetState::Active => ("active", Tone::Good),
-        SetState::Draining => ("draining", Tone::Warn),
-        SetState::Standby | SetState::Unspecified => ("on standby", Tone::Plain),
+    let tone = match state {
+        // A backup set is not active in normal operation.
+        SetState::Active if kind == SetKind::Backup => Tone::Warn,
+        SetState::Active => Tone::Good,
+        SetState::Draining => Tone::Warn,
+        SetState::Standby | SetState::Unspecified => Tone::Plain,
     };
-    Cell::from(text).with_tone(tone)
+    Cell::from(set_state_label(state)).with_tone(tone)
 }
 
 fn backup_sets_table(context: &PageContext) -> Block {
     let rows = context.overview.failover.sets.iter().map(|set| {
-        let change = match set.state() {
+        let action = match set.state() {
             SetState::Active => OperatorAction::StandDown { set: set.name.clone() },
             SetState::Standby | SetState::Draining | SetState::Unspecified => {
                 OperatorAction::activate(&set.name)
@@ -45,7 +52,7 @@ fn backup_sets_table(context: &PageContext) -> Block {
             state_cell(SetKind::Backup, set.state()),
             format_list(&set.covers).into(),
             explain_state(set).into(),
-            Cell::buttons([context.action_button(&change)]),
+            Cell::buttons([context.action_button(&action)]),
         ]
     });
     let table = Table::new(
@@ -58,12 +65,14 @@ fn backup_sets_table(context: &PageContext) -> Block {
     )
 }
 
+/// Why a backup set is in its present state, or what would activate it.
 fn explain_state(set: &v1::BackupSet) -> String {
-    let cause = |cause: &v1::Cause| match (&*cause.site, &set.word) {
-        ("", word) => {
-            let by = word
+    let describe_cause = |cause: &v1::Cause| match (&*cause.site, &set.word) {
+        // A cause without a site is an operator's override.
+        ("", operator_override) => {
+            let by = operator_override
                 .as_ref()
-                .map(|it| format!(" by {} ({})", it.by, it.reason))
+                .map(|order| format!(" by {} ({})", order.by, order.reason))
                 .unwrap_or_default();
             let ends =
                 cause.ends_in_ms.map(|ms| format!(", for {} more", format_rough_duration(ms)));
@@ -72,12 +81,12 @@ fn explain_state(set: &v1::BackupSet) -> String {
         (site, _) => format!("site {site} has an outage"),
     };
     match (set.state(), &set.next) {
-        (SetState::Active, _) => format_list(set.causes.iter().map(cause)),
-        (_, Some(next)) => {
+        (SetState::Active, _) => format_list(set.causes.iter().map(describe_cause)),
+        (_, Some(activation)) => {
             format!(
                 "becomes active in {}, because of site {}",
-                format_rough_duration(next.in_ms),
-                next.site
+                format_rough_duration(activation.in_ms),
+                activation.site
             )
         }
         (SetState::Draining, None) => {
@@ -88,15 +97,18 @@ fn explain_state(set: &v1::BackupSet) -> String {
     }
 }
 
+/// A form to pick a site, and a dry run of that site's failure.
 async fn site_failure_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
-    let site = context.query.text("site");
-    let sites = context.overview.status.sites.iter().map(|it| (it.name.clone(), it.name.clone()));
-    let field = FormField::new("site", "Site", site, Input::Choice(sites.collect()));
+    let selected_site = context.query.text("site");
+    let sites =
+        context.overview.status.sites.iter().map(|site| (site.name.clone(), site.name.clone()));
+    let field = FormField::new("site", "Site", selected_site, Input::Choice(sites.collect()));
     let mut blocks = vec![context.query_form(vec![field], "Show what would be left")];
-    if !site.is_empty() {
-        let request = v1::WhatIfRequest { site: site.to_owned(), ..v1::WhatIfRequest::default() };
-        let answer = context.api.failover().what_if(request).await?.into_inner();
-        blocks.extend(what_if_blocks(&answer));
+    if !selected_site.is_empty() {
+        let request =
+            v1::WhatIfRequest { site: selected_site.to_owned(), ..v1::WhatIfRequest::default() };
+        let response = context.api.failover().what_if(request).await?.into_inner();
+        blocks.extend(what_if_blocks(&response));
     }
     Ok(blocks)
 }
@@ -104,11 +116,10 @@ async fn site_failure_blocks(context: &PageContext) -> Result<Vec<Block>, Status
 async fn all_sets_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
     let sets = context.api.admin().list_sets(v1::ListSetsRequest {}).await?.into_inner().sets;
     let rows = sets.iter().map(|set| {
-        let kind = if set.kind() == SetKind::Backup { "backup" } else { "production" };
-        let features = set.features.iter().map(|it| format!("{} {}", it.units, it.feature));
+        let features = set.features.iter().map(|line| format!("{} {}", line.units, line.feature));
         [
             (&set.name).into(),
-            kind.into(),
+            set_kind_label(set.kind()).into(),
             state_cell(set.kind(), set.state()),
             or_dash(&set.home),
             Some(set.autonomy_ms)
@@ -120,24 +131,23 @@ async fn all_sets_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
             format_list(features).into(),
         ]
     });
-    let heads =
+    let headers =
         ["Set", "Kind", "State", "Home", "#Autonomy", "Contract ends", "Maintenance ends", "Units"];
-    let table = Table::new("sets", &heads, rows).with_empty_text("No entitlement is installed.");
+    let table = Table::new("sets", &headers, rows).with_empty_text("No entitlement is installed.");
     Ok(vec![Block::Table(table.apply_query(&context.query)), Block::command("set list")])
 }
 
 fn episodes_table(context: &PageContext) -> Block {
-    let rows = context.overview.failover.episodes.iter().rev().map(|it| {
-        let lasts = format_duration(it.for_ms) + if it.ended { "" } else { " until now" };
+    let rows = context.overview.failover.episodes.iter().rev().map(|episode| {
+        let duration =
+            format_duration(episode.for_ms) + if episode.ended { "" } else { " until now" };
+        let peak_units = episode.peak.iter().map(|line| format!("{} {}", line.units, line.feature));
         [
-            (&it.set).into(),
-            Cell::with_sort_key(
-                format!("{} ago", format_rough_duration(it.began_ms_ago)),
-                it.began_ms_ago,
-            ),
-            Cell::with_sort_key(lasts, it.for_ms),
-            if it.drill { "yes" } else { "no" }.into(),
-            or_dash(&format_list(it.peak.iter().map(|it| format!("{} {}", it.units, it.feature)))),
+            (&episode.set).into(),
+            Cell::time_ago(episode.began_ms_ago),
+            Cell::with_sort_key(duration, episode.for_ms),
+            if episode.drill { "yes" } else { "no" }.into(),
+            or_dash(&format_list(peak_units)),
         ]
     });
     let table = Table::new("periods", &["Set", "#Began", "#Lasted", "Drill", "Most units"], rows);

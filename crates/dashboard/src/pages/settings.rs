@@ -1,6 +1,7 @@
-//! Settings: the cluster's timings, and this node's certificates, sessions and configuration.
+//! The page "Settings": the cluster's timings, and this node's certificates, dashboard sessions and
+//! configuration. It is read-only, except that a session can be ended here.
 
-use leasehold_display::{format_rough_duration, format_time, ms_since};
+use leasehold_display::{format_time, ms_since};
 use leasehold_proto::v1;
 
 use super::{PageContext, or_dash};
@@ -10,14 +11,14 @@ use crate::view::{Block, Cell, Page, Section, Table, Tone};
 pub(super) async fn page(context: &PageContext) -> Page {
     let mut sections = vec![Section::new("Timings of the cluster", timings_blocks(context))];
     match context.api.dashboard().show_settings(v1::ShowSettingsRequest {}).await {
-        Ok(answer) => {
-            let v1::ShowSettingsResponse { settings, certificates: files, sessions: open } =
-                answer.into_inner();
+        Ok(response) => {
+            let v1::ShowSettingsResponse { settings, certificates, sessions } =
+                response.into_inner();
             let text = "These settings were read when this node started. To change them, edit its node.toml and restart it.";
             let configuration = [Block::text(text), Block::Verbatim(settings.join("\n"))];
             sections.extend([
-                Section::new("Certificates", certificate_blocks(&files)),
-                Section::new("Sessions", [sessions_table(context, &open)]),
+                Section::new("Certificates", certificate_blocks(&certificates)),
+                Section::new("Sessions", [sessions_table(context, &sessions)]),
                 Section::new("Configuration of this node", configuration),
             ]);
         }
@@ -27,18 +28,30 @@ pub(super) async fn page(context: &PageContext) -> Page {
 }
 
 fn timings_blocks(context: &PageContext) -> [Block; 2] {
-    let rows = context.overview.status.timings.iter().flat_map(|it| {
+    let rows = context.overview.status.timings.iter().flat_map(|timings| {
         [
-            ("lease_ms", it.lease_ms, "How long a node grants licenses after its last heartbeat"),
-            ("heartbeat_ms", it.heartbeat_ms, "How often a node sends a heartbeat"),
-            ("checkout_ttl_ms", it.checkout_ttl_ms, "How long a checkout lasts without a renewal"),
+            (
+                "lease_ms",
+                timings.lease_ms,
+                "How long a node grants licenses after its last heartbeat",
+            ),
+            ("heartbeat_ms", timings.heartbeat_ms, "How often a node sends a heartbeat"),
+            (
+                "checkout_ttl_ms",
+                timings.checkout_ttl_ms,
+                "How long a checkout lasts without a renewal",
+            ),
             (
                 "clock_drift_ppm",
-                it.clock_drift_ppm,
+                timings.clock_drift_ppm,
                 "The largest error of a clock's rate, in millionths",
             ),
-            ("margin_ms", it.margin_ms, "Time for rounding and scheduling"),
-            ("election_max_ms", it.election_max_ms, "The longest random wait before an election"),
+            ("margin_ms", timings.margin_ms, "Time for rounding and scheduling"),
+            (
+                "election_max_ms",
+                timings.election_max_ms,
+                "The longest random wait before an election",
+            ),
         ]
     });
     let rows = rows.map(|(name, value, meaning)| [name.into(), value.into(), meaning.into()]);
@@ -46,16 +59,17 @@ fn timings_blocks(context: &PageContext) -> [Block; 2] {
     [Block::Table(table), Block::command("cluster timings")]
 }
 
-fn certificate_blocks(files: &[v1::CertificateInUse]) -> [Block; 2] {
-    let rows = files.iter().map(|it| {
-        let ends_ms = it.ends_unix_s.saturating_mul(1_000);
-        let warn_from_ms = it.warn_from_unix_s.saturating_mul(1_000);
+fn certificate_blocks(certificates: &[v1::CertificateInUse]) -> [Block; 2] {
+    let rows = certificates.iter().map(|certificate| {
+        let ends_ms = certificate.ends_unix_s.saturating_mul(1_000);
+        let warn_from_ms = certificate.warn_from_unix_s.saturating_mul(1_000);
+        // `ms_since` is 0 for a time that is still in the future.
         let (state, tone) = match (ms_since(ends_ms), ms_since(warn_from_ms)) {
             (1.., _) => ("expired", Tone::Bad),
             (0, 1..) => ("expires soon", Tone::Warn),
             (0, 0) => ("valid", Tone::Good),
         };
-        [Cell::from(state).with_tone(tone), format_time(ends_ms).into(), (&it.file).into()]
+        [Cell::from(state).with_tone(tone), format_time(ends_ms).into(), (&certificate.file).into()]
     });
     let table = Table::new("certificates", &["State", "It or its authority expires", "File"], rows);
     let text = "To renew a certificate, replace its file and its key. The node loads them within seconds, \
@@ -64,21 +78,20 @@ fn certificate_blocks(files: &[v1::CertificateInUse]) -> [Block; 2] {
 }
 
 fn sessions_table(context: &PageContext, sessions: &[v1::DashboardSession]) -> Block {
-    let ago = |ms| Cell::with_sort_key(format!("{} ago", format_rough_duration(ms)), ms);
-    let rows = sessions.iter().map(|it| {
-        let end = Cell::buttons([
-            context.action_button(&OperatorAction::EndSession { number: it.number })
+    let rows = sessions.iter().map(|session| {
+        let end_button = Cell::buttons([
+            context.action_button(&OperatorAction::EndSession { number: session.number })
         ]);
         [
-            it.number.into(),
-            or_dash(&it.who),
-            (&it.role).into(),
-            (&it.address).into(),
-            ago(it.began_ms_ago),
-            ago(it.used_ms_ago),
-            end,
+            session.number.into(),
+            or_dash(&session.who),
+            (&session.role).into(),
+            (&session.address).into(),
+            Cell::time_ago(session.began_ms_ago),
+            Cell::time_ago(session.used_ms_ago),
+            end_button,
         ]
     });
-    let heads = ["Session", "Who", "Role", "From", "#Signed in", "#Last used", "Change"];
-    Block::Table(Table::new("sessions", &heads, rows).apply_query(&context.query))
+    let headers = ["Session", "Who", "Role", "From", "#Signed in", "#Last used", "Change"];
+    Block::Table(Table::new("sessions", &headers, rows).apply_query(&context.query))
 }

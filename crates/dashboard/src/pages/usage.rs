@@ -1,9 +1,13 @@
-//! Usage: peaks and callers who went without over time, and the totals that the vendor bills.
+//! The page "Usage", which has two views:
+//!
+//! * The history, from samples: peak and average units in use, and callers who went without a
+//!   license. It shows all features, or one feature over time and by site.
+//! * The billed usage (`?show=billed`): the exact totals, and what the vendor has received of them.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use leasehold_display::format_enum_name;
+use leasehold_display::{format_enum_name, format_tenths};
 use leasehold_proto::v1::{self, HistoryStep};
 use tonic::Status;
 
@@ -11,19 +15,36 @@ use super::{DAY_S, FeatureHistory, JUST_FETCHED_TEXT, PageContext, feature_cell}
 use crate::query::build_url;
 use crate::view::{Block, Button, Cell, FormField, Input, Page, Section, Table};
 
-/// The times that can be chosen: the value in the URL, the label, the seconds, and the step.
-const TIME_RANGES: [(&str, &str, u64, HistoryStep); 5] = [
-    ("day", "last 24 hours", DAY_S, HistoryStep::Quarter),
-    ("hour", "last hour", 3_600, HistoryStep::Minute),
-    ("week", "last 7 days", 7 * DAY_S, HistoryStep::Hour),
-    ("month", "last 31 days", 31 * DAY_S, HistoryStep::Day),
-    ("year", "last 12 months", 365 * DAY_S, HistoryStep::Month),
+/// A time range that the user can choose.
+#[derive(Clone, Copy)]
+struct TimeRange {
+    /// The value of the field `range` in the URL.
+    key: &'static str,
+    label: &'static str,
+    last_s: u64,
+    /// The resolution of the charts.
+    step: HistoryStep,
+}
+
+/// The first one is the default.
+const TIME_RANGES: [TimeRange; 5] = [
+    TimeRange { key: "day", label: "last 24 hours", last_s: DAY_S, step: HistoryStep::Quarter },
+    TimeRange { key: "hour", label: "last hour", last_s: 3_600, step: HistoryStep::Minute },
+    TimeRange { key: "week", label: "last 7 days", last_s: 7 * DAY_S, step: HistoryStep::Hour },
+    TimeRange { key: "month", label: "last 31 days", last_s: 31 * DAY_S, step: HistoryStep::Day },
+    TimeRange {
+        key: "year",
+        label: "last 12 months",
+        last_s: 365 * DAY_S,
+        step: HistoryStep::Month,
+    },
 ];
 /// Without a chosen feature, this many of the busiest ones get a chart.
 const MAX_CHARTS_SHOWN: usize = 3;
 
 pub(super) async fn page(context: &PageContext) -> Page {
-    let (feature, range) = (context.query.text("feature"), context.query.text("range"));
+    let feature = context.query.text("feature");
+    let range_key = context.query.text("range");
     if context.query.text("show") == "billed" {
         return Page::new(
             "Billed usage",
@@ -31,25 +52,25 @@ pub(super) async fn page(context: &PageContext) -> Page {
                 .with_age(JUST_FETCHED_TEXT)],
         );
     }
-    let (_, label, last_s, step) =
-        TIME_RANGES.into_iter().find(|it| it.0 == range).unwrap_or(TIME_RANGES[0]);
-    let choices = TIME_RANGES.map(|(value, label, ..)| (value.to_owned(), label.to_owned())).into();
+    let TimeRange { label, last_s, step, .. } =
+        TIME_RANGES.into_iter().find(|range| range.key == range_key).unwrap_or(TIME_RANGES[0]);
+    let choices = TIME_RANGES.map(|range| (range.key.to_owned(), range.label.to_owned())).into();
     let fields = vec![
         FormField::new("feature", "Feature (all if empty)", feature, Input::Optional),
-        FormField::new("range", "Time", range, Input::Choice(choices)),
+        FormField::new("range", "Time", range_key, Input::Choice(choices)),
     ];
-    let billed = Block::Buttons(vec![Button::link(
+    let billed_button = Block::Buttons(vec![Button::link(
         "Billed usage",
         build_url("/usage", &[("show", "billed")]),
     )]);
     let mut sections =
-        vec![Section::new("What to show", [context.query_form(fields, "Show"), billed])];
-    let found = match feature {
+        vec![Section::new("What to show", [context.query_form(fields, "Show"), billed_button])];
+    let usage = match feature {
         "" => all_features_usage(context, last_s, step).await,
         feature => feature_usage(context, feature, last_s, step).await,
     };
     let heading = format!("Use in the {label}");
-    sections.push(match found {
+    sections.push(match usage {
         Ok((history, blocks)) => Section::new(heading, blocks).with_age(history.freshness_text()),
         Err(status) => Section::from_result(heading, Err(status)),
     });
@@ -62,27 +83,28 @@ async fn all_features_usage(
     step: HistoryStep,
 ) -> Result<(FeatureHistory, Vec<Block>), Status> {
     let mut busiest: Vec<_> = context.overview.features.iter().collect();
-    busiest.sort_by_key(|(_, used)| Reverse(used.in_use));
+    busiest.sort_by_key(|(_, availability)| Reverse(availability.in_use));
     let names = || busiest.iter().take(MAX_CHARTS_SHOWN).map(|(name, _)| name.as_str());
     let charted = context.fetch_history(names(), last_s, step).await?;
     let mut blocks: Vec<Block> = names().map(|name| charted.chart(context, name)).collect();
 
-    // Only the features of one page are looked up, so the table is arranged before it has numbers.
+    // Only the features on one page of the table are looked up. So the table is filtered and
+    // paginated first, and gets its columns of numbers afterwards.
     let range = context.query.text("range");
     let link = |name: &str| {
         Cell::from(name).with_link(build_url("/usage", &[("feature", name), ("range", range)]))
     };
     let rows = context.overview.features.keys().map(|name| [link(name)]);
     let mut table = Table::new("features", &["Feature"], rows).apply_query(&context.query);
-    let shown: Vec<String> = table.rows.iter().map(|row| row[0].text.clone()).collect();
+    let shown_features: Vec<String> = table.rows.iter().map(|row| row[0].text.clone()).collect();
     let sums = context
-        .fetch_history(shown.iter().map(String::as_str), last_s, HistoryStep::Unspecified)
+        .fetch_history(shown_features.iter().map(String::as_str), last_s, HistoryStep::Unspecified)
         .await?;
-    for (column, head) in USAGE_COLUMNS.iter().enumerate() {
-        table.add_column(head, |row| {
+    for (column, header) in USAGE_COLUMNS.iter().enumerate() {
+        table.add_column(header, |row| {
             sums.feature_rows(&row[0].text)
                 .first()
-                .map(|it| usage_cells(&sums, it)[column].clone())
+                .map(|total| usage_cells(&sums, total)[column].clone())
                 .into()
         });
     }
@@ -97,8 +119,9 @@ async fn feature_usage(
     step: HistoryStep,
 ) -> Result<(FeatureHistory, Vec<Block>), Status> {
     let history = context.fetch_history([feature].into_iter(), last_s, step).await?;
-    let known = history.feature_rows(feature).into_iter().rev().filter(|row| row.used.is_some());
-    let rows = known.map(|row| {
+    let known_rows =
+        history.feature_rows(feature).into_iter().rev().filter(|row| row.used.is_some());
+    let rows = known_rows.map(|row| {
         [vec![history.format_time(row.from_unix_s).into()], usage_cells(&history, row).into()]
             .concat()
     });
@@ -111,12 +134,12 @@ async fn feature_usage(
         by_site: true,
         ..Default::default()
     };
-    let sites =
+    let history_by_site =
         FeatureHistory::from(context.api.history().show_history(request).await?.into_inner());
-    let rows = sites
+    let rows = history_by_site
         .feature_rows(feature)
         .into_iter()
-        .map(|row| [vec![(&row.site).into()], usage_cells(&sites, row).into()].concat());
+        .map(|row| [vec![(&row.site).into()], usage_cells(&history_by_site, row).into()].concat());
     let sites = Table::new("sites", &[&["Site"], &USAGE_COLUMNS[..]].concat(), rows)
         .with_empty_text("Nothing is known of any site.");
     let blocks = vec![
@@ -137,23 +160,26 @@ const USAGE_COLUMNS: [&str; 6] =
 
 fn usage_cells(history: &FeatureHistory, row: &v1::HistoryRow) -> [Cell; USAGE_COLUMNS.len()] {
     let used = row.used;
-    let tenths = used.and_then(|it| it.unit_s.saturating_mul(10).checked_div(row.known_s));
-    let lasts_s = (row.until_unix_s - row.from_unix_s).max(0).cast_unsigned();
-    let known = row.known_s.saturating_mul(100).div_ceil(lasts_s.max(1)).min(100);
+    // The average counts only the seconds for which there are samples.
+    let average_tenths =
+        used.and_then(|used| used.unit_s.saturating_mul(10).checked_div(row.known_s));
+    let duration_s = (row.until_unix_s - row.from_unix_s).max(0).cast_unsigned();
+    let known_percent = row.known_s.saturating_mul(100).div_ceil(duration_s.max(1)).min(100);
     [
-        used.map(|it| it.peak).into(),
-        used.filter(|it| it.peak > 0).map(|it| history.format_time(it.peak_unix_s)).into(),
-        tenths.map(|it| Cell::with_sort_key(format!("{}.{}", it / 10, it % 10), it)).into(),
-        used.map(|it| it.waiting).into(),
-        Cell::from(used.map(|it| it.without)).warn_if_any(),
-        Cell::with_sort_key(format!("{known} %"), known),
+        used.map(|used| used.peak).into(),
+        used.filter(|used| used.peak > 0).map(|used| history.format_time(used.peak_unix_s)).into(),
+        average_tenths.map(|tenths| Cell::with_sort_key(format_tenths(tenths), tenths)).into(),
+        used.map(|used| used.waiting).into(),
+        Cell::from(used.map(|used| used.without)).warn_if_any(),
+        Cell::with_sort_key(format!("{known_percent} %"), known_percent),
     ]
 }
 
 async fn billed_usage_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
-    let answer = context.api.usage().usage_totals(v1::UsageTotalsRequest {}).await?.into_inner();
-    let rows = answer.rows.iter().flat_map(|row| {
+    let response = context.api.usage().usage_totals(v1::UsageTotalsRequest {}).await?.into_inner();
+    let rows = response.rows.iter().flat_map(|row| {
         let mut counted: BTreeMap<&String, u64> = BTreeMap::new();
+        // `folded` is aggregated in the cluster's totals. `waiting` is still in nodes' journals.
         for (counter, number) in row.folded.iter().chain(&row.waiting) {
             let sum = counted.entry(counter).or_default();
             *sum = sum.saturating_add(*number);
@@ -166,13 +192,14 @@ async fn billed_usage_blocks(context: &PageContext) -> Result<Vec<Block>, Status
                 counted.into(),
                 row.reported.get(counter).copied().into(),
                 row.acknowledged.get(counter).copied().into(),
-                if row.series == answer.series { "current" } else { "earlier" }.into(),
+                // A new series of totals begins after the cluster was restored or copied.
+                if row.series == response.series { "current" } else { "earlier" }.into(),
             ]
         })
     });
-    let heads =
+    let headers =
         ["Feature", "Kind of set", "Counter", "#Counted", "#Reported", "#Acknowledged", "Totals"];
-    let table = Table::new("totals", &heads, rows)
+    let table = Table::new("totals", &headers, rows)
         .with_empty_text("Nothing was used yet.")
         .apply_query(&context.query);
     let blocks = [
@@ -182,5 +209,5 @@ async fn billed_usage_blocks(context: &PageContext) -> Result<Vec<Block>, Status
         Block::Table(table),
         Block::command("usage totals"),
     ];
-    Ok(context.silent_nodes_notice(&answer.silent_nodes).into_iter().chain(blocks).collect())
+    Ok(context.silent_nodes_notice(&response.silent_nodes).into_iter().chain(blocks).collect())
 }

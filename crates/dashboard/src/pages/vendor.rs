@@ -1,6 +1,12 @@
-//! The entitlement, the contact with the vendor, and exactly what is sent to it.
+//! The page "Vendor and entitlement".
+//!
+//! The *entitlement* is the document, signed by the vendor, that lists the cluster's licenses. The
+//! cluster sends the vendor a usage report once a day, and stops granting if it gets no reply for
+//! too long. The page shows the entitlement, the state of that contact, and the exact report.
 
-use leasehold_display::{format_count, format_list, format_rough_duration, format_time};
+use leasehold_display::{
+    contact_state_label, format_count, format_list, format_rough_duration, format_time,
+};
 use leasehold_proto::v1::{self, ContactState};
 use tonic::Status;
 
@@ -17,7 +23,7 @@ pub(super) async fn page(context: &PageContext) -> Page {
         return Page::new("Report to the vendor", [report]);
     }
     let mut entitlement =
-        entitlement_blocks(context).await.unwrap_or_else(|it| vec![Block::failure(&it)]);
+        entitlement_blocks(context).await.unwrap_or_else(|status| vec![Block::failure(&status)]);
     entitlement.push(upload_form(context));
     let sections = [
         Section::new("Entitlement", entitlement),
@@ -28,55 +34,57 @@ pub(super) async fn page(context: &PageContext) -> Page {
 }
 
 async fn entitlement_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
-    let shown =
+    let entitlement =
         context.api.admin().show_entitlement(v1::ShowEntitlementRequest {}).await?.into_inner();
-    let first = |day: fn(&v1::LicenseSet) -> &String| Cell::from(shown.sets.iter().map(day).min());
+    let earliest =
+        |day: fn(&v1::LicenseSet) -> &String| Cell::from(entitlement.sets.iter().map(day).min());
     let facts = Block::Facts(vec![
-        ("Customer", (&shown.customer).into()),
-        ("Serial", shown.serial.into()),
-        ("Issued", (&shown.issued).into()),
-        ("License sets", Cell::from(shown.sets.len() as u64).with_link("/sets#all-sets")),
-        ("First contract ends", first(|set| &set.contract_end)),
-        ("First maintenance ends", first(|set| &set.maintenance_until)),
+        ("Customer", (&entitlement.customer).into()),
+        ("Serial", entitlement.serial.into()),
+        ("Issued", (&entitlement.issued).into()),
+        ("License sets", Cell::from(entitlement.sets.len() as u64).with_link("/sets#all-sets")),
+        ("First contract ends", earliest(|set| &set.contract_end)),
+        ("First maintenance ends", earliest(|set| &set.maintenance_until)),
     ]);
     Ok(vec![facts, Block::command("entitlement show")])
 }
 
+/// The form that uploads an entitlement, or a disabled button if the user lacks the role.
 fn upload_form(context: &PageContext) -> Block {
-    let change = OperatorAction::Install { file: String::new() };
-    if let lacks @ Some(_) = context.missing_role(change.rpc_method()) {
-        return Block::Buttons(vec![Button {
-            missing_role: lacks,
-            ..context.action_button(&change)
-        }]);
+    let action = OperatorAction::Install { file: String::new() };
+    let missing_role = context.missing_role(action.rpc_method());
+    if missing_role.is_some() {
+        return Block::Buttons(vec![Button { missing_role, ..context.action_button(&action) }]);
     }
     let file = FormField::new("file", "A new entitlement from your vendor", "", Input::File);
     let form = context.post_form("/preview", vec![file], "Show what it changes");
-    Block::Form(Form { hidden: change.form_fields(), ..form })
+    Block::Form(Form { hidden: action.form_fields(), ..form })
 }
 
 fn contact_blocks(context: &PageContext) -> Vec<Block> {
     let cloud = &context.overview.cloud;
-    let (state, tone) = match cloud.contact() {
-        ContactState::NotCounted | ContactState::Unspecified => ("not counted yet", Tone::Plain),
-        ContactState::Current => ("in time", Tone::Good),
-        ContactState::Overdue => ("overdue", Tone::Warn),
-        ContactState::Lapsed => ("lapsed", Tone::Bad),
+    let tone = match cloud.contact() {
+        ContactState::NotCounted | ContactState::Unspecified => Tone::Plain,
+        ContactState::Current => Tone::Good,
+        ContactState::Overdue => Tone::Warn,
+        ContactState::Lapsed => Tone::Bad,
     };
-    let time_of = |ms| Cell::from((tone != Tone::Plain).then(|| format_rough_duration(ms)));
-    let way = match (cloud.is_enrolled, format_list(&cloud.urls)) {
+    // The time without contact is counted only after an entitlement is installed.
+    let is_counted = tone != Tone::Plain;
+    let duration_cell = |ms| Cell::from(is_counted.then(|| format_rough_duration(ms)));
+    let destination = match (cloud.is_enrolled, format_list(&cloud.urls)) {
         (false, _) => "not enrolled: run leasehold cloud enroll".to_owned(),
         (true, urls) if urls.is_empty() => "as files".to_owned(),
         (true, urls) => urls,
     };
     let facts = Block::Facts(vec![
-        ("Contact", Cell::from(state).with_tone(tone)),
-        ("Without contact for", time_of(cloud.contact_age_ms)),
+        ("Contact", Cell::from(contact_state_label(cloud.contact())).with_tone(tone)),
+        ("Without contact for", duration_cell(cloud.contact_age_ms)),
         (
             "Time left to reach the vendor",
-            time_of(cloud.contact_limit_ms.saturating_sub(cloud.contact_age_ms)),
+            duration_cell(cloud.contact_limit_ms.saturating_sub(cloud.contact_age_ms)),
         ),
-        ("Reports go", way.into()),
+        ("Reports go", destination.into()),
     ]);
     let rows = cloud.exchanges.iter().rev().map(|exchange| {
         let verdict = match exchange.verdict.as_str() {
@@ -84,13 +92,13 @@ fn contact_blocks(context: &PageContext) -> Vec<Block> {
             "accepted" => Cell::from("accepted").with_tone(Tone::Good),
             other => Cell::from(other.replace('_', " ")).with_tone(Tone::Warn),
         };
-        let failures = exchange.failures.iter().map(|it| {
+        let failures = exchange.failures.iter().map(|failure| {
             format!(
                 "{} to {}, step {}: {}",
-                context.overview.node_name(it.node_id),
-                it.url,
-                it.step,
-                it.text
+                context.overview.node_name(failure.node_id),
+                failure.url,
+                failure.step,
+                failure.text
             )
         });
         [
@@ -102,20 +110,21 @@ fn contact_blocks(context: &PageContext) -> Vec<Block> {
     });
     let table = Table::new("exchanges", &["Time", "#Report", "Result", "What failed"], rows);
     let table = table.with_empty_text("No report was sent yet.").apply_query(&context.query);
-    let send = (!cloud.urls.is_empty())
+    let send_button = (!cloud.urls.is_empty())
         .then(|| Block::Buttons(vec![context.action_button(&OperatorAction::SyncWithVendor)]));
     [facts]
         .into_iter()
-        .chain(send)
+        .chain(send_button)
         .chain([Block::Table(table), Block::command("cloud status")])
         .collect()
 }
 
 async fn report_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
     let sample = context.api.cloud().sample_report(v1::SampleReportRequest {}).await?.into_inner();
-    let text = match sample.is_under_way {
-        true => "This report is in progress. The vendor gets exactly these bytes, encrypted.",
-        false => "This is the next report, if it were sent now. Reports contain nothing else.",
+    let text = if sample.is_under_way {
+        "This report is in progress. The vendor gets exactly these bytes, encrypted."
+    } else {
+        "This is the next report, if it were sent now. Reports contain nothing else."
     };
     let report = if sample.report.len() > MAX_INLINE_REPORT_BYTES
         && context.query.text("show") != "report"

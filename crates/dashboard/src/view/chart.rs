@@ -1,4 +1,8 @@
-//! Charts of the history of use, as SVG paths. A time that is not known is a gap, and never a zero.
+//! Column charts and sparklines of a feature's units in use over time, as SVG path data. The
+//! template `parts.html` puts the paths into an `<svg>`.
+//!
+//! Each history row is one *step* on the x axis. A step without samples is drawn as a gap, never as
+//! zero. As in all SVG, y grows downwards: 0 is the top of the plot.
 
 use std::fmt::Write;
 
@@ -6,6 +10,8 @@ use leasehold_proto::v1;
 
 /// Each step is one unit wide, and the plot is this many units high. The browser stretches both.
 const PLOT_HEIGHT: u64 = 100;
+/// The top of a thin mark at the bottom of the plot.
+const THIN_MARK_Y: u64 = PLOT_HEIGHT - 5;
 
 /// The use of one feature over time.
 #[derive(Debug)]
@@ -13,53 +19,57 @@ pub(crate) struct Chart {
     pub(super) title: String,
     /// The number at the top of the plot.
     pub(super) top: u64,
-    /// The entitled units, and the height of their line.
+    /// The entitled units, and the y coordinate of their line.
     pub(super) entitled: Option<(u64, u64)>,
+    /// The path of the columns of peak use.
     pub(super) peak: String,
+    /// The path of the columns of average use.
     pub(super) average: String,
-    /// Columns of steps that are not known.
+    /// The path of full-height columns over the steps without samples.
     pub(super) gaps: String,
-    /// Marks on steps in which callers went without a license.
+    /// The path of thin marks on the steps in which callers went without a license.
     pub(super) denial_marks: String,
-    /// The text for each step, shown while the pointer is over it.
+    /// The tooltip of each step.
     pub(super) steps: Vec<String>,
     pub(super) from: String,
     pub(super) until: String,
 }
 
 impl Chart {
-    /// `time` writes a Unix time.
+    /// `format_time` turns a Unix time in seconds into the text for the axis and the tooltips.
     pub(crate) fn new(
         title: String,
         rows: &[&v1::HistoryRow],
         entitled: u64,
-        time: impl Fn(i64) -> String,
+        format_time: impl Fn(i64) -> String,
     ) -> Self {
         let peaks = || rows.iter().map(|row| row.used.map(|used| used.peak));
         let top = peaks().flatten().fold(entitled.max(1), u64::max);
         // In hundredths, because averages are often below 1.
         let averages =
-            rows.iter().map(|it| it.used?.unit_s.saturating_mul(100).checked_div(it.known_s));
-        let step = |row: &&v1::HistoryRow| match row.used {
-            None => format!("{}: not known", time(row.from_unix_s)),
+            rows.iter().map(|row| row.used?.unit_s.saturating_mul(100).checked_div(row.known_s));
+        let tooltip = |row: &&v1::HistoryRow| match row.used {
+            None => format!("{}: not known", format_time(row.from_unix_s)),
             Some(v1::HistoryUse { peak, without, .. }) => {
-                format!("{}: peak {peak}, went without {without}", time(row.from_unix_s))
+                format!("{}: peak {peak}, went without {without}", format_time(row.from_unix_s))
             }
         };
-        let lacked = rows.iter().map(|row| row.used.is_some_and(|used| used.without > 0));
+        let denial_flags = rows.iter().map(|row| row.used.is_some_and(|used| used.without > 0));
         Self {
             title,
             top,
             entitled: (entitled > 0).then(|| (entitled, y_coordinate(entitled, top))),
             peak: columns_path(peaks().map(|peak| Some(y_coordinate(peak?, top)))),
             average: columns_path(
-                averages.map(|it| Some(y_coordinate(it?, top.saturating_mul(100)))),
+                averages.map(|average| Some(y_coordinate(average?, top.saturating_mul(100)))),
             ),
             gaps: columns_path(peaks().map(|peak| peak.is_none().then_some(0))),
-            denial_marks: columns_path(lacked.map(|lacked| lacked.then_some(PLOT_HEIGHT - 5))),
-            steps: rows.iter().map(step).collect(),
-            from: rows.first().map(|row| time(row.from_unix_s)).unwrap_or_default(),
-            until: rows.last().map(|row| time(row.until_unix_s)).unwrap_or_default(),
+            denial_marks: columns_path(
+                denial_flags.map(|has_denials| has_denials.then_some(THIN_MARK_Y)),
+            ),
+            steps: rows.iter().map(tooltip).collect(),
+            from: rows.first().map(|row| format_time(row.from_unix_s)).unwrap_or_default(),
+            until: rows.last().map(|row| format_time(row.until_unix_s)).unwrap_or_default(),
         }
     }
 }
@@ -69,19 +79,25 @@ pub(crate) fn sparkline(rows: &[&v1::HistoryRow], entitled: u64) -> String {
     let peaks = || rows.iter().map(|row| row.used.map(|used| used.peak));
     let top = peaks().flatten().fold(entitled.max(1), u64::max);
     // A known zero has a thin line, so that it differs from a gap.
-    columns_path(peaks().map(|peak| Some(y_coordinate(peak?, top).min(PLOT_HEIGHT - 5))))
+    columns_path(peaks().map(|peak| Some(y_coordinate(peak?, top).min(THIN_MARK_Y))))
 }
 
-/// The distance of a value from the top. No value above 0 lies on the bottom.
+/// The distance of a value from the top. The height is rounded up, so any use is visible.
 fn y_coordinate(value: u64, top: u64) -> u64 {
     PLOT_HEIGHT - value.saturating_mul(PLOT_HEIGHT).div_ceil(top).min(PLOT_HEIGHT)
 }
 
-/// A filled path with a column from the bottom to each height. `None` leaves a step empty.
+/// A filled path with one column for each step, from the bottom up to its y coordinate. `None`
+/// leaves a step empty.
+///
+/// Adjacent columns share one outline, and equal ones share one segment. For example,
+/// `[50, 50, None, 75]` gives `M0 100V50h2V100z` and then `M3 100V75h1V100z`.
 fn columns_path(heights: impl Iterator<Item = Option<u64>>) -> String {
     let heights: Vec<Option<u64>> = heights.collect();
-    let (mut path, mut x, mut is_open) = (String::new(), 0, false);
-    for run in heights.chunk_by(|one, next| one == next) {
+    let mut path = String::new();
+    let mut x = 0;
+    let mut is_open = false;
+    for run in heights.chunk_by(|height, next| height == next) {
         // Writing to a string does not fail.
         let _ = match (run[0], is_open) {
             (Some(y), false) => write!(path, "M{x} {PLOT_HEIGHT}V{y}h{}", run.len()),
@@ -89,7 +105,8 @@ fn columns_path(heights: impl Iterator<Item = Option<u64>>) -> String {
             (None, true) => write!(path, "V{PLOT_HEIGHT}z"),
             (None, false) => Ok(()),
         };
-        (x, is_open) = (x + run.len(), run[0].is_some());
+        x += run.len();
+        is_open = run[0].is_some();
     }
     if is_open { format!("{path}V{PLOT_HEIGHT}z") } else { path }
 }
@@ -99,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_step_that_is_not_known_is_a_gap_and_a_zero_is_not() {
+    fn a_step_without_samples_is_a_gap_and_a_zero_is_not() {
         let rows = [Some(10), Some(10), None, Some(0), Some(5)].map(|peak| v1::HistoryRow {
             known_s: 60,
             used: peak.map(|peak| v1::HistoryUse { peak, unit_s: 30 * peak, ..Default::default() }),

@@ -1,11 +1,13 @@
-//! What pages consist of. The templates turn these parts into HTML.
+//! The view model of the dashboard. A [`Page`] has [`Section`]s, and a section has [`Block`]s, such
+//! as tables, charts and forms. The code of a page builds these values, and the Askama templates in
+//! `templates/` turn them into escaped HTML.
 
 mod chart;
 mod table;
 
 use askama::Template;
 pub(crate) use chart::{Chart, sparkline};
-use leasehold_display::to_sentence;
+use leasehold_display::{format_rough_duration, to_sentence};
 use leasehold_transport::Role;
 pub(crate) use table::{ROWS_PER_PAGE, Table};
 use tonic::Status;
@@ -19,7 +21,7 @@ pub(crate) struct Page {
 #[derive(Debug)]
 pub(crate) struct Section {
     heading: String,
-    /// How old the numbers are. `None`: as old as the top of the page says.
+    /// A line that says how old the numbers are. If it is `None`, the headline's age applies.
     age: Option<String>,
     blocks: Vec<Block>,
 }
@@ -36,11 +38,11 @@ pub(crate) enum Block {
     Buttons(Vec<Button>),
     /// Text that is shown exactly as it is.
     Verbatim(String),
-    /// The command that shows the same.
+    /// The `leasehold` command that shows the same data in a terminal.
     Command(String),
 }
 
-/// Something that a person should know, and what to do about it.
+/// Something that an operator should know, and what to do about it.
 #[derive(Clone, Debug)]
 pub(crate) struct Concern {
     pub(crate) tone: Tone,
@@ -49,7 +51,7 @@ pub(crate) struct Concern {
     pub(crate) buttons: Vec<Button>,
 }
 
-/// How good a state is. Each tone has a color and a shape, and goes with a word.
+/// How good a state is. Each tone has a color and a shape, and is always shown with a text.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tone {
     #[default]
@@ -59,12 +61,12 @@ pub(crate) enum Tone {
     Bad,
 }
 
-/// A link to a page, or to the preview of a change.
+/// A link to a page, or to the preview of an action.
 #[derive(Clone, Debug)]
 pub(crate) struct Button {
     pub(crate) label: String,
     pub(crate) href: String,
-    /// The role that the change needs, if the person lacks it.
+    /// The role that the action requires, if the user lacks it. The button is then disabled.
     pub(crate) missing_role: Option<Role>,
 }
 
@@ -76,9 +78,9 @@ pub(crate) struct Cell {
     sort_key: Option<u64>,
     tone: Tone,
     href: Option<String>,
-    /// A bar, filled to so many percent.
+    /// If set, the cell has a bar that is filled to this percentage.
     percent: Option<u64>,
-    /// The path of a small chart.
+    /// The SVG path of a small chart.
     sparkline: Option<String>,
     buttons: Vec<Button>,
 }
@@ -86,8 +88,10 @@ pub(crate) struct Cell {
 #[derive(Debug, Default)]
 pub(crate) struct Form {
     pub(crate) action: String,
-    /// The session's secret, for a form that is posted. `None`: the form only asks for a page.
+    /// The secret of a POST form: the session's CSRF token, or that of the sign-in link. `None`
+    /// makes it a GET form.
     pub(crate) token: Option<String>,
+    /// The names and values of hidden fields.
     pub(crate) hidden: Vec<(String, String)>,
     pub(crate) fields: Vec<FormField>,
     pub(crate) submit: String,
@@ -110,11 +114,11 @@ pub(crate) enum Input {
     Choice(Vec<(String, String)>),
 }
 
-/// The part of a page that a stream replaces.
+/// The part of a page that live updates replace.
 #[derive(Template)]
 #[template(path = "live.html")]
 pub(crate) struct LiveFragment<'a> {
-    /// Whether calls get licenses, and how old that knowledge is. `None` before the sign-in.
+    /// Whether calls get licenses, and how old the data is. `None` before the sign-in.
     pub(crate) headline: Option<Headline>,
     pub(crate) page: &'a Page,
 }
@@ -122,6 +126,7 @@ pub(crate) struct LiveFragment<'a> {
 pub(crate) struct Headline {
     pub(crate) tone: Tone,
     pub(crate) sentence: String,
+    /// Which node answered, and how old its numbers are.
     pub(crate) source: String,
 }
 
@@ -130,15 +135,15 @@ pub(crate) struct Headline {
 #[template(path = "document.html")]
 pub(crate) struct HtmlDocument<'a> {
     pub(crate) live: LiveFragment<'a>,
-    /// The address of the page's stream. `None`: the page does not change.
+    /// The URL of the page's live updates. `None` if the page is static.
     pub(crate) stream: Option<String>,
     pub(crate) frame: Option<PageFrame<'a>>,
 }
 
-/// What surrounds the pages of a person who has signed in.
+/// The header and the menu around the pages of a signed-in user.
 pub(crate) struct PageFrame<'a> {
     pub(crate) who: String,
-    pub(crate) form_token: &'a str,
+    pub(crate) csrf_token: &'a str,
     pub(crate) notice: Option<String>,
     /// The path and title of each page in the menu.
     pub(crate) menu: &'a [(&'a str, &'a str)],
@@ -165,7 +170,7 @@ impl Section {
         Self { heading: heading.into(), age: None, blocks: blocks.into_iter().collect() }
     }
 
-    /// A section with the blocks, or with the reason why there are none.
+    /// A section with the blocks, or with the error of the request that should have produced them.
     pub(crate) fn from_result(
         heading: impl Into<String>,
         blocks: Result<Vec<Block>, Status>,
@@ -177,9 +182,10 @@ impl Section {
         Self { age: Some(age.into()), ..self }
     }
 
-    /// The anchor, which also lets the script keep the section in its place.
+    /// The HTML id, made from the heading. It is the anchor for links, and lets `live.js` match the
+    /// section between two updates.
     fn id(&self) -> String {
-        let words = self.heading.split(|it: char| !it.is_ascii_alphanumeric());
+        let words = self.heading.split(|character: char| !character.is_ascii_alphanumeric());
         words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join("-").to_lowercase()
     }
 }
@@ -248,10 +254,13 @@ impl Cell {
     /// A share, as a bar and in percent.
     pub(crate) fn percentage(part: u64, whole: u64) -> Self {
         let percent = part.saturating_mul(100).checked_div(whole);
-        percent.map_or_else(Self::unknown, |it| Self {
-            percent,
-            ..Self::with_sort_key(format!("{it} %"), it)
-        })
+        let Some(percent) = percent else { return Self::unknown() };
+        Self { percent: Some(percent), ..Self::with_sort_key(format!("{percent} %"), percent) }
+    }
+
+    /// A time in the past, such as `3 min ago`.
+    pub(crate) fn time_ago(ms: u64) -> Self {
+        Self::with_sort_key(format!("{} ago", format_rough_duration(ms)), ms)
     }
 
     pub(crate) fn unknown() -> Self {
@@ -268,7 +277,8 @@ impl Cell {
 
     /// Marks the cell as a warning if its number is not 0.
     pub(crate) fn warn_if_any(self) -> Self {
-        let tone = if self.sort_key.is_some_and(|it| it > 0) { Tone::Warn } else { Tone::Plain };
+        let tone =
+            if self.sort_key.is_some_and(|number| number > 0) { Tone::Warn } else { Tone::Plain };
         self.with_tone(tone)
     }
 
@@ -305,7 +315,7 @@ impl From<u64> for Cell {
     }
 }
 
-/// What is not known is a dash, and never 0.
+/// An unknown value is shown as a dash, never as 0.
 impl<T: Into<Cell>> From<Option<T>> for Cell {
     fn from(value: Option<T>) -> Self {
         value.map_or_else(Self::unknown, Into::into)

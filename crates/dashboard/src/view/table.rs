@@ -1,4 +1,9 @@
-//! Tables. The node filters, sorts and pages them, so a page stays small and needs no script.
+//! Tables with server-side filtering, sorting and pagination, so a page stays small and needs no
+//! script.
+//!
+//! A table's state is in the URL, in fields that begin with its name. For example,
+//! `?nodes.filter=east&nodes.sort=-Checkouts&nodes.page=2` shows the second page of the rows that
+//! contain "east", with the most checkouts first.
 
 use std::cmp::Ordering;
 
@@ -14,9 +19,9 @@ const MIN_ROWS_FOR_FILTER: usize = 12;
 pub(crate) struct Table {
     /// Names the table for screen readers, and its fields in the URL.
     pub(super) name: &'static str,
-    pub(super) heads: Vec<ColumnHeader>,
+    pub(super) headers: Vec<ColumnHeader>,
     pub(crate) rows: Vec<Vec<Cell>>,
-    /// What stands there instead of a table without rows.
+    /// The text that is shown instead of the table if it has no rows.
     pub(super) empty: &'static str,
     pub(super) filter: Option<Form>,
     pub(super) pages: Option<Pagination>,
@@ -40,17 +45,15 @@ pub(super) struct Pagination {
 }
 
 impl Table {
-    /// A table that shows all its rows. A head that begins with `#` is for numbers.
+    /// A table that shows all its rows. A header that begins with `#` marks a numeric column.
     pub(crate) fn new<R: Into<Vec<Cell>>>(
         name: &'static str,
-        heads: &[&str],
+        headers: &[&str],
         rows: impl IntoIterator<Item = R>,
     ) -> Self {
-        let (heads, rows) = (
-            heads.iter().map(|it| ColumnHeader::new(it)).collect(),
-            rows.into_iter().map(Into::into),
-        );
-        Self { name, heads, rows: rows.collect(), empty: "None.", filter: None, pages: None }
+        let headers = headers.iter().map(|label| ColumnHeader::new(label)).collect();
+        let rows = rows.into_iter().map(Into::into).collect();
+        Self { name, headers, rows, empty: "None.", filter: None, pages: None }
     }
 
     pub(crate) fn with_empty_text(self, empty: &'static str) -> Self {
@@ -61,43 +64,50 @@ impl Table {
     pub(crate) fn apply_query(mut self, query: &PageQuery) -> Self {
         self.filter(query);
         self.sort(query);
-        let count = self.rows.len();
-        let last_page = count.saturating_sub(1) / ROWS_PER_PAGE;
+        let total_rows = self.rows.len();
+        let last_page = total_rows.saturating_sub(1) / ROWS_PER_PAGE;
         let page = Self::requested_page(self.name, query).min(last_page);
         self.rows.truncate((page + 1) * ROWS_PER_PAGE);
         self.rows.drain(..page * ROWS_PER_PAGE);
-        self.with_pagination(query, page, count)
+        self.with_pagination(query, page, total_rows)
     }
 
-    /// The page of a table that the URL asks for. The first one is 0.
+    /// The page of a table that the URL asks for. The result counts from 0, and the URL from 1.
     pub(crate) fn requested_page(name: &str, query: &PageQuery) -> usize {
         let page = query.number(&format!("{name}.page")).saturating_sub(1);
         u16::try_from(page).unwrap_or(u16::MAX).into()
     }
 
-    /// Adds the links to other pages. The table has the rows of `page`, of `count` rows in all.
-    pub(crate) fn with_pagination(mut self, query: &PageQuery, page: usize, count: usize) -> Self {
+    /// Adds the links to other pages. The table must contain only the rows of `page`.
+    pub(crate) fn with_pagination(
+        mut self,
+        query: &PageQuery,
+        page: usize,
+        total_rows: usize,
+    ) -> Self {
         let link =
             |page: usize| query.url_with(&[(&self.query_key("page"), &(page + 1).to_string())]);
-        let (first, end) = (page * ROWS_PER_PAGE, page * ROWS_PER_PAGE + self.rows.len());
-        self.pages = (self.rows.len() < count).then(|| Pagination {
-            text: format!("Rows {} to {end} of {count}", first + 1),
+        let first = page * ROWS_PER_PAGE;
+        let end = first + self.rows.len();
+        self.pages = (self.rows.len() < total_rows).then(|| Pagination {
+            text: format!("Rows {} to {end} of {total_rows}", first + 1),
             previous: page.checked_sub(1).map(link),
-            next: (end < count).then(|| link(page + 1)),
+            next: (end < total_rows).then(|| link(page + 1)),
         });
         self
     }
 
-    /// Adds a column after the table was arranged, so that only the shown rows cost anything.
+    /// Adds a column after pagination, so that its cells are computed only for the shown rows.
     pub(crate) fn add_column(&mut self, label: &str, cell: impl Fn(&[Cell]) -> Cell) {
-        self.heads.push(ColumnHeader::new(label));
+        self.headers.push(ColumnHeader::new(label));
         self.rows.iter_mut().for_each(|row| row.push(cell(row)));
     }
 
+    /// Adds the filter form, and keeps the rows in which a cell contains the text, ignoring case.
     fn filter(&mut self, query: &PageQuery) {
         let field = self.query_key("filter");
-        let typed = query.text(&field);
-        if self.rows.len() < MIN_ROWS_FOR_FILTER && typed.is_empty() {
+        let filter_text = query.text(&field);
+        if self.rows.len() < MIN_ROWS_FOR_FILTER && filter_text.is_empty() {
             return;
         }
         self.filter = Some(Form {
@@ -106,45 +116,51 @@ impl Table {
             fields: vec![FormField::new(
                 &field,
                 format!("Filter {}", self.name),
-                typed,
+                filter_text,
                 Input::Optional,
             )],
             submit: "Filter".to_owned(),
             token: None,
         });
-        if !typed.is_empty() {
-            let wanted = typed.to_lowercase();
-            self.rows.retain(|row| row.iter().any(|it| it.text.to_lowercase().contains(&wanted)));
+        if !filter_text.is_empty() {
+            let needle = filter_text.to_lowercase();
+            self.rows
+                .retain(|row| row.iter().any(|cell| cell.text.to_lowercase().contains(&needle)));
             self.empty = "No row contains this text.";
         }
     }
 
-    /// The URL names the column, with a minus before it for the largest value first.
+    /// Sorts by the column that the URL names, where a leading minus means descending. Also gives
+    /// each header the link that sorts by it.
     fn sort(&mut self, query: &PageQuery) {
-        let (field, page) = (self.query_key("sort"), self.query_key("page"));
-        let asked = query.text(&field);
-        let (label, is_descending) =
-            asked.strip_prefix('-').map_or((asked, false), |it| (it, true));
-        for (column, head) in self.heads.iter_mut().enumerate() {
-            let is_sorted = head.label == label;
-            let descends_next = if is_sorted { !is_descending } else { head.is_numeric };
-            let next = format!("{}{}", if descends_next { "-" } else { "" }, head.label);
-            // A column of buttons has nothing to sort by.
-            let differs =
+        let sort_field = self.query_key("sort");
+        let page_field = self.query_key("page");
+        let requested_order = query.text(&sort_field);
+        let (label, is_descending) = requested_order
+            .strip_prefix('-')
+            .map_or((requested_order, false), |label| (label, true));
+        for (column, header) in self.headers.iter_mut().enumerate() {
+            let is_sorted = header.label == label;
+            // A click reverses the current order. Other numeric columns start with the largest.
+            let descends_next = if is_sorted { !is_descending } else { header.is_numeric };
+            let next_order = format!("{}{}", if descends_next { "-" } else { "" }, header.label);
+            // A column with equal texts, such as one of buttons, has nothing to sort by.
+            let has_distinct_values =
                 self.rows.windows(2).any(|rows| rows[0][column].text != rows[1][column].text);
-            head.href = differs.then(|| query.url_with(&[(&field, &next), (&page, "")]));
+            header.href = has_distinct_values
+                .then(|| query.url_with(&[(&sort_field, &next_order), (&page_field, "")]));
             if is_sorted {
-                head.order = Some(if is_descending { "descending" } else { "ascending" });
-                self.rows.sort_by(|one, other| {
-                    let order = compare_cells(&one[column], &other[column]);
+                header.order = Some(if is_descending { "descending" } else { "ascending" });
+                self.rows.sort_by(|left, right| {
+                    let order = compare_cells(&left[column], &right[column]);
                     if is_descending { order.reverse() } else { order }
                 });
             }
         }
     }
 
-    fn query_key(&self, what: &str) -> String {
-        format!("{}.{what}", self.name)
+    fn query_key(&self, setting: &str) -> String {
+        format!("{}.{setting}", self.name)
     }
 }
 
@@ -160,8 +176,8 @@ impl ColumnHeader {
     }
 }
 
-fn compare_cells(one: &Cell, other: &Cell) -> Ordering {
-    (one.sort_key, &one.text).cmp(&(other.sort_key, &other.text))
+fn compare_cells(left: &Cell, right: &Cell) -> Ordering {
+    (left.sort_key, &left.text).cmp(&(right.sort_key, &right.text))
 }
 
 #[cfg(test)]
@@ -174,7 +190,8 @@ mod tests {
     }
 
     #[test]
-    fn all_rows_are_filtered_and_sorted_before_a_page_is_cut_out() {
+    fn all_rows_are_filtered_and_sorted_before_they_are_paginated() {
+        // The URL, the units in the first row, and the number of rows.
         for (url, first, rows) in [
             ("/", "1", 50),
             ("/?voices.page=3", "101", 20),

@@ -1,4 +1,8 @@
-//! The connection to a node's operator API, and its errors in words for people.
+//! The command line's gRPC client for a node's admin API. All operator commands use it.
+//!
+//! [`AdminOptions`] are the connection flags, which a profile can supply. They give an
+//! [`AdminTarget`]: a lazy channel to the first node that accepts a connection. The target puts a
+//! deadline on each request, and turns gRPC errors into messages and exit codes.
 
 use std::error::Error;
 use std::future::Future;
@@ -58,19 +62,19 @@ pub(super) struct AdminOptions {
     plain_text: bool,
 }
 
-/// The heading of the options for the connection in help texts. Each option names it, because a heading
-/// for the whole struct would also hold for the options of a command that follow.
+/// The heading of the connection options in help texts. Each option names it, because a heading for
+/// the whole struct would also apply to the command's options that follow.
 pub(super) const CONNECTION_HEADING: &str = "Connection";
 const DEFAULT_ADMIN_ADDRESS: &str = "127.0.0.1:7401";
 
-/// A node's operator API.
+/// A channel to a node's admin API. It connects at the first request.
 #[derive(Clone, Debug)]
 pub(super) struct AdminTarget {
     address: LastTriedAddress,
     channel: Channel,
-    last_refusal: LastCertificateRejection,
+    last_rejection: LastCertificateRejection,
     is_encrypted: bool,
-    /// How long it may take to find a node that answers, if there are several.
+    /// Extra time on each deadline, for resolving names and for trying other addresses first.
     connect_allowance: Duration,
 }
 
@@ -81,12 +85,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// after each `NODE_START_RETRY_INTERVAL`.
 const NODE_START_TIMEOUT: Duration = Duration::from_secs(5);
 const NODE_START_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// The most rows that a node sends, with some space.
+/// Fits the largest number of history rows that a node sends, with a margin.
 const MAX_HISTORY_BYTES: usize = 32 << 20;
-/// A run of diagnostics in a cluster of 100 nodes with the longest addresses, with some space.
+/// Fits a run of diagnostics in a cluster of 100 nodes with the longest addresses, with a margin.
 const MAX_DIAGNOSTICS_BYTES: usize = 16 << 20;
-/// Time to found a cluster. The founding node waits up to 15 s for an election. Joining may take as
-/// long.
+/// The deadline to bootstrap a cluster, whose first node waits up to 15 s for an election. Joining
+/// may take as long.
 pub(super) const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl AdminOptions {
@@ -102,13 +106,17 @@ impl AdminOptions {
                  for a node on this machine without certificates give --plain-text",
             ));
         };
-        let (ca, certificate, key) = (ca.clone(), certificate.clone(), key.clone());
-        let files = TlsFiles { ca, certificate, key, revoked: None };
+        let files = TlsFiles {
+            ca: ca.clone(),
+            certificate: certificate.clone(),
+            key: key.clone(),
+            revoked: None,
+        };
         let connector = Connector::tls("admin client", files).map_err(anyhow::Error::from)?;
         AdminTarget::new(admin, connector)
     }
 
-    /// Like [`AdminOptions::target`], for commands that are meant for one certain node.
+    /// Like [`AdminOptions::target`], for commands that are meant for one specific node.
     pub(super) fn single_target(&self) -> Result<AdminTarget, Failure> {
         match self.with_profile()?.admin.as_slice() {
             [_] => self.target(),
@@ -119,7 +127,7 @@ impl AdminOptions {
         }
     }
 
-    /// Replaces what is not on the command line by the profile's settings, if there is a profile.
+    /// If a profile is named, takes from it each option that is not on the command line.
     fn with_profile(&self) -> Result<Self, Failure> {
         let Some((name, profile)) = self.profile.load()? else { return Ok(self.clone()) };
         let Profile { admin, ca, cert, key, plain_text, .. } = profile;
@@ -143,7 +151,8 @@ impl AdminOptions {
 
 impl AdminTarget {
     fn new(addresses: &[String], connector: Connector) -> Result<Self, Failure> {
-        let addresses: Vec<String> = addresses.iter().map(|it| it.trim().to_owned()).collect();
+        let addresses: Vec<String> =
+            addresses.iter().map(|address| address.trim().to_owned()).collect();
         addresses.iter().try_for_each(|address| check_address("admin", address))?;
         let Some(first) = addresses.first() else {
             return Err(Failure::usage("--admin is empty: expected HOST:PORT"));
@@ -151,21 +160,18 @@ impl AdminTarget {
         // The scheme is always `http`: the connector encrypts below tonic.
         let endpoint = Endpoint::from_shared(format!("http://{first}"))
             .with_context(|| format!("--admin {first} is no address"))?;
-        let (is_encrypted, resolver) = (connector.is_encrypted(), connector.resolver().clone());
-        let (connector, refusal) = connector.watched();
-        let mut search = CONNECT_ATTEMPT_TIMEOUT * u32::try_from(addresses.len() - 1).unwrap_or(0);
+        let is_encrypted = connector.is_encrypted();
+        let resolver = connector.resolver().clone();
+        let (connector, last_rejection) = connector.watched();
+        // In the worst case, the attempt at each address before the last one times out.
+        let mut connect_allowance =
+            CONNECT_ATTEMPT_TIMEOUT * u32::try_from(addresses.len() - 1).unwrap_or(0);
         if addresses.iter().any(|address| resolver.cached_addresses(address).is_empty()) {
-            search += RESOLVER_TIMEOUT;
+            connect_allowance += RESOLVER_TIMEOUT;
         }
         let (connector, address) = FallbackConnector::new(connector, resolver, addresses);
         let channel = endpoint.connect_with_connector_lazy(connector);
-        Ok(Self {
-            address,
-            channel,
-            last_refusal: refusal,
-            is_encrypted,
-            connect_allowance: search,
-        })
+        Ok(Self { address, channel, last_rejection, is_encrypted, connect_allowance })
     }
 
     /// Returns a client for one request. All clients share the connection.
@@ -232,47 +238,48 @@ impl AdminTarget {
     /// Waits for the answer to `call`, which is a request by one of this target's clients.
     ///
     /// # Errors
-    /// If the request fails. The error is in words for people, with the right exit code.
-    pub(super) async fn call<Answer>(
+    /// If the request fails. The error has a message for the user, and the right exit code.
+    pub(super) async fn call<T>(
         &self,
-        call: impl Future<Output = Result<Response<Answer>, Status>>,
-    ) -> Result<Answer, Failure> {
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, Failure> {
         self.call_with_timeout(REQUEST_TIMEOUT, call).await
     }
 
-    /// Like [`AdminTarget::call`], for a request that older nodes don't know. They give `None`.
+    /// Like [`AdminTarget::call`], but returns `None` if an older node lacks the method.
     ///
     /// # Errors
     /// Like [`AdminTarget::call`].
-    pub(super) async fn call_if_supported<Answer>(
+    pub(super) async fn call_if_supported<T>(
         &self,
-        call: impl Future<Output = Result<Response<Answer>, Status>>,
-    ) -> Result<Option<Answer>, Failure> {
-        let known = async {
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<Option<T>, Failure> {
+        let optional_call = async {
             match call.await {
                 Ok(response) => Ok(Response::new(Some(response.into_inner()))),
                 Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
                 Err(status) => Err(status),
             }
         };
-        self.call(known).await
+        self.call(optional_call).await
     }
 
     /// Like [`AdminTarget::call`], with the given deadline.
     ///
     /// # Errors
     /// Like [`AdminTarget::call`].
-    pub(super) async fn call_with_timeout<Answer>(
+    pub(super) async fn call_with_timeout<T>(
         &self,
         deadline: Duration,
-        call: impl Future<Output = Result<Response<Answer>, Status>>,
-    ) -> Result<Answer, Failure> {
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, Failure> {
         let deadline = deadline + self.connect_allowance;
         match tokio::time::timeout(deadline, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(self.status_to_failure(&status)),
             Err(_) => {
-                let (address, seconds) = (self.address.get(), deadline.as_secs());
+                let address = self.address.get();
+                let seconds = deadline.as_secs();
                 Err(Failure::unreachable(format!("{address} gave no answer in {seconds} s")))
             }
         }
@@ -284,50 +291,53 @@ impl AdminTarget {
     ///
     /// # Errors
     /// Like [`AdminTarget::call`].
-    pub(super) async fn call_starting_node<Answer>(
+    pub(super) async fn call_starting_node<T>(
         &self,
         deadline: Duration,
-        call: impl AsyncFn(AdminClient<Channel>) -> Result<Response<Answer>, Status>,
-    ) -> Result<Answer, Failure> {
-        let began = Instant::now();
+        call: impl AsyncFn(AdminClient<Channel>) -> Result<Response<T>, Status>,
+    ) -> Result<T, Failure> {
+        let started_at = Instant::now();
         let call = async {
             loop {
                 match call(self.client()).await {
                     Err(status)
                         if is_connection_refused(&status)
-                            && began.elapsed() < NODE_START_TIMEOUT =>
+                            && started_at.elapsed() < NODE_START_TIMEOUT =>
                     {
                         tokio::time::sleep(NODE_START_RETRY_INTERVAL).await;
                     }
-                    answer => return answer,
+                    result => return result,
                 }
             }
         };
         self.call_with_timeout(deadline, call).await
     }
 
+    /// Turns a gRPC error into a message and an exit code. The code tells scripts whether the node
+    /// was unreachable, so that they can try another one.
     pub(super) fn status_to_failure(&self, status: &Status) -> Failure {
         let address = self.address.get();
         if let Some(error) = connect_error(status) {
             let source = error.source().map(|source| format!(": {source}")).unwrap_or_default();
             return Failure::unreachable(format!("{error}{source}"));
         }
-        if let Some(refusal) = self.last_refusal.reason_for(status) {
-            return Failure::failed(format!("{address} refuses your certificate: {refusal}"));
+        if let Some(rejection) = self.last_rejection.reason_for(status) {
+            return Failure::failed(format!("{address} refuses your certificate: {rejection}"));
         }
-        let last = std::iter::successors(status.source(), |cause| (*cause).source()).last();
+        let root_cause = std::iter::successors(status.source(), |cause| (*cause).source()).last();
         // A status from the node has no cause. If there is a cause, the connection has failed.
-        match (status.code(), last) {
+        match (status.code(), root_cause) {
             (Code::Unimplemented, _) => Failure::failed(format!(
                 "{address} does not know this request: is it the node's admin port, and its \
                  software as new as this program?"
             )),
             (_, Some(cause)) => {
-                let wants =
+                // The node may expect TLS where this client sent plain text, or the reverse.
+                let other_mode =
                     if self.is_encrypted { "no encryption (--plain-text)" } else { "certificates" };
                 Failure::unreachable(format!(
                     "{address} closed the connection: check that this is the admin port, and whether it wants \
-                     {wants}: {cause}"
+                     {other_mode}: {cause}"
                 ))
             }
             (Code::Unavailable | Code::DeadlineExceeded, None) => {
@@ -351,11 +361,11 @@ fn is_connection_refused(status: &Status) -> bool {
 
 /// Rejects an invalid address before the program tries to connect.
 pub(super) fn check_address(option: &str, address: &str) -> Result<(), Failure> {
-    let is_good = address.rsplit_once(':').is_some_and(|(host, port)| {
-        let host_is_good = !host.is_empty() && !host.contains(['/', '@', ' ', '?', '#']);
-        host_is_good && port.parse::<u16>().is_ok_and(|port| port > 0)
+    let is_valid = address.rsplit_once(':').is_some_and(|(host, port)| {
+        let is_valid_host = !host.is_empty() && !host.contains(['/', '@', ' ', '?', '#']);
+        is_valid_host && port.parse::<u16>().is_ok_and(|port| port > 0)
     });
-    if is_good {
+    if is_valid {
         return Ok(());
     }
     Err(Failure::usage(format!(

@@ -1,15 +1,20 @@
-//! `leasehold audit`: who changed the cluster, and who tried to.
+//! `leasehold audit`: prints the audit trail, which says who changed the cluster and who tried to.
+//! Each node records the requests that it received, so the answering node collects the entries from
+//! all nodes.
 
 use std::collections::BTreeMap;
 
 use clap::Args;
-use leasehold_display::{new_table, render_table};
+use leasehold_display::{
+    audit_result_name, audit_user_label, describe_audit_action, describe_audit_result,
+    format_timestamp, new_table, render_table,
+};
 use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::fanout::warn_of_silent_nodes;
-use super::print::format_timestamp;
+use super::print::non_empty;
 use super::{Failure, Output};
 
 #[derive(Debug, Args)]
@@ -46,15 +51,23 @@ struct AuditRow {
     reason: Option<String>,
     result: String,
     detail: Option<String>,
+    /// How many equal attempts this entry stands for.
     times: u32,
+    /// The texts for the table.
+    #[serde(skip)]
+    user_text: String,
+    #[serde(skip)]
+    action_text: String,
+    #[serde(skip)]
+    result_text: String,
 }
 
 pub(super) async fn run(options: &AuditOptions, output: Output) -> Result<(), Failure> {
     let AuditOptions { limit, refused, connection } = options;
     let target = connection.target()?;
     let request = v1::ListAuditRequest { limit: *limit, without_done: *refused };
-    let answer = target.call(target.audit().list_audit(request)).await?;
-    let v1::ListAuditResponse { entries, silent_nodes } = answer;
+    let response = target.call(target.audit().list_audit(request)).await?;
+    let v1::ListAuditResponse { entries, silent_nodes } = response;
     warn_of_silent_nodes(&silent_nodes, "their entries are");
     let entries = entries.into_iter().map(AuditRow::from).collect();
     output.print(&AuditOutput { entries, silent_nodes }, AuditOutput::text)
@@ -62,19 +75,20 @@ pub(super) async fn run(options: &AuditOptions, output: Output) -> Result<(), Fa
 
 impl From<v1::AuditEntry> for AuditRow {
     fn from(entry: v1::AuditEntry) -> Self {
-        let known = |text: String| Some(text).filter(|text| !text.is_empty());
-        let result = entry.result().as_str_name().trim_start_matches("AUDIT_RESULT_");
         Self {
-            result: result.to_lowercase(),
+            user_text: audit_user_label(&entry).to_owned(),
+            action_text: describe_audit_action(&entry),
+            result_text: describe_audit_result(&entry),
+            result: audit_result_name(entry.result()),
             at: format_timestamp(entry.unix_ms),
             node: entry.node_id,
-            who: known(entry.who),
-            role: known(entry.role),
+            who: non_empty(entry.who),
+            role: non_empty(entry.role),
             address: entry.address,
             action: entry.action,
             parameters: entry.parameters.into_iter().collect(),
-            reason: known(entry.reason),
-            detail: known(entry.detail),
+            reason: non_empty(entry.reason),
+            detail: non_empty(entry.detail),
             times: entry.times,
         }
     }
@@ -96,20 +110,16 @@ impl AuditOutput {
 impl AuditRow {
     fn cells(&self) -> [String; COLUMNS.len()] {
         let role = self.role.as_ref().map(|role| format!(" ({role})")).unwrap_or_default();
-        let who = self.who.clone().unwrap_or_else(|| "no name".to_owned());
-        let parameters = self.parameters.iter().map(|(name, value)| format!(" {name}={value}"));
         let host = self.address.rsplit_once(':').map_or(&*self.address, |(host, _)| host);
         let reason =
             self.reason.as_ref().map(|reason| format!(" \"{reason}\"")).unwrap_or_default();
-        let detail = self.detail.as_ref().map(|detail| format!(": {detail}")).unwrap_or_default();
-        let times = if self.times > 1 { format!(" {} times", self.times) } else { String::new() };
         [
             self.at.clone().unwrap_or_else(|| "-".to_owned()),
             self.node.to_string(),
-            who + &role,
+            self.user_text.clone() + &role,
             host.to_owned(),
-            self.action.clone() + &parameters.collect::<String>() + &reason,
-            self.result.clone() + &times + &detail,
+            self.action_text.clone() + &reason,
+            self.result_text.clone(),
         ]
     }
 }

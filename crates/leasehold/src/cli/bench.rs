@@ -1,4 +1,5 @@
-//! `leasehold bench`: see [`crate::bench`].
+//! `leasehold bench`: a load generator that measures how fast a node grants checkouts. This file
+//! turns the options into a plan and shows the progress. [`crate::bench`] does the measuring.
 
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
@@ -63,21 +64,22 @@ struct RunningNodeOptions {
     files: EngineTlsOptions,
 }
 
-fn range_parser(of: std::ops::RangeInclusive<u64>) -> clap::builder::RangedU64ValueParser {
-    clap::value_parser!(u64).range(of)
+fn range_parser(range: std::ops::RangeInclusive<u64>) -> clap::builder::RangedU64ValueParser {
+    clap::value_parser!(u64).range(range)
 }
 
 pub(super) async fn run(options: &BenchOptions, output: Output) -> Result<(), Failure> {
     // The function returns the new limit, which does not matter here.
     let _ = raise_open_files_limit();
     let mut progress = ProgressLine::on_stderr();
-    if let Some(most) = options.outstanding {
-        let growth = bench::measure_growth(to_usize(most), |what| progress.show(what)).await?;
+    if let Some(max_outstanding) = options.outstanding {
+        let growth =
+            bench::measure_growth(to_usize(max_outstanding), |stage| progress.show(stage)).await?;
         progress.clear();
         output.print(&growth, bench::Growth::text)?;
         return fail_unless(growth.is_good());
     }
-    let report = bench::run(&options.plan()?, |what| progress.show(what)).await?;
+    let report = bench::run(&options.plan()?, |stage| progress.show(stage)).await?;
     progress.clear();
     output.print(&report, BenchReport::text)?;
     fail_unless(report.targets.iter().all(|target| target.met))
@@ -91,9 +93,10 @@ impl BenchOptions {
     fn plan(&self) -> Result<Plan, Failure> {
         let concurrency = to_usize(self.concurrency);
         let load = |concurrency, items| Load { concurrency, items };
-        let many = to_usize(self.items);
+        let batch_size = to_usize(self.items);
         Ok(Plan {
-            loads: vec![load(1, 1), load(concurrency, 1), load(concurrency, many)],
+            // One request at a time, then concurrent requests, then concurrent batches.
+            loads: vec![load(1, 1), load(concurrency, 1), load(concurrency, batch_size)],
             rounds: to_usize(self.rounds),
             run: Duration::from_secs(self.seconds),
             connections: to_usize(self.connections),
@@ -107,8 +110,8 @@ impl BenchOptions {
             return Ok(BenchTarget::Embedded { tls: !self.plain_text });
         };
         check_address("endpoint", address)?;
-        let missing = "give --ca (or LEASEHOLD_CA) with --endpoint";
-        let security = files.security(self.plain_text, missing)?;
+        let missing_ca_hint = "give --ca (or LEASEHOLD_CA) with --endpoint";
+        let security = files.security(self.plain_text, missing_ca_hint)?;
         let endpoint = Endpoint { address: address.clone(), site: String::new() };
         Ok(BenchTarget::Running { endpoint, security, feature: feature.clone() })
     }
@@ -129,10 +132,10 @@ impl ProgressLine {
         Self { is_terminal: std::io::stderr().is_terminal() }
     }
 
-    fn show(&mut self, what: &str) {
+    fn show(&mut self, stage: &str) {
         if self.is_terminal {
             // A progress line that can't be written does not matter.
-            let _ = write!(std::io::stderr(), "\r\x1b[K{what} ...");
+            let _ = write!(std::io::stderr(), "\r\x1b[K{stage} ...");
         }
     }
 

@@ -1,4 +1,5 @@
-//! `leasehold certs`: certificates for tests and demos.
+//! `leasehold certs dev`: creates a throwaway CA, and TLS certificates for nodes, operators and
+//! engines. They are for tests and demos. The crate `leasehold-local-cluster` writes the files.
 
 use std::path::PathBuf;
 
@@ -65,9 +66,10 @@ pub(super) fn run(command: &CertsCommand, output: Output) -> Result<(), Failure>
     warn_of_duplicate_ids(&nodes);
     let clients = options.client.iter().map(|(_, name)| name.clone());
     let names = nodes.iter().map(|(_, name)| name.clone()).chain(clients);
-    let others = if options.add { &[][..] } else { &["ca", "admin", "engine"][..] };
-    let names: Vec<String> = others.iter().map(|name| (*name).to_owned()).chain(names).collect();
-    let what = DevelopmentCertificates {
+    let built_in_names = if options.add { &[][..] } else { &["ca", "admin", "engine"][..] };
+    let names: Vec<String> =
+        built_in_names.iter().map(|name| (*name).to_owned()).chain(names).collect();
+    let certificates = DevelopmentCertificates {
         nodes,
         clients: options.client.clone(),
         hosts: options.host.clone(),
@@ -78,7 +80,7 @@ pub(super) fn run(command: &CertsCommand, output: Output) -> Result<(), Failure>
         (false, true) => write_separate_certificates,
         (false, false) => write_development_certificates,
     };
-    write(&options.out, &what).map_err(anyhow::Error::from)?;
+    write(&options.out, &certificates).map_err(anyhow::Error::from)?;
     let written = CertsOutput { directory: options.out.display().to_string(), names };
     output.print(&written, |written| {
         format!(
@@ -94,11 +96,12 @@ pub(super) fn run(command: &CertsCommand, output: Output) -> Result<(), Failure>
 fn parse_client(text: &str) -> Result<(Role, String), String> {
     let expected = || "expected ROLE=NAME, such as viewer=alice".to_owned();
     let (role, name) = text.split_once('=').ok_or_else(expected)?;
+    // The role `peer` is for nodes, which get their certificates with `--node`.
     let role = Role::from_name(role).filter(|role| *role != Role::Peer).ok_or_else(expected)?;
     Ok((role, name.to_owned()))
 }
 
-/// Two certificates for one node are allowed. But usually, the operator has forgotten an id.
+/// Two certificates for one node id are allowed, but usually the operator has forgotten an id.
 fn warn_of_duplicate_ids(nodes: &[(NodeId, String)]) {
     for (index, (id, name)) in nodes.iter().enumerate() {
         if let Some((_, first)) = nodes[..index].iter().find(|(other, _)| other == id) {
@@ -112,7 +115,7 @@ fn warn_of_duplicate_ids(nodes: &[(NodeId, String)]) {
 /// Returns the id and the name of each node. Other nodes accept the node's certificate only for
 /// this id.
 fn assign_node_ids(nodes: &[String]) -> Result<Vec<(NodeId, String)>, Failure> {
-    let number = |(position, node): (usize, &String)| match node.split_once('=') {
+    let parse_node = |(position, node): (usize, &String)| match node.split_once('=') {
         None => Ok((NodeId(position as u64 + 1), node.clone())),
         Some((id, name)) => {
             let id = id.parse().ok().filter(|id| *id > 0).map(NodeId);
@@ -122,5 +125,5 @@ fn assign_node_ids(nodes: &[String]) -> Result<Vec<(NodeId, String)>, Failure> {
             Ok((id, name.to_owned()))
         }
     };
-    nodes.iter().enumerate().map(number).collect::<anyhow::Result<_>>().map_err(Failure::from)
+    nodes.iter().enumerate().map(parse_node).collect::<anyhow::Result<_>>().map_err(Failure::from)
 }

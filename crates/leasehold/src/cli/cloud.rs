@@ -1,11 +1,16 @@
-//! `leasehold cloud`: the reports to the vendor, and the time since the vendor last answered.
+//! `leasehold cloud`: the cluster's link to the software vendor.
+//!
+//! A cluster *enrolls* once, with an activation code. After that, its leader sends a usage *report*
+//! each day to a License Node (the vendor's server), and the reply may contain a new entitlement
+//! (the signed list of licenses). One such attempt is an *exchange*. An air-gapped site carries
+//! reports and replies as files. Without a reply for too long, the cluster grants nothing new.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use leasehold_display::{new_table, render_table};
+use leasehold_display::{contact_state_name, format_timestamp, new_table, render_table};
 use leasehold_proto::v1;
 use leasehold_types::entitlement::key_id;
 use leasehold_types::limits::SEALED_REPLY_BYTES_MAX;
@@ -13,7 +18,7 @@ use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::leaderless::LeaderCheck;
-use super::print::{format_timestamp, write_stdout};
+use super::print::write_stdout;
 use super::{AdminTarget, Failure, Output};
 
 #[derive(Debug, Subcommand)]
@@ -101,6 +106,8 @@ struct DoneOutput {
 /// The cluster keeps trying after that.
 const VENDOR_REPLY_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The length of a day, except in a test cluster.
+const REAL_DAY_MS: u64 = 86_400_000;
 
 pub(super) async fn run(command: CloudCommand, output: Output) -> Result<(), Failure> {
     match command {
@@ -110,18 +117,18 @@ pub(super) async fn run(command: CloudCommand, output: Output) -> Result<(), Fai
         }
         CloudCommand::Sync(CloudActionOptions { reason, connection }) => {
             let target = connection.target()?;
-            let before = last_exchange_number(&fetch_status(&target).await?);
+            let previous_exchange = last_exchange_number(&fetch_status(&target).await?);
             target.call(target.cloud().ask_vendor(v1::AskVendorRequest { reason })).await?;
-            wait_for_vendor_reply(&target, before).await?;
+            wait_for_vendor_reply(&target, previous_exchange).await?;
             print_vendor_status(&target, output).await
         }
         CloudCommand::Sample(options) => print_sample_report(&options, output).await,
         CloudCommand::History(connection) => {
             let target = connection.target()?;
-            let picture = LeaderCheck::fetch(&target).await?;
+            let leader_check = LeaderCheck::fetch(&target).await?;
             let exchanges = fetch_status(&target).await?.exchanges;
             let exchanges = exchanges.into_iter().map(ExchangeOutput::from).collect();
-            picture.print(output, &ExchangeHistoryOutput { exchanges }, history_text)
+            leader_check.print(output, &ExchangeHistoryOutput { exchanges }, history_text)
         }
         CloudCommand::Export(options) => export(&options, output).await,
         CloudCommand::Import(options) => import(&options, output).await,
@@ -133,8 +140,8 @@ pub(super) async fn run(command: CloudCommand, output: Output) -> Result<(), Fai
         }
         CloudCommand::Keys(options) => {
             let target = options.connection.target()?;
-            let (keys, reason) = (options.read()?.into(), String::new());
-            let request = v1::InstallVendorKeysRequest { keys, reason };
+            let keys = options.read()?.into();
+            let request = v1::InstallVendorKeysRequest { keys, reason: String::new() };
             let installed = target.call(target.cloud().install_vendor_keys(request)).await?;
             print_done(output, &format!("the vendor's key set {} is in force", installed.version))
         }
@@ -154,7 +161,7 @@ async fn enroll(options: EnrollOptions, output: Output) -> Result<(), Failure> {
     let EnrollOptions { code, url: urls, order: CloudActionOptions { reason, connection } } =
         options;
     let target = connection.target()?;
-    let before = last_exchange_number(&fetch_status(&target).await?);
+    let previous_exchange = last_exchange_number(&fetch_status(&target).await?);
     let is_by_file = urls.is_empty();
     let request = v1::EnrolRequest { urls, activation_code: code, reason };
     target.call(target.cloud().enrol(request)).await?;
@@ -165,21 +172,21 @@ async fn enroll(options: EnrollOptions, output: Output) -> Result<(), Failure> {
              vendor the file that `leasehold cloud export FILE` writes",
         );
     }
-    wait_for_vendor_reply(&target, before).await?;
+    wait_for_vendor_reply(&target, previous_exchange).await?;
     print_vendor_status(&target, output).await
 }
 
-/// Waits until the vendor has answered, or the leader has tried each URL. `before` is the number of
-/// the last exchange before the operator's request.
-async fn wait_for_vendor_reply(target: &AdminTarget, before: u64) -> Result<(), Failure> {
-    let began = Instant::now();
+/// Polls until the vendor has answered, or the leader has tried each URL. `previous_exchange` is
+/// the number of the last exchange before the operator's request.
+async fn wait_for_vendor_reply(
+    target: &AdminTarget,
+    previous_exchange: u64,
+) -> Result<(), Failure> {
+    let started_at = Instant::now();
     loop {
         let status = fetch_status(target).await?;
-        if let Some(last) = status.exchanges.last().filter(|last| last.number > before) {
-            // `fork` means that two clusters continue from the same state. The vendor has accepted
-            // the report all the same.
-            let is_good = matches!(last.verdict.as_str(), "accepted" | "fork");
-            if !is_good {
+        if let Some(last) = status.exchanges.last().filter(|last| last.number > previous_exchange) {
+            if !is_accepted(&last.verdict) {
                 return Err(Failure::failed(failure_text(&ExchangeOutput::from(last.clone()))));
             }
             // Another report may have been in progress when the operator asked for one. Then the
@@ -188,7 +195,7 @@ async fn wait_for_vendor_reply(target: &AdminTarget, before: u64) -> Result<(), 
                 return Ok(());
             }
         }
-        if began.elapsed() > VENDOR_REPLY_TIMEOUT {
+        if started_at.elapsed() > VENDOR_REPLY_TIMEOUT {
             return Err(Failure::unreachable(
                 "the vendor has not answered yet; the cluster keeps trying: see `leasehold cloud \
                  status`",
@@ -198,15 +205,21 @@ async fn wait_for_vendor_reply(target: &AdminTarget, before: u64) -> Result<(), 
     }
 }
 
+/// Whether the vendor has accepted a report. The verdict `fork` means that two clusters continue
+/// from the same state, but the vendor has still accepted the report.
+fn is_accepted(verdict: &str) -> bool {
+    matches!(verdict, "accepted" | "fork")
+}
+
 async fn fetch_status(target: &AdminTarget) -> Result<v1::CloudStatusResponse, Failure> {
     target.call(target.cloud().cloud_status(v1::CloudStatusRequest {})).await
 }
 
 async fn print_vendor_status(target: &AdminTarget, output: Output) -> Result<(), Failure> {
-    let picture = LeaderCheck::fetch(target).await?;
+    let leader_check = LeaderCheck::fetch(target).await?;
     let sets = target.call(target.client().list_sets(v1::ListSetsRequest {})).await?.sets;
     let status = vendor_status(fetch_status(target).await?, sets);
-    picture.print(output, &status, status_text)
+    leader_check.print(output, &status, status_text)
 }
 
 fn last_exchange_number(status: &v1::CloudStatusResponse) -> u64 {
@@ -223,9 +236,10 @@ async fn print_sample_report(options: &SampleOptions, output: Output) -> Result<
     let value: serde_json::Value =
         serde_json::from_str(&report).context("the report is no JSON")?;
     output.print(&value, |value| {
-        let state = match sample.is_under_way {
-            true => "This report is in progress. The vendor gets exactly the bytes of `--raw`.",
-            false => "This is a preview: the report also has later usage, and a new reply_key.",
+        let state = if sample.is_under_way {
+            "This report is in progress. The vendor gets exactly the bytes of `--raw`."
+        } else {
+            "This is a preview: the report also has later usage, and a new reply_key."
         };
         format!("{value:#}\n\n{state}\n\n{REPORT_FIELDS_HELP}")
     })
@@ -272,15 +286,15 @@ async fn import(options: &FileOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target()?;
     let request = v1::ImportReplyRequest { sealed: options.read()?.into() };
     let verdict = target.call(target.cloud().import_reply(request)).await?.verdict;
-    if matches!(verdict.as_str(), "accepted" | "fork") {
+    if is_accepted(&verdict) {
         return print_vendor_status(&target, output).await;
     }
     let exchange = v1::VendorExchange { verdict, ..Default::default() };
     Err(Failure::failed(failure_text(&exchange.into())))
 }
 
-fn print_done(output: Output, what: &str) -> Result<(), Failure> {
-    output.print(&DoneOutput { done: what.to_owned() }, |done| format!("{}\n", done.done))
+fn print_done(output: Output, message: &str) -> Result<(), Failure> {
+    output.print(&DoneOutput { done: message.to_owned() }, |done| format!("{}\n", done.done))
 }
 
 impl FileOptions {
@@ -288,17 +302,17 @@ impl FileOptions {
         let unreadable = || format!("{} can't be read", self.file.display());
         let length = std::fs::metadata(&self.file).with_context(unreadable)?.len();
         // Replies and key sets are read here, and a key set is smaller than the largest reply.
-        let most = SEALED_REPLY_BYTES_MAX as u64;
+        let max_bytes = SEALED_REPLY_BYTES_MAX as u64;
         anyhow::ensure!(
-            length <= most,
-            "{} has {length} bytes: a file of the vendor has at most {most}",
+            length <= max_bytes,
+            "{} has {length} bytes: a file of the vendor has at most {max_bytes}",
             self.file.display()
         );
         std::fs::read(&self.file).with_context(unreadable)
     }
 }
 
-/// A cluster's status at its vendor.
+/// The output of `cloud status`.
 #[derive(Debug, Serialize)]
 struct VendorStatus {
     /// `not enrolled`, `enrolling`, `enrolled` or `retired`.
@@ -306,16 +320,20 @@ struct VendorStatus {
     endpoints: Vec<String>,
     /// The name of the key that signs reports.
     identity: Option<String>,
+    /// The version of the vendor's key set.
     vendor_keys: u64,
     /// `not counted`, `current`, `overdue` or `lapsed`.
     contact: &'static str,
+    /// The days since the vendor last answered, and the days left until the cluster stops granting.
     contact_age_days: f64,
     contact_left_days: f64,
     /// The last day of the contract that ends first.
     contract_ends: Option<String>,
-    /// The number of the report that is in progress, if there is one.
-    report_under_way: Option<u64>,
+    /// The number of the report that is in flight, if there is one.
+    #[serde(rename = "report_under_way")]
+    report_in_flight: Option<u64>,
     is_test_cluster: bool,
+    /// Whether this is a restored copy for an exercise, which never reports to the vendor.
     is_rehearsal: bool,
     /// The last attempt to send a report, if there was one.
     last: Option<ExchangeOutput>,
@@ -345,8 +363,9 @@ struct ExchangeHistoryOutput {
 }
 
 fn vendor_status(status: v1::CloudStatusResponse, sets: Vec<v1::LicenseSet>) -> VendorStatus {
-    let ends = sets.into_iter().map(|set| set.contract_end).filter(|end| !end.is_empty());
+    let contract_ends = sets.into_iter().map(|set| set.contract_end).filter(|end| !end.is_empty());
     let day_ms = status.day_ms.max(1);
+    // Rounds to tenths of a day.
     let days = |ms: u64| (ms as f64 / day_ms as f64 * 10.0).round() / 10.0;
     let identity = <[u8; 32]>::try_from(&status.identity[..]).ok();
     VendorStatus {
@@ -356,19 +375,14 @@ fn vendor_status(status: v1::CloudStatusResponse, sets: Vec<v1::LicenseSet>) -> 
             (true, false, false) => "enrolled",
             (true, false, true) => "retired",
         },
-        contact: match status.contact() {
-            v1::ContactState::Unspecified | v1::ContactState::NotCounted => "not counted",
-            v1::ContactState::Current => "current",
-            v1::ContactState::Overdue => "overdue",
-            v1::ContactState::Lapsed => "lapsed",
-        },
+        contact: contact_state_name(status.contact()),
         identity: identity.map(|key| key_id(&key)),
         vendor_keys: status.keys_version,
         contact_age_days: days(status.contact_age_ms),
         contact_left_days: days(status.contact_limit_ms.saturating_sub(status.contact_age_ms)),
-        contract_ends: ends.min(),
-        report_under_way: Some(status.report_under_way).filter(|report| *report > 0),
-        is_test_cluster: day_ms != 86_400_000,
+        contract_ends: contract_ends.min(),
+        report_in_flight: Some(status.report_under_way).filter(|report| *report > 0),
+        is_test_cluster: day_ms != REAL_DAY_MS,
         is_rehearsal: status.is_rehearsal,
         last: status.exchanges.last().cloned().map(ExchangeOutput::from),
         endpoints: status.urls,
@@ -378,26 +392,28 @@ fn vendor_status(status: v1::CloudStatusResponse, sets: Vec<v1::LicenseSet>) -> 
 fn status_text(status: &VendorStatus) -> String {
     let VendorStatus { enrolment, contact, contact_age_days: age, contact_left_days: left, .. } =
         status;
-    let endpoints = match status.endpoints.is_empty() {
-        true => "none: reports are carried as files".to_owned(),
-        false => status.endpoints.join(", "),
+    let endpoints = if status.endpoints.is_empty() {
+        "none: reports are carried as files".to_owned()
+    } else {
+        status.endpoints.join(", ")
     };
     let contact_by = match *contact {
         "not counted" => "no limit before there is an entitlement".to_owned(),
         "lapsed" => format!("LAPSED {age} days after the last contact: nothing new is granted"),
         _ => format!("within {left} days; the last contact was {age} days ago"),
     };
-    let ends = status.contract_ends.as_deref().unwrap_or("-");
+    let contract_ends = status.contract_ends.as_deref().unwrap_or("-");
     let mut text = format!(
-        "enrolment      {enrolment}\nendpoints      {endpoints}\ncontact by     {contact_by}\ncontract ends  {ends}\n"
+        "enrolment      {enrolment}\nendpoints      {endpoints}\ncontact by     {contact_by}\ncontract ends  {contract_ends}\n"
     );
     if let Some(last) = &status.last {
         let at = last.at.as_deref().unwrap_or("-");
-        let what = match last.failures.is_empty() {
-            true => last.verdict.clone(),
-            false => format!("no good answer: {}", failure_text(last)),
+        let result = if last.failures.is_empty() {
+            last.verdict.clone()
+        } else {
+            format!("no good answer: {}", failure_text(last))
         };
-        text += &format!("last exchange  {at}, report {}: {what}\n", last.report);
+        text += &format!("last exchange  {at}, report {}: {result}\n", last.report);
     }
     if status.is_rehearsal {
         text += "\nThis is a rehearsal of a restore: it never reports to the vendor.\n";
@@ -422,7 +438,8 @@ fn history_text(history: &ExchangeHistoryOutput) -> String {
             continue;
         }
         for ExchangeFailureRow { node, url, step, text } in &exchange.failures {
-            let (step, node) = (format!("failed: {step}"), format!("node {node}"));
+            let step = format!("failed: {step}");
+            let node = format!("node {node}");
             table.add_row([at.clone(), report.clone(), step, node, url.clone(), text.clone()]);
         }
     }
@@ -442,23 +459,24 @@ fn failure_text(exchange: &ExchangeOutput) -> String {
         }
         _ => {
             let failures = exchange.failures.iter();
-            let failures =
-                failures.map(|it| format!("node {} at {}: {}", it.node, it.url, it.text));
+            let failures = failures.map(|failure| {
+                format!("node {} at {}: {}", failure.node, failure.url, failure.text)
+            });
             failures.collect::<Vec<_>>().join("; ")
         }
     }
 }
 
 impl From<v1::VendorExchange> for ExchangeOutput {
-    fn from(wire: v1::VendorExchange) -> Self {
-        let failures = wire.failures.into_iter().map(|failure| {
+    fn from(exchange: v1::VendorExchange) -> Self {
+        let failures = exchange.failures.into_iter().map(|failure| {
             let v1::CloudFailure { node_id: node, url, step, text } = failure;
             ExchangeFailureRow { node, url, step, text }
         });
         Self {
-            at: format_timestamp(wire.unix_ms),
-            report: wire.report,
-            verdict: wire.verdict,
+            at: format_timestamp(exchange.unix_ms),
+            report: exchange.report,
+            verdict: exchange.verdict,
             failures: failures.collect(),
         }
     }

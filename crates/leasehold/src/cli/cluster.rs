@@ -1,4 +1,8 @@
-//! `leasehold cluster`: found, join and configure a cluster.
+//! `leasehold cluster`: bootstraps a Raft cluster (`init`), joins a node to one (`join`), and
+//! shows or changes two cluster-wide settings.
+//!
+//! The *timings* are the durations of node leases, heartbeats and checkouts. The *format level* is
+//! the cluster version: what all nodes can read. It rises after a rolling upgrade, and never falls.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -7,7 +11,7 @@ use anyhow::Context;
 use clap::{Args, Subcommand};
 use ed25519_dalek::VerifyingKey;
 use ed25519_dalek::pkcs8::DecodePublicKey;
-use leasehold_display::{new_table, render_table};
+use leasehold_display::{format_duration, new_table, render_table};
 use leasehold_proto::v1;
 use leasehold_proto::v1::admin_client::AdminClient;
 use leasehold_types::entitlement::key_id;
@@ -18,7 +22,7 @@ use tonic::transport::Channel;
 use super::admin::{AdminOptions, BOOTSTRAP_TIMEOUT, check_address};
 use super::leaderless::LeaderCheck;
 use super::print::{hex, print_notice};
-use super::{AdminTarget, Failure, Output, timespan};
+use super::{AdminTarget, Failure, Output};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {
@@ -121,9 +125,9 @@ pub(super) async fn run(command: ClusterCommand, output: Output) -> Result<(), F
         ClusterCommand::Init(options) => init(&options, output).await,
         ClusterCommand::Join(options) => {
             let target = options.connection.single_target()?;
-            let answer = join(&target, &options.via, &options.reason).await?;
-            answer.warnings.iter().for_each(|warning| print_notice(warning));
-            let joined = JoinOutput { cluster: hex(&answer.cluster_id) };
+            let response = join(&target, &options.via, &options.reason).await?;
+            response.warnings.iter().for_each(|warning| print_notice(warning));
+            let joined = JoinOutput { cluster: hex(&response.cluster_id) };
             output.print(&joined, |joined| format!("joined cluster {}\n", joined.cluster))
         }
         ClusterCommand::Timings(options) => show_or_set_timings(&options, output).await,
@@ -148,18 +152,21 @@ async fn join(
 
 async fn show_or_set_timings(options: &SetTimingsOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target()?;
-    let picture = LeaderCheck::fetch(&target).await?;
-    let mut shown = target.call(target.client().show_timings(v1::ShowTimingsRequest {})).await?;
+    let leader_check = LeaderCheck::fetch(&target).await?;
+    let mut current = target.call(target.client().show_timings(v1::ShowTimingsRequest {})).await?;
     if let timings @ Some(_) = options.timings.to_wire() {
-        // The cluster rejects this change if another operator has changed the timings since
-        // `shown`.
-        let (after, reason) = (shown.change, options.reason.clone());
-        let request = v1::SetTimingsRequest { timings, after, reason };
-        let answer = target.call(target.client().set_timings(request)).await?;
-        answer.warnings.iter().for_each(|warning| print_notice(warning));
-        shown = target.call(target.client().show_timings(v1::ShowTimingsRequest {})).await?;
+        // A compare-and-set: the cluster rejects this request if another operator has changed the
+        // timings since they were read above.
+        let request = v1::SetTimingsRequest {
+            timings,
+            after: current.change,
+            reason: options.reason.clone(),
+        };
+        let response = target.call(target.client().set_timings(request)).await?;
+        response.warnings.iter().for_each(|warning| print_notice(warning));
+        current = target.call(target.client().show_timings(v1::ShowTimingsRequest {})).await?;
     }
-    picture.print(output, &ClusterTimings::from(shown), timings_text)
+    leader_check.print(output, &ClusterTimings::from(current), timings_text)
 }
 
 async fn init(options: &InitOptions, output: Output) -> Result<(), Failure> {
@@ -167,22 +174,22 @@ async fn init(options: &InitOptions, output: Output) -> Result<(), Failure> {
     let keys = keys.collect::<anyhow::Result<Vec<_>>>()?;
     let target = options.connection.single_target()?;
     let cluster_id = bootstrap(&target, options, &keys).await?;
-    let founded = BootstrapOutput {
+    let bootstrapped = BootstrapOutput {
         cluster: hex(&cluster_id),
         trusted_keys: keys.iter().map(key_id).collect(),
     };
-    output.print(&founded, |founded| {
+    output.print(&bootstrapped, |bootstrapped| {
         format!(
             "cluster  {}\ntrusts   {}\n\n\
              If the vendor gave you an activation code: leasehold cloud enroll --url URL CODE\n\
              If the vendor gave you an entitlement: leasehold entitlement install FILE\n",
-            founded.cluster,
-            founded.trusted_keys.join(", ")
+            bootstrapped.cluster,
+            bootstrapped.trusted_keys.join(", ")
         )
     })
 }
 
-/// Founds a cluster and returns its id.
+/// Bootstraps a cluster and returns its id.
 ///
 /// # Errors
 /// If the node rejects the request or does not answer.
@@ -200,10 +207,11 @@ async fn bootstrap(
         force: options.force,
     };
     let init = async |mut node: AdminClient<Channel>| node.init_cluster(request.clone()).await;
-    let founded = target.call_starting_node(BOOTSTRAP_TIMEOUT, init).await?;
-    Ok(founded.cluster_id.to_vec())
+    let response = target.call_starting_node(BOOTSTRAP_TIMEOUT, init).await?;
+    Ok(response.cluster_id.to_vec())
 }
 
+/// Reads a public key of the vendor from a PEM file.
 fn read_key(path: &Path) -> anyhow::Result<[u8; 32]> {
     let unreadable = || format!("--trust {} can't be read", path.display());
     let text = file_text::decode(&std::fs::read(path).with_context(unreadable)?);
@@ -257,35 +265,35 @@ struct TimingsOutput {
 }
 
 impl From<v1::ShowTimingsResponse> for ClusterTimings {
-    fn from(shown: v1::ShowTimingsResponse) -> Self {
-        let in_force = shown.timings.unwrap_or_default().into();
-        Self { in_force, waited_for: shown.promised.map(TimingsOutput::from) }
+    fn from(response: v1::ShowTimingsResponse) -> Self {
+        let in_force = response.timings.unwrap_or_default().into();
+        Self { in_force, waited_for: response.promised.map(TimingsOutput::from) }
     }
 }
 
 impl From<v1::Timings> for TimingsOutput {
-    fn from(wire: v1::Timings) -> Self {
+    fn from(timings: v1::Timings) -> Self {
         Self {
-            lease_ms: wire.lease_ms,
-            heartbeat_ms: wire.heartbeat_ms,
-            checkout_ttl_ms: wire.checkout_ttl_ms,
-            clock_drift_ppm: wire.clock_drift_ppm,
-            margin_ms: wire.margin_ms,
-            election_max_ms: wire.election_max_ms,
+            lease_ms: timings.lease_ms,
+            heartbeat_ms: timings.heartbeat_ms,
+            checkout_ttl_ms: timings.checkout_ttl_ms,
+            clock_drift_ppm: timings.clock_drift_ppm,
+            margin_ms: timings.margin_ms,
+            election_max_ms: timings.election_max_ms,
         }
     }
 }
 
 fn timings_text(timings: &ClusterTimings) -> String {
-    let it = &timings.in_force;
+    let in_force = &timings.in_force;
     let mut text = String::new();
     for (name, value) in [
-        ("lease_ms", it.lease_ms),
-        ("heartbeat_ms", it.heartbeat_ms),
-        ("checkout_ttl_ms", it.checkout_ttl_ms),
-        ("clock_drift_ppm", it.clock_drift_ppm),
-        ("margin_ms", it.margin_ms),
-        ("election_max_ms", it.election_max_ms),
+        ("lease_ms", in_force.lease_ms),
+        ("heartbeat_ms", in_force.heartbeat_ms),
+        ("checkout_ttl_ms", in_force.checkout_ttl_ms),
+        ("clock_drift_ppm", in_force.clock_drift_ppm),
+        ("margin_ms", in_force.margin_ms),
+        ("election_max_ms", in_force.election_max_ms),
     ] {
         // Writing to a string does not fail.
         let _ = writeln!(text, "{name:<16} {value:>8}");
@@ -331,17 +339,17 @@ struct NodeLevel {
 
 async fn show_or_raise_level(options: &LevelOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target()?;
-    let picture = LeaderCheck::fetch(&target).await?;
+    let leader_check = LeaderCheck::fetch(&target).await?;
     if options.raise {
         target.call(target.client().raise_level(v1::RaiseLevelRequest {})).await?;
     }
-    let shown = target.call(target.client().show_level(v1::ShowLevelRequest {})).await?;
-    picture.print(output, &ClusterLevel::from(shown), level_text)
+    let response = target.call(target.client().show_level(v1::ShowLevelRequest {})).await?;
+    leader_check.print(output, &ClusterLevel::from(response), level_text)
 }
 
 impl From<v1::ShowLevelResponse> for ClusterLevel {
-    fn from(shown: v1::ShowLevelResponse) -> Self {
-        let v1::ShowLevelResponse { level, members, rises_in_ms } = shown;
+    fn from(response: v1::ShowLevelResponse) -> Self {
+        let v1::ShowLevelResponse { level, members, rises_in_ms } = response;
         let nodes = members.into_iter().map(|member| NodeLevel {
             node: member.node_id,
             version: member.software_version,
@@ -356,8 +364,9 @@ fn level_text(cluster: &ClusterLevel) -> String {
     for node in &cluster.nodes {
         nodes.add_row([node.node.to_string(), node.version.clone(), node.highest.to_string()]);
     }
-    let (level, future) = (cluster.level, level_forecast_text(cluster));
-    format!("The cluster's format level is {level}. {future}\n\n{}", render_table(&nodes))
+    let level = cluster.level;
+    let forecast = level_forecast_text(cluster);
+    format!("The cluster's format level is {level}. {forecast}\n\n{}", render_table(&nodes))
 }
 
 /// Returns a sentence about whether the level rises, and when.
@@ -366,12 +375,12 @@ fn level_forecast_text(cluster: &ClusterLevel) -> String {
     if !cluster.nodes.iter().any(|node| can_rise(&node)) {
         return "No node supports a higher one.".to_owned();
     }
-    if let Some(old) = cluster.nodes.iter().find(|node| !can_rise(node)) {
-        return format!("It can't rise before node {} is upgraded, or removed.", old.node);
+    if let Some(outdated) = cluster.nodes.iter().find(|node| !can_rise(node)) {
+        return format!("It can't rise before node {} is upgraded, or removed.", outdated.node);
     }
     let when = cluster.rises_in_ms.map_or_else(
         || "a day after the last node was upgraded; the leader knows when".to_owned(),
-        |ms| format!("in {}", timespan::words(ms)),
+        |ms| format!("in {}", format_duration(ms)),
     );
     format!("It rises {when}. Until then each node can go back to its former version.")
 }
@@ -396,7 +405,7 @@ mod tests {
                         go back to its former version.\n\n\
                         NODE  VERSION  HIGHEST LEVEL\n   1  0.2.0                2\n   2  0.3.0                3\n";
         assert_eq!(text_for(1, [2, 3], Some(7_200_000)), expected);
-        for (highest, future) in [
+        for (highest, forecast) in [
             (
                 [2, 3],
                 "is 1. It rises a day after the last node was upgraded; the leader knows when.",
@@ -405,7 +414,7 @@ mod tests {
             ([1, 1], "is 1. No node supports a higher one."),
         ] {
             let text = text_for(1, highest, None);
-            assert!(text.contains(future), "{text}");
+            assert!(text.contains(forecast), "{text}");
         }
     }
 }

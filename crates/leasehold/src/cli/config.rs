@@ -1,7 +1,11 @@
-//! `leasehold config`: checks a node's configuration without starting the node.
+//! `leasehold config check`: validates a node's configuration file without starting the node, and
+//! prints each setting that would be in force.
+//!
+//! An invalid file or an unusable certificate is an error. Problems that may only exist on this
+//! machine or for this user, such as a name that does not resolve, are warnings.
 
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
@@ -46,7 +50,7 @@ struct SettingRow {
     value: Option<String>,
     /// `null`: the setting has no default, or by default it is not used.
     default: Option<String>,
-    /// Whether the setting has a default, and another value.
+    /// Whether the setting has a default, and its value differs from it.
     changed: bool,
 }
 
@@ -56,32 +60,39 @@ pub(super) fn run(command: &ConfigCommand, output: Output) -> Result<(), Failure
     let config = NodeConfig::load(file).map_err(anyhow::Error::from)?;
     // Shows warnings about the files, such as a private key that every user can read.
     start_log(LogConfig { level: LogLevel::Warn, ..LogConfig::default() }, std::io::stderr);
-    let wrong = check_files(&config).map_err(|error| {
+    let warnings = check_files(&config).map_err(|error| {
         anyhow::Error::from(error).context(format!("{}: a file can't be used", file.display()))
     })?;
-    wrong.iter().for_each(|wrong| print_notice(&format!("warning: {wrong}")));
+    warnings.iter().for_each(|warning| print_notice(&format!("warning: {warning}")));
+    warn_of_unusable_addresses(&config);
+    warn_of_unwritable_data_dir(&config.node.data_dir);
+    let settings = config.settings().into_iter().map(SettingRow::from).collect();
+    output.print(&ConfigCheckOutput { file: file.display().to_string(), settings }, text)
+}
+
+/// Warns of advertised addresses that don't resolve, or that resolve to a wildcard like `0.0.0.0`.
+fn warn_of_unusable_addresses(config: &NodeConfig) {
+    let is_wildcard = |address: SocketAddr| address.ip().is_unspecified();
     for (key, address) in config.advertised_addresses_by_key() {
-        let is_unspecified = |it: SocketAddr| it.ip().is_unspecified();
-        let problem = match address.to_socket_addrs().map(|mut found| found.any(is_unspecified)) {
+        let problem = match address.to_socket_addrs().map(|mut resolved| resolved.any(is_wildcard))
+        {
             Err(error) => format!("can't be looked up on this machine: {error}"),
             Ok(true) => "stands for all addresses of a machine, so others can't use it".to_owned(),
             Ok(false) => continue,
         };
         print_notice(&format!("warning: node.{key} = \"{address}\" {problem}"));
     }
-    // The folder is created with all folders above it.
-    let data_dir = &config.node.data_dir;
-    let existing = data_dir.ancestors().find(|folder| folder.exists());
-    if existing
-        .is_some_and(|it| rustix::fs::access(it, Access::WRITE_OK | Access::EXEC_OK).is_err())
-    {
+}
+
+fn warn_of_unwritable_data_dir(data_dir: &Path) {
+    // The node creates missing folders, so the nearest one that exists must be writable.
+    let Some(existing) = data_dir.ancestors().find(|folder| folder.exists()) else { return };
+    if rustix::fs::access(existing, Access::WRITE_OK | Access::EXEC_OK).is_err() {
         let data_dir = data_dir.display();
         print_notice(&format!(
             "warning: this user can't write to {data_dir}. Does the node run as another user?"
         ));
     }
-    let settings = config.settings().into_iter().map(SettingRow::from).collect();
-    output.print(&ConfigCheckOutput { file: file.display().to_string(), settings }, text)
 }
 
 impl From<Setting> for SettingRow {

@@ -1,14 +1,16 @@
-//! `leasehold dashboard`: a link that signs a browser in.
+//! `leasehold dashboard`: prints a one-time link that signs a browser in to a node's web dashboard,
+//! with the role of the operator's certificate. The node returns only the link's path, so this
+//! command works out its origin (scheme, host and port).
 
 use std::net::SocketAddr;
 
 use clap::Args;
+use leasehold_display::format_duration;
 use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::print::print_notice;
-use super::timespan::words;
 use super::{Failure, Output};
 
 #[derive(Debug, Args)]
@@ -30,24 +32,28 @@ struct SignInLinkOutput {
 pub(super) async fn run(options: &DashboardOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target()?;
     let request = v1::CreateSignInLinkRequest {};
-    let answer = target.call(target.dashboard().create_sign_in_link(request)).await?;
+    let response = target.call(target.dashboard().create_sign_in_link(request)).await?;
     let origin =
-        options.url.clone().unwrap_or_else(|| dashboard_origin(&answer, &target.address()));
-    print_notice(&format!("open this link within {}. It works once", words(answer.valid_for_ms)));
-    let link = SignInLinkOutput { link: origin + &answer.path, valid_for_ms: answer.valid_for_ms };
-    output.print(&link, |it| format!("{}\n", it.link))
+        options.url.clone().unwrap_or_else(|| dashboard_origin(&response, &target.address()));
+    print_notice(&format!(
+        "open this link within {}. It works once",
+        format_duration(response.valid_for_ms)
+    ));
+    let link =
+        SignInLinkOutput { link: origin + &response.path, valid_for_ms: response.valid_for_ms };
+    output.print(&link, |link| format!("{}\n", link.link))
 }
 
-/// Where a browser reaches the dashboard. With TLS, that is the host at which this command has reached
-/// the node, because the node's certificate is valid for it.
-fn dashboard_origin(answer: &v1::CreateSignInLinkResponse, admin: &str) -> String {
-    let host = admin.rsplit_once(':').map_or(admin, |(host, _)| host);
-    match answer.listen.parse::<SocketAddr>() {
-        Ok(listen) if answer.is_encrypted && !listen.ip().is_loopback() => {
+/// The origin at which a browser reaches the dashboard. With TLS, its host is the one at which this
+/// command has reached the node, because the node's certificate is valid for it.
+fn dashboard_origin(response: &v1::CreateSignInLinkResponse, admin_address: &str) -> String {
+    let host = admin_address.rsplit_once(':').map_or(admin_address, |(host, _)| host);
+    match response.listen.parse::<SocketAddr>() {
+        Ok(listen) if response.is_encrypted && !listen.ip().is_loopback() => {
             format!("https://{host}:{}", listen.port())
         }
-        _ if answer.is_encrypted => format!("https://{}", answer.listen),
-        _ => format!("http://{}", answer.listen),
+        _ if response.is_encrypted => format!("https://{}", response.listen),
+        _ => format!("http://{}", response.listen),
     }
 }
 
@@ -72,9 +78,9 @@ mod tests {
             ("127.0.0.1:7404", false, "http://127.0.0.1:7404"),
         ] {
             let listen = listen.to_owned();
-            let answer =
+            let response =
                 v1::CreateSignInLinkResponse { listen, is_encrypted, ..Default::default() };
-            assert_eq!(dashboard_origin(&answer, "east.example:7401"), expected);
+            assert_eq!(dashboard_origin(&response, "east.example:7401"), expected);
         }
         assert_eq!(parse_origin("http://localhost:8080/").as_deref(), Ok("http://localhost:8080"));
         assert!(parse_origin("localhost:8080").is_err() && parse_origin("https://a/b").is_err());

@@ -1,4 +1,6 @@
-//! `leasehold demo`: see [`crate::demo`].
+//! `leasehold demo`: runs a three-node cluster with simulated engines on this machine, and kills
+//! nodes to show the failover. This file has the options, the signal handling and the exit code.
+//! [`crate::demo`] runs the scenario.
 
 use std::time::Duration;
 

@@ -1,14 +1,17 @@
-//! `leasehold denials`: the last checkouts that were denied.
+//! `leasehold denials`: lists the last checkouts (requests for license units) that the nodes have
+//! denied, with the reason and whether the caller got a license soon afterwards.
 
 use clap::Args;
-use leasehold_display::{new_table, reason_name, render_table};
+use leasehold_display::{
+    denied_caller_name, describe_denied_caller, format_repeated_reason, format_timestamp,
+    new_table, reason_name, render_table,
+};
 use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::fanout::warn_of_silent_nodes;
-use super::print::format_timestamp;
-use super::timespan::words;
+use super::print::non_empty;
 use super::{Failure, Output};
 
 #[derive(Debug, Args)]
@@ -37,7 +40,8 @@ struct DenialRow {
     client: Option<String>,
     site: String,
     node: u64,
-    wanted: Vec<RequestedFeature>,
+    #[serde(rename = "wanted")]
+    requested: Vec<RequestedFeature>,
     reason: String,
     /// The feature that the reason is about, with its units at that moment.
     feature: Option<String>,
@@ -46,9 +50,14 @@ struct DenialRow {
     units_entitled: u64,
     /// How often this request was denied.
     times: u32,
-    /// `undecided`, `went_without`, `got_it_later` or `asked_elsewhere`.
+    /// What became of the caller: `undecided`, `went_without`, `got_it_later` or `asked_elsewhere`.
     caller: String,
     got_it_after_ms: Option<u64>,
+    /// The texts for the table.
+    #[serde(skip)]
+    reason_text: String,
+    #[serde(skip)]
+    caller_text: String,
 }
 
 #[derive(Debug, Serialize)]
@@ -62,8 +71,8 @@ pub(super) async fn run(options: &DenialsOptions, output: Output) -> Result<(), 
     let target = connection.target()?;
     let feature = feature.clone().unwrap_or_default();
     let request = v1::ListDenialsRequest { feature, limit: *limit };
-    let answer = target.call(target.engines().list_denials(request)).await?;
-    let v1::ListDenialsResponse { denials, silent_nodes } = answer;
+    let response = target.call(target.engines().list_denials(request)).await?;
+    let v1::ListDenialsResponse { denials, silent_nodes } = response;
     warn_of_silent_nodes(&silent_nodes, "their denials are");
     let denials = denials.into_iter().map(DenialRow::from).collect();
     output.print(&DenialsOutput { denials, silent_nodes }, DenialsOutput::text)
@@ -71,26 +80,27 @@ pub(super) async fn run(options: &DenialsOptions, output: Output) -> Result<(), 
 
 impl From<v1::DeniedCheckout> for DenialRow {
     fn from(denied: v1::DeniedCheckout) -> Self {
-        let known = |text: String| Some(text).filter(|text| !text.is_empty());
-        let caller = denied.caller().as_str_name().trim_start_matches("DENIED_CALLER_");
+        let got_it_after_ms = Some(denied.got_it_after_ms).filter(|ms| *ms > 0);
         Self {
-            caller: caller.to_lowercase(),
+            reason_text: format_repeated_reason(denied.reason(), denied.times),
+            caller_text: describe_denied_caller(denied.caller(), got_it_after_ms),
+            caller: denied_caller_name(denied.caller()),
             reason: reason_name(denied.reason()),
             at: format_timestamp(denied.unix_ms),
-            client: known(denied.client),
+            client: non_empty(denied.client),
             site: denied.site,
             node: denied.node_id,
-            wanted: denied
+            requested: denied
                 .wanted
                 .into_iter()
-                .map(|it| RequestedFeature { feature: it.feature, units: it.units })
+                .map(|line| RequestedFeature { feature: line.feature, units: line.units })
                 .collect(),
-            feature: known(denied.feature),
+            feature: non_empty(denied.feature),
             units_in_use: denied.units_in_use,
             units_frozen: denied.units_frozen,
             units_entitled: denied.units_entitled,
             times: denied.times,
-            got_it_after_ms: Some(denied.got_it_after_ms).filter(|ms| *ms > 0),
+            got_it_after_ms,
         }
     }
 }
@@ -105,39 +115,38 @@ impl DenialsOutput {
         }
         let mut table = new_table(&COLUMNS, &["IN USE", "NODE"]);
         table.add_rows(self.denials.iter().map(DenialRow::cells));
-        let count = |caller: &str| self.denials.iter().filter(|it| it.caller == caller).count();
-        let (without, later) = (count("went_without"), count("got_it_later"));
+        let count =
+            |caller: &str| self.denials.iter().filter(|denial| denial.caller == caller).count();
+        let went_without = count("went_without");
+        let got_it_later = count("got_it_later");
         render_table(&table)
             + &format!(
-                "\ncallers who went without a license: {without}; who got it soon after: {later}\n"
+                "\ncallers who went without a license: {went_without}; who got it soon after: {got_it_later}\n"
             )
     }
 }
 
 impl DenialRow {
     fn cells(&self) -> [String; COLUMNS.len()] {
-        let wanted = self.wanted.iter().map(|it| match it.units {
-            1 => it.feature.clone(),
-            units => format!("{}={units}", it.feature),
+        let requested = self.requested.iter().map(|line| match line.units {
+            1 => line.feature.clone(),
+            units => format!("{}={units}", line.feature),
         });
-        let times = if self.times > 1 { format!(" ({} times)", self.times) } else { String::new() };
+
         let in_use = match self.units_entitled {
             0 => "-".to_owned(),
             entitled => format!("{} of {entitled}", self.units_in_use),
         };
-        let caller = match (&*self.caller, self.got_it_after_ms) {
-            ("got_it_later", Some(ms)) => format!("got it {} later", words(ms)),
-            (caller, _) => caller.replace('_', " "),
-        };
+
         [
             self.at.clone().unwrap_or_else(|| "-".to_owned()),
             self.client.clone().unwrap_or_else(|| "unknown".to_owned()),
-            wanted.collect::<Vec<_>>().join(" "),
-            self.reason.clone() + &times,
+            requested.collect::<Vec<_>>().join(" "),
+            self.reason_text.clone(),
             in_use,
             self.site.clone(),
             self.node.to_string(),
-            caller,
+            self.caller_text.clone(),
         ]
     }
 }

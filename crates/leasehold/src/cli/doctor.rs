@@ -1,16 +1,22 @@
-//! `leasehold doctor`: checks the network from nodes to each other and to the vendor, and shows the
-//! runs that a node has kept.
+//! `leasehold doctor`: network diagnostics. It asks a node to run the checks, or to return an
+//! earlier run that it has stored, and prints the result.
+//!
+//! A *run* checks *paths*: from a node to another node, or to the vendor. Each path is checked in
+//! *steps* (name, connection, TLS, ...), and a step that fails says how to repair it.
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
 use clap::Args;
-use leasehold_display::{new_table, render_table};
+use leasehold_display::{
+    diagnostic_result_name, diagnostic_step_label, diagnostic_step_name, format_timestamp,
+    format_us_as_ms, new_table, render_table,
+};
 use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::print::format_timestamp;
+use super::print::non_empty;
 use super::{Failure, Output};
 
 #[derive(Debug, Args)]
@@ -48,10 +54,11 @@ struct DoctorRunList {
 #[derive(Debug, Serialize)]
 struct DoctorRunSummary {
     run: u64,
-    /// The node that keeps the run.
+    /// The node that stores the run.
     node: u64,
     at: Option<String>,
     who: Option<String>,
+    /// Whether the run has checked the paths of every node.
     all: bool,
     passed: u32,
     warned: u32,
@@ -62,6 +69,7 @@ struct DoctorRunSummary {
     older_nodes: Vec<u64>,
 }
 
+/// One run with its paths, and how it differs from another run.
 #[derive(Debug, Serialize)]
 struct Diagnosis {
     #[serde(flatten)]
@@ -94,6 +102,7 @@ struct StepResultRow {
     step: String,
     result: String,
     took_us: u64,
+    /// What the step observed, and how to repair it.
     seen: Option<String>,
     repair: Option<String>,
 }
@@ -113,21 +122,23 @@ pub(super) async fn run(options: &DoctorOptions, output: Output) -> Result<(), F
     let target = connection.target()?;
     let mut client = target.diagnostics();
     if *list {
-        let answer = target.call(client.list_diagnostics(v1::ListDiagnosticsRequest {})).await?;
-        let runs = answer.runs.iter().map(DoctorRunSummary::from_run).collect();
+        let response = target.call(client.list_diagnostics(v1::ListDiagnosticsRequest {})).await?;
+        let runs = response.runs.iter().map(DoctorRunSummary::from_run).collect();
         return output.print(&DoctorRunList { runs }, DoctorRunList::text);
     }
     if let Some(number) = show {
-        let (number, compare_with) = (number.unwrap_or(0), compare.unwrap_or(0));
+        // For the API, 0 means the newest run, and the run before it.
+        let number = number.unwrap_or(0);
+        let compare_with = compare.unwrap_or(0);
         let request = v1::ShowDiagnosticsRequest { number, compare_with, passed_only_from: 0 };
-        let answer = target.call(client.show_diagnostics(request)).await?;
-        let diagnosis = Diagnosis::from_run(answer.run, answer.changes, answer.compared_with);
-        return output.print(&diagnosis, |it| it.text(*steps));
+        let response = target.call(client.show_diagnostics(request)).await?;
+        let diagnosis = Diagnosis::from_run(response.run, response.changes, response.compared_with);
+        return output.print(&diagnosis, |diagnosis| diagnosis.text(*steps));
     }
-    let asked = client.run_diagnostics(v1::RunDiagnosticsRequest { all: *all });
-    let answer = target.call_with_timeout(DIAGNOSTICS_TIMEOUT, asked).await?;
-    let diagnosis = Diagnosis::from_run(answer.run, answer.changes, answer.compared_with);
-    output.print(&diagnosis, |it| it.text(*steps))?;
+    let call = client.run_diagnostics(v1::RunDiagnosticsRequest { all: *all });
+    let response = target.call_with_timeout(DIAGNOSTICS_TIMEOUT, call).await?;
+    let diagnosis = Diagnosis::from_run(response.run, response.changes, response.compared_with);
+    output.print(&diagnosis, |diagnosis| diagnosis.text(*steps))?;
     let DoctorRunSummary { failed, silent_nodes, .. } = &diagnosis.summary;
     match (failed, silent_nodes.as_slice()) {
         (0, []) => Ok(()),
@@ -172,8 +183,8 @@ impl DoctorRunList {
         if self.runs.is_empty() {
             return "this node has kept no run: start one with `leasehold doctor`\n".to_owned();
         }
-        let heads = ["RUN", "TIME", "WHO", "FROM", "PASSED", "WARNED", "FAILED", "SILENT NODES"];
-        let mut table = new_table(&heads, &["RUN", "PASSED", "WARNED", "FAILED"]);
+        let headers = ["RUN", "TIME", "WHO", "FROM", "PASSED", "WARNED", "FAILED", "SILENT NODES"];
+        let mut table = new_table(&headers, &["RUN", "PASSED", "WARNED", "FAILED"]);
         table.add_rows(self.runs.iter().map(DoctorRunSummary::cells));
         render_table(&table)
     }
@@ -229,11 +240,11 @@ impl Diagnosis {
         if rows.is_empty() {
             return String::new();
         }
-        let steps = STEP_NAMES.map(|step| step_display_name(step).to_uppercase());
+        let steps = STEP_NAMES.map(|step| diagnostic_step_label(step).to_uppercase());
         let steps = steps.iter().map(String::as_str);
-        let heads: Vec<&str> =
+        let headers: Vec<&str> =
             ["FROM", "TO", "ADDRESS"].into_iter().chain(steps).chain(["ROUND TRIP"]).collect();
-        let mut table = new_table(&heads, &["ROUND TRIP"]);
+        let mut table = new_table(&headers, &["ROUND TRIP"]);
         table.add_rows(rows);
         render_table(&table)
     }
@@ -241,14 +252,15 @@ impl Diagnosis {
     /// What was seen and what repairs it, for the steps that have failed or have a warning. Steps
     /// with the same texts share them.
     fn problem_texts(&self) -> Vec<String> {
-        let mut heads_and_texts: Vec<(String, String)> = Vec::new();
+        // Each group has the heading lines of its steps, and the texts that they share.
+        let mut groups: Vec<(String, String)> = Vec::new();
         for PathResultRow { ends, steps, .. } in &self.paths {
             for step in steps.iter().filter(|step| ["failed", "warned"].contains(&&*step.result)) {
-                let head = format!(
+                let heading = format!(
                     "{}  {}: {}\n",
                     step.result_label(),
                     ends.text(),
-                    step_display_name(&step.step)
+                    diagnostic_step_label(&step.step)
                 );
                 let texts = match (&step.seen, &step.repair) {
                     (Some(seen), Some(repair)) => {
@@ -259,13 +271,13 @@ impl Diagnosis {
                         &format!("Run `leasehold doctor` at node {}.", ends.from_node),
                     ),
                 };
-                match heads_and_texts.iter_mut().find(|(_, known)| *known == texts) {
-                    Some((heads, _)) => *heads += &head,
-                    None => heads_and_texts.push((head, texts)),
+                match groups.iter_mut().find(|(_, group_texts)| *group_texts == texts) {
+                    Some((headings, _)) => *headings += &heading,
+                    None => groups.push((heading, texts)),
                 }
             }
         }
-        heads_and_texts.into_iter().map(|(heads, texts)| heads + &texts).collect()
+        groups.into_iter().map(|(headings, texts)| headings + &texts).collect()
     }
 
     /// Names the nodes whose paths are missing.
@@ -275,19 +287,19 @@ impl Diagnosis {
             (silent_nodes, "no answer. To check from a node that runs, name it with --admin"),
             (older_nodes, "the release there has no diagnostics"),
         ];
-        let named = reasons.into_iter().filter(|(missing, _)| !missing.is_empty());
-        let line = |(missing, why): (&Vec<u64>, _)| {
-            format!("not checked from {}: {why}\n", format_node_ids(missing))
+        let with_nodes = reasons.into_iter().filter(|(missing, _)| !missing.is_empty());
+        let line = |(missing, reason): (&Vec<u64>, _)| {
+            format!("not checked from {}: {reason}\n", format_node_ids(missing))
         };
-        named.map(line).collect()
+        with_nodes.map(line).collect()
     }
 
     fn changes_text(&self) -> String {
-        let Some(other) = self.compared_with else { return String::new() };
+        let Some(other_run) = self.compared_with else { return String::new() };
         if self.changes.is_empty() {
-            return format!("compared with run {other}: no change\n");
+            return format!("compared with run {other_run}: no change\n");
         }
-        let mut text = format!("compared with run {other}:\n");
+        let mut text = format!("compared with run {other_run}:\n");
         for PathChangeRow { ends, text: change, .. } in &self.changes {
             // Writing to a string does not fail.
             let _ = writeln!(text, "  {} {change}", ends.text());
@@ -314,7 +326,10 @@ impl PathResultRow {
     fn cells(&self) -> Vec<String> {
         let PathEndpoints { from_node, address, .. } = &self.ends;
         let mark = |name| {
-            self.steps.iter().find(|it| it.step == name).map_or("-", StepResultRow::result_label)
+            self.steps
+                .iter()
+                .find(|step| step.step == name)
+                .map_or("-", StepResultRow::result_label)
         };
         let marks = STEP_NAMES.map(|name| mark(name).to_owned());
         let round_trip = self.round_trip_us.map_or_else(|| "-".to_owned(), format_us_as_ms);
@@ -325,20 +340,20 @@ impl PathResultRow {
     fn steps_text(&self) -> String {
         let mut table = new_table(&["STEP", "RESULT", "TIME", "SEEN"], &["TIME"]);
         table.add_rows(self.steps.iter().map(|step| {
-            let took = if step.result_label() == "-" {
+            let duration = if step.result_label() == "-" {
                 "-".to_owned()
             } else {
                 format_us_as_ms(step.took_us)
             };
             [
-                step_display_name(&step.step),
+                diagnostic_step_label(&step.step),
                 step.result_label().to_owned(),
-                took,
+                duration,
                 step.seen.clone().unwrap_or_default(),
             ]
         }));
         let round_trip =
-            self.round_trip_us.map(|it| format!(", round trip {}", format_us_as_ms(it)));
+            self.round_trip_us.map(|us| format!(", round trip {}", format_us_as_ms(us)));
         format!("{}{}\n{}", self.ends.text(), round_trip.unwrap_or_default(), render_table(&table))
     }
 }
@@ -357,7 +372,7 @@ impl StepResultRow {
 impl From<v1::DiagnosticPath> for PathResultRow {
     fn from(path: v1::DiagnosticPath) -> Self {
         Self {
-            result: result_name(path.result()),
+            result: diagnostic_result_name(path.result()),
             round_trip_us: (path.round_trip_us > 0).then_some(path.round_trip_us),
             steps: path.steps.into_iter().map(StepResultRow::from).collect(),
             ends: PathEndpoints::new(path.from_node, path.to_node, path.address),
@@ -368,12 +383,8 @@ impl From<v1::DiagnosticPath> for PathResultRow {
 impl From<v1::DiagnosticStep> for StepResultRow {
     fn from(step: v1::DiagnosticStep) -> Self {
         Self {
-            step: step
-                .kind()
-                .as_str_name()
-                .trim_start_matches("DIAGNOSTIC_STEP_KIND_")
-                .to_lowercase(),
-            result: result_name(step.result()),
+            step: diagnostic_step_name(step.kind()),
+            result: diagnostic_result_name(step.result()),
             took_us: step.took_us,
             seen: non_empty(step.seen),
             repair: non_empty(step.repair),
@@ -383,8 +394,9 @@ impl From<v1::DiagnosticStep> for StepResultRow {
 
 impl From<v1::DiagnosticChange> for PathChangeRow {
     fn from(change: v1::DiagnosticChange) -> Self {
-        let name =
-            |result| (result != v1::DiagnosticResult::Unspecified).then(|| result_name(result));
+        let name = |result| {
+            (result != v1::DiagnosticResult::Unspecified).then(|| diagnostic_result_name(result))
+        };
         Self {
             before: name(change.before()),
             now: name(change.now()),
@@ -394,20 +406,12 @@ impl From<v1::DiagnosticChange> for PathChangeRow {
     }
 }
 
-fn result_name(result: v1::DiagnosticResult) -> String {
-    result.as_str_name().trim_start_matches("DIAGNOSTIC_RESULT_").to_lowercase()
-}
-
-/// The name of a step in a text for people.
-fn step_display_name(step: &str) -> String {
-    step.replace('_', " ").replace("tls", "TLS")
-}
-
-/// A text behind its label, in lines that fit a terminal.
+/// Word-wraps a text to the width of a terminal, with a label before its first line.
 fn wrap_with_label(label: &str, text: &str) -> String {
     const WIDTH: usize = 100;
-    let (mut done, mut line) = (String::new(), format!("  {label:7}"));
-    // A command stays on one line, so that it can be copied.
+    let mut wrapped = String::new();
+    let mut line = format!("  {label:7}");
+    // A command in backticks counts as one word and stays on one line, so that it can be copied.
     let mut is_command = false;
     let words = text.trim().split(|character| {
         is_command ^= character == '`';
@@ -415,16 +419,12 @@ fn wrap_with_label(label: &str, text: &str) -> String {
     });
     for (index, word) in words.enumerate() {
         if index > 0 && line.chars().count() + 1 + word.chars().count() > WIDTH {
-            done += &(line + "\n");
+            wrapped += &(line + "\n");
             line = " ".repeat(9);
         }
         line += &format!(" {word}");
     }
-    done + &line + "\n"
-}
-
-fn format_us_as_ms(microseconds: u64) -> String {
-    format!("{}.{} ms", microseconds / 1_000, microseconds % 1_000 / 100)
+    wrapped + &line + "\n"
 }
 
 /// Such as `node 2` or `nodes 2, 3`.
@@ -433,16 +433,13 @@ fn format_node_ids(ids: &[u64]) -> String {
     format!("node{} {}", if ids.len() == 1 { "" } else { "s" }, names.join(", "))
 }
 
-fn non_empty(text: String) -> Option<String> {
-    Some(text).filter(|text| !text.is_empty())
-}
-
 #[cfg(test)]
 mod tests {
     use v1::DiagnosticResult::{Failed, Passed};
 
     use super::*;
 
+    /// A run of node 1 with one path for each result. The first path leads to the vendor.
     fn diagnosis(results: &[v1::DiagnosticResult]) -> Diagnosis {
         let path = |(to_node, result): (u64, &v1::DiagnosticResult)| {
             let step = v1::DiagnosticStep {
@@ -452,13 +449,13 @@ mod tests {
                 seen: "cut".to_owned(),
                 repair: "Repair it. ".repeat(9),
             };
-            let (address, result, steps) = ("a:1".to_owned(), step.result, vec![step]);
+
             v1::DiagnosticPath {
                 from_node: 1,
                 to_node,
-                address,
-                result,
-                steps,
+                address: "a:1".to_owned(),
+                result: step.result,
+                steps: vec![step],
                 round_trip_us: 1_250,
             }
         };

@@ -1,5 +1,8 @@
-//! `leasehold checkout | renew | checkin | health`: an engine's requests by hand, at the port for
-//! engines.
+//! `leasehold checkout | renew | checkin | health`: sends by hand the requests that a speech engine
+//! sends, to test a cluster. These commands use the node's port for engines, not its admin API.
+//!
+//! A *checkout* grants license units until a deadline, and returns a *receipt*: an opaque token,
+//! printed in Base64. The holder shows the receipt to renew the checkout, or to check it in.
 
 use std::io::{IsTerminal, Read, stdin};
 use std::path::PathBuf;
@@ -53,7 +56,7 @@ pub(super) struct EngineOptions {
 
 const DEFAULT_ENGINES_ADDRESS: &str = "127.0.0.1:7400";
 
-// The certificate that an engine shows, and the authority that it trusts.
+// The certificate that an engine presents, and the CA that it trusts.
 #[derive(Clone, Debug, Args)]
 pub(super) struct EngineTlsOptions {
     /// The certificate authority of the node's certificate (PEM).
@@ -165,14 +168,15 @@ pub(super) async fn checkout(arguments: CheckoutArguments, output: Output) -> Re
 
 pub(super) async fn renew(arguments: RenewArguments, output: Output) -> Result<(), Failure> {
     let connection = arguments.connection.connect().await?;
-    let given = arguments.receipt.read()?;
-    let receipt = given.clone().into();
+    let old_receipt = arguments.receipt.read()?;
+    let receipt = old_receipt.clone().into();
     let item = v1::RenewItem { receipt, age_ms: arguments.age_ms, ..v1::RenewItem::default() };
     let answers = connection.renew(vec![item]).await.map_err(|error| request_failure(&error))?;
     let answer = match answers.into_iter().next().and_then(|answer| answer.answer) {
         Some(renew_answer::Answer::Renewed(renewed)) => {
+            // The node sends a receipt only if it has changed.
             let is_new = !renewed.receipt.is_empty();
-            let receipt = if is_new { &renewed.receipt[..] } else { &given };
+            let receipt = if is_new { &renewed.receipt[..] } else { &old_receipt };
             EngineRequestOutcome::Renewed {
                 receipt: STANDARD.encode(receipt),
                 receipt_changed: is_new,
@@ -216,7 +220,7 @@ fn print_outcome(answer: EngineRequestOutcome, output: Output) -> Result<(), Fai
             Err(Failure::failed(denied))
         }
         (None, _) => {
-            output.print(&EngineRequestOutput { answer }, |answered| outcome_text(&answered.answer))
+            output.print(&EngineRequestOutput { answer }, |printed| outcome_text(&printed.answer))
         }
     }
 }
@@ -228,9 +232,9 @@ fn outcome_text(answer: &EngineRequestOutcome) -> String {
              {receipt}\n"
         ),
         EngineRequestOutcome::Renewed { receipt, receipt_changed, valid_for_ms } => {
-            let which =
+            let receipt_notice =
                 if *receipt_changed { "the receipt is new" } else { "the receipt is the same" };
-            format!("renewed for {valid_for_ms} ms; {which}\n{receipt}\n")
+            format!("renewed for {valid_for_ms} ms; {receipt_notice}\n{receipt}\n")
         }
         EngineRequestOutcome::CheckedIn => "checked in\n".to_owned(),
         EngineRequestOutcome::Denied(denied) => {
@@ -274,10 +278,12 @@ impl EngineOptions {
             deadlines: Deadlines::default(),
         };
         let mut connections = Connection::to_all(&config).map_err(anyhow::Error::from)?;
-        let resolved_by = tokio::time::Instant::now() + RESOLVER_TIMEOUT;
+        let resolver_deadline = tokio::time::Instant::now() + RESOLVER_TIMEOUT;
         while let Some(connection) = connections.first() {
             // After the deadline, the request reports the slow resolver.
-            let _ = tokio::time::timeout_at(resolved_by, connection.wait_for_resolver()).await;
+            let _ =
+                tokio::time::timeout_at(resolver_deadline, connection.wait_for_resolver()).await;
+            // The last address needs no probe: the request itself reports a failure.
             if connections.len() == 1 {
                 break;
             }
@@ -291,11 +297,9 @@ impl EngineOptions {
         }
         Ok(connections.into_iter().next().context("no address is given")?)
     }
-}
 
-impl EngineOptions {
-    /// Returns the addresses, the files, and whether to connect without encryption. If there is a
-    /// profile, it replaces what is not on the command line.
+    /// Returns the addresses, the TLS files, and whether to connect without encryption. If a
+    /// profile is named, it supplies each option that is not on the command line.
     fn with_profile(&self) -> Result<(Vec<String>, EngineTlsOptions, bool), Failure> {
         let Some((name, profile)) = self.profile.load()? else {
             return Ok((self.engines.clone(), self.files.clone(), self.plain_text));
@@ -315,8 +319,12 @@ impl EngineOptions {
 }
 
 impl EngineTlsOptions {
-    /// `missing` asks for the option `--ca`, if it is needed and missing.
-    pub(super) fn security(&self, plain_text: bool, missing: &str) -> Result<Security, Failure> {
+    /// Returns the TLS settings. `missing_ca_hint` begins the error if `--ca` is needed but absent.
+    pub(super) fn security(
+        &self,
+        plain_text: bool,
+        missing_ca_hint: &str,
+    ) -> Result<Security, Failure> {
         match &self.ca {
             _ if plain_text => Ok(Security::Plain),
             Some(ca) => {
@@ -324,7 +332,7 @@ impl EngineTlsOptions {
                 Ok(Security::Tls(TlsFiles { ca: ca.clone(), identity, server_name: None }))
             }
             None => Err(Failure::usage(format!(
-                "{missing}; for a node on this machine without certificates give --plain-text"
+                "{missing_ca_hint}; for a node on this machine without certificates give --plain-text"
             ))),
         }
     }
@@ -372,7 +380,7 @@ pub(super) struct ReceiptArgument {
     receipt: Option<String>,
 }
 
-/// The most bytes that are read. A receipt is shorter, and so is the output of `checkout` or
+/// The limit for the input. A receipt is shorter, and so is the output of `checkout` or
 /// `renew`.
 const MAX_RECEIPT_INPUT_BYTES: u64 = 64 << 10;
 
@@ -389,21 +397,21 @@ impl ReceiptArgument {
                 ));
             }
             None | Some("-") => read_text(stdin().lock(), "standard input")?,
-            Some(given) => match given.strip_prefix('@') {
+            Some(argument) => match argument.strip_prefix('@') {
                 Some(path) => {
                     let file = std::fs::File::open(path);
                     read_text(file.map_err(|error| read_failure(path, &error))?, path)?
                 }
-                None => given.to_owned(),
+                None => argument.to_owned(),
             },
         };
         parse_receipt(&text).map_err(Failure::usage)
     }
 }
 
-fn read_text(from: impl Read, name: &str) -> Result<String, Failure> {
+fn read_text(reader: impl Read, name: &str) -> Result<String, Failure> {
     let mut bytes = Vec::new();
-    let read = from.take(MAX_RECEIPT_INPUT_BYTES).read_to_end(&mut bytes);
+    let read = reader.take(MAX_RECEIPT_INPUT_BYTES).read_to_end(&mut bytes);
     read.map_err(|error| read_failure(name, &error))?;
     file_text::decode(&bytes).map_err(|error| Failure::usage(format!("{name} is no text: {error}")))
 }
@@ -447,12 +455,12 @@ pub(super) async fn health(connection: &EngineOptions, output: Output) -> Result
 
 fn health_text(health: &HealthOutput) -> String {
     let nodes = health.nodes.iter().map(|node| format!("  {} ({})\n", node.address, node.site));
-    let served = if health.nodes.is_empty() {
+    let heading = if health.nodes.is_empty() {
         "no node serves engines yet"
     } else {
         "engines are served at"
     };
-    format!("{} answers; {served}\n{}", health.address, nodes.collect::<String>())
+    format!("{} answers; {heading}\n{}", health.address, nodes.collect::<String>())
 }
 
 #[cfg(test)]
@@ -474,8 +482,8 @@ mod tests {
     fn a_receipt_is_read_from_a_file_and_the_error_names_a_missing_file() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), "AQID\n").unwrap();
-        let of = |path: &str| ReceiptArgument { receipt: Some(format!("@{path}")) }.read();
-        assert_eq!(of(file.path().to_str().unwrap()).unwrap(), [1, 2, 3]);
-        assert!(format!("{:?}", of("/nowhere").unwrap_err()).contains("/nowhere"));
+        let read_from = |path: &str| ReceiptArgument { receipt: Some(format!("@{path}")) }.read();
+        assert_eq!(read_from(file.path().to_str().unwrap()).unwrap(), [1, 2, 3]);
+        assert!(format!("{:?}", read_from("/nowhere").unwrap_err()).contains("/nowhere"));
     }
 }

@@ -1,4 +1,6 @@
-//! `leasehold entitlement`: the units that the customer has bought.
+//! `leasehold entitlement`: installs or shows the entitlement, which is the document, signed by the
+//! vendor, that lists the license sets that the customer has bought. `install` also prints a diff
+//! against the entitlement in force.
 
 use std::path::{Path, PathBuf};
 
@@ -46,7 +48,7 @@ pub(super) struct InstallOptions {
 #[derive(Debug, Serialize)]
 struct InstallOutput {
     serial: u64,
-    /// The license sets that differ from those before. `null` if the node does not tell.
+    /// The license sets that differ from those before. `null` if the node gave no preview.
     changes: Option<Vec<SetChange>>,
     /// What an operator should know about the change.
     warnings: Vec<String>,
@@ -87,13 +89,17 @@ async fn install(options: InstallOptions) -> Result<InstallOutput, Failure> {
     let preview = if dry_run {
         Some(target.call(target.client().preview_entitlement(request)).await?)
     } else {
-        // If this fails, the installation fails, too, and says why. An older node has no previews.
+        // Errors are ignored here. An older node has no previews, and after any other error the
+        // installation fails too, and says why.
         target.client().preview_entitlement(request).await.ok().map(Response::into_inner)
     };
-    let (mut serial, mut changes, mut warnings) = (0, None, Vec::new());
+    let mut serial = 0;
+    let mut changes = None;
+    let mut warnings = Vec::new();
     if let Some(preview) = preview {
         preview.warnings.iter().for_each(|warning| print_notice(warning));
-        (serial, warnings) = (preview.serial, preview.warnings);
+        serial = preview.serial;
+        warnings = preview.warnings;
         changes = Some(diff_sets(preview.before, preview.after));
     }
     if !dry_run {
@@ -116,23 +122,23 @@ impl InstallOutput {
 }
 
 async fn show(target: &AdminTarget, output: Output) -> Result<(), Failure> {
-    let picture = LeaderCheck::fetch(target).await?;
-    let shown =
+    let leader_check = LeaderCheck::fetch(target).await?;
+    let response =
         target.call(target.client().show_entitlement(v1::ShowEntitlementRequest {})).await?;
-    let key = <[u8; 32]>::try_from(&shown.signed_by[..]).ok();
+    let key = <[u8; 32]>::try_from(&response.signed_by[..]).ok();
     let in_force = EntitlementOutput {
-        serial: shown.serial,
-        cluster: hex(&shown.cluster_id),
-        customer: shown.customer,
-        issued: shown.issued,
-        contact_days: shown.contact_days,
+        serial: response.serial,
+        cluster: hex(&response.cluster_id),
+        customer: response.customer,
+        issued: response.issued,
+        contact_days: response.contact_days,
         signed_by: key.map_or("-".to_owned(), |key| key_id(&key)),
-        sets: shown.sets.into_iter().map(LicenseSetOutput::from).collect(),
+        sets: response.sets.into_iter().map(LicenseSetOutput::from).collect(),
     };
-    picture.print(output, &in_force, text)
+    leader_check.print(output, &in_force, text)
 }
 
-fn text(shown: &EntitlementOutput) -> String {
+fn text(entitlement: &EntitlementOutput) -> String {
     format!(
         "serial     {}, issued {}\n\
          customer   {}\n\
@@ -140,13 +146,13 @@ fn text(shown: &EntitlementOutput) -> String {
          signed by  key {}\n\
          contact    at least every {} days\n\
          \n{}",
-        shown.serial,
-        shown.issued,
-        shown.customer,
-        shown.cluster,
-        shown.signed_by,
-        shown.contact_days,
-        set::text(&shown.sets)
+        entitlement.serial,
+        entitlement.issued,
+        entitlement.customer,
+        entitlement.cluster,
+        entitlement.signed_by,
+        entitlement.contact_days,
+        set::text(&entitlement.sets)
     )
 }
 
@@ -176,23 +182,27 @@ struct SetChange {
     after: Option<LicenseSetOutput>,
 }
 
-fn diff_sets(before: Vec<v1::LicenseSet>, after: Vec<v1::LicenseSet>) -> Vec<SetChange> {
+fn diff_sets(old_sets: Vec<v1::LicenseSet>, new_sets: Vec<v1::LicenseSet>) -> Vec<SetChange> {
     let find =
-        |sets: &[v1::LicenseSet], name: &str| sets.iter().find(|it| it.name == name).cloned();
-    let removed = before.iter().filter(|set| find(&after, &set.name).is_none());
-    let names = after.iter().chain(removed).map(|set| set.name.clone());
+        |sets: &[v1::LicenseSet], name: &str| sets.iter().find(|set| set.name == name).cloned();
+    let removed = old_sets.iter().filter(|set| find(&new_sets, &set.name).is_none());
+    let names = new_sets.iter().chain(removed).map(|set| set.name.clone());
     let changes = names.filter_map(|name| {
-        let (before, after) = (find(&before, &name), find(&after, &name));
-        let is_same =
-            before.as_ref().map(entitled_fields_only) == after.as_ref().map(entitled_fields_only);
-        let (before, after) =
-            (before.map(LicenseSetOutput::from), after.map(LicenseSetOutput::from));
-        (!is_same).then_some(SetChange { set: name, before, after })
+        let before = find(&old_sets, &name);
+        let after = find(&new_sets, &name);
+        if before.as_ref().map(entitled_fields_only) == after.as_ref().map(entitled_fields_only) {
+            return None;
+        }
+        Some(SetChange {
+            set: name,
+            before: before.map(LicenseSetOutput::from),
+            after: after.map(LicenseSetOutput::from),
+        })
     });
     changes.collect()
 }
 
-/// What the vendor decides about a set. The rest is its state, and what operators have set.
+/// Keeps the fields of a set that the vendor decides. Clears its state and the operators' settings.
 fn entitled_fields_only(set: &v1::LicenseSet) -> v1::LicenseSet {
     v1::LicenseSet {
         state: v1::SetState::Unspecified.into(),
@@ -229,6 +239,7 @@ fn describe_set(set: &LicenseSetOutput) -> String {
     format!("{}, contract {} to {},{features}", set.kind, set.contract_start, set.contract_end)
 }
 
+/// One text for each property or feature that differs, such as `cpa 200 → 500 units`.
 fn describe_changes(before: &LicenseSetOutput, after: &LicenseSetOutput) -> Vec<String> {
     let site = |home: &Option<String>| home.clone().unwrap_or_else(|| "floating".to_owned());
     let facts = |set: &LicenseSetOutput| {
@@ -240,16 +251,17 @@ fn describe_changes(before: &LicenseSetOutput, after: &LicenseSetOutput) -> Vec<
             ("covers", set.covers.join(", ")),
         ]
     };
-    let facts = facts(before).into_iter().zip(facts(after)).filter(|(was, is)| was != is);
-    let facts = facts.map(|((name, was), (_, is))| format!("{name} {was} → {is}"));
+    let facts = facts(before).into_iter().zip(facts(after)).filter(|(old, new)| old != new);
+    let facts = facts.map(|((name, old), (_, new))| format!("{name} {old} → {new}"));
     let units = |set: &LicenseSetOutput, feature: &str| {
         set.features.iter().find(|line| line.feature == feature).map_or(0, |line| line.units)
     };
-    let new = after.features.iter().filter(|line| units(before, &line.feature) == 0);
-    let features = before.features.iter().chain(new).map(|line| &line.feature);
+    let added = after.features.iter().filter(|line| units(before, &line.feature) == 0);
+    let features = before.features.iter().chain(added).map(|line| &line.feature);
     let features = features.filter_map(|feature| {
-        let (was, is) = (units(before, feature), units(after, feature));
-        (was != is).then(|| format!("{feature} {was} → {is} units"))
+        let old = units(before, feature);
+        let new = units(after, feature);
+        (old != new).then(|| format!("{feature} {old} → {new} units"))
     });
     facts.chain(features).collect()
 }

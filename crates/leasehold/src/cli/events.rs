@@ -1,4 +1,7 @@
-//! `leasehold events`: the cluster's event log.
+//! `leasehold events`: prints the cluster's event log, and with `--follow` tails it.
+//!
+//! Events are numbered and are the same at all nodes. So after a lost connection, the command
+//! resumes from the number of the last event that it has received.
 
 use std::time::Duration;
 
@@ -9,7 +12,7 @@ use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::leaderless::LeaderCheck;
-use super::print::print_notice;
+use super::print::{non_empty, print_notice};
 use super::{AdminTarget, Exit, Failure, Output, timespan};
 
 #[derive(Debug, Args)]
@@ -25,12 +28,12 @@ pub(super) struct EventsOptions {
     connection: AdminOptions,
 }
 
-/// Which events are not shown.
+/// The value of `--since`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SinceArgument {
-    /// Events up to this number.
+    /// Skips the events up to and including this number.
     Number(u64),
-    /// Events before this time.
+    /// Skips the events before this time.
     Time(Timestamp),
 }
 
@@ -63,24 +66,24 @@ const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(options: &EventsOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target()?;
-    let picture = LeaderCheck::fetch(&target).await?;
+    let leader_check = LeaderCheck::fetch(&target).await?;
     let EventsOptions { since, follow, .. } = *options;
-    let (last, from_unix_ms) = match since {
+    let (last_event_number, from_unix_ms) = match since {
         SinceArgument::Number(number) => (number, i64::MIN),
         SinceArgument::Time(time) => (0, time.as_millisecond()),
     };
-    let contact = EventStreamState::NeverConnected;
+
     let mut reader = EventReader {
         target,
-        last_event_number: last,
+        last_event_number,
         from_unix_ms,
         follow,
         output,
-        stream_state: contact,
+        stream_state: EventStreamState::NeverConnected,
     };
     loop {
-        let lost = match reader.read().await {
-            Ok(()) if !follow => return picture.require_leader(),
+        let disconnect_reason = match reader.read().await {
+            Ok(()) if !follow => return leader_check.require_leader(),
             // The node ends the stream when it stops.
             Ok(()) => "the node has ended the stream",
             Err(failure) if !follow || reader.stream_state == EventStreamState::NeverConnected => {
@@ -89,17 +92,17 @@ pub(super) async fn run(options: &EventsOptions, output: Output) -> Result<(), F
             Err(failure) if failure.exit() != Exit::Unreachable => return Err(failure),
             Err(_) => "the connection to the node is lost",
         };
-        reader.on_disconnect(lost);
-        // The next request asks for events after `EventReader::last_event_number`, so no event is shown twice. This
-        // works even if another node answers at this address, because all nodes have the same
-        // events.
+        reader.on_disconnect(disconnect_reason);
+        // The next request asks for the events after `last_event_number`, so no event is shown
+        // twice. This works even if another node answers at this address, because all nodes have
+        // the same events.
         tokio::time::sleep(RECONNECT_INTERVAL).await;
     }
 }
 
 struct EventReader {
     target: AdminTarget,
-    /// The number of the newest event that was shown.
+    /// The number of the newest event that was received.
     last_event_number: u64,
     /// Events before this Unix time are not shown.
     from_unix_ms: i64,
@@ -141,36 +144,37 @@ impl EventReader {
         }
     }
 
-    fn on_disconnect(&mut self, what: &str) {
+    /// Tells the user once per outage, and not at each failed attempt to reconnect.
+    fn on_disconnect(&mut self, message: &str) {
         if self.stream_state == EventStreamState::Connected {
-            self.print_notice(what);
+            self.print_notice(message);
         }
         self.stream_state = EventStreamState::Disconnected;
     }
 
     /// Writes a message to standard error, apart from the events.
-    fn print_notice(&self, what: &str) {
-        print_notice(&format!("{what}; the last event was {}", self.last_event_number));
+    fn print_notice(&self, message: &str) {
+        print_notice(&format!("{message}; the last event was {}", self.last_event_number));
     }
 }
 
 impl From<v1::Event> for EventRow {
     fn from(event: v1::Event) -> Self {
-        let known = |text: String| Some(text).filter(|text| !text.is_empty());
         Self {
             number: event.number,
             at: (event.unix_ms > 0).then(|| rfc3339(event.unix_ms)).flatten(),
             kind: event.kind,
             text: event.text,
             node: Some(event.node_id).filter(|node| *node > 0),
-            site: known(event.site),
-            set: known(event.set),
-            by: known(event.by),
-            reason: known(event.reason),
+            site: non_empty(event.site),
+            set: non_empty(event.set),
+            by: non_empty(event.by),
+            reason: non_empty(event.reason),
         }
     }
 }
 
+/// A Unix time in RFC 3339, with milliseconds.
 fn rfc3339(unix_ms: i64) -> Option<String> {
     let at = Timestamp::from_millisecond(unix_ms).ok()?;
     Some(format!("{at:.3}"))
@@ -179,6 +183,6 @@ fn rfc3339(unix_ms: i64) -> Option<String> {
 fn text(event: &EventRow) -> String {
     let at = event.at.as_deref().unwrap_or("-");
     let reason = event.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
-    let order = event.by.as_ref().map(|by| format!(" (by {by}{reason})")).unwrap_or_default();
-    format!("{:>6}  {at:<24}  {:<22}  {}{order}", event.number, event.kind, event.text)
+    let cause = event.by.as_ref().map(|by| format!(" (by {by}{reason})")).unwrap_or_default();
+    format!("{:>6}  {at:<24}  {:<22}  {}{cause}", event.number, event.kind, event.text)
 }

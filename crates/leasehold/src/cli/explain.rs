@@ -1,8 +1,11 @@
-//! `leasehold explain`: what a checkout would be told now, and why.
+//! `leasehold explain`: a dry run of a checkout (an engine's request for license units). For each
+//! site, it prints whether a node would grant the request now, and if not, why each license set
+//! can't serve it and when a unit is expected to be free.
 
 use clap::Args;
 use leasehold_display::{
     describe_expectation, describe_obstacle, describe_reason, new_table, reason_name, render_table,
+    set_kind_name,
 };
 use leasehold_proto::v1;
 use leasehold_proto::v1::{Expectation, SetObstacle};
@@ -11,7 +14,7 @@ use serde::Serialize;
 use super::admin::AdminOptions;
 use super::fanout::warn_of_silent_nodes;
 use super::leaderless::LeaderCheck;
-use super::status::set_kind_name;
+
 use super::{Failure, Output};
 
 #[derive(Debug, Args)]
@@ -51,9 +54,9 @@ struct SiteExplanation {
     units_waiting: u64,
     /// When a unit is expected to be free. `null`: not known.
     expected_in_ms: Option<u64>,
-    /// `calls_end`, `units_released` or `backup_activated`.
+    /// Why a unit becomes free: `calls_end`, `units_released` or `backup_activated`.
     expectation: Option<String>,
-    /// The same in words.
+    /// The same as a text for people.
     #[serde(skip)]
     expectation_text: Option<String>,
 }
@@ -68,7 +71,7 @@ struct SetExplanation {
     units_frozen: u64,
     /// Why the set does not serve the engine, such as `standby`. `null`: it does.
     obstacle: Option<String>,
-    /// The same in words.
+    /// The same as a text for people.
     #[serde(skip)]
     obstacle_text: &'static str,
 }
@@ -76,36 +79,38 @@ struct SetExplanation {
 pub(super) async fn run(options: &ExplainOptions, output: Output) -> Result<(), Failure> {
     let ExplainOptions { feature, site, units, build_date, connection } = options;
     let target = connection.target()?;
-    let picture = LeaderCheck::fetch(&target).await?;
+    let leader_check = LeaderCheck::fetch(&target).await?;
     let request = v1::ExplainRequest {
         feature: feature.clone(),
         site: site.clone().unwrap_or_default(),
         units: *units,
         engine_build_date: build_date.clone().unwrap_or_default(),
     };
-    let answer = target.call(target.engines().explain(request)).await?;
-    let v1::ExplainResponse { sites, silent_nodes } = answer;
+    let response = target.call(target.engines().explain(request)).await?;
+    let v1::ExplainResponse { sites, silent_nodes } = response;
     warn_of_silent_nodes(&silent_nodes, "their answers are");
     let sites = sites.into_iter().map(SiteExplanation::from).collect();
-    picture.print(output, &ExplainOutput { sites, silent_nodes }, ExplainOutput::text)
+    leader_check.print(output, &ExplainOutput { sites, silent_nodes }, ExplainOutput::text)
 }
 
 impl From<v1::SiteOutlook> for SiteExplanation {
-    fn from(outlook: v1::SiteOutlook) -> Self {
-        let reason = Some(outlook.reason()).filter(|it| *it != v1::Reason::Unspecified);
-        let expectation = Some(outlook.expectation()).filter(|it| *it != Expectation::Unspecified);
-        let name =
-            |it: Expectation| it.as_str_name().trim_start_matches("EXPECTATION_").to_lowercase();
+    fn from(dry_run: v1::SiteOutlook) -> Self {
+        let reason = Some(dry_run.reason()).filter(|reason| *reason != v1::Reason::Unspecified);
+        let expectation = Some(dry_run.expectation())
+            .filter(|expectation| *expectation != Expectation::Unspecified);
+        let name = |expectation: Expectation| {
+            expectation.as_str_name().trim_start_matches("EXPECTATION_").to_lowercase()
+        };
         Self {
-            expectation_text: describe_expectation(&outlook),
-            site: outlook.site,
-            node: Some(outlook.node_id).filter(|node| *node > 0),
-            granted: outlook.granted,
+            expectation_text: describe_expectation(&dry_run),
+            site: dry_run.site,
+            node: Some(dry_run.node_id).filter(|node| *node > 0),
+            granted: dry_run.granted,
             reason: reason.map(reason_name),
             meaning: reason.map(describe_reason),
-            sets: outlook.sets.into_iter().map(SetExplanation::from).collect(),
-            units_waiting: outlook.units_waiting,
-            expected_in_ms: outlook.expected_in_ms,
+            sets: dry_run.sets.into_iter().map(SetExplanation::from).collect(),
+            units_waiting: dry_run.units_waiting,
+            expected_in_ms: dry_run.expected_in_ms,
             expectation: expectation.map(name),
         }
     }
@@ -114,10 +119,11 @@ impl From<v1::SiteOutlook> for SiteExplanation {
 impl From<v1::SetOutlook> for SetExplanation {
     fn from(set: v1::SetOutlook) -> Self {
         let obstacle = Some(set.obstacle());
-        let obstacle =
-            obstacle.filter(|it| !matches!(it, SetObstacle::None | SetObstacle::Unspecified));
-        let name =
-            |it: SetObstacle| it.as_str_name().trim_start_matches("SET_OBSTACLE_").to_lowercase();
+        let obstacle = obstacle
+            .filter(|obstacle| !matches!(obstacle, SetObstacle::None | SetObstacle::Unspecified));
+        let name = |obstacle: SetObstacle| {
+            obstacle.as_str_name().trim_start_matches("SET_OBSTACLE_").to_lowercase()
+        };
         Self {
             set_kind: set_kind_name(set.kind()),
             obstacle_text: describe_obstacle(set.obstacle()),
@@ -141,7 +147,7 @@ const COLUMNS: [&str; 6] = ["SET", "ENTITLED", "IN USE", "FREE", "FROZEN", "SERV
 
 impl SiteExplanation {
     fn text(&self) -> String {
-        let answer = match (&self.reason, &self.meaning) {
+        let verdict = match (&self.reason, &self.meaning) {
             _ if self.node.is_none() => {
                 "no node answers here, so engines ask other sites".to_owned()
             }
@@ -149,7 +155,7 @@ impl SiteExplanation {
             (Some(reason), Some(meaning)) => format!("{reason}: {meaning}"),
             (Some(_) | None, _) => "not known".to_owned(),
         };
-        let mut text = format!("{}: {answer}\n", self.site);
+        let mut text = format!("{}: {verdict}\n", self.site);
         if let Some(expected) = &self.expectation_text {
             text += &format!("{expected}\n");
         }

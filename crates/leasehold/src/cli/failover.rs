@@ -1,18 +1,23 @@
-//! `leasehold failover`: which sites are down, and which backup sets replace them.
+//! `leasehold failover`: shows which sites (data centers) are down, activates backup sets or
+//! returns them to standby, and simulates the loss of a site or a node (`what-if`).
+//!
+//! A *backup set* is a set of licenses that stays on standby until a site that it covers has an
+//! outage, or an operator activates it. The commands `site`, `node` and `set` reuse the dry-run
+//! output and the loss warnings of this file.
 
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use leasehold_display::{new_table, render_table};
+use leasehold_display::{
+    format_duration, format_timestamp, new_table, render_table, set_state_name,
+};
 use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::leaderless::{LeaderCheck, LeaderlessStatus};
 use super::node::NodeArgument;
-use super::print::{format_timestamp, print_notice, write_stdout};
-use super::status::set_state_name;
-use super::timespan::words;
+use super::print::{print_notice, write_stdout};
 use super::{AdminTarget, Exit, Failure, Output, timespan};
 
 #[derive(Debug, Subcommand)]
@@ -117,7 +122,8 @@ struct BackupSetRow {
     name: String,
     state: &'static str,
     covers: Vec<String>,
-    notes: Vec<String>,
+    #[serde(rename = "notes")]
+    remarks: Vec<String>,
 }
 
 /// One use of a backup set: from its activation until it is on standby again.
@@ -153,12 +159,13 @@ pub(super) async fn run(command: FailoverCommand, output: Output) -> Result<(), 
         FailoverCommand::StandDown(StandDownOptions { set, reason, connection }) => {
             let target = connection.target()?;
             let request = v1::StandDownSetRequest { set: set.clone(), reason };
-            let was_so = target.call(target.failover().stand_down_set(request)).await?.was_so;
+            let was_unchanged =
+                target.call(target.failover().stand_down_set(request)).await?.was_so;
             let unchanged = "unchanged: it is on standby already, and a later outage activates it";
-            if was_so {
+            if was_unchanged {
                 return print_change(output, set, unchanged, unchanged);
             }
-            // Programs read the first text in JSON, so it stays.
+            // The first text is a released JSON value that scripts read, so it must not change.
             print_change(output, set, "lends nothing new", "grants nothing new")
         }
         FailoverCommand::WhatIf(options) => show_what_if(options, output).await,
@@ -171,17 +178,18 @@ async fn show(options: &StatusOptions, output: Output) -> Result<(), Failure> {
         if options.watch && output == Output::Table {
             write_stdout(CLEAR_SCREEN)?;
         }
-        let picture = LeaderCheck::fetch(&target).await?;
-        let shown =
+        let leader_check = LeaderCheck::fetch(&target).await?;
+        let response =
             target.call(target.failover().show_failover(v1::ShowFailoverRequest {})).await?;
-        let mut status = FailoverStatus::from(shown);
-        if let Some(leaderless) = &picture.leaderless {
+        let mut status = FailoverStatus::from(response);
+        if let Some(leaderless) = &leader_check.leaderless {
             status.correct_without_leader(leaderless);
         }
-        let printed = picture.print(output, &status, text);
-        // `--watch` also waits until there is a leader again.
-        let is_shown = printed.as_ref().err().is_none_or(|it| it.exit() == Exit::Unreachable);
-        if !options.watch || !is_shown {
+        let printed = leader_check.print(output, &status, text);
+        // `print` reports a missing leader as `Unreachable`. `--watch` continues in that case.
+        let can_continue =
+            printed.as_ref().err().is_none_or(|failure| failure.exit() == Exit::Unreachable);
+        if !options.watch || !can_continue {
             return printed;
         }
         tokio::time::sleep(WATCH_INTERVAL).await;
@@ -191,7 +199,7 @@ async fn show(options: &StatusOptions, output: Output) -> Result<(), Failure> {
 async fn show_what_if(options: WhatIfOptions, output: Output) -> Result<(), Failure> {
     let WhatIfOptions { site, node, connection } = options;
     let target = connection.target()?;
-    let picture = LeaderCheck::fetch(&target).await?;
+    let leader_check = LeaderCheck::fetch(&target).await?;
     let node_id = match node {
         Some(node) => node.resolve_id(&target).await?,
         None => 0,
@@ -201,18 +209,20 @@ async fn show_what_if(options: WhatIfOptions, output: Output) -> Result<(), Fail
         node_id,
         departure: v1::Departure::Unspecified.into(),
     };
-    let answer = target.call(target.failover().what_if(request.clone())).await?;
-    picture.print(output, &WhatIfOutput::from_response(request, answer), WhatIfOutput::text)
+    let response = target.call(target.failover().what_if(request.clone())).await?;
+    leader_check.print(output, &WhatIfOutput::from_response(request, response), WhatIfOutput::text)
 }
 
-/// Prints what an order has changed: `change` in JSON, and `text` for people.
+/// Prints what a command has changed: `change` in JSON, and `text` for people.
 fn print_change(
     output: Output,
     set: String,
     change: &'static str,
     text: &'static str,
 ) -> Result<(), Failure> {
-    output.print(&FailoverChangeOutput { set, change }, |it| format!("set {} {text}\n", it.set))
+    output.print(&FailoverChangeOutput { set, change }, |changed| {
+        format!("set {} {text}\n", changed.set)
+    })
 }
 
 impl OverrideOutput {
@@ -226,33 +236,36 @@ impl OverrideOutput {
 }
 
 impl From<v1::Override> for OverrideOutput {
-    fn from(word: v1::Override) -> Self {
-        Self { by: word.by, reason: word.reason, at: format_timestamp(word.unix_ms) }
+    fn from(operator_override: v1::Override) -> Self {
+        let at = format_timestamp(operator_override.unix_ms);
+        Self { by: operator_override.by, reason: operator_override.reason, at }
     }
 }
 
 impl From<v1::ShowFailoverResponse> for FailoverStatus {
-    fn from(shown: v1::ShowFailoverResponse) -> Self {
+    fn from(response: v1::ShowFailoverResponse) -> Self {
         Self {
-            sites: shown.sites.into_iter().map(FailoverSiteRow::from).collect(),
-            sets: shown.sets.into_iter().map(BackupSetRow::from).collect(),
-            episodes: shown.episodes.into_iter().map(EpisodeRow::from).collect(),
+            sites: response.sites.into_iter().map(FailoverSiteRow::from).collect(),
+            sets: response.sets.into_iter().map(BackupSetRow::from).collect(),
+            episodes: response.episodes.into_iter().map(EpisodeRow::from).collect(),
         }
     }
 }
 
 impl From<v1::SiteRecord> for FailoverSiteRow {
     fn from(site: v1::SiteRecord) -> Self {
-        let v1::SiteRecord { name, up, well, for_ms, outage, drain } = site;
+        let v1::SiteRecord { name, up, well: is_healthy, for_ms, outage, drain } = site;
         let ends_in_ms = outage.as_ref().and_then(|outage| outage.ends_in_ms);
         let (state, note) = match (drain, ends_in_ms) {
             (Some(drain), _) => ("drained", drain_text(drain)),
             (None, _) if !up => ("down", String::new()),
-            (None, _) if !well => {
+            (None, _) if !is_healthy => {
                 let note = "a fenced or replaced node may keep granting until its lease has ended";
                 ("withholding", note.to_owned())
             }
-            (None, Some(ms)) => ("recovering", format!("its outage is over in {}", words(ms))),
+            (None, Some(ms)) => {
+                ("recovering", format!("its outage is over in {}", format_duration(ms)))
+            }
             (None, None) => ("up", String::new()),
         };
         Self { name, state, for_ms, outage: outage.map(|outage| outage.number), note }
@@ -276,42 +289,50 @@ impl FailoverStatus {
 }
 
 fn drain_text(drain: v1::SiteDrain) -> String {
-    let word = drain.word.map(|word| OverrideOutput::from(word).text()).unwrap_or_default();
-    let end = drain.ends_in_ms.map(|ms| format!(", for {} more", words(ms))).unwrap_or_default();
+    let operator_override = drain.word.map(OverrideOutput::from);
+    let ordered_by = operator_override.as_ref().map(OverrideOutput::text).unwrap_or_default();
+    let end = drain
+        .ends_in_ms
+        .map(|ms| format!(", for {} more", format_duration(ms)))
+        .unwrap_or_default();
     let suspended =
         if drain.suspended { "; still grants units, because no other site is up" } else { "" };
-    format!("{word}{end}{suspended}")
+    format!("{ordered_by}{end}{suspended}")
 }
 
 impl From<v1::BackupSet> for BackupSetRow {
     fn from(set: v1::BackupSet) -> Self {
         let state = set_state_name(set.state());
-        let mut notes: Vec<String> = set.causes.iter().map(cause_text).collect();
-        notes.extend(set.next.map(|next| {
-            let v1::Activation { site, in_ms } = next;
-            format!("becomes active for {site} in {} unless {site} recovers", words(in_ms))
-        }));
-        if !set.silenced.is_empty() {
-            notes.push(format!("ignores the outage of {}", set.silenced.join(", ")));
+        let mut remarks: Vec<String> = set.causes.iter().map(cause_text).collect();
+        if let Some(v1::Activation { site, in_ms }) = set.next {
+            let delay = format_duration(in_ms);
+            remarks.push(format!("becomes active for {site} in {delay} unless {site} recovers"));
         }
-        notes.extend(
-            set.word.map(|word| format!("last order {}", OverrideOutput::from(word).text())),
-        );
+        if !set.silenced.is_empty() {
+            remarks.push(format!("ignores the outage of {}", set.silenced.join(", ")));
+        }
+        if let Some(operator_override) = set.word {
+            remarks.push(format!("last order {}", OverrideOutput::from(operator_override).text()));
+        }
         if set.manual {
-            notes.push("only operators activate it".to_owned());
+            remarks.push("only operators activate it".to_owned());
         }
         if set.too_late_for_running {
-            notes.push("becomes active too late for running calls".to_owned());
+            remarks.push("becomes active too late for running calls".to_owned());
         }
-        Self { name: set.name, state, covers: set.covers, notes }
+        Self { name: set.name, state, covers: set.covers, remarks }
     }
 }
 
+/// Why a backup set is active: a site's outage, or an operator's order if the cause has no site.
 fn cause_text(cause: &v1::Cause) -> String {
     if !cause.site.is_empty() {
         return format!("active for {}, outage {}", cause.site, cause.outage);
     }
-    let end = cause.ends_in_ms.map(|ms| format!(", for {} more", words(ms))).unwrap_or_default();
+    let end = cause
+        .ends_in_ms
+        .map(|ms| format!(", for {} more", format_duration(ms)))
+        .unwrap_or_default();
     format!("active by an operator's order{end}")
 }
 
@@ -329,7 +350,7 @@ pub(super) fn text(status: &FailoverStatus) -> String {
         sites.add_row([
             site.name.clone(),
             site.state.to_owned(),
-            words(site.for_ms),
+            format_duration(site.for_ms),
             site.outage.map_or("-".to_owned(), |number| number.to_string()),
             site.note.clone(),
         ]);
@@ -337,7 +358,7 @@ pub(super) fn text(status: &FailoverStatus) -> String {
     let mut sets = new_table(&["SET", "STATE", "COVERS", "NOTE"], &[]);
     for set in &status.sets {
         let state = set.state.to_owned();
-        sets.add_row([set.name.clone(), state, set.covers.join(", "), set.notes.join("; ")]);
+        sets.add_row([set.name.clone(), state, set.covers.join(", "), set.remarks.join("; ")]);
     }
     let mut episodes =
         new_table(&["EPISODE", "SET", "BEGAN", "LASTED", "PEAK UNITS"], &["EPISODE"]);
@@ -345,18 +366,19 @@ pub(super) fn text(status: &FailoverStatus) -> String {
         episodes.add_row([
             episode.number.to_string(),
             episode.set.clone() + if episode.drill { ", an exercise" } else { "" },
-            format!("{} ago", words(episode.began_ms_ago)),
-            words(episode.for_ms) + if episode.ended { "" } else { " so far" },
+            format!("{} ago", format_duration(episode.began_ms_ago)),
+            format_duration(episode.for_ms) + if episode.ended { "" } else { " so far" },
             if episode.peak.is_empty() { "-".to_owned() } else { episode.peak.join(" ") },
         ]);
     }
     let mut text = render_table(&sites);
-    match status.sets.is_empty() {
-        true => text.push_str(
+    if status.sets.is_empty() {
+        text.push_str(
             "\nno backup sets: if a site fails, its calls can use only units that are free \
              elsewhere, until its own units are released\n",
-        ),
-        false => text.extend(["\n", &render_table(&sets)]),
+        );
+    } else {
+        text.extend(["\n", &render_table(&sets)]);
     }
     if !status.episodes.is_empty() {
         text.extend(["\n", &render_table(&episodes)]);
@@ -364,8 +386,7 @@ pub(super) fn text(status: &FailoverStatus) -> String {
     text
 }
 
-/// What an order would change if it were not a dry run: which sites may draw units from which
-/// license sets.
+/// The result of `--dry-run`: which sites would gain or lose the use of which license sets.
 #[derive(Debug, Serialize)]
 pub(super) struct DryRunOutput {
     changes: Vec<DrawChange>,
@@ -388,14 +409,17 @@ impl DryRunOutput {
     }
 
     pub(super) fn text(&self) -> String {
-        let rows = self.changes.iter().map(|DrawChange { site, set, may_draw }| match may_draw {
-            true => format!("site {site} could use units of set {set}\n"),
-            false => format!("site {site} could no longer use units of set {set}\n"),
+        let rows = self.changes.iter().map(|DrawChange { site, set, may_draw }| {
+            if *may_draw {
+                format!("site {site} could use units of set {set}\n")
+            } else {
+                format!("site {site} could no longer use units of set {set}\n")
+            }
         });
         let rows: String = rows.collect();
-        let nothing =
+        let no_changes =
             if rows.is_empty() { "every site could use the same sets as now\n" } else { "" };
-        format!("{rows}{nothing}nothing was changed: this was a dry run\n")
+        format!("{rows}{no_changes}nothing was changed: this was a dry run\n")
     }
 }
 
@@ -408,7 +432,7 @@ pub(super) struct WhatIfOutput {
     node: Option<u64>,
     /// What an operator should know first, the worst first.
     warnings: Vec<String>,
-    /// How many voters would answer, and how many are needed. `null` if the node does not tell.
+    /// How many voters would answer, and how many are needed. `null` from an older node.
     votes_left: Option<u32>,
     votes_needed: Option<u32>,
     /// Connections of engines that would move to other nodes, and what those can still accept.
@@ -439,50 +463,49 @@ struct FeatureLossRow {
     uncovered: u64,
 }
 
-/// How long an order waits for the answer to what it would take away.
+/// How long a command waits for the what-if check, before it proceeds without the warnings.
 const LOSS_WARNING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Asks what would be left without a site or a node, and writes warnings to standard error. The
-/// order follows in any case, so this gives no error.
+/// Asks what would be left without a site or a node, and writes warnings to standard error. This is
+/// best effort: the command proceeds in any case, so errors are ignored.
 pub(super) async fn warn_of_loss(target: &AdminTarget, request: v1::WhatIfRequest) {
-    let asked =
+    let result =
         tokio::time::timeout(LOSS_WARNING_TIMEOUT, target.failover().what_if(request.clone()))
             .await;
-    if let Ok(Ok(answer)) = asked {
-        WhatIfOutput::from_response(request, answer.into_inner())
+    if let Ok(Ok(response)) = result {
+        WhatIfOutput::from_response(request, response.into_inner())
             .all_warnings()
             .iter()
-            .for_each(|it| print_notice(it));
+            .for_each(|warning| print_notice(warning));
     }
 }
 
 impl WhatIfOutput {
-    pub(super) fn from_response(request: v1::WhatIfRequest, answer: v1::WhatIfResponse) -> Self {
-        let features = answer.losses.into_iter().map(|loss| {
+    pub(super) fn from_response(request: v1::WhatIfRequest, response: v1::WhatIfResponse) -> Self {
+        let features = response.losses.into_iter().map(|loss| {
             let v1::Loss { feature, running, free, backup, frozen, uncovered } = loss;
             FeatureLossRow { feature, running, free, backup, frozen, uncovered }
         });
         // Nodes with an older version leave all votes at 0.
-        let tells_votes = answer.votes_needed > 0;
+        let has_votes = response.votes_needed > 0;
         Self {
             site: Some(request.site).filter(|site| !site.is_empty()),
             node: Some(request.node_id).filter(|node| *node > 0),
-            warnings: answer.warnings,
-            votes_left: tells_votes.then_some(answer.votes_left),
-            votes_needed: tells_votes.then_some(answer.votes_needed),
-            connections_moving: answer.connections_moving,
-            connections_free: answer.connections_free,
-            complete: answer.complete,
-            backup_in_ms: answer.backup_in_ms,
-            frozen_for_ms: answer.frozen_for_ms,
+            warnings: response.warnings,
+            votes_left: has_votes.then_some(response.votes_left),
+            votes_needed: has_votes.then_some(response.votes_needed),
+            connections_moving: response.connections_moving,
+            connections_free: response.connections_free,
+            complete: response.complete,
+            backup_in_ms: response.backup_in_ms,
+            frozen_for_ms: response.frozen_for_ms,
             features: features.collect(),
         }
     }
 
     /// Returns the warnings, and then one sentence for each feature.
     pub(super) fn text(&self) -> String {
-        let features = self.features.iter().filter(|_| self.keeps_quorum());
-        let features = features.map(|loss| self.describe_loss(loss));
+        let features = self.relevant_losses().iter().map(|loss| self.describe_loss(loss));
         let rows = self.warnings.iter().cloned().chain(features);
         let mut text: String = rows.map(|row| row + "\n").collect();
         if !self.complete {
@@ -493,19 +516,21 @@ impl WhatIfOutput {
 
     /// The warnings, also about features for which units would be missing.
     pub(super) fn all_warnings(&self) -> Vec<String> {
-        let uncovered = self.features.iter().filter(|loss| loss.uncovered > 0);
-        let uncovered = uncovered.filter(|_| self.keeps_quorum());
+        let uncovered = self.relevant_losses().iter().filter(|loss| loss.uncovered > 0);
         let uncovered = uncovered.map(|loss| self.describe_loss(loss));
         self.warnings.iter().cloned().chain(uncovered).collect()
     }
 
-    /// Whether a majority would be left. Without one, nothing is granted, whatever units are free.
-    fn keeps_quorum(&self) -> bool {
-        self.votes_left >= self.votes_needed
+    /// The losses that are worth printing. There are none if the quorum would be lost, because then
+    /// nothing is granted, however many units are free.
+    fn relevant_losses(&self) -> &[FeatureLossRow] {
+        let keeps_quorum = self.votes_left >= self.votes_needed;
+        if keeps_quorum { &self.features } else { &[] }
     }
 
     fn describe_loss(&self, loss: &FeatureLossRow) -> String {
-        let (backup_in, unfreeze_in) = (words(self.backup_in_ms), words(self.frozen_for_ms));
+        let backup_in = format_duration(self.backup_in_ms);
+        let unfreeze_in = format_duration(self.frozen_for_ms);
         let FeatureLossRow { feature, running, free, backup, frozen, uncovered } = loss;
         let verdict = match uncovered {
             0 => "covered".to_owned(),

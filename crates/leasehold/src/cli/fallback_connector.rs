@@ -1,4 +1,5 @@
-//! Connects to the first of several nodes that answers.
+//! A tonic connector with client-side failover: it tries several node addresses in order, and
+//! returns the first connection that opens. `AdminTarget` uses it for `--admin a,b,c`.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -17,7 +18,7 @@ use super::print::print_notice;
 
 /// Time to open a connection to a node, which may be in another data center.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same, if there are other nodes to try.
+/// The shorter time to open a connection while there are other addresses to try.
 pub(super) const CONNECT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a command waits for the resolver, in addition to its own deadline. The resolver asks
 /// its second name server after 5 s, and the third after 8 s or more.
@@ -44,27 +45,35 @@ impl FallbackConnector {
         resolver: Resolver,
         addresses: Vec<String>,
     ) -> (Self, LastTriedAddress) {
-        let last = LastTriedAddress(Arc::new(Mutex::new(addresses[0].clone())));
-        (Self { connector, resolver, addresses: addresses.into(), last_tried: last.clone() }, last)
+        let last_tried = LastTriedAddress(Arc::new(Mutex::new(addresses[0].clone())));
+        (
+            Self {
+                connector,
+                resolver,
+                addresses: addresses.into(),
+                last_tried: last_tried.clone(),
+            },
+            last_tried,
+        )
     }
 
     async fn connect(self) -> Result<TokioIo<WatchedSocket>, ConnectorError> {
-        let Self { connector, resolver, addresses, last_tried: last } = self;
-        // All names are looked up side by side, so a slow resolver costs its time only once.
-        let resolved_by = Instant::now() + RESOLVER_TIMEOUT;
+        let Self { connector, resolver, addresses, last_tried } = self;
+        // All names are resolved concurrently, so a slow resolver costs its time only once.
+        let resolver_deadline = Instant::now() + RESOLVER_TIMEOUT;
         addresses.iter().for_each(|address| resolver.refresh(address, RESOLVER_TIMEOUT));
         let mut addresses = addresses.iter().peekable();
         loop {
             let address = addresses.next().cloned().unwrap_or_default();
-            last.set(&address);
+            last_tried.set(&address);
             if resolver.cached_addresses(&address).is_empty() {
-                // The attempt to connect reports a failure.
-                let _ = timeout_at(resolved_by, resolver.look_up(&address)).await;
+                // If the lookup fails or times out, the attempt to connect below reports it.
+                let _ = timeout_at(resolver_deadline, resolver.look_up(&address)).await;
             }
-            let limit =
+            let timeout =
                 if addresses.peek().is_some() { CONNECT_ATTEMPT_TIMEOUT } else { CONNECT_TIMEOUT };
             let uri: Uri = format!("http://{address}").parse().unwrap_or_default();
-            match connector.clone().with_timeout(limit).call(uri).await {
+            match connector.clone().with_timeout(timeout).call(uri).await {
                 Ok(socket) => return Ok(socket),
                 Err(error) => match addresses.peek() {
                     Some(next) => print_notice(&format!("{error}; trying {next}")),
@@ -94,7 +103,8 @@ impl Service<Uri> for FallbackConnector {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, _any: Uri) -> Self::Future {
+    /// Ignores the channel's URI, and uses the connector's own addresses.
+    fn call(&mut self, _uri: Uri) -> Self::Future {
         Box::pin(self.clone().connect())
     }
 }

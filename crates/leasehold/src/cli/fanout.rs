@@ -1,9 +1,10 @@
-//! What commands say that ask all nodes, if some of them did not answer.
+//! The warning for a partial result. For commands such as `who` and `audit`, one node fans the
+//! request out to all nodes, and reports those that did not answer as *silent*.
 
 use super::print::print_notice;
 
-/// Names the silent nodes on standard error, apart from the result. `missing` is what their answers
-/// would have added.
+/// Names the silent nodes on standard error. `missing` says what their answers would have added,
+/// with its verb, such as `their entries are`.
 pub(super) fn warn_of_silent_nodes(silent_nodes: &[u64], missing: &str) {
     if silent_nodes.is_empty() {
         return;

@@ -1,16 +1,21 @@
-//! `leasehold history`: how many units were in use at any time of the last 400 days.
+//! `leasehold history`: queries the time series of license units in use, for the last 400 days, and
+//! prints it as a table, as CSV or as JSON.
+//!
+//! The series has gaps while a node is silent or isolated, or there is no leader. So each row says
+//! for how many of its seconds the use is *known*. Unknown values are never printed as zero.
 
 use clap::{Args, ValueEnum};
-use jiff::Timestamp;
+
 use jiff::tz::TimeZone;
-use leasehold_display::{new_table, render_table};
+use leasehold_display::{
+    format_duration, format_local_minute, format_tenths, new_table, render_table,
+};
 use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::print::{print_notice, write_stdout};
-use super::timespan::{self, words};
-use super::{Failure, Output};
+use super::{Failure, Output, timespan};
 
 #[derive(Debug, Args)]
 pub(super) struct HistoryOptions {
@@ -115,30 +120,27 @@ pub(super) async fn run(options: &HistoryOptions, output: Output) -> Result<(), 
 }
 
 impl From<v1::ShowHistoryResponse> for HistoryOutput {
-    fn from(answer: v1::ShowHistoryResponse) -> Self {
-        let zone = TimeZone::get(&answer.time_zone).unwrap_or(TimeZone::UTC);
-        let at = |unix_s: i64| {
-            let at = Timestamp::from_second(unix_s).unwrap_or_default();
-            zone.to_datetime(at).strftime("%Y-%m-%d %H:%M").to_string()
-        };
-        let rows = answer.rows.into_iter().map(|row| {
+    fn from(response: v1::ShowHistoryResponse) -> Self {
+        let zone = TimeZone::get(&response.time_zone).unwrap_or(TimeZone::UTC);
+        let local_time = |unix_s| format_local_minute(unix_s, &zone);
+        let rows = response.rows.into_iter().map(|row| {
             let used = row.used;
             HistoryOutputRow {
-                from: at(row.from_unix_s),
+                from: local_time(row.from_unix_s),
                 from_unix_s: row.from_unix_s,
-                until: at(row.until_unix_s),
+                until: local_time(row.until_unix_s),
                 feature: row.feature,
                 site: Some(row.site).filter(|site| !site.is_empty()),
                 known_s: row.known_s,
-                unit_seconds: used.map(|it| it.unit_s),
-                peak: used.map(|it| it.peak),
-                peak_at: used.filter(|it| it.peak > 0).map(|it| at(it.peak_unix_s)),
-                waiting: used.map(|it| it.waiting),
-                went_without: used.map(|it| it.without),
+                unit_seconds: used.map(|used| used.unit_s),
+                peak: used.map(|used| used.peak),
+                peak_at: used.filter(|used| used.peak > 0).map(|used| local_time(used.peak_unix_s)),
+                waiting: used.map(|used| used.waiting),
+                went_without: used.map(|used| used.without),
                 duration_s: u64::try_from(row.until_unix_s - row.from_unix_s).unwrap_or(0),
             }
         });
-        Self { rows: rows.collect(), time_zone: answer.time_zone }
+        Self { rows: rows.collect(), time_zone: response.time_zone }
     }
 }
 
@@ -170,9 +172,10 @@ impl HistoryOutput {
         render_table(&table) + &gaps
     }
 
-    /// All rows, except for those that only say once more that nothing is known.
+    /// The rows for the table. Consecutive steps without any data are collapsed into the first one.
     fn visible_rows(&self) -> impl Iterator<Item = &HistoryOutputRow> {
-        let steps = self.rows.chunk_by(|one, next| one.from == next.from);
+        // A step is one time interval. It has a row for each feature and site.
+        let steps = self.rows.chunk_by(|row, next| row.from == next.from);
         let is_unknown = |step: &[HistoryOutputRow]| step.iter().all(|row| row.known_s == 0);
         let mut was_unknown = false;
         let shown = steps.filter(move |step| {
@@ -183,16 +186,17 @@ impl HistoryOutput {
         shown.flatten()
     }
 
-    /// What is missing in the numbers.
+    /// A warning about the longest gap in any row, unless it is short enough to be normal.
     fn gaps_warning(&self) -> Option<String> {
         // Samples are taken every two seconds, and the newest minute is not over.
         const TOLERATED_S: u64 = 120;
-        let missing = |row: &HistoryOutputRow| row.duration_s.saturating_sub(row.known_s);
-        let most = self.rows.iter().map(missing).max().filter(|it| *it > TOLERATED_S)?;
+        let missing_s = |row: &HistoryOutputRow| row.duration_s.saturating_sub(row.known_s);
+        let max_missing_s =
+            self.rows.iter().map(missing_s).max().filter(|seconds| *seconds > TOLERATED_S)?;
         Some(format!(
             "up to {} of a row's time is not known: the cluster did not exist yet, nodes were down or \
              isolated, or there was no leader",
-            words(most * 1_000)
+            format_duration(max_missing_s * 1_000)
         ))
     }
 
@@ -204,22 +208,25 @@ impl HistoryOutput {
 
 impl HistoryOutputRow {
     fn cells(&self) -> [String; COLUMNS.len()] {
-        let number = |number: Option<u64>| number.map_or("-".to_owned(), |it| it.to_string());
-        let tenths = self.unit_seconds.and_then(|it| (it * 10).checked_div(self.known_s));
+        let number =
+            |number: Option<u64>| number.map_or("-".to_owned(), |number| number.to_string());
+        let average_tenths =
+            self.unit_seconds.and_then(|unit_s| (unit_s * 10).checked_div(self.known_s));
         [
             self.from.clone(),
             self.feature.clone(),
             self.site.clone().unwrap_or_else(|| "all".to_owned()),
             number(self.peak),
             self.peak_at.clone().unwrap_or_else(|| "-".to_owned()),
-            tenths.map_or("-".to_owned(), |it| format!("{}.{}", it / 10, it % 10)),
+            average_tenths.map_or("-".to_owned(), format_tenths),
             number(self.waiting),
             number(self.went_without),
         ]
     }
 
     fn csv_cells(&self, time_zone: &str) -> [String; CSV_COLUMNS.len()] {
-        let number = |number: Option<u64>| number.map(|it| it.to_string()).unwrap_or_default();
+        let number =
+            |number: Option<u64>| number.map(|number| number.to_string()).unwrap_or_default();
         [
             self.from.clone(),
             self.until.clone(),
@@ -237,9 +244,9 @@ impl HistoryOutputRow {
     }
 }
 
-/// A name that a spreadsheet leaves as it is. Names have lower-case letters, digits and `-_.` only, so
-/// there is nothing to quote. But spreadsheets take `-a` for a formula, `007` and `1e5` for numbers,
-/// and `mar1` for a day. An apostrophe in front of such a name keeps it as text.
+/// Escapes a name so that a spreadsheet leaves it as it is. Names have only lower-case letters,
+/// digits and `-_.`, so CSV needs no quotes. But spreadsheets take `-a` for a formula, `007` and
+/// `1e5` for numbers, and `mar1` for a date. A leading apostrophe keeps such a name as text.
 fn escape_for_spreadsheet(name: &str) -> String {
     const MONTHS: [&str; 12] = [
         "january",
@@ -255,10 +262,10 @@ fn escape_for_spreadsheet(name: &str) -> String {
         "november",
         "december",
     ];
-    let word = name.trim_end_matches(|it: char| !it.is_ascii_lowercase());
-    let is_month = word.len() > 2 && MONTHS.iter().any(|month| month.starts_with(word));
-    let is_text = name.starts_with(|it: char| it.is_ascii_lowercase());
-    if is_text && !is_month && !["true", "false"].contains(&name) {
+    let stem = name.trim_end_matches(|character: char| !character.is_ascii_lowercase());
+    let is_month = stem.len() > 2 && MONTHS.iter().any(|month| month.starts_with(stem));
+    let starts_with_letter = name.starts_with(|character: char| character.is_ascii_lowercase());
+    if starts_with_letter && !is_month && !["true", "false"].contains(&name) {
         name.to_owned()
     } else {
         format!("'{name}")
@@ -290,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_is_empty_and_never_zero() {
+    fn unknown_values_are_empty_and_never_zero() {
         let text = history().text();
         let rows: Vec<Vec<&str>> =
             text.lines().map(|line| line.split_whitespace().collect()).collect();

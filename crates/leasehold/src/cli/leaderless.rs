@@ -1,11 +1,14 @@
-//! What commands that show the cluster's shared state say if there is no leader. Then the answering
-//! node only knows how things were when there last was one.
+//! Stale-read warnings for commands that show the cluster's replicated state.
+//!
+//! Without a Raft leader, the answering node only knows the state from when there last was one.
+//! Such a command first fetches a [`LeaderCheck`], which warns on standard error. It then prints
+//! the stale result anyway, and exits with code 3 so that scripts notice.
 
+use leasehold_display::format_duration;
 use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::print::print_notice;
-use super::timespan::words;
 use super::{AdminTarget, Exit, Failure, Output};
 
 /// Whether the cluster has a leader, as the answering node knows it.
@@ -18,17 +21,19 @@ pub(super) struct LeaderCheck {
 #[derive(Debug, Serialize)]
 pub(super) struct LeaderlessStatus {
     /// How old the shown state of the cluster is.
-    picture_age_ms: u64,
+    #[serde(rename = "picture_age_ms")]
+    state_age_ms: u64,
     /// The voters that answer, and those that don't.
     answering: Vec<u64>,
     silent: Vec<u64>,
     /// How many voters must reach each other, so that one can be elected.
-    needed: u32,
+    #[serde(rename = "needed")]
+    quorum: u32,
     #[serde(skip)]
     voters: Vec<v1::Voter>,
 }
 
-/// The result of a command, with what is said of the leader.
+/// The result of a command, with the additional JSON field `leaderless`.
 #[derive(Serialize)]
 struct LeaderCheckedOutput<'a, T> {
     /// `null` if there is a leader.
@@ -38,18 +43,18 @@ struct LeaderCheckedOutput<'a, T> {
 }
 
 impl LeaderCheck {
-    /// Asks the node for the leader. If there is none, says so on standard error, before the command
+    /// Asks the node for the leader. If there is none, warns on standard error before the command
     /// shows anything.
     pub(super) async fn fetch(target: &AdminTarget) -> Result<Self, Failure> {
         let mut client = target.client();
-        let asked = client.show_leader(v1::ShowLeaderRequest {});
-        // A node with an older version does not know the request, and can't say more.
-        let answer = target.call_if_supported(asked).await?.unwrap_or_default();
-        let picture = Self { leaderless: answer.leaderless.map(LeaderlessStatus::from) };
-        if let Some(leaderless) = &picture.leaderless {
+        let call = client.show_leader(v1::ShowLeaderRequest {});
+        // An older node lacks this method. The command then proceeds as if there were a leader.
+        let response = target.call_if_supported(call).await?.unwrap_or_default();
+        let leader_check = Self { leaderless: response.leaderless.map(LeaderlessStatus::from) };
+        if let Some(leaderless) = &leader_check.leaderless {
             print_notice(&leaderless.text());
         }
-        Ok(picture)
+        Ok(leader_check)
     }
 
     /// Prints a result like [`Output::print`]. In JSON, the field `leaderless` is added.
@@ -62,13 +67,13 @@ impl LeaderCheck {
         content: &T,
         text: impl FnOnce(&T) -> String,
     ) -> Result<(), Failure> {
-        let shared = LeaderCheckedOutput { leaderless: &self.leaderless, content };
-        output.print(&shared, |shared| text(shared.content))?;
+        let checked = LeaderCheckedOutput { leaderless: &self.leaderless, content };
+        output.print(&checked, |checked| text(checked.content))?;
         self.require_leader()
     }
 
     /// # Errors
-    /// There is no leader. The command has said so already.
+    /// If there is no leader. The error has no message, because `fetch` has printed the warning.
     pub(super) fn require_leader(&self) -> Result<(), Failure> {
         match self.leaderless {
             Some(_) => Err(Failure::silent(Exit::Unreachable)),
@@ -80,17 +85,18 @@ impl LeaderCheck {
 impl From<v1::Leaderless> for LeaderlessStatus {
     fn from(leaderless: v1::Leaderless) -> Self {
         let v1::Leaderless { picture_age_ms, voters, needed } = leaderless;
-        let of = |answers| {
-            let of = voters.iter().filter(|voter| voter.answers == answers);
-            of.map(|voter| voter.node_id).collect()
-        };
-        Self { picture_age_ms, answering: of(true), silent: of(false), needed, voters }
+        let answering =
+            voters.iter().filter(|voter| voter.answers).map(|voter| voter.node_id).collect();
+        let silent =
+            voters.iter().filter(|voter| !voter.answers).map(|voter| voter.node_id).collect();
+        Self { state_age_ms: picture_age_ms, answering, silent, quorum: needed, voters }
     }
 }
 
 impl LeaderlessStatus {
     pub(super) fn text(&self) -> String {
-        let (age, all) = (words(self.picture_age_ms), self.voters.len());
+        let age = format_duration(self.state_age_ms);
+        let voter_count = self.voters.len();
         let silent = match self.silent.len() {
             0 => String::new(),
             1 => format!(" {} does not answer.", format_node_ids(&self.silent)),
@@ -98,22 +104,22 @@ impl LeaderlessStatus {
         };
         let verb = if self.answering.len() == 1 { "answers" } else { "answer" };
         format!(
-            "THERE IS NO LEADER. The state shown here is {age} old. {} {verb}.{silent} A new leader needs {} of the {all} \
+            "THERE IS NO LEADER. The state shown here is {age} old. {} {verb}.{silent} A new leader needs {} of the {voter_count} \
              voters: start the nodes that do not answer, or repair the network between the nodes",
             format_node_ids(&self.answering),
-            self.needed
+            self.quorum
         )
     }
 
-    /// Whether this node answers. `None`: it has no vote, and was not asked.
+    /// Whether this node answers. Returns `None` if it is not a voter, and so was not asked.
     pub(super) fn is_node_reachable(&self, node: u64) -> Option<bool> {
         self.voters.iter().find(|voter| voter.node_id == node).map(|voter| voter.answers)
     }
 
-    /// Whether a node of this site answers. `None`: none of them has a vote.
+    /// Whether a node of this site answers. Returns `None` if the site has no voter.
     pub(super) fn is_site_reachable(&self, site: &str) -> Option<bool> {
-        let there = self.voters.iter().filter(|voter| voter.site == site);
-        there.map(|voter| voter.answers).reduce(|any, answers| any || answers)
+        let site_voters = self.voters.iter().filter(|voter| voter.site == site);
+        site_voters.map(|voter| voter.answers).reduce(|any, answers| any || answers)
     }
 }
 
@@ -122,7 +128,7 @@ fn format_node_ids(nodes: &[u64]) -> String {
     let names: Vec<String> = nodes.iter().map(u64::to_string).collect();
     match &names[..] {
         [] => "No node".to_owned(),
-        [one] => format!("Node {one}"),
+        [node] => format!("Node {node}"),
         [first @ .., last] => format!("Nodes {} and {last}", first.join(", ")),
     }
 }
@@ -146,8 +152,8 @@ mod tests {
             "THERE IS NO LEADER. The state shown here is 4m 12s old. Node 1 answers. Nodes 2 and 3 do not answer. A new \
              leader needs 2 of the 3 voters: start the nodes that do not answer, or repair the network between the nodes"
         );
-        let picture = LeaderCheck { leaderless: Some(without_leader()) };
-        assert_eq!(picture.require_leader().unwrap_err().exit(), Exit::Unreachable);
+        let leader_check = LeaderCheck { leaderless: Some(without_leader()) };
+        assert_eq!(leader_check.require_leader().unwrap_err().exit(), Exit::Unreachable);
         assert!(LeaderCheck::default().require_leader().is_ok());
     }
 
@@ -158,10 +164,10 @@ mod tests {
             sets: Vec<u64>,
         }
         let json = |leaderless| {
-            let shared =
+            let checked =
                 LeaderCheckedOutput { leaderless: &leaderless, content: &Content { sets: vec![] } };
             let json: serde_json::Value =
-                serde_json::from_str(&to_pretty_json(&shared).unwrap()).unwrap();
+                serde_json::from_str(&to_pretty_json(&checked).unwrap()).unwrap();
             json
         };
         let expected = serde_json::json!({ "schema": 1, "leaderless": null, "sets": [] });

@@ -1,4 +1,5 @@
-//! The level and the format of a node's log.
+//! Sets up the `tracing` subscriber from a node's log configuration: its level, and text or JSON.
+//! `leasehold serve` and `leasehold config check` call it.
 
 use std::io::IsTerminal;
 
@@ -6,7 +7,7 @@ use leasehold_server::config::{LogConfig, LogFormat, LogLevel};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
 
-/// Sends the log to `writer`, which stands for standard error.
+/// Sends the log to `writer`. It must lead to standard error, which decides about colors.
 pub(super) fn start_log<W>(config: LogConfig, writer: W)
 where
     W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
@@ -27,15 +28,15 @@ where
             format!("{LIBRARY_LOG_FILTER},leasehold={level}")
         }
     });
-    let log = tracing_subscriber::fmt()
+    let subscriber = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(writer)
         // The subscriber would report a failed write with `eprintln!`, which then panics.
         .log_internal_errors(false)
         .with_ansi(std::io::stderr().is_terminal());
     match config.format {
-        LogFormat::Text => log.with_target(false).init(),
-        LogFormat::Json => log.json().flatten_event(true).init(),
+        LogFormat::Text => subscriber.with_target(false).init(),
+        LogFormat::Json => subscriber.json().flatten_event(true).init(),
     }
 }
 

@@ -1,4 +1,7 @@
-//! The command line: the commands, their output and their exit codes.
+//! The `leasehold` command line (clap): the list of commands, and the dispatch to their modules.
+//!
+//! `serve` runs a node of the license cluster. Most other commands are thin clients: they call a
+//! node's admin API through `admin`, convert the response to a serializable struct, and print it.
 //!
 //! Results go to standard output, as tables for people or as JSON for scripts. Errors go to
 //! standard error, in one line. In JSON every object has `"schema": 1`. While this number stays the

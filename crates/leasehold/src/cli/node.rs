@@ -1,4 +1,7 @@
-//! `leasehold node`: the members of the cluster.
+//! `leasehold node`: Raft membership changes (add, promote, remove, step down) and fencing.
+//!
+//! A node grants licenses only while it has a lease. *Fencing* ends that lease and keeps the node
+//! from getting another one. Before a fence or a removal, the command warns of what would be lost.
 
 use std::str::FromStr;
 
@@ -82,7 +85,7 @@ pub(super) struct AddressOptions {
     address: String,
 }
 
-/// A node, as an operator names it.
+/// A node on the command line. An argument that has only digits is an id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum NodeArgument {
     Id(u64),
@@ -110,11 +113,11 @@ pub(super) async fn run(command: NodeCommand, output: Output) -> Result<(), Fail
         NodeCommand::Promote(NodeActionOptions { member, reason }) => {
             let (node, target) = member.resolve().await?;
             let request = v1::PromoteNodeRequest { node_id: node, reason };
-            let was_so = target.call(target.client().promote_node(request)).await?.was_so;
+            let was_unchanged = target.call(target.client().promote_node(request)).await?.was_so;
             print_change(
                 output,
                 node,
-                if was_so { "unchanged: it votes already" } else { "promoted" },
+                if was_unchanged { "unchanged: it votes already" } else { "promoted" },
             )
         }
         NodeCommand::Remove(NodeActionOptions { member, reason }) => {
@@ -135,18 +138,19 @@ pub(super) async fn run(command: NodeCommand, output: Output) -> Result<(), Fail
         NodeCommand::Unfence(NodeActionOptions { member, reason }) => {
             let (node, target) = member.resolve().await?;
             let request = v1::UnfenceNodeRequest { node_id: node, reason };
-            let was_so = target.call(target.client().unfence_node(request)).await?.was_so;
-            let change = if was_so { "unchanged: it was not fenced" } else { "let in again" };
+            let was_unchanged = target.call(target.client().unfence_node(request)).await?.was_so;
+            let change =
+                if was_unchanged { "unchanged: it was not fenced" } else { "let in again" };
             print_change(output, node, change)
         }
         NodeCommand::StepDown(NodeActionOptions { member, reason }) => {
             let (node, target) = member.resolve().await?;
             let request = v1::StepDownRequest { node_id: node, reason };
-            let was_so = target.call(target.client().step_down(request)).await?.was_so;
+            let was_unchanged = target.call(target.client().step_down(request)).await?.was_so;
             print_change(
                 output,
                 node,
-                if was_so { "unchanged: it does not lead" } else { "stepped down" },
+                if was_unchanged { "unchanged: it does not lead" } else { "stepped down" },
             )
         }
         NodeCommand::SetAddress(AddressOptions { order, address }) => {
@@ -161,7 +165,7 @@ pub(super) async fn run(command: NodeCommand, output: Output) -> Result<(), Fail
 }
 
 impl MemberOptions {
-    /// Returns the node's id, and the node that gets the command.
+    /// Returns the id of the node to change, and the connection to the node that gets the command.
     async fn resolve(&self) -> Result<(u64, AdminTarget), Failure> {
         let target = self.connection.target()?;
         Ok((self.node.resolve_id(&target).await?, target))
@@ -195,28 +199,29 @@ impl NodeArgument {
 /// Finds a member by its name.
 fn find_node_id(name: &str, nodes: &[v1::NodeStatus]) -> Result<u64, String> {
     let members = nodes.iter().filter(|node| node.lease() != v1::LeaseState::Removed);
-    let list = |of: &[&v1::NodeStatus]| {
-        let of = of.iter().map(|node| format!("{} ({})", node.node_id, node.name));
-        of.collect::<Vec<_>>().join(", ")
+    let list = |nodes: &[&v1::NodeStatus]| {
+        let labels = nodes.iter().map(|node| format!("{} ({})", node.node_id, node.name));
+        labels.collect::<Vec<_>>().join(", ")
     };
     let members: Vec<_> = members.collect();
-    let named: Vec<_> = members.iter().copied().filter(|node| node.name == name).collect();
-    match named.as_slice() {
+    let matching: Vec<_> = members.iter().copied().filter(|node| node.name == name).collect();
+    match matching.as_slice() {
         [node] => Ok(node.node_id),
         [] => Err(format!("no node is named `{name}`. The nodes are: {}", list(&members))),
         several => Err(format!("several nodes are named `{name}`: {}. Give the id", list(several))),
     }
 }
 
-/// Warns of what is missing without the node. The order follows in any case.
+/// Warns of what the cluster would lose without the node. The command proceeds in any case.
 async fn warn_of_loss(target: &AdminTarget, node_id: u64, departure: v1::Departure) {
-    let (site, departure) = (String::new(), departure.into());
-    failover::warn_of_loss(target, v1::WhatIfRequest { site, node_id, departure }).await;
+    let request = v1::WhatIfRequest { site: String::new(), node_id, departure: departure.into() };
+    failover::warn_of_loss(target, request).await;
 }
 
 fn print_change(output: Output, node: u64, change: &'static str) -> Result<(), Failure> {
-    output
-        .print(&NodeChangeOutput { node, change }, |it| format!("node {} {}\n", it.node, it.change))
+    output.print(&NodeChangeOutput { node, change }, |changed| {
+        format!("node {} {}\n", changed.node, changed.change)
+    })
 }
 
 #[cfg(test)]

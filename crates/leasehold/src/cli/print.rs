@@ -1,12 +1,12 @@
-//! Printing results: tables for people, JSON for scripts. A command that failed has a message and
-//! an exit code.
+//! The output and the errors of all commands. [`Output`] prints a result as a table for people or
+//! as versioned JSON for scripts. A [`Failure`] is an error message with its [`Exit`] code.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::ValueEnum;
-use jiff::Timestamp;
+
 use serde::Serialize;
 
 /// How results are printed.
@@ -78,16 +78,14 @@ pub(super) fn write_stdout(text: &str) -> Result<(), Failure> {
 }
 
 /// Writes a message for the user to standard error, apart from the result.
-pub(super) fn print_notice(what: &str) {
+pub(super) fn print_notice(message: &str) {
     // If standard error is closed, the message can't be shown.
-    let _ = writeln!(io::stderr(), "leasehold: {what}");
+    let _ = writeln!(io::stderr(), "leasehold: {message}");
 }
 
-/// Returns a time such as `2026-12-19T08:00:00Z`. `None`: the time is 0, which means that it is not
-/// known.
-pub(super) fn format_timestamp(unix_ms: i64) -> Option<String> {
-    let at = Timestamp::from_millisecond(unix_ms).ok().filter(|_| unix_ms > 0)?;
-    Some(format!("{at:.0}"))
+/// Turns an empty string, which is how protobuf sends a missing one, into `None` (`null` in JSON).
+pub(super) fn non_empty(text: String) -> Option<String> {
+    if text.is_empty() { None } else { Some(text) }
 }
 
 /// Returns bytes as hexadecimal digits, or `-` if there are none.
@@ -140,8 +138,8 @@ impl Failure {
     }
 
     #[must_use]
-    pub fn expelled(why: &impl std::fmt::Display) -> Self {
-        Self { exit: Exit::Expelled, error: Some(anyhow::Error::msg(why.to_string())) }
+    pub fn expelled(reason: &impl std::fmt::Display) -> Self {
+        Self { exit: Exit::Expelled, error: Some(anyhow::Error::msg(reason.to_string())) }
     }
 
     /// For a command that has already printed what is wrong, for example as part of its result.

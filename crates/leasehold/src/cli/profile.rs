@@ -1,4 +1,8 @@
-//! Profiles: the addresses and certificates of a cluster, under a name.
+//! Connection profiles, like the contexts of `kubectl`: named sections of `profiles.toml` with the
+//! addresses and certificates of a cluster. `--profile NAME` selects one.
+//!
+//! A flag on the command line takes precedence over the profile, and the profile over environment
+//! variables.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -48,7 +52,7 @@ fn one_or_several<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Stri
         Several(Vec<String>),
     }
     Ok(match Addresses::deserialize(deserializer)? {
-        Addresses::One(text) => text.split(',').map(|it| it.trim().to_owned()).collect(),
+        Addresses::One(text) => text.split(',').map(|address| address.trim().to_owned()).collect(),
         Addresses::Several(list) => list,
     })
 }
@@ -67,31 +71,33 @@ impl Profile {
     /// Reads a profile from the first file that has it.
     fn load(name: &str) -> Result<Self, Failure> {
         let files = profile_paths();
-        let mut known = Vec::new();
+        let mut available_names = Vec::new();
         for file in files.iter().filter(|file| file.exists()) {
             let mut profiles = read_profiles(file)?;
             if let Some(profile) = profiles.remove(name) {
                 return Ok(profile);
             }
-            known.extend(profiles.into_keys());
+            available_names.extend(profiles.into_keys());
         }
         let files: Vec<String> = files.iter().map(|file| file.display().to_string()).collect();
-        let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+        let available_names =
+            if available_names.is_empty() { "none".to_owned() } else { available_names.join(", ") };
         Err(Failure::usage(format!(
-            "there is no profile `{name}` in {}. The profiles are: {known}",
+            "there is no profile `{name}` in {}. The profiles are: {available_names}",
             files.join(" or ")
         )))
     }
 }
 
+/// Parses a file of profiles. Relative paths in it are resolved against the file's folder.
 fn read_profiles(file: &Path) -> anyhow::Result<Profiles> {
     let unreadable = || format!("{} can't be read", file.display());
     let bytes = std::fs::read(file).with_context(unreadable)?;
     let text = file_text::decode(&bytes).with_context(unreadable)?;
     let mut profiles: Profiles = toml::from_str(&text).map_err(|error| {
-        let at = error.span().map_or(0, |span| span.start);
+        let offset = error.span().map_or(0, |span| span.start);
         let error = error.to_string().trim_end().to_owned();
-        let hint = file_text::explain_parse_error(&text, at, &error);
+        let hint = file_text::explain_parse_error(&text, offset, &error);
         anyhow::anyhow!("{} is not valid: {error}{hint}", file.display())
     })?;
     let folder = file.parent().unwrap_or(Path::new(""));
@@ -111,9 +117,11 @@ pub(super) fn missing_key_failure(name: &str, key: &str) -> Failure {
 
 /// Where profiles are looked for: first the user's own, then those of all users.
 fn profile_paths() -> Vec<PathBuf> {
-    let set = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let own = set("XDG_CONFIG_HOME").or_else(|| Some(set("HOME")?.join(".config")));
-    let folders = own.into_iter().chain([PathBuf::from("/etc")]);
+    let env_path =
+        |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let user_folder =
+        env_path("XDG_CONFIG_HOME").or_else(|| Some(env_path("HOME")?.join(".config")));
+    let folders = user_folder.into_iter().chain([PathBuf::from("/etc")]);
     folders.map(|folder| folder.join("leasehold/profiles.toml")).collect()
 }
 
@@ -125,8 +133,9 @@ pub(super) fn flag_or_profile<Value: Clone>(option: &str, value: &Value, profile
 /// Whether an option is on the command line. If it only has a value from the environment, the
 /// profile comes first: the variables may be those of another cluster.
 fn is_on_command_line(option: &str) -> bool {
-    let mut arguments = std::env::args_os().skip(1).map(|it| it.to_string_lossy().into_owned());
-    arguments.any(|it| it.split('=').next() == Some(option))
+    let mut arguments =
+        std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned());
+    arguments.any(|argument| argument.split('=').next() == Some(option))
 }
 
 #[cfg(test)]

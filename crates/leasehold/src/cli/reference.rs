@@ -1,5 +1,6 @@
-//! Makes `docs/cli.md` from the definitions of the commands, and compares the page with them.
-//! `LEASEHOLD_WRITE_DOCS=1 cargo test -p leasehold reference` updates the page.
+//! A golden-file test that generates `docs/cli.md` from the clap definitions, and fails if the page
+//! in the repository differs. To update the page, run
+//! `LEASEHOLD_WRITE_DOCS=1 cargo test -p leasehold reference`.
 
 use std::fmt::Write;
 
@@ -28,9 +29,12 @@ fn the_reference_of_commands_is_up_to_date() {
     if std::env::var_os("LEASEHOLD_WRITE_DOCS").is_some() {
         std::fs::write(PAGE_PATH, &page).unwrap();
     }
-    let written = std::fs::read_to_string(PAGE_PATH).unwrap_or_default();
-    let differing = page.lines().zip(written.lines()).find(|(new, old)| new != old);
-    assert!(page == written, "docs/cli.md is outdated. See the top of this file: {differing:?}");
+    let stored = std::fs::read_to_string(PAGE_PATH).unwrap_or_default();
+    let first_difference = page.lines().zip(stored.lines()).find(|(new, old)| new != old);
+    assert!(
+        page == stored,
+        "docs/cli.md is outdated. See the top of this file: {first_difference:?}"
+    );
 }
 
 fn render_page() -> String {
@@ -60,8 +64,9 @@ fn append_connection_options(page: &mut String, root: &Command) {
     append_arguments(page, root.find_subcommand("health").unwrap(), true);
 }
 
+/// Appends a section for each leaf command below `command`.
 fn append_commands(page: &mut String, command: &Command, path: &str) {
-    for command in command.get_subcommands().filter(|it| it.get_name() != "help") {
+    for command in command.get_subcommands().filter(|subcommand| subcommand.get_name() != "help") {
         let path = format!("{path} {}", command.get_name());
         let is_group = command.has_subcommands();
         if !is_group {
@@ -80,14 +85,14 @@ fn append_commands(page: &mut String, command: &Command, path: &str) {
     }
 }
 
-/// A table of the arguments: those for the connection, or all others.
-fn append_arguments(page: &mut String, command: &Command, of_connection: bool) {
+/// Appends a table of arguments: the connection options if that flag is set, or else all others.
+fn append_arguments(page: &mut String, command: &Command, connection_options: bool) {
     let is_shown = |argument: &&Arg| {
         let is_common = matches!(argument.get_id().as_str(), "help" | "version" | "output");
         let heading = argument.get_help_heading();
         !is_common
             && !argument.is_hide_set()
-            && (heading == Some(CONNECTION_HEADING)) == of_connection
+            && (heading == Some(CONNECTION_HEADING)) == connection_options
     };
     let shown: Vec<&Arg> = command.get_arguments().filter(is_shown).collect();
     if shown.is_empty() {
@@ -110,8 +115,9 @@ fn append_arguments(page: &mut String, command: &Command, of_connection: bool) {
             let _ = write!(meaning, ". Variable: `{}`", variable.to_string_lossy());
         }
         let defaults = argument.get_default_values();
-        if let Some(default) =
-            defaults.first().filter(|it| !it.is_empty() && !argument.is_hide_default_value_set())
+        if let Some(default) = defaults
+            .first()
+            .filter(|value| !value.is_empty() && !argument.is_hide_default_value_set())
         {
             let _ = write!(meaning, ". Default: `{}`", default.to_string_lossy());
         }

@@ -1,4 +1,7 @@
-//! `leasehold serve`: runs a node.
+//! `leasehold serve`: the main function of a node's process. It loads the configuration, starts the
+//! log, installs the signal handlers, and runs the node until it stops.
+//!
+//! The recovery flags (`--moved`, `--restored`, `--skip-entry`) are passed on to [`Node::start`].
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -61,8 +64,8 @@ pub(super) async fn run(options: &ServeOptions) -> Result<(), Failure> {
     let writer = log.clone();
     start_log(config.log, move || writer.clone());
     Box::pin(serve(options, config, log.clone())).await.map_err(|failure| {
-        // This line takes the log's way, too. Otherwise a stalled reader would keep a failed
-        // node from ending.
+        // The final error also goes through the log queue. A direct write would block if the reader
+        // of standard error has stalled, and keep a failed node from exiting.
         let _ = log.write_all(format!("leasehold: {failure}\n").as_bytes());
         Failure::silent(failure.exit())
     })
@@ -79,7 +82,7 @@ async fn serve(options: &ServeOptions, config: NodeConfig, log: LogQueue) -> Res
         [listen_for_signal(SignalKind::terminate())?, listen_for_signal(SignalKind::interrupt())?];
     let hang_up = listen_for_signal(SignalKind::hangup())?;
     let ServeOptions { moved, restored, rehearsal, skip_entry, stay_if_removed, .. } = *options;
-    let start = StartOptions {
+    let start_options = StartOptions {
         was_moved: moved,
         was_restored: restored,
         longest_checkout_ms: options.longest_checkout,
@@ -87,7 +90,7 @@ async fn serve(options: &ServeOptions, config: NodeConfig, log: LogQueue) -> Res
         skip: skip_entry,
     };
     let telemetry = Telemetry::install().map_err(anyhow::Error::from)?.with_log(log);
-    let node = Box::pin(Node::start(config.clone(), start, telemetry))
+    let node = Box::pin(Node::start(config.clone(), start_options, telemetry))
         .await
         .context("the node can't start")?;
     tokio::spawn(reload_on_sighup(hang_up, node.certificates()));
@@ -98,24 +101,25 @@ async fn serve(options: &ServeOptions, config: NodeConfig, log: LogQueue) -> Res
             tracing::error!(
                 "{reason}. The node has stopped working for good: remove its container and its data"
             );
-            let stayed = Box::pin(serve_as_removed(
+            let serving = Box::pin(serve_as_removed(
                 &config,
                 &reason,
                 wait_for_shutdown_signal(stop_if_removed),
             ));
-            stayed.await.context("the node was removed, and can't report that")?;
+            serving.await.context("the node was removed, and can't report that")?;
         }
-        Err(expelled @ RunError::Removed { .. }) => return Err(Failure::expelled(&expelled)),
-        Err(failed) => {
-            return Err(anyhow::Error::from(failed).context("the node has failed").into());
+        Err(removed @ RunError::Removed { .. }) => return Err(Failure::expelled(&removed)),
+        Err(error) => {
+            return Err(anyhow::Error::from(error).context("the node has failed").into());
         }
     }
     tracing::info!("the node has stopped in order");
     Ok(())
 }
 
-/// No checkout lasts longer than a day. The limit leaves room for the drift and the margin, which
-/// `cluster timings` adds to its advice, and catches a wrong unit, which no restart could take back.
+/// The limit for `--longest-checkout`. No checkout lasts longer than a day. The rest is room for
+/// the drift and the margin, which `cluster timings` adds to its advice. The limit catches a wrong
+/// unit, because no restart could shorten the wait afterwards.
 const MAX_CHECKOUT_LIFETIME_MS: u64 = 48 * 3_600_000;
 
 fn parse_checkout_lifetime(text: &str) -> Result<u64, String> {

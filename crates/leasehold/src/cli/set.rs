@@ -1,16 +1,20 @@
-//! `leasehold set`: license sets and their placement.
+//! `leasehold set`: lists license sets, and changes their placement.
+//!
+//! A license set is a bundle of licenses that the customer has bought. Its *placement* says which
+//! sites may use it: a production set may have a home site, and a backup set covers the outages of
+//! some sites. The vendor's entitlement gives the defaults, and `set place` overrides them.
 
 use clap::{Args, Subcommand, ValueEnum};
-use leasehold_display::{new_table, render_table};
+use leasehold_display::{format_duration, new_table, render_table, set_kind_name, set_state_name};
 use leasehold_proto::v1;
+
 use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::failover::{DryRunOutput, OverrideOutput};
 use super::leaderless::LeaderCheck;
 use super::print::print_notice;
-use super::status::{self, set_kind_name, set_state_name};
-use super::{AdminTarget, Failure, Output, timespan};
+use super::{AdminTarget, Failure, Output, status, timespan};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SetCommand {
@@ -167,11 +171,11 @@ pub(super) async fn run(command: SetCommand, output: Output) -> Result<(), Failu
     match command {
         SetCommand::List(connection) => {
             let target = connection.target()?;
-            let picture = LeaderCheck::fetch(&target).await?;
+            let leader_check = LeaderCheck::fetch(&target).await?;
             let sets = fetch_sets(&target).await?;
             let sets =
                 SetListOutput { sets: sets.into_iter().map(LicenseSetOutput::from).collect() };
-            picture.print(output, &sets, |sets| text(&sets.sets))
+            leader_check.print(output, &sets, |sets| text(&sets.sets))
         }
         SetCommand::Show(options) => {
             show(&options.connection.target()?, &options.set, output).await
@@ -185,7 +189,7 @@ async fn fetch_sets(target: &AdminTarget) -> Result<Vec<v1::LicenseSet>, Failure
 }
 
 async fn show(target: &AdminTarget, name: &str, output: Output) -> Result<(), Failure> {
-    let picture = LeaderCheck::fetch(target).await?;
+    let leader_check = LeaderCheck::fetch(target).await?;
     let Some(set) = fetch_sets(target).await?.into_iter().find(|set| set.name == name) else {
         return Err(Failure::failed(format!(
             "no license set is called {name}: see `leasehold set list`"
@@ -194,43 +198,53 @@ async fn show(target: &AdminTarget, name: &str, output: Output) -> Result<(), Fa
     let pools = status::fetch(target).await?.pools.into_iter().filter(|pool| pool.set == name);
     let shown =
         SetShowOutput { set: set.into(), pools: pools.map(status::PoolStatusRow::from).collect() };
-    picture.print(output, &shown, |SetShowOutput { set, pools }| {
+    leader_check.print(output, &shown, |SetShowOutput { set, pools }| {
         let placed =
             set.placed.as_ref().map_or("as its entitlement says".to_owned(), OverrideOutput::text);
-        let (sets, pools) = (text(std::slice::from_ref(set)), status::pools_table(pools));
+        let sets = text(std::slice::from_ref(set));
+        let pools = status::pools_table(pools);
         format!("{sets}\nplaced {placed}\n\n{pools}")
     })
 }
 
+/// A read-modify-write of a set's placement: the API replaces the whole placement, so the options
+/// are applied to the current one.
 async fn place(options: PlaceOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target()?;
-    let known = fetch_sets(&target).await?.into_iter().find(|set| set.name == options.set);
-    let (placed, placement) = known.map(|set| (set.placed, set.placement)).unwrap_or_default();
-    let before = placement.filter(|_| !options.as_entitled).unwrap_or_default();
+    let set = fetch_sets(&target).await?.into_iter().find(|set| set.name == options.set);
+    let (last_override, current_placement) =
+        set.map(|set| (set.placed, set.placement)).unwrap_or_default();
+    // An empty placement leaves everything to the entitlement.
+    let before = if options.as_entitled {
+        v1::Placement::default()
+    } else {
+        current_placement.unwrap_or_default()
+    };
     let placement = options.applied_to(before.clone());
-    let has_options = options.as_entitled || options.like.is_some();
-    if !has_options && options.applied_to(v1::Placement::default()) == v1::Placement::default() {
+    let replaces_placement = options.as_entitled || options.like.is_some();
+    let sets_any_field = options.applied_to(v1::Placement::default()) != v1::Placement::default();
+    if !replaces_placement && !sets_any_field {
         return Err(Failure::usage("no option changes the set: see `leasehold set place --help`"));
     }
-    if placement == before && !has_options && !options.dry_run {
-        // The same order is in force already, with its first reason and date.
+    if placement == before && !replaces_placement && !options.dry_run {
+        // This placement is in force already. Send nothing, so it keeps its first reason and date.
         return show(&target, &options.set, output).await;
     }
     let request = v1::PlaceSetRequest {
         set: options.set.clone(),
         placement: Some(placement),
-        // The cluster rejects the order if another operator has changed the placement since.
-        after: placed.map_or(0, |word| word.number),
+        // A compare-and-set: this fails if another operator has changed the placement meanwhile.
+        after: last_override.map_or(0, |last_override| last_override.number),
         reason: options.reason,
         dry_run: options.dry_run,
         like: options.like.unwrap_or_default(),
     };
-    let answer = target.call(target.failover().place_set(request)).await?;
-    for warning in answer.warnings {
+    let response = target.call(target.failover().place_set(request)).await?;
+    for warning in response.warnings {
         print_notice(&warning);
     }
     if options.dry_run {
-        return output.print(&DryRunOutput::from_changes(answer.changes), DryRunOutput::text);
+        return output.print(&DryRunOutput::from_changes(response.changes), DryRunOutput::text);
     }
     show(&target, &options.set, output).await
 }
@@ -242,7 +256,7 @@ impl PlaceOptions {
         let Self { production, backup, .. } = self;
         let home = production.home.clone().map(Home::HomeSite);
         let home = home.or(production.floating.then_some(Home::Floating(true)));
-        let mode = |given: Option<ModeArgument>, before: i32| match given {
+        let mode = |argument: Option<ModeArgument>, before: i32| match argument {
             None => before,
             Some(ModeArgument::Auto) => v1::Mode::Auto.into(),
             Some(ModeArgument::Manual) => v1::Mode::Manual.into(),
@@ -305,7 +319,7 @@ pub(super) fn text(sets: &[LicenseSetOutput]) -> String {
                 FILE`\n"
             .to_owned();
     }
-    let head = [
+    let headers = [
         "SET",
         "KIND",
         "STATE",
@@ -318,9 +332,9 @@ pub(super) fn text(sets: &[LicenseSetOutput]) -> String {
         "FEATURE",
         "UNITS",
     ];
-    let mut table = new_table(&head, &["UNITS"]);
+    let mut table = new_table(&headers, &["UNITS"]);
     for set in sets {
-        let mut about = vec![
+        let mut set_cells = vec![
             set.name.clone(),
             set.kind.to_owned(),
             set.state.to_owned(),
@@ -332,20 +346,22 @@ pub(super) fn text(sets: &[LicenseSetOutput]) -> String {
             },
             match set.autonomy_ms {
                 0 => "-".to_owned(),
-                ms => timespan::words(ms),
+                ms => format_duration(ms),
             },
             match (&set.covers[..], &set.serve_at[..]) {
                 ([], _) => "-".to_owned(),
                 (covers, []) => covers.join(", "),
-                (covers, at) => format!("{}, at {}", covers.join(", "), at.join(", ")),
+                (covers, serve_at) => format!("{}, at {}", covers.join(", "), serve_at.join(", ")),
             },
             format!("{} to {}", set.contract_start, set.contract_end),
             set.maintenance_until.clone(),
         ];
         for line in &set.features {
-            let row = [about.clone(), vec![line.feature.clone(), line.units.to_string()]].concat();
+            let row =
+                [set_cells.clone(), vec![line.feature.clone(), line.units.to_string()]].concat();
             table.add_row(row);
-            about.iter_mut().for_each(String::clear);
+            // Further rows of the same set leave these cells empty.
+            set_cells.iter_mut().for_each(String::clear);
         }
     }
     render_table(&table)

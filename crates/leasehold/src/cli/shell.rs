@@ -39,7 +39,7 @@ pub(super) fn man(ManOptions { folder }: &ManOptions) -> Result<(), Failure> {
     Ok(written.with_context(|| format!("{} can't be written", folder.display()))?)
 }
 
-/// Lets shells complete paths folder by folder, and offer no files for other values.
+/// Adds value hints, so that shells complete file names for paths and for no other values.
 fn with_hints(command: Command) -> Command {
     let command = command.mut_args(|argument| {
         let is_path = argument.get_value_hint() == ValueHint::AnyPath;

@@ -1,4 +1,6 @@
-//! `leasehold site`: stop a site without losing a phone call.
+//! `leasehold site`: drains a site (a data center) before maintenance, and resumes it afterwards.
+//! A drained site grants no new licenses, but its running checkouts continue. So you can stop it
+//! without losing a phone call, once it is empty.
 
 use std::time::Duration;
 
@@ -61,26 +63,26 @@ struct SiteChangeOutput {
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(command: SiteCommand, output: Output) -> Result<(), Failure> {
-    // Programs read `change` in JSON, so its values stay. `text` is for people.
+    // `change` is a released JSON value that scripts read, so it is fixed. `text` is for people.
     let (site, change, text) = match command {
         SiteCommand::Drain(options) => {
             let DrainOptions { site, reason, for_ms, wait, dry_run, connection } = options;
             let target = connection.target()?;
             let for_ms = for_ms.unwrap_or(0);
-            // Operators drain a site because they want to stop it.
-            let stopped = v1::WhatIfRequest { site: site.clone(), ..v1::WhatIfRequest::default() };
-            failover::warn_of_loss(&target, stopped).await;
+            // Operators drain a site in order to stop it, so warn of what stopping it would cost.
+            let what_if = v1::WhatIfRequest { site: site.clone(), ..v1::WhatIfRequest::default() };
+            failover::warn_of_loss(&target, what_if).await;
             let request = v1::DrainSiteRequest { site: site.clone(), for_ms, reason, dry_run };
-            let answer = target.call(target.failover().drain_site(request)).await?;
+            let response = target.call(target.failover().drain_site(request)).await?;
             if dry_run {
                 return output
-                    .print(&DryRunOutput::from_changes(answer.changes), DryRunOutput::text);
+                    .print(&DryRunOutput::from_changes(response.changes), DryRunOutput::text);
             }
             if wait {
                 wait_until_empty(&target, &site).await?;
             }
             let unchanged = "unchanged: it is drained already";
-            if answer.was_so {
+            if response.was_so {
                 (site, unchanged, unchanged)
             } else {
                 (site, "lends nothing new", "grants nothing new")
@@ -89,31 +91,33 @@ pub(super) async fn run(command: SiteCommand, output: Output) -> Result<(), Fail
         SiteCommand::Resume(ResumeOptions { site, reason, connection }) => {
             let target = connection.target()?;
             let request = v1::ResumeSiteRequest { site: site.clone(), reason };
-            let was_so = target.call(target.failover().resume_site(request)).await?.was_so;
+            let was_unchanged = target.call(target.failover().resume_site(request)).await?.was_so;
             let unchanged = "unchanged: it is not drained";
-            if was_so {
+            if was_unchanged {
                 (site, unchanged, unchanged)
             } else {
                 (site, "lends again", "grants units again")
             }
         }
     };
-    output.print(&SiteChangeOutput { site, change }, |it| format!("site {} {text}\n", it.site))
+    output.print(&SiteChangeOutput { site, change }, |changed| {
+        format!("site {} {text}\n", changed.site)
+    })
 }
 
 /// Waits until no checkout runs at the site. Prints the number of checkouts whenever it changes.
 async fn wait_until_empty(target: &AdminTarget, site: &str) -> Result<(), Failure> {
-    let mut reported = None;
+    let mut last_printed = None;
     loop {
         let status = status::fetch(target).await?;
-        let there = status.sites.iter().find(|it| it.name == site);
-        let running = there.map_or(0, |it| it.checkouts);
+        let site_status = status.sites.iter().find(|candidate| candidate.name == site);
+        let running = site_status.map_or(0, |site_status| site_status.checkouts);
         // The number covers all nodes only if `cluster_wide` is set. Otherwise, a node that has not
         // reported may still have checkouts.
         if running == 0 && status.cluster_wide {
             return Ok(());
         }
-        if reported.replace(running) != Some(running) {
+        if last_printed.replace(running) != Some(running) {
             print_notice(&format!("{running} checkouts run at site {site}"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -1,15 +1,23 @@
-//! `leasehold status`: nodes, leases and pools.
+//! `leasehold status` and `leasehold node list`: the cluster as one node sees it. The response is
+//! converted to the structs below, which are the JSON output, and the tables are made from those.
+//!
+//! A node may grant licenses while it has a *lease*, and its *epoch* rises with each new lease. A
+//! *pool* is the units of one feature in one license set. They are in the pool's *reserve*,
+//! allocated to a node, or *frozen* for a while after that node's lease has ended.
 
 use std::collections::BTreeSet;
 
-use leasehold_display::{new_table, reason_name, render_table};
+use leasehold_display::{
+    SiteState, format_duration, lease_state_name, new_table, node_role_name, reason_name,
+    render_table, set_kind_name, set_state_name,
+};
 use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::leaderless::LeaderCheck;
 use super::print::hex;
-use super::timespan::words;
+
 use super::{AdminTarget, Exit, Failure, Output};
 
 /// The cluster as one node knows it.
@@ -19,9 +27,11 @@ pub(super) struct ClusterStatus {
     cluster: Option<String>,
     answering_node: u64,
     /// The answering node's own state: `fresh`, `founding`, `joining` or `member`.
-    standing: &'static str,
-    /// The cluster that the answering node is founding, joining or a member of.
-    standing_cluster: Option<String>,
+    #[serde(rename = "standing")]
+    membership_state: &'static str,
+    /// The cluster that the answering node is bootstrapping, joining or a member of.
+    #[serde(rename = "standing_cluster")]
+    membership_cluster: Option<String>,
     /// A cluster that counts the answering node as a member, although its data directory is empty.
     counted_by_cluster: Option<String>,
     software_version: String,
@@ -30,7 +40,7 @@ pub(super) struct ClusterStatus {
     applied_index: u64,
     /// `null` if no entitlement is installed.
     entitlement_serial: Option<u64>,
-    /// The cluster's format level. `null` if the node does not tell.
+    /// The cluster's format level. This is what all nodes can read. `null` if it is not known.
     format_level: Option<u32>,
     /// The nodes that support no higher level, if other nodes do: they keep the level from rising.
     level_held_back_by: Vec<u64>,
@@ -57,7 +67,8 @@ struct SiteStatusRow {
     answers: Option<bool>,
     nodes: u32,
     live_nodes: u32,
-    units_lent: u64,
+    #[serde(rename = "units_lent")]
+    units_allocated: u64,
     checkouts: u64,
 }
 
@@ -79,7 +90,8 @@ struct NodeStatusRow {
     /// For an isolated node: how long it may keep granting at most.
     #[serde(rename = "alone_for_ms")]
     isolated_for_ms: Option<u64>,
-    units_lent: u64,
+    #[serde(rename = "units_lent")]
+    units_allocated: u64,
     /// Running checkouts at the node. `null` if the answering node does not know the number.
     checkouts: Option<u64>,
     /// As the node reported at its last start. `null` if it has reported none.
@@ -103,6 +115,7 @@ pub(super) struct PoolStatusRow {
     frozen: u64,
     waiting: u64,
     denied: u64,
+    /// The time for which engines continued their calls after their checkouts had expired.
     overrun_ms: u64,
     /// Why the pool grants nothing although units are free.
     withheld: Option<String>,
@@ -110,9 +123,9 @@ pub(super) struct PoolStatusRow {
 
 pub(super) async fn run(connection: &AdminOptions, output: Output) -> Result<(), Failure> {
     let target = connection.target()?;
-    let picture = LeaderCheck::fetch(&target).await?;
-    let status = ClusterStatus::from_response(fetch(&target).await?, &picture);
-    picture.print(output, &status, text)?;
+    let leader_check = LeaderCheck::fetch(&target).await?;
+    let status = ClusterStatus::from_response(fetch(&target).await?, &leader_check);
+    leader_check.print(output, &status, text)?;
     if status.has_no_leader() {
         return Err(Failure::silent(Exit::Unreachable));
     }
@@ -128,14 +141,14 @@ struct NodeListOutput<'a> {
 
 /// Prints only the nodes, and the format level that they share.
 pub(super) async fn show_nodes(target: &AdminTarget, output: Output) -> Result<(), Failure> {
-    let picture = LeaderCheck::fetch(target).await?;
-    let status = ClusterStatus::from_response(fetch(target).await?, &picture);
+    let leader_check = LeaderCheck::fetch(target).await?;
+    let status = ClusterStatus::from_response(fetch(target).await?, &leader_check);
     let members = NodeListOutput {
         nodes: &status.nodes,
         format_level: status.format_level,
         level_held_back_by: &status.level_held_back_by,
     };
-    picture.print(output, &members, |_| nodes_text(&status))
+    leader_check.print(output, &members, |_| nodes_text(&status))
 }
 
 /// Gets the cluster's status from a node.
@@ -148,13 +161,12 @@ pub(super) async fn fetch(target: &AdminTarget) -> Result<v1::StatusResponse, Fa
 
 impl ClusterStatus {
     /// Adds to the status which nodes answer, if there is no leader.
-    pub(super) fn from_response(status: v1::StatusResponse, picture: &LeaderCheck) -> Self {
+    pub(super) fn from_response(status: v1::StatusResponse, leader_check: &LeaderCheck) -> Self {
         let mut status = Self::from(status);
-        if let Some(leaderless) = &picture.leaderless {
-            status
-                .nodes
-                .iter_mut()
-                .for_each(|node| node.answers = leaderless.is_node_reachable(node.id));
+        if let Some(leaderless) = &leader_check.leaderless {
+            for node in &mut status.nodes {
+                node.answers = leaderless.is_node_reachable(node.id);
+            }
             for site in &mut status.sites {
                 site.answers = leaderless.is_site_reachable(&site.name);
             }
@@ -170,15 +182,16 @@ impl ClusterStatus {
 
 impl From<v1::StatusResponse> for ClusterStatus {
     fn from(status: v1::StatusResponse) -> Self {
+        let hex_if_present = |id: &[u8]| (!id.is_empty()).then(|| hex(id));
         Self {
             level_held_back_by: nodes_holding_level_back(&status),
             format_level: Some(status.format_level).filter(|level| *level > 0),
-            cluster: Some(hex(&status.cluster_id)).filter(|_| !status.cluster_id.is_empty()),
+            cluster: hex_if_present(&status.cluster_id),
             answering_node: status.answering_node,
-            standing: membership_state_name(status.standing()),
-            standing_cluster: Some(hex(&status.standing_cluster_id)).filter(|it| !it.is_empty()),
-            counted_by_cluster: Some(hex(&status.counted_by_cluster_id))
-                .filter(|_| !status.counted_by_cluster_id.is_empty()),
+            membership_state: membership_state_name(status.standing()),
+            // Without an id, this is `-` and not `null`.
+            membership_cluster: Some(hex(&status.standing_cluster_id)),
+            counted_by_cluster: hex_if_present(&status.counted_by_cluster_id),
             software_version: status.software_version,
             leader: status.leader,
             term: status.term,
@@ -197,17 +210,12 @@ impl From<v1::StatusResponse> for ClusterStatus {
 impl From<v1::SiteStatus> for SiteStatusRow {
     fn from(site: v1::SiteStatus) -> Self {
         Self {
+            state: SiteState::from_status(&site).name(),
             name: site.name,
-            state: match (site.live_nodes, site.silent_nodes) {
-                _ if site.drained => "drained",
-                (0, 0) => "down",
-                (0, _) => "silent",
-                _ => "up",
-            },
             answers: None,
             nodes: site.nodes,
             live_nodes: site.live_nodes,
-            units_lent: site.units_lent,
+            units_allocated: site.units_lent,
             checkouts: site.checkouts,
         }
     }
@@ -216,9 +224,9 @@ impl From<v1::SiteStatus> for SiteStatusRow {
 impl From<v1::NodeStatus> for NodeStatusRow {
     fn from(node: v1::NodeStatus) -> Self {
         Self {
-            role: role_name(node.role()),
+            role: node_role_name(node.role()),
             entries_behind: node.entries_behind,
-            lease: lease_name(node.lease()),
+            lease: lease_state_name(node.lease()),
             id: node.node_id,
             name: node.name,
             site: node.site,
@@ -226,7 +234,7 @@ impl From<v1::NodeStatus> for NodeStatusRow {
             epoch: node.epoch,
             last_heartbeat_ms_ago: node.last_beat_ms_ago,
             isolated_for_ms: node.alone_for_ms,
-            units_lent: node.units_lent,
+            units_allocated: node.units_lent,
             checkouts: node.checkouts,
             answers: None,
             software_version: Some(node.software_version).filter(|version| !version.is_empty()),
@@ -241,8 +249,10 @@ fn nodes_holding_level_back(status: &v1::StatusResponse) -> Vec<u64> {
     let members = status.nodes.iter().filter(|node| node.lease() != v1::LeaseState::Removed);
     let (newer, older): (Vec<_>, Vec<_>) =
         members.partition(|node| node.highest_level > status.format_level);
-    let older = older.iter().filter(|_| status.format_level > 0 && !newer.is_empty());
-    older.map(|node| node.node_id).collect()
+    if status.format_level == 0 || newer.is_empty() {
+        return Vec::new();
+    }
+    older.iter().map(|node| node.node_id).collect()
 }
 
 impl From<v1::PoolStatus> for PoolStatusRow {
@@ -266,52 +276,13 @@ impl From<v1::PoolStatus> for PoolStatusRow {
     }
 }
 
-fn role_name(role: v1::NodeRole) -> &'static str {
-    match role {
-        v1::NodeRole::Unspecified => "unknown",
-        v1::NodeRole::Leader => "leader",
-        v1::NodeRole::Voter => "voter",
-        v1::NodeRole::Learner => "learner",
-    }
-}
-
-fn lease_name(lease: v1::LeaseState) -> &'static str {
-    match lease {
-        v1::LeaseState::Unspecified => "unknown",
-        v1::LeaseState::None => "none",
-        v1::LeaseState::Live => "live",
-        v1::LeaseState::Ended => "ended",
-        v1::LeaseState::Removed => "removed",
-        v1::LeaseState::Fenced => "fenced",
-        v1::LeaseState::Silent => "silent",
-        v1::LeaseState::Alone => "alone",
-    }
-}
-
-pub(super) fn set_kind_name(kind: v1::SetKind) -> &'static str {
-    match kind {
-        v1::SetKind::Unspecified => "unknown",
-        v1::SetKind::Production => "production",
-        v1::SetKind::Backup => "backup",
-    }
-}
-
-pub(super) fn set_state_name(state: v1::SetState) -> &'static str {
-    match state {
-        v1::SetState::Unspecified => "unknown",
-        v1::SetState::Active => "active",
-        v1::SetState::Standby => "standby",
-        v1::SetState::Draining => "draining",
-    }
-}
-
 fn withheld_reason_name(reason: u32) -> Option<String> {
     let reason = v1::Reason::try_from(i32::try_from(reason).ok()?).ok()?;
     (reason != v1::Reason::Unspecified).then(|| reason_name(reason))
 }
 
-fn membership_state_name(standing: v1::Standing) -> &'static str {
-    match standing {
+fn membership_state_name(state: v1::Standing) -> &'static str {
+    match state {
         v1::Standing::Unspecified => "unknown",
         v1::Standing::Fresh => "fresh",
         v1::Standing::Founding => "founding",
@@ -346,7 +317,11 @@ pub(super) fn text(status: &ClusterStatus) -> String {
          {}\n{}\n{}\n{}",
         status.applied_index,
         figures_text(status),
-        status.warnings.iter().map(|it| format!("warning      {it}\n")).collect::<String>(),
+        status
+            .warnings
+            .iter()
+            .map(|warning| format!("warning      {warning}\n"))
+            .collect::<String>(),
         sites_table(&status.sites),
         nodes_table(&status.nodes),
         pools_table(&status.pools)
@@ -363,8 +338,8 @@ fn text_without_cluster(status: &ClusterStatus) -> String {
              {node}` at another node, and let this machine join under a new id"
         );
     }
-    let cluster = status.standing_cluster.as_deref().unwrap_or("-");
-    match status.standing {
+    let cluster = status.membership_cluster.as_deref().unwrap_or("-");
+    match status.membership_state {
         "founding" => format!(
             "was interrupted when it founded cluster {cluster}: run `leasehold cluster init` again"
         ),
@@ -384,7 +359,7 @@ fn text_without_cluster(status: &ClusterStatus) -> String {
 }
 
 /// Returns which nodes have reported their figures, such as units in use, and how old the figures
-/// are. The ledger does not have these figures, so the nodes report them to the leader.
+/// are. These figures are not replicated by Raft: each node reports its own to the leader.
 fn figures_text(status: &ClusterStatus) -> String {
     let Some(age_ms) = status.figures_age_ms else {
         return "none: no node has a live lease, or the leader did not answer".to_owned();
@@ -392,24 +367,24 @@ fn figures_text(status: &ClusterStatus) -> String {
     let nodes = if status.cluster_wide {
         "all nodes that may grant licenses".to_owned()
     } else {
-        let known = status.nodes.iter().filter(|node| node.checkouts.is_some());
-        let known: Vec<String> = known.map(|node| node.id.to_string()).collect();
-        format!("node {} only; others may use more", known.join(", "))
+        let reporting = status.nodes.iter().filter(|node| node.checkouts.is_some());
+        let reporting: Vec<String> = reporting.map(|node| node.id.to_string()).collect();
+        format!("node {} only; others may use more", reporting.join(", "))
     };
     format!("of {nodes}, at most {age_ms} ms old")
 }
 
 fn sites_table(sites: &[SiteStatusRow]) -> String {
-    let numbers = ["NODES", "LIVE", "UNITS LENT", "CHECKOUTS"];
-    let head = [&["SITE", "STATE"][..], &numbers].concat();
-    let mut table = new_table(&head, &numbers);
+    let numeric_columns = ["NODES", "LIVE", "UNITS LENT", "CHECKOUTS"];
+    let headers = [&["SITE", "STATE"][..], &numeric_columns].concat();
+    let mut table = new_table(&headers, &numeric_columns);
     for site in sites {
         table.add_row([
             site.name.clone(),
             displayed_state(site.state, site.answers).to_owned(),
             site.nodes.to_string(),
             site.live_nodes.to_string(),
-            site.units_lent.to_string(),
+            site.units_allocated.to_string(),
             site.checkouts.to_string(),
         ]);
     }
@@ -441,7 +416,7 @@ fn displayed_state(state: &'static str, answers: Option<bool>) -> &'static str {
 }
 
 fn nodes_table(nodes: &[NodeStatusRow]) -> String {
-    let head = [
+    let headers = [
         "NODE",
         "NAME",
         "SITE",
@@ -454,8 +429,9 @@ fn nodes_table(nodes: &[NodeStatusRow]) -> String {
         "VERSION",
         "HIGHEST LEVEL",
     ];
-    let numbers = ["NODE", "EPOCH", "HEARTBEAT", "UNITS LENT", "CHECKOUTS", "HIGHEST LEVEL"];
-    let mut table = new_table(&head, &numbers);
+    let numeric_columns =
+        ["NODE", "EPOCH", "HEARTBEAT", "UNITS LENT", "CHECKOUTS", "HIGHEST LEVEL"];
+    let mut table = new_table(&headers, &numeric_columns);
     for node in nodes {
         let heartbeat = node.last_heartbeat_ms_ago;
         table.add_row([
@@ -464,12 +440,12 @@ fn nodes_table(nodes: &[NodeStatusRow]) -> String {
             node.site.clone(),
             role_text(node),
             match node.isolated_for_ms {
-                Some(ms) => format!("{}, for {} more", node.lease, words(ms)),
+                Some(ms) => format!("{}, for {} more", node.lease, format_duration(ms)),
                 None => displayed_state(node.lease, node.answers).to_owned(),
             },
             node.epoch.to_string(),
             heartbeat.map_or("-".to_owned(), |ms| format!("{ms} ms ago")),
-            node.units_lent.to_string(),
+            node.units_allocated.to_string(),
             node.checkouts.map_or("-".to_owned(), |count| count.to_string()),
             node.software_version.clone().unwrap_or_else(|| "-".to_owned()),
             node.highest_level.map_or("-".to_owned(), |level| level.to_string()),
@@ -491,7 +467,7 @@ pub(super) fn pools_table(pools: &[PoolStatusRow]) -> String {
     if pools.is_empty() {
         return "no pools\n".to_owned();
     }
-    let numbers = [
+    let numeric_columns = [
         "ENTITLED",
         "IN USE",
         "FREE AT NODES",
@@ -501,14 +477,15 @@ pub(super) fn pools_table(pools: &[PoolStatusRow]) -> String {
         "DENIED",
         "OVERRUN",
     ];
-    let head = [&["SET", "KIND", "STATE", "FEATURE"][..], &numbers, &["NOTE"]].concat();
-    let mut table = new_table(&head, &numbers);
-    let mut shown = BTreeSet::new();
+    let headers = [&["SET", "KIND", "STATE", "FEATURE"][..], &numeric_columns, &["NOTE"]].concat();
+    let mut table = new_table(&headers, &numeric_columns);
+    let mut seen_features = BTreeSet::new();
     for pool in pools {
-        // These numbers belong to the feature. They stand only once, so that a column can be added
-        // up.
-        let is_first = shown.insert(&pool.feature);
-        let of_feature = |number: u64| if is_first { number.to_string() } else { String::new() };
+        // `waiting` and `denied` count the whole feature, not the pool. They are printed only in
+        // the feature's first row, so that the column can be added up.
+        let is_first = seen_features.insert(&pool.feature);
+        let once_per_feature =
+            |number: u64| if is_first { number.to_string() } else { String::new() };
         table.add_row([
             pool.set.clone(),
             pool.kind.to_owned(),
@@ -519,8 +496,8 @@ pub(super) fn pools_table(pools: &[PoolStatusRow]) -> String {
             pool.free_at_nodes.to_string(),
             pool.reserve.to_string(),
             pool.frozen.to_string(),
-            of_feature(pool.waiting),
-            of_feature(pool.denied),
+            once_per_feature(pool.waiting),
+            once_per_feature(pool.denied),
             format!("{} s", pool.overrun_ms / 1_000),
             pool.withheld.as_ref().map_or(String::new(), |reason| format!("withheld: {reason}")),
         ]);

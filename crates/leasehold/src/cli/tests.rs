@@ -1,5 +1,8 @@
-//! Tests of the command line: which commands the program accepts, and the exact text of some
-//! results.
+//! Unit tests of the command line, which need no node.
+//!
+//! The first tests parse tables of valid and invalid command lines. The others build API responses
+//! by hand and check the text or JSON that a command prints for them, partly against the files in
+//! `golden/`.
 
 use clap::{CommandFactory, Parser};
 use leasehold_proto::v1;
@@ -9,8 +12,8 @@ use super::print::to_pretty_json;
 use super::{CliArguments, CliCommand, failover, status};
 
 fn parse(line: &str) -> Result<CliArguments, String> {
-    let words = std::iter::once("leasehold").chain(line.split_whitespace());
-    CliArguments::try_parse_from(words).map_err(|error| error.to_string())
+    let arguments = std::iter::once("leasehold").chain(line.split_whitespace());
+    CliArguments::try_parse_from(arguments).map_err(|error| error.to_string())
 }
 
 #[test]
@@ -82,7 +85,8 @@ fn every_command_of_the_documentation_is_accepted() {
 
 #[test]
 fn the_error_for_a_wrong_command_line_says_what_was_expected() {
-    let rows = [
+    // A command line, and a text that its error must contain.
+    let cases = [
         ("serve", "--config <FILE>"),
         ("serve --config n --longest-checkout 2m", "--restored"),
         ("serve --config n --restored --longest-checkout 60000", "such as 30s"),
@@ -113,7 +117,7 @@ fn the_error_for_a_wrong_command_line_says_what_was_expected() {
         ("set place main --like old --home west --reason why", "cannot be used with"),
         ("failover what-if", "<SITE>"),
     ];
-    for (line, expected) in rows {
+    for (line, expected) in cases {
         let error = parse(line).expect_err(line);
         assert!(error.contains(expected), "{line}: {error}");
     }
@@ -234,8 +238,8 @@ fn the_text_of_a_status_has_not_changed() {
 }
 
 #[test]
-fn the_failover_status_has_notes_about_sites_and_backup_sets() {
-    let word = |number, reason: &str| v1::Override {
+fn the_failover_status_has_remarks_about_sites_and_backup_sets() {
+    let operator_override = |number, reason: &str| v1::Override {
         number,
         by: "anna".to_owned(),
         reason: reason.to_owned(),
@@ -250,7 +254,7 @@ fn the_failover_status_has_notes_about_sites_and_backup_sets() {
     };
     let outage = |number, ends_in_ms| Some(v1::Outage { number, for_ms: 61_000, ends_in_ms });
     let drain = v1::SiteDrain {
-        word: Some(word(40, "new switches")),
+        word: Some(operator_override(40, "new switches")),
         ends_in_ms: Some(3_600_000),
         suspended: true,
     };
@@ -261,7 +265,7 @@ fn the_failover_status_has_notes_about_sites_and_backup_sets() {
         covers: vec!["east".to_owned()],
         ..v1::BackupSet::default()
     };
-    let shown = v1::ShowFailoverResponse {
+    let response = v1::ShowFailoverResponse {
         sites: vec![
             v1::SiteRecord { outage: outage(31, None), ..site("east", false, false, 61_000) },
             v1::SiteRecord {
@@ -280,7 +284,7 @@ fn the_failover_status_has_notes_about_sites_and_backup_sets() {
             },
             v1::BackupSet {
                 silenced: vec!["east".to_owned()],
-                word: Some(word(44, "not now")),
+                word: Some(operator_override(44, "not now")),
                 manual: true,
                 ..set("silent", v1::SetState::Draining)
             },
@@ -295,7 +299,7 @@ fn the_failover_status_has_notes_about_sites_and_backup_sets() {
             peak: vec![v1::SetFeature { feature: "cpa".to_owned(), units: 7 }],
         }],
     };
-    let text = failover::text(&failover::FailoverStatus::from(shown));
+    let text = failover::text(&failover::FailoverStatus::from(response));
     assert_eq!(text, include_str!("golden/failover.txt"));
 }
 
@@ -309,11 +313,11 @@ fn without_a_leader_a_site_whose_nodes_do_not_answer_is_down() {
         ..v1::SiteRecord::default()
     };
     let sites = vec![site("east"), site("west")];
-    let shown = v1::ShowFailoverResponse { sites, ..v1::ShowFailoverResponse::default() };
+    let response = v1::ShowFailoverResponse { sites, ..v1::ShowFailoverResponse::default() };
     let voter =
         |node_id, site: &str, answers| v1::Voter { node_id, site: site.to_owned(), answers };
     let voters = vec![voter(1, "east", true), voter(2, "west", false)];
-    let mut status = failover::FailoverStatus::from(shown);
+    let mut status = failover::FailoverStatus::from(response);
     let leaderless = v1::Leaderless { picture_age_ms: 0, voters, needed: 2 };
     status.correct_without_leader(&leaderless.into());
     let text = failover::text(&status);
@@ -331,7 +335,7 @@ fn example_what_if(votes_left: u32, warnings: &[&str]) -> failover::WhatIfOutput
         frozen: 50,
         uncovered,
     };
-    let answer = v1::WhatIfResponse {
+    let response = v1::WhatIfResponse {
         losses: vec![loss("asr.tier2", 38, 30, 0), loss("cpa", 38, 0, 26)],
         backup_in_ms: 15_100,
         frozen_for_ms: 40_650,
@@ -342,7 +346,7 @@ fn example_what_if(votes_left: u32, warnings: &[&str]) -> failover::WhatIfOutput
         ..v1::WhatIfResponse::default()
     };
     let request = v1::WhatIfRequest { site: "east".to_owned(), ..v1::WhatIfRequest::default() };
-    failover::WhatIfOutput::from_response(request, answer)
+    failover::WhatIfOutput::from_response(request, response)
 }
 
 #[test]
@@ -375,10 +379,10 @@ fn the_node_list_names_versions_and_the_node_that_holds_the_format_level_back() 
     };
     status.nodes = vec![node(1, "0.2.0", 2), node(2, "0.2.0", 2), node(3, "0.1.0", 1)];
     let text = |status: v1::StatusResponse| status::nodes_text(&status.into());
-    let told = text(status.clone());
-    assert!(told.ends_with("\nformat level 1, held back by node 3\n"), "{told}");
-    let absent = told.lines().find(|line| line.trim_start().starts_with('3')).unwrap();
-    assert!(absent.contains("0.1.0") && absent.ends_with('1'), "{told}");
+    let node_list = text(status.clone());
+    assert!(node_list.ends_with("\nformat level 1, held back by node 3\n"), "{node_list}");
+    let outdated_row = node_list.lines().find(|line| line.trim_start().starts_with('3')).unwrap();
+    assert!(outdated_row.contains("0.1.0") && outdated_row.ends_with('1'), "{node_list}");
     status.nodes.pop();
     assert!(text(status).ends_with("\nformat level 1\n"), "only a member can hold it back");
 }
@@ -391,12 +395,12 @@ fn without_a_leader_nodes_that_answer_are_not_called_silent() {
     (status.sites[0].live_nodes, status.sites[0].silent_nodes) = (0, 1);
     let voter = v1::Voter { node_id: 1, site: "east".to_owned(), answers: true };
     let leaderless = v1::Leaderless { picture_age_ms: 0, voters: vec![voter], needed: 2 };
-    let picture = LeaderCheck { leaderless: Some(leaderless.into()) };
-    let text = status::text(&status::ClusterStatus::from_response(status, &picture));
+    let leader_check = LeaderCheck { leaderless: Some(leaderless.into()) };
+    let text = status::text(&status::ClusterStatus::from_response(status, &leader_check));
     assert!(!text.contains("silent") && text.matches("no leader").count() == 2, "{text}");
 }
 
-/// The text must not mention `cluster init`, because that would found a second cluster.
+/// The text must not mention `cluster init`, because that would bootstrap a second cluster.
 #[test]
 fn the_status_of_a_joining_node_suggests_to_repeat_cluster_join() {
     let joining = v1::StatusResponse {
@@ -423,7 +427,7 @@ fn the_status_of_a_member_with_an_empty_disk_says_how_to_replace_it() {
 }
 
 #[test]
-fn the_status_of_a_node_without_a_cluster_says_how_to_found_one() {
+fn the_status_of_a_node_without_a_cluster_says_how_to_bootstrap_one() {
     let fresh = v1::StatusResponse { answering_node: 3, ..v1::StatusResponse::default() };
     let text = status::text(&status::ClusterStatus::from(fresh));
     assert!(text.contains("belongs to no cluster yet") && text.contains("cluster init"), "{text}");

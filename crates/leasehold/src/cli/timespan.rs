@@ -1,8 +1,8 @@
-//! Times and durations as people write and read them: `4h`, `1h 30m`, `yesterday`, `14:30`.
+//! Value parsers for the durations, days and times in command-line options, in the forms that
+//! people write: `4h`, `1h 30m`, `yesterday`, `14:30`.
 
 use jiff::civil::{Date, DateTime, Time};
 use jiff::{Span, SpanRelativeTo, Timestamp, ZonedDateTime};
-pub(super) use leasehold_display::format_duration as words;
 
 /// Parses a duration into milliseconds. It must not be zero.
 pub(super) fn parse(text: &str) -> Result<u64, String> {
@@ -26,22 +26,28 @@ fn invalid_duration_text() -> String {
 /// without a time zone are those of `now`.
 pub(super) fn parse_past(text: &str, now: &ZonedDateTime) -> Result<Timestamp, String> {
     let text = text.trim();
-    let at = |it: DateTime| now.time_zone().to_timestamp(it).ok();
-    let day = |date: Date| at(date.to_datetime(Time::midnight()));
-    let time_of_day = |time: Time| {
+    let to_timestamp = |local: DateTime| now.time_zone().to_timestamp(local).ok();
+    let start_of_day = |date: Date| to_timestamp(date.to_datetime(Time::midnight()));
+    let last_occurrence = |time: Time| {
         // A time that is still to come today means yesterday's.
         let today = now.date().to_datetime(time);
-        if today <= now.datetime() { at(today) } else { at(today.yesterday().ok()?) }
+        if today <= now.datetime() {
+            to_timestamp(today)
+        } else {
+            to_timestamp(today.yesterday().ok()?)
+        }
     };
-    let ago = |span: Span| now.checked_sub(span).ok().map(|it| it.timestamp());
+    let ago = |span: Span| now.checked_sub(span).ok().map(|time| time.timestamp());
     let past = match text {
-        "today" => day(now.date()),
-        "yesterday" => now.date().yesterday().ok().and_then(day),
+        "today" => start_of_day(now.date()),
+        "yesterday" => now.date().yesterday().ok().and_then(start_of_day),
+        // A `-` indicates a date, and a `:` a time of day. A text without either is a duration.
         _ => match (text.contains('-'), text.contains(':')) {
-            (true, true) => text.parse().ok().or_else(|| at(text.parse().ok()?)),
-            (true, false) => text.parse().ok().and_then(day),
-            // People also write 9:05.
-            (false, true) => format!("{text:0>5}").parse().ok().and_then(time_of_day),
+            // First with an offset such as `Z`, then as a local time.
+            (true, true) => text.parse().ok().or_else(|| to_timestamp(text.parse().ok()?)),
+            (true, false) => text.parse().ok().and_then(start_of_day),
+            // Pads `9:05` to `09:05`.
+            (false, true) => format!("{text:0>5}").parse().ok().and_then(last_occurrence),
             (false, false) => text.strip_suffix(" ago").unwrap_or(text).parse().ok().and_then(ago),
         },
     };
@@ -68,10 +74,11 @@ pub(super) fn parse_day(text: &str) -> Result<String, String> {
     Ok(day.to_string())
 }
 
-/// Parses a period. Returns when it begins and ends, as a node reads it. `today` and `yesterday` are
+/// Parses a year, a month or a day. Returns its first day and the day after its last, in the form
+/// that the API expects: `2026-11` gives `2026-11-01` and `2026-12-01`. `today` and `yesterday` are
 /// those of this machine.
 pub(super) fn parse_period(text: &str) -> Result<(String, String), String> {
-    let days = |first: Date, next: Result<Date, jiff::Error>| {
+    let to_range = |first: Date, next: Result<Date, jiff::Error>| {
         let next = next.map_err(|_| "this time is too far away".to_owned())?;
         Ok((first.to_string(), next.to_string()))
     };
@@ -80,18 +87,21 @@ pub(super) fn parse_period(text: &str) -> Result<(String, String), String> {
         && rest.len() < 2
         && let Ok(year) = year.parse()
     {
-        let month = rest.first().map(|month| month.parse());
-        if let Ok(first) = Date::new(year, month.clone().unwrap_or(Ok(1)).unwrap_or(0), 1) {
-            let length = if month.is_some() { Span::new().months(1) } else { Span::new().years(1) };
-            return days(first, first.checked_add(length));
+        let (month, length) = match rest.first() {
+            // A month that is not a number becomes 0, which `Date::new` rejects.
+            Some(month) => (month.parse().unwrap_or(0), Span::new().months(1)),
+            None => (1, Span::new().years(1)),
+        };
+        if let Ok(first) = Date::new(year, month, 1) {
+            return to_range(first, first.checked_add(length));
         }
     }
     let day: Option<Date> = parse_day(text).ok().and_then(|day| day.parse().ok());
     let day = day.ok_or("expected today, yesterday, 2026-12-24, 2026-12 or 2026")?;
-    days(day, day.tomorrow())
+    to_range(day, day.tomorrow())
 }
 
-/// Parses a day or a time, such as `2026-12-24 14:30`. Returns it as a node reads it.
+/// Parses a day or a time, such as `2026-12-24 14:30`. Returns it in the form that the API expects.
 pub(super) fn parse_civil(text: &str) -> Result<String, String> {
     let at: DateTime =
         text.parse().map_err(|_| "expected 2026-12-24 or \"2026-12-24 14:30\"".to_owned())?;
@@ -146,7 +156,7 @@ mod tests {
             ("2026-12-01 14:30", "2026-12-01T13:30:00Z"),
             ("2026-12-01T14:30:00Z", "2026-12-01T14:30:00Z"),
         ] {
-            let past = parse_past(text, &now).map(|it| it.to_string());
+            let past = parse_past(text, &now).map(|time| time.to_string());
             assert_eq!(past.as_deref(), Ok(expected), "{text}");
         }
         for wrong in ["", "soon", "24.12.2026", "25:00", "12/01/2026", "2027-01-01"] {

@@ -1,10 +1,14 @@
-//! `leasehold usage`: the usage that is billed.
+//! `leasehold usage`: the exact usage counters that the vendor bills, in total or by day.
+//!
+//! Each node counts usage in a *journal* on its disk, in numbered *segments*. The cluster
+//! aggregates each segment into its replicated totals exactly once, and reports the totals to the
+//! vendor. `usage salvage` submits the journal of a lost node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use leasehold_display::{new_table, render_table};
+use leasehold_display::{new_table, render_table, set_kind_name};
 use leasehold_proto::v1;
 use leasehold_server::{StoredJournal, read_usage};
 use serde::Serialize;
@@ -12,7 +16,7 @@ use serde::Serialize;
 use super::admin::AdminOptions;
 use super::leaderless::LeaderCheck;
 use super::print::{print_notice, write_stdout};
-use super::status::set_kind_name;
+
 use super::{Failure, Output, timespan};
 
 #[derive(Debug, Subcommand)]
@@ -76,10 +80,11 @@ struct UsageTotalsRow {
     set_kind: &'static str,
     /// What was counted, such as `recognitions`.
     counter: String,
-    /// The sum of `folded` and `waiting`.
+    /// The sum of `aggregated` and `waiting`.
     counted: u64,
-    /// The part that the ledger has added to the cluster's totals.
-    folded: u64,
+    /// The part that is in the cluster's replicated totals.
+    #[serde(rename = "folded")]
+    aggregated: u64,
     /// The part that is still in the journals of nodes.
     waiting: u64,
     /// The part that was reported to the vendor. `null` for counters that are not reported. Only
@@ -109,7 +114,8 @@ struct DailyUsageRow {
 #[derive(Debug, Serialize)]
 struct SalvageOutput {
     node: u64,
-    segments_folded: u64,
+    #[serde(rename = "segments_folded")]
+    segments_aggregated: u64,
     segments_refused: u64,
 }
 
@@ -118,80 +124,93 @@ const TOTALS_COLUMNS: [&str; 8] =
 
 pub(super) async fn run(command: UsageCommand, output: Output) -> Result<(), Failure> {
     match command {
-        UsageCommand::Totals(TotalsOptions { csv, connection }) => {
-            let target = connection.target()?;
-            let picture = LeaderCheck::fetch(&target).await?;
-            let request = v1::UsageTotalsRequest {};
-            let totals = UsageTotalsOutput::from_response(
-                target.call(target.usage().usage_totals(request)).await?,
-            );
-            if csv {
-                if !totals.silent_nodes.is_empty() {
-                    print_notice(&totals.silent_nodes_text());
-                }
-                write_stdout(&totals.csv())?;
-                return picture.require_leader();
-            }
-            picture.print(output, &totals, UsageTotalsOutput::text)
-        }
-        UsageCommand::Days(DaysOptions { from, to, csv, connection }) => {
-            let target = connection.target()?;
-            let picture = LeaderCheck::fetch(&target).await?;
-            let (from, to) = (from.unwrap_or_default(), to.unwrap_or_default());
-            let request = v1::UsageByDayRequest { from, to };
-            let days = DailyUsageOutput::from_response(
-                target.call(target.usage().usage_by_day(request)).await?,
-            );
-            if csv {
-                write_stdout(&days.csv())?;
-                return picture.require_leader();
-            }
-            picture.print(output, &days, DailyUsageOutput::text)
-        }
-        UsageCommand::Salvage(SalvageOptions { directory, connection }) => {
-            let path = directory.display();
-            let journal = match read_usage(&directory).map_err(anyhow::Error::from)? {
-                StoredJournal::Value(journal) => journal,
-                StoredJournal::Empty => {
-                    return Err(Failure::failed(format!(
-                        "{path} has no usage journal: name the node's data directory"
-                    )));
-                }
-                StoredJournal::Damaged => {
-                    return Err(Failure::failed(format!(
-                        "the usage journal in {path} is damaged: it can't be read"
-                    )));
-                }
-            };
-            let target = connection.target()?;
-            let request = v1::SalvageUsageRequest { journal: journal.into() };
-            let answer = target.call(target.usage().salvage_usage(request)).await?;
-            let v1::SalvageUsageResponse { node_id: node, segments_folded, segments_refused } =
-                answer;
-            output.print(
-                &SalvageOutput { node, segments_folded, segments_refused },
-                SalvageOutput::text,
-            )
-        }
+        UsageCommand::Totals(options) => show_totals(options, output).await,
+        UsageCommand::Days(options) => show_days(options, output).await,
+        UsageCommand::Salvage(options) => salvage(options, output).await,
     }
 }
 
+async fn show_totals(options: TotalsOptions, output: Output) -> Result<(), Failure> {
+    let target = options.connection.target()?;
+    let leader_check = LeaderCheck::fetch(&target).await?;
+    let response = target.call(target.usage().usage_totals(v1::UsageTotalsRequest {})).await?;
+    let totals = UsageTotalsOutput::from_response(response);
+    if options.csv {
+        // CSV has no place for this warning, so it goes to standard error.
+        if !totals.silent_nodes.is_empty() {
+            print_notice(&totals.silent_nodes_text());
+        }
+        write_stdout(&totals.csv())?;
+        return leader_check.require_leader();
+    }
+    leader_check.print(output, &totals, UsageTotalsOutput::text)
+}
+
+async fn show_days(options: DaysOptions, output: Output) -> Result<(), Failure> {
+    let DaysOptions { from, to, csv, connection } = options;
+    let target = connection.target()?;
+    let leader_check = LeaderCheck::fetch(&target).await?;
+    let request =
+        v1::UsageByDayRequest { from: from.unwrap_or_default(), to: to.unwrap_or_default() };
+    let response = target.call(target.usage().usage_by_day(request)).await?;
+    let days = DailyUsageOutput::from_response(response);
+    if csv {
+        write_stdout(&days.csv())?;
+        return leader_check.require_leader();
+    }
+    leader_check.print(output, &days, DailyUsageOutput::text)
+}
+
+/// Reads the usage journal from a lost node's data directory, and sends it to a running node.
+async fn salvage(options: SalvageOptions, output: Output) -> Result<(), Failure> {
+    let SalvageOptions { directory, connection } = options;
+    let path = directory.display();
+    let journal = match read_usage(&directory).map_err(anyhow::Error::from)? {
+        StoredJournal::Value(journal) => journal,
+        StoredJournal::Empty => {
+            return Err(Failure::failed(format!(
+                "{path} has no usage journal: name the node's data directory"
+            )));
+        }
+        StoredJournal::Damaged => {
+            return Err(Failure::failed(format!(
+                "the usage journal in {path} is damaged: it can't be read"
+            )));
+        }
+    };
+    let target = connection.target()?;
+    let request = v1::SalvageUsageRequest { journal: journal.into() };
+    let response = target.call(target.usage().salvage_usage(request)).await?;
+    let salvaged = SalvageOutput {
+        node: response.node_id,
+        segments_aggregated: response.segments_folded,
+        segments_refused: response.segments_refused,
+    };
+    output.print(&salvaged, SalvageOutput::text)
+}
+
 impl UsageTotalsOutput {
-    fn from_response(answer: v1::UsageTotalsResponse) -> Self {
-        let rows = answer.rows.into_iter().flat_map(|row| {
-            let (set_kind, series) = (set_kind_name(row.set_kind()), series_text(row.series));
-            let v1::UsageRow { feature, folded, waiting, reported, acknowledged, .. } = row;
-            let mut counters: Vec<String> = folded.keys().chain(waiting.keys()).cloned().collect();
+    fn from_response(response: v1::UsageTotalsResponse) -> Self {
+        let rows = response.rows.into_iter().flat_map(|row| {
+            let set_kind = set_kind_name(row.set_kind());
+            let series = series_text(row.series);
+            let v1::UsageRow {
+                feature, folded: aggregated, waiting, reported, acknowledged, ..
+            } = row;
+            // The API has one row for all counters of a feature. The output has one per counter.
+            let mut counters: Vec<String> =
+                aggregated.keys().chain(waiting.keys()).cloned().collect();
             counters.sort();
             counters.dedup();
-            let row = move |counter: String| {
-                let count = |of: &std::collections::HashMap<String, u64>| of.get(&counter).copied();
-                let (folded, waiting) = (count(&folded).unwrap_or(0), count(&waiting).unwrap_or(0));
+            let counter_row = move |counter: String| {
+                let count = |counts: &HashMap<String, u64>| counts.get(&counter).copied();
+                let aggregated = count(&aggregated).unwrap_or(0);
+                let waiting = count(&waiting).unwrap_or(0);
                 UsageTotalsRow {
                     feature: feature.clone(),
                     set_kind,
-                    counted: folded.saturating_add(waiting),
-                    folded,
+                    counted: aggregated.saturating_add(waiting),
+                    aggregated,
                     waiting,
                     reported: count(&reported),
                     acknowledged: count(&acknowledged),
@@ -199,10 +218,10 @@ impl UsageTotalsOutput {
                     counter,
                 }
             };
-            counters.into_iter().map(row).collect::<Vec<_>>()
+            counters.into_iter().map(counter_row).collect::<Vec<_>>()
         });
-        let series = series_text(answer.series);
-        Self { series, silent_nodes: answer.silent_nodes, rows: rows.collect() }
+        let series = series_text(response.series);
+        Self { series, silent_nodes: response.silent_nodes, rows: rows.collect() }
     }
 
     fn silent_nodes_text(&self) -> String {
@@ -215,21 +234,21 @@ impl UsageTotalsOutput {
 
     fn csv(&self) -> String {
         let rows = self.rows.iter().map(|row| format!("{},{}", row.cells().join(","), row.series));
-        let head = format!("{},series", TOTALS_COLUMNS.join(","));
-        std::iter::once(head).chain(rows).map(|line| line + "\n").collect()
+        let header = format!("{},series", TOTALS_COLUMNS.join(","));
+        std::iter::once(header).chain(rows).map(|line| line + "\n").collect()
     }
 
     fn text(&self) -> String {
-        // `before` has the totals of earlier series.
-        let (now, before): (Vec<&UsageTotalsRow>, _) =
-            self.rows.iter().partition(|it| it.series == self.series);
-        let mut text = match now.is_empty() {
-            true => "nothing was used yet\n".to_owned(),
-            false => rows_text(&now),
+        let (current_series, earlier_series): (Vec<&UsageTotalsRow>, _) =
+            self.rows.iter().partition(|row| row.series == self.series);
+        let mut text = if current_series.is_empty() {
+            "nothing was used yet\n".to_owned()
+        } else {
+            rows_text(&current_series)
         };
-        if !before.is_empty() {
+        if !earlier_series.is_empty() {
             text.push_str("\ntotals from before the cluster was restored or copied:\n\n");
-            text.push_str(&rows_text(&before));
+            text.push_str(&rows_text(&earlier_series));
         }
         if !self.silent_nodes.is_empty() {
             text.push_str(&format!("\n{}\n", self.silent_nodes_text()));
@@ -241,8 +260,8 @@ impl UsageTotalsOutput {
 const DAILY_COLUMNS: [&str; 5] = ["day", "feature", "set_kind", "counter", "counted"];
 
 impl DailyUsageOutput {
-    fn from_response(answer: v1::UsageByDayResponse) -> Self {
-        let rows = answer.days.into_iter().flat_map(|row| {
+    fn from_response(response: v1::UsageByDayResponse) -> Self {
+        let rows = response.days.into_iter().flat_map(|row| {
             let set_kind = set_kind_name(row.set_kind());
             let v1::UsageOfDay { day, feature, counted, .. } = row;
             let counted: BTreeMap<String, u64> = counted.into_iter().collect();
@@ -266,18 +285,18 @@ impl DailyUsageOutput {
         if self.rows.is_empty() {
             return "nothing was used on these days\n".to_owned();
         }
-        let heads = DAILY_COLUMNS.map(|head| head.to_uppercase().replace('_', " "));
-        let heads = heads.each_ref().map(String::as_str);
-        let mut table = new_table(&heads, &heads[4..]);
+        let headers = DAILY_COLUMNS.map(|header| header.to_uppercase().replace('_', " "));
+        let headers = headers.each_ref().map(String::as_str);
+        let mut table = new_table(&headers, &headers[4..]);
         table.add_rows(self.rows.iter().map(|row| row.cells("unknown")));
         render_table(&table)
     }
 }
 
 impl DailyUsageRow {
-    fn cells(&self, unknown: &str) -> [String; DAILY_COLUMNS.len()] {
+    fn cells(&self, unknown_day: &str) -> [String; DAILY_COLUMNS.len()] {
         [
-            self.day.clone().unwrap_or_else(|| unknown.to_owned()),
+            self.day.clone().unwrap_or_else(|| unknown_day.to_owned()),
             self.feature.clone(),
             self.set_kind.to_owned(),
             self.counter.clone(),
@@ -288,13 +307,13 @@ impl DailyUsageRow {
 
 impl UsageTotalsRow {
     fn cells(&self) -> [String; TOTALS_COLUMNS.len()] {
-        let count = |count: Option<u64>| count.map(|it| it.to_string()).unwrap_or_default();
+        let count = |count: Option<u64>| count.map(|count| count.to_string()).unwrap_or_default();
         [
             self.feature.clone(),
             self.set_kind.to_owned(),
             self.counter.clone(),
             self.counted.to_string(),
-            self.folded.to_string(),
+            self.aggregated.to_string(),
             self.waiting.to_string(),
             count(self.reported),
             count(self.acknowledged),
@@ -303,9 +322,9 @@ impl UsageTotalsRow {
 }
 
 fn rows_text(rows: &[&UsageTotalsRow]) -> String {
-    let heads = TOTALS_COLUMNS.map(|head| head.to_uppercase().replace('_', " "));
-    let heads = heads.each_ref().map(String::as_str);
-    let mut table = new_table(&heads, &heads[3..]);
+    let headers = TOTALS_COLUMNS.map(|header| header.to_uppercase().replace('_', " "));
+    let headers = headers.each_ref().map(String::as_str);
+    let mut table = new_table(&headers, &headers[3..]);
     table.add_rows(rows.iter().map(|row| row.cells()));
     render_table(&table)
 }
@@ -316,14 +335,14 @@ fn series_text(series: u64) -> String {
 
 impl SalvageOutput {
     fn text(&self) -> String {
-        let Self { node, segments_folded: folded, segments_refused: refused } = self;
-        match (folded, refused) {
+        let Self { node, segments_aggregated: aggregated, segments_refused: refused } = self;
+        match (aggregated, refused) {
             (0, 0) => format!("the totals had all usage of node {node} already\n"),
             (_, 0) => {
-                format!("the last usage of node {node} is in the totals ({folded} segments)\n")
+                format!("the last usage of node {node} is in the totals ({aggregated} segments)\n")
             }
             _ => format!(
-                "{refused} segments of node {node} could not be added ({folded} are in the totals): \
+                "{refused} segments of node {node} could not be added ({aggregated} are in the totals): \
                  this directory is an old copy, and its usage was probably added before\n"
             ),
         }

@@ -1,15 +1,16 @@
-//! `leasehold who`: which clients hold licenses.
+//! `leasehold who`: lists the clients that hold license units now, or their sums by site or by
+//! feature. The answering node collects the checkouts of all nodes, and returns one page of them.
 
 use std::collections::BTreeMap;
 
 use clap::{Args, ValueEnum};
-use leasehold_display::{new_table, render_table};
+use leasehold_display::{format_timestamp, new_table, render_table};
 use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::fanout::warn_of_silent_nodes;
-use super::print::format_timestamp;
+use super::print::non_empty;
 use super::{Failure, Output};
 
 #[derive(Debug, Args)]
@@ -51,7 +52,7 @@ struct HoldersOutput {
     holders: Vec<HolderRow>,
     /// How many holders there are on all pages.
     count: u64,
-    /// The sums of all holders.
+    /// The sums by feature and node, over the holders on all pages.
     features: Vec<HeldFeatureRow>,
     /// Nodes that did not answer. Their checkouts are not listed.
     silent_nodes: Vec<u64>,
@@ -97,35 +98,35 @@ pub(super) async fn run(options: &WhoOptions, output: Output) -> Result<(), Fail
     warn_of_silent_nodes(&holders.silent_nodes, "what they grant is");
     output.print(&holders, |holders| match by {
         HolderGrouping::Client => holders.clients_text(u64::from(*skip)),
-        HolderGrouping::Site => holders.totals_text("SITE", |it| &it.site),
-        HolderGrouping::Feature => holders.totals_text("FEATURE", |it| &it.feature),
+        HolderGrouping::Site => holders.totals_text("SITE", |row| &row.site),
+        HolderGrouping::Feature => holders.totals_text("FEATURE", |row| &row.feature),
     })
 }
 
 impl From<v1::ListHoldersResponse> for HoldersOutput {
-    fn from(answer: v1::ListHoldersResponse) -> Self {
-        let holder = |it: v1::Holder| HolderRow {
-            client: Some(it.client).filter(|client| !client.is_empty()),
-            feature: it.feature,
-            site: it.site,
-            node: it.node_id,
-            units: it.units,
-            checkouts: it.checkouts,
-            since: format_timestamp(it.since_unix_ms),
+    fn from(response: v1::ListHoldersResponse) -> Self {
+        let holder_row = |holder: v1::Holder| HolderRow {
+            client: non_empty(holder.client),
+            feature: holder.feature,
+            site: holder.site,
+            node: holder.node_id,
+            units: holder.units,
+            checkouts: holder.checkouts,
+            since: format_timestamp(holder.since_unix_ms),
         };
-        let feature = |it: v1::HeldFeature| HeldFeatureRow {
-            feature: it.feature,
-            site: it.site,
-            node: it.node_id,
-            units: it.units,
-            checkouts: it.checkouts,
-            clients: it.clients,
+        let feature_row = |held: v1::HeldFeature| HeldFeatureRow {
+            feature: held.feature,
+            site: held.site,
+            node: held.node_id,
+            units: held.units,
+            checkouts: held.checkouts,
+            clients: held.clients,
         };
         Self {
-            holders: answer.holders.into_iter().map(holder).collect(),
-            count: answer.count,
-            features: answer.features.into_iter().map(feature).collect(),
-            silent_nodes: answer.silent_nodes,
+            holders: response.holders.into_iter().map(holder_row).collect(),
+            count: response.count,
+            features: response.features.into_iter().map(feature_row).collect(),
+            silent_nodes: response.silent_nodes,
         }
     }
 }
@@ -142,25 +143,26 @@ impl HoldersOutput {
         }
         let mut table = new_table(&COLUMNS, &COLUMNS[3..6]);
         table.add_rows(self.holders.iter().map(HolderRow::cells));
-        let units = self.features.iter().map(|it| it.units).fold(0, u64::saturating_add);
+        let units = self.features.iter().map(|row| row.units).fold(0, u64::saturating_add);
         let mut text = render_table(&table) + &format!("\nunits in use: {units}");
-        let left = self.count.saturating_sub(skipped + self.holders.len() as u64);
-        if left > 0 {
-            let next = skipped + self.holders.len() as u64;
-            text += &format!("; {left} more rows: add --skip {next}, or use --by feature");
+        let next_skip = skipped + self.holders.len() as u64;
+        let remaining = self.count.saturating_sub(next_skip);
+        if remaining > 0 {
+            text +=
+                &format!("; {remaining} more rows: add --skip {next_skip}, or use --by feature");
         }
         text + "\n"
     }
 
-    /// The sums by a field of the features.
-    fn totals_text(&self, head: &str, key: fn(&HeldFeatureRow) -> &String) -> String {
+    /// A table of units and checkouts, grouped by `key`.
+    fn totals_text(&self, key_header: &str, key: fn(&HeldFeatureRow) -> &String) -> String {
         let mut sums: BTreeMap<&String, [u64; 2]> = BTreeMap::new();
         for feature in &self.features {
             let [units, checkouts] = sums.entry(key(feature)).or_default();
             *units = units.saturating_add(feature.units);
             *checkouts += feature.checkouts;
         }
-        let mut table = new_table(&[head, "UNITS", "CHECKOUTS"], &["UNITS", "CHECKOUTS"]);
+        let mut table = new_table(&[key_header, "UNITS", "CHECKOUTS"], &["UNITS", "CHECKOUTS"]);
         table.add_rows(sums.iter().map(|(key, [units, checkouts])| {
             [(*key).clone(), units.to_string(), checkouts.to_string()]
         }));

@@ -1,0 +1,161 @@
+//! The states of nodes, sites, license sets and the contact with the vendor, as text.
+//!
+//! Most states have two spellings. The *name* is a released value in the JSON and the tables of the
+//! command line. Scripts match on it, so it must not change. The *label* is what the dashboard
+//! shows to people, so it can use a clearer word.
+//!
+//! `Unspecified` is also how a value from a newer node is decoded. Most names report it as
+//! `unknown`, while most labels fall back to one of the known states.
+
+use leasehold_proto::v1::{self, ContactState, LeaseState, NodeRole, SetKind, SetState};
+
+use crate::format_enum_name;
+
+/// The state of a node's lease on the command line. An isolated node is `alone` here, because that
+/// value is released.
+#[must_use]
+pub fn lease_state_name(lease: LeaseState) -> &'static str {
+    match lease {
+        LeaseState::Unspecified => "unknown",
+        LeaseState::None => "none",
+        LeaseState::Live => "live",
+        LeaseState::Ended => "ended",
+        LeaseState::Removed => "removed",
+        LeaseState::Fenced => "fenced",
+        LeaseState::Silent => "silent",
+        LeaseState::Alone => "alone",
+    }
+}
+
+/// The state of a node's lease on the dashboard. It says `isolated`, as the documentation does.
+#[must_use]
+pub fn lease_state_label(lease: LeaseState) -> &'static str {
+    match lease {
+        LeaseState::Alone => "isolated",
+        LeaseState::Unspecified => "none",
+        LeaseState::None
+        | LeaseState::Live
+        | LeaseState::Ended
+        | LeaseState::Removed
+        | LeaseState::Fenced
+        | LeaseState::Silent => lease_state_name(lease),
+    }
+}
+
+/// A node's Raft role on the command line.
+#[must_use]
+pub fn node_role_name(role: NodeRole) -> &'static str {
+    match role {
+        NodeRole::Unspecified => "unknown",
+        NodeRole::Leader => "leader",
+        NodeRole::Voter => "voter",
+        NodeRole::Learner => "learner",
+    }
+}
+
+/// A node's Raft role on the dashboard. Returns `None` for a node that has no part in Raft, such as
+/// a removed one. The dashboard then shows a dash, where the released name is `unknown`.
+#[must_use]
+pub fn node_role_label(role: NodeRole) -> Option<String> {
+    (role != NodeRole::Unspecified).then(|| format_enum_name(role.as_str_name(), "NODE_ROLE_"))
+}
+
+/// The state of a site. The API has no such value: it follows from the leases of the site's nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SiteState {
+    /// At least one node has a live lease.
+    Up,
+    /// No node is live, but some still have a lease although their heartbeats have stopped.
+    Silent,
+    /// No node is live or silent.
+    Down,
+    /// An operator has stopped new grants there. This takes precedence over the other states.
+    Drained,
+}
+
+impl SiteState {
+    #[must_use]
+    pub fn from_status(site: &v1::SiteStatus) -> Self {
+        if site.drained {
+            Self::Drained
+        } else if site.live_nodes > 0 {
+            Self::Up
+        } else if site.silent_nodes > 0 {
+            Self::Silent
+        } else {
+            Self::Down
+        }
+    }
+
+    /// The same word on the command line and on the dashboard.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Up => "up",
+            Self::Silent => "silent",
+            Self::Down => "down",
+            Self::Drained => "drained",
+        }
+    }
+}
+
+/// The kind of a license set on the command line.
+#[must_use]
+pub fn set_kind_name(kind: SetKind) -> &'static str {
+    match kind {
+        SetKind::Unspecified => "unknown",
+        SetKind::Production => "production",
+        SetKind::Backup => "backup",
+    }
+}
+
+/// The kind of a license set on the dashboard. Only the fallback differs from the name.
+#[must_use]
+pub fn set_kind_label(kind: SetKind) -> &'static str {
+    match kind {
+        SetKind::Unspecified => "production",
+        SetKind::Production | SetKind::Backup => set_kind_name(kind),
+    }
+}
+
+/// The state of a license set on the command line. `standby` is a released value.
+#[must_use]
+pub fn set_state_name(state: SetState) -> &'static str {
+    match state {
+        SetState::Unspecified => "unknown",
+        SetState::Active => "active",
+        SetState::Standby => "standby",
+        SetState::Draining => "draining",
+    }
+}
+
+/// The state of a license set on the dashboard. It says `on standby`, as the documentation does.
+#[must_use]
+pub fn set_state_label(state: SetState) -> &'static str {
+    match state {
+        SetState::Standby | SetState::Unspecified => "on standby",
+        SetState::Active | SetState::Draining => set_state_name(state),
+    }
+}
+
+/// Whether the vendor has answered recently enough, on the command line. `not counted` and
+/// `current` are released values.
+#[must_use]
+pub fn contact_state_name(contact: ContactState) -> &'static str {
+    match contact {
+        ContactState::Unspecified | ContactState::NotCounted => "not counted",
+        ContactState::Current => "current",
+        ContactState::Overdue => "overdue",
+        ContactState::Lapsed => "lapsed",
+    }
+}
+
+/// Whether the vendor has answered recently enough, on the dashboard.
+#[must_use]
+pub fn contact_state_label(contact: ContactState) -> &'static str {
+    match contact {
+        ContactState::Unspecified | ContactState::NotCounted => "not counted yet",
+        ContactState::Current => "in time",
+        ContactState::Overdue | ContactState::Lapsed => contact_state_name(contact),
+    }
+}
