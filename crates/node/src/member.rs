@@ -103,7 +103,7 @@ impl Member {
             node,
             clock: clock.clone(),
             is_rehearsal,
-            refused_password: RejectedProxyCredentials::default(),
+            rejected_proxy_credentials: RejectedProxyCredentials::default(),
             consensus: consensus.clone(),
             proposals,
             allocator,

@@ -20,7 +20,7 @@ use leasehold_admin::service::engines::EnginesService;
 use leasehold_admin::service::failover::FailoverService;
 use leasehold_admin::service::history::HistoryService;
 use leasehold_admin::service::usage::UsageService;
-use leasehold_core::limits::ENGINE_CALL_BYTES_MAX;
+use leasehold_core::limits::ENGINE_REQUEST_BYTES_MAX;
 use leasehold_dashboard::{AdminServices, DashboardBackend, SessionStore};
 use leasehold_node::services::licensing::LicensingService;
 use leasehold_proto::FILE_DESCRIPTOR_SET;
@@ -54,7 +54,7 @@ pub(crate) async fn serve_engines<H: Health>(
     stop: CancellationToken,
 ) -> Result<(), BoxError> {
     let licensing =
-        LicensingServer::new(licensing).max_decoding_message_size(ENGINE_CALL_BYTES_MAX);
+        LicensingServer::new(licensing).max_decoding_message_size(ENGINE_REQUEST_BYTES_MAX);
     let services = [LICENSING_SERVICE, HEALTH_SERVICE];
     let router = Routes::new(health)
         .add_service(reflection(&services).build_v1()?)

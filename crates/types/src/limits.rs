@@ -26,10 +26,10 @@ pub const LINES_PER_RECEIPT_MAX: usize = 8;
 /// The whole size of a receipt, as promised to engines.
 pub const RECEIPT_BYTES_MAX: usize = 256;
 /// Items in one `Checkout`, `Renew` or `Checkin`. An SDK renews all calls of an engine at once.
-pub const ITEMS_PER_CALL_MAX: usize = 1024;
+pub const ITEMS_PER_REQUEST_MAX: usize = 1024;
 /// The size of an engine's request. The largest number of items fits, each with all that it may
 /// contain.
-pub const ENGINE_CALL_BYTES_MAX: usize = 1 << 20;
+pub const ENGINE_REQUEST_BYTES_MAX: usize = 1 << 20;
 /// Items of all engines' requests that a node handles at the same time: a tenth of a second's work.
 /// [`fair_share_limit`] says how many of these one client may have.
 pub const ITEMS_IN_FLIGHT_MAX: usize = 1 << 17;

@@ -35,7 +35,7 @@ const MAX_PAGE_BYTES: usize = 16 << 10;
 
 /// A client for one attempt to reach the vendor. Each attempt needs a new client, which reads the
 /// certificate and password files again, because they may have been renewed.
-pub struct CloudClient {
+pub struct VendorClient {
     pub(crate) http: reqwest::Client,
     /// The `Proxy-Authorization` header, if a proxy user is configured.
     pub(crate) proxy_credentials: Option<HeaderValue>,
@@ -54,7 +54,7 @@ pub enum VendorAnswer {
     UnknownKey,
 }
 
-impl CloudClient {
+impl VendorClient {
     /// Builds a client. All clients of a node share `rejected_credentials`, so that none of them
     /// retries a password that the proxy has rejected.
     ///

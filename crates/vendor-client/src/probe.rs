@@ -19,13 +19,13 @@ use tower::util::MapResponseLayer;
 
 use super::client::{diagnose_response, endpoint_url, parse_response, send_request};
 use super::{
-    CloudClient, CloudSettings, CloudSettingsError, FailureCause, RejectedProxyCredentials,
-    VendorAnswer, VendorRequestError,
+    CloudSettings, CloudSettingsError, FailureCause, RejectedProxyCredentials, VendorAnswer,
+    VendorClient, VendorRequestError,
 };
 
 /// One probe of one URL.
-pub struct CloudProbe {
-    client: CloudClient,
+pub struct VendorProbe {
+    client: VendorClient,
     /// Set by the client's connector when the first connection is established.
     connected: Arc<OnceLock<Instant>>,
 }
@@ -44,15 +44,15 @@ pub struct KeySetProbeResult {
 /// same limit.
 const MAX_RESPONSE_HEAD_BYTES: usize = 8 << 10;
 
-impl CloudProbe {
+impl VendorProbe {
     /// # Errors
-    /// Like [`CloudClient::new`].
+    /// Like [`VendorClient::new`].
     pub fn new(
         settings: &CloudSettings,
         rejected_credentials: &RejectedProxyCredentials,
     ) -> Result<Self, CloudSettingsError> {
         let connected = Arc::new(OnceLock::new());
-        let client = CloudClient::from_builder(settings, rejected_credentials, || {
+        let client = VendorClient::from_builder(settings, rejected_credentials, || {
             let connected = Arc::clone(&connected);
             // Each request gets a new connection, as each report does. Some proxies close a
             // connection after an answer without saying so, which would look like a truncated body.

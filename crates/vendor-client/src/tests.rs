@@ -40,7 +40,7 @@ async fn exchange(url: &Url) -> Result<VendorAnswer, VendorRequestError> {
     let settings = CloudSettings::default();
     let rejected_credentials = RejectedProxyCredentials::default();
     let client =
-        CloudClient::with_timeout(&settings, &rejected_credentials, REQUEST_TIMEOUT).unwrap();
+        VendorClient::with_timeout(&settings, &rejected_credentials, REQUEST_TIMEOUT).unwrap();
     client.exchange(url, REPORT.to_vec()).await
 }
 
@@ -75,10 +75,10 @@ async fn a_proxy_password_is_sent_verbatim_and_not_retried_after_a_rejection() {
     let url: Url = "http://licenses.example".parse().unwrap();
     for text in ["blue%20sky\n", "green"] {
         std::fs::write(&password_file, text).unwrap();
-        let client = CloudClient::new(&settings, &rejected_credentials).unwrap();
+        let client = VendorClient::new(&settings, &rejected_credentials).unwrap();
         let failure = client.exchange(&url, REPORT.to_vec()).await.unwrap_err();
         assert_eq!(failure.step, ExchangeStep::Proxy, "{failure:?}");
-        let second_client = CloudClient::new(&settings, &rejected_credentials);
+        let second_client = VendorClient::new(&settings, &rejected_credentials);
         assert!(matches!(second_client, Err(CloudSettingsError::RejectedPassword { .. })));
     }
     std::fs::remove_file(&password_file).unwrap();
@@ -229,12 +229,12 @@ fn each_invalid_setting_is_rejected() {
     let missing_file =
         CloudSettings { ca_file: Some("/nowhere".into()), ..CloudSettings::default() };
     assert!(matches!(
-        CloudClient::new(&missing_file, &RejectedProxyCredentials::default()),
+        VendorClient::new(&missing_file, &RejectedProxyCredentials::default()),
         Err(CloudSettingsError::Unreadable { .. })
     ));
     let not_pem = CloudSettings { ca_file: Some("Cargo.toml".into()), ..CloudSettings::default() };
     assert!(matches!(
-        CloudClient::new(&not_pem, &RejectedProxyCredentials::default()),
+        VendorClient::new(&not_pem, &RejectedProxyCredentials::default()),
         Err(CloudSettingsError::InvalidCaFile(leasehold_transport::TlsError::NotPem { .. }))
     ));
 }

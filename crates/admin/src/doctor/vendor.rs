@@ -17,7 +17,7 @@ use leasehold_core::ledger::cloud::command::ExchangeStep;
 use leasehold_proto::v1::DiagnosticStepKind as Kind;
 use leasehold_transport::{TlsFault, UnverifiedCertificate};
 use leasehold_vendor_client::{
-    CloudProbe, CloudSettingsError, FailureCause, KeySetProbeResult, VendorRequestError,
+    CloudSettingsError, FailureCause, KeySetProbeResult, VendorProbe, VendorRequestError,
 };
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
@@ -110,11 +110,11 @@ impl VendorCheck<'_> {
     }
 
     /// Builds the HTTP client, on a new thread because reading its files may block.
-    async fn build_probe(&mut self) -> Result<CloudProbe, PathAborted> {
+    async fn build_probe(&mut self) -> Result<VendorProbe, PathAborted> {
         let cloud = self.doctor.cloud.clone();
-        let rejected_password = self.doctor.context.refused_password.clone();
+        let rejected_password = self.doctor.context.rejected_proxy_credentials.clone();
         let build = leasehold_host::run_on_new_thread("doctor", move || {
-            CloudProbe::new(&cloud, &rejected_password)
+            VendorProbe::new(&cloud, &rejected_password)
         });
         let seen = match self.recorder.with_timeout(STEP_TIMEOUT, build).await {
             Some(Ok(Ok(probe))) => {
@@ -142,7 +142,7 @@ impl VendorCheck<'_> {
     /// The "proxy" step for HTTPS: asks the proxy for a tunnel to the vendor.
     async fn check_tunnel(
         &mut self,
-        probe: &CloudProbe,
+        probe: &VendorProbe,
         tcp: &mut TcpStream,
     ) -> Result<(), PathAborted> {
         let tunnel = probe.open_tunnel(tcp, &self.server);
@@ -162,7 +162,7 @@ impl VendorCheck<'_> {
     /// skew.
     async fn check_tls_and_answer(
         &mut self,
-        probe: &CloudProbe,
+        probe: &VendorProbe,
         tcp: TcpStream,
     ) -> Result<(), PathAborted> {
         let response =
@@ -228,7 +228,7 @@ impl VendorCheck<'_> {
     }
 
     /// The "large bodies" step: uploads 1 MiB.
-    async fn check_large_body(&mut self, probe: &CloudProbe) -> Result<(), PathAborted> {
+    async fn check_large_body(&mut self, probe: &VendorProbe) -> Result<(), PathAborted> {
         let upload =
             self.recorder.with_timeout(LARGE_BODY_TIMEOUT, probe.send_large_body(self.url)).await;
         let outcome = match &upload {

@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 
 use leasehold_proto::v1::{FeatureUsage, ReportItem, ReportResponse, UncountedWork};
-use leasehold_types::limits::ITEMS_PER_CALL_MAX;
+use leasehold_types::limits::ITEMS_PER_REQUEST_MAX;
 
 use super::session::{HeldStage, LapsedStage, Session, SessionStage, SessionUsage};
 use super::{ClientMachine, ClientNotice, RpcId, RpcItems};
@@ -145,7 +145,7 @@ impl ClientMachine {
         };
         self.reports.unacknowledged = None;
         // If the pending items already fill another report, send it at once.
-        let is_full = self.reports.pending_items.len() >= ITEMS_PER_CALL_MAX;
+        let is_full = self.reports.pending_items.len() >= ITEMS_PER_REQUEST_MAX;
         self.reports.next_report_ms = if is_full { now_ms } else { next_ms };
         true
     }
@@ -216,7 +216,8 @@ impl ReportOutbox {
         if self.unacknowledged.is_some() || self.pending_items.is_empty() {
             return;
         }
-        let rest = self.pending_items.split_off(self.pending_items.len().min(ITEMS_PER_CALL_MAX));
+        let rest =
+            self.pending_items.split_off(self.pending_items.len().min(ITEMS_PER_REQUEST_MAX));
         let items = std::mem::replace(&mut self.pending_items, rest);
         self.last_number += 1;
         self.unacknowledged = Some(UnacknowledgedReport {

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use leasehold_proto::v1;
-use leasehold_types::limits::ITEMS_PER_CALL_MAX;
+use leasehold_types::limits::ITEMS_PER_REQUEST_MAX;
 
 use super::session::{CheckoutTerms, HeldStage, SessionStage, SessionUsage};
 use super::{CheckoutKey, ClientMachine, InFlightRpc, OutgoingRpc, RpcItems};
@@ -173,7 +173,7 @@ impl ClientMachine {
         }
     }
 
-    /// Queues each batch, split into RPCs of at most `ITEMS_PER_CALL_MAX` items.
+    /// Queues each batch, split into RPCs of at most `ITEMS_PER_REQUEST_MAX` items.
     pub(super) fn send_batches<Item>(
         &mut self,
         now_ms: u64,
@@ -182,7 +182,7 @@ impl ClientMachine {
     ) {
         for (node, mut batch) in batches {
             while !batch.is_empty() {
-                let rest = batch.split_off(batch.len().min(ITEMS_PER_CALL_MAX));
+                let rest = batch.split_off(batch.len().min(ITEMS_PER_REQUEST_MAX));
                 let (keys, items) = batch.into_iter().unzip();
                 self.send(now_ms, node, self.timeouts.call_ms, keys, to_rpc_items(items));
                 batch = rest;

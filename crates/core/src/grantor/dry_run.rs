@@ -15,7 +15,7 @@ use crate::time::Now;
 /// The result of a dry run: the overall verdict, and the details for each license set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DryRun {
-    pub answer: DryRunVerdict,
+    pub verdict: DryRunVerdict,
     /// The license sets with the feature that this site may use, now or at other times. The
     /// preferred one comes first.
     pub sets: Vec<SetDryRun>,
@@ -39,7 +39,7 @@ pub struct SetDryRun {
     /// Free units at this grantor that it may grant.
     pub free: u64,
     /// Why the set does not serve the engine. `None`: it does.
-    pub obstacle: Option<SetUnavailableReason>,
+    pub unavailable_reason: Option<SetUnavailableReason>,
 }
 
 impl Grantor {
@@ -60,7 +60,7 @@ impl Grantor {
             .sets_of(&requested.feature, engine_build)
             .map(|(set, pool, obstacle)| {
                 let free = if obstacle.is_none() { self.grantable_in_pools(&[pool]) } else { 0 };
-                SetDryRun { set: set.clone(), pool, free, obstacle }
+                SetDryRun { set: set.clone(), pool, free, unavailable_reason: obstacle }
             })
             .collect();
         let free: u64 = sets.iter().map(|set| set.free).sum();
@@ -71,6 +71,6 @@ impl Grantor {
             // An isolated node can't get more units from the leader.
             None => DryRunVerdict::Denied(DenialKind::CutOff.into()),
         };
-        DryRun { answer, sets }
+        DryRun { verdict: answer, sets }
     }
 }

@@ -518,8 +518,11 @@ pub enum CommandRefusal {
     Renewed { seq: u64 },
     #[error("operations are applied in order: expected operation {expected}")]
     OutOfOrder { expected: u64 },
-    #[error("more than {most} actions in one operation")]
-    TooManyActions { most: usize },
+    #[error("more than {max} actions in one operation")]
+    TooManyActions {
+        #[serde(rename = "most")]
+        max: usize,
+    },
     #[error(
         "the totals already contain this node's usage up to segment {number}: the node's directory \
          was set back or copied, or this is a late repeat"
@@ -532,13 +535,22 @@ pub enum CommandRefusal {
     #[error("this command can't name an operator, because operators don't decide it")]
     #[serde(rename = "NoOrder")]
     OrderNotAllowed,
-    #[error("more than {most} trusted keys")]
-    TooManyKeys { most: usize },
-    #[error("more than {most} pools, with those of earlier entitlements")]
-    TooManyPools { most: usize },
-    #[error("more than {most} earlier processes are listed as ended")]
+    #[error("more than {max} trusted keys")]
+    TooManyKeys {
+        #[serde(rename = "most")]
+        max: usize,
+    },
+    #[error("more than {max} pools, with those of earlier entitlements")]
+    TooManyPools {
+        #[serde(rename = "most")]
+        max: usize,
+    },
+    #[error("more than {max} earlier processes are listed as ended")]
     #[serde(rename = "TooManyGone")]
-    TooManyDeadProcesses { most: usize },
+    TooManyDeadProcesses {
+        #[serde(rename = "most")]
+        max: usize,
+    },
     #[error(
         "this needs format level {needs}, and the ledger is at {level}: upgrade all nodes first"
     )]

@@ -354,7 +354,7 @@ impl Ledger {
             return Err(CommandRefusal::AlreadyBootstrapped { cluster: existing.cluster });
         }
         if config.trusted_keys.len() > TRUSTED_KEYS_MAX {
-            return Err(CommandRefusal::TooManyKeys { most: TRUSTED_KEYS_MAX });
+            return Err(CommandRefusal::TooManyKeys { max: TRUSTED_KEYS_MAX });
         }
         config
             .timings

@@ -38,7 +38,7 @@ pub struct Level {
 /// The maximum memory that an outstanding checkout may add. A million checkouts then take 200 MB.
 const MAX_BYTES_PER_CHECKOUT: f64 = 200.0;
 /// The items of a request that only adds outstanding checkouts: as many as a request may have.
-const FILL_BATCH_ITEMS: usize = leasehold_types::limits::ITEMS_PER_CALL_MAX;
+const FILL_BATCH_ITEMS: usize = leasehold_types::limits::ITEMS_PER_REQUEST_MAX;
 /// The items of a measured request, and the number of such requests at each level.
 const MEASURED_ITEMS: usize = 16;
 const MEASURED_REQUESTS: usize = 500;

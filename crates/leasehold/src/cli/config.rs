@@ -100,8 +100,8 @@ impl From<Setting> for SettingRow {
         let changed = setting.differs_from_default();
         let Setting { section, key, value, default } = setting;
         let default = match default {
-            DefaultValue::Missing => None,
-            DefaultValue::Is(default) => default,
+            DefaultValue::NoFixedDefault => None,
+            DefaultValue::Fixed(default) => default,
         };
         Self { section, key, value, default, changed }
     }

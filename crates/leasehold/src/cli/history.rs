@@ -244,7 +244,7 @@ impl HistoryOutputRow {
     }
 }
 
-/// Escapes a name so that a spreadsheet leaves it as it is. Names have only lower-case letters,
+/// Escapes a name so that a spreadsheet leaves it is. Names have only lower-case letters,
 /// digits and `-_.`, so CSV needs no quotes. But spreadsheets take `-a` for a formula, `007` and
 /// `1e5` for numbers, and `mar1` for a date. A leading apostrophe keeps such a name as text.
 fn escape_for_spreadsheet(name: &str) -> String {

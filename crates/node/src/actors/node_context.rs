@@ -64,7 +64,7 @@ pub struct NodeContext {
     pub is_rehearsal: bool,
     /// Shared by reports and diagnostics, so that neither sends a password that the proxy has
     /// refused.
-    pub refused_password: RejectedProxyCredentials,
+    pub rejected_proxy_credentials: RejectedProxyCredentials,
     pub consensus: Consensus,
     pub(crate) proposals: ProposalsHandle,
     pub(crate) allocator: AllocatorHandle,

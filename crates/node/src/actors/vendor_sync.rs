@@ -23,7 +23,7 @@ use leasehold_core::vendor_sync::VendorSync;
 use leasehold_core::vendor_sync::message::{VendorRequest, VendorRequestOutcome, VendorSyncEffect};
 use leasehold_host::run_on_new_thread;
 use leasehold_vendor_client::{
-    CloudClient, CloudSettings, CloudSettingsError, VendorAnswer, VendorRequestError,
+    CloudSettings, CloudSettingsError, VendorAnswer, VendorClient, VendorRequestError,
 };
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
@@ -143,9 +143,9 @@ impl VendorSyncTask {
     /// Makes the client on a thread of its own, because its files may be on a mount that hangs.
     fn make_client(
         &self,
-    ) -> impl Future<Output = io::Result<Result<CloudClient, CloudSettingsError>>> + use<> {
+    ) -> impl Future<Output = io::Result<Result<VendorClient, CloudSettingsError>>> + use<> {
         let settings = self.settings.clone();
-        let refused_password = self.context.refused_password.clone();
+        let refused_password = self.context.rejected_proxy_credentials.clone();
         let file_read_lock = Arc::clone(&self.file_read_lock);
         let client = async move {
             let guard = file_read_lock.lock_owned().await;
@@ -153,7 +153,7 @@ impl VendorSyncTask {
                 // The thread holds the lock until it ends, even after the timeout, so a hung mount
                 // blocks only one thread.
                 let _guard = guard;
-                CloudClient::new(&settings, &refused_password)
+                VendorClient::new(&settings, &refused_password)
             };
             run_on_new_thread("vendor-files", make).await
         };
@@ -187,7 +187,7 @@ impl VendorSyncTask {
 
 /// Sends a request to the vendor, and waits for its answer.
 async fn call_vendor(
-    client: Result<CloudClient, CloudSettingsError>,
+    client: Result<VendorClient, CloudSettingsError>,
     url: &Url,
     request: VendorRequest,
 ) -> VendorRequestOutcome {

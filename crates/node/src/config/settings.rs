@@ -26,16 +26,16 @@ pub struct Setting {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DefaultValue {
     /// The setting must be in the file, or its default depends on other settings.
-    Missing,
+    NoFixedDefault,
     /// `None`: the setting is not used.
-    Is(Option<String>),
+    Fixed(Option<String>),
 }
 
 impl Setting {
     /// Whether the setting has a default, and another value.
     #[must_use]
     pub fn differs_from_default(&self) -> bool {
-        matches!(&self.default, DefaultValue::Is(default) if *default != self.value)
+        matches!(&self.default, DefaultValue::Fixed(default) if *default != self.value)
     }
 }
 
@@ -185,7 +185,7 @@ impl SettingsSection {
 
     /// Adds a setting whose default depends on other settings.
     fn add_derived(&mut self, key: &'static str, value: Option<impl Display>) {
-        self.push(key, value.map(|value| value.to_string()), DefaultValue::Missing);
+        self.push(key, value.map(|value| value.to_string()), DefaultValue::NoFixedDefault);
     }
 
     /// Adds a setting with a fixed default. `None` means "not used", for the value and the default.
@@ -196,7 +196,7 @@ impl SettingsSection {
         default: Option<Value>,
     ) {
         let [value, default] = [value, default].map(|value| Some(value?.to_string()));
-        self.push(key, value, DefaultValue::Is(default));
+        self.push(key, value, DefaultValue::Fixed(default));
     }
 
     fn push(&mut self, key: &'static str, value: Option<String>, default: DefaultValue) {

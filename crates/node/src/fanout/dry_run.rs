@@ -38,7 +38,7 @@ pub(crate) async fn local_response(
     let requested = FeatureUnits { feature, units: request.units.max(1) };
     let build = Some(&request.engine_build_date).filter(|date| !date.is_empty());
     let build = build.map(|date| date.parse()).transpose().ok()?;
-    let DryRun { answer, sets } = context.grantor.dry_run(requested, build).await.ok()?;
+    let DryRun { verdict: answer, sets } = context.grantor.dry_run(requested, build).await.ok()?;
     let (granted, reason) = match answer {
         DryRunVerdict::Granted => (true, v1::Reason::Unspecified),
         DryRunVerdict::DependsOnOtherNodes => (false, v1::Reason::Unspecified),
@@ -47,7 +47,7 @@ pub(crate) async fn local_response(
     let sets = sets.into_iter().map(|set| v1::SetOutlook {
         set: set.set.into(),
         units_free: set.free,
-        obstacle: wire_obstacle(set.obstacle).into(),
+        obstacle: wire_obstacle(set.unavailable_reason).into(),
         ..v1::SetOutlook::default()
     });
     let site = v1::SiteOutlook {

@@ -13,7 +13,7 @@ use leasehold_core::grantor::message::{AllocationRequest, GrantorReport, LedgerO
 use leasehold_core::id::{Epoch, NodeId};
 use leasehold_core::ledger::Checkpoint;
 use leasehold_core::ledger::command::AllocationAction;
-use leasehold_core::limits::ITEMS_PER_CALL_MAX;
+use leasehold_core::limits::ITEMS_PER_REQUEST_MAX;
 use leasehold_proto::internal::v1 as wire;
 use leasehold_proto::internal::v1::desk_server::Desk;
 use leasehold_proto::internal::v1::history_server::History;
@@ -284,10 +284,10 @@ pub fn peer_certificate(extensions: &Extensions) -> Option<PeerCertificate> {
 /// Limits the receipts of a request. The grantor can tell only 65,536 items of one request apart.
 fn require_receipt_limit(receipts: Vec<Bytes>) -> Result<Vec<Bytes>, Status> {
     let count = receipts.len();
-    if count <= ITEMS_PER_CALL_MAX {
+    if count <= ITEMS_PER_REQUEST_MAX {
         return Ok(receipts);
     }
-    Err(Status::invalid_argument(format!("receipts: {count}, at most {ITEMS_PER_CALL_MAX}")))
+    Err(Status::invalid_argument(format!("receipts: {count}, at most {ITEMS_PER_REQUEST_MAX}")))
 }
 
 fn outcome_unknown_status() -> Status {

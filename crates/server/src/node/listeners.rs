@@ -27,7 +27,7 @@ use leasehold_transport::{
     Connector, Credentials, FairSemaphore, Listener, ListenerKind, OpenFileBudget,
     RecentRejections, TlsError, TlsFiles,
 };
-use leasehold_vendor_client::{CloudClient, RejectedProxyCredentials};
+use leasehold_vendor_client::{RejectedProxyCredentials, VendorClient};
 use tonic_health::pb::health_server::{Health, HealthServer};
 
 use super::StartError;
@@ -216,7 +216,7 @@ pub fn check_files(config: &NodeConfig) -> Result<Vec<String>, TlsError> {
             ));
         }
     }
-    if let Err(error) = CloudClient::new(&config.cloud, &RejectedProxyCredentials::default()) {
+    if let Err(error) = VendorClient::new(&config.cloud, &RejectedProxyCredentials::default()) {
         problems.insert(error.to_string());
     }
     problems.extend(unusable_outputs(&config.audit));

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use leasehold_cluster_tests::{Cluster, wait_until};
-use leasehold_core::limits::{ITEMS_IN_FLIGHT_MAX, ITEMS_PER_CALL_MAX};
+use leasehold_core::limits::{ITEMS_IN_FLIGHT_MAX, ITEMS_PER_REQUEST_MAX};
 use leasehold_proto::v1;
 use leasehold_proto::v1::licensing_client::LicensingClient;
 use tokio::task::JoinSet;
@@ -29,9 +29,10 @@ pub(crate) async fn overload(cluster: &mut Cluster, id: u64) {
         in_flight.spawn(send_waiting_request(client.clone(), items, QUEUE_WAIT));
     };
     // A client may have half of what other clients leave.
-    (0..ITEMS_IN_FLIGHT_MAX / 2 / ITEMS_PER_CALL_MAX).for_each(|_| send_more(ITEMS_PER_CALL_MAX));
+    (0..ITEMS_IN_FLIGHT_MAX / 2 / ITEMS_PER_REQUEST_MAX)
+        .for_each(|_| send_more(ITEMS_PER_REQUEST_MAX));
     // Fill the rest of the quota with ever smaller requests, until a probe is rejected.
-    let mut items = ITEMS_PER_CALL_MAX;
+    let mut items = ITEMS_PER_REQUEST_MAX;
     wait_until("the node refuses more requests of this client", QUEUE_WAIT, async || {
         items = (items / 2).max(1);
         send_more(items);

@@ -63,8 +63,11 @@ pub enum CloudRefusal {
         "the cluster is not enrolled: run `leasehold cloud enroll` with the vendor's activation code"
     )]
     NotEnrolled,
-    #[error("expected at most {most} URLs")]
-    TooManyUrls { most: usize },
+    #[error("expected at most {max} URLs")]
+    TooManyUrls {
+        #[serde(rename = "most")]
+        max: usize,
+    },
     #[error("{reason}")]
     Keys { reason: String },
     #[error("the next report is number {next}, and the one before it needs a reply first")]

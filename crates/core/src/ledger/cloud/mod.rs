@@ -357,7 +357,7 @@ fn check_url_count(urls: &[Url]) -> Result<(), CloudRefusal> {
     if urls.len() <= CLOUD_URLS_MAX {
         return Ok(());
     }
-    Err(CloudRefusal::TooManyUrls { most: CLOUD_URLS_MAX })
+    Err(CloudRefusal::TooManyUrls { max: CLOUD_URLS_MAX })
 }
 
 fn check_parser_supported(parser: u32) -> Result<(), String> {

@@ -305,7 +305,7 @@ fn a_refused_cloud_command_changes_nothing() {
     let urls = vec![URL.parse().unwrap(); CLOUD_URLS_MAX + 1];
     assert_eq!(
         expect_refusal(&mut ledger, CloudCommand::SetUrls { urls }),
-        CloudRefusal::TooManyUrls { most: CLOUD_URLS_MAX }
+        CloudRefusal::TooManyUrls { max: CLOUD_URLS_MAX }
     );
     let message = expect_refusal(&mut ledger, install_keys(1)).to_string();
     assert!(message.contains("key set 1 is not above 1"), "{message}");

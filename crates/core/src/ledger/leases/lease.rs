@@ -68,7 +68,7 @@ impl Ledger {
         takeover_seq: Option<u64>,
     ) -> Result<CommandOutcome, CommandRefusal> {
         if dead_processes.len() > PREDECESSORS_MAX {
-            return Err(CommandRefusal::TooManyDeadProcesses { most: PREDECESSORS_MAX });
+            return Err(CommandRefusal::TooManyDeadProcesses { max: PREDECESSORS_MAX });
         }
         let member = self.member_mut(node)?;
         if member.fence.is_some() {

@@ -83,8 +83,12 @@ pub enum PlacementError {
     CoversMore { site: SiteName },
     #[error("covers names no site: use activate = manual if no outage is to activate the set")]
     CoversNone,
-    #[error("covers or serve_at names {sites} sites: expected at most {most}")]
-    TooManySites { sites: usize, most: usize },
+    #[error("covers or serve_at names {sites} sites: expected at most {max}")]
+    TooManySites {
+        sites: usize,
+        #[serde(rename = "most")]
+        max: usize,
+    },
     #[error(
         "serve_at names no site that could use the set: the sites that a backup set covers are \
          down while the set is active"
@@ -168,7 +172,7 @@ impl Placement {
         }
         let lengths = [covers, serves].into_iter().flatten().map(<[SiteName]>::len);
         if let Some(sites) = lengths.max().filter(|sites| *sites > MAX_SITES_PER_LIST) {
-            return Err(PlacementError::TooManySites { sites, most: MAX_SITES_PER_LIST });
+            return Err(PlacementError::TooManySites { sites, max: MAX_SITES_PER_LIST });
         }
         let effective_covers = covers.unwrap_or(&set.covers);
         if serves.is_some_and(|serves| serves_only_covered_sites(serves, effective_covers)) {

@@ -573,12 +573,12 @@ fn each_wrong_placement_is_refused_with_its_reason() {
         (
             &backup_set_name(),
             Placement { covers: Some(vec![site("east"); 257]), ..unset() },
-            PlacementError::TooManySites { sites: 257, most: 256 },
+            PlacementError::TooManySites { sites: 257, max: 256 },
         ),
         (
             &backup_set_name(),
             Placement { serves_sites: Some(vec![west(); 257]), ..unset() },
-            PlacementError::TooManySites { sites: 257, most: 256 },
+            PlacementError::TooManySites { sites: 257, max: 256 },
         ),
         (
             &backup_set_name(),

@@ -83,7 +83,7 @@ fn an_entitlement_that_would_make_too_many_pools_is_refused() {
     }
     let existing_set = production_set("all", &[("cpa", 9)]);
     let with_new_set = install(5, vec![existing_set.clone(), production_set("new", &[("cpa", 1)])]);
-    assert_refused(&ledger, &with_new_set, &CommandRefusal::TooManyPools { most: POOLS_MAX });
+    assert_refused(&ledger, &with_new_set, &CommandRefusal::TooManyPools { max: POOLS_MAX });
     assert_eq!(
         ledger.apply(&install(5, vec![existing_set])),
         CommandOutcome::Installed { serial: 5 }
@@ -395,7 +395,7 @@ fn operation_rows() -> Vec<(Command, CommandRefusal)> {
         ),
         (
             operate(1, Epoch(2), 3, &too_many),
-            CommandRefusal::TooManyActions { most: ACTIONS_PER_OPERATION_MAX },
+            CommandRefusal::TooManyActions { max: ACTIONS_PER_OPERATION_MAX },
         ),
         (aggregate_command(77, 1), UNKNOWN_NODE),
         (aggregate_command(1, 0), CommandRefusal::AlreadyAggregated { number: 0, digest: 0 }),
@@ -490,7 +490,7 @@ fn too_many_dead_processes() -> (Command, CommandRefusal) {
         dead_processes,
         takeover_seq: None,
     };
-    (open, CommandRefusal::TooManyDeadProcesses { most: PREDECESSORS_MAX })
+    (open, CommandRefusal::TooManyDeadProcesses { max: PREDECESSORS_MAX })
 }
 
 /// A bootstrap with timings under which a lease would not outlast an election.
@@ -509,7 +509,7 @@ fn too_many_keys() -> (Command, CommandRefusal) {
     let trusted_keys = vec![[1; 32]; TRUSTED_KEYS_MAX + 1];
     let config =
         crate::ledger::command::BootstrapConfig { trusted_keys, ..test_bootstrap_config() };
-    (Command::Bootstrap(config), CommandRefusal::TooManyKeys { most: TRUSTED_KEYS_MAX })
+    (Command::Bootstrap(config), CommandRefusal::TooManyKeys { max: TRUSTED_KEYS_MAX })
 }
 
 /// Checks that the ledger refuses the command with this refusal, and that nothing else changes.

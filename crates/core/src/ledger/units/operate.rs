@@ -42,7 +42,7 @@ impl Ledger {
             return Err(CommandRefusal::OutOfOrder { expected: lease.operation + 1 });
         }
         if actions.len() > ACTIONS_PER_OPERATION_MAX {
-            return Err(CommandRefusal::TooManyActions { most: ACTIONS_PER_OPERATION_MAX });
+            return Err(CommandRefusal::TooManyActions { max: ACTIONS_PER_OPERATION_MAX });
         }
         let holder = LeaseHolder { node, epoch };
         let outcomes: Vec<ActionOutcome> = actions

@@ -124,7 +124,7 @@ impl Ledger {
         });
         let new_count = entitled_keys.filter(|key| !existing_ids.contains_key(key)).count();
         if existing_ids.len().saturating_add(new_count) > POOLS_MAX {
-            return Err(CommandRefusal::TooManyPools { most: POOLS_MAX });
+            return Err(CommandRefusal::TooManyPools { max: POOLS_MAX });
         }
         for id in self.pools.keys().copied().collect::<Vec<_>>() {
             self.pools.update(id, |pool| pool.set_entitled(Units::ZERO));

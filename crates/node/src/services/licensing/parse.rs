@@ -11,7 +11,7 @@ use leasehold_core::grantor::message::{
 };
 use leasehold_core::id::{ClientId, FeatureId, RequestId};
 use leasehold_core::limits::{
-    COUNT_PER_REPORT_MAX, ITEMS_PER_CALL_MAX, SDK_VERSION_BYTES_MAX, WORK_PER_REPORT_MAX,
+    COUNT_PER_REPORT_MAX, ITEMS_PER_REQUEST_MAX, SDK_VERSION_BYTES_MAX, WORK_PER_REPORT_MAX,
 };
 use leasehold_core::time::Moment;
 use leasehold_proto::v1;
@@ -44,9 +44,9 @@ pub(crate) fn require_valid(
     engine_instance: &[u8],
     sdk_version: &str,
 ) -> Result<(), Status> {
-    if item_count == 0 || item_count > ITEMS_PER_CALL_MAX {
+    if item_count == 0 || item_count > ITEMS_PER_REQUEST_MAX {
         return Err(Status::invalid_argument(format!(
-            "items: {item_count} were sent, expected 1 to {ITEMS_PER_CALL_MAX}; split the request"
+            "items: {item_count} were sent, expected 1 to {ITEMS_PER_REQUEST_MAX}; split the request"
         )));
     }
     if !matches!(engine_instance.len(), 0 | 16) {
