@@ -28,6 +28,7 @@ pub mod cloud;
 pub mod command;
 mod invariant;
 mod leases;
+mod outcome;
 mod record;
 mod replica;
 mod sites;
