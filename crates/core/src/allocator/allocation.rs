@@ -2,10 +2,12 @@
 //!
 //! Units are counted by *pool* (one feature of one license set). Those that are allocated to no
 //! node are the pool's *reserve*. A node that runs short sends an [`AllocationRequest`], with the
-//! units that its waiting checkouts need and the *headroom* that it expects to need soon.
+//! units that its waiting checkouts need and its *headroom*: spare units that it expects to need
+//! soon.
 //!
-//! 1. [`Allocator::plan_draws`] turns the request into *draws*: ledger actions that move units
-//!    from the reserve to the node. The node with the longest wait is served first.
+//! 1. [`Allocator::plan_draws`] turns the request into *draws*: actions of the *ledger* (the
+//!    replicated state machine) that move units from the reserve to the node. The node with the
+//!    longest wait is served first.
 //! 2. After the commit, [`Allocator::resolve_requests`] checks whether the draws were enough. If
 //!    not, it sends *recalls*, which ask other nodes to return idle units to the reserve.
 //! 3. The node gets the result `Fulfilled`, `Recalling` (retry shortly), `Exhausted` (no unit is
@@ -111,8 +113,9 @@ impl RecentAllocationRequests {
     pub(super) fn record(&mut self, now: Moment, node: NodeId, requests: &[AllocationRequest]) {
         let requests: Vec<AllocationRequest> =
             requests.iter().filter(|request| request.needed_units > 0).cloned().collect();
-        // An operation that needs no units may have another purpose. It doesn't show that the wait
-        // is over, so the stored requests stay.
+        // Requests arrive in an *operation*, a node's batch of changes. An operation that needs no
+        // units may only return some, for example. It doesn't show that the wait is over, so the
+        // stored requests stay.
         if !requests.is_empty() {
             self.by_node.insert(node, NodeAllocationRequests { received_at: now, requests });
         }
@@ -242,7 +245,7 @@ pub(super) fn drawn_units_by_request(
 impl Allocator {
     /// Plans the draws that meet a request, as far as the reserve allows.
     ///
-    /// Needed units come first, from the part of the reserve that no node with a longer wait needs.
+    /// Needed units come first, after units have been held back for nodes that have waited longer.
     /// As headroom, a node gets at most an equal share of the units that no checkout waits for.
     /// What one pool can't provide is carried over to the next.
     ///
@@ -268,7 +271,8 @@ impl Allocator {
         for pool in drawable_pools(ledger, node, request) {
             let available = self.available_reserve(ledger, node, request.waited_ms, pool);
             let for_need = remaining_need.min(available);
-            // With a wait of 0, this leaves out all units that checkouts at other nodes wait for.
+            // Pass a wait of 0 ms, so that units are held back for every checkout that waits at
+            // another node.
             let uncontended =
                 self.available_reserve(ledger, node, 0, pool).saturating_sub(for_need);
             let for_headroom = remaining_headroom.min(uncontended / live_node_count.max(1));
@@ -326,9 +330,10 @@ impl Allocator {
         self.resolve_requests(now, ledger, node, requests, Some(&nothing_drawn))
     }
 
-    /// Returns the result of each request, given what [`drawn_units_by_request`] has returned. If
-    /// units are missing, this also recalls idle units, with one message for each other node. Takes
-    /// time in proportion to the pools of these requests, times the nodes.
+    /// Returns the result of each request. `drawn_by_request` comes from
+    /// [`drawn_units_by_request`]. If units are missing, this also recalls idle units, with one
+    /// message for each other node. Takes time in proportion to the pools of these requests, times
+    /// the nodes.
     pub(super) fn resolve_requests(
         &mut self,
         now: Now,
@@ -398,7 +403,8 @@ impl Allocator {
     }
 
     /// Where the units of these pools are, to explain a denial. Units that are free at `requester`
-    /// count as in use here, because that node knows them best and subtracts them itself.
+    /// are reported as in use, because that node knows their current number and subtracts it
+    /// itself.
     fn unit_breakdown(
         &self,
         ledger: &Ledger,
@@ -439,9 +445,9 @@ impl Allocator {
 
     /// Asks the other nodes for idle units of a pool, and returns whether units may come back.
     ///
-    /// A recall also says how long a checkout has waited. Units that become free at the recalled
-    /// node later go to that checkout, if it has priority over those that wait there (see
-    /// [`has_priority_over`]).
+    /// A recall also says how long a checkout has waited. If units become free at the recalled node
+    /// later, that node returns them too, provided that this checkout has priority over its own
+    /// waiting checkouts (see [`has_priority_over`]).
     ///
     /// Example: node 1 needs 6 units and could draw 2. Node 2 has reported 5 idle units. Node 3
     /// reported 100 ms ago that all of its units are in use.
@@ -482,7 +488,8 @@ impl Allocator {
             let may_have_idle_units =
                 matches!(estimate, IdleUnitsEstimate::Likely | IdleUnitsEstimate::Possible);
             // After a long wait, also ask a node whose units were all in use a moment ago, so that
-            // it gives up units as they become free.
+            // it gives up units as they become free. The 0 stands for a request that has just
+            // arrived at that node.
             let should_yield =
                 estimate == IdleUnitsEstimate::AllInUse && has_priority_over(waited_ms, 0);
             if !may_have_idle_units && !should_yield {
@@ -510,7 +517,7 @@ impl Allocator {
 
     /// Handles a node's response to a recall of `pools`. `returning` lists the units of each pool
     /// that the node will return with its next operation. It is `None` if the node could not be
-    /// reached, which counts as returning nothing.
+    /// reached, which is treated as returning nothing.
     pub fn on_recall_response(
         &mut self,
         node: NodeId,

@@ -1,10 +1,11 @@
-//! The leader's timers. On each tick, the allocator calls these functions to get the Raft commands
-//! that are due, such as the expiry of a node's lease. Waits count from when this process applied a
-//! log entry (`Replica::applied_times`), on its own steady clock.
+//! The leader's timers. On each tick, the allocator (the leader's lease manager) calls these
+//! functions to get the Raft commands that are due, such as the expiry of a node's lease. Waits are
+//! measured from when this process applied a log entry (`Replica::applied_times`), on its own
+//! steady clock.
 //!
 //! When a lease expires, the node's *allocations* (the license units that it holds) are *frozen*:
-//! no node grants them, because clients may still use them. They are unfrozen, and return to their
-//! pools, once every checkout must have ended.
+//! no node grants them, because clients may still use them. They are unfrozen, and become available
+//! to all nodes again, once every checkout must have ended.
 //!
 //! T is the duration of a node lease, TTL that of a checkout, and ρ the maximum clock drift.
 
@@ -20,13 +21,13 @@ use crate::time::{Moment, Now};
 /// the same entry also ends leases.
 const MAX_FROZEN_PER_ENTRY: usize = 4_096;
 
-/// How long after an upgrade the format level rises. Until then, operators can roll back to the
-/// previous version. Most faults show in that time.
+/// How long after an upgrade the format level (the cluster-wide version of the log's format) rises.
+/// Until then, operators can roll back to the previous version. Most faults show in that time.
 pub const RAISE_LEVEL_AFTER_MS: u64 = 24 * 60 * 60 * 1_000;
 
 /// Ends the leases whose holders must have stopped: T(1+ρ) after this process applied their newest
-/// heartbeat. Units with an autonomy, which an isolated node may keep granting for some time, are
-/// frozen later, when that time is over.
+/// heartbeat. Some units have an *autonomy*, a grace period in which an isolated node may keep
+/// granting them. They are frozen later, when that period is over.
 pub(super) fn freeze_expired_leases(now: Now, replica: &Replica) -> Vec<Command> {
     let Some(timings) = replica.ledger.wait_timings() else { return Vec::new() };
     let live_leases = replica.ledger.leases().filter(|(_, lease)| lease.live);
@@ -43,12 +44,14 @@ pub(super) fn freeze_expired_leases(now: Now, replica: &Replica) -> Vec<Command>
 /// Some allocations are frozen while their lease may still run, for example when an operator
 /// removes a node. This confirms that such leases have expired by now.
 pub(super) fn confirm_lease_end_if_due(now: Now, replica: &Replica) -> Option<Command> {
+    // No extra wait: for these allocations, `applied_times` has the time at which the lease ends.
     let allocations = allocations_frozen_for(now, replica, FrozenLease::MaybeLive, 0);
     (!allocations.is_empty()).then_some(Command::ConfirmLeaseEnd { allocations })
 }
 
-/// Confirms the end of a lease early. If a fenced process requests a new lease, that shows that it
-/// has dropped its units. So there is no need to wait until its old lease must have expired.
+/// Confirms the end of a lease early. An operator may have fenced a node, which ends its lease in
+/// the ledger. If the same process then requests a new lease, it has noticed that and dropped its
+/// units. So there is no need to wait until its old lease must have expired.
 pub(super) fn confirm_end_of_dropped_lease(
     replica: &Replica,
     request: &OpenLeaseRequest,
@@ -68,16 +71,16 @@ pub(super) fn confirm_end_of_dropped_lease(
     (!allocations.is_empty()).then_some(Command::ConfirmLeaseEnd { allocations })
 }
 
-/// Releases frozen allocations under which every checkout must have ended.
+/// Releases frozen allocations once every checkout that used them must have ended.
 pub(super) fn unfreeze_if_due(now: Now, replica: &Replica) -> Option<Command> {
     let wait_ms = replica.ledger.wait_timings()?.unfreeze_after_ms();
     let allocations = allocations_frozen_for(now, replica, FrozenLease::Ended, wait_ms);
     (!allocations.is_empty()).then_some(Command::Unfreeze { allocations })
 }
 
-/// Frozen allocations in this lease state whose wait began at least `wait_ms` ago, as many as fit
-/// into one log entry. The rest follows with the next ticks. Takes time in proportion to the
-/// result.
+/// The frozen allocations that are in `lease_state` and have waited for at least `wait_ms`. Returns
+/// only as many as fit into one log entry. The rest follows with the next ticks. Takes time in
+/// proportion to the result.
 fn allocations_frozen_for(
     now: Now,
     replica: &Replica,
@@ -97,19 +100,18 @@ fn frozen_with_maybe_live_lease(replica: &Replica) -> impl Iterator<Item = Alloc
     replica.applied_times.frozen_at_or_before(FrozenLease::MaybeLive, Moment(u64::MAX))
 }
 
-/// Raises the format level (the cluster-wide version of the log's format) once every member has
-/// supported a higher one for long enough.
+/// Raises the format level once every member has supported a higher one for long enough.
 pub(super) fn raise_level_if_due(now: Now, replica: &Replica) -> Option<Command> {
     let (next_level, supported_since) = replica.applied_times.next_level()?;
     let from = replica.ledger.level();
-    // This process must support the level, too. Its node may have announced a higher one before its
-    // last start.
+    // This process must support the level, too. Its node may have announced a higher level, and
+    // then been restarted with older software.
     let to = next_level.min(replica.supported_levels.highest);
     let is_due = supported_since + RAISE_LEVEL_AFTER_MS <= now.steady;
     (is_due && to > from).then_some(Command::RaiseLevel { from, to })
 }
 
-/// Since when every node with a lease has had a change: a receipt key, or new timings.
+/// Records when a change (a new key or new timings) had reached every node with a lease.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CompletedRollout {
     /// The number of the key, or of the change of the timings.
@@ -132,6 +134,7 @@ impl Allocator {
     /// The older keys are retired once the receipts made with them have expired. Nodes may have
     /// made such receipts after the rotation, because they were cut off or received the key late.
     pub(super) fn retire_keys_if_due(&mut self, now: Now, replica: &Replica) -> Option<Command> {
+        // The longest time that a receipt can stay valid: the TTL plus drift and margin.
         let ttl_ms = replica.ledger.wait_timings()?.unfreeze_after_ms();
         let (newest_key, key_applied_at) = replica.applied_times.newest_receipt_key()?;
         let mut live_leases = replica.ledger.leases().filter(|(_, lease)| lease.live);
@@ -154,9 +157,10 @@ impl Allocator {
         is_due.then_some(Command::RetireKeys { before: newest_key })
     }
 
-    /// Ends the transition after a change of the timings, in which the longer of each old and new
-    /// value counts. All nodes with a lease must use the new timings, and a checkout's longest
-    /// lifetime must have passed since. Then all promises made under the old timings have expired.
+    /// Ends the transition after a change of the timings, during which all waits use the longer of
+    /// the old and the new value. First, all nodes with a lease must use the new timings. Then a
+    /// checkout's longest lifetime must pass. After that, every lease and checkout that relied on
+    /// the old timings has expired.
     pub(super) fn finish_timings_change_if_due(
         &mut self,
         now: Now,
@@ -191,7 +195,8 @@ impl Allocator {
     }
 }
 
-/// Sets the ledger's date, by which contracts start and end, if `wall_ms` is on another day.
+/// Updates the date in the ledger (the replicated state machine) if `wall_ms` is on another day.
+/// That date decides when contracts start and end.
 pub(super) fn change_day_if_due(wall_ms: i64, replica: &Replica) -> Option<Command> {
     // Propose nothing before the cluster is bootstrapped.
     replica.ledger.bootstrap_config()?;

@@ -16,8 +16,8 @@ use crate::ledger::command::Command;
 pub struct OpenLeaseRequest {
     pub node: NodeId,
     pub process: ProcessId,
-    /// The node's newest epoch that the sender knows. If the ledger has a newer one, the request is
-    /// refused, so a late duplicate opens nothing.
+    /// The epoch that the new lease replaces: the newest epoch of this node that the sender knows.
+    /// If the ledger has a newer one, the request is refused, so a late duplicate opens nothing.
     pub after: Epoch,
     /// Earlier processes of this node that have ended, as the lock on its data directory proves.
     #[serde(rename = "gone")]
@@ -34,11 +34,12 @@ pub struct HeartbeatRequest {
     /// it to detect a one-way partition.
     #[serde(rename = "heard")]
     pub last_answered_seq: u64,
-    /// The version of the ledger up to which the sender knows which units it holds. The response
-    /// lists the changes after it.
+    /// The ledger version that the sender has synced its units to. The response lists only later
+    /// changes.
     pub since: u64,
     /// The state that the sender's replica has reached.
     pub applied: Option<Checkpoint>,
+    /// The units that the node uses and needs, and its health.
     pub report: GrantorReport,
 }
 

@@ -6,18 +6,20 @@
 //! proposals, and performs the [`AllocatorEffect`]s. An allocator exists only at a leader that has
 //! applied an entry of its own term, and it starts empty. All that it needs for safety is in the
 //! ledger and in [`Replica::applied_times`], the local times at which this process applied entries.
-//! Nodes also report their idle units, but only as a hint for recalls and for operators.
+//! Nodes also report their idle units, but only for operators and as a hint for *recalls*, the
+//! leader's requests to return idle units.
 //!
 //! The safety rules follow. T is the duration of a node lease, TTL that of a client's checkout, ρ
 //! the maximum clock drift, and m a margin.
 //!
 //! * A lease is ended T(1+ρ) after this process applied its newest heartbeat. The command names
 //!   that heartbeat, and does nothing if a newer one was applied. The node's units are then
-//!   *frozen*: no node grants them, because clients may still use them. Units with an *autonomy*,
-//!   which an isolated node may keep granting for some time, are frozen when that time is over.
+//!   *frozen*: no node grants them, because clients may still use them. Some units have an
+//!   *autonomy*, a grace period in which an isolated node may keep granting them. They are frozen
+//!   when it is over.
 //! * Frozen units are released TTL(1+ρ) + m after this process applied the freeze.
-//! * After a change of the timings, the longer of each old and new value counts until every promise
-//!   made under the old values has expired.
+//! * Operators can change these timings. The allocator then waits by the longer of the old and the
+//!   new value (`wait_timings`), until every lease and checkout from before the change has expired.
 //! * Heartbeats are acknowledged only once they are committed and applied. If a node receives no
 //!   acknowledgements (a one-way partition), its heartbeats are not committed. Otherwise its lease
 //!   would hold units that it can't grant.
@@ -76,9 +78,11 @@ pub struct Allocator {
     has_reported_time: bool,
     elapsed_time: ElapsedTimeTracker,
     time_of_day: ClusterWallClock,
-    /// When to check next whether idle units should move to their home sites.
+    /// When to run the next round of preallocation, which pushes idle units to nodes that may keep
+    /// granting them during a partition.
     next_preallocation_at: Moment,
-    /// Since when every node with a lease has had the newest receipt key.
+    /// Since when every node with a lease has had the newest key for receipts, the clients' proofs
+    /// of their checkouts.
     key_rollout: Option<CompletedRollout>,
     /// Since when every node with a lease has used the newest timings.
     timings_rollout: Option<CompletedRollout>,
@@ -106,7 +110,8 @@ pub struct NodeReport {
     pub report: GrantorReport,
     /// The number of the newest heartbeat for which the node has received a response.
     last_answered_seq: u64,
-    /// For how long heartbeats have come from the node without a sign that it receives responses.
+    /// The length of a one-way partition: for how long heartbeats have arrived while
+    /// `last_answered_seq` did not rise.
     one_way_ms: u64,
     /// The version of the ledger that the node had applied.
     applied_version: u64,
@@ -130,12 +135,14 @@ enum AllocatorProposal {
     Tick,
 }
 
+/// An *operation* in flight: one node's batch of ledger actions and requests for units.
 #[derive(Debug)]
 struct ProposedOperation {
     node: NodeId,
     since: u64,
     ticket: ResponseTicket,
-    /// How many of the actions came from the node itself. The allocator's draws follow them.
+    /// How many of the actions came from the node itself. They are followed by the *draws*: the
+    /// actions that the allocator has added to give the node the requested units.
     grantor_action_count: usize,
     requests: Vec<AllocationRequest>,
     /// For each draw, the index of the request that it is for.
@@ -143,7 +150,7 @@ struct ProposedOperation {
 }
 
 impl NodeReport {
-    /// Units of a pool that were free at the node.
+    /// Units of a pool (one feature of one license set) that were free at the node.
     fn free_units(&self, pool: PoolId) -> u64 {
         self.report.pools.get_or_default(pool).free
     }
@@ -194,8 +201,8 @@ impl Allocator {
             .ledger
             .lease(node)
             .filter(|lease| !lease.can_be_replaced_by(process, &ended_processes));
-        // If that process has been silent for long, the requester may take over: see `takeover_seq`
-        // in `Command::OpenLease`.
+        // If that process has been silent for long, the requester may take over. `takeover_seq` is
+        // the number of the holder's last heartbeat: see `Command::OpenLease`.
         let takeover_seq = blocking_lease
             .and_then(|lease| last_heartbeat_if_silent(now, replica, node, lease.epoch));
         let is_conflict_recorded =
@@ -230,9 +237,9 @@ impl Allocator {
         // Detect a one-way partition: heartbeats arrive, but `last_answered_seq` does not rise.
         let previous = self.report_in_epoch(node, epoch);
         let one_way_ms = match previous {
-            // However long the gap between two heartbeats is, it counts as two intervals at most. A
-            // node that was cut off for long got no responses because none of its heartbeats
-            // arrived, not because it can't receive.
+            // Add at most two heartbeat intervals for each gap. A long gap means a full partition:
+            // the node got no responses because its heartbeats did not arrive. That must not be
+            // mistaken for a one-way partition.
             Some(previous) if previous.last_answered_seq >= last_answered_seq => {
                 previous.one_way_ms + now.steady.since(previous.received_at).min(2 * heartbeat_ms)
             }
@@ -353,7 +360,8 @@ impl Allocator {
         token: u64,
         outcomes: Option<&[CommandOutcome]>,
     ) {
-        // If a proposal from after the last tick was committed, this process led at that tick.
+        // If a proposal made after the last tick was committed, this process was still the leader
+        // at that tick.
         if outcomes.is_some() && token > self.last_tick.newest_token {
             self.leadership_confirmed_at = self.last_tick.time.steady;
         }
@@ -388,8 +396,8 @@ impl Allocator {
         let node = operation.node;
         let response = match outcome {
             Some(CommandOutcome::Operated(outcomes)) => {
-                // The grantor gets the outcomes of its own actions, and in place of those of the
-                // draws, one result for each of its requests.
+                // The grantor gets the outcomes of its own actions. The outcomes of the draws are
+                // summarized as one result for each of its requests.
                 let (grantor_outcomes, draw_outcomes) =
                     outcomes.split_at(operation.grantor_action_count.min(outcomes.len()));
                 let drawn = drawn_units_by_request(draw_outcomes, &operation.request_index_by_draw);
@@ -474,10 +482,10 @@ impl Allocator {
         }
         debug_assert!(
             self.tick_proposal.is_none(),
-            "the steward has at most one proposal of its own"
+            "the allocator has at most one tick proposal in flight"
         );
-        // Report the time first, with an empty batch of heartbeats. The other commands record
-        // events with the ledger's time of day, and the last batch may be old.
+        // Report the time first, with an empty batch of heartbeats. The ledger dates the events of
+        // the other commands by the last time that was reported to it, which may otherwise be old.
         commands.insert(0, self.heartbeat_command(now, replica, Vec::new()));
         let token = self.propose(commands);
         self.pending_proposals.insert(token, AllocatorProposal::Tick);

@@ -1,10 +1,12 @@
 //! Preallocation: the leader pushes idle license units to nodes before they ask for them.
 //!
-//! This applies to license sets with an *autonomy*, which the nodes of the set's *home* site may
-//! keep granting during a network partition. These nodes can't get more units while they are cut
-//! off, so they must hold them beforehand. Every 2 s, the allocator spreads each pool's *reserve*
-//! (its unallocated units) over them. If there is nothing to spread, it rebalances their free units
-//! by a *recall*, which asks a node to return units to the reserve.
+//! A license set may have a *home* site and an *autonomy*. The autonomy is a duration: for that
+//! long, the home's nodes may keep granting the set's units during a network partition. They can't
+//! get more units while they are cut off, so they must hold them beforehand.
+//!
+//! A *pool* is one feature of one set, and its *reserve* is the units that no node holds. Every
+//! 2 s, the leader spreads each reserve over the home's nodes. If there is nothing to spread, it
+//! rebalances their free units by a *recall*, which asks a node to return units to the reserve.
 //!
 //! Example with three nodes at the home site, and no checkouts in between:
 //!
@@ -33,9 +35,9 @@ const PREALLOCATION_INTERVAL_MS: u64 = 2_000;
 /// The batch size of `Allocate` commands in one log entry: some tens of KiB. The rest follows with
 /// the next tick.
 const MAX_ALLOCATIONS_PER_ENTRY: usize = 1_024;
-/// A node is asked to return what it has above its share, but only if that is more than a quarter
-/// of the share and more than two units. Smaller differences don't matter, because checkouts come
-/// and go.
+/// A node's surplus is its free units above an equal share. The surplus is recalled only if it is
+/// more than a quarter of the share and more than two units. Smaller differences don't matter,
+/// because checkouts come and go.
 const IMBALANCE_DIVISOR: u64 = 4;
 const MIN_IMBALANCE_UNITS: u64 = 2;
 
@@ -104,6 +106,7 @@ impl Allocator {
     /// Recalls the surplus of each node. A later round distributes it from the reserve.
     fn rebalance(&mut self, free_by_node: &FreeUnitsByNode, pool: PoolId) {
         for (node, units) in surpluses(free_by_node) {
+            // No request waits for these units, so the recall has the lowest priority.
             let recalls = vec![Recall { pool, units, waited_ms: 0 }];
             self.effects.push_back(AllocatorEffect::Recall { node, recalls });
         }
@@ -123,8 +126,9 @@ fn surpluses(free_by_node: &FreeUnitsByNode) -> impl Iterator<Item = (NodeId, u6
 }
 
 /// Whether the site is healthy and its last outage is over. An outage ends only after the site has
-/// been healthy for some time, so a flapping site gets no units. With each failure, it would make
-/// them unavailable to all other sites for a long time.
+/// been healthy for some time, so a flapping site gets no units. That matters because units at a
+/// failed site stay locked until their autonomy is over. Each new failure would lock the
+/// preallocated units again, and no other site could use them.
 fn is_stably_healthy(ledger: &Ledger, home: &SiteName) -> bool {
     let site = ledger.sites().find(|(name, _)| *name == home);
     site.is_some_and(|(_, site)| site.is_healthy && site.outage.is_none())
@@ -132,16 +136,19 @@ fn is_stably_healthy(ledger: &Ledger, home: &SiteName) -> bool {
 
 /// How many units of the reserve should move to the home site.
 fn units_to_preallocate(ledger: &Ledger, home: &SiteName, set: &SetRecord, pool: PoolId) -> u64 {
-    let may_draw = ledger
+    // The set may be unusable even at its home, for example because its contract has ended.
+    let is_usable_at_home = ledger
         .pools()
         .get(&pool)
         .is_some_and(|record| ledger.sets().check_draw(&record.spec, home).is_ok());
-    let reserve = if may_draw { ledger.reserve(pool).get() } else { 0 };
+    let reserve = if is_usable_at_home { ledger.reserve(pool).get() } else { 0 };
+    // `away` says when sites other than the home may use the set.
     match set.away {
-        // Other sites may use idle units, except for `keep` units that they leave to the home. So
-        // the home is only topped up to that number.
+        // Other sites may use idle units, but `set.keep` units are set aside for the home. So the
+        // home is only topped up to that number.
         AwayPolicy::Idle => {
-            let missing = set.keep.saturating_sub(ledger.units_drawn_by_site(home, pool));
+            let held_at_home = ledger.units_drawn_by_site(home, pool);
+            let missing = set.keep.saturating_sub(held_at_home);
             reserve.min(missing)
         }
         // No other site may use the units while the home is up, so all of them move.

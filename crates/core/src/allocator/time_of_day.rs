@@ -36,7 +36,7 @@ pub(super) struct ClusterWallClock {
     inherited_offset: Option<i64>,
     /// The offset that this leader has chosen. `None` while it still waits for other clocks.
     agreed_offset: Option<i64>,
-    /// The nodes whose clock is wrong, and since when this leader has known it.
+    /// For each node with a wrong clock: when this leader first noticed that.
     wrong_since: BTreeMap<NodeId, Moment>,
 }
 
@@ -64,6 +64,7 @@ impl ClusterWallClock {
             .collect();
         offsets.sort_unstable();
         let median_offset = match offsets.len() {
+            // A single clock is no majority, so the leader uses its own.
             0 | 1 => own_offset,
             count if count % 2 == 1 => offsets[count / 2],
             // With an even count, either of the middle two may be wrong. Take the one that is
@@ -115,8 +116,9 @@ impl ClusterWallClock {
         }
 
         let mut commands = Vec::new();
-        // An event states how far a clock is from the majority. With too few clocks for that, only
-        // the `status` command warns.
+        // An event states how far a clock is from the majority. If too few clocks are known to tell
+        // which is wrong, `is_certain` is false. Then no event is recorded, and only the `status`
+        // command warns.
         for clock in wrong_clocks.iter().filter(|clock| clock.is_certain) {
             let wrong_for_ms = now.steady.since(self.wrong_since[&clock.node]);
             if wrong_for_ms >= WRONG_CLOCK_GRACE_MS && !was_reported_wrong(replica, clock.node) {
@@ -133,7 +135,7 @@ impl ClusterWallClock {
                 commands.push(Command::RecordMemberChange { node, change });
             }
         }
-        // Propose only what all members can apply, whichever version they run.
+        // Members may run older software. Drop the commands that some of them could not apply.
         commands.retain(|command| replica.ledger.check_command_level(command).is_ok());
         commands
     }
@@ -205,7 +207,7 @@ impl ElapsedTimeTracker {
         elapsed_ms.min(ELAPSED_MS_MAX)
     }
 
-    /// Whether the ledger would reach one of its deadlines if the leader reported the time now.
+    /// Whether one of the ledger's timers would fire if the leader reported the time now.
     pub(super) fn is_ledger_deadline_due(&mut self, now: Now, replica: &Replica) -> bool {
         let clock_ms = replica.ledger.clock_ms();
         let Some(deadline_ms) = replica.ledger.next_deadline_ms() else { return false };

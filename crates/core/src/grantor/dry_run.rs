@@ -16,8 +16,8 @@ use crate::time::Now;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DryRun {
     pub verdict: DryRunVerdict,
-    /// The license sets with the feature that this site may use, now or at other times. The
-    /// preferred one comes first.
+    /// The license sets that have the feature and that this site may use, now or at other times
+    /// (for example during an outage). The preferred set comes first.
     pub sets: Vec<SetDryRun>,
 }
 
@@ -35,8 +35,9 @@ pub enum DryRunVerdict {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetDryRun {
     pub set: SetName,
+    /// Identifies the requested feature within this set.
     pub pool: PoolId,
-    /// Free units at this grantor that it may grant.
+    /// How many units of the pool this grantor could grant right now.
     pub free: u64,
     /// Why the set does not serve the engine. `None`: it does.
     pub unavailable_reason: Option<SetUnavailableReason>,
@@ -52,25 +53,26 @@ impl Grantor {
         engine_build: Option<Date>,
     ) -> DryRun {
         let right = self.granting_right(now);
-        let lines = std::slice::from_ref(requested);
-        let denial = self.immediate_denial(now, right, lines, engine_build);
+        let features = std::slice::from_ref(requested);
+        let denial = self.immediate_denial(now, right, features, engine_build);
         let sets: Vec<SetDryRun> = self
             .catalog
             .directory
             .sets_of(&requested.feature, engine_build)
-            .map(|(set, pool, obstacle)| {
-                let free = if obstacle.is_none() { self.grantable_in_pools(&[pool]) } else { 0 };
-                SetDryRun { set: set.clone(), pool, free, unavailable_reason: obstacle }
+            .map(|(set, pool, unavailable_reason)| {
+                let free =
+                    if unavailable_reason.is_none() { self.grantable_in_pools(&[pool]) } else { 0 };
+                SetDryRun { set: set.clone(), pool, free, unavailable_reason }
             })
             .collect();
         let free: u64 = sets.iter().map(|set| set.free).sum();
-        let answer = match denial {
+        let verdict = match denial {
             Some(denial) => DryRunVerdict::Denied(denial),
             None if free >= requested.units => DryRunVerdict::Granted,
             None if right == GrantingRight::Leased => DryRunVerdict::DependsOnOtherNodes,
             // An isolated node can't get more units from the leader.
             None => DryRunVerdict::Denied(DenialKind::CutOff.into()),
         };
-        DryRun { verdict: answer, sets }
+        DryRun { verdict, sets }
     }
 }

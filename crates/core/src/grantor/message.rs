@@ -2,11 +2,13 @@
 //!
 //! The grantor is a state machine without I/O. It talks to three parties:
 //!
-//! * Engines send a [`CheckoutItem`], a renewal or a check-in, and get a [`GrantorResponse`].
+//! * Engines send a [`CheckoutItem`], a renewal or a check-in, and get a [`GrantorResponse`]. A
+//!   *receipt* is the token by which an engine proves that it holds a checkout.
 //! * The allocator runs on the Raft leader and divides units among nodes. It gets heartbeats and
 //!   [`LedgerOperation`]s. Its responses carry a *view*: what this node holds according to the
 //!   ledger, the replicated state machine.
-//! * Other grantors are asked to hand over or end a checkout whose engine has switched nodes.
+//! * If an engine has switched to this node, the grantor asks the engine's former node to *hand
+//!   over* (transfer) the checkout, or to end it.
 //!
 //! The last two use [`PeerRequest`] and [`PeerResponse`]. Units are counted by *pool*: one feature
 //! of one license set. A node's lease is identified by its *epoch*, which rises with each new
@@ -37,6 +39,7 @@ pub struct CheckoutItem {
     /// The idempotency key: a retry with the same id gets the same grant.
     pub request: RequestId,
     pub client: ClientId,
+    /// One entry for each requested feature.
     pub lines: Vec<FeatureUnits>,
     /// How long the engine is willing to wait for units. 0: it expects an answer at once.
     pub wait_ms: u64,
@@ -52,7 +55,7 @@ pub struct FeatureUnits {
     pub units: u64,
 }
 
-/// The work that an engine has done under a checkout since its last report.
+/// An engine's usage under a checkout since its last report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EngineUsage {
     pub work: Vec<FeatureWork>,
@@ -60,7 +63,7 @@ pub struct EngineUsage {
     pub overrun_ms: u64,
 }
 
-/// The work done with one feature.
+/// The *work* done with one feature: how many results of each kind the engine has produced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FeatureWork {
     pub feature: FeatureId,
@@ -109,9 +112,9 @@ pub struct CheckoutLifetime {
 }
 
 impl CheckoutLifetime {
-    /// The part of the lifetime that is left at `now`, as it may be promised to an engine, rounded
-    /// down. Call this when the answer is written, because the request may have waited. The engine
-    /// counts from an earlier moment: when it sent the request.
+    /// The remaining lifetime to tell the engine at `now`, reduced for clock drift and rounded
+    /// down. Call this when the response is written, because the request may have waited. The
+    /// engine measures this time from when it sent the request, which is earlier and thus safe.
     #[must_use]
     pub fn valid_for_ms(&self, now: Moment) -> u64 {
         // `ttl_for_engine` and `extend_for_drift` depend on no other value of the timings.
@@ -141,7 +144,8 @@ pub struct GrantorReport {
     /// Units that waiting requests need, by feature.
     pub waiting: BTreeMap<FeatureId, u64>,
     /// The sequence number of the newest change of the cluster's timings (lease duration, checkout
-    /// TTL) that the grantor knows. The grantor makes no new promises based on older timings.
+    /// TTL) that the grantor knows. The grantor bases no new lease renewal or checkout on older
+    /// timings.
     #[serde(rename = "lives_by", default)]
     pub timings_change: u64,
     /// Running checkouts. Like `denied` and `overrun_ms`, this number is only for operators.
@@ -150,8 +154,8 @@ pub struct GrantorReport {
     /// Denials since the node's process started, by feature.
     #[serde(default)]
     pub denied: BTreeMap<FeatureId, u64>,
-    /// Callers that were denied and got no license soon after, since the node's process started, by
-    /// feature.
+    /// Phone calls that went without a license: their checkout was denied, and no retry succeeded
+    /// soon after. Counted by feature, since the node's process started.
     #[serde(rename = "went_without", default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unserved_callers: BTreeMap<FeatureId, u64>,
     /// Milliseconds of overrun (work without a valid checkout) since the node's process started, by
@@ -163,8 +167,8 @@ pub struct GrantorReport {
     /// Peak units in use during the last few seconds, for pools that are below their peak now.
     #[serde(default)]
     pub peaks: BTreeMap<PoolId, u64>,
-    /// For sites that engines have named as their own: how many milliseconds ago such an engine
-    /// last asked this node. The grantor does not know this, so the node fills in this field and
+    /// An engine may state its site in a request. For each such site: the milliseconds since the
+    /// last request from there. The grantor does not know this, so the node fills in this field and
     /// the next one.
     #[serde(default)]
     pub engine_sites: BTreeMap<SiteName, u64>,
@@ -172,12 +176,13 @@ pub struct GrantorReport {
     /// older software, which does not report it.
     #[serde(default)]
     pub certificate_ends_s: u64,
-    /// The node's certificate whose expiry warning is active or comes next. `None`: it has none, or
-    /// runs older software. Read it with [`GrantorReport::certificate_to_renew`].
+    /// The certificate that the node must renew first: its expiry warning is active or comes next.
+    /// `None`: the node has none, or runs older software. Read it with
+    /// [`GrantorReport::certificate_to_renew`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub urgent_certificate: Option<CertificateExpiry>,
-    /// Addresses that the node announces but at which it can't be reached, each described in a
-    /// sentence. The node adds them.
+    /// One message for each address that the node announces but can't be reached at. The node adds
+    /// them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub wrong_addresses: Vec<ShortText>,
     /// Connections of engines. The grantor does not know them: the node adds them. `None`: the node
@@ -209,8 +214,9 @@ pub struct RejectedEngines {
 }
 
 impl GrantorReport {
-    /// The node's certificate whose expiry warning is active or comes next. Older software reports
-    /// no lifetime, so its certificates count as long-lived.
+    /// The certificate that the node must renew first: its expiry warning is active or comes next.
+    /// Older software reports only the expiry. Its certificates are treated as long-lived: valid
+    /// since Unix time 0.
     #[must_use]
     pub fn certificate_to_renew(&self) -> Option<CertificateExpiry> {
         let ends_s = self.certificate_ends_s;
@@ -245,11 +251,12 @@ pub struct WallClockReport {
 }
 
 /// A [`LedgerOperation`] with this number or a higher one is an inquiry: a read-only request. The
-/// ledger's count of operations never gets this far.
+/// numbers of real operations start at 1, and never get this high.
 pub const FIRST_INQUIRY_NUMBER: u64 = 1 << 63;
 
-/// A grantor's request to the allocator: actions for the ledger, and requests for units. The
-/// allocator turns those into draws from the unallocated reserve, which it appends to the actions.
+/// An *operation*: one batch of ledger actions and requests for units, which a grantor sends to the
+/// allocator. For each request, the allocator appends *draws* to the actions. A draw allocates
+/// units to the node out of the *reserve*, the units that no node holds.
 ///
 /// An inquiry (see [`FIRST_INQUIRY_NUMBER`]) only asks whether units that were scarce recently are
 /// still unavailable. It costs no commit, because nothing is applied.
@@ -258,8 +265,8 @@ pub struct LedgerOperation {
     pub epoch: Epoch,
     /// The sequence number within the epoch. It makes retries idempotent.
     pub number: u64,
-    /// The ledger version up to which the grantor knows what it holds. This field is updated each
-    /// time the operation is sent.
+    /// The ledger version of the last view that the grantor has applied. The response lists only
+    /// later changes. This field is updated each time the operation is sent.
     pub since: u64,
     pub actions: Vec<AllocationAction>,
     #[serde(rename = "wants")]
@@ -291,10 +298,11 @@ pub struct Recall {
     pub waited_ms: u64,
 }
 
-/// Whether a request that has waited for `waited_ms` goes before a request at another node that has
-/// waited for `other_waited_ms`. It does only if it has waited much longer. Otherwise units would
-/// move back and forth between requests that have waited about equally long. For example, it takes
-/// more than 2.5 s to overtake a request that has waited for 1 s.
+/// Whether a request that has waited for `waited_ms` has priority over a request at another node
+/// that has waited for `other_waited_ms`. That requires a wait more than twice as long, plus
+/// 500 ms. Otherwise units would move back and forth between requests that have waited about
+/// equally long. For example, it takes more than 2.5 s to overtake a request that has waited for
+/// 1 s.
 #[must_use]
 pub fn has_priority_over(waited_ms: u64, other_waited_ms: u64) -> bool {
     waited_ms > other_waited_ms.saturating_mul(2).saturating_add(500)
@@ -364,7 +372,7 @@ pub struct OpenLeaseResponse {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OpenLeaseOutcome {
     Opened(Epoch),
-    /// Nothing was opened, for example because the request did not name the newest epoch. Retry
+    /// No lease was opened, for example because the request did not name the newest epoch. Retry
     /// with the newest epoch of the view.
     Outdated,
     /// Another process of this node has a live lease, and may still run. Retry once that lease has
@@ -378,9 +386,9 @@ pub enum OpenLeaseOutcome {
 pub struct HeartbeatAck {
     /// Whether the lease of the heartbeat's epoch is live.
     pub live: bool,
-    /// Whether this heartbeat renews the lease. It does not if the node has received no answers for
-    /// a long time. The leader then commits none of the node's heartbeats until one of them
-    /// confirms that an answer arrived.
+    /// Whether this heartbeat renews the lease. `false` after a one-way partition, in which the
+    /// leader's responses have not reached the node for a long time. The leader then commits none
+    /// of the node's heartbeats until one of them confirms that a response arrived.
     pub is_renewed: bool,
     pub view: NodeView,
 }
@@ -401,8 +409,8 @@ pub enum PeerRequest {
     /// Open a lease, which replaces the one with epoch `after`.
     OpenLease { after: Epoch },
     /// Renew the lease with heartbeat number `seq`. `last_answered_seq` is the number of the newest
-    /// heartbeat that was answered. `since` is the ledger version up to which the grantor knows
-    /// what it holds.
+    /// heartbeat that was answered. `since` is the ledger version of the last view that the grantor
+    /// has applied.
     Heartbeat {
         epoch: Epoch,
         seq: u64,

@@ -3,10 +3,14 @@
 //! node collects the counts with [`Grantor::take_usage`] and writes them to its usage journal on
 //! disk.
 //!
+//! *Work* is the number of recognitions, syntheses and call progress analysis (CPA) results. A
+//! *receipt* is an engine's proof of a checkout. It has one *line* for each pool that the checkout
+//! uses.
+//!
 //! | what | how it is counted |
 //! |---|---|
-//! | grant | once for each feature; repeated answers and checkouts from other nodes don't count |
-//! | time | at each renewal, check-in and hand-over: the time since the last grant or renewal |
+//! | grant | once for each feature; not for a retry, or for a checkout from another node |
+//! | time | since the last grant or renewal; at each renewal, check-in and move to another node |
 //! | work | as engines report it, with each accepted report |
 //! | overrun (work without a valid checkout) | like work |
 //! | denial | if it shows demand for a feature that the cluster has |
@@ -15,7 +19,7 @@
 //! have continued at another node, which counts the time there.
 //!
 //! An engine that gets no response may retry its check-in with the whole report. Only the first
-//! check-in counts: [`CheckinDeduplicator`] remembers it for longer than engines retry.
+//! check-in is counted: [`CheckinDeduplicator`] remembers it for longer than engines retry.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -47,7 +51,8 @@ impl UsageMeter {
     }
 
     /// Adds the counts of pools to the usage counts of their features. Call this before the catalog
-    /// changes, because the next catalog may have other pools and sets.
+    /// (the cluster-wide list of pools and license sets) changes, because the next catalog may have
+    /// other pools and sets.
     pub(crate) fn assign_to_features(&mut self, catalog: &CatalogCache) {
         for (pool, counts) in std::mem::take(&mut self.by_pool) {
             if let Some((feature, kind)) = catalog.billing_key(pool) {
@@ -172,11 +177,11 @@ impl Grantor {
     }
 
     /// Attributes an engine's numbered usage report to the features of its checkout. The grantor
-    /// does not count the result: the caller passes it to the ledger (the replicated state
-    /// machine), which counts each report number once.
+    /// does not count the result. The caller passes it to the ledger (the replicated state
+    /// machine), which uses the report's number to ignore duplicates.
     ///
     /// # Errors
-    /// The receipt is invalid, or this node may lack its key: see
+    /// The receipt is invalid, or this node may lack the key that verifies it: see
     /// [`DenialKind::is_node_specific`].
     pub fn assign_work(
         &mut self,
@@ -201,8 +206,9 @@ impl Grantor {
                 billing_keys.iter().flatten().find(|(feature, _)| **feature == work.feature);
             let kind = match billing_key {
                 Some((_, kind)) => *kind,
-                // The report comes late, and a set of the checkout was replaced meanwhile. The
-                // ledger counts the work if the cluster ever had the feature.
+                // A license set of the checkout was replaced before this report arrived, so the
+                // feature of one line is unknown. It may be the reported feature. The ledger counts
+                // the work if the cluster ever had that feature.
                 None if billing_keys.contains(&None) => SetKind::Production,
                 None => {
                     assigned.unknown_features.push(work.feature.clone());
@@ -217,8 +223,8 @@ impl Grantor {
         Ok(assigned)
     }
 
-    /// Counts a denial. It counts for production sets, because engines ask for a feature and not
-    /// for a kind of set.
+    /// Counts a denial. Usage is kept separately for production and backup sets, but a request
+    /// names only a feature. So all denials are attributed to production sets.
     pub(crate) fn count_denial(&mut self, denial: &Denial) {
         *self.counters.denied.entry(denial.reason).or_default() += 1;
         let Some(feature) = &denial.feature else { return };
@@ -234,8 +240,8 @@ impl Grantor {
     }
 }
 
-/// The capacity of the deduplicator: 3,000 a second for a minute, at about 50 bytes each. Above
-/// this limit, a check-in counts only if it ends a checkout here.
+/// The capacity of the deduplicator: 3,000 check-ins a second for a minute, at about 50 bytes each.
+/// Above this limit, a check-in is counted only if it ends a checkout here.
 const MAX_REMEMBERED_CHECKINS: usize = 200_000;
 /// Engines retry a check-in for this long: the default lifetime of a checkout, even if checkouts of
 /// this cluster have another lifetime.
@@ -281,8 +287,8 @@ pub(crate) struct CheckinDeduplicator {
 }
 
 impl CheckinDeduplicator {
-    /// Returns whether to count a check-in. If it counts, no other check-in of the same checkout
-    /// counts until `forget_at`.
+    /// Returns whether to count a check-in. If so, later check-ins of the same checkout are ignored
+    /// until `forget_at`.
     fn record_if_first(
         &mut self,
         now: Moment,
@@ -305,9 +311,10 @@ impl CheckinDeduplicator {
             self.expiry_queue.push_back((forget_at, id));
             return true;
         }
-        // The set is full. A check-in that ends a checkout here is certainly the first one, so it
-        // counts. Its duplicate would end nothing. So until `forget_at`, only check-ins that end a
-        // checkout are counted.
+        // The set is full, so this check-in can't be remembered. If it ends a checkout here, it is
+        // certainly the first one, and is counted. A duplicate of it would not be found in the set,
+        // but would end no checkout. So until `forget_at`, only check-ins that end a checkout are
+        // counted.
         if ends_checkout {
             self.incomplete_until = self.incomplete_until.max(forget_at);
         }

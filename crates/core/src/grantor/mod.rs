@@ -2,11 +2,15 @@
 //! that need licenses). It works in memory and does no I/O.
 //!
 //! The *ledger*, a Raft-replicated record, says how many units each node holds. These holdings are
-//! *allocations*, and the *allocator* on the leader decides them. The grantor learns its own from
-//! *views* of the ledger, and grants out of them without a round trip to the leader. A grant is a
-//! *checkout*, which the engine renews and checks in by presenting its *receipt* at any node.
+//! *allocations*, and the *allocator* on the leader decides them. The leader's responses carry a
+//! *view*, which lists this node's allocations. The grantor grants out of these without a round
+//! trip to the leader. A grant is a *checkout*. The engine renews it and checks it in by presenting
+//! a token, the *receipt*, at any node.
 //!
-//! A grantor grants units only while its node lease is valid, counted from when it *sent* the
+//! Units are counted by *pool*: one feature of one license set. The *catalog* is the cluster-wide
+//! configuration: pools, license sets, timings and the keys that authenticate receipts.
+//!
+//! A grantor grants units only while its node lease is valid, measured from when it *sent* the
 //! newest acknowledged heartbeat. If the node is isolated, it may grant units that have an
 //! *autonomy* (a grace period for partitions) for longer. It grants only units that a view lists,
 //! never units that it expects to get. It writes nothing to disk: after a restart, it learns of
@@ -110,13 +114,15 @@ pub struct Grantor {
     discarded_checkouts: Option<CheckoutTable>,
     queue: WaitQueue,
     denials: DenialLog,
-    /// Checkouts that are moving here from other nodes.
+    /// Checkouts that are moving here from other nodes, because their engines have switched nodes.
     moves: CheckoutMoves,
     outgoing_moves: OutgoingMoves,
+    /// When the units of checkouts that moved here join this node's own allocations.
     merges: MergeSchedule,
+    /// Which free units to keep for future requests, and which to return.
     headroom: HeadroomState,
     peaks: PeakTracker,
-    /// Requests to the allocator, queued and in flight.
+    /// Operations (batched requests to the allocator), queued and in flight.
     operations: OperationQueue,
     counters: GrantorCounters,
     checkin_deduplicator: CheckinDeduplicator,
@@ -196,8 +202,8 @@ impl Grantor {
         self.catalog.version()
     }
 
-    /// The grantor knows what it holds up to this version of the ledger, so a view needs to list
-    /// only later changes. 0: the grantor knows nothing, and needs a complete view.
+    /// The ledger version of the last view that the grantor has applied. The next view needs to
+    /// list only later changes. 0: the grantor needs a complete view.
     #[must_use]
     pub fn synced_version(&self) -> u64 {
         self.lease.synced_version
@@ -239,6 +245,8 @@ impl Grantor {
         self.peaks.rotate_windows(now.steady);
         self.resolve_timed_out_callers(now.steady);
         self.expire_checkouts(now);
+        // Checkouts that have switched to other units kept their old ones until the old receipts
+        // expired.
         self.release_superseded_lines(now);
         self.release_replaced_lines(now);
         // Units that the steps above released go to waiting requests.
@@ -250,8 +258,8 @@ impl Grantor {
         self.send_next_operation(now);
     }
 
-    /// Handles the response to a [`PeerRequest`]. A response of the wrong kind counts as no
-    /// response.
+    /// Handles the response to a [`PeerRequest`]. A response of the wrong kind is treated like a
+    /// missing one.
     pub fn on_peer_response(
         &mut self,
         now: Now,
@@ -310,8 +318,9 @@ impl Grantor {
         self.answer(ticket, GrantorResponse::Denied(denial.into()));
     }
 
-    /// Builds and authenticates the receipt of a checkout. It uses the key that was the newest at
-    /// `issued_at`, so that a retried request gets the same bytes.
+    /// Builds and authenticates the receipt of a checkout. `lines` are the checkout's units, by
+    /// pool. It uses the key that was the newest at `issued_at`, so that a retried request gets the
+    /// same bytes.
     fn seal_receipt(
         &self,
         checkout: CheckoutId,

@@ -28,9 +28,10 @@ pub struct GrantorCounters {
     pub denied: BTreeMap<DenialKind, u64>,
     /// Requests for each feature that the cluster has.
     pub features: BTreeMap<FeatureId, FeatureCounters>,
-    /// Milliseconds that engines needed to finish calls after their checkouts had lapsed.
+    /// Milliseconds that engines needed to finish phone calls after their checkouts had expired.
     pub overrun_ms: u64,
-    /// `overrun_ms` by pool. A checkout that uses several pools counts in each of them.
+    /// `overrun_ms` by pool (one feature of one license set). The overrun of a checkout is added to
+    /// each of its pools.
     pub pool_overrun_ms: BTreeMap<PoolId, u64>,
 }
 
@@ -63,18 +64,19 @@ pub struct GrantorStatus {
     pub waiting: usize,
     /// Checkouts that are moving here, because their engines renewed or checked in at this node.
     pub moves: usize,
-    /// Receipt lines (units of one pool) that running checkouts have replaced with units of another
-    /// license set. They count as in use until every receipt that names them has expired.
+    /// How many *lines* (a checkout's units of one pool) were replaced with units of another
+    /// license set. The old units stay in use until every receipt (an engine's proof of a checkout)
+    /// that names them has expired.
     pub replaced_lines: usize,
     /// Another process of this node has a lease. This process waits until that lease has ended.
     pub is_blocked_by_other_process: bool,
-    /// Set after the ledger was restored to an earlier state. Until this moment the grantor grants
-    /// nothing, because checkouts that the ledger has lost may still run.
+    /// Set after the ledger (the replicated state machine) was restored from a backup. Until this
+    /// moment the grantor grants nothing, because checkouts that the ledger has lost may still run.
     pub restore_wait_until: Option<Moment>,
     /// An operator blocks this node from granting units.
     pub is_fenced: bool,
-    /// This node's ledger (the replicated state machine) does not match those of a majority. While
-    /// that is so, nothing is granted.
+    /// This node's replica of the ledger differs from the majority's. While that is so, nothing is
+    /// granted.
     pub is_diverged: bool,
     /// A broken invariant, which means a bug.
     pub invariant_violation: Option<GrantorInvariantError>,

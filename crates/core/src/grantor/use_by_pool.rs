@@ -15,8 +15,8 @@ pub struct PoolUse {
     pub free: u64,
 }
 
-/// Sorted by pool, without duplicates. The leader copies and reads 100,000 entries for each status
-/// request in a large cluster, which takes several times as long with a `BTreeMap`.
+/// Sorted by pool, without duplicates. In a large cluster, the leader copies and reads 100,000
+/// entries for each status request. That would take several times as long with a `BTreeMap`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "BTreeMap<PoolId, PoolUse>")]
 pub struct UseByPool(Vec<(PoolId, PoolUse)>);

@@ -1,9 +1,10 @@
-//! Handles check-ins: an engine ends a checkout by presenting its receipt at any node. The response
-//! "accepted" means that the checkout has ended, so it can't be renewed and keeps no units in use.
+//! Handles check-ins: an engine ends a checkout by presenting its *receipt* (its proof of the
+//! checkout) at any node. The response "accepted" means that the checkout has ended, so it can't be
+//! renewed and keeps no units in use.
 //!
 //! * A checkout that runs at this node ends at once.
-//! * For a checkout at another node, the grantor registers a *move* (see `checkout_moves.rs`),
-//!   which tracks the request, and forwards the check-in to that node.
+//! * If the checkout runs at another node, this node forwards the check-in there. It tracks the
+//!   request as a *move*, like a checkout that is being transferred here (see `checkout_moves.rs`).
 //! * If that node's lease has ended, there is nothing to do. Its units stay *frozen*, so that no
 //!   node grants them, until every checkout under that lease must have expired, checked in or not.
 
@@ -100,9 +101,9 @@ impl Grantor {
         ticket: ResponseTicket,
     ) -> Result<bool, DenialKind> {
         let receipt = self.open_receipt(now, client, receipt_bytes)?;
-        // Without a lease, the units of an ended checkout would not become available to others. An
-        // isolated grantor is the exception, as long as it still grants units with an autonomy (a
-        // grace period for partitions).
+        // Without a lease, the units of an ended checkout would not become available to others. The
+        // exception is an isolated node that still grants units during their *autonomy*, a grace
+        // period for partitions.
         if let Some(reason) = self.no_lease_reason(now)
             && !matches!(self.granting_right(now), GrantingRight::Isolated { .. })
         {
@@ -111,7 +112,7 @@ impl Grantor {
         let checkout = self.checkouts.get(receipt.checkout);
         let ends_checkout =
             checkout.is_some_and(|checkout| checkout.state == CheckoutState::Running);
-        if self.end_local_checkout(now, &receipt)? || self.is_frozen(&receipt) {
+        if self.end_local_checkout(now, &receipt)? || self.are_units_frozen(&receipt) {
             self.count_checkin(now, &receipt, usage, ends_checkout);
             return Ok(true);
         }
@@ -119,16 +120,16 @@ impl Grantor {
         Ok(false)
     }
 
-    /// Whether the lease under which the checkout was granted has ended, and the checkout is not
-    /// moving to this node.
-    fn is_frozen(&self, receipt: &Receipt) -> bool {
+    /// Whether the checkout's units are frozen: the lease of the granting node has ended, and the
+    /// checkout is not moving to this node.
+    fn are_units_frozen(&self, receipt: &Receipt) -> bool {
         let is_moving = self.moves.get(receipt.checkout).is_some();
         !is_moving && !self.moves.may_have_live_lease(SourceNode::from_receipt(receipt))
     }
 
     /// Handles a grant that did not reach its client, because the client was gone. If no other
-    /// client received the grant, the grantor forgets the checkout, and a retry with the same id
-    /// gets a new grant.
+    /// client received the grant, this node forgets the checkout, and a retry with the same id gets
+    /// a new grant.
     pub fn on_grant_undelivered(&mut self, now: Now, receipt: &[u8]) {
         let Ok(Receipt { checkout: id, .. }) = self.catalog.receipt_keys.open(receipt) else {
             return;
@@ -175,8 +176,9 @@ impl Grantor {
                 if let Some((lines, renewed_at)) =
                     checkout.map(|checkout| (checkout.lines.clone(), checkout.renewed_at))
                 {
-                    // If very many checkouts are due at once, this one may have expired long ago.
-                    // So count its time only up to when it should have been expired.
+                    // If very many checkouts expire at once, the expiry timer falls behind. This
+                    // checkout may then be long overdue. So bill its time only up to when the timer
+                    // should have ended it.
                     let until =
                         now.steady.min(self.catalog.held_until(renewed_at) + EXPIRY_BUCKET_MS);
                     self.count_time(receipt, &lines, renewed_at, until);
@@ -186,8 +188,8 @@ impl Grantor {
                 Ok(true)
             }
             Some(CheckoutState::Ended) => Ok(true),
-            // The checkout is being handed over. Its new node is known only once the ledger (the
-            // replicated state machine) has moved it.
+            // The checkout is being transferred to another node. Its new node is known only once
+            // the ledger (the replicated state machine) has moved it.
             Some(CheckoutState::Departing) => Err(DenialKind::NotReady),
             None => Ok(self.has_ended_here(receipt)),
         }
@@ -205,7 +207,9 @@ impl Grantor {
     ) -> Result<(), DenialKind> {
         let id = receipt.checkout;
         let source = SourceNode::from_receipt(&receipt);
-        let is_new_move = self.register_move(now, receipt, receipt_bytes, 0)?;
+        // A check-in does not state the receipt's age, so assume that the full lifetime is left.
+        let age_ms = 0;
+        let is_new_move = self.register_move(now, receipt, receipt_bytes, age_ms)?;
         let phase = self.moves.update(id, |checkout_move| {
             checkout_move.set_response_deadline(now.steady + MOVE_RESPONSE_TIMEOUT_MS);
             let checkin = checkout_move.checkin.get_or_insert_default();
@@ -219,8 +223,9 @@ impl Grantor {
         match phase {
             _ if is_new_move => self.forward_checkin(now, id, source),
             Some(MovePhase::ForwardingCheckin(source)) => self.forward_checkin(now, id, source),
-            // The move waited for substitute units, to continue the checkout here. They are not
-            // needed any more.
+            // The move waited for free units of this node, to continue the checkout here. They are
+            // not needed any more. `ReclaimPending` asks the ledger where the checkout's own units
+            // are.
             Some(MovePhase::AwaitingSubstitute { .. }) => {
                 self.moves.set_phase(id, MovePhase::ReclaimPending)
             }
@@ -293,7 +298,8 @@ impl Grantor {
         // If no check-in waits any longer, the engine has got a denial, and will report its usage
         // again.
         if !tickets.is_empty() {
-            self.count_checkin(now, &checkout_move.receipt, &usage, false);
+            let ends_checkout_here = false;
+            self.count_checkin(now, &checkout_move.receipt, &usage, ends_checkout_here);
         }
         tickets.into_iter().for_each(|ticket| self.answer(ticket, GrantorResponse::Accepted));
     }

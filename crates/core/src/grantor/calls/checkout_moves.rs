@@ -1,11 +1,14 @@
-//! The table of checkout *moves*. A move begins when an engine renews or checks in a checkout at
-//! this node that another node, the *source node*, has granted. It ends when the checkout runs here
-//! or has ended, or when the engine gets a denial. `incoming_moves.rs` drives each move through its
-//! [`MovePhase`]s. This file stores the moves, and indexes them by what they wait for.
+//! The table of checkout *moves*. Suppose another node, the *source node*, has granted a checkout.
+//! A move begins when the engine renews it or checks it in at this node. The move ends when the
+//! checkout runs here or has ended, or when the engine gets a denial. `incoming_moves.rs` drives
+//! each move through its [`MovePhase`]s. This file stores the moves, and indexes them by what they
+//! wait for.
 //!
-//! There are three ways to get a checkout's units. The ledger (the replicated state machine) lets
-//! this node *reclaim* them if the source node's lease has ended. A live source node can *hand
-//! over* the checkout. Otherwise free units of this node are used as a *substitute*.
+//! The engine presents a *receipt*, its proof of the checkout. The receipt has one *line* for each
+//! block of units that the checkout uses. There are three ways to get these units. The ledger (the
+//! replicated state machine) lets this node *reclaim* them if the source node's lease has ended. A
+//! live source node can *hand over* the checkout. Otherwise free units of this node are used as a
+//! *substitute*.
 //!
 //! The table also has a circuit breaker for each source node that does not respond.
 
@@ -29,9 +32,9 @@ pub(crate) struct CheckoutMove {
     pub(crate) receipt: Receipt,
     /// The receipt's bytes, to pass on to the node that has the checkout.
     pub(crate) receipt_bytes: Vec<u8>,
-    /// Renewals that wait for the checkout.
+    /// The correlation ids of the renewals that wait for the checkout.
     pub(crate) tickets: Vec<ResponseTicket>,
-    /// The usage that waiting renewals reported. It counts once they are answered.
+    /// The usage that waiting renewals reported. It is metered once they succeed.
     pub(crate) usage: EngineUsage,
     pub(crate) phase: MovePhase,
     /// When waiting requests are answered at the latest.
@@ -54,13 +57,14 @@ pub(crate) struct PendingCheckin {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum MovePhase {
-    /// The grantor's next operation (its next batch of ledger actions) will reclaim the units.
+    /// This node's next batch of ledger actions will reclaim the units.
     ReclaimPending,
     /// The reclaim was sent to the ledger.
     ReclaimInFlight,
     /// The node that has the checkout was asked to hand it over.
     HandingOver(SourceNode),
-    /// The ledger has moved the units. This node's next view of the ledger contains them.
+    /// The ledger has moved the units. This node gets them with its next *view*, the leader's list
+    /// of the units that it holds.
     Arriving,
     /// The move waits for free units of this node, to replace lines that are unavailable now.
     AwaitingSubstitute {
@@ -75,8 +79,8 @@ pub(crate) enum MovePhase {
     ForwardingCheckin(SourceNode),
 }
 
-/// The node where a checkout runs, with the epoch of the lease that it had when the ledger reported
-/// this.
+/// The node where a checkout runs, and the epoch (number) of that node's lease at the time. The
+/// epoch is `None` if no live lease of the node was known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SourceNode {
     pub(crate) node: NodeId,
@@ -110,11 +114,11 @@ pub(crate) struct CheckoutMoves {
     unresponsive: BTreeMap<NodeId, UnresponsiveNode>,
     /// The epochs of all live leases, as the newest view shows them.
     live_epochs: BTreeMap<NodeId, Epoch>,
-    /// Lines that moved here although their checkouts already run on other units, and when to
-    /// return them.
+    /// *Superseded* lines, and when to return them. Their units arrived here after the checkout had
+    /// already been given a substitute.
     superseded: VecDeque<(Moment, Vec<ReceiptLine>)>,
-    /// Checkouts whose receipts engines have presented without an age. Each is remembered for one
-    /// checkout TTL: see `Grantor::should_defer_reclaim`.
+    /// Checkouts that were renewed without stating the receipt's age, so they may have ended long
+    /// ago. Each is remembered for one checkout TTL: see `Grantor::should_defer_reclaim`.
     pub(crate) receipts_without_age: ExpiringCheckoutSet,
 }
 
@@ -123,8 +127,8 @@ pub(crate) struct CheckoutMoves {
 struct MoveIndex {
     pending_reclaims: BTreeSet<CheckoutId>,
     deadlines: BTreeSet<(Moment, CheckoutId)>,
-    /// Moves that wait for free units, by the units that they need. Those whose receipts expire
-    /// first come first.
+    /// Moves that wait for free units, by the units that they need. Each set is ordered by the
+    /// expiry of the receipts.
     awaiting_substitute: BTreeMap<SubstituteUnits, BTreeSet<(Moment, CheckoutId)>>,
     /// Keys of `awaiting_substitute` that lost their last move since `take_abandoned_substitutes`
     /// was last called.
@@ -196,7 +200,7 @@ impl CheckoutMoves {
 
     pub(crate) fn insert(&mut self, checkout_move: CheckoutMove) {
         let id = checkout_move.receipt.checkout;
-        debug_assert!(!self.by_checkout.contains_key(&id), "each checkout has at most one claim");
+        debug_assert!(!self.by_checkout.contains_key(&id), "each checkout has at most one move");
         self.index.deadlines.insert((checkout_move.deadline(), id));
         self.index.enter_phase(id, &checkout_move);
         self.by_checkout.insert(id, checkout_move);
@@ -284,7 +288,7 @@ impl CheckoutMoves {
         self.index.awaiting_substitute.get(substitute)?.first().map(|(_, id)| *id)
     }
 
-    /// Takes the substitute units that no move waits for any longer.
+    /// Returns the keys of the wait queue's entries that no move waits for any longer.
     pub(crate) fn take_abandoned_substitutes(&mut self) -> Vec<SubstituteUnits> {
         let mut abandoned = std::mem::take(&mut self.index.abandoned_substitutes);
         abandoned.retain(|substitute| !self.index.awaiting_substitute.contains_key(substitute));
@@ -301,7 +305,7 @@ impl CheckoutMoves {
     }
 
     /// Prepares the moves for a new lease of this node. All requests must be sent again, and the
-    /// grantor holds none of its former units.
+    /// node holds none of its former units.
     pub(crate) fn reset_for_new_epoch(&mut self) {
         self.superseded.clear();
         for id in self.ids() {
@@ -311,8 +315,7 @@ impl CheckoutMoves {
 
     /// Applies the list of live leases. If the lease of a source node has ended, the reclaims of
     /// that node's checkouts are retried. The ledger can move them now, and their engines have
-    /// little time left. The cost grows with the number of moves, and arises only when a lease has
-    /// ended or begun.
+    /// little time left. This visits all moves, but only when a lease has ended or begun.
     pub(crate) fn apply_live_epochs(&mut self, live_epochs: &BTreeMap<NodeId, Epoch>) {
         if self.live_epochs == *live_epochs {
             return;
@@ -327,13 +330,14 @@ impl CheckoutMoves {
         SourceNode { node, epoch: self.live_epochs.get(&node).copied() }
     }
 
-    /// Whether the lease of `source` is live, or newer than the one known here.
+    /// Whether the lease of `source` is live. Also `true` if its epoch is higher than the node's
+    /// live epoch as known here, because this node's information may be stale.
     pub(crate) fn may_have_live_lease(&self, source: SourceNode) -> bool {
         self.live_epochs.get(&source.node).is_some_and(|live| Some(*live) <= source.epoch)
     }
 
-    /// Retries the reclaims of moves that wait on a source node that `is_source` selects. The cost
-    /// grows with the number of moves.
+    /// Retries the reclaim of each move that waits on a source node, if `is_source` matches that
+    /// node. The cost grows with the number of moves.
     fn retry_reclaims(&mut self, is_source: impl Fn(&SourceNode) -> bool) {
         let is_affected = |checkout_move: &CheckoutMove| match &checkout_move.phase {
             MovePhase::HandingOver(from)

@@ -6,9 +6,9 @@
 //! An ended checkout stays in the table for a while, so that a late retry of its request is
 //! recognized and not granted again.
 //!
-//! A million checkouts must fit into 200 MB. So the indexes store only record numbers, and receipts
-//! are rebuilt when needed, not stored. Records are never visited in hash order, because that order
-//! is random.
+//! A million checkouts must fit into 200 MB. So the indexes store only record numbers, and a
+//! checkout's *receipt* (the engine's proof of it) is rebuilt when needed, not stored. Records are
+//! never visited in hash order, because that order is random.
 
 use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -27,10 +27,11 @@ use crate::units::Units;
 pub(crate) const EXPIRY_BUCKET_MS: u64 = 64;
 
 /// How many checkouts are checked for expiry in one tick, which takes about a millisecond. After a
-/// pause of the process, all may be due. The others stay due, so the next tick follows at once.
+/// pause of the process, all checkouts may be due. Those above the limit stay due, so the next tick
+/// follows at once.
 const MAX_EXPIRY_CHECKS_PER_TICK: usize = 1_024;
 
-// With one line, a checkout's record needs no memory outside itself.
+// With one line, a checkout's record needs no heap allocation.
 const _: () = assert!(size_of::<Checkout>() <= 104, "a million checkouts must fit into 200 MB");
 
 /// The request that was granted, and its client.
@@ -64,7 +65,7 @@ pub(crate) struct Checkout {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CheckoutState {
     Running,
-    /// The checkout is being handed over to another node, and the outcome is not known yet.
+    /// The checkout is being transferred to another node, and the outcome is not known yet.
     Departing,
     Ended,
 }
@@ -95,8 +96,8 @@ pub(crate) struct CheckoutTable {
     /// Units in running checkouts and in `replaced_lines`, by allocation. `PoolBalances` counts the
     /// same units.
     units_in_use: BTreeMap<AllocationId, Units>,
-    /// Lines that running checkouts replaced with units of other pools, and until when an engine
-    /// may present a receipt that names the line.
+    /// The former lines of checkouts that have switched to units of another license set. Each comes
+    /// with the time at which the last receipt that names it expires.
     replaced_lines: VecDeque<(Moment, ReceiptLine)>,
 }
 
@@ -138,7 +139,7 @@ impl CheckoutTable {
         self.running_count
     }
 
-    /// The id of the next checkout that this grantor grants.
+    /// The id of the next checkout that this node grants under the lease `epoch`.
     pub(crate) fn next_id(&mut self, epoch: Epoch) -> CheckoutId {
         self.granted_count += 1;
         CheckoutId::new(epoch, self.granted_count)
@@ -152,7 +153,7 @@ impl CheckoutTable {
         self.find_index(id).map(|index| &mut self.records[index])
     }
 
-    /// The checkout that was granted to this request, while its id is remembered.
+    /// The checkout that was granted to this request, if the table still has it.
     pub(crate) fn by_request(&self, request: RequestId) -> Option<&Checkout> {
         let hash = self.hasher.hash_one(request);
         let index = self
@@ -176,7 +177,7 @@ impl CheckoutTable {
         let CheckoutOrigin { request, client, .. } = checkout.origin;
         self.add_units_in_use(&checkout.lines);
         let units = total_units(&checkout.lines);
-        // Every index fits, because memory ends long before 2^32 records.
+        // Every index fits, because memory runs out long before 2^32 records.
         let Ok(index) = u32::try_from(self.records.insert(checkout)) else { return };
         let records = &self.records;
         let hasher = &self.hasher;
@@ -263,7 +264,7 @@ impl CheckoutTable {
         Some(line)
     }
 
-    /// Units of an allocation in running checkouts, and in lines that these have replaced.
+    /// The units of an allocation that are in running checkouts or in `replaced_lines`.
     pub(crate) fn units_in_use(&self, allocation: AllocationId) -> Units {
         self.units_in_use.get(&allocation).copied().unwrap_or_default()
     }

@@ -6,8 +6,12 @@
 //! until more units arrive.
 //!
 //! A grant comes with a *receipt*, an authenticated token that the engine presents to renew, at any
-//! node. If the checkout does not run here, the renewal starts a *move* (see `incoming_moves.rs`).
-//! Responses are not returned but queued as effects, under the request's `ticket`.
+//! node. If the checkout does not run here, the renewal starts a *move*, which transfers it to this
+//! node (see `incoming_moves.rs`). A request has one *line* for each feature, and a receipt has one
+//! for each block of units.
+//!
+//! The handlers don't return responses. They queue them for the caller to send, each with the
+//! `ticket` (correlation id) of its request.
 
 use std::hash::BuildHasher;
 
@@ -55,7 +59,7 @@ impl Grantor {
         self.send_next_operation(now);
     }
 
-    /// Denies an item that can't be read as a checkout. The denial is counted like any other.
+    /// Denies a checkout request that could not be parsed. The denial is counted like any other.
     pub fn handle_malformed(&mut self, denial: Denial, ticket: ResponseTicket) {
         self.deny(ticket, denial);
     }
@@ -68,8 +72,9 @@ impl Grantor {
     ) -> Result<(), Denial> {
         validate_item(item)?;
         let right = self.granting_right(now);
-        // If the steady (monotonic) clock stood still, the grantor can't tell how much of a
-        // checkout's lifetime is left. So it can't even repeat an earlier response.
+        // If the steady (monotonic) clock stood still, as in a paused VM, the grantor can't tell
+        // how much of a checkout's lifetime is left. So it can't even repeat an earlier grant. It
+        // denies new requests here only if it has no right to grant any units.
         let was_granted = self.checkouts.by_request(item.request).is_some();
         if self.has_unconfirmed_pause(now)
             && (was_granted || matches!(right, GrantingRight::Denied(_)))
@@ -127,8 +132,8 @@ impl Grantor {
         None
     }
 
-    /// Whether the request exceeds the client's limit. Units that the client waits for count, too,
-    /// because the client may get all of them.
+    /// Whether the request exceeds the client's limit. This includes units that the client waits
+    /// for, because the client may get all of them.
     fn exceeds_quota(&self, item: &CheckoutItem) -> bool {
         self.config.max_units_per_client.is_some_and(|max_units| {
             let held_or_awaited = self.checkouts.units_held_by(item.client)
@@ -222,9 +227,9 @@ impl Grantor {
         self.serve_queue(now);
     }
 
-    /// The longest time that a request may wait: half a checkout's lifetime. The engine counts the
-    /// lifetime from when it sent the request, so after the longest wait the other half is left. An
-    /// engine that needs to wait longer retries.
+    /// The longest time that a request may wait: half a checkout's lifetime. The engine measures
+    /// the lifetime from when it sent the request, so after the longest wait the other half is
+    /// left. An engine that needs to wait longer retries.
     fn max_wait_ms(&self) -> u64 {
         self.catalog.timings().checkout_ttl_ms / 2
     }
@@ -263,6 +268,8 @@ impl Grantor {
         ticket: ResponseTicket,
     ) -> Result<Option<GrantorResponse>, DenialKind> {
         let receipt = self.open_receipt(now, client, renewal.bytes)?;
+        // `promised` has the longest TTL that may still apply. If this node's configuration may be
+        // stale, the TTL may have grown, so the engine is told to try another node.
         if renewal.age_ms > self.catalog.promised().checkout_ttl_ms {
             return Err(self.stale_catalog_reason(now).unwrap_or(DenialKind::ReceiptExpired));
         }
@@ -284,7 +291,7 @@ impl Grantor {
                 return self.renew_unknown(now, receipt, renewal, ticket);
             }
             CheckoutState::Ended => return Err(DenialKind::ReceiptExpired),
-            // The checkout is being handed over to another node, and the outcome is not known yet.
+            // The checkout is being transferred to another node, and the outcome is not known yet.
             CheckoutState::Departing => return Err(DenialKind::NotReady),
             CheckoutState::Running => {}
         }
@@ -296,13 +303,14 @@ impl Grantor {
             }
             return Err(DenialKind::ReceiptExpired);
         }
+        // Switch to units of another license set if this node must give up the current ones.
         let old_lines = self.switch_pool(now, right, receipt.checkout);
         if let Some(lines) = self.missing_lines(right, receipt.checkout) {
             if right != GrantingRight::Leased {
                 return Err(DenialKind::CutOff);
             }
             // The cluster took the units of these lines from this node (froze them) while it was
-            // isolated. A move reclaims them.
+            // isolated. A move gets them back.
             self.start_move(now, Receipt { lines, ..receipt }, renewal, ticket)?;
             return Ok(None);
         }
@@ -317,9 +325,10 @@ impl Grantor {
         Ok(Some(self.extend_checkout(now, &receipt, uses_newest_key)))
     }
 
-    /// Verifies and decodes a receipt that `client` presents. The receipt of a named client is
-    /// valid for this client only, because others may have seen it in a log. An administrator
-    /// (`ANYONE`) may present any receipt.
+    /// Verifies and decodes a receipt that `client` presents. If the receipt was issued to a
+    /// *named* client (one with a certificate), it is valid for that client only, because others
+    /// may have seen it in a log. Administrators and other nodes (`ClientId::ANYONE`) may present
+    /// any receipt.
     pub(crate) fn open_receipt(
         &mut self,
         now: Now,
@@ -330,9 +339,9 @@ impl Grantor {
             return Err(DenialKind::NotReady);
         }
         let receipt = self.catalog.receipt_keys.open(receipt_bytes).map_err(|error| {
-            // A newer catalog (the cluster-wide configuration) may have the key. That holds even if
-            // the receipt looks forged, because a key's id is one byte, which another key may
-            // share.
+            // A newer catalog (the cluster-wide configuration) may have the receipt's key. That is
+            // possible even if the receipt looks forged. A key id has only one byte, so this node
+            // may have checked the receipt with another key that has the same id.
             let may_lack_key =
                 matches!(error, ReceiptError::UnknownKey { .. } | ReceiptError::Forged);
             match self.stale_catalog_reason(now) {
@@ -345,8 +354,8 @@ impl Grantor {
         if may_present { Ok(receipt) } else { Err(DenialKind::ReceiptInvalid) }
     }
 
-    /// Renews a running checkout. Its deadline never moves back. The response has a new receipt
-    /// only if the `presented` one is out of date.
+    /// Renews a running checkout. Its deadline never becomes earlier. The response has a new
+    /// receipt only if the `presented` one is out of date.
     fn extend_checkout(
         &mut self,
         now: Now,
@@ -379,8 +388,8 @@ impl Grantor {
         GrantorResponse::Renewed { receipt, lifetime: self.catalog.lifetime_from(renewed_at) }
     }
 
-    /// Handles the renewal of a checkout that does not run here. The checkout continues here,
-    /// unless it has ended here.
+    /// Handles the renewal of a checkout that does not run here. This starts a move, unless this
+    /// node knows that the checkout has ended.
     fn renew_unknown(
         &mut self,
         now: Now,

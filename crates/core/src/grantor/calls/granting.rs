@@ -3,10 +3,13 @@
 //! releases the units when a checkout ends or expires. `engine_requests.rs` calls it for each
 //! request, and `Grantor::on_tick` for timed work.
 //!
-//! A *pool* is one feature of one license set, and a feature may have several. A checkout's receipt
-//! has one *line* for each pool that it uses, and holds only a few lines. The node gets its units
-//! from the *ledger*, the replicated state machine, and returns them to it. A *running call* is a
-//! checkout that an engine is already using.
+//! A *pool* is one feature of one license set, and a feature may have several. A request has one
+//! *line* for each feature. The *receipt*, the engine's proof of its checkout, has one line for
+//! each pool used, and holds only a few lines. The node gets its units from the *ledger*, the
+//! replicated state machine, and returns them to it.
+//!
+//! Besides new requests, the queue holds *substitutions*. These are checkouts that have failed over
+//! from another node, and need free units here because their own are unavailable.
 
 use std::collections::BTreeMap;
 
@@ -25,8 +28,8 @@ use crate::limits::LINES_PER_RECEIPT_MAX;
 use crate::receipt::{ReceiptLine, ReceiptLines};
 use crate::time::{Moment, Now};
 
-/// A checkout that is being handed over to another node is checked again after this time, because
-/// the operation that moves it will be answered soon.
+/// A checkout that is being transferred to another node is checked for expiry again after this
+/// time. The ledger will soon confirm or refuse the transfer.
 const DEPARTING_RECHECK_MS: u64 = 1_000;
 
 /// Units of each feature that are reserved for waiting requests.
@@ -47,10 +50,10 @@ pub(crate) struct NotEnoughFreeUnits;
 /// Which pools a request takes its units from first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PoolOrder {
-    /// The pools that the catalog prefers.
+    /// The normal order, which starts with the license sets of this site.
     Preferred,
-    /// The pools with the most free units. Then the units come from fewer pools, and a receipt can
-    /// name only a few.
+    /// The pools with the most free units. This needs fewer pools, which helps if the normal order
+    /// needs more than a receipt can name.
     LargestFirst,
 }
 
@@ -95,14 +98,16 @@ impl Grantor {
         // Fill each line greedily from the pools of its feature, in the given order.
         for line in lines {
             let pools = self.catalog.directory.open_pools(&line.feature, engine_build);
+            // A node that is isolated from the leader may grant only units whose *autonomy* (a
+            // grace period for partitions) has not run out.
             let may_grant = |pool: &PoolId| {
                 let autonomy_ms = || self.balances.get(*pool).map_or(0, PoolBalance::autonomy_ms);
                 right == GrantingRight::Leased || self.may_grant(right, autonomy_ms())
             };
             let free = pools.filter(may_grant).map(|pool| match right {
                 GrantingRight::Leased => (pool, self.grantable_in_pool(pool)),
-                // Units that the leader has recalled count, too, because an isolated node can't
-                // return them now.
+                // Include units that the leader has asked this node to return, because an isolated
+                // node can't return them now.
                 GrantingRight::Isolated { .. } | GrantingRight::Denied(_) => {
                     (pool, self.free_unless_overdrawn(pool))
                 }
@@ -192,6 +197,7 @@ impl Grantor {
                 self.operations.push(AllocationAction::Return { allocation, units });
             }
             ReleasedUnits::Free(pool) if self.headroom.is_overdrawn(pool) => {
+                // Return all free units of the pool.
                 self.headroom.recall(pool, u64::MAX);
             }
             ReleasedUnits::Free(pool) if self.has_remote_waiter_priority(now.steady, pool) => {
@@ -205,8 +211,8 @@ impl Grantor {
     pub(crate) fn expire_checkouts(&mut self, now: Now) {
         for id in self.checkouts.take_due(now.steady) {
             let Some(checkout) = self.checkouts.get(id) else { continue };
-            // If the checkout has ended, `renewed_at` is when it ended. The checkout's request id
-            // is remembered for as long as a running checkout is held.
+            // If the checkout has ended, `renewed_at` is when it ended. Its record then stays for
+            // one more lifetime, so that a late retry of its request is recognized.
             let held_until = self.catalog.held_until(checkout.renewed_at);
             match checkout.state {
                 CheckoutState::Departing => {
@@ -296,7 +302,7 @@ impl Grantor {
         if !self.queue.is_reserving(position, now) {
             return;
         }
-        // All running calls that need the same substitute units share one position in the queue.
+        // All substitutions that need the same units share one position in the queue.
         let checkout_count =
             if position.is_new { 1 } else { self.moves.count_awaiting_substitute(lines) as u64 };
         lines.iter().for_each(|line| add_reserved(reserved, line, checkout_count));
@@ -317,11 +323,13 @@ impl Grantor {
         })
     }
 
-    /// Gives these units to a request from the queue, or to the running calls that it stands for.
+    /// Gives these units to a request from the queue, or to one of the substitutions that share the
+    /// entry.
     fn serve_waiter(&mut self, now: Now, waiter: Waiter, lines: ReceiptLines) {
         match waiter.kind {
             WaiterKind::NewCheckout(origin) => {
                 let answer = self.grant(now, origin, lines);
+                // `grant` has counted one receiver. Each further ticket is a retry that waits, too.
                 self.checkouts
                     .add_receivers(origin.request, waiter.tickets.len().saturating_sub(1));
                 for ticket in waiter.tickets {
@@ -331,8 +339,8 @@ impl Grantor {
             WaiterKind::Substitute => {
                 self.complete_substitution(now, &waiter.lines, lines);
                 if self.moves.count_awaiting_substitute(&waiter.lines) > 0 {
-                    // More running calls wait for the same units. Their entry goes behind those of
-                    // other running calls.
+                    // More substitutions wait for the same units. Requeue their entry, behind the
+                    // entries of other substitutions.
                     self.queue.push(waiter);
                 }
             }
@@ -352,7 +360,7 @@ impl Grantor {
         waiting_units
     }
 
-    /// How many checkouts wait for these units: new ones, and running calls of other nodes.
+    /// How many checkouts wait for these units: new checkouts and substitutions.
     pub(crate) fn waiting_checkout_count(&self, demand: &GroupDemand<'_>) -> u64 {
         let is_new = demand.head.is_new;
         let running =
@@ -381,17 +389,17 @@ impl Grantor {
     }
 }
 
-/// Pool switching: moves a running call to units of another license set if this site must give up
-/// the call's current units. This happens at a renewal, if enough other units are free. These units
-/// are given up:
+/// Pool switching: moves a running checkout to units of another license set if this site must give
+/// up the checkout's current units. This happens at a renewal, if enough other units are free.
+/// These units are given up:
 ///
-/// * units of a backup set that is no longer needed, of a set whose home site is up again, or of a
-///   set whose contract has ended, once no request is waiting
+/// * units of a pool that is *closed* to this site, once no request is waiting. For example, a
+///   backup set is no longer needed, a set's home site is up again, or a contract has ended.
 /// * units that this node may no longer grant while it is isolated from the leader
 ///
-/// Until the engine has certainly received its new receipt, it may present the old one, here or, if
-/// this node dies, at another node. So the units of the old line stay in use until the old receipt
-/// must have expired.
+/// The response with the new receipt may be lost. The engine then presents the old receipt again,
+/// here or at another node. So the units of the old line stay in use until the old receipt must
+/// have expired.
 impl Grantor {
     /// Replaces the lines that a running checkout should leave, as far as other units are free.
     /// Returns the previous lines if they have changed.
@@ -453,9 +461,12 @@ impl Grantor {
     }
 
     /// Whether a checkout should leave this line, because the line's pool is closed to this site,
-    /// or because an isolated node may no longer grant its units. Units that came with a checkout
-    /// stay with it until they are merged. If a grantor with a lease lacks a line, it does not
-    /// replace the line but reclaims it.
+    /// or because an isolated node may no longer grant its units.
+    ///
+    /// Units that came with the checkout from another node don't leave a closed pool until they
+    /// have joined this node's own units (see `merging.rs`). A grantor with a valid lease also
+    /// doesn't switch a line just because it lacks the units. It fetches them from the ledger
+    /// instead.
     fn should_switch_pool(&self, right: GrantingRight, line: &ReceiptLine) -> bool {
         let is_out_of_autonomy =
             right != GrantingRight::Leased && !self.may_grant_line(right, line);
@@ -464,8 +475,9 @@ impl Grantor {
             || (self.queue.len() == 0 && is_closed() && !self.balances.is_bound(line.allocation))
     }
 
-    /// Takes as many free units of the same feature as the line has, from sets that serve every
-    /// engine that the line's set serves.
+    /// Takes free units to replace a line: the same number, of the same feature. The checkout does
+    /// not store its engine's build date, so this assumes the newest build that the line's set
+    /// allows.
     fn take_replacement(&mut self, now: Now, line: &ReceiptLine) -> Option<ReceiptLines> {
         let feature = self.catalog.pools().get(&line.pool)?.feature.clone();
         let newest_build = self.catalog.maintenance_until(line.pool)?;

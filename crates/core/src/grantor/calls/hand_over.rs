@@ -1,5 +1,7 @@
 //! The sending side of a checkout's move between two live nodes. When an engine renews at another
-//! node, that node asks this grantor to *hand over* the checkout (see `incoming_moves.rs`).
+//! node, that node asks this node's grantor (the part that grants license units) to *hand over* the
+//! checkout (see `incoming_moves.rs`). The request includes the engine's *receipt*, its proof of
+//! the checkout.
 //!
 //! 1. The grantor marks the checkout as *departing*, and stops renewing it.
 //! 2. It asks the ledger (the Raft-replicated record of which node holds which license units) to
@@ -76,7 +78,8 @@ impl Grantor {
             // nodes may have taken them over.
             Ok(_) if self.no_lease_reason(now).is_some() => Some(HandOverOutcome::NotNow),
             Ok(receipt) => self.start_hand_over(now, receipt, to, ticket),
-            // The other node has verified the receipt, so this grantor may only lack its key.
+            // The other node has verified the receipt, so it is genuine. This grantor may not have
+            // the key yet.
             Err(_) => Some(HandOverOutcome::NotNow),
         };
         if let Some(outcome) = outcome {
@@ -97,8 +100,8 @@ impl Grantor {
         let id = receipt.checkout;
         if self.checkouts.get(id).is_none() && !self.has_ended_here(&receipt) {
             // The checkout may have run under an earlier lease (epoch) of this node. Don't report
-            // it as ended: once the ledger has frozen the units of that lease, the other node can
-            // reclaim the checkout.
+            // it as ended. Once the ledger has recorded the end of that lease, the other node can
+            // take the checkout's units directly from the ledger.
             return Some(HandOverOutcome::NotNow);
         }
         let Some(checkout) = self.checkouts.get_mut(id) else {
@@ -164,9 +167,10 @@ impl Grantor {
         }
         self.counters.handed_over += 1;
         let forget_at = self.catalog.old_receipts_expired_at(now.steady);
-        // If the checkout was merged here, the ledger's forwarding record of that merge is needed
-        // for as long as the one of this departure. Both are deleted together, so cancel the
-        // earlier deletion.
+        // The ledger keeps a *forwarding record* whenever a checkout's units move, so that old
+        // receipts still lead to them. This checkout may have one from a recent merge (see
+        // `merging.rs`), with a deletion already scheduled. That deletion would remove the new
+        // record of this hand-over, too. So cancel it: both records are deleted at `forget_at`.
         self.merges.merged.remove(id);
         if let Some(lines) = self.checkouts.end(id, now.steady) {
             lines.iter().for_each(|line| self.balances.remove_moved(line));
@@ -188,7 +192,8 @@ impl Grantor {
     }
 }
 
-/// The same lines as the ledger's actions name them: by allocation, without the pool.
+/// Converts the lines of a receipt (one for each block of units) to the form that ledger actions
+/// use, which omits the pool id.
 pub(crate) fn to_allocation_lines(lines: &[ReceiptLine]) -> Vec<AllocationLine> {
     lines
         .iter()

@@ -1,5 +1,5 @@
 //! Lists the running checkouts of this node, so that operators can see which clients hold which
-//! license units. The list is paginated, because the grantor serves no engine while it reads its
+//! license units. The list is paginated, because the node serves no engine while it reads its
 //! checkout table.
 
 use crate::grantor::Grantor;
@@ -8,16 +8,17 @@ use crate::id::ClientId;
 use crate::receipt::ReceiptLines;
 use crate::time::Moment;
 
-/// How many records of the checkout table are read at a time. This takes a fraction of a
-/// millisecond, and engines wait for it.
+/// How many records of the checkout table are read at a time. Engines wait while a page is read,
+/// which takes a fraction of a millisecond.
 const MAX_RECORDS_PER_PAGE: usize = 4_096;
 
 /// A running checkout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RunningCheckout {
     pub client: ClientId,
+    /// The checkout's units, with one entry for each feature and license set that it uses.
     pub lines: ReceiptLines,
-    /// When this grantor granted the checkout, or took it over from another node.
+    /// When this node granted the checkout, or took it over from another node.
     pub since: Moment,
 }
 

@@ -1,10 +1,12 @@
-//! Failover of checkouts: an engine renews a checkout here that another node X has granted, so the
-//! checkout *moves* to this node. The engine's receipt names the units that it uses.
+//! Failover of checkouts: node X has granted a checkout, and its engine renews it here. So the
+//! checkout *moves* to this node. The engine presents a *receipt*, its proof of the checkout, with
+//! one *line* for each block of units that it uses.
 //!
-//! The grantor first asks the ledger, the Raft-replicated record of which node holds which units,
-//! to *reclaim* these units. That succeeds if X's lease has ended. If X is live, the grantor asks X
-//! to *hand over* the checkout. If X does not respond, free units of this node are used as a
-//! *substitute* (see `substitution.rs`). The phases are those of [`MovePhase`]:
+//! The grantor (the part of this node that grants units) first asks the ledger, the Raft-replicated
+//! record of which node holds which units, to *reclaim* these units. That succeeds if X's lease has
+//! ended. If X is live, the grantor asks X to *hand over* the checkout. If X does not respond, free
+//! units of this node are used as a *substitute* (see `substitution.rs`). The phases are those of
+//! [`MovePhase`]:
 //!
 //! ```text
 //! renewal ─▶ ReclaimPending ─▶ ReclaimInFlight ──X's lease has ended──▶ Arriving ─▶ runs here
@@ -16,9 +18,9 @@
 //!                  └───────── AwaitingSubstitute ──units are free here──▶ runs here
 //! ```
 //!
-//! Reclaimed and handed-over units *arrive* with this node's next view of the ledger. The grantor
-//! then records the checkout as running, even if no request waits for it any longer. From then on
-//! it ends like any other checkout.
+//! Reclaimed and handed-over units *arrive* with the next *view*, the leader's list of the units
+//! that this node holds. The grantor then records the checkout as running, even if no request waits
+//! for it any longer. From then on it ends like any other checkout.
 //!
 //! A dead node keeps its lease for some seconds, and in that time all its engines retry here again
 //! and again. So the grantor only probes an unresponsive node now and then, with one checkout, and
@@ -76,6 +78,7 @@ impl Grantor {
     ) -> Result<(), DenialKind> {
         let id = receipt.checkout;
         let source = SourceNode::from_receipt(&receipt);
+        // 0 means that the engine did not state the receipt's age.
         if renewal.age_ms == 0 {
             self.record_receipt_without_age(now, id);
         }
@@ -114,6 +117,7 @@ impl Grantor {
         if self.moves.len() >= MAX_MOVES_IN_FLIGHT {
             return Err(DenialKind::NotReady);
         }
+        // The longest timings that any node may have promised to the engine.
         let promised = self.catalog.promised();
         let remaining_ms = promised.checkout_ttl_ms.saturating_sub(age_ms);
         let checkout = self.checkouts.get(receipt.checkout);
@@ -164,10 +168,11 @@ impl Grantor {
     /// Whether to hold back the reclaim of a checkout whose source node has lost its lease, and to
     /// offer it only substitute units for now.
     ///
-    /// If the engine did not state the receipt's age, the checkout may have ended long ago, and its
-    /// units may belong to a running call. So running calls get to reclaim first: within a third of
-    /// the TTL, all their engines have presented their receipts. For example, with a TTL of 30 s, a
-    /// receipt that is first presented without an age at 5 s is held back until 15 s.
+    /// If the engine did not state the receipt's age, the checkout may have ended long ago. The
+    /// source node may then have granted the same units to another checkout, which must be able to
+    /// reclaim them first. Engines renew every third of the TTL, so the reclaim waits that long.
+    /// For example, with a TTL of 30 s, a receipt that is first presented without an age at 5 s is
+    /// held back until 15 s.
     fn should_defer_reclaim(&self, now: Now, id: CheckoutId) -> bool {
         let Some(forget_at) = self.moves.receipts_without_age.expires_at(id) else { return false };
         let ttl_ms = self.catalog.promised().checkout_ttl_ms;
@@ -196,6 +201,7 @@ impl Grantor {
             ActionOutcome::Done | ActionOutcome::Drawn { .. } | ActionOutcome::Merged { .. } => {
                 self.await_units(id);
             }
+            // `LiveAt`: a node with a live lease holds the units.
             ActionOutcome::LiveAt { node } if *node == self.config.node => self.await_units(id),
             ActionOutcome::LiveAt { node } => self.request_hand_over(now, id, *node),
             // The checkout's units went to other checkouts, so there is nothing to end.
@@ -203,8 +209,9 @@ impl Grantor {
                 self.finish_move_as_ended(now, id);
             }
             ActionOutcome::Refused(ActionRefusal::TooFewUnits) => self.start_substitution(id, None),
-            // The node that granted the checkout can't be reached. It frees the units when the
-            // checkout expires.
+            // `Withheld`: the node that granted the checkout can't be reached, and may still be
+            // granting these units. It frees them when the checkout expires, so accept the
+            // check-in.
             ActionOutcome::Withheld { .. } if self.has_pending_checkin(id) => {
                 self.finish_move_as_ended(now, id)
             }
@@ -288,9 +295,9 @@ impl Grantor {
         let checkout = self.checkouts.get(id);
         let is_unknown = checkout.is_none_or(|checkout| checkout.state == CheckoutState::Ended);
         if is_unknown || self.missing_lines(GrantingRight::Leased, id).is_some() {
-            // If more lines arrive than one receipt holds, they were reclaimed with several
-            // receipts. The engine continues with one of these receipts, so the lines of the others
-            // are superseded.
+            // More lines than one receipt holds can arrive if they were reclaimed with several
+            // receipts of this checkout. The engine continues with only one receipt, so the excess
+            // lines are released later, see below.
             let excess = lines.split_off(lines.len().min(LINES_PER_RECEIPT_MAX));
             // Record the checkout even if it has ended here or no request waits for it any longer.
             // Its engine may have continued at another node, and still use these units.
@@ -299,9 +306,9 @@ impl Grantor {
             self.schedule_merge(now, id);
             lines = excess;
         }
-        // The checkout runs on other units here, but its engine may not know that yet. Until the
-        // old receipt has expired, the engine may use the lines that arrived. They are
-        // *superseded*: held until then, and released afterwards.
+        // Any remaining lines are *superseded*: the checkout already has other units here, such as
+        // a substitute. But the engine may not have its new receipt yet, and may still rely on
+        // these lines. So hold them until the old receipt has expired.
         if !lines.is_empty() {
             self.moves.supersede(self.catalog.held_until(now.steady), lines);
         }
@@ -364,6 +371,7 @@ impl Grantor {
             self.finish_move_as_ended(now, id);
             return;
         }
+        // With `Leased`, a line is missing only if this node does not hold its units.
         if let Some(missing) = self.missing_lines(GrantingRight::Leased, id) {
             self.moves.reclaim_missing(id, missing);
             return;
@@ -436,8 +444,8 @@ impl Grantor {
     pub(crate) fn time_out_moves(&mut self, now: Now) {
         for id in self.moves.overdue(now.steady) {
             let timed_out = self.moves.update(id, |checkout_move| {
-                // Keep a check-in whose units may still arrive, so that the grantor returns them
-                // then.
+                // If the engine has checked in and the units may still arrive, keep the move. The
+                // grantor then returns the units as soon as they arrive.
                 let may_arrive = !matches!(
                     checkout_move.phase,
                     MovePhase::AwaitingSubstitute { .. } | MovePhase::ForwardingCheckin(_)

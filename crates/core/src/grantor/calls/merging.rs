@@ -1,12 +1,17 @@
 //! Compaction after a failover. A checkout that moved here from another node has its own rows
 //! (*bound allocations*) in the ledger, the Raft-replicated record of which node holds which
-//! license units. If the checkout stays, the grantor asks the ledger to *merge* these units into
-//! the node's own allocation of the same pool. So only recently moved checkouts need extra rows.
+//! license units. If the checkout stays, this node asks the ledger to *merge* these units into the
+//! node's own allocation of the same pool (one feature of one license set). So only recently moved
+//! checkouts need extra rows.
 //!
-//! A merge must wait until no valid receipt can name an allocation that the checkout had at an
-//! earlier node: about 33 s with the default checkout TTL of 30 s. After the merge, a renewal
-//! returns a receipt that names the new allocation. A *forwarding record* in the ledger leads from
-//! the old allocation to the new one until all receipts that name the old one have expired.
+//! An engine proves its checkout with a *receipt*, which has one *line* for each allocation that
+//! the checkout uses. A merge must wait until all receipts from the checkout's earlier nodes have
+//! expired: about 33 s with the default checkout TTL of 30 s. Otherwise an old receipt would lead
+//! to units that other checkouts share.
+//!
+//! After the merge, a renewal returns a receipt that names the new allocation. A *forwarding
+//! record* in the ledger leads from the old allocation to the new one until all receipts that name
+//! the old one have expired.
 
 use std::collections::VecDeque;
 
@@ -21,11 +26,12 @@ use crate::time::{Moment, Now};
 /// A checkout's forwarding records may exist for this long after the checkout's old receipts have
 /// expired. The former node or the leader removes them only with its next heartbeat or tick.
 const FORWARDING_RECORD_GRACE_MS: u64 = 2_000;
-/// The maximum number of merges in one operation (one batch of actions for the ledger). This takes
-/// a ledger less than a millisecond, and other operations may wait for it.
+/// The maximum number of merges in one operation (one batch of actions for the ledger). Other
+/// operations wait while the ledger applies them, which takes less than a millisecond for this
+/// many.
 const MAX_MERGES_PER_OPERATION: usize = 128;
-/// The interval between batches of merges. At this rate, 100,000 calls from a dead node are merged
-/// within a minute.
+/// The interval between batches of merges. At this rate, 100,000 checkouts from a dead node are
+/// merged within a minute.
 const MERGE_INTERVAL_MS: u64 = 50;
 
 /// Which checkouts to merge when, and which were merged recently.
@@ -34,7 +40,8 @@ pub(crate) struct MergeSchedule {
     /// Checkouts that moved here, and when to merge them.
     due: VecDeque<(Moment, CheckoutId)>,
     next_batch_at: Moment,
-    /// Merged checkouts, and when no receipt names their former allocations any longer.
+    /// Merged checkouts. Each entry expires with the last receipt that names a former allocation.
+    /// The checkout's forwarding records are deleted then.
     pub(crate) merged: ExpiringCheckoutSet,
 }
 
@@ -50,8 +57,9 @@ impl MergeSchedule {
 }
 
 impl Grantor {
-    /// Schedules the merge of a checkout that came with its units.
+    /// Schedules the merge of a checkout that has moved here with its units.
     pub(crate) fn schedule_merge(&mut self, now: Now, id: CheckoutId) {
+        // `unfreeze_after_ms` is the longest time that a receipt can stay valid.
         let at =
             now.steady + self.catalog.timings().unfreeze_after_ms() + FORWARDING_RECORD_GRACE_MS;
         self.merges.due.push_back((at, id));
@@ -82,7 +90,8 @@ impl Grantor {
         merges
     }
 
-    /// Handles the ledger's response to a merge. The view in that response is applied afterwards.
+    /// Handles the ledger's response to a merge. The caller then applies the new sizes of the
+    /// allocations, from the same response.
     pub(crate) fn on_merge_outcome(
         &mut self,
         now: Now,

@@ -1,5 +1,5 @@
-//! The life cycle of checkouts, the grants of license units that engines hold for their calls: how
-//! they are granted, renewed, moved between nodes and ended.
+//! The life cycle of checkouts, the grants of license units that engines hold for their phone
+//! calls: how they are granted, renewed, moved between nodes and ended.
 
 pub(super) mod check_in;
 pub(super) mod checkout_moves;

@@ -6,7 +6,7 @@
 
 use std::ops::{Index, IndexMut};
 
-/// A page of checkouts takes less than a megabyte.
+/// With checkouts as records, a page takes less than a megabyte.
 const RECORDS_PER_PAGE: usize = 8_192;
 
 /// A record keeps its number until it is removed. Then the next new record gets that number.

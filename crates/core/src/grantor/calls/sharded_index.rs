@@ -7,7 +7,7 @@
 
 use hashbrown::HashTable;
 
-/// Up to this size, an index is one table. So a grantor with few checkouts stays small.
+/// Up to this size, an index is one table. So a node with few checkouts uses little memory.
 const MAX_UNSHARDED_LEN: usize = 2_048;
 /// With the maximum number of checkouts at a node, a shard has 4,000 entries. This must be a power
 /// of two, because `shard_for` masks the hash.

@@ -8,6 +8,9 @@
 //!
 //! Until the checkout has expired at its old node, both its old and its new units count as in use.
 //! That takes more units, but no unit is granted twice.
+//!
+//! The engine's *receipt*, its proof of the checkout, lists the old units. It has one *line* for
+//! each *allocation* (a block of units that one node holds) that the checkout uses.
 
 use std::collections::BTreeMap;
 
@@ -28,8 +31,8 @@ impl Grantor {
     }
 
     /// Makes a move wait for free units that replace its `withheld` lines. The ledger withholds
-    /// their units because an unreachable node may still be granting them. The other lines are
-    /// reclaimed afterwards.
+    /// their units because an unreachable node may still be granting them. The units of the other
+    /// lines are *reclaimed* (transferred here by the ledger) afterwards.
     pub(crate) fn substitute_withheld_lines(&mut self, id: CheckoutId, withheld: &[AllocationId]) {
         let Some(checkout_move) = self.moves.get(id) else { return };
         let lines = checkout_move.receipt.lines.iter().copied();
@@ -48,17 +51,17 @@ impl Grantor {
         reclaimable: Vec<ReceiptLine>,
     ) {
         if self.outgoing_moves.departed.contains(id) {
-            // The checkout ran here, and moved to another node. The ledger's forwarding record
-            // leads receipts for its old allocation there. A new receipt might name the same
-            // allocation, and would lead there, too.
+            // The checkout ran here on some allocation A, and recently moved to node X. So the
+            // ledger redirects this checkout from A to X. The substitute units might come from A
+            // again, and the ledger would then wrongly redirect the new receipt to X, too.
             self.abort_move(id, &DenialKind::NotReady.into());
             return;
         }
         let mut units: BTreeMap<FeatureId, u64> = BTreeMap::new();
         for line in lines {
-            // Search the pools of all sites, because the license set may serve only another site.
-            // Even then, the checkout may continue there, or here once the ledger has moved its
-            // units.
+            // Look up the line's feature among the license sets of all sites, because the line's
+            // set may be only for another site. That is no reason for a denial: the checkout may
+            // continue at that site, or here once the ledger has moved its units.
             let Some(spec) = self.catalog.pools().get(&line.pool) else {
                 self.abort_move(id, &DenialKind::NotReady.into());
                 return;
@@ -72,16 +75,18 @@ impl Grantor {
             .set_phase(id, MovePhase::AwaitingSubstitute { substitute, from: source, reclaimable });
     }
 
-    /// Makes sure that the wait queue has an entry for these substitute units. The grantor requests
+    /// Makes sure that the wait queue has an entry for these substitute units. This node requests
     /// them from the leader at once or, if they were scarce recently, with the next regular poll.
     fn enqueue_substitute(&mut self, substitute: &SubstituteUnits) {
         let Some(waiter) = self.queue.substitute_waiter(substitute) else {
             self.queue.push(Waiter {
                 kind: WaiterKind::Substitute,
                 lines: substitute.clone(),
+                // A receipt does not state the engine's build date, so it is not checked.
                 engine_build: None,
                 tickets: Vec::new(),
-                // A wait since time 0 also puts the call before new checkouts at other nodes.
+                // The leader prefers the longest wait. So a wait since time 0 gives this entry
+                // priority over new checkouts at other nodes, too.
                 waiting_since: Moment::default(),
                 // The entry never times out, because each move has its own deadline.
                 deadline: Moment(u64::MAX),
@@ -106,8 +111,8 @@ impl Grantor {
         }
     }
 
-    /// Gives the `lines` that the wait queue has found to one of the moves that wait for these
-    /// substitute units: the one whose receipt expires first.
+    /// Gives the granted `lines` to one of the moves that wait for these substitute units. The move
+    /// whose receipt expires first gets them.
     pub(crate) fn complete_substitution(
         &mut self,
         now: Now,

@@ -1,10 +1,11 @@
 //! The grantor's cached copy of the catalog: the cluster-wide configuration from the replicated
-//! ledger, with pools (one feature of one license set), timings and receipt keys. The grantor,
-//! which grants license units to engines, reads it for every request.
+//! ledger, with pools (one feature of one license set), timings and receipt keys. (A *receipt* is
+//! an engine's authenticated proof of a checkout.) The grantor, which grants license units to
+//! engines, reads it for every request.
 //!
 //! Operators can shorten the timings at run time, but leases and checkouts that began earlier still
 //! rely on the old values. So the cache also has the *promised* timings, the longest that may still
-//! be in force. Waits for a checkout's expiry use those.
+//! be in force. The grantor uses the promised timings whenever it waits for a checkout to expire.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +45,8 @@ impl CatalogCache {
         self.catalog.version
     }
 
-    /// Whether a view of the ledger has named a newer catalog.
+    /// Whether a newer catalog is known to exist. The leader's responses state the current catalog
+    /// version, and `apply_promised` stores it in `promised_version`.
     pub(crate) fn is_outdated(&self) -> bool {
         self.promised_version > self.catalog.version
     }
@@ -60,7 +62,8 @@ impl CatalogCache {
     }
 
     /// Adopts the promised timings of a catalog, unless they are from an older catalog than the
-    /// stored ones. A view of the ledger may contain them before the catalog itself arrives here.
+    /// stored ones. A response of the leader may contain them before the catalog itself arrives
+    /// here.
     pub(crate) fn apply_promised(&mut self, catalog_version: u64, promised: Option<Timings>) {
         if catalog_version >= self.promised_version {
             self.promised_version = catalog_version;
@@ -77,13 +80,13 @@ impl CatalogCache {
         &self.catalog.pools
     }
 
-    /// The newest build date of an engine that the pool's license set serves.
+    /// The end of maintenance of the pool's license set. Engines built later may not use the set.
     pub(crate) fn maintenance_until(&self, pool: PoolId) -> Option<Date> {
         let set = &self.catalog.pools.get(&pool)?.set;
         Some(self.catalog.sets.get(set)?.maintenance_until)
     }
 
-    /// The feature and the kind of set for which a pool's use is counted.
+    /// The key under which a pool's usage is billed: its feature, and production or backup.
     pub(crate) fn billing_key(&self, pool: PoolId) -> Option<(&FeatureId, SetKind)> {
         let spec = self.catalog.pools.get(&pool)?;
         Some((&spec.feature, self.catalog.sets.get(&spec.set)?.kind))
@@ -105,7 +108,7 @@ impl CatalogCache {
     /// 30,301 ms.
     ///
     /// The engine's clock may be slow while this one is fast, and a clock of whole milliseconds can
-    /// lag by up to 1 ms. The longest promised TTL counts, because an earlier renewal or another
+    /// lag by up to 1 ms. The longest promised TTL is used, because an earlier renewal or another
     /// node may have promised more than the current TTL.
     pub(crate) fn held_until(&self, renewed_at: Moment) -> Moment {
         let promised = self.promised();

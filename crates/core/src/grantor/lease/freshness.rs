@@ -1,11 +1,12 @@
 //! A guard against stale reads: decides whether the grantor's copy of the catalog (the cluster's
-//! license sets, receipt keys and timings) is recent enough to deny an engine's request for good.
+//! license sets, keys and timings) is recent enough to deny an engine's request for good.
 //!
 //! An engine that gets a final denial, such as "not entitled", tries no other node. But a node that
-//! lags behind may not know of a new entitlement, receipt key or TTL. So a denial that is based on
-//! the catalog needs a valid lease, a recently acknowledged heartbeat, and the catalog version that
-//! the acknowledgement named. Otherwise the denial is *softened*: the engine gets a node-specific
-//! reason, such as "not ready", which makes it retry at another node.
+//! lags behind may not know of a new entitlement, a new TTL, or a new key for verifying engines'
+//! proofs of checkout. So a node gives a final denial only if it has a valid lease, a recently
+//! acknowledged heartbeat, and the catalog version that the acknowledgement named. Otherwise the
+//! denial is *softened*: the engine gets a node-specific reason, such as "not ready", which makes
+//! it retry at another node.
 
 use crate::grantor::Grantor;
 use crate::grantor::message::{Denial, DenialKind};
@@ -29,8 +30,9 @@ impl Grantor {
         self.stale_catalog_reason(now).map_or(denial, Denial::from)
     }
 
-    /// Softens a denial that is based on the leader's response about some pools, if a newer catalog
-    /// exists. That catalog may have other pools that can serve the request.
+    /// Softens a denial that is based on the leader's response to a request for units, if a newer
+    /// catalog exists. The grantor has asked only for the license sets that it knows, and the newer
+    /// catalog may have others.
     pub(crate) fn soften_allocation_denial(&self, denial: Denial) -> Denial {
         let may_be_stale = self.catalog.is_outdated() && !denial.reason.is_node_specific();
         if may_be_stale { DenialKind::NotReady.into() } else { denial }

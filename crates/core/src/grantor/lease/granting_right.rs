@@ -5,8 +5,8 @@
 //!   grant only units whose *autonomy*, a grace period for partitions, has not run out.
 //! * Otherwise it may grant nothing, and engines get a denial with the reason.
 //!
-//! The checks take `&mut self` because each one also compares the clocks, and records a pause of
-//! the machine if it finds one.
+//! The checks take `&mut self` because each one also compares the wall clock with the monotonic
+//! clock, and records a pause of the machine if it finds one.
 
 use crate::grantor::Grantor;
 use crate::grantor::message::DenialKind;
@@ -18,8 +18,8 @@ use crate::time::Now;
 pub(crate) enum GrantingRight {
     /// All units that it holds.
     Leased,
-    /// No leader has confirmed the lease for this long, so the grantor may grant only units with a
-    /// longer autonomy.
+    /// No leader has confirmed the lease for `silent_ms`. The grantor may grant only units whose
+    /// autonomy is longer than that.
     Isolated { silent_ms: u64 },
     /// No units, for this reason.
     Denied(DenialKind),
@@ -27,7 +27,8 @@ pub(crate) enum GrantingRight {
 
 impl Grantor {
     /// Whether the grantor would grant units at this moment if it had any: its lease is valid, its
-    /// clocks agree, and its replica of the ledger has not diverged. This check changes nothing.
+    /// clocks show no pause, and its replica of the ledger (the replicated state machine) matches
+    /// the majority's. This check changes nothing.
     #[must_use]
     pub fn would_grant(&self, now: Now) -> bool {
         let lease = &self.lease;
@@ -35,7 +36,8 @@ impl Grantor {
         !lease.is_diverged && lease.local.clone().may_grant(now, self.catalog.timings())
     }
 
-    /// Whether the grantor would grant units of this allocation. This check changes nothing.
+    /// Whether the grantor would grant units of this allocation (a block of units that this node
+    /// holds). This check changes nothing.
     #[must_use]
     pub fn would_grant_from(&self, now: Now, allocation: AllocationId) -> bool {
         let Some(autonomy_ms) = self.balances.autonomy_of(allocation) else { return false };
@@ -52,7 +54,8 @@ impl Grantor {
     pub(crate) fn granting_right(&mut self, now: Now) -> GrantingRight {
         let Some(reason) = self.not_granting_reason(now) else { return GrantingRight::Leased };
         let silent_ms = self.lease.local.silent_ms(now, self.catalog.timings());
-        // Without a valid lease, only units with an autonomy may be left to grant.
+        // Without a valid lease, only units with an autonomy may be granted. The autonomy starts at
+        // the last acknowledged heartbeat, so a lease without one has no autonomy.
         let Some(silent_ms) = silent_ms else { return GrantingRight::Denied(reason) };
         if self.lease.is_granting_disabled() {
             return GrantingRight::Denied(reason);
@@ -93,6 +96,7 @@ impl Grantor {
             return Some(DenialKind::Draining);
         }
         if self.lease.is_fenced {
+            // `Quarantined` is the API's name for a node that an operator has fenced.
             return Some(DenialKind::Quarantined);
         }
         // If a heartbeat of this lease was acknowledged before, the node has lost contact.

@@ -1,9 +1,9 @@
-//! A node lease as its holder sees it: until when this node may grant license units. The grantor
+//! A node lease as its holder sees it: until when this node may grant license units. The node
 //! checks it before every grant and renewal, and `renewal.rs` reports heartbeats to it.
 //!
-//! The lease counts from when the newest acknowledged heartbeat was *sent*, so it ends here before
-//! it ends at the leader. It lasts T(1−ρ) − m, with lease duration T, maximum clock drift ρ and
-//! margin m. With the defaults (10 s, 1 %, 250 ms), a heartbeat that was sent at 1.00 s allows
+//! The lease is measured from when the newest acknowledged heartbeat was *sent*, so it ends here
+//! before it ends at the leader. It lasts T(1−ρ) − m, with lease duration T, maximum clock drift ρ
+//! and margin m. With the defaults (10 s, 1 %, 250 ms), a heartbeat that was sent at 1.00 s allows
 //! granting until 10.65 s, however late its acknowledgement arrives.
 //!
 //! Time is measured on the steady (monotonic) clock, which may stand still while a virtual machine
@@ -20,9 +20,9 @@ use crate::time::{Moment, Now, Timings};
 pub(crate) struct LocalLease {
     open: Option<OpenLeaseState>,
     /// Set after a pause of the steady clock: the sequence number of the newest heartbeat sent
-    /// before the grantor noticed that pause. Nothing is granted until a heartbeat with a higher
-    /// number is acknowledged. Earlier heartbeats prove nothing, because the steady clock may still
-    /// show the time at which they were sent.
+    /// before the node noticed that pause. Nothing is granted until a heartbeat with a higher
+    /// number is acknowledged. Earlier heartbeats prove nothing: after a pause of a minute, a
+    /// heartbeat from before the pause is a minute old, but the steady clock shows it as just sent.
     paused_after_seq: Option<u64>,
     /// Both clocks at the last call of `detect_pause`.
     last_clock_check: Option<Now>,
@@ -36,8 +36,8 @@ pub(crate) struct LocalLease {
 /// because an isolated node has no later heartbeat to count from.
 #[derive(Clone, Copy, Debug, Default)]
 struct MissedTime {
-    /// Both clocks when that heartbeat was sent. The wall clock is moved forward by `ms`, so that
-    /// each pause is added once.
+    /// Both clocks when that heartbeat was sent. Each pause that is added to `ms` is also added to
+    /// this wall clock reading, so that the next check does not find the same pause again.
     since: Option<Now>,
     ms: u64,
 }
@@ -59,8 +59,9 @@ struct OpenLeaseState {
 struct SentHeartbeat {
     seq: u64,
     sent_at: Now,
-    /// Until when an acknowledgement would allow granting. This is calculated with the timings
-    /// known at sending, because a leader that knows no newer timings ends the lease by these.
+    /// Until when an acknowledgement would allow granting. This uses the timings (lease duration,
+    /// drift, margin) known at sending. Even if operators lengthen the lease later, the leader may
+    /// not know that yet, and may expire the lease by the old timings.
     grant_until: Moment,
 }
 
@@ -91,9 +92,10 @@ impl LocalLease {
     /// Whether units may be granted at this moment.
     pub(crate) fn may_grant(&mut self, now: Now, timings: &Timings) -> bool {
         self.detect_pause(now, timings);
-        // `grant_until` was calculated with the timings known when the heartbeat was sent. If the
-        // margin has become larger since, it counts at once, because `detect_pause` already
-        // tolerates longer pauses.
+        // `grant_until` was calculated with the timings known when the heartbeat was sent. So check
+        // with the current timings, too. The margin covers pauses that are too short to detect. If
+        // the margin has grown, `detect_pause` already ignores longer pauses, so the lease must end
+        // earlier at once.
         let is_within_window =
             |sent_at: Now| now.steady < sent_at.steady + timings.grant_window_ms();
         self.paused_after_seq.is_none()
@@ -120,8 +122,8 @@ impl LocalLease {
         if self.grant_until().is_some() { self.last_confirmed } else { None }
     }
 
-    /// Whether to send a heartbeat now, because no heartbeat sent so far can confirm the lease
-    /// after a pause.
+    /// Whether to send a heartbeat now, because a pause was detected and no heartbeat has been sent
+    /// since.
     pub(crate) fn needs_heartbeat(&self) -> bool {
         let last_seq = self.open.as_ref().map(|open| open.last_seq);
         last_seq.is_some() && last_seq == self.paused_after_seq
@@ -174,8 +176,8 @@ impl LocalLease {
         Some(heartbeat.sent_at.steady)
     }
 
-    /// Records that a heartbeat was committed, and that the lease is live. The grantor may grant
-    /// units until T(1−ρ) − m after it *sent* that heartbeat.
+    /// Records that a heartbeat was committed, and that the lease is live. The node may grant units
+    /// until T(1−ρ) − m after it *sent* that heartbeat.
     pub(crate) fn acknowledge(&mut self, seq: u64) {
         let Some(open) = &mut self.open else { return };
         let heartbeat = open.in_flight.iter().find(|heartbeat| heartbeat.seq == seq).copied();
@@ -193,12 +195,12 @@ impl LocalLease {
     }
 
     /// Detects pauses of the machine that the steady clock did not count. There was such a pause if
-    /// the wall clock ran ahead of the steady clock by more than the margin and the difference of
-    /// their rates. Both clocks are compared with the last check, and with the heartbeat that the
-    /// lease is based on, because several short pauses may add up.
+    /// the wall clock has advanced further than the steady clock, by more than drift and margin
+    /// explain. This is checked for the time since the last call. Several short pauses may add up,
+    /// so it is also checked for the time since the newest acknowledged heartbeat.
     fn detect_pause(&mut self, now: Now, timings: &Timings) {
-        // If the wall clock was set back, set the earlier readings back, too. Otherwise the step
-        // would hide a later pause of the same length.
+        // If the wall clock has stepped backward, shift the stored readings by the same amount.
+        // Otherwise a step of -5 s and a later pause of 5 s would cancel out, and hide the pause.
         let in_flight = self.open.iter_mut().flat_map(|open| &mut open.in_flight);
         let send_times = in_flight.map(|heartbeat| &mut heartbeat.sent_at);
         let readings =

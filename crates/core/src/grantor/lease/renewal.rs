@@ -6,7 +6,8 @@
 //! that it replaces, like a compare-and-swap, so a late or duplicate request ends nothing.
 //!
 //! The leader's responses carry a *view*: the lease and the units of this node according to the
-//! *ledger*, the Raft-replicated state machine. [`Grantor::on_view`] applies it.
+//! *ledger*, the Raft-replicated state machine. [`Grantor::on_view`] applies it. The timings, such
+//! as the lease duration, come from the *catalog*, the ledger's cluster-wide configuration.
 
 use crate::grantor::Grantor;
 use crate::grantor::invariant::GrantorInvariantError;
@@ -36,17 +37,18 @@ pub(crate) struct LeaseRenewer {
     /// The newest epoch that has ended, or that this process has asked to replace. The grantor
     /// accepts only later epochs.
     closed_epoch: Epoch,
-    /// The version of the newest view that was applied.
-    view_version: u64,
-    /// The ledger version up to which the pool balances contain all that this node holds. 0 without
-    /// a lease.
+    /// The ledger version of the newest view that was applied, under any lease. Older views are
+    /// ignored.
+    newest_view_version: u64,
+    /// Like `newest_view_version`, but reset to 0 when a lease ends, because the grantor then drops
+    /// its units. The leader sends only the changes after this version, so 0 requests a full view.
     pub(crate) synced_version: u64,
     /// Set when this grantor has given up its lease for good.
     pub(crate) is_retired: bool,
     /// An operator blocks this node from opening leases.
     pub(crate) is_fenced: bool,
     /// The grantor has dropped the units of its last lease, and the ledger does not know that yet.
-    /// The next request for a lease tells the ledger: see `lapse_dropped_allocations` in
+    /// The next request for a lease tells the ledger: see `confirm_end_of_dropped_lease` in
     /// `allocator/due_commands.rs`.
     has_unreported_drop: bool,
     /// This node's ledger is known to differ from the others'.
@@ -105,8 +107,9 @@ impl LeaseRenewer {
         confirmed_at.is_some_and(|at| now.since(at) <= timings.heartbeat_ms.saturating_mul(2))
     }
 
-    /// Whether heartbeats have gone unanswered for longer than a lost one and a slow commit
-    /// explain. Nodes start an election if a leader is slower than `election_max_ms`.
+    /// Whether heartbeats have gone unanswered for unusually long. The limit allows for one lost
+    /// heartbeat and a slow commit. A commit takes at most `election_max_ms`, because nodes replace
+    /// a leader that is slower.
     pub(crate) fn is_response_overdue(&self, now: Moment, timings: &Timings) -> bool {
         let max_normal_ms =
             timings.heartbeat_ms.saturating_mul(2).saturating_add(timings.election_max_ms);
@@ -119,6 +122,7 @@ impl LeaseRenewer {
     }
 
     /// Until when the grantor waits for the end of checkouts that a restored ledger has lost.
+    /// `promised`: the longest timings that any engine or node may still rely on.
     pub(crate) fn restore_wait_until(&self, promised: &Timings) -> Option<Moment> {
         let RestoreWait { started_at, longest_ttl_ms } = self.restored?;
         Some(started_at + promised.wait_after_restore_ms(longest_ttl_ms))
@@ -191,7 +195,7 @@ impl LeaseRenewer {
 
     /// If it is time to ask for a new lease, returns the epoch that the new lease is to replace.
     /// `promised`: the longest timings that any engine or node may rely on; `None` before the first
-    /// catalog.
+    /// catalog has arrived.
     fn epoch_to_replace(&mut self, now: Moment, promised: Option<&Timings>) -> Option<Epoch> {
         if now < self.next_open_at {
             return None;
@@ -216,13 +220,13 @@ impl LeaseRenewer {
 
     pub(crate) fn check_invariants(&self) -> Result<(), GrantorInvariantError> {
         let newest = self.newest_epoch;
-        let view_version = self.synced_version;
+        let synced_version = self.synced_version;
         match self.epoch() {
             Some(epoch) if epoch > newest || epoch <= self.closed_epoch => {
                 Err(GrantorInvariantError::WrongEpoch { epoch, newest, closed: self.closed_epoch })
             }
-            None if view_version > 0 => {
-                Err(GrantorInvariantError::UnitsWithoutLease { view_version })
+            None if synced_version > 0 => {
+                Err(GrantorInvariantError::UnitsWithoutLease { synced_version })
             }
             Some(_) | None => Ok(()),
         }
@@ -245,9 +249,9 @@ impl Grantor {
     /// opened.
     pub(crate) fn on_open_response(&mut self, now: Now, response: Option<OpenLeaseResponse>) {
         self.lease.next_open_at = now.steady + RETRY_DELAY_MS;
-        // A lease that was opened after a change of the catalog must follow that change. So the
-        // grantor accepts the lease only when its own ledger has delivered that catalog. Until then
-        // it retries, and gets the same lease.
+        // The leader assumes that a new lease uses the current catalog, such as the latest timings.
+        // But this node's replica of the ledger may lag behind. So the grantor ignores the response
+        // until it has that catalog. Meanwhile it retries, and gets the same lease each time.
         let is_catalog_known = |response: &OpenLeaseResponse| {
             let is_opened = matches!(response.outcome, OpenLeaseOutcome::Opened(_));
             !is_opened || response.view.catalog_version <= self.catalog.version()
@@ -273,23 +277,28 @@ impl Grantor {
     }
 
     /// Drops all units and checkouts, because the lease has ended. Running checkouts are recovered
-    /// when engines present their receipts again.
+    /// when their engines renew them, from the *receipt* (the proof of the checkout) in each
+    /// renewal.
     pub(crate) fn on_lease_ended(&mut self, now: Now) {
         self.lease.close(now.steady);
         self.balances.clear();
         // A large table takes long to free, so the caller does that: see `take_discarded`.
         let checkouts = std::mem::take(&mut self.checkouts);
         self.discarded_checkouts = checkouts.is_large().then_some(checkouts);
+        // Drop all pending changes to this node's units: requests, returns and merges.
         self.operations.clear();
         self.headroom.clear();
         self.merges.clear();
+        // Tell the nodes that wait for one of this node's checkouts that it can't be transferred.
         for ticket in self.outgoing_moves.clear() {
             self.answer(ticket, GrantorResponse::HandOver(HandOverOutcome::NotNow));
         }
         self.queue.mark_all_unreported();
+        // A *move* fetches the units of a checkout that an engine renews here. Suppose a checkout
+        // has features A and B, and this node still held the units of A. Then the move fetches only
+        // B. The units of A are gone with the lease, so abort the move. The engine's retry starts a
+        // move for both.
         for id in self.moves.partly_here() {
-            // This move names only the missing lines of its checkout. The other lines were here,
-            // and are gone with the lease. So the engine must present its whole receipt again.
             self.abort_move(id, &DenialKind::NotReady.into());
         }
         self.moves.reset_for_new_epoch();
@@ -300,7 +309,7 @@ impl Grantor {
     pub fn retire(&mut self, now: Now) -> Option<Command> {
         self.drain(now);
         let node = self.config.node;
-        let mut used = self.balances.lines_in_use();
+        let mut used = self.balances.own_units_in_use();
         used.extend(self.units_being_merged());
         let close_command =
             self.lease.epoch().map(|epoch| Command::CloseLease { node, epoch, used });
@@ -315,22 +324,26 @@ impl Grantor {
     /// lifetime, extended by clock drift and a margin. After that time, all lost checkouts must
     /// have ended.
     ///
-    /// The ledger has also lost later changes of the timings. So TTL is `longest_ttl_ms`, unless
-    /// the ledger's is longer. Leases and autonomies don't count, because the only node that had
-    /// them has stopped, and they never lengthen a checkout.
+    /// The ledger has also lost later changes of the timings. So TTL is `longest_ttl_ms`, or the
+    /// restored TTL if that is longer.
+    ///
+    /// There is no need to wait for lost leases or autonomies. Only a cluster of one node can be
+    /// restored, so their only holder was this node's earlier process, which has stopped. They also
+    /// never lengthen a checkout.
     pub fn on_restored(&mut self, now: Now, longest_ttl_ms: u64) {
         self.lease.restored = Some(RestoreWait { started_at: now.steady, longest_ttl_ms });
     }
 
     /// Handles the result of comparing ledgers. `is_diverged`: this node's ledger does not match
-    /// those of a majority. While it differs, it can't be relied on, and this grantor grants and
-    /// renews nothing. Engines present their receipts at other nodes, which take over the running
+    /// the majority's. While it differs, it can't be relied on, and this grantor grants and renews
+    /// nothing. Engines present their receipts at other nodes, which take over the running
     /// checkouts. Idle units go back to the cluster's unallocated reserve.
     ///
-    /// If ledgers really differ, they never agree again. But there are apparent differences, which
-    /// end. After a start, a node reads its log again, and compares its ledger with the heartbeats
-    /// in that log. If all nodes have skipped a log entry on an operator's order, heartbeats from
-    /// before the skip differ, and later ones agree.
+    /// If ledgers really differ, they never agree again. But `is_diverged` can return to `false`
+    /// after a false alarm. At startup, a node replays its log, and compares its ledger with the
+    /// states that the heartbeats in that log report. Suppose an operator has made all nodes skip a
+    /// log entry. Then heartbeats from before the skip report a different state, and later ones
+    /// agree again.
     pub fn on_ledger_compared(&mut self, now: Now, is_diverged: bool) {
         if self.lease.is_diverged == is_diverged {
             return;
@@ -350,8 +363,9 @@ impl Grantor {
         let _ = self.not_granting_reason(now);
         if self.lease.epoch().is_none() {
             let promised = (self.catalog.version() > 0).then(|| self.catalog.promised());
-            if let Some(after) = self.lease.epoch_to_replace(now.steady, promised.as_ref()) {
-                self.send_peer_request(PeerRequest::OpenLease { after });
+            if let Some(replaced_epoch) = self.lease.epoch_to_replace(now.steady, promised.as_ref())
+            {
+                self.send_peer_request(PeerRequest::OpenLease { after: replaced_epoch });
             }
         } else if self.lease.is_heartbeat_due(now.steady) {
             self.send_heartbeat(now);
@@ -396,17 +410,18 @@ impl Grantor {
                     self.operations.on_leader_answered(now.steady, sent_at);
                 }
                 // While this node was isolated, the ledger may have frozen some of its units, so
-                // that no node may grant them. This heartbeat does not renew frozen units, so it
-                // counts only once the grantor knows which units are frozen. If the grantor does
-                // not know that yet, `on_view` learns it from the answer's view.
+                // that no node may grant them. Extending the lease before the grantor has dropped
+                // those units would let it grant them. So acknowledge the heartbeat only once the
+                // grantor has synced to the version of the freeze: at once if it already has,
+                // otherwise after `on_view` has applied the response.
                 let freeze_version = response.view.partial_freeze_version;
-                let knew_of_freeze = self.lease.synced_version >= freeze_version;
-                if knew_of_freeze && response.is_renewed {
+                let was_synced_before = self.lease.synced_version >= freeze_version;
+                if was_synced_before && response.is_renewed {
                     self.lease.local.acknowledge(seq);
                 }
                 self.on_view(now, &response.view);
-                let knows_of_freeze = self.lease.synced_version >= freeze_version;
-                if !knew_of_freeze && knows_of_freeze && response.is_renewed {
+                let is_synced_now = self.lease.synced_version >= freeze_version;
+                if !was_synced_before && is_synced_now && response.is_renewed {
                     self.lease.local.acknowledge(seq);
                 }
             }
@@ -426,7 +441,7 @@ impl Grantor {
     /// Applies what the ledger says this node holds. A view older than the newest one is ignored.
     pub fn on_view(&mut self, now: Now, view: &NodeView) {
         self.catalog.apply_promised(view.catalog_version, view.wait_timings.as_deref().copied());
-        if view.version < self.lease.view_version {
+        if view.version < self.lease.newest_view_version {
             return;
         }
         self.lease.apply_view(now.steady, view);
@@ -438,9 +453,10 @@ impl Grantor {
             }
             return;
         }
-        // Overdrawn pools have more units allocated than entitled. The list does not depend on this
-        // node's operations, so apply it before the checks below: an isolated node may wait a long
-        // time for the answer to an operation.
+        // `overdrawn` lists the features (by license set) with more units allocated than entitled.
+        // Apply it before the checks below. They wait for the response to this node's last
+        // *operation* (a batch of changes to its units), which can take long at an isolated node.
+        // The list does not depend on that response.
         self.headroom.apply_overdrawn(view.version, &view.overdrawn);
         if !self.operations.is_last_applied(view.operation) {
             // The view includes an operation whose answer was not processed yet. Wait for that
@@ -451,7 +467,7 @@ impl Grantor {
             // The view lists only changes after a version that this grantor has not reached.
             return;
         }
-        self.lease.view_version = view.version;
+        self.lease.newest_view_version = view.version;
         self.lease.synced_version = view.version;
         let moved_here = self.balances.apply_view(now.steady, view, self.operations.is_idle());
         for (checkout, lines) in moved_here {

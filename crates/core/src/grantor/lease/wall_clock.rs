@@ -1,7 +1,7 @@
 //! Detects jumps of the node's wall clock by comparing it with the steady (monotonic) clock.
 //!
-//! The grantor takes a reading before each heartbeat and reports it to the leader, so that
-//! operators can see a clock that is wrong. Leases don't depend on this detector.
+//! The node takes a reading before each heartbeat and reports it to the leader, so that operators
+//! can see a clock that is wrong. Leases don't depend on this detector.
 
 use crate::grantor::message::WallClockReport;
 use crate::time::Now;

@@ -35,7 +35,8 @@ pub struct Denial {
 /// A field of a request that is outside its limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InvalidRequestField {
-    /// The index of the request's line that contains the field. `None`: the field is in no line.
+    /// A request has one *line* for each feature. This is the index of the line that contains the
+    /// field. `None`: the field belongs to the request as a whole.
     pub line: Option<usize>,
     pub field: &'static str,
     pub expected: &'static str,
@@ -65,7 +66,9 @@ pub enum DenialKind {
     Quarantined,
     /// This node can't decide yet, for example because it has just started.
     NotReady,
+    /// The receipt (the engine's proof of a checkout) is malformed, forged or another client's.
     ReceiptInvalid,
+    /// The receipt's checkout has ended.
     ReceiptExpired,
     /// The request id was already used for a different request.
     RequestReused,
@@ -76,8 +79,9 @@ pub enum DenialKind {
 struct DenialKindProperties {
     name: &'static str,
     retry_after_ms: u64,
-    /// The usage counter for denials with this reason. `None`: the denial shows no demand, because
-    /// the engine retries here or elsewhere, is at fault, or nothing is licensed yet.
+    /// The usage counter for denials with this reason. `None`: the denial shows no unmet demand for
+    /// licenses. That is so if the engine retries here or elsewhere, if its request is faulty, or
+    /// if nothing is licensed yet.
     counter: Option<UsageCounter>,
 }
 
@@ -169,8 +173,9 @@ impl From<InvalidRequestField> for Denial {
 }
 
 impl Grantor {
-    /// Denies one entry of the queue: a request for a new checkout, or all running checkouts from
-    /// other nodes that wait for the same substitute units.
+    /// Denies one entry of the queue: a request for a new checkout, or a `Substitute` entry. The
+    /// latter stands for all checkouts that have failed over from other nodes and need the same
+    /// free units in place of their own.
     pub(crate) fn deny_waiter(&mut self, now: Moment, id: WaiterId, denial: Denial) {
         let Some(waiter) = self.queue.remove(id) else { return };
         match waiter.kind {
@@ -228,6 +233,7 @@ impl Grantor {
         engine_build: Option<Date>,
     ) -> Option<Denial> {
         lines.iter().find_map(|line| {
+            // A pool is the feature's units in one license set.
             let pools = self.pools_for(&line.feature, engine_build);
             if pools.is_empty() {
                 return self.catalog.directory.feature_denial(&line.feature, engine_build);
@@ -243,9 +249,9 @@ impl Grantor {
                 AllocationResult::Exhausted(breakdown) => {
                     Some(exhausted_denial(&line.feature, *breakdown, free))
                 }
-                // `NotServed` means that the leader's ledger is newer than this grantor's catalog,
-                // and the next catalog will give the reason. In the other cases, units may still
-                // come.
+                // `NotServed`: the leader says that this node may use none of the pools, although
+                // the local catalog allows it. So that catalog is stale, and the next one will give
+                // the reason. In the other cases, units may still come.
                 AllocationResult::NotServed
                 | AllocationResult::Fulfilled
                 | AllocationResult::Recalling { .. } => None,
@@ -272,7 +278,8 @@ impl Grantor {
         }
     }
 
-    /// The denial of a request whose units are still on their way, or went to earlier requests.
+    /// The denial for a request that has timed out although units may exist. They are still on
+    /// their way here, or went to earlier requests.
     fn timeout_denial(&self, waiter: &Waiter) -> Denial {
         let missing_line = waiter.lines.iter().find(|line| {
             self.grantable_in_pools(&self.pools_for(&line.feature, waiter.engine_build))
@@ -295,7 +302,7 @@ impl Grantor {
         exhausted_denial(&line.feature, UnitBreakdown { entitled, ..breakdown }, free)
     }
 
-    /// Denies waiting requests that no pool may serve under a new catalog.
+    /// After a catalog change, denies the waiting requests that no license set can satisfy anymore.
     pub(crate) fn deny_unservable_waiters(&mut self, now: Now) {
         let mut unservable: Vec<(WaiterId, Denial)> = Vec::new();
         for (id, waiter) in self.queue.iter() {

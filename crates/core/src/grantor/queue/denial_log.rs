@@ -1,10 +1,11 @@
 //! A bounded in-memory log of the checkout requests that this node has denied, for operators. It
-//! also tracks whether each denied *caller* got a license on a retry or went unserved.
+//! also tracks whether each denied *caller* (the person on the phone) got a license on a retry or
+//! went unserved.
 //!
 //! Each request id counts as one caller. The caller was served if this node grants the same id
-//! within 10 s of its last denial. Many engines retry with a new id, so the caller also counts as
-//! served if its client was *idle* (held and awaited nothing) at the denial, and gets the missing
-//! feature with its next grant.
+//! within 10 s of its last denial. Many engines retry with a new id, so there is a second rule.
+//! Suppose the client was *idle* at the denial: it held no units and waited for none. If its next
+//! grant has the missing feature, that grant is taken to be the retry, and the caller was served.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -27,6 +28,7 @@ const MAX_STORED_DENIALS: usize = 1_000;
 pub struct DeniedCheckout {
     pub client: ClientId,
     pub request: RequestId,
+    /// The requested units, with one entry for each feature.
     pub lines: Vec<FeatureUnits>,
     /// The latest denial: the reason, with the figures of that moment.
     pub denial: Denial,
@@ -60,12 +62,13 @@ pub(crate) struct DenialLog {
     count_by_client: BTreeMap<ClientId, usize>,
     /// The denials with undecided callers, by request.
     undecided: BTreeMap<(ClientId, RequestId), u64>,
-    /// The same denials, by the time of their last answer.
+    /// The same denials, ordered by [`DeniedCheckout::last_at`].
     undecided_by_time: BTreeSet<(Moment, u64)>,
-    /// Those undecided denials whose client was idle, and has had no grant since.
+    /// The subset of `undecided` where the client was idle at the denial and has had no grant
+    /// since.
     undecided_of_idle_clients: BTreeSet<(ClientId, u64)>,
     /// Callers that went without a license since the process started, by feature. Only features of
-    /// the cluster have an entry, so that no client can create any.
+    /// the cluster have an entry, so clients can't grow the map by inventing feature names.
     unserved_by_feature: BTreeMap<FeatureId, u64>,
 }
 
@@ -89,7 +92,7 @@ impl Grantor {
         mut lines: Vec<FeatureUnits>,
         denial: Denial,
     ) {
-        // A request that is denied for its size may have any number of lines.
+        // A request that is denied for its size may name any number of features.
         lines.truncate(FEATURES_PER_CHECKOUT_MAX);
         lines.shrink_to_fit();
         let is_idle =

@@ -2,16 +2,16 @@
 //! periodic priority window against starvation. This file has the data structure, and
 //! `Grantor::serve_in_order` in `calls/granting.rs` serves it.
 //!
-//! * *Running calls* go first, because they have little time and no other way to continue. These
-//!   are checkouts from other nodes whose own units are unavailable, so they need *substitute*
-//!   units. Requests for new checkouts follow in the order of arrival.
+//! * *Substitutions* go first. When an engine fails over to this node, its checkout may be unable
+//!   to bring its units along. It then needs free units here as a substitute. Its phone call is in
+//!   progress, so it has little time. Requests for new checkouts follow in the order of arrival.
 //! * Units that become free go to the first request that can use them. So a request that lacks one
 //!   feature keeps no other feature idle.
 //! * That rule alone would starve requests for many units, or for several features. So during the
 //!   *priority window*, the first second of every four, a request that can't be served reserves
-//!   what it needs of each feature, and freed units accumulate for it. It is served at the latest
-//!   at the end of the first window in which enough units of each of its features are free or
-//!   become free. Running calls reserve what they need all the time.
+//!   what it needs of each feature, and freed units accumulate for it. If enough accumulate during
+//!   a window, the request is served by the end of that window. Substitutions reserve what they
+//!   need all the time.
 //! * Identical requests form a *group*. Only the head of a group is considered, and only it
 //!   reserves units. There are at most [`QUEUE_KEYS_MAX`] groups.
 //!
@@ -49,16 +49,19 @@ pub(crate) const PRIORITY_PERIOD_MS: u64 = 4_000;
 #[derive(Clone, Debug)]
 pub(crate) struct Waiter {
     pub kind: WaiterKind,
+    /// The requested units, with one entry (a *line*) for each feature.
     pub lines: Vec<FeatureUnits>,
+    /// The build date of the engine's software. It decides which license sets the engine may use.
     pub engine_build: Option<Date>,
-    /// One ticket for each RPC that waits for the response. A retry of the request adds its ticket
-    /// here.
+    /// One ticket (a correlation id) for each RPC that waits for the response. A retry of the
+    /// request adds its ticket here.
     pub tickets: Vec<ResponseTicket>,
-    /// When the wait began. For running calls this is 0, so that they count as the longest wait.
+    /// When the wait began. For substitutions this is 0, which gives them the longest wait.
     pub waiting_since: Moment,
     /// When the request must be answered.
     pub deadline: Moment,
-    /// Deny the request as soon as a denial is certain, without waiting for units in use.
+    /// The engine does not want to wait for units in use. The request is denied as soon as the
+    /// leader reports that no unit is free anywhere.
     pub is_no_wait: bool,
     /// The sequence number of the message that reported this request to the allocator, the part of
     /// the leader that supplies more units. `None`: not reported yet.
@@ -69,8 +72,8 @@ pub(crate) struct Waiter {
 pub(crate) enum WaiterKind {
     /// A request for a new checkout.
     NewCheckout(CheckoutOrigin),
-    /// Running calls from other nodes, which need free units because their own are unavailable. All
-    /// calls that need the same units share one entry, because a dead node may have had very many.
+    /// Substitutions: checkouts from other nodes that need free units in place of their own. All
+    /// that need the same units share one entry, because a dead node may have had very many.
     Substitute,
 }
 
@@ -81,10 +84,10 @@ pub(crate) struct WaitQueue {
     groups: BTreeMap<QueueKey, WaiterGroup>,
     deadlines: BTreeSet<(Moment, WaiterId)>,
     by_request: BTreeMap<RequestId, WaiterId>,
-    /// The entries for running calls, by the units that these calls need.
+    /// The entries for substitutions, by the units that they need.
     substitute_waiter: BTreeMap<Vec<FeatureUnits>, WaiterId>,
     by_client: BTreeMap<ClientId, ClientQueueShare>,
-    /// The end of the current priority window, in which a request may have been held back.
+    /// The end of the current priority window. Reservations end then, so the queue is served again.
     priority_window_ends_at: Option<Moment>,
     /// When units became free that a waiting request may need. `None`: no units became free since
     /// the queue was last served.
@@ -111,13 +114,13 @@ struct QueueKey {
 /// Requests with the same [`QueueKey`].
 #[derive(Clone, Debug, Default)]
 struct WaiterGroup {
-    /// Running calls first, then in the order of arrival.
+    /// Substitutions first, then in the order of arrival.
     positions: BTreeSet<QueuePosition>,
     /// Requests that were not reported to the allocator yet.
     unreported: BTreeSet<WaiterId>,
-    /// Requests that are denied as soon as a denial is certain.
+    /// Requests with [`Waiter::is_no_wait`].
     no_wait: BTreeSet<WaiterId>,
-    /// The client whose request opened the group. `None` for running calls.
+    /// The client whose request opened the group. `None` for substitutions.
     opened_by: Option<ClientId>,
 }
 
@@ -138,7 +141,7 @@ pub(crate) struct GroupDemand<'a> {
 /// A position in the queue. The derived order is the order of service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct QueuePosition {
-    /// `false` for running calls, which come first.
+    /// `true` for a new checkout. `false` for substitutions, which therefore sort first.
     pub is_new: bool,
     pub id: WaiterId,
 }
@@ -228,7 +231,7 @@ impl WaitQueue {
             }
             WaiterKind::Substitute => self.substitute_waiter.insert(waiter.lines.clone(), id),
         };
-        debug_assert!(previous.is_none(), "each request has one place, and so have equal wishes");
+        debug_assert!(previous.is_none(), "the queue already has this request or substitution");
         self.deadlines.insert((waiter.deadline, id));
         self.waiters.insert(id, waiter);
         id
@@ -239,7 +242,7 @@ impl WaitQueue {
         self.waiters.get_mut(id)
     }
 
-    /// The queue's entry for running calls that need these units.
+    /// The queue's entry for the substitutions that need these units.
     pub(crate) fn substitute_waiter(&self, lines: &Vec<FeatureUnits>) -> Option<WaiterId> {
         self.substitute_waiter.get(lines).copied()
     }
@@ -258,7 +261,7 @@ impl WaitQueue {
         }
     }
 
-    /// Records that the allocator must be asked again for this entry, because more running calls
+    /// Records that the allocator must be asked again for this entry, because more substitutions
     /// need its units.
     pub(crate) fn mark_unreported(&mut self, id: WaiterId) {
         let Some(waiter) = self.waiters.get_mut(&id) else { return };
@@ -291,7 +294,7 @@ impl WaitQueue {
                 engine_build: key.engine_build,
                 head,
                 waiting_since: self.waiters.get(&head.id)?.waiting_since,
-                // Running calls of a group share one entry, which is the first.
+                // Don't count the entry for substitutions. A group has at most one, at its head.
                 new_checkouts: (group.positions.len() - usize::from(!head.is_new)) as u64,
                 unreported: &group.unreported,
                 no_wait: &group.no_wait,
@@ -405,8 +408,8 @@ impl WaitQueue {
         self.wake_after_priority_window(now);
     }
 
-    /// Makes sure that the queue is served again at the end of the priority window, because a
-    /// request may have been held back.
+    /// Makes sure that the queue is served again at the end of the priority window. Reservations
+    /// end then, so a request that they blocked may get its units.
     pub(crate) fn wake_after_priority_window(&mut self, now: Moment) {
         self.priority_window_ends_at =
             if self.waiters.is_empty() { None } else { priority_window_end(now) };
@@ -424,7 +427,7 @@ impl WaitQueue {
             let removed_before = removed_tickets.len();
             removed_tickets
                 .extend(waiter.tickets.extract_if(.., |ticket| is_disconnected(*ticket)));
-            // The entry for running calls never has tickets, and must stay.
+            // An entry for substitutions never has tickets, and must stay.
             if removed_tickets.len() > removed_before && waiter.tickets.is_empty() {
                 abandoned.push(*id);
             }

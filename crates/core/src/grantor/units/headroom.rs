@@ -1,7 +1,8 @@
 //! Prefetching of license units, with a low and a high watermark. The grantor (the part of a node
 //! that grants units to engines) keeps some units free, its *headroom*, so that a new request need
-//! not wait for the leader. It draws them from the cluster's unallocated *reserve*, and returns
-//! idle ones to it. Both happen in the next *operation* that `operations.rs` sends to the leader.
+//! not wait for the leader. It *draws* (takes) them from the *reserve*, the units that no node
+//! holds, and returns idle ones there. Both happen in the next *operation*, the batch of changes
+//! that `operations.rs` sends to the leader.
 //!
 //! The target is the largest of: 2 units, a tenth of the units in use, and the units granted in the
 //! last 3 to 6 s. With 200 units in use and 12 granted recently, the target is 20:
@@ -14,10 +15,12 @@
 //!
 //! Units also go back when the leader *recalls* them for another node, and when their pool (one
 //! feature of one license set) is *closed*, which means that this site may not draw from it now.
+//! All other pools are *open*.
 //!
-//! Headroom is counted by feature, over all pools that serve the feature. If it were counted by
-//! pool, a grantor would fill the headroom of one pool from another pool and return those units
-//! with its next heartbeat, forever.
+//! Headroom is counted by feature, over all pools that serve the feature. Suppose it were counted
+//! by pool, and pool A is exhausted. A request for A's headroom would be filled from pool B. The
+//! grantor would return these units as B's excess at its next heartbeat, and then request them
+//! again, forever.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +39,7 @@ const MIN_HEADROOM_REQUEST_INTERVAL_MS: u64 = 250;
 const HEADROOM_CHECK_INTERVAL_MS: u64 = 250;
 /// The backoff after a request for a feature's headroom brought no units. Each request costs a
 /// commit, and a checkout that needs units may have to wait for that commit. Little is lost by
-/// backing off, because the request for such a checkout includes headroom, too.
+/// backing off: when a checkout lacks units, the grantor requests headroom along with them.
 const HEADROOM_BACKOFF_MS: u64 = 8_000;
 
 /// How long a node remembers that requests at other nodes wait for units that it uses. The leader
@@ -67,15 +70,15 @@ struct RemoteWaiters {
 /// Which units to return, and which features may have too few.
 #[derive(Debug, Default)]
 pub(crate) struct HeadroomState {
-    /// Units that go back with the next operation if they are free, by pool. The allocator has
-    /// asked for them, or the pool is overdrawn.
+    /// Units that go back with the next operation if they are free, by pool. The leader has
+    /// recalled them, or the pool is in `overdrawn`.
     recalled: BTreeMap<PoolId, u64>,
-    /// Requests at other nodes, by pool. These requests get the units that become free here, unless
-    /// a request here has waited long enough.
+    /// Requests at other nodes, by pool. These requests get the units that become free here, if
+    /// they have waited much longer than the requests here.
     remote_waiters: BTreeMap<PoolId, RemoteWaiters>,
     /// Pools with more units allocated than entitled, because the entitlement was reduced.
     overdrawn: BTreeSet<PoolId>,
-    /// The ledger version that `overdrawn` comes from.
+    /// The version of the ledger (the replicated state machine) that `overdrawn` comes from.
     overdrawn_version: u64,
     /// Whether idle units go back with the next operation.
     is_return_due: bool,
@@ -219,13 +222,16 @@ impl Grantor {
         self.catalog.directory.open_feature_of(pool).is_some()
     }
 
-    /// Builds the actions that return units to the reserve: recalled units, free units of pools
-    /// that are overdrawn or closed here, and, after each heartbeat, idle units if more than twice
-    /// the headroom is free.
+    /// Builds the actions that return free units to the reserve. These units are returned:
     ///
-    /// Builds at most `max_actions`, one for each pool. The rest follows with the next operation.
-    /// The cost grows with the number of recalled pools. Once a second, with the heartbeat, it
-    /// grows with the number of all pools of which the grantor holds units.
+    /// * recalled units, and all free units of overdrawn pools
+    /// * after each heartbeat, all free units of closed pools
+    /// * after each heartbeat, the excess over the headroom, if more than twice the headroom is
+    ///   free
+    ///
+    /// Builds at most `max_actions`, one for each pool. The rest follows with the next operation. A
+    /// normal call visits only the recalled pools. The call after a heartbeat, once a second,
+    /// visits all pools in which the grantor holds units.
     pub(crate) fn take_return_actions(
         &mut self,
         now: Now,
@@ -269,7 +275,8 @@ impl Grantor {
                 // All free units go back, because the pool is closed here or this node's replica of
                 // the ledger has diverged.
                 None => free,
-                // These units may be granted even while this site is cut off, so they stay here.
+                // These units have an autonomy: the node may keep granting them during a partition.
+                // It could not fetch them then, so they stay here.
                 Some(_) if pool_balance.autonomy_ms() > 0 => 0,
                 Some(balance) if balance.free > 2 * balance.headroom => {
                     let idle = free.min(balance.free - balance.headroom);
@@ -326,6 +333,7 @@ impl Grantor {
             if !is_in_use || balance.free >= balance.headroom.div_ceil(2) {
                 continue;
             }
+            // `None`: headroom is for engines of any build date.
             let pools = self.pools_for(&feature, None);
             let units_held = balance.free + balance.in_use;
             if pools.is_empty() {
@@ -339,6 +347,7 @@ impl Grantor {
                 });
             if !self.operations.is_scarce(&pools) && !is_backing_off {
                 let headroom_units = balance.headroom - balance.free;
+                // No checkout waits for these units, so the need and the waiting time are 0.
                 requests.push(AllocationRequest {
                     pools,
                     needed_units: 0,

@@ -1,5 +1,5 @@
 //! The license units that this node may grant: how many it holds, which license sets they come
-//! from, and how it draws more from the cluster's unallocated reserve and returns idle ones.
+//! from, and how it gets more from the leader and returns idle ones.
 
 pub(super) mod headroom;
 pub(super) mod operation_queue;

@@ -1,11 +1,13 @@
-//! A stop-and-wait outbox for the grantor's requests to the allocator, the part of the Raft leader
-//! that divides license units among nodes. `operations.rs` builds the requests. This file numbers
-//! them, and keeps the retry timers and the latest results.
+//! A stop-and-wait outbox for the requests of the grantor (the part of a node that grants licenses)
+//! to the allocator, the part of the Raft leader that divides license units among nodes.
+//! `operations.rs` builds the requests. This file numbers them, and keeps the retry timers and the
+//! latest results.
 //!
 //! An *operation* is a batch of changes to this node's units in the *ledger*, the replicated state
 //! machine. At most one is in flight. Its content never changes, and its number is one higher than
-//! that of the previous operation. So retries are idempotent, and every view of the ledger can be
-//! placed before or after the operation.
+//! that of the previous operation. So retries are idempotent. The leader's responses also name the
+//! last operation that the ledger has applied, so the grantor can tell whether they include the one
+//! in flight.
 //!
 //! An *inquiry* is the read-only variant, which needs no commit. The grantor polls with inquiries
 //! while the units that it needs are scarce.
@@ -24,16 +26,16 @@ use crate::time::Moment;
 /// waits.
 pub(crate) const RETRY_DELAY_MS: u64 = 150;
 /// The timeout after which an operation or a request for a lease is resent if neither a response
-/// nor an error has arrived. The request may have gone to a leader that is dead or cut off, and its
-/// RPC deadline is longer than a call can wait. An operation's timeout doubles each time, up to
+/// nor an error has arrived. The request may have gone to a leader that is dead or cut off, and a
+/// phone call can't wait for the RPC's deadline. An operation's timeout doubles each time, up to
 /// that deadline, so that a slow leader is not flooded.
 pub(crate) const INITIAL_RESEND_TIMEOUT_MS: u64 = 500;
 const MAX_RESEND_TIMEOUT_MS: u64 = 4_000;
 /// How often the allocator is polled while requests wait, because units may become free at other
 /// nodes.
 const POLL_INTERVAL_MS: u64 = 200;
-/// The allocator is polled this soon after it has recalled units from other nodes for this grantor.
-/// The units arrive within a round trip or two.
+/// The allocator is polled this soon after it has asked other nodes to return units for this
+/// grantor. The units arrive within a round trip or two.
 const POLL_AFTER_RECALL_MS: u64 = 50;
 
 #[derive(Debug, Default)]
@@ -50,11 +52,12 @@ pub(crate) struct OperationQueue {
     last_answered_seq: u64,
     /// When to poll the allocator on behalf of waiting requests.
     next_poll_at: Moment,
-    /// The allocator's latest result for each list of pools.
+    /// The allocator's latest result for each requested list of pools. A pool is one feature of one
+    /// license set.
     last_results: BTreeMap<Vec<PoolId>, AllocationResult>,
 }
 
-/// The one operation that was sent and not answered. Only its `since` changes.
+/// The one operation that was sent and not answered. A resend changes only `operation.since`.
 #[derive(Debug)]
 struct InFlightOperation {
     operation: LedgerOperation,
@@ -66,7 +69,7 @@ struct InFlightOperation {
 }
 
 impl OperationQueue {
-    /// Numbers the operations of a new epoch from the start.
+    /// Numbers the operations of a new epoch (a new lease of this node) from 1 again.
     pub(crate) fn reset_for_new_epoch(&mut self) {
         debug_assert!(self.in_flight.is_none(), "no operation outlives its lease");
         self.last_applied_number = 0;
@@ -157,8 +160,8 @@ impl OperationQueue {
         (operation, self.last_sent_seq)
     }
 
-    /// Returns the operation in flight if it must be resent now. `since`: the ledger version up to
-    /// which the grantor knows what it holds.
+    /// Returns the operation in flight if it must be resent now. `since`: the ledger version that
+    /// the grantor has synced to. The response lists only later changes.
     pub(crate) fn resend_if_due(&mut self, now: Moment, since: u64) -> Option<LedgerOperation> {
         let in_flight = self.in_flight.as_mut().filter(|in_flight| in_flight.retry_at <= now)?;
         in_flight.sent_at = now;

@@ -5,10 +5,14 @@
 //! The grantor batches everything that it needs into one *operation*, and has at most one in flight
 //! (see `operation_queue.rs`). An operation has two parts:
 //!
-//! * *Actions*, which the ledger (the replicated state machine) applies as they are: return units,
-//!   hand a checkout over to another node, reclaim one from a dead node, and clean up after that.
+//! * *Actions*, which the ledger (the replicated state machine) applies as they are. `Return` gives
+//!   units back. `HandOver` transfers a checkout to another node, and `Reclaim` takes one from a
+//!   dead node. `Merge` later adds the units of a transferred checkout to the node's own, and
+//!   `Forget` deletes the ledger's record of the transfer.
 //! * *Allocation requests* for more units: for waiting engines, or for *headroom*, the free units
 //!   that a node keeps for requests to come.
+//!
+//! The response carries a *view*: the units that this node holds according to the ledger.
 //!
 //! This file also handles the leader's recalls of idle units, and builds the report for heartbeats.
 
@@ -27,7 +31,7 @@ use crate::limits::{ACTIONS_PER_OPERATION_MAX, WAIT_MS_MAX};
 use crate::time::{Moment, Now};
 
 /// The maximum number of the grantor's own actions in one operation. The rest of the limit is left
-/// for the draws by which the allocator fulfills the allocation requests.
+/// for the *draws*, the actions that the allocator appends to give this node the requested units.
 const MAX_GRANTOR_ACTIONS: usize = ACTIONS_PER_OPERATION_MAX - 64;
 /// The maximum number of allocation requests in one operation. Each may need draws from several
 /// pools.
@@ -65,11 +69,11 @@ impl Grantor {
         balance.free().saturating_sub(reserved)
     }
 
-    /// Whether a request at another node goes before all requests that wait here for this pool's
-    /// feature.
+    /// Whether a request at another node has priority over all requests that wait here for this
+    /// pool's feature.
     pub(crate) fn has_remote_waiter_priority(&self, now: Moment, pool: PoolId) -> bool {
         let Some(remote_waited_ms) = self.headroom.remote_wait_ms(now, pool) else { return false };
-        // Requests here can't use the units of a pool that is closed to this site.
+        // If this site may not use the pool now, no request here competes for its units.
         let Some(feature) = self.catalog.directory.open_feature_of(pool) else { return true };
         let local_waiting_since = self.queue.oldest_waiting_since(feature).unwrap_or(now);
         has_priority_over(remote_waited_ms, now.since(local_waiting_since))
@@ -112,9 +116,10 @@ impl Grantor {
     /// merges, which can wait. The cost grows with the size of one operation.
     fn collect_actions(&mut self, now: Now) -> Vec<AllocationAction> {
         let mut actions = Vec::new();
-        // `Forget` comes before all others. A checkout that left earlier may leave again in this
-        // operation, and `Forget` must not remove its new forwarding record, the ledger's pointer
-        // to where the checkout went.
+        // `Forget` deletes a checkout's forwarding records, the ledger's pointers to where its
+        // units went. It must come first. Suppose a checkout left this node, came back, and leaves
+        // again in this operation. A later `Forget` would delete the new record along with the old
+        // one.
         let mut checkouts =
             self.outgoing_moves.departed.take_expired(now.steady, MAX_GRANTOR_ACTIONS);
         checkouts.extend(self.merges.merged.take_expired(now.steady, MAX_GRANTOR_ACTIONS));
@@ -132,10 +137,13 @@ impl Grantor {
         actions
     }
 
-    /// Adjusts a queued action to the merges that completed while it waited, because a merge moves
-    /// a checkout's units into another allocation. `None`: the action is not needed any more.
+    /// Adjusts a queued action to the merges that completed while it waited. A checkout from
+    /// another node brings its units in a separate (*bound*) allocation, and a merge moves them
+    /// into the node's own allocation. So a queued action may name the wrong allocation. `None`:
+    /// the action is not needed any more.
     fn adjust_for_merges(&self, action: AllocationAction) -> Option<AllocationAction> {
         match action {
+            // Only bound allocations are returned through the queue, and this one is gone.
             AllocationAction::Return { allocation, .. } if !self.balances.is_bound(allocation) => {
                 None
             }
@@ -152,9 +160,9 @@ impl Grantor {
         }
     }
 
-    /// The allocation requests of the next operation, and the waiters that these report for the
-    /// first time. Waiters come first: headroom alone is requested only if there is no request for
-    /// them.
+    /// The allocation requests of the next operation, and the waiters (entries of the wait queue)
+    /// that the allocator learns of for the first time. Waiters have priority: requests for
+    /// headroom alone are added only if the operation has no request for a waiter.
     fn collect_allocation_requests(&mut self, now: Now) -> (Vec<AllocationRequest>, Vec<WaiterId>) {
         let has_unreported = self.queue.has_unreported();
         let mut requests = Vec::new();
@@ -194,14 +202,16 @@ impl Grantor {
             let checkout_count = self.waiting_checkout_count(&demand);
             for (pools, feature, units) in lines {
                 let request = requests.entry(pools).or_insert_with_key(|pools| {
-                    // Headroom is for engines of any build, so only the request with all open pools
-                    // of the feature includes it.
+                    // A newer engine may be limited to some pools of the feature. Headroom is for
+                    // engines of any build date (`None`), so only the request that lists all usable
+                    // pools includes it.
                     let has_all_open_pools = self.pools_for(feature, None) == *pools;
                     let headroom_units = if has_all_open_pools {
                         self.feature_balance(now, feature).map_or(0, |balance| balance.headroom)
                     } else {
                         0
                     };
+                    // The need and the waiting time are accumulated below.
                     AllocationRequest {
                         pools: pools.clone(),
                         needed_units: 0,
@@ -211,8 +221,9 @@ impl Grantor {
                 });
                 request.needed_units =
                     request.needed_units.saturating_add(units.saturating_mul(checkout_count));
-                // Running checkouts that wait for substitute units count as waiting since time 0.
-                // The cap makes them equal to such checkouts at other nodes.
+                // Checkouts that have failed over to this node wait "since time 0", to get the
+                // highest priority. Time 0 differs between nodes, so the cap gives them the same
+                // wait everywhere.
                 let waited_ms = now.since(demand.waiting_since).min(WAIT_MS_MAX);
                 request.waited_ms = request.waited_ms.max(waited_ms);
             }
@@ -221,8 +232,8 @@ impl Grantor {
         let mut requests: Vec<AllocationRequest> = requests.into_values().collect();
         for request in &mut requests {
             let free = self.grantable_in_pools(&request.pools);
-            // Free units that are left when all requests are served count as headroom. Otherwise
-            // the grantor would draw too many units and return them.
+            // Subtract the units that are free here: first from the need, and the rest from the
+            // headroom. Otherwise the grantor would draw too many units, only to return them.
             let left_over = free.saturating_sub(request.needed_units);
             request.headroom_units = request.headroom_units.saturating_sub(left_over);
             request.needed_units = request.needed_units.saturating_sub(free);
@@ -250,8 +261,8 @@ impl Grantor {
             }
             Some(OperationResponse::Applied { outcomes, results, view }) => {
                 let Some(operation) = self.operations.take_applied() else { return };
-                // An outcome may say that a checkout runs at another node. This view contains the
-                // current lease of that node, so apply its list of live leases first.
+                // An outcome may say that a checkout runs at another node. Handling it requires the
+                // current lease of that node, so apply the view's list of live leases first.
                 self.moves.apply_live_epochs(&view.live_epochs);
                 let reclaims = self.apply_outcomes(now, &operation.actions, &outcomes);
                 self.operations.record_results(now.steady, &operation.requests, &results);
@@ -318,7 +329,7 @@ impl Grantor {
         for (pool, balance) in self.balances.iter() {
             pools.insert(pool, PoolUse { in_use: balance.in_use(), free: balance.free() });
         }
-        for (pool, units) in self.balances.bound_units() {
+        for (pool, units) in self.balances.bound_units_by_pool() {
             // Units that moved here with a checkout are bound to it, so they are never free.
             pools.entry(pool).or_default().in_use += units;
         }

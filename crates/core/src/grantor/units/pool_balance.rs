@@ -1,14 +1,17 @@
-//! The grantor's accounts of license units: for each pool (one feature of one license set), how
-//! many units this node holds, how many are in use, and how many it is returning. The rest is free
-//! to grant to engines.
+//! A node's accounts of license units: for each pool (one feature of one license set), how many
+//! units this node holds, how many are in use, and how many it is returning. The rest is free to
+//! grant to engines.
 //!
-//! The *ledger*, the Raft-replicated state machine, gives units to a node as *allocations*, and the
-//! grantor learns of them from *views* of the ledger. There are two kinds:
+//! The *ledger*, the Raft-replicated state machine, gives units to a node as *allocations*. The
+//! node learns of them from *views*, which come with the leader's responses. There are two kinds of
+//! allocation:
 //!
-//! * The node's *own* allocation of a pool has the units that it has drawn itself
-//!   ([`PoolBalance`]).
+//! * The node's *own* allocation of a pool has the units that the node has requested from the
+//!   leader ([`PoolBalance`]).
 //! * A *bound* allocation has the units that came with one checkout from another node. No other
-//!   checkout may use them ([`BoundUnits`]).
+//!   checkout may use them ([`BoundAllocation`]).
+//!
+//! A checkout has one *line* ([`ReceiptLine`]) for each allocation that it uses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,9 +25,9 @@ use crate::units::Units;
 
 /// Grants are counted in windows of this length. The headroom (free units kept for future requests)
 /// is at least as many units as were granted in the last two windows. More units arrive long before
-/// these are used up, because a draw takes far less time than a window.
+/// these are used up, because a request to the leader takes far less time than a window.
 const GRANT_WINDOW_MS: u64 = 3_000;
-/// The minimum headroom: a unit for the next call, and one for the call after it.
+/// The minimum headroom: one unit for each of the next two checkouts.
 const MIN_HEADROOM_UNITS: u64 = 2;
 /// Headroom is at least a tenth of the units in use.
 const HEADROOM_DIVISOR: u64 = 10;
@@ -39,7 +42,7 @@ pub(crate) struct PoolBalance {
     allocation: AllocationId,
     allocated: Units,
     in_use: Units,
-    /// Units that the operation in flight returns.
+    /// Units that the node is returning to the ledger. It has not seen the response yet.
     returning: Units,
     /// The autonomy: how long after its last heartbeat an isolated node may keep granting these
     /// units, if that is longer than a lease.
@@ -70,9 +73,12 @@ impl PoolBalance {
         self.in_use = self.in_use.checked_sub(units).unwrap_or(self.in_use);
     }
 
-    /// Whether units came within the last `MIN_RESIDENCE_MS`. If such units are idle, the requests
-    /// that they came for may still lack another feature. Requests at other nodes may lack that
-    /// feature, too, and the units would only move back and forth.
+    /// Whether units came within the last `MIN_RESIDENCE_MS`. If so, the node keeps them for its
+    /// waiting requests, even if another node asks for them.
+    ///
+    /// Suppose requests at two nodes each need features A and B, and B is exhausted. A unit of A
+    /// arrives here and stays idle, because the request still lacks B. The other node can't use it
+    /// either, so without this delay the two nodes would pass it back and forth all the time.
     pub(crate) fn has_grown_recently(&self, now: Moment) -> bool {
         now.since(self.grown_at) < MIN_RESIDENCE_MS
     }
@@ -134,7 +140,7 @@ impl RecentGrants {
 
 /// Units that belong to one checkout that moved here.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct BoundUnits {
+pub(crate) struct BoundAllocation {
     pub pool: PoolId,
     pub units: Units,
     autonomy_ms: u64,
@@ -146,9 +152,9 @@ pub(crate) struct PoolBalances {
     pools: BTreeMap<PoolId, PoolBalance>,
     /// The pool of each own allocation.
     pool_by_own_allocation: BTreeMap<AllocationId, PoolId>,
-    bound: BTreeMap<AllocationId, BoundUnits>,
-    /// The units in `bound`, by pool.
-    bound_units: BTreeMap<PoolId, u64>,
+    bound_allocations: BTreeMap<AllocationId, BoundAllocation>,
+    /// The sum of the units in `bound_allocations`, for each pool.
+    bound_units_by_pool: BTreeMap<PoolId, u64>,
     /// Pools with units that are being returned.
     returning_pools: BTreeSet<PoolId>,
 }
@@ -163,8 +169,8 @@ impl PoolBalances {
     }
 
     /// Units that moved here with their checkouts, by pool.
-    pub(crate) fn bound_units(&self) -> impl Iterator<Item = (PoolId, u64)> {
-        self.bound_units.iter().map(|(pool, units)| (*pool, *units))
+    pub(crate) fn bound_units_by_pool(&self) -> impl Iterator<Item = (PoolId, u64)> {
+        self.bound_units_by_pool.iter().map(|(pool, units)| (*pool, *units))
     }
 
     /// Sets free units aside, and builds the action that returns them to the ledger.
@@ -181,19 +187,19 @@ impl PoolBalances {
 
     /// Units of a pool in use, including those that moved here with their checkouts.
     pub(crate) fn in_use(&self, pool: PoolId) -> u64 {
-        let bound = self.bound_units.get(&pool).copied().unwrap_or(0);
+        let bound = self.bound_units_by_pool.get(&pool).copied().unwrap_or(0);
         self.pools.get(&pool).map_or(0, PoolBalance::in_use).saturating_add(bound)
     }
 
-    /// Units in use, by allocation, without those that moved here with their checkouts.
-    pub(crate) fn lines_in_use(&self) -> Vec<AllocationLine> {
+    /// The units in use in each of the node's own allocations.
+    pub(crate) fn own_units_in_use(&self) -> Vec<AllocationLine> {
         let in_use = self.pools.values().filter(|balance| !balance.in_use.is_zero());
         in_use
             .map(|balance| AllocationLine { allocation: balance.allocation, units: balance.in_use })
             .collect()
     }
 
-    /// Takes `units` out of the pool's free ones. The caller has checked that there are enough.
+    /// Marks `units` free units of the pool as in use. `None`: too few are free.
     pub(crate) fn grant(&mut self, now: Moment, pool: PoolId, units: u64) -> Option<ReceiptLine> {
         let balance = self.pools.get_mut(&pool).filter(|balance| balance.free() >= units)?;
         let granted = Units::new(units).ok()?;
@@ -202,10 +208,10 @@ impl PoolBalances {
         Some(ReceiptLine { pool, allocation: balance.allocation, units: granted })
     }
 
-    /// Releases the units of one line of a receipt. Returns the pool whose free units have grown,
+    /// Releases the units of one line of a checkout. Returns the pool whose free units have grown,
     /// or the bound allocation to return to the ledger.
     pub(crate) fn release(&mut self, line: &ReceiptLine) -> ReleasedUnits {
-        if let Some(bound) = self.bound.get(&line.allocation) {
+        if let Some(bound) = self.bound_allocations.get(&line.allocation) {
             return ReleasedUnits::Bound { allocation: line.allocation, units: bound.units };
         }
         match self.pools.get_mut(&line.pool) {
@@ -222,13 +228,13 @@ impl PoolBalances {
     pub(crate) fn autonomy_of(&self, allocation: AllocationId) -> Option<u64> {
         let balance =
             self.pool_by_own_allocation.get(&allocation).and_then(|pool| self.pools.get(pool));
-        let bound = || self.bound.get(&allocation).map(|bound| bound.autonomy_ms);
+        let bound = || self.bound_allocations.get(&allocation).map(|bound| bound.autonomy_ms);
         balance.map(PoolBalance::autonomy_ms).or_else(bound)
     }
 
     /// The longest autonomy of all allocations.
     pub(crate) fn max_autonomy_ms(&self) -> u64 {
-        let bound = self.bound.values().map(|bound| bound.autonomy_ms);
+        let bound = self.bound_allocations.values().map(|bound| bound.autonomy_ms);
         self.pools.values().map(PoolBalance::autonomy_ms).chain(bound).max().unwrap_or(0)
     }
 
@@ -240,20 +246,23 @@ impl PoolBalances {
 
     /// Whether the units of this allocation came with a checkout.
     pub(crate) fn is_bound(&self, allocation: AllocationId) -> bool {
-        self.bound.contains_key(&allocation)
+        self.bound_allocations.contains_key(&allocation)
     }
 
-    /// Applies a merge: the ledger has moved units that came with a checkout into the own
+    /// Applies a merge: the ledger has moved the units of the bound allocation `from` into the own
     /// allocation `into`. If the checkout still runs, these units count as in use there. Right
     /// after this, the caller applies the view that shows the larger allocation.
     pub(crate) fn merge(&mut self, from: AllocationId, into: AllocationId, is_in_use: bool) {
-        let Some(BoundUnits { pool, units, .. }) = self.bound.get(&from).copied() else { return };
-        // If the ledger could not move the units, `into` is the allocation that they were in
-        // before.
+        let Some(BoundAllocation { pool, units, .. }) = self.bound_allocations.get(&from).copied()
+        else {
+            return;
+        };
+        // The ledger reports where the units are after the merge. If that is still `from`, it could
+        // not move them, and nothing changes.
         if from == into {
             return;
         }
-        self.unbind(from);
+        self.remove_bound(from);
         let balance = self.set_own_allocation(pool, into);
         if is_in_use {
             balance.in_use = balance.in_use.checked_add(units).unwrap_or(Units::MAX);
@@ -273,7 +282,7 @@ impl PoolBalances {
 
     /// Forgets a line whose units the ledger has moved to another node.
     pub(crate) fn remove_moved(&mut self, line: &ReceiptLine) {
-        if self.unbind(line.allocation) {
+        if self.remove_bound(line.allocation) {
             return;
         }
         if let Some(balance) = self.pools.get_mut(&line.pool) {
@@ -282,25 +291,29 @@ impl PoolBalances {
     }
 
     /// Applies a view of the ledger. Returns the checkouts that moved here, with their lines.
-    /// `is_idle`: no operation is in flight, so no units are set aside any longer. The cost grows
-    /// with the size of the view, times a logarithm, and for a complete view also with what this
-    /// node holds.
+    ///
+    /// An *operation* is this node's batch of changes for the ledger. If none is in flight, the
+    /// view includes all returns, so `returning` is reset.
+    ///
+    /// Takes O(n log n) time. n is the size of the view, plus the node's allocations if the view is
+    /// complete.
     pub(crate) fn apply_view(
         &mut self,
         now: Moment,
         view: &NodeView,
-        is_idle: bool,
+        is_no_operation_in_flight: bool,
     ) -> BTreeMap<CheckoutId, Vec<ReceiptLine>> {
         if view.since == 0 {
-            // The view is complete, so what it does not list is gone.
+            // The view is complete, not a list of changes. So drop the allocations that it lacks.
             let listed: BTreeSet<AllocationId> =
                 view.allocations.iter().map(|listed| listed.allocation).collect();
-            let stored = self.pool_by_own_allocation.keys().chain(self.bound.keys()).copied();
+            let stored =
+                self.pool_by_own_allocation.keys().chain(self.bound_allocations.keys()).copied();
             let removed: Vec<AllocationId> = stored.filter(|id| !listed.contains(id)).collect();
             removed.into_iter().for_each(|id| self.drop_allocation(id));
         }
         view.removed.iter().for_each(|id| self.drop_allocation(*id));
-        if is_idle {
+        if is_no_operation_in_flight {
             for pool in std::mem::take(&mut self.returning_pools) {
                 if let Some(balance) = self.pools.get_mut(&pool) {
                     balance.returning = Units::ZERO;
@@ -328,16 +341,18 @@ impl PoolBalances {
             self.pools.remove(&pool);
             self.returning_pools.remove(&pool);
         }
-        self.unbind(id);
+        self.remove_bound(id);
     }
 
     /// Removes a bound allocation. Returns `false` if there is none with this id.
-    fn unbind(&mut self, id: AllocationId) -> bool {
-        let Some(BoundUnits { pool, units, .. }) = self.bound.remove(&id) else { return false };
-        if let Some(sum) = self.bound_units.get_mut(&pool) {
+    fn remove_bound(&mut self, id: AllocationId) -> bool {
+        let Some(BoundAllocation { pool, units, .. }) = self.bound_allocations.remove(&id) else {
+            return false;
+        };
+        if let Some(sum) = self.bound_units_by_pool.get_mut(&pool) {
             *sum = sum.saturating_sub(units.get());
             if *sum == 0 {
-                self.bound_units.remove(&pool);
+                self.bound_units_by_pool.remove(&pool);
             }
         }
         true
@@ -350,17 +365,18 @@ impl PoolBalances {
         checkout: CheckoutId,
         moved_in: &mut BTreeMap<CheckoutId, Vec<ReceiptLine>>,
     ) {
-        // An allocation without units is only a forwarding record: its units were merged, or moved
-        // on to another node.
+        // The units of an empty allocation were merged, or moved on to another node. The ledger
+        // keeps the allocation only as a pointer to where they went.
         if held.units.is_zero() {
             return;
         }
         let AllocationView { allocation, pool, units, autonomy_ms, .. } = *held;
-        let previous = self.bound.insert(allocation, BoundUnits { pool, units, autonomy_ms });
+        let previous =
+            self.bound_allocations.insert(allocation, BoundAllocation { pool, units, autonomy_ms });
         if previous.is_some() {
             return;
         }
-        let sum = self.bound_units.entry(pool).or_default();
+        let sum = self.bound_units_by_pool.entry(pool).or_default();
         *sum = sum.saturating_add(units.get());
         moved_in.entry(checkout).or_default().push(ReceiptLine { pool, allocation, units });
     }
@@ -387,9 +403,10 @@ impl PoolBalances {
                 });
             }
         }
-        for (allocation, BoundUnits { units, .. }) in &self.bound {
-            // If the checkout table counts none, the checkout has ended or runs on other units, and
-            // these units are about to go back.
+        for (allocation, BoundAllocation { units, .. }) in &self.bound_allocations {
+            // A count of 0 is valid while the units wait to be returned. Either their checkout has
+            // ended, or they arrived after the checkout had already been given other units of this
+            // node.
             let in_checkouts = units_in_checkouts(*allocation);
             if !in_checkouts.is_zero() && in_checkouts != *units {
                 return Err(GrantorInvariantError::UsedUnitsDiffer {
@@ -412,7 +429,7 @@ pub(crate) enum ReleasedUnits {
         allocation: AllocationId,
         units: Units,
     },
-    /// This grantor does not hold the allocation any longer.
+    /// This node does not hold the allocation any longer.
     NotHeld,
 }
 

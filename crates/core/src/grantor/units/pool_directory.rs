@@ -1,10 +1,10 @@
 //! A lookup table from a feature to the pools that serve it at this node's site, in order of
-//! preference. If no pool does, it gives the reason for the engine's denial. The grantor rebuilds
-//! the table from each new catalog (the cluster-wide configuration), and uses it for each checkout.
+//! preference. If no pool does, it gives the reason for the engine's denial. The node rebuilds the
+//! table from each new catalog (the cluster-wide configuration), and uses it for each checkout.
 //!
-//! A *pool* is one feature of one license set. It is *open* if this site may draw units from it
-//! now, and *closed* otherwise. For example, a backup set is closed until an outage activates it,
-//! and a set with a *home* site may be closed to other sites while its home is up.
+//! A *pool* is one feature of one license set. It is *open* if this site may *draw* (get) units
+//! from it now, and *closed* otherwise. For example, a backup set is closed until an outage
+//! activates it, and a set with a *home* site may be closed to other sites while its home is up.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +19,8 @@ use crate::units::Units;
 pub(crate) struct PoolDirectory {
     /// Whether an entitlement is installed.
     has_entitlement: bool,
-    /// Contact with the vendor has lapsed. So nothing new is granted, and running checkouts
-    /// continue.
+    /// The cluster has not reached the vendor for too long. So nothing new is granted, and running
+    /// checkouts continue.
     has_contact_lapsed: bool,
     /// The pools of each feature, the preferred one first.
     features: BTreeMap<FeatureId, Vec<CandidatePool>>,
@@ -34,9 +34,11 @@ struct CandidatePool {
     pool: PoolId,
     /// Pools with a lower rank are used first.
     rank: u8,
-    entitled: Units,
+    /// How many units the customer has licensed in this pool.
+    entitled_units: Units,
     set_name: SetName,
     set: SetRecord,
+    /// `Ok` if the pool is open. Otherwise the reason why it is closed.
     may_draw: Result<(), NotServedReason>,
 }
 
@@ -46,7 +48,10 @@ impl PoolDirectory {
         for (pool, spec) in &catalog.pools {
             let mut may_draw = catalog.sets.check_draw(spec, site);
             if may_draw == Err(NotServedReason::AwayFromHome) {
-                // The home site can't use the set either if its contract has ended.
+                // `AwayFromHome` tells the engine that an outage of the home site would open the
+                // set. That is wrong if no site may use the set, for example because its contract
+                // has ended. `check_draw` has not checked that yet, so such an error replaces
+                // `AwayFromHome`.
                 may_draw = catalog.sets.check_grantable(spec).and(may_draw);
             }
             // A set that is only for other sites never serves this one.
@@ -57,7 +62,7 @@ impl PoolDirectory {
             let candidate = CandidatePool {
                 pool: *pool,
                 rank: preference_rank(&set, site),
-                entitled: spec.entitled,
+                entitled_units: spec.entitled,
                 set_name: spec.set.clone(),
                 set,
                 may_draw,
@@ -68,6 +73,7 @@ impl PoolDirectory {
         for (feature, candidates) in &mut features {
             candidates.sort_by(|left, right| left.sort_key().cmp(&right.sort_key()));
             for candidate in candidates.iter() {
+                // `None`: whether a pool is open does not depend on an engine's build date.
                 let is_open = candidate.unavailable_reason(None).is_none();
                 pools.insert(candidate.pool, (feature.clone(), is_open));
             }
@@ -91,11 +97,13 @@ impl PoolDirectory {
 
     /// Entitled units of the pools that may serve this engine.
     pub(crate) fn entitled_units(&self, feature: &FeatureId, engine_build: Option<Date>) -> u64 {
-        self.open_candidates(feature, engine_build).map(|candidate| candidate.entitled.get()).sum()
+        self.open_candidates(feature, engine_build)
+            .map(|candidate| candidate.entitled_units.get())
+            .sum()
     }
 
-    /// The sets with this feature that this site may use, now or at other times, and why they don't
-    /// serve this engine.
+    /// The sets that have this feature and that this site may use, now or at other times. Each
+    /// comes with the reason why it is unavailable to this engine, or `None` if it is available.
     pub(crate) fn sets_of(
         &self,
         feature: &FeatureId,
@@ -122,8 +130,12 @@ impl PoolDirectory {
     }
 
     /// Why a new request of this engine can't be served even if all units become free. Either no
-    /// pool may serve it, or the pools have too few units. Only the largest pools that one receipt
-    /// can name count.
+    /// pool may serve it, or the pools have too few units. `lines` has one entry for each requested
+    /// feature.
+    ///
+    /// A checkout can use at most `LINES_PER_RECEIPT_MAX` pools, because its receipt (the engine's
+    /// proof of the checkout) must list them all. With a limit of 8, a request for 9 units is
+    /// denied if they are spread over 9 pools of 1 unit each.
     pub(crate) fn request_denial(
         &self,
         lines: &[FeatureUnits],
@@ -132,7 +144,7 @@ impl PoolDirectory {
         if self.has_entitlement && self.has_contact_lapsed {
             return Some(DenialKind::ContactLapsed.into());
         }
-        // A receipt has one line for each pool that it uses, and all features share its line limit.
+        // All features of the request share the limit on pools.
         let mut receipt_lines_left = LINES_PER_RECEIPT_MAX;
         lines.iter().find_map(|line| {
             let denial = self.feature_denial(&line.feature, engine_build);
@@ -141,7 +153,8 @@ impl PoolDirectory {
             }
             // Add up the largest pools until they have enough units or the receipt is full.
             let open = self.open_candidates(&line.feature, engine_build);
-            let mut sizes: Vec<u64> = open.map(|candidate| candidate.entitled.get()).collect();
+            let mut sizes: Vec<u64> =
+                open.map(|candidate| candidate.entitled_units.get()).collect();
             sizes.sort_by_key(|size| std::cmp::Reverse(*size));
             let mut total = 0_u64;
             let mut pools_used = 0;
@@ -175,7 +188,7 @@ impl PoolDirectory {
             .map(|candidate| Some((&candidate.set, candidate.unavailable_reason(engine_build)?)));
         // `collect` yields `None` as soon as one pool is available, and then nothing is denied.
         let reasons = reasons.collect::<Option<Vec<(&SetRecord, SetUnavailableReason)>>>()?;
-        let entitled = candidates.iter().map(|candidate| candidate.entitled.get()).sum();
+        let entitled = candidates.iter().map(|candidate| candidate.entitled_units.get()).sum();
         let denial = SetUnavailableReason::most_helpful(reasons.into_iter()).to_denial(entitled);
         Some(Denial { feature: Some(feature.clone()), ..denial })
     }
@@ -198,9 +211,9 @@ impl PoolDirectory {
 }
 
 impl CandidatePool {
-    /// The sort key of the pools. Among pools of equal rank, the most restricted one is used first:
-    /// the one that serves fewer engines, or for a shorter time. That leaves the others for engines
-    /// that only they can serve.
+    /// The sort key of the pools. Among pools of equal rank, the most restricted pool is used
+    /// first: its maintenance or its contract ends earliest. That saves the pools with longer
+    /// maintenance for newer engines, which can use no others.
     fn sort_key(&self) -> (u8, Date, Date, &SetName, PoolId) {
         let set = &self.set;
         (self.rank, set.maintenance_until, set.contract_end, &self.set_name, self.pool)
@@ -226,11 +239,11 @@ fn preference_rank(set: &SetRecord, site: &SiteName) -> u8 {
 /// opened another site's set or a backup set to this site.
 const OUTAGE_RETRY_AFTER_MS: u64 = 1_000;
 
-/// Why a set does not serve an engine. If every set with the feature is unavailable, the engine
-/// gets the last of their reasons in this order, because it is the easiest to overcome.
+/// Why a set does not serve an engine. The variants are ordered from the hardest to the easiest to
+/// overcome. If every set with the feature is unavailable, the engine gets the easiest reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SetUnavailableReason {
-    /// The entitlement no longer includes the set, or only for other sites.
+    /// The entitlement no longer includes the set, or the set is only for other sites.
     NotEntitled,
     /// The contract starts later.
     NotStarted,
@@ -238,7 +251,7 @@ pub enum SetUnavailableReason {
     ContractEnded,
     /// An older engine, or a renewed maintenance, would help.
     MaintenanceEnded,
-    /// A backup set on standby, or on the way there. Only an outage activates it.
+    /// A backup set that is on standby, or is returning to standby. Only an outage activates it.
     Standby,
     /// The set is only for its home site while that site is up.
     AwayFromHome,
@@ -261,6 +274,7 @@ impl SetUnavailableReason {
             }
             Err(NotServedReason::NotStarted) => return Some(Self::NotStarted),
             Err(NotServedReason::ContractEnded) => return Some(Self::ContractEnded),
+            // `Draining` here is a backup set that is returning to standby, not a drained site.
             Err(NotServedReason::Standby | NotServedReason::Draining) => Some(Self::Standby),
             Err(NotServedReason::AwayFromHome) => Some(Self::AwayFromHome),
             Err(NotServedReason::SiteDrained) => Some(Self::SiteDrained),
@@ -269,9 +283,9 @@ impl SetUnavailableReason {
         if is_too_new { Some(Self::MaintenanceEnded) } else { reason }
     }
 
-    /// The reason to report if none of the sets serves the engine. Backup sets count only if they
-    /// are active, or if no other set has the feature: an engine whose contract has ended must not
-    /// wait for an outage.
+    /// The reason to report if none of the sets serves the engine. Inactive backup sets are
+    /// ignored, unless no other set has the feature. Otherwise an engine whose production contract
+    /// has ended would get `Standby`, and would wait for an outage.
     fn most_helpful<'a>(sets: impl Iterator<Item = (&'a SetRecord, Self)> + Clone) -> Self {
         let is_in_use =
             |set: &SetRecord| set.kind == SetKind::Production || set.state == SetState::Active;
@@ -292,6 +306,7 @@ impl SetUnavailableReason {
             }
             Self::ContractEnded => DenialKind::ContractEnded,
             Self::MaintenanceEnded => DenialKind::MaintenanceEnded,
+            // This denial makes the engine try another node.
             Self::SiteDrained => DenialKind::Draining,
         };
         Denial { units_entitled: entitled, ..reason.into() }
