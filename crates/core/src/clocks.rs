@@ -36,7 +36,8 @@ pub struct WrongClock {
 
 impl ClockReading {
     /// Extrapolates what a node's clock shows now from a report that is `age_ms` old. Returns
-    /// `None` if the node's version is too old to report its clock, so that `ms` is 0.
+    /// `None` if `ms` is 0, which means that the node runs an old version that does not report its
+    /// clock.
     #[must_use]
     pub fn from_report(
         node: NodeId,
@@ -60,7 +61,8 @@ pub fn find_wrong_clocks(
         let is_skewed = ahead_ms.saturating_abs() >= CLOCK_SKEW_TOLERANCE_MS;
         // With fewer than three clocks, the cluster's time may have followed the wrong one. That
         // clock then shows no skew, and only its jump reveals the error.
-        let ahead_ms = if is_skewed || is_certain { ahead_ms } else { clock.jumped_ms };
+        let may_hide_skew = !is_skewed && !is_certain;
+        let ahead_ms = if may_hide_skew { clock.jumped_ms } else { ahead_ms };
         WrongClock { node: clock.node, ahead_ms, is_certain }
     });
     candidates.filter(|clock| clock.ahead_ms.saturating_abs() >= CLOCK_SKEW_TOLERANCE_MS).collect()

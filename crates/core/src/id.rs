@@ -19,13 +19,14 @@ number! {
     Epoch(u64)
 }
 number! {
-    /// Units of one pool that the ledger has given to one node. The ledger assigns the number and
-    /// never reuses it.
+    /// An *allocation*: units of one pool that the ledger has given to one node. The ledger assigns
+    /// the number and never reuses it.
     AllocationId(u64)
 }
 number! {
-    /// One feature of one license set. The ledger assigns the number when an entitlement first
-    /// lists this feature in this set, and never reuses it.
+    /// A *pool*: the units of one feature of one license set. The ledger assigns the number when an
+    /// entitlement (the vendor's signed list of licenses) first lists this feature in this set, and
+    /// never reuses it.
     PoolId(u32)
 }
 

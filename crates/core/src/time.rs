@@ -122,16 +122,18 @@ const HEARTBEAT_OVERHEAD_MS: u64 = 300;
 /// Time to notice that a dead node's lease has ended, to freeze its units, and to move its
 /// checkouts to other nodes.
 const TAKEOVER_MS: u64 = 2_000;
-/// Time for an engine to find another node and get units of a backup set there.
+/// Time for an engine to find another node and get units of a backup set (standby licenses for
+/// outages) there.
 const CHECKOUT_MOVE_MS: u64 = 1_000;
 /// The longest result of [`Timings::activation_delay_ms`]. Restarting a node takes less time than
 /// this.
 const MAX_ACTIVATION_DELAY_MS: u64 = 5_000;
 /// One day: the longest duration allowed, so that no sum overflows.
 const MAX_DURATION_MS: u64 = 86_400_000;
-/// The TTL that a node restored from a backup assumes for the checkouts that it has lost track of,
-/// unless its operator sets another. It is above the default TTL, because the timings may have been
-/// raised after the backup, and the manual advises 60 s for long links.
+/// A node that is restored from a backup has no record of the checkouts granted since, and has to
+/// wait until they have expired. It assumes this TTL for them, unless its operator sets another.
+/// The value is above the default TTL, because the TTL may have been raised after the backup: the
+/// manual advises 60 s for long-distance links.
 pub const LOST_CHECKOUT_TTL_MS: u64 = 60_000;
 
 impl Timings {
@@ -178,7 +180,7 @@ impl Timings {
         self.extend_for_drift(self.checkout_ttl_ms).saturating_add(self.margin_ms)
     }
 
-    /// How long to wait after a restore until every checkout that the backup doesn't know of has
+    /// How long to wait after a restore until every checkout that was granted after the backup has
     /// expired. `self` holds the backup's timings, and `longest_ttl_ms` is the longest TTL since.
     #[must_use]
     pub fn wait_after_restore_ms(&self, longest_ttl_ms: u64) -> u64 {
@@ -187,15 +189,15 @@ impl Timings {
     }
 
     /// How long a site must be down before backup sets (standby licenses) are activated for it.
-    /// That is 5 s, so that a restart does not count as an outage, or less if running calls would
-    /// not survive that long.
+    /// That is 5 s, so that a restart does not count as an outage, or less if the checkouts of that
+    /// site would expire in the meantime.
     #[must_use]
     pub fn activation_delay_ms(&self) -> u64 {
         self.failover_budget_ms().min(MAX_ACTIVATION_DELAY_MS)
     }
 
-    /// How soon after the end of a site's leases a backup set must become active to save running
-    /// calls. After that it serves new calls only.
+    /// How soon after the end of a site's leases a backup set must become active, so that running
+    /// checkouts can switch to it before they expire. After that it helps only new checkouts.
     ///
     /// Engines renew after a third of the TTL, so when a node dies, each of its checkouts has at
     /// least two thirds of the TTL left. Three durations must fit into that: the node's lease, this
@@ -204,8 +206,8 @@ impl Timings {
     /// With the defaults: (19,602 − 10,201 − 1,000 ms) × 0.99 = 8,316 ms.
     #[must_use]
     pub fn failover_budget_ms(&self) -> u64 {
-        // A wait is made safe by ρ, and is then measured on a clock that may be off by ρ in the
-        // same direction. So ρ counts twice.
+        // ρ is applied twice. Each duration already includes an allowance of ρ for drift. It is
+        // then measured on a clock that may be off by ρ in the same direction.
         let ttl_ms = self.shorten_for_drift(self.shorten_for_drift(self.checkout_ttl_ms));
         let remaining_ms = ttl_left_at_renewal(ttl_ms);
         let lease_ms = self.extend_for_drift(self.extend_for_drift(self.lease_ms));
@@ -256,7 +258,7 @@ impl Timings {
     }
 
     /// Checks the range of each value. Also checks that a node's lease outlasts an election, and
-    /// that a running call outlasts the loss of its node.
+    /// that a checkout survives the loss of its node.
     ///
     /// # Errors
     /// Names the setting, its value and the limit that it violates.

@@ -1,9 +1,9 @@
 //! A test oracle for denials: derives from the ledger (the replicated license state) why a site
 //! gets no units of a feature.
 //!
-//! In production, a node's grantor decides this from its *catalog*, a summary of the ledger. The
-//! simulator and the tests compare each of its denials with the answer of this module, which
-//! evaluates the same facts independently.
+//! In production, each node decides this from its cached summary of the ledger. The simulator and
+//! the tests compare each denial with the answer of this module, which evaluates the same facts
+//! independently.
 
 use crate::entitlement::{Date, SetKind};
 use crate::grantor::message::{Denial, DenialKind, FeatureUnits};
@@ -49,8 +49,8 @@ pub fn denial_reason(
     is_drained.then_some(DenialKind::Draining)
 }
 
-/// Checks that the ledger justifies the denial of a request for `lines`. A denial that names none
-/// of the requested features is not checked.
+/// Checks that the ledger justifies the denial of a request. `lines` has the requested units of
+/// each feature. A denial that names none of the requested features is not checked.
 ///
 /// # Errors
 /// The denial has the wrong reason. The message names the expected one.
@@ -78,8 +78,8 @@ pub fn check_denial(
     Err(format!("{units} of {feature} at {site}: denied with {denial:?}, expected {expected:?}"))
 }
 
-/// The license sets with the feature that `site` may use now or later. Backup sets (standby
-/// licenses for outages) that are not active count only if there is no other set.
+/// The license sets with the feature that `site` may use now or later. Inactive backup sets
+/// (standby licenses for outages) are included only if there is no other set.
 fn candidate_sets<'a>(
     ledger: &'a Ledger,
     site: &SiteName,

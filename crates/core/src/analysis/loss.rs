@@ -96,8 +96,8 @@ impl VoterHealth {
 }
 
 /// Checks whether the newest member gives its site exactly half of the votes. The loss of that site
-/// would then leave no quorum, although it did before the member joined. Learners count, because
-/// they get a vote soon.
+/// would then leave no quorum. Before the member joined, the other sites had a majority. Learners
+/// are included, because they get a vote soon.
 ///
 /// If so, returns the site, its votes, and the votes of the whole cluster.
 #[must_use]
@@ -197,7 +197,7 @@ fn leader_at(ledger: &Ledger, version: u64) -> Option<NodeId> {
     newest_first.map(|event| &event.kind).find(|kind| is_election(kind))?.node()
 }
 
-/// The nodes' own reports of what is free and in use there.
+/// Each node's own report of its free and used units, by pool (one feature of one license set).
 pub type ReportsByNode<'a> = BTreeMap<NodeId, &'a GrantorReport>;
 
 /// The effect on one feature, in units. The lost nodes are a site or one node.
@@ -215,8 +215,8 @@ pub struct LossImpact {
 }
 
 impl LossImpact {
-    /// Units in use at the lost nodes for which the others have no replacement until the units of
-    /// the lost nodes are unfrozen.
+    /// How many of the units in use at the lost nodes can't be replaced. These are missing until
+    /// the units of the lost nodes are unfrozen.
     ///
     /// For example, with 7 units in use, 3 free and 3 in a backup set, 1 unit has no replacement.
     #[must_use]

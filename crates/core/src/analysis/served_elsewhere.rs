@@ -10,8 +10,8 @@ use crate::grantor::message::GrantorReport;
 use crate::id::{NodeId, SiteName};
 use crate::ledger::Ledger;
 
-/// The nodes of a site must have served none of its engines for this many checkout TTLs: two
-/// minutes by default. After a failover, engines need less time than that to fail back.
+/// A site is reported only if its nodes have had no request from its engines for this many checkout
+/// TTLs: two minutes by default. After a failover, engines need less time than that to fail back.
 const IDLE_AFTER_TTLS: u64 = 4;
 
 /// The healthy sites whose engines are served by nodes of other sites only. An engine with a
@@ -29,7 +29,7 @@ pub fn sites_served_elsewhere(
         let mut local_reports = reports.iter().filter(|(node, _)| is_local(node)).peekable();
         let mut remote_reports = reports.iter().filter(|(node, _)| !is_local(node));
         let last_request_age_ms = |report: &GrantorReport| report.engine_sites.get(*site).copied();
-        // Older versions don't report the age, so a node without one does not count as idle.
+        // Older versions don't report the age, so a node without one is not treated as idle.
         let is_idle = |report| last_request_age_ms(report).is_some_and(|ms| ms > idle_after_ms);
         let is_serving = |report| last_request_age_ms(report).is_some_and(|ms| ms <= ttl_ms);
         local_reports.peek().is_some()

@@ -2,7 +2,8 @@
 //! set expires and no other set replaces them.
 //!
 //! A license set has two *terms*. After the end of its contract, it grants nothing. After the end
-//! of its maintenance, it serves no engine (client program) that was built later.
+//! of its maintenance, it grants nothing to an engine (a client program) that was built after that
+//! day.
 
 use std::collections::BTreeMap;
 
@@ -36,17 +37,18 @@ pub fn units_on(sets: &[LicenseSet], day: Date, term: ExpiryKind) -> BTreeMap<Ki
     });
     let mut units: BTreeMap<KindAndFeature, u64> = BTreeMap::new();
     for set in running {
-        for line in &set.features {
-            let sum = units.entry((set.kind, line.feature.clone())).or_default();
-            *sum = sum.saturating_add(line.units);
+        for entitled in &set.features {
+            let sum = units.entry((set.kind, entitled.feature.clone())).or_default();
+            *sum = sum.saturating_add(entitled.units);
         }
     }
     units
 }
 
 /// The shortfalls that exist `today`, followed by those that begin within the next `days`. Each
-/// missing unit is in one shortfall only. A term that ended more than `days` ago counts only if it
-/// was a contract, and no units of the feature are left.
+/// missing unit is in one shortfall only. A term that ended more than `days` ago is no longer
+/// reported, with one exception: an ended contract is reported for as long as the feature has no
+/// units at all.
 ///
 /// For example, `days` is 30, and a contract for 200 units ends on December 31. If a contract for
 /// 150 units follows it, a shortfall of 50 is reported from December 1 to January 30. If none

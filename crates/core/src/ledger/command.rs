@@ -1,9 +1,13 @@
 //! The commands in Raft log entries. They are the input of the ledger, the state machine that
 //! records how many license units each node may grant. Its output is in `outcome.rs`.
 //!
-//! A node holds units as *allocations*, which it draws from a pool's *reserve* and grants to
-//! engines as *checkouts*. It does so under a lease, and each opening of that lease is an *epoch*.
-//! When a lease ends, its allocations *freeze* until no engine can be using their units.
+//! A *pool* has the units of one licensed feature. A node *draws* units from the pool's *reserve*
+//! (its unallocated units), and holds them as an *allocation*. It grants them to engines (the
+//! client programs) as *checkouts*, and each engine gets a *receipt* as proof.
+//!
+//! A node may grant units only under a lease, and each opening of that lease is an *epoch*. When a
+//! lease ends, its allocations *freeze*: no node may grant their units until no engine can be using
+//! them.
 //!
 //! Commands are stored, and sent between nodes of different versions: add variants and fields,
 //! but never change existing ones.
@@ -34,18 +38,19 @@ pub enum Command {
     Bootstrap(BootstrapConfig),
     /// Adds a node to the members. Only members can open a lease.
     Admit { node: NodeId, site: SiteName, name: NodeName },
-    /// Replaces the entitlement by a newer one. `envelope` is the document as the vendor signed it.
-    /// `parser` is the number of the rules for verifying and reading the document. With these
-    /// rules, nodes of all versions get the same result.
+    /// Replaces the entitlement (the vendor's list of licenses) with a newer one. `envelope` is the
+    /// document as the vendor signed it. `parser` is the version of the rules for verifying and
+    /// reading the document. The command names it so that all software versions get the same
+    /// result.
     InstallEntitlement { envelope: Vec<u8>, parser: u32 },
     /// Opens a new epoch of a node's lease, and freezes the allocations of its earlier epochs.
     /// Nothing is opened while another process of the node holds a live lease. So if two processes
-    /// run under one node id, the younger one has to wait. `dead_processes` and `takeover_seq` are
-    /// the exceptions.
+    /// run under one node id, the second one has to wait, unless `dead_processes` or `takeover_seq`
+    /// lets it take over.
     ///
-    /// * `after` is the newest epoch of the node that `process` knows of (0 for none). If the
-    ///   ledger has a newer one, the command is refused. So a late duplicate opens and ends
-    ///   nothing.
+    /// * `after` is the expected epoch, as in a compare-and-set: the node's newest epoch that
+    ///   `process` has seen (0 for none). If the ledger has a newer one, the command is refused. So
+    ///   a late duplicate opens and ends nothing.
     /// * `dead_processes` lists earlier processes of the node that have certainly ended, because
     ///   the lock of the data directory proves it. The first one in the list is the last that is
     ///   known to have opened a lease.
@@ -65,8 +70,8 @@ pub enum Command {
     },
     /// Renews leases. The leader batches the heartbeats of all nodes into one entry.
     ///
-    /// * `wall_ms` is the time of day that the leader has decided on, as Unix time. It dates events
-    ///   for people, and the ledger decides nothing by it.
+    /// * `wall_ms` is the time of day that the leader has decided on, as Unix time. It only
+    ///   timestamps events for people. No decision of the ledger depends on it.
     /// * `elapsed_ms` advances the ledger's clock. It is the time on the leader's monotonic clock
     ///   that no earlier entry has reported.
     #[serde(rename = "Beat")]
@@ -76,20 +81,21 @@ pub enum Command {
         wall_ms: i64,
         elapsed_ms: u64,
     },
-    /// Changes a node's allocations at its request. `operation` is the number of this request: one
-    /// more than that of the last operation applied.
+    /// Changes a node's allocations at its request. Such a batch of actions is an *operation*.
+    /// `operation` is its sequence number: one more than that of the last operation applied.
     Operate { node: NodeId, epoch: Epoch, operation: u64, actions: Vec<AllocationAction> },
-    /// Ends a lease, unless a heartbeat later than `seq` was applied. `silent_ms` have certainly
-    /// passed since that heartbeat, even by the clock of the node. If the node may grant some units
-    /// for longer than that, it keeps these units and its epoch.
+    /// Ends a lease, unless a heartbeat later than `seq` was applied. At least `silent_ms` have
+    /// passed since that heartbeat, even on the node's clock. Some license sets let a node keep
+    /// granting for longer than a lease while it is cut off. If the node has units for which that
+    /// time is not over, it keeps these units and its epoch.
     Freeze { node: NodeId, epoch: Epoch, seq: u64, silent_ms: u64 },
     /// Moves units from the reserve to a node in advance, before engines ask for them there.
     #[serde(rename = "Allot")]
     Allocate { node: NodeId, epoch: Epoch, pool: PoolId, units: Units },
     /// Ends a lease by an operator's order, and keeps the node from opening another. If the
-    /// operator confirms that the machine is off, the node's checkouts may move at once. Otherwise
-    /// they may move when the lease would have ended. `epoch` is the newest epoch of the node (0
-    /// for none), even if it has ended.
+    /// operator confirms that the machine is off, other nodes may take over its checkouts at once.
+    /// Otherwise they may do so when the lease would have ended. `epoch` is the newest epoch of the
+    /// node (0 for none), even if it has ended.
     Fence { node: NodeId, epoch: Epoch, powered_off: bool },
     /// Reports that the leases of these frozen allocations have certainly ended. They might still
     /// have been running when the allocations froze.
@@ -119,37 +125,39 @@ pub enum Command {
     #[serde(rename = "Day")]
     SetDay { day: Date },
     /// Ends a lease at its holder's request: the node is stopping, and grants and renews nothing
-    /// more. `used` lists the units that checkouts still use. Of the units that the node drew,
-    /// these freeze, and the others return to the reserve. For a checkout that is being merged,
-    /// `used` may name its old or its new allocation.
+    /// more. `used` lists the units that checkouts still use, and these freeze. The other units
+    /// that the node drew return to the reserve. While an [`AllocationAction::Merge`] of a checkout
+    /// is in flight, `used` may name the checkout's old or new allocation.
     #[serde(rename = "Close")]
     CloseLease { node: NodeId, epoch: Epoch, used: Vec<AllocationLine> },
     /// The operator lets a fenced node open leases again.
     Unfence { node: NodeId },
     /// Stores what a node reports about itself when it has started.
     Announce { node: NodeId, announcement: Announcement },
-    /// Records a change of a member in the event log. The ledger decides nothing by it.
+    /// Records a change of a member in the event log. It has no other effect.
     #[serde(rename = "Note")]
     RecordMemberChange { node: NodeId, change: MemberChange },
     /// An operator's command. Its events name the operator and the reason.
     Ordered { order: OperatorOrder, command: Box<Command> },
-    /// Raises the ledger's format level, so that the ledger uses what the new level adds. Refused
-    /// unless the level is still `from`, and every member can apply `to`.
+    /// Raises the ledger's format level: the cluster-wide version that decides which commands and
+    /// stored fields may be used. Refused unless the level is still `from`, and every member can
+    /// apply `to`.
     RaiseLevel { from: Level, to: Level },
-    /// Changes the timings. `after` is the number of the newest change that the operator knows of
-    /// (0 for none). If the ledger has a newer one, the command is refused. What was granted before
-    /// the change lasts as long as was promised then.
+    /// Changes the timings. `after` is the number of the newest change that the operator has seen
+    /// (0 for none). If the ledger has a newer one, the command is refused. Leases and checkouts
+    /// that were granted before the change keep their durations.
     SetTimings { after: u64, timings: Timings },
     /// Ends a change of the timings: every lease and checkout that was granted by earlier timings
     /// has expired or was renewed.
     #[serde(rename = "Settle")]
     FinishTimingsChange { change: u64 },
-    /// Sets where a license set may be granted, by an operator's order. `after` is the number of
-    /// the newest placement of the set that the operator knows of (0 for none). If the ledger has a
-    /// newer one, the command is refused.
+    /// Sets where a license set may be granted, by an operator's order. This setting is the set's
+    /// *placement*. `after` is the number of the newest placement that the operator has seen (0 for
+    /// none). If the ledger has a newer one, the command is refused.
     Place { set: SetName, after: u64, placement: Placement },
-    /// Activates a backup set by an operator's order. The activation lasts for `for_ms` on the
-    /// ledger's clock, or until the operator ends it. `is_drill` marks an exercise.
+    /// Activates a backup set (standby licenses for outages) by an operator's order. The activation
+    /// lasts for `for_ms` on the ledger's clock, or until the operator ends it. `is_drill` marks an
+    /// exercise.
     Activate { set: SetName, for_ms: Option<u64>, is_drill: bool },
     /// Ends the activation of a backup set by an operator's order. Outages that are in progress
     /// don't activate the set again.
@@ -159,8 +167,9 @@ pub enum Command {
     DrainSite { site: SiteName, for_ms: Option<u64> },
     /// Ends the drain with this number.
     ResumeSite { site: SiteName, drain: u64 },
-    /// Adds a segment of a node's usage to the totals, unless they already contain this segment or
-    /// a later one of that node. Segments of removed nodes count, too.
+    /// Adds a segment (a numbered batch of one node's usage) to the totals, unless they already
+    /// contain this segment or a later one of that node. Segments of removed nodes are accepted,
+    /// too.
     #[serde(rename = "Fold")]
     AggregateUsage { node: NodeId, segment: Segment },
     /// A command about the connection to the vendor.
@@ -173,8 +182,7 @@ pub enum Command {
 /// Who may ask the leader to commit a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Proposer {
-    /// Only the leader. It decides by what it has observed, or by an order that an operator gave
-    /// for a member.
+    /// Only the leader. It acts on its own observations, or on an operator's order about a member.
     Leader,
     /// The node that the command is about.
     Node(NodeId),
@@ -201,8 +209,7 @@ impl Command {
         Self::InstallEntitlement { envelope, parser: 1 }
     }
 
-    /// The rules for this command, in one row for each command. Nodes check them before they
-    /// propose or apply it.
+    /// The rules for this command. Nodes check them before they propose or apply it.
     #[must_use]
     pub fn rules(&self) -> CommandRules {
         use Proposer::{AnyNode, Leader, Node};
@@ -223,7 +230,7 @@ impl Command {
             | Self::RetireKeys { .. }
             | Self::SetDay { .. }
             | Self::FinishTimingsChange { .. } => (1, Leader, false),
-            // The number of a parser is the format level that introduced the parser.
+            // Parser version N was introduced with format level N.
             Self::InstallEntitlement { parser, .. } => (*parser, AnyNode, true),
             Self::SetTimings { .. }
             | Self::Place { .. }
@@ -261,7 +268,7 @@ impl Command {
                 | CloudCommand::RequestExchange
                 | CloudCommand::SetUrls { .. } => (1, AnyNode, true),
             },
-            // An order has the rules of its command, but must not contain another order.
+            // `Ordered` has the rules of the command that it wraps, but can't be nested.
             Self::Ordered { command, .. } => {
                 return CommandRules { allows_order: false, ..command.rules() };
             }
@@ -281,8 +288,9 @@ pub enum MemberChange {
     /// The member was elected leader. No operator decided that.
     #[serde(rename = "Leads")]
     BecameLeader { term: u64 },
-    /// Usage segments of the member were dropped. The totals already contain later segments, or
-    /// other ones with the same numbers, or the ledger doesn't have the series of these segments.
+    /// Usage segments of the member were dropped, for one of three reasons. The totals already
+    /// contain later segments. Or they contain different segments with the same numbers. Or the
+    /// segments belong to a series of totals that the ledger doesn't have.
     UsageDropped(DroppedSegments),
     /// The member's usage journal was damaged. The member set it aside and began another.
     JournalSetAside,
@@ -307,7 +315,7 @@ pub struct Announcement {
     /// Whether the node grants licenses: a witness only votes.
     #[serde(rename = "lends")]
     pub grants_licenses: bool,
-    /// Identifies the start, so that a repeated announcement counts once.
+    /// Identifies the start, so that the ledger recognizes a repeated announcement.
     pub process: ProcessId,
     pub provenance: Provenance,
     /// What the vendor may know about the machine.
@@ -361,11 +369,12 @@ pub struct Heartbeat {
     pub node: NodeId,
     pub epoch: Epoch,
     pub seq: u64,
-    /// The version of the newest view of its allocations that the sender follows.
+    /// The ledger version of the newest *view* (the list of its allocations) that the sender has
+    /// applied.
     #[serde(rename = "knows")]
     pub view_version: u64,
-    /// The version and digest of the sender's replica. Other nodes compare them with their own. The
-    /// ledger decides nothing by them.
+    /// The version and digest of the sender's replica. Other nodes compare them with their own, to
+    /// detect divergence. No decision of the ledger depends on them.
     pub applied: Option<Checkpoint>,
 }
 
@@ -374,24 +383,26 @@ pub struct Heartbeat {
 pub enum AllocationAction {
     /// Moves up to `units` from the reserve to the node's allocation.
     Draw { pool: PoolId, units: Units },
-    /// Gives units back to the reserve. Units that are bound to a checkout go back to the
-    /// allocation that they were first taken from, while that is frozen.
+    /// Gives units back to the reserve. The exception is units that came with a checkout from
+    /// another node: if the allocation that they were first taken from is still frozen, they go
+    /// back there.
     Return {
         #[serde(rename = "allotment")]
         allocation: AllocationId,
         units: Units,
     },
-    /// Takes over a checkout from a node whose lease has ended: all its lines, or none.
+    /// Takes over a checkout from a node whose lease has ended: all of its units, or none.
     Reclaim { checkout: CheckoutId, lines: Vec<AllocationLine> },
-    /// Gives a running checkout to another node: all its lines, or none.
+    /// Gives a running checkout to another node: all of its units, or none.
     HandOver { checkout: CheckoutId, to: NodeId, lines: Vec<AllocationLine> },
-    /// Deletes the forwarding records of checkouts that the node has handed over or merged, once
-    /// their old receipts must have expired.
+    /// Deletes the *forwarding records* of checkouts that the node has handed over or merged. Such
+    /// a record leads from the allocation that an old receipt names to the one that has the units
+    /// now. The node sends this once the old receipts must have expired.
     Forget { checkouts: Vec<CheckoutId> },
-    /// Adds the units that came with a checkout to those that the node drew itself: all lines of
-    /// the checkout, or none. This is possible only when no valid receipt names an earlier
-    /// allocation of the checkout. A forwarding record leads from each merged allocation to the one
-    /// that has its units afterwards.
+    /// A checkout that was taken over from another node has allocations of its own. This adds their
+    /// units to those that the node drew itself: all of them, or none. It is possible only when no
+    /// valid receipt names an earlier allocation of the checkout. A forwarding record leads from
+    /// each merged allocation to the one that has its units afterwards.
     Merge {
         checkout: CheckoutId,
         #[serde(rename = "allotments")]

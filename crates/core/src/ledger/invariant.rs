@@ -1,6 +1,8 @@
-//! Invariant checks for the ledger, the Raft state machine that records how many license units
-//! each node may grant. The main invariant is conservation: every unit of a pool is either in the
-//! pool's reserve or in exactly one allocation of a node.
+//! Invariant checks for the ledger, the Raft state machine that records how many license units each
+//! node may grant. The main invariant is conservation: every unit of a *pool* (one feature of one
+//! license set) is either in the pool's *reserve*, or in exactly one *allocation* (units that one
+//! node holds). An allocation is *live* while its node may grant the units, and *frozen* after the
+//! node's lease has ended.
 //!
 //! [`Ledger::check_invariants`] checks one state, and [`check_transition`] two successive states.
 //! Debug builds and the simulator check the invariants as they apply commands. In production, each
@@ -54,7 +56,8 @@ impl Ledger {
     pub fn check_invariants(&self) -> Result<(), InvariantViolation> {
         self.check_conservation()?;
         self.check_forwarding_acyclic()?;
-        // No pool, change of the timings or epoch has a number that its counter has yet to issue.
+        // Pools, changes of the timings and epochs (leases) are numbered by counters. No number may
+        // be ahead of its counter, because the counter would issue it again.
         if let Some((id, _)) = self.pools.last_key_value()
             && *id >= self.pools.next_id()
         {
@@ -72,8 +75,9 @@ impl Ledger {
                 return Err(InvariantViolation::LiveWithoutLease { allocation: *id });
             }
             let configured_ms = self.configured_autonomy_ms(allocation.node, allocation.pool);
-            // An isolated node may keep granting for `configured_ms`, so the ledger must not wait
-            // for a shorter time.
+            // `configured_ms` is how long the node may keep granting these units while it is cut
+            // off from the leader. `allocation.autonomy_ms` is how long the ledger waits before it
+            // freezes them, so it must not be shorter.
             if allocation.state == AllocationState::Live && allocation.autonomy_ms < configured_ms {
                 return Err(InvariantViolation::AutonomyExceedsWait { allocation: *id });
             }
@@ -94,10 +98,12 @@ impl Ledger {
         self.check_counter_limits()
     }
 
-    /// Checks that the forwarding records of a checkout, which lead from allocation to allocation,
-    /// form no cycle. A move leads to a newer allocation, but a merge may lead to an older one.
-    /// Every cycle contains such a backward edge, so it is enough to start a walk at each of them.
-    /// Takes time in proportion to the records.
+    /// Checks that the forwarding records of each checkout form no cycle. Such a record is an edge
+    /// from the allocation that a checkout has left to the one that it went to.
+    ///
+    /// Most edges lead to a new allocation, which has a higher id. Only an edge from merging two
+    /// allocations of one node may lead to a lower id. Every cycle contains such a backward edge,
+    /// so it is enough to start a walk at each of them. Takes time in proportion to the records.
     fn check_forwarding_acyclic(&self) -> Result<(), InvariantViolation> {
         // The allocations visited, each with the start of the walk that visited it.
         let mut visited: BTreeMap<(CheckoutId, AllocationId), AllocationId> = BTreeMap::new();

@@ -8,9 +8,9 @@
 //!
 //! This file has the state, and dispatches each command to the submodule that applies it.
 //! [`Ledger::apply`] never fails, and gives the same result at every node: it reads no clock, uses
-//! no randomness and no hash order, and returns a refusal as a value. Other modules, such as the
-//! leader's allocator, decide when to propose a command. The ledger only guarantees that no
-//! sequence of commands, however late or repeated, breaks these invariants:
+//! no randomness and no hash order, and returns a refusal as a value. Other modules, mostly at the
+//! leader, decide when to propose a command. The ledger only guarantees that no sequence of
+//! commands, however late or repeated, breaks these invariants:
 //!
 //! * **conservation**: in each pool, the reserve and the units of all live and frozen allocations
 //!   add up to the entitled units;
@@ -98,8 +98,8 @@ pub struct Ledger {
     /// The newest change of the timings since the bootstrap, if there was any.
     #[serde(rename = "retiming", default)]
     last_timings_change: Option<TimingsChange>,
-    /// The version of the ledger, which is the number of commands applied, and their digest. The
-    /// version orders the views that nodes receive.
+    /// The version of the ledger, which is the number of commands applied, and their digest. Nodes
+    /// compare versions to tell which copy of their allocations is newer.
     checkpoint: Checkpoint,
     /// The last number that was given out. Epochs, allocations and changes of the timings share one
     /// counter.
@@ -107,9 +107,9 @@ pub struct Ledger {
     receipt_keys: StoredReceiptKeys,
     /// The vendor's signed list of the cluster's license sets.
     entitlement: Option<InstalledEntitlement>,
-    /// Rises with every change of the [`Catalog`].
+    /// Rises with every change of the [`Catalog`], the cluster-wide settings that each node caches.
     catalog_version: u64,
-    /// The leader's calendar day. Contracts start and end by it; no lease depends on it.
+    /// The leader's calendar day. It decides when contracts start and end. No lease depends on it.
     today: Option<Date>,
     /// The ledger's clock: milliseconds that leaders have reported as elapsed.
     clock_ms: u64,
@@ -121,12 +121,13 @@ pub struct Ledger {
     nodes: BTreeMap<NodeId, NodeRecord>,
     #[serde(rename = "allotments")]
     allocations: AllocationTable,
-    /// Nodes that may not know yet of a reduction of their autonomy (the time for which they may
-    /// keep granting units while isolated).
+    /// An *autonomy* is the time for which a node may keep granting units while it is cut off from
+    /// the leader. These nodes have not confirmed yet that theirs was shortened.
     #[serde(rename = "shortened")]
     autonomy_reductions: PendingAutonomyReductions,
-    /// For each checkout that moved out of an allocation: where its units went. A record is stored
-    /// no longer than the allocation that the checkout left.
+    /// For each checkout (units granted to one engine) that has left an allocation, for example in
+    /// a failover: where its units went. A record is stored no longer than the allocation that the
+    /// checkout left.
     #[serde(rename = "moved")]
     forwarding: ForwardingRecords,
     usage: AggregatedUsage,
@@ -163,15 +164,16 @@ pub struct LeaseRecord {
     /// The number of the newest heartbeat applied.
     pub seq: u64,
     pub live: bool,
-    /// The node is isolated: none of its heartbeats arrived for as long as a lease lasts. It may
-    /// keep granting units of some sets.
+    /// The node is isolated: none of its heartbeats arrived for as long as a lease lasts. The lease
+    /// stays live, because some license sets let the node keep granting for longer.
     #[serde(rename = "is_alone")]
     pub is_isolated: bool,
     /// The ledger's version at which some of the node's allocations last froze although the lease
     /// continued. 0 if that never happened.
     #[serde(rename = "cut_at")]
     pub(crate) partial_freeze_version: u64,
-    /// The number of the newest operation (`Command::Operate`) applied.
+    /// The sequence number of the newest `Command::Operate` applied. Each such *operation* is a
+    /// batch of changes that the node has requested for its allocations.
     pub operation: u64,
     /// The outcomes of that operation, stored in case the node retries it.
     #[serde(rename = "answer")]
@@ -204,7 +206,8 @@ pub struct Allocation {
     /// lease lasts, if that is longer.
     pub autonomy_ms: u64,
     pub state: AllocationState,
-    /// Set when the units are reserved for one checkout that moved here from another node.
+    /// Set if the units are *bound* to (reserved for) one checkout that this node has taken over
+    /// from another node.
     pub bound: Option<CheckoutBinding>,
 }
 
@@ -261,8 +264,8 @@ impl Ledger {
             || self.version().is_multiple_of(LARGE_LEDGER_CHECK_INTERVAL)
     }
 
-    /// Skips a command of log entry `index`, as operators have ordered every node to do. The
-    /// command changes nothing, so there is no derived state to update.
+    /// Skips a command of log entry `index`. Operators order this, at every node, for an entry that
+    /// can't be applied. The command changes nothing, so there is no derived state to update.
     pub fn skip(&mut self, index: u64, command: &Command) -> CommandOutcome {
         self.begin_command();
         let outcome = CommandOutcome::Refused(CommandRefusal::Skipped { index });
@@ -272,7 +275,8 @@ impl Ledger {
     }
 
     fn try_apply(&mut self, command: &Command) -> Result<CommandOutcome, CommandRefusal> {
-        // `Ordered` may wrap a `Bootstrap`. The wrapped command passes this check again.
+        // `Ordered` may wrap a `Bootstrap`. The wrapped command is checked in its own call of this
+        // function.
         let may_be_first = matches!(command, Command::Bootstrap(_) | Command::Ordered { .. });
         if self.bootstrap_config.is_none() && !may_be_first {
             return Err(CommandRefusal::NotBootstrapped);

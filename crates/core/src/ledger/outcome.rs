@@ -1,6 +1,11 @@
 //! The results of applying a command to the ledger, and the reasons for refusals. A refusal is a
 //! value like any other result, because `apply` never fails.
 //!
+//! The ledger is the Raft state machine that records *allocations*: the license units that each
+//! node holds, and may grant to engines as *checkouts*. An engine proves its checkout with a
+//! *receipt*, which has one *line* for each allocation that the checkout uses. Messages and
+//! serialized names call an allocation an "allotment".
+//!
 //! Results are sent between nodes of different versions, and the ledger's digest covers them: add
 //! variants and fields, but never change existing ones.
 
@@ -26,7 +31,8 @@ pub enum CommandOutcome {
     /// For each heartbeat, in order: whether the lease is live.
     #[serde(rename = "Beaten")]
     LeasesRenewed(Vec<bool>),
-    /// The outcome of each action, in order. A retry of the operation gets the same outcomes.
+    /// The outcome of each action of an *operation* (a node's numbered batch of changes to its
+    /// allocations), in order. A retry of the operation gets the same outcomes.
     Operated(Vec<ActionOutcome>),
     /// The entitlement with this serial is now in force.
     Installed { serial: u64 },
@@ -38,22 +44,23 @@ pub enum CommandOutcome {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ActionOutcome {
     Done,
-    /// `units` came from the reserve, which may be fewer than requested.
+    /// `units` were taken from the unallocated units of the pool. They may be fewer than requested.
     Drawn {
         units: Units,
     },
-    /// The checkout is live at `node`, which can hand it over.
+    /// The checkout could not be taken over, because `node` holds it under a live lease. Ask that
+    /// node to hand it over.
     LiveAt {
         node: NodeId,
     },
-    /// Nothing was moved, because a node that can't be reached may still be granting the units of
-    /// these allocations. The checkout needs other units for these lines. The units of its other
-    /// lines can still be reclaimed.
+    /// The checkout was not taken over, because an unreachable node may still be granting the units
+    /// of these allocations. The checkout needs other units in their place. Its units in other
+    /// allocations can still be taken over.
     Withheld {
         #[serde(rename = "allotments")]
         allocations: Vec<AllocationId>,
     },
-    /// For each allocation, in order: where its units are now.
+    /// For each allocation that was merged into another, in order: where its units are now.
     Merged {
         into: Vec<AllocationId>,
     },
@@ -65,6 +72,7 @@ pub enum ActionOutcome {
 pub enum ActionRefusal {
     #[error("no such pool")]
     UnknownPool,
+    /// The node's site may not take units of this pool (one feature of one license set) at present.
     #[error("nodes of this site may not draw from this pool now")]
     NotServedHere,
     #[error("no such allotment: its units were released")]
@@ -120,6 +128,7 @@ pub enum CommandRefusal {
         "node {node} is fenced, so it gets no lease: `leasehold node unfence {node}` ends the fence"
     )]
     Fenced { node: NodeId },
+    /// The leader wanted to end a silent node's lease, but a heartbeat has renewed it since.
     #[error("the newest heartbeat applied is not number {seq}")]
     Renewed { seq: u64 },
     #[error("operations are applied in order: expected operation {expected}")]
@@ -129,6 +138,8 @@ pub enum CommandRefusal {
         #[serde(rename = "most")]
         max: usize,
     },
+    /// A *segment* is a numbered batch of one node's usage. `number` and `digest` identify the
+    /// node's last segment in the totals.
     #[error(
         "the totals already contain this node's usage up to segment {number}: the node's directory \
          was set back or copied, or this is a late repeat"
@@ -137,7 +148,8 @@ pub enum CommandRefusal {
     AlreadyAggregated { number: u64, digest: u64 },
     #[error("operators have ordered every node to skip log entry {index}")]
     Skipped { index: u64 },
-    /// The command came with an [`OperatorOrder`](super::command::OperatorOrder), but operators don't decide it.
+    /// The command came with an [`OperatorOrder`](super::command::OperatorOrder), but it is not a
+    /// command that operators may give.
     #[error("this command can't name an operator, because operators don't decide it")]
     #[serde(rename = "NoOrder")]
     OrderNotAllowed,
@@ -177,6 +189,7 @@ pub enum CommandRefusal {
     TimingsChanged { number: u64 },
     #[error("no license set is called {set}: see `leasehold set list`")]
     UnknownSet { set: SetName },
+    /// A *placement* is an operator's settings for where a license set may be granted.
     #[error("set {set} can't be placed so: {flaw}")]
     #[serde(rename = "Misplaced")]
     InvalidPlacement { set: SetName, flaw: PlacementError },

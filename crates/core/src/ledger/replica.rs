@@ -3,13 +3,14 @@
 //! with those of the other nodes. Committed log entries enter through [`Replica::apply`].
 //!
 //! The applied times drive the leader's timeouts. A leader may end a lease one lease duration (plus
-//! an allowance for clock drift) after it has applied the newest heartbeat itself. The lease's
-//! units then *freeze*: no node may grant them until a second timeout has passed. Followers record
-//! these times too, so a new leader does not have to restart the waits.
+//! an allowance for clock drift) after it has applied the newest heartbeat itself. The node's
+//! *allocations* (the license units that it holds) then *freeze*: no node may grant them until a
+//! second timeout has passed. Followers record these times too, so a new leader does not have to
+//! restart the waits.
 //!
 //! The times are never stored or sent, because they have a meaning on one clock only. After a
-//! restart or an installed snapshot, all heartbeats and freezes count as applied at that moment.
-//! That is safe, because it can only end a lease later than necessary.
+//! restart or an installed snapshot, all heartbeats and freezes are treated as if they had been
+//! applied at that moment. That is safe, because it can only end a lease later than necessary.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,11 +40,13 @@ pub struct AppliedTimes {
     frozen_since: BTreeMap<AllocationId, (FrozenLease, Moment)>,
     /// An index of `frozen_since`, sorted by the state of the lease and then by time.
     frozen_by_time: BTreeSet<(FrozenLease, Moment, AllocationId)>,
-    /// The number of the newest receipt key, and since when it has been the newest.
+    /// The number of the newest key that signs receipts (the engines' proofs of their checkouts),
+    /// and when this process first saw that key.
     receipt_key: Option<(u64, Moment)>,
     /// When the ledger's clock last advanced.
     clock_advanced_at: Moment,
-    /// The level that all members can apply, if it is above the ledger's, and since when they can.
+    /// The format level (the version of commands and stored data) that all members support, if it
+    /// is above the ledger's. With it, the time since which they all support it.
     next_level: Option<(Level, Moment)>,
 }
 
@@ -90,8 +93,8 @@ impl Replica {
         self.ledger.clock_ms().saturating_add(unreported_ms)
     }
 
-    /// Replaces the ledger, after a restart or by a snapshot. All heartbeats and freezes count as
-    /// applied now.
+    /// Replaces the ledger, after a restart or by a snapshot. All heartbeats and freezes get the
+    /// time `now`.
     pub fn install(&mut self, ledger: Ledger, now: Moment) {
         self.ledger = ledger;
         self.divergence_detector.reset(self.ledger.checkpoint());
@@ -130,8 +133,9 @@ impl AppliedTimes {
         self.receipt_key
     }
 
-    /// When the ledger's clock last advanced. A new leader reports the time since then, so that no
-    /// election stops the clock.
+    /// When the ledger's clock last advanced. That clock is the sum of the elapsed times that
+    /// leaders have committed. A new leader commits the time since this moment, so that the
+    /// duration of the election is not lost.
     #[must_use]
     pub fn clock_advanced_at(&self) -> Moment {
         self.clock_advanced_at

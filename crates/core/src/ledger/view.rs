@@ -1,10 +1,12 @@
 //! The read side of the ledger, the Raft state machine that records how many license units each
 //! node may grant.
 //!
-//! Each node's grantor, which grants units to engines from memory, follows two projections: a
-//! [`NodeView`] of its own lease and allocations, sent in full or as a delta, and the [`Catalog`]
-//! of cluster-wide settings. The other functions are getters and totals for the leader and for the
-//! admin services.
+//! The *grantor* is the part of each node that grants units to engines (the client programs) from
+//! memory. It caches two projections of the ledger. A [`NodeView`] has the node's own lease and
+//! *allocations*, which are the units that it holds in each *pool* (one feature of one license
+//! set). The [`Catalog`] has the cluster-wide settings.
+//!
+//! The other functions are getters and totals for the leader and for the admin services.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,16 +29,18 @@ use crate::units::Units;
 pub struct NodeView {
     /// Commands applied when the view was taken.
     pub version: u64,
-    /// The node's newest epoch (0 before the first).
+    /// The number of the node's newest lease, its *epoch* (0 before the first).
     pub newest_epoch: Epoch,
     /// Whether the lease of `newest_epoch` is live.
     pub live: bool,
-    /// The ledger's version at which some of the node's allocations last froze although the lease
-    /// continued. A heartbeat does not renew these, so it counts only once the node has a view of
-    /// this version or a later one.
+    /// The ledger's version at which some of the node's allocations last froze (were taken from the
+    /// node) although the lease continued. A later heartbeat renews the lease, but not these
+    /// allocations. A node with an older view would keep granting them. So the node relies on such
+    /// a heartbeat only once it has a view of this version or a later one.
     #[serde(rename = "cut_at", default)]
     pub partial_freeze_version: u64,
-    /// The number of the newest operation applied in `newest_epoch`.
+    /// The sequence number of the node's newest `Command::Operate` that was applied in
+    /// `newest_epoch`.
     pub operation: u64,
     /// If this is not 0, the view is a delta: `allocations` and `removed` contain only what has
     /// changed since this version.
@@ -48,8 +52,8 @@ pub struct NodeView {
     /// Changed allocations that are no longer live.
     #[serde(rename = "gone", default)]
     pub removed: Vec<AllocationId>,
-    /// Pools with more units allocated than entitled, after a reduction. The node grants no more
-    /// units of them, and returns free ones.
+    /// Pools with more units allocated than entitled, because the vendor has reduced them. The node
+    /// grants no more units of them, and returns free ones.
     pub overdrawn: Vec<PoolId>,
     /// The version of the catalog that belongs to this view.
     pub catalog_version: u64,
@@ -58,8 +62,9 @@ pub struct NodeView {
     pub wait_timings: Option<Box<Timings>>,
     /// An operator has fenced this node: it can't open a lease.
     pub fenced: bool,
-    /// The epochs of all live leases, except for those of isolated nodes. Units under any other
-    /// epoch can be reclaimed, unless an isolated node may still be granting them.
+    /// The epochs of all live leases, except for those of isolated nodes (nodes that are cut off
+    /// from the leader). This node can take over the checkouts of any other epoch, unless an
+    /// isolated node may still be granting their units.
     pub live_epochs: BTreeMap<NodeId, Epoch>,
 }
 
@@ -73,7 +78,8 @@ pub struct AllocationView {
     /// The node may grant the units for this long after its last heartbeat, or for as long as a
     /// lease lasts, if that is longer.
     pub autonomy_ms: u64,
-    /// Set when the units belong to one checkout that moved here.
+    /// Set if the units are *bound* to (reserved for) one checkout that this node has taken over
+    /// from another node.
     pub bound: Option<CheckoutId>,
 }
 
@@ -89,14 +95,15 @@ pub struct Catalog {
     /// engine may still rely on. `None` if `timings` applies to all of them.
     #[serde(rename = "promised")]
     pub wait_timings: Option<Timings>,
-    /// Keys that verify receipts. The last one makes new receipts.
+    /// Keys that verify receipts, the engines' proofs of their checkouts. The last key also signs
+    /// new receipts.
     pub receipt_keys: Vec<[u8; 32]>,
-    /// Whether an entitlement is installed.
+    /// Whether an entitlement (the vendor's signed list of licenses) is installed.
     pub entitled: bool,
     /// Whether the vendor has not answered for too long, so that nodes grant nothing new.
     #[serde(rename = "has_lapsed")]
     pub has_contact_lapsed: bool,
-    /// The license sets, which decide who may draw from the pools.
+    /// The license sets, which decide at which sites nodes may get units of each pool.
     pub sets: SetTable,
     pub pools: BTreeMap<PoolId, PoolSpec>,
 }
@@ -105,7 +112,8 @@ pub struct Catalog {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PoolTotals {
     pub entitled: Units,
-    /// Negative after a reduction, until enough running calls have ended.
+    /// The units that are allocated to no node. Negative after the vendor has reduced the pool,
+    /// until enough checkouts have ended.
     pub reserve: i64,
     pub live: Units,
     pub frozen: Units,
@@ -316,8 +324,8 @@ impl Ledger {
             allocation: id,
             pool: allocation.pool,
             units: allocation.units,
-            // The configured time, not the allocation's, which stays longer until the node has
-            // confirmed a reduction: see `leases/autonomy.rs`.
+            // Not `allocation.autonomy_ms`. After a reduction, that field keeps the old, longer
+            // time until the node confirms the new one, and the node learns the new one here.
             autonomy_ms: self.configured_autonomy_ms(node, allocation.pool),
             bound: allocation.bound.map(|bound| bound.checkout),
         })

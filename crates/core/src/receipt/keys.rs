@@ -14,8 +14,8 @@ use crate::id::ClusterId;
 use crate::time::Moment;
 
 /// A key that signs and verifies the receipts of one cluster. Build it once and reuse it: it caches
-/// the HMAC state after the prefix that all receipts share. The MAC of a receipt with one line then
-/// costs only three SHA-256 blocks.
+/// the HMAC state after the prefix that all receipts share. The MAC of the shortest receipt, for a
+/// single feature, then costs only three SHA-256 blocks.
 #[derive(Clone)]
 pub struct ReceiptKey {
     pub(super) id: u8,
@@ -86,7 +86,7 @@ impl fmt::Debug for ReceiptKey {
 
 impl ReceiptKeyring {
     /// Replaces the keys by those of `cluster` with these `secrets`, oldest first. A key that is
-    /// already in the keyring keeps the moment since which it is in use.
+    /// already in the keyring keeps its `since` time.
     pub fn update(&mut self, cluster: ClusterId, secrets: &[[u8; 32]], now: Moment) {
         let old_entries = std::mem::take(&mut self.entries);
         self.entries.extend(secrets.iter().map(|secret| {
@@ -94,7 +94,9 @@ impl ReceiptKeyring {
             existing.cloned().unwrap_or_else(|| KeyringEntry {
                 key: ReceiptKey::new(cluster, secret),
                 secret: *secret,
-                // Some receipts of this millisecond may already be signed with the previous key.
+                // The first keys apply from the beginning. A later key applies from the next
+                // millisecond, because some receipts of this one may already be signed with the
+                // previous key.
                 since: if old_entries.is_empty() { Moment::default() } else { now + 1 },
             })
         }));

@@ -4,7 +4,8 @@
 //!
 //! A receipt names the checkout, the node and the *epoch* (that node's lease) that granted it, the
 //! time of issue on that node's own clock, and the client. Each of its *lines* names units of one
-//! pool (a feature of a license set), and the node's *allocation* that they were granted from.
+//! pool (a feature of a license set), and the *allocation* (the node's share of that pool) that
+//! they were granted from.
 //!
 //! A receipt is authenticated, not encrypted. It does not say whether the checkout is still valid:
 //! the node and the replicated ledger decide that. The fields, with their sizes in bytes:
@@ -76,7 +77,8 @@ pub enum ReceiptError {
 }
 
 /// The first byte of a receipt: the version of its format. When you change the format, note that a
-/// receipt can outlive one rolling upgrade, but never two.
+/// receipt from before one rolling upgrade may still be in use after it. No receipt outlives two
+/// upgrades.
 const VERSION: u8 = 2;
 /// Version, key id, checkout, node, epoch, `issued_ms` and client.
 const HEADER_BYTES: usize = 1 + 1 + 16 + 8 + 8 + 8 + 8;
@@ -167,6 +169,7 @@ impl Receipt {
         }
         let line_count = line_count(bytes.len()).ok_or(truncated)?;
         let (body, mac) = bytes.split_at(bytes.len() - MAC_BYTES);
+        // Byte 0 is the version, byte 1 the key id, and the fields follow.
         let key_id = body[1];
         if key_id != key.id {
             return Err(ReceiptError::UnknownKey { found: key_id, expected: key.id });

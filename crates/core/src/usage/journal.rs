@@ -11,7 +11,7 @@
 //! ```
 //!
 //! The caller saves the journal after each change. It proposes a segment to the ledger only after
-//! the segment was saved as sealed. Then no usage counts twice, even if messages are lost or
+//! the segment was saved as sealed. Then no usage is billed twice, even if messages are lost or
 //! repeated, or an old copy of the disk is restored:
 //!
 //! * Usage is aggregated at most once: a segment keeps its number, and the ledger accepts each
@@ -22,9 +22,9 @@
 //!   twice: a delayed message may still bring the segment to the ledger, or a copied data directory
 //!   may hold the same usage.
 //!
-//! Engines (the client programs) also send numbered reports of their work. These don't become part
-//! of a segment, because another node may have the same report. They are sent to the ledger as
-//! they are, and the ledger deduplicates them.
+//! Engines (the client programs) also send numbered reports of their usage. These don't become part
+//! of a segment, because another node may have the same report. They are sent to the ledger as they
+//! are, and the ledger deduplicates them.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -100,8 +100,9 @@ impl Journal {
         self.node
     }
 
-    /// Adds usage to the open segment. If the open segment belongs to another series or day, it is
-    /// sealed first, and a new one begins.
+    /// Adds usage to the open segment. `series` identifies the ledger's totals, which restart under
+    /// a new id after a restore. If the open segment belongs to another series or day, it is sealed
+    /// first, and a new one begins.
     pub fn add_usage(&mut self, series: Series, day: Option<Date>, usage: &UsageCounts) {
         if (self.open.series, self.open.day) != (series, day) {
             self.seal_open();
@@ -175,10 +176,12 @@ impl Journal {
     /// Handles the ledger's refusal of a segment. `last_number` and `last_digest` identify the last
     /// segment that the ledger has of this node. Returns the segments that were dropped, if any.
     ///
-    /// If the journal still has this last segment, an operator has added it, and those before it,
-    /// to the totals with `leasehold usage salvage`. Then nothing is lost. Otherwise an old copy of
-    /// this journal was restored, or a second copy is in use. Then the journal drops every segment
-    /// that the ledger has under the same number, or may still receive.
+    /// The journal may still have exactly that segment. Then an operator has added it, and those
+    /// before it, to the totals with `leasehold usage salvage`, and nothing is lost.
+    ///
+    /// Otherwise an old copy of this journal was restored, or a second copy is in use. The journal
+    /// then drops all sealed segments, because the ledger has their numbers already or may still
+    /// receive them.
     ///
     /// For example, segments 1 and 2 are sealed, and 3 is open. If the ledger has a different
     /// segment 2, then 1 and 2 are dropped. If its last number is 9, then 3 is dropped as well, and

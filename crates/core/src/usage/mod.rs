@@ -1,8 +1,9 @@
 //! Usage metering: the counters that the vendor bills by, and the batches in which they travel.
 //!
-//! Engines (the client programs) report their work to a node's *grantor*, which serves their
-//! checkouts. The node stores the counts on its disk, and then proposes them to the *ledger*, the
-//! Raft state machine that holds the cluster's totals.
+//! Engines (the client programs) report their usage, such as the number of speech recognitions, to
+//! the *grantor*: the part of a node that handles their checkouts. The node stores the counts on
+//! its disk, and then proposes them to the *ledger*, the Raft state machine that holds the
+//! cluster's totals.
 //!
 //! ```text
 //!  engine ─Renew, Checkin─▶ grantor ─▶ journal on disk ─AggregateUsage─▶ ledger
@@ -39,7 +40,7 @@ use crate::id::{EngineId, FeatureId};
 /// that run older versions would drop the counter, and their ledgers would diverge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum UsageCounter {
-    /// Grants of new checkouts, without those that came from another node.
+    /// New checkouts. Checkouts that were taken over from another node are not included.
     Checkouts,
     /// Units × milliseconds that engines confirmed with a renewal or a check-in.
     UnitMilliseconds,
@@ -335,7 +336,7 @@ impl Segment {
     }
 }
 
-/// Work that an engine has reported. The engine may retry a report, at any node, until a node has
+/// Usage that an engine has reported. The engine may retry a report, at any node, until a node has
 /// answered. So several nodes may have it, and the ledger counts it once: see
 /// [`ReportDeduplicator`](crate::ledger::ReportDeduplicator).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -348,7 +349,7 @@ pub struct EngineReport {
     /// The series of totals that the counts are added to.
     pub series: Series,
     pub counted: UsageCounts,
-    /// The day of the work, as in a [`Segment`].
+    /// The day of the usage, as in a [`Segment`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub day: Option<Date>,
 }

@@ -62,6 +62,8 @@ const MAX_JITTER_DOUBLINGS: u32 = 10;
 /// silence a cluster for longer.
 const MAX_RETRY_AFTER_MS: u64 = 6 * HOUR_MS;
 const HOUR_MS: u64 = 3_600_000;
+/// The `retry_after_ms` of a failure for which no server has asked for a pause.
+const NO_RETRY_AFTER: u64 = 0;
 
 #[derive(Debug)]
 pub struct VendorSync {
@@ -69,12 +71,13 @@ pub struct VendorSync {
     phase: VendorSyncPhase,
     /// The token of the newest proposal or request. Tokens match results to effects.
     last_token: u64,
-    /// Failed rounds since the last reply that the ledger could use.
+    /// Failed rounds since the last reply that the ledger could use. A *round* tries each URL in
+    /// turn.
     failed_rounds: u32,
     /// The URL that gave the last usable reply. It is tried first.
     last_good_url: Option<Url>,
-    /// Whether the vendor's keys were requested since the last usable reply or failed round. If the
-    /// newest keys don't help, the attempt has failed.
+    /// Whether the vendor's keys were requested since the last usable reply or failed round. A key
+    /// error triggers only one such request. If the error occurs again, the attempt has failed.
     has_fetched_keys: bool,
     /// Operators can request an immediate report. This is the last such request that the vendor
     /// sync has seen, in the form that [`VendorState::exchange_requested_at`] returns.
@@ -180,7 +183,8 @@ impl VendorSync {
             return;
         }
         let delay_ms = match outcome {
-            // Wait for a moment before reading the ledger again. By then, it may show the reason.
+            // Wait for a moment before reading the ledger again. By then, this replica may have
+            // applied the command, or the change that caused its refusal.
             Some(CommandOutcome::Refused(_)) | None => POLL_INTERVAL_MS,
             Some(_) => 0,
         };
@@ -211,7 +215,8 @@ impl VendorSync {
             }
             VendorRequestOutcome::UnknownKey => {
                 let message = "the License Node does not know the key of the newest key set";
-                self.on_attempt_failed(now, ledger, ExchangeStep::Answer, message, 0, random);
+                let step = ExchangeStep::Answer;
+                self.on_attempt_failed(now, ledger, step, message, NO_RETRY_AFTER, random);
             }
             VendorRequestOutcome::Failed { step, message, retry_after_ms } => {
                 self.on_attempt_failed(now, ledger, step, message.as_str(), retry_after_ms, random);
@@ -219,7 +224,7 @@ impl VendorSync {
             VendorRequestOutcome::TooLong { message } => {
                 round.too_long_count += 1;
                 let step = ExchangeStep::Proxy;
-                self.on_attempt_failed(now, ledger, step, message.as_str(), 0, random);
+                self.on_attempt_failed(now, ledger, step, message.as_str(), NO_RETRY_AFTER, random);
             }
         }
     }
@@ -234,7 +239,8 @@ impl VendorSync {
             Err(refusal) => {
                 // If the keys were fetched because of a rejected reply, that is the real failure.
                 let message = round.reply_rejection.take().unwrap_or_else(|| refusal.to_string());
-                self.on_attempt_failed(now, ledger, ExchangeStep::Reply, &message, 0, random);
+                let step = ExchangeStep::Reply;
+                self.on_attempt_failed(now, ledger, step, &message, NO_RETRY_AFTER, random);
             }
         }
     }
@@ -242,7 +248,10 @@ impl VendorSync {
     /// Proposes to apply the vendor's reply to the pending report, if the reply is valid.
     fn on_reply(&mut self, now: Now, ledger: &Ledger, sealed_reply: &[u8], random: ReportSeed) {
         let VendorSyncPhase::Requesting(round) = &mut self.phase else { return };
-        match ledger.apply_reply_command(sealed_reply, Series(u64_from_bytes(&random))) {
+        // The id under which the usage totals restart, if the reply says that this cluster was
+        // copied.
+        let next_series = Series(u64_from_bytes(&random));
+        match ledger.apply_reply_command(sealed_reply, next_series) {
             Ok(command) => {
                 self.last_good_url = Some(round.url.clone());
                 self.failed_rounds = 0;
@@ -257,7 +266,8 @@ impl VendorSync {
             }
             Err(refusal) => {
                 let message = refusal.to_string();
-                self.on_attempt_failed(now, ledger, ExchangeStep::Reply, &message, 0, random);
+                let step = ExchangeStep::Reply;
+                self.on_attempt_failed(now, ledger, step, &message, NO_RETRY_AFTER, random);
             }
         }
     }
@@ -360,9 +370,10 @@ impl VendorSync {
             self.send_report_or_fetch_keys(now, ledger, random);
             return;
         }
-        // The first report is replaced only if it was too long for every URL, because an activation
-        // code works once. If one server has received the report and its reply was lost, only the
-        // same report gets that reply.
+        // Normally one "too long" response is enough to shorten the report. While the cluster is
+        // enrolling, every URL must have given that response, because the report carries a
+        // single-use activation code. A server that failed in another way may have received the
+        // report and used up the code. It then repeats its reply only for the identical report.
         let is_enrolling = ledger.cloud().enrollment().is_some_and(Enrollment::is_pending);
         let min_too_long_count = if is_enrolling { round.failures.len() } else { 1 };
         if round.too_long_count >= min_too_long_count

@@ -15,11 +15,13 @@ use super::{ExchangeOutcome, ExchangeRecord};
 use crate::id::NodeId;
 use crate::ledger::{Ledger, Level};
 
-/// After this many failed rounds of attempts in a row, another node should lead. That takes one to
-/// two hours, because the pauses between the rounds grow. A report is due each day.
+/// In one *round*, the leader tries each URL of the vendor. After this many failed rounds in a row,
+/// another node should lead. That takes one to two hours, because the pauses between the rounds
+/// grow. A report is due each day.
 const MAX_FAILED_ROUNDS_PER_LEADER: usize = 8;
 
-/// The failed attempts since the vendor's last answer. Empty before format level 2.
+/// The failed attempts since the vendor's last answer. Empty before format level 2 (the
+/// cluster-wide version of the ledger's format).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FailedAttemptTimes {
     /// When the first of them failed, on the ledger's clock.
@@ -54,8 +56,8 @@ impl Ledger {
         if self.level >= Level(2) {
             return self.cloud.attempts.failed_ms.get(&node).copied();
         }
-        // Format level 1 stores no times. A failure counts as just having happened for as long as
-        // it is in the history of exchanges.
+        // Format level 1 stores no times. So while a failure of the node is in the history of
+        // exchanges, return the current time, which keeps the node in backoff.
         let mut failed_nodes = self.cloud.exchanges().rev().map_while(ExchangeRecord::failed_node);
         failed_nodes.any(|failed_node| failed_node == node).then_some(self.clock_ms)
     }

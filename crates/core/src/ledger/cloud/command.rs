@@ -27,16 +27,17 @@ pub enum CloudCommand {
     /// An operator requests an immediate exchange with the vendor.
     #[serde(rename = "Ask")]
     RequestExchange,
-    /// Installs a newer key set of the vendor. `parser` says how to read it.
+    /// Installs a newer key set of the vendor. `parser` is the version of the rules for verifying
+    /// and reading it.
     InstallKeys { envelope: Vec<u8>, parser: u32 },
     /// Commits the content of the report with this number, before it is sent. The content is then
     /// the same, whichever node sends the report and however often. `reply_seed` is random, and the
     /// key with which the vendor encrypts the reply is derived from it.
     #[serde(rename = "Cut")]
     PrepareReport { seq: u64, body: Vec<u8>, reply_seed: Secret },
-    /// Applies the vendor's signed reply to the pending report. If the vendor finds that two
-    /// clusters continue from the same state, usage totals restart under a new series id.
-    /// `next_series` is the random id for that case.
+    /// Applies the vendor's signed reply to the pending report. The reply may say that two copies
+    /// of this cluster are running. The usage totals then restart at zero, as a new *series* with
+    /// the random id `next_series`.
     #[serde(rename = "Settle")]
     ApplyReply { reply: Vec<u8>, parser: u32, next_series: Series },
     /// No License Node could be reached, or none gave a valid answer.
@@ -103,7 +104,7 @@ pub enum CloudEvent {
     UrlsChanged { urls: Vec<Url> },
     /// The cluster uses a newer key set of the vendor.
     KeysInstalled { version: u64 },
-    /// An entitlement or a key set in a valid reply can't be used.
+    /// An entitlement (the signed list of licenses) or a key set in a valid reply can't be used.
     Refused { reason: ShortText },
     /// The cluster has a new identity: another key signs its reports.
     IdentityChanged { identity: PublicKey },

@@ -1,7 +1,8 @@
 //! A grace period for contact with the software vendor: the ledger (the Raft state machine) counts
 //! the days since the vendor's last reply to a usage report, warns operators, and finally stops new
 //! grants. The limit is in the *entitlement*, the vendor's signed list of licenses. Days pass on
-//! the ledger's clock, which counts only time in which a leader could have tried the vendor.
+//! the ledger's clock, which advances only while the cluster has a leader that could contact the
+//! vendor.
 //!
 //! ```text
 //!           7 days            the limit, 60 days or more
@@ -10,7 +11,7 @@
 //!     └────────────────┴── a reply of the vendor ───────────┘
 //! ```
 //!
-//! When the contact lapses, running calls continue, and nodes keep the license units that they
+//! When the contact lapses, running checkouts continue, and nodes keep the license units that they
 //! hold. So as soon as a reply arrives, all nodes grant licenses as before.
 
 use serde::{Deserialize, Serialize};
@@ -28,7 +29,8 @@ pub(super) struct VendorContact {
     /// When the vendor last answered, on the ledger's clock. Before the first answer, it is when
     /// the first entitlement was installed.
     since_ms: Option<u64>,
-    /// How many of the [`warning_days`] have passed since then. The last one is the lapse.
+    /// How many of the [`warning_days`] have passed since then. When all have, the contact has
+    /// lapsed.
     #[serde(rename = "told")]
     warnings_given: usize,
 }
@@ -95,7 +97,7 @@ impl Ledger {
         self.cloud.contact.warnings_given >= warning_days(self.contact_limit_days()).len()
     }
 
-    /// Whether the contact would lapse at once under an entitlement that allows so many days.
+    /// Whether the contact would lapse at once under an entitlement whose limit is `contact_days`.
     #[must_use]
     pub fn would_contact_lapse_with(&self, contact_days: u32) -> bool {
         let limit_ms = u64::from(contact_days).saturating_mul(self.day_ms());
@@ -166,7 +168,7 @@ impl Ledger {
             (true, false) => CloudEvent::ContactRestored,
             (false, false) | (true, true) => return,
         };
-        // The caller raises the catalog's version.
+        // Nodes notice the change by a new `catalog_version`, which the caller increments.
         self.record_event(EventKind::Cloud(kind));
     }
 }

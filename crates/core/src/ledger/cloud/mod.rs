@@ -59,7 +59,7 @@ pub struct VendorState {
     keys: Option<KeySet>,
     reports: ReportingState,
     contact: VendorContact,
-    /// From format level 2 on.
+    /// Used only from format level 2 on (the cluster-wide version of the ledger's format).
     #[serde(default, skip_serializing_if = "is_default")]
     attempts: FailedAttemptTimes,
 }
@@ -104,8 +104,8 @@ impl Enrollment {
         public_key_of(self.identity)
     }
 
-    /// The key that the next report announces. If the activation code is new, that is the current
-    /// key, because the vendor trusts the key that signed the report.
+    /// The key that the next report announces. While the activation code is pending, this is always
+    /// the current key: on enrollment, the vendor trusts the key that signed the report.
     fn identity_to_announce(&self) -> PublicKey {
         match self.next_identity {
             Some(next) if !self.is_pending() => public_key_of(next),
@@ -196,7 +196,7 @@ impl Ledger {
         &self.cloud
     }
 
-    /// The vendor's keys that entitlements may be signed with.
+    /// The vendor's keys that may sign entitlements (the lists of a cluster's licenses).
     #[must_use]
     pub fn entitlement_signers(&self) -> Vec<[u8; 32]> {
         match &self.cloud.keys {
@@ -280,8 +280,8 @@ impl Ledger {
             code: Some(code),
             is_retired: false,
         };
-        // If the vendor refuses the new code, the previous enrollment is in force again. One whose
-        // own code was never accepted, such as a mistyped one, is not stored for that.
+        // If the vendor refuses the new code, the previous enrollment is in force again. So store
+        // it, unless the vendor never accepted its code either (a typo, for example).
         let previous = self.cloud.enrollment.replace(enrollment);
         if let Some(previous) = previous
             && !previous.is_pending()
@@ -310,7 +310,8 @@ impl Ledger {
     /// The key set in `envelope`, if it is valid and newer than the current one.
     ///
     /// # Errors
-    /// The key set is invalid or not newer, or this software doesn't have the parser.
+    /// The key set is invalid or not newer, or this software does not support `parser`, the version
+    /// of the rules for reading it.
     pub fn verify_newer_keys(&self, envelope: &[u8], parser: u32) -> Result<KeySet, CloudRefusal> {
         check_parser_supported(parser).map_err(|reason| CloudRefusal::Keys { reason })?;
         let current = self.cloud.keys.as_ref().map_or(0, |keys| keys.version);

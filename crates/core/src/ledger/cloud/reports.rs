@@ -6,10 +6,13 @@
 //! 3. [`Ledger::apply_reply_command`] decrypts the reply, and `apply_reply` applies that command.
 //!    A reply may bring new keys, or a new *entitlement*: the vendor's signed list of licenses.
 //!
+//! A *row* of a report has the usage totals of one feature. Totals belong to a *series*, and
+//! restart at zero under a new series after the cluster was restored or copied.
+//!
 //! Reports are idempotent. For each usage total, the ledger also stores how much of it the vendor
 //! has acknowledged. A report contains only the totals that have risen since then, with their
 //! current values, not the difference. So a lost report costs nothing, and one that arrives twice
-//! counts once.
+//! is not billed twice.
 
 use std::collections::VecDeque;
 
@@ -43,18 +46,20 @@ pub(super) struct ReportingState {
     pub(super) last_seq: u64,
     #[serde(rename = "flight")]
     pub(super) pending_report: Option<PendingReport>,
-    /// If the last report had no room for all rows, the next one begins with this feature.
+    /// A pagination cursor: if the last report had no room for all rows, the next report begins
+    /// with this feature.
     pub(super) next_row: Option<FeatureId>,
-    /// The last report had no room for all finished days, or for all usage of earlier series. From
-    /// format level 2 on.
+    /// The last report had no room for the daily usage of all past days, or for all usage of
+    /// earlier series. Used from format level 2 on (the cluster-wide version of the ledger's
+    /// format).
     #[serde(rename = "has_rest", default, skip_serializing_if = "is_default")]
     has_backlog: bool,
     /// The vendor has lost reports, so the next one includes the entitlement in force. From format
     /// level 2 on.
     #[serde(default, skip_serializing_if = "is_default")]
     shows_entitlement: bool,
-    /// The row limit of reports, if a proxy has refused a longer one. It is lifted when the vendor
-    /// has all usage. From format level 2 on.
+    /// The row limit of reports, if an HTTP proxy has refused a longer report. It is lifted when
+    /// the vendor has all usage. From format level 2 on.
     #[serde(default, skip_serializing_if = "is_default")]
     rows_max: Option<usize>,
     #[serde(rename = "asked")]
@@ -148,17 +153,20 @@ impl Ledger {
             cluster: self.bootstrap_config().map(|config| config.cluster).unwrap_or_default(),
             series: self.usage().totals.series,
             seq: self.cloud.reports.last_seq + 1,
+            // How many reports this one replaces. Only `shorter_report_command` sets it.
             replaces: 0,
             reply_key: DecryptionKey::from_seed(&seed).public(),
             identity: enrollment.map_or(PublicKey([0; 32]), Enrollment::identity_to_announce),
             serial: self.entitlement_serial().unwrap_or(0),
             keys: self.cloud.keys.as_ref().map_or(0, |keys| keys.version),
+            // The versions of the vendor's documents that all members can read.
             reads: SupportedFormats {
                 entitlement: self.entitlement_parser(),
                 keys: self.exchange_parser(),
             },
             from: self.cloud.reports.accepted_on,
             to: self.today(),
+            // Only test clusters have shortened days.
             test: self.day_ms() != super::DAY_MS,
             retired: enrollment.is_some_and(Enrollment::is_retired),
             nodes: self.shuffled_machines(&seed),
@@ -204,7 +212,7 @@ impl Ledger {
     }
 
     /// Makes `body` the pending report, with number `seq`. It may replace a longer pending report.
-    /// That one may have arrived anyway, so its number is not used again.
+    /// The replaced report may have reached the vendor anyway, so its number is not used again.
     pub(super) fn prepare_report(
         &mut self,
         seq: u64,
@@ -267,12 +275,13 @@ impl Ledger {
         if self.level >= Level(2)
             && !matches!(reply.verdict, ReportVerdict::Accepted | ReportVerdict::Fork)
         {
-            // The vendor has rejected this report, so sending the rest at once is pointless.
+            // The vendor has rejected this report, so it is pointless to send the usage that did
+            // not fit right away.
             self.cloud.reports.defer_backlog();
         }
         match reply.verdict {
             ReportVerdict::Accepted => self.apply_accepted_reply(&report, &reply, parser),
-            // Two clusters continue from the same state, so this one begins new usage totals.
+            // Two copies of the cluster report the same series, so this one begins a new series.
             ReportVerdict::Fork => {
                 self.apply_accepted_reply(&report, &reply, parser);
                 self.usage.begin_series(next_series, self.level);
@@ -290,12 +299,15 @@ impl Ledger {
         Ok(())
     }
 
-    /// Applies a reply by which the vendor has accepted the report. The log decides which parsers
-    /// read its documents, so that every version of the software gets the same ledger.
+    /// Applies a reply by which the vendor has accepted the report. The reply may contain a key set
+    /// and an entitlement. The versions of the rules for reading them (`parser` for the key set)
+    /// come from the Raft log, so that all software versions get the same ledger.
     fn apply_accepted_reply(&mut self, report: &Report, reply: &VendorReply, parser: u32) {
         self.mark_acknowledged(report);
-        // License Nodes of version 0.1 mistake replaced reports for lost ones. After a replacement,
-        // `has_forgotten` counts only if the License Node is newer than that.
+        // `has_forgotten` means that the vendor has lost earlier reports. But a report that was
+        // replaced by a shorter one also leaves a gap in the numbers, and vendor servers of version
+        // 0.1 mistake that gap for a loss. So after a replacement, trust the flag only if the
+        // server sets `knows_replaced`.
         let has_forgotten = reply.has_forgotten && (report.replaces == 0 || reply.knows_replaced);
         if has_forgotten {
             self.usage.reset_acknowledged();
@@ -320,12 +332,12 @@ impl Ledger {
         self.reset_contact();
         // The key set is installed first, because one of its new keys may have signed the
         // entitlement.
-        let version = self.cloud.keys.as_ref().map_or(0, |keys| keys.version);
-        let is_known = |keys: &str| {
+        let installed_version = self.cloud.keys.as_ref().map_or(0, |keys| keys.version);
+        let is_installed = |keys: &str| {
             let keys = KeySet::decode_unverified(keys.as_bytes());
-            keys.is_ok_and(|keys| keys.version <= version)
+            keys.is_ok_and(|keys| keys.version <= installed_version)
         };
-        if let Some(keys) = reply.keys.as_ref().filter(|keys| !is_known(keys))
+        if let Some(keys) = reply.keys.as_ref().filter(|keys| !is_installed(keys))
             && let Err(error) = self.install_keys(keys.as_bytes(), parser)
         {
             self.record_rejected_document(&error.to_string());

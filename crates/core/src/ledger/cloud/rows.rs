@@ -1,11 +1,13 @@
 //! Pagination of usage reports to the vendor: selects the rows that fit into one report, and finds
-//! out what is left for the next one, which is made at once. `reports.rs` calls this file.
+//! out what is left over. If anything is, the next report follows at once. `reports.rs` calls this
+//! file.
 //!
-//! A *row* is the counters of one feature in one kind of license set. Only rows that the vendor has
-//! not acknowledged are sent. The running totals come first, because the vendor bills them: those
-//! of earlier *series* (from before a restore or a fork of the cluster), then the current ones.
-//! Daily breakdowns follow, for people who want to know when something was used. Each report has
-//! room for at least one finished day, so that a cluster with very many features reports days, too.
+//! A *row* is the counters of one feature in one kind of license set (production or backup). Only
+//! rows that the vendor has not acknowledged are sent. The running totals come first, because the
+//! vendor bills them. Totals restart at zero as a new *series* when the cluster is restored or
+//! copied, and earlier series are sent before the current one. Daily breakdowns follow, for people
+//! who want to know when something was used. Each report has room for at least one finished day, so
+//! that a cluster with very many features reports days, too.
 
 use leasehold_types::exchange::{EarlierSeries, Report, ReportedDay, ReportedUse};
 
@@ -85,14 +87,15 @@ impl Ledger {
     /// The unacknowledged usage that `report` had no room for.
     pub(super) fn backlog_after(&self, report: &Report, rows_max: Option<usize>) -> ReportBacklog {
         let last_row = report.usage.last();
-        // Format level 1 assumes a backlog whenever a report is full, and resumes at its last row.
+        // Format level 1 (the oldest version of the ledger's rules) assumes a backlog whenever a
+        // report is full, and resumes at its last row.
         if self.level < Level(2) {
             let is_full = report.row_count() >= REPORT_ROWS_MAX;
             let next_feature = if is_full { last_row.map(|row| row.feature.clone()) } else { None };
             return ReportBacklog { next_feature, has_other_rows: false };
         }
-        // A report that hit its limit has at least this many rows. What a shorter one is missing
-        // was counted after it was built, and can wait until the next report is due.
+        // No row limit is below `MIN_ROW_LIMIT`, so a report with fewer rows was not cut short. Any
+        // usage that it lacks arrived after it was built, and can wait for the next daily report.
         if report.row_count() < MIN_ROW_LIMIT {
             return ReportBacklog::default();
         }
@@ -112,7 +115,8 @@ impl Ledger {
     }
 }
 
-/// The counters that are reported: only those of work that engines have done.
+/// The counters that are reported: only the results that engines (the licensed programs) have
+/// produced. CPA is call progress analysis.
 const REPORTED_COUNTERS: [UsageCounter; 3] =
     [UsageCounter::Recognitions, UsageCounter::Syntheses, UsageCounter::CpaResults];
 
@@ -168,7 +172,7 @@ fn finished_days(
     unreported_days(totals).filter(move |day| day.day < today && day.usage.len() <= max_day_rows)
 }
 
-/// The rows of `counted` that have work which the vendor bills.
+/// The rows of `counted` in which at least one of the [`REPORTED_COUNTERS`] is above zero.
 pub(super) fn billed_rows(counted: &UsageCounts) -> Vec<ReportedUse> {
     let rows = counted
         .rows()

@@ -2,9 +2,10 @@
 //! lease. This is the ledger's side: how long it waits before it takes those units away.
 //!
 //! A license set may have a home site and an *autonomy*: the time after their last heartbeat for
-//! which nodes of that site may keep granting its units. Each allocation (the units of one pool at
-//! one node) stores its own autonomy, and *freezes*, so that no node may grant it, when that time
-//! is over. For example, with a lease of 10 s and an autonomy of 15 min:
+//! which nodes of that site may keep granting its units. Each *allocation* (the units that one node
+//! holds of one feature of a set) stores its own autonomy. When that time is over, the allocation
+//! *freezes*: no node may grant its units. For example, with a lease of 10 s and an autonomy of
+//! 15 min:
 //!
 //! ```text
 //! last heartbeat ───▶ at 10 s: units without autonomy freeze ───▶ at 15 min: the others freeze
@@ -15,9 +16,10 @@
 //!
 //! * An increase applies in the ledger first. The command writes the longer time on the
 //!   allocations, before any node can know of it.
-//! * A reduction applies at the node first. The node's view of the ledger already contains the
-//!   shorter time, while the allocation keeps the longer one. The node confirms that view with its
-//!   next heartbeat. Only then does the ledger shorten the time on the allocation.
+//! * A reduction applies at the node first. The ledger sends the shorter time in the node's *view*
+//!   (the list of its allocations), but keeps the longer time on the allocation. The node confirms
+//!   that view with its next heartbeat. Only then does the ledger shorten the time on the
+//!   allocation.
 
 use std::collections::BTreeSet;
 
@@ -37,8 +39,8 @@ pub(crate) struct PendingAutonomyReductions {
 }
 
 impl Ledger {
-    /// The configured autonomy: how long after its last heartbeat `node` may grant what it draws
-    /// from `pool`. 0: no longer than a lease lasts.
+    /// The configured autonomy: how long after its last heartbeat `node` may grant units of `pool`.
+    /// 0 means that only the normal lease applies.
     pub(crate) fn configured_autonomy_ms(&self, node: NodeId, pool: PoolId) -> u64 {
         let set = self.pools.get(&pool).and_then(|pool| self.sets.get(&pool.spec.set));
         let is_home =
@@ -73,8 +75,8 @@ impl Ledger {
         }
     }
 
-    /// Applies pending reductions to a node's allocations, once its heartbeat confirms that it
-    /// knows of them. `view_version` is the version of the view that the node follows.
+    /// Applies pending reductions to a node's allocations, once its heartbeat confirms that it has
+    /// received them. `view_version` is the version of the newest view that the node has applied.
     pub(crate) fn confirm_autonomy_reductions(&mut self, node: NodeId, view_version: u64) {
         if view_version < self.autonomy_reductions.version {
             return;

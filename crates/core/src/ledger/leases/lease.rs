@@ -2,9 +2,10 @@
 //! node may grant license units only while it has a lease. Each opening gets a higher *epoch*,
 //! which works as a fencing token: commands that name an older epoch are refused.
 //!
-//! When a lease ends, the units allocated to the node *freeze*: no node may grant them, because
-//! engines may still be using them. If the old process may still run, they freeze as `MaybeLive`
-//! first. The ledger has no timers, so the leader waits and proposes each further step:
+//! When a lease ends, the node's *allocations* (the units that it holds) *freeze*: no node may
+//! grant them, because engines (the client programs) may still be using them. Later they return to
+//! the *reserve*, the units that no node holds. If the old process may still run, they freeze as
+//! `MaybeLive` first. The ledger has no timers, so the leader waits and proposes each further step:
 //!
 //! ```text
 //! Live ──▶ Frozen(MaybeLive) ──ConfirmLeaseEnd──▶ Frozen(Ended) ──Unfreeze──▶ the pool's reserve
@@ -20,9 +21,11 @@ use crate::ledger::units::operate::LeaseHolder;
 use crate::ledger::{AllocationState, CompetingProcess, FrozenLease, LeaseRecord, Ledger, Level};
 use crate::limits::{ELAPSED_MS_MAX, PREDECESSORS_MAX};
 
-/// A competing process is reported after this many more heartbeats of the lease's holder, because
-/// then both processes certainly run at the same time. One heartbeat proves nothing: the holder may
-/// have sent it and then exited, before its successor asked for a lease without proof of that exit.
+/// A second process may ask for a lease under the same node id. It is reported only after the
+/// lease's holder has sent this many more heartbeats, which proves that both run at the same time.
+///
+/// One heartbeat is no proof. The holder may have sent it just before it exited, and that heartbeat
+/// may be applied after the request of the restarted process.
 const HEARTBEATS_TO_CONFIRM_COMPETITOR: u64 = 2;
 
 impl LeaseRecord {
@@ -107,8 +110,9 @@ impl Ledger {
             }
             old_lease_state = FrozenLease::MaybeLive;
         }
-        // If `process` held the old lease itself, it has dropped its allocations, and grants
-        // nothing of the old epoch. So `Ended` holds for that case, too.
+        // The state is `Ended` even if `process` held the old lease itself and still runs. A
+        // process drops its allocations before it opens a new lease, so it grants nothing of the
+        // old epoch.
         let frozen = self.end_lease(node, old_lease_state);
         let epoch = Epoch(self.next_number());
         debug_assert!(
@@ -116,7 +120,8 @@ impl Ledger {
             "{epoch} is not the newest"
         );
         self.member_mut(node)?.lease = Some(LeaseRecord::new(epoch, process));
-        // The node may grant from here on, so the current series of usage totals may get usage.
+        // The node may grant from here on, so it may record usage for the current usage totals.
+        // They must no longer be deleted as unused.
         self.usage.totals.is_unused = false;
         self.record_event(EventKind::LeaseOpened { node, epoch, frozen });
         Ok(CommandOutcome::Opened { epoch })
@@ -152,9 +157,12 @@ impl Ledger {
     }
 
     /// For how long there was no leader before these heartbeats, if that was long enough for leases
-    /// to expire. A jump of the wall clock is no proof, because the clock may have been set. So in
-    /// addition, either the leader has measured the gap, or each of the senders has restarted or
-    /// has had heartbeats go unapplied.
+    /// to expire.
+    ///
+    /// A gap on the wall clock is not enough, because the clock may have been stepped. One of two
+    /// facts must confirm it. Either the leader has also measured the gap on its monotonic clock
+    /// (`elapsed_ms`). Or every sender was cut off: its lease is new, or its heartbeat number has
+    /// jumped because many heartbeats were never applied.
     fn leaderless_ms(
         &self,
         heartbeats: &[Heartbeat],
@@ -164,8 +172,8 @@ impl Ledger {
         let last_renewal_ms = self.events.renewed_ms;
         let timings = self.timings()?;
         let gap_ms = u64::try_from(wall_ms.saturating_sub(last_renewal_ms)).unwrap_or(0);
-        // Half of the heartbeats that fit into a lease, because nodes may take a little longer than
-        // an interval from one heartbeat to the next.
+        // A sender was cut off if it skipped more than half of the heartbeats that fit into a
+        // lease. Only half, because a node may send them a little less often than `heartbeat_ms`.
         let max_seq_step = (timings.lease_ms / timings.heartbeat_ms / 2).max(1);
         let was_cut_off = |heartbeat: &Heartbeat| {
             self.lease(heartbeat.node).is_some_and(|lease| {
@@ -205,7 +213,8 @@ impl Ledger {
         true
     }
 
-    /// Ends the lease of a silent node, or isolates the node if it may still grant some units.
+    /// Ends the lease of a silent node. Some license sets let a node keep granting for longer than
+    /// a lease. If the node still has such units, it is only marked as *isolated*.
     pub(crate) fn freeze(
         &mut self,
         node: NodeId,
@@ -257,14 +266,14 @@ impl Ledger {
         if newest_epoch != epoch {
             return Err(CommandRefusal::EpochMismatch { epoch: newest_epoch, process });
         }
-        let is_new = member.fence.is_none();
+        let is_new_fence = member.fence.is_none();
         member.fence.get_or_insert(fence);
         let state = if powered_off { FrozenLease::Ended } else { FrozenLease::MaybeLive };
         let units = self.end_lease(node, state);
-        // An operator may fence a node again to confirm that it is off. Checkouts that were waiting
-        // for the end of its lease may then move to other nodes at once.
-        let has_ended_wait = powered_off && self.confirm_all_leases_ended(node);
-        if is_new || has_ended_wait {
+        // An operator may fence a node again to confirm that it is off. Other nodes may then take
+        // over its checkouts at once, instead of waiting for the end of its lease.
+        let had_maybe_live_units = powered_off && self.confirm_all_leases_ended(node);
+        if is_new_fence || had_maybe_live_units {
             self.record_event(EventKind::Fenced { node, epoch, units, powered_off });
         }
         Ok(())
@@ -302,7 +311,7 @@ impl Ledger {
     }
 
     /// Records that the leases of these frozen allocations have ended. The leader has waited until
-    /// that is certain. From then on, their checkouts may move to other nodes.
+    /// that is certain. From then on, other nodes may take over the checkouts that use them.
     pub(crate) fn confirm_lease_end(&mut self, allocations: &[AllocationId]) {
         let maybe_live = AllocationState::Frozen(FrozenLease::MaybeLive);
         for id in allocations {
@@ -317,19 +326,19 @@ impl Ledger {
         self.allocations.update(id, |allocation| allocation.state = ended);
     }
 
-    /// Ends the wait for the leases of a node whose machine is off. Returns whether there was such
-    /// a wait.
+    /// Changes all `MaybeLive` allocations of a node to `Ended`, because its machine is off.
+    /// Returns whether it had any.
     fn confirm_all_leases_ended(&mut self, node: NodeId) -> bool {
         let maybe_live = AllocationState::Frozen(FrozenLease::MaybeLive);
-        let waiting = self.allocations.frozen().filter(|id| {
+        let maybe_live_ids = self.allocations.frozen().filter(|id| {
             let allocation = self.allocations.get(*id);
             allocation.is_some_and(|frozen| frozen.node == node && frozen.state == maybe_live)
         });
-        let waiting: Vec<AllocationId> = waiting.collect();
-        for id in &waiting {
+        let maybe_live_ids: Vec<AllocationId> = maybe_live_ids.collect();
+        for id in &maybe_live_ids {
             self.mark_lease_ended(*id);
         }
-        !waiting.is_empty()
+        !maybe_live_ids.is_empty()
     }
 
     /// Returns frozen units to the reserve. Allocations whose lease may still be live stay frozen.

@@ -37,7 +37,8 @@ impl Ledger {
         let level = self.level;
         let member = self.member_mut(node)?;
         let Announcement { build, process, provenance, level: highest, .. } = announcement;
-        // The node's software must support the ledger's format level.
+        // The node's software must support the ledger's format level, the cluster-wide version of
+        // commands and stored data.
         if *highest < level {
             return Err(CommandRefusal::TooOld { node, highest: *highest, level });
         }
@@ -52,8 +53,8 @@ impl Ledger {
                 provenance: *provenance,
             });
             if *provenance == Provenance::Restored {
-                // A restore has rolled the usage totals back. They must only rise within a series,
-                // so a new series begins.
+                // A restore has rolled the usage totals back. But totals must never fall, so they
+                // restart at zero under a new id, as a new *series*.
                 self.usage.begin_series(Series::from_random_bytes(process.0), level);
                 self.usage.totals.is_unused = level >= Level(2);
             }
@@ -61,8 +62,11 @@ impl Ledger {
         Ok(())
     }
 
-    /// Removes a member. Its process may still run, so its units freeze as `MaybeLive`. It also
-    /// knows the key that authenticates receipts, so that key has to be rotated.
+    /// Removes a member. Its license units freeze, so that no other node grants them. They freeze
+    /// as `MaybeLive`, because its process may still run.
+    ///
+    /// The removed node also knows the key that signs receipts (the engines' proofs of their
+    /// checkouts), so that key has to be rotated.
     pub(crate) fn remove_member(&mut self, node: NodeId) -> Result<(), CommandRefusal> {
         self.member_mut(node)?.removed = true;
         self.receipt_keys.request_rotation();

@@ -1,5 +1,6 @@
 //! The ledger's records of nodes: which belong to the cluster, which have a lease to grant license
-//! units, and for how long. The timings of leases and the keys for receipts are here, too.
+//! units, and for how long. The timings of leases and the keys that sign receipts (the clients'
+//! proofs of their checkouts) are here, too.
 
 pub(super) mod autonomy;
 pub(super) mod lease;

@@ -1,5 +1,6 @@
-//! Key rotation for receipts. A receipt is an engine's proof of a checkout, which any node can
-//! verify, because the keys are in the replicated ledger.
+//! Key rotation for receipts. A *receipt* is the token by which a client program proves that it has
+//! checked out a license. Any node can verify it, because the keys are in the ledger (the Raft
+//! state machine). Nodes cache the keys, and reload them when `catalog_version` rises.
 //!
 //! The first key comes with the bootstrap of the cluster. After a node is removed, the leader adds
 //! a new key, because the removed node knows the earlier ones. It retires the old keys once the
@@ -73,7 +74,7 @@ impl Ledger {
         }
     }
 
-    /// Deletes the keys from before key number `before`, but never the newest.
+    /// Deletes the keys whose number is below `before`. The newest key is never deleted.
     pub(crate) fn retire_keys(&mut self, before: u64) {
         let newest = self.receipt_keys.newest_number();
         let keys = &mut self.receipt_keys.keys;

@@ -1,11 +1,11 @@
 //! Online reconfiguration of the cluster's timings, such as the duration of node leases and the
 //! TTL of checkouts. The ledger applies a change in two phases.
 //!
-//! What was granted before a change stays valid: an engine uses its units for the TTL that it was
-//! promised, and a node grants for as long as the timings allowed when it sent its heartbeat. So
-//! after `SetTimings`, every wait for an expiry uses the *wait timings*: the maximum of each timing
-//! that an engine or a node may still rely on. If the TTL drops from 60 s to 25 s, new checkouts
-//! get 25 s, but waits still assume 60 s.
+//! What was granted before a change stays valid: an engine (a client program) uses its checkout for
+//! the TTL that it was given. A node keeps the lease duration that was in force when it sent its
+//! heartbeat. So after `SetTimings`, every wait for an expiry uses the *wait timings*: the maximum
+//! of each timing that an engine or a node may still rely on. If the TTL drops from 60 s to 25 s,
+//! new checkouts get 25 s, but waits still assume 60 s.
 //!
 //! The leader ends this phase with `FinishTimingsChange`. Once all nodes that grant licenses use
 //! the new timings, it first waits for the longest TTL, plus clock drift and a margin.
@@ -27,8 +27,8 @@ use crate::time::Timings;
 /// The newest change of a cluster's timings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimingsChange {
-    /// The number of the change. Epochs come from the same counter, so a lease with a higher epoch
-    /// was opened after this change.
+    /// The number of the change. Epochs (the numbers of node leases) come from the same counter, so
+    /// a lease with a higher epoch was opened after this change.
     pub number: u64,
     pub timings: Timings,
     /// The maximum of each timing that a node or an engine may still rely on; `None` once the
@@ -45,9 +45,9 @@ impl Ledger {
         expected_change: u64,
         timings: Timings,
     ) -> Result<(), CommandRefusal> {
-        let before = self.timings().ok_or(CommandRefusal::NotBootstrapped)?;
+        let old_timings = self.timings().ok_or(CommandRefusal::NotBootstrapped)?;
         // This comes before the check of the number, so that a retry succeeds.
-        if timings == before {
+        if timings == old_timings {
             return Ok(());
         }
         let number = self.timings_change_number();
@@ -57,9 +57,9 @@ impl Ledger {
         timings
             .validate()
             .map_err(|invalid| CommandRefusal::InvalidTimings { reason: invalid.to_string() })?;
-        let wait_timings = self.wait_timings().unwrap_or(before).fieldwise_max(timings);
+        let wait_timings = self.wait_timings().unwrap_or(old_timings).fieldwise_max(timings);
         debug_assert!(
-            wait_timings.checkout_ttl_ms >= before.checkout_ttl_ms,
+            wait_timings.checkout_ttl_ms >= old_timings.checkout_ttl_ms,
             "the ledger would wait for a shorter time than was promised"
         );
         let number = self.next_number();

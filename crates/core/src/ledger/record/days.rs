@@ -15,7 +15,8 @@ use crate::usage::UsageCounts;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageByDay {
     days: BTreeMap<Date, DayUsageRecord>,
-    /// Usage whose day is not known. For example, an engine could report it only days later.
+    /// Usage whose day is not known. For example, a client program was not able to report it until
+    /// days later.
     #[serde(default, skip_serializing_if = "is_default")]
     unknown: DayUsageRecord,
 }

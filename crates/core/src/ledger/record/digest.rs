@@ -28,7 +28,7 @@ pub struct Checkpoint {
 /// The initial size of the buffer. A heartbeat entry of a few nodes fits.
 const INITIAL_BUFFER_BYTES: usize = 1_024;
 
-/// The digest after `command`. In the first argument, `version` already counts `command`, but
+/// The digest after `command`. In the first argument, `version` already includes `command`, but
 /// `digest` is the one from before it.
 pub(crate) fn next_digest(
     Checkpoint { version, digest: previous }: Checkpoint,

@@ -3,13 +3,13 @@
 //! commands applied. This process compares that with its own digest at the same version.
 //!
 //! Replicas that apply the same commands are equal. One replica may differ, because of a disk that
-//! corrupts data, a bug, or a foreign entry in its log. Its digest then differs from that version
-//! on. None of this is replicated: the result of a comparison differs from process to process, and
-//! must never influence `Ledger::apply`.
+//! corrupts data, a bug, or an entry in its log that the other replicas don't have. Its digest then
+//! differs from that version on. None of this is replicated: the result of a comparison differs
+//! from process to process, and must never influence `Ledger::apply`.
 //!
 //! A comparison does not show which replica is wrong, so the majority decides. If nodes 1 and 3
-//! agree and node 2 differs, node 2 has diverged. In a tie, all nodes count as diverged. Diverged
-//! nodes grant no licenses, and an operator decides what to do.
+//! agree and node 2 differs, node 2 has diverged. In a tie, all nodes are treated as diverged.
+//! Diverged nodes grant no licenses, and an operator decides what to do.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -136,8 +136,8 @@ impl DivergenceDetector {
         let oldest = self.own_checkpoints.front()?;
         let newest = self.own_checkpoints.back()?;
         if version >= newest.version {
-            // The newest version includes this heartbeat, so no correct replica had reached it when
-            // the heartbeat was sent.
+            // This replica reached `newest.version` by applying the heartbeat itself. A correct
+            // sender was at a lower version when it sent the heartbeat.
             return Some(DigestComparison { version, agrees: false });
         }
         let index = version.checked_sub(oldest.version)?;

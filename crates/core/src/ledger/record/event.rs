@@ -2,12 +2,14 @@
 //! order, which operators read with `leasehold events`. It is part of the ledger (the Raft state
 //! machine), so every node has the same events in the same order.
 //!
-//! A flapping node causes an event every few seconds, and so does its site. So a full log does not
-//! evict its oldest event, but the oldest of the largest group: see `group_to_evict`. Then such
-//! events replace each other, but neither those of other nodes nor the decisions of operators.
+//! A flapping node causes an event every few seconds, and so does its site. These must not push out
+//! all other events. So events are grouped by their source, and a full log evicts the oldest event
+//! of the largest group: see `group_to_evict`. The events of a flapping node then replace each
+//! other, and not those of other nodes or the decisions of operators.
 //!
-//! Several events count *frozen* units: license units of a node whose lease has ended, which no
-//! node may grant while engines may still use them.
+//! Several events have a number of *frozen* units. These are license units of a node whose lease
+//! has ended. No node may grant them while client programs may still use them. A *set* is a license
+//! set: a bundle of licenses that the customer has bought.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -54,7 +56,8 @@ pub enum EventKind {
     EntitlementInstalled {
         serial: u64,
     },
-    /// A set's contract has started or ended. `availability` says whether it may be granted.
+    /// A set's contract has started or ended. `availability` says whether the set may be granted
+    /// now.
     SetChanged {
         set: SetName,
         #[serde(rename = "lends")]
@@ -66,8 +69,8 @@ pub enum EventKind {
         term: ExpiryKind,
         on: Date,
     },
-    /// A node has opened a lease, because it has started or had lost its lease. `frozen` counts the
-    /// units that froze because the lease before had not ended.
+    /// A node has opened a lease, because it has started or had lost its lease. If its previous
+    /// lease was still live, `frozen` is the number of units that froze with it.
     LeaseOpened {
         node: NodeId,
         epoch: Epoch,
@@ -145,7 +148,7 @@ pub enum EventKind {
         from: Level,
         to: Level,
     },
-    /// Frozen units have returned to the reserve.
+    /// Frozen units were released, and can be allocated to any node again.
     #[serde(rename = "Thawed")]
     Unfrozen {
         node: NodeId,
@@ -160,7 +163,7 @@ pub enum EventKind {
         site: SiteName,
         outage: u64,
     },
-    /// A node of the site has a live lease again.
+    /// A node of the site has a live lease again. The outage continues until `SiteRecovered`.
     SiteUp {
         site: SiteName,
         outage: u64,
@@ -180,8 +183,8 @@ pub enum EventKind {
     SiteResumed {
         site: SiteName,
     },
-    /// All drains are suspended because no other site is up, or are in force again because another
-    /// site is healthy.
+    /// If `is_suspended` is true, drained sites grant licenses again, because no other site is up.
+    /// If it is false, the drains are back in force, because another site is healthy.
     DrainsSuspended {
         is_suspended: bool,
     },
@@ -197,7 +200,8 @@ pub enum EventKind {
         operator_override: OperatorOverride,
         days: u64,
     },
-    /// The state of a backup set has changed, or it is active for another cause, too.
+    /// A backup set (standby licenses for outages) has changed its state, or has gained another
+    /// cause for being active.
     #[serde(rename = "SetStands")]
     BackupStateChanged {
         set: SetName,
@@ -218,7 +222,7 @@ pub enum EventKind {
 enum EventGroup {
     /// Decisions of operators.
     Operators,
-    /// The event happened to this node or, without one, to the cluster. No operator decided it.
+    /// Events that no operator caused, about one node or about the whole cluster (`None`).
     Automatic(Option<NodeId>),
     /// The event follows from the state of the sites.
     Sites,

@@ -3,9 +3,9 @@
 //! different versions of the software.
 //!
 //! The ledger (the Raft state machine) has one level. It starts at the highest level of the node
-//! that bootstraps the cluster. [`Command::RaiseLevel`] raises it a day after every member can
-//! apply a higher one, or when an operator orders it. The level never goes back. Until it rises,
-//! every node can be rolled back to its former version.
+//! that bootstraps the cluster. [`Command::RaiseLevel`] raises it once all members have supported a
+//! higher level for a day, or earlier by an operator's order. The level never goes back. Until it
+//! rises, every node can be rolled back to its former version.
 //!
 //! A new build may add commands or stored data, or decide differently in `apply`. It does so only
 //! in ledgers of a new level, which earlier builds can't apply. So nodes of different versions get
@@ -91,13 +91,14 @@ impl Ledger {
         self.level
     }
 
-    /// The parser that all members have for a new entitlement.
+    /// The version of the rules for reading a new entitlement (the vendor's signed list of
+    /// licenses). All members support this version.
     #[must_use]
     pub fn entitlement_parser(&self) -> u32 {
         entitlement::PARSERS.at_level(self.level.0)
     }
 
-    /// The parser that all members have for a new reply or key set of the vendor.
+    /// Like [`Ledger::entitlement_parser`], for a new reply or key set of the vendor.
     #[must_use]
     pub fn exchange_parser(&self) -> u32 {
         exchange::PARSERS.at_level(self.level.0)

@@ -2,8 +2,8 @@
 //! report is added to the ledger's totals once.
 //!
 //! An engine that gets no response retries its report, at any node. So several nodes may bring the
-//! same report to the ledger, and one of them may do so weeks later, when it is back. For each
-//! engine, the ledger stores the highest number that it has counted, and the gaps below it:
+//! same report to the ledger, and a node that was down may do so weeks later. For each engine, the
+//! ledger stores the highest number that it has counted, and the gaps below it:
 //!
 //! ```text
 //!  counted: 1 2 3 . . 6 7 . 9        highest: 9        gaps: 4-5, 8
@@ -20,8 +20,9 @@ use crate::usage::EngineReport;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportDeduplicator {
     engines: BTreeMap<EngineId, SeenReportNumbers>,
-    /// Engines whose last report arrived before this time were evicted. So reports that a node
-    /// received before it no longer count, because they may have been counted already.
+    /// Engines whose last report arrived before this time were evicted. A report that a node
+    /// received before this time is ignored, because the ledger can't tell any more whether it is a
+    /// duplicate.
     #[serde(rename = "forgotten_ms")]
     pruned_before_ms: u64,
 }
@@ -37,7 +38,8 @@ struct SeenReportNumbers {
 }
 
 impl ReportDeduplicator {
-    /// Whether to count a report. Its number is recorded, so it never counts again.
+    /// Records the report's number. Returns whether the report is new, and has to be added to the
+    /// totals.
     pub(crate) fn insert_if_new(&mut self, report: &EngineReport, now_ms: u64) -> bool {
         if report.received_ms < self.pruned_before_ms {
             return false;
@@ -51,7 +53,7 @@ impl ReportDeduplicator {
         is_new
     }
 
-    /// Whether a report would count if it arrived now.
+    /// Whether [`Self::insert_if_new`] would accept this report now.
     pub(crate) fn would_count(&self, report: &EngineReport) -> bool {
         let is_new = |seen: &SeenReportNumbers| {
             report.number > seen.highest || seen.find_gap(report.number).is_some()
@@ -78,7 +80,7 @@ impl SeenReportNumbers {
             if number > self.highest + 1 {
                 self.gaps.push((self.highest + 1, number - 1));
             }
-            // Give up the oldest gap: its reports no longer count if they still arrive.
+            // Give up the oldest gap: if its reports still arrive, they are ignored as duplicates.
             if self.gaps.len() > REPORT_GAPS_MAX {
                 self.gaps.remove(0);
             }

@@ -3,8 +3,8 @@
 //!
 //! Each node counts usage in a *journal* on its disk, and proposes it in numbered, immutable
 //! *segments*. The ledger adds a segment to totals that only rise, and stores the number of each
-//! node's last segment, so that a retry does not count twice. Numbered reports of engines have
-//! their own deduplication: see `report_dedup.rs`.
+//! node's last segment, so that a retry does not count twice. Engines (the client programs) also
+//! send numbered usage reports, which have their own deduplication: see `report_dedup.rs`.
 //!
 //! Totals belong to a *series*. If a restore from a backup rolls them back, or the vendor finds
 //! two copies of the cluster, a new series begins at zero.
@@ -54,11 +54,12 @@ pub struct SeriesUsageTotals {
     /// to zero.
     #[serde(rename = "forgotten", default)]
     pub acknowledgment_resets: u64,
-    /// The same usage by day. From format level 2 on.
+    /// The same usage by day. Used from format level 2 on (the cluster-wide version of the ledger's
+    /// format).
     #[serde(default, skip_serializing_if = "is_default")]
     pub days: UsageByDay,
-    /// A restored node has begun this series, and has not opened a lease since. So no journal has
-    /// usage that belongs to it. Always false below format level 2.
+    /// A restored node has begun this series, and has not opened a lease since. Without a lease it
+    /// grants nothing, so no journal has usage of this series. Always false below format level 2.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) is_unused: bool,
 }
@@ -73,18 +74,20 @@ struct LastSegment {
 impl AggregatedUsage {
     /// Begins new totals, and stores the current ones as an earlier series.
     ///
-    /// A restored node that restarts repeatedly before it may grant licenses begins a new series
-    /// each time. So if there are more than [`EARLIER_SERIES_MAX`] earlier series, the newest
-    /// unused one is deleted. Below format level 2, the newest one without usage is deleted, or
-    /// else the oldest one.
+    /// A restored node begins a new series at each start, so a restart loop would add series
+    /// without end. If there are more than [`EARLIER_SERIES_MAX`] earlier series, the newest one
+    /// with `is_unused` is deleted.
+    ///
+    /// Format level 1 has no such flag. It deletes the newest series with empty totals or, if there
+    /// is none, the oldest series.
     pub(crate) fn begin_series(&mut self, series: Series, level: Level) {
-        let before = std::mem::replace(
+        let finished = std::mem::replace(
             &mut self.totals,
             SeriesUsageTotals { series, ..SeriesUsageTotals::default() },
         );
         // Before the bootstrap, there is no series.
-        if before.series != Series::default() {
-            self.earlier.push(before);
+        if finished.series != Series::default() {
+            self.earlier.push(finished);
         }
         if self.earlier.len() > EARLIER_SERIES_MAX {
             let is_surplus = |totals: &SeriesUsageTotals| {
@@ -191,9 +194,9 @@ impl Ledger {
         &self.usage
     }
 
-    /// Adds a segment to the totals, once. The numbers between two segments may be missing, because
-    /// the node has dropped those segments. They can't arrive later: a node sends a segment only
-    /// after the one before was acknowledged.
+    /// Adds a segment to the totals, once. Segment numbers may have gaps, because a node may drop
+    /// segments. The missing ones can't arrive later: a node sends a segment only after the one
+    /// before was acknowledged.
     pub(crate) fn aggregate_segment(
         &mut self,
         node: NodeId,
@@ -209,7 +212,8 @@ impl Ledger {
         if is_retry {
             return Ok(());
         }
-        // The number must rise, but not so far that no later segment could follow it.
+        // The number must rise. The step is limited, because a jump to near `u64::MAX` would leave
+        // no numbers for later segments.
         let step = number.saturating_sub(last.number);
         if !(1..=SEGMENTS_SKIPPED_MAX).contains(&step) {
             return Err(CommandRefusal::AlreadyAggregated {
@@ -250,8 +254,9 @@ impl Ledger {
             }
             let is_series_known =
                 self.add_to_totals(report.series, &report.counted, true, report.day);
-            // The report may have arrived at a restored node before it opened a lease, and the
-            // ledger may have deleted the series of that time. Then it counts in the current one.
+            // A restored node may have received the report before it opened a lease. The series of
+            // that time looked unused, so `begin_series` may have deleted it. Add the usage to the
+            // current series instead.
             if !is_series_known {
                 self.add_to_totals(self.usage.totals.series, &report.counted, true, report.day);
             }

@@ -2,6 +2,9 @@
 //! center) that it *covers* has an outage, or an operator activates it. This file is the state
 //! machine of each backup set in the ledger, and runs after Raft commands.
 //!
+//! While a set is active, nodes *draw* (take) units from its *reserve*, the units that no node
+//! holds. The set has one such reserve for each feature, in a *pool*.
+//!
 //! ```text
 //!          outage of a covered site, or an operator           last cause is gone
 //! standby ──────────────────────────────────────────▶ active ────────────────────▶ draining
@@ -11,14 +14,14 @@
 //! ```
 //!
 //! The ledger decides this itself, in the command that changes the facts, so no late proposal can
-//! activate a set for an outage that is over. An outage counts only after an activation delay, and
-//! an operator's order counts at once. After an operator has *stood a set down*, the outages in
+//! activate a set for an outage that is over. An outage activates a set only after a delay, and an
+//! operator's order does so at once. After an operator has *stood a set down*, the outages in
 //! progress at that time don't activate it again.
 //!
 //! # Example
 //!
-//! Set `spare` covers site east, with an activation delay of 5 s. A site counts as recovered when
-//! it has been healthy for the TTL of a checkout, here 30 s.
+//! Set `spare` covers site east, with an activation delay of 5 s. A site has recovered once it has
+//! been healthy for the TTL of a checkout, here 30 s.
 //!
 //! | ledger's clock | event | `spare` |
 //! |---|---|---|
@@ -52,8 +55,8 @@ const END_CHECK_INTERVAL_MS: u64 = 1_000;
 pub enum ActivationCause {
     /// The outage with this number.
     Outage { site: SiteName, number: u64 },
-    /// An operator's order. It ends at `until_ms` on the ledger's clock or, without that, by
-    /// another order.
+    /// An operator's order. It ends at `until_ms` on the ledger's clock. If that is `None`, only
+    /// another order ends it.
     Operator { until_ms: Option<u64> },
 }
 
@@ -162,8 +165,8 @@ impl Ledger {
         pending.min_by_key(|(_, due_ms)| *due_ms)
     }
 
-    /// Whether a backup set becomes active early enough to save the calls that run when a site
-    /// fails.
+    /// Whether a backup set becomes active early enough that the checkouts of a failed site can
+    /// switch to it before they expire. Each checkout licenses a running phone call.
     #[must_use]
     pub fn can_save_running_calls(&self, name: &SetName) -> bool {
         let budget_ms = self.timings().map_or(0, |timings| timings.failover_budget_ms());
@@ -192,7 +195,8 @@ impl Ledger {
         self.update_contact();
         let Command::Heartbeat { elapsed_ms, .. } = command else {
             self.update_sites();
-            self.update_backups(true);
+            let may_end = true;
+            self.update_backups(may_end);
             return;
         };
         if !self.is_failover_idle() {
@@ -252,7 +256,8 @@ impl Ledger {
         }
         backup.causes.extend(operator_cause);
 
-        // An operator's order is in force while it activates the set, or keeps outages from it.
+        // An operator's order is in force while it activates the set, or makes the set ignore an
+        // outage.
         let is_activated_by_operator =
             backup.causes.iter().any(|cause| matches!(cause, ActivationCause::Operator { .. }));
         if !is_activated_by_operator && backup.ignored_outages.is_empty() {
@@ -297,12 +302,13 @@ impl Ledger {
                 until_ms.is_none_or(|until_ms| self.clock_ms < until_ms)
             }
             ActivationCause::Outage { site, number } => {
-                // After an outage, the set is needed until the site has its own units back.
+                // After an outage, the set is needed until the site has its own units back. Without
+                // `may_end`, skip that expensive check and assume that it is still needed.
                 let is_needed = self.is_outage_ongoing(site, *number)
                     || !may_end
                     || !self.has_recovered_home_units(site);
-                let is_ended_manually = self.is_manual(name, |placement| placement.deactivation);
-                set.is_backup_for(site) && (is_needed || is_ended_manually)
+                let needs_manual_end = self.is_manual(name, |placement| placement.deactivation);
+                set.is_backup_for(site) && (is_needed || needs_manual_end)
             }
         }
     }
@@ -394,7 +400,8 @@ impl Ledger {
         let backup = self.backups.sets.entry(set.clone()).or_default();
         backup.causes.retain(|cause| !matches!(cause, ActivationCause::Operator { .. }));
         backup.operator_override = Some(operator_override);
-        self.update_backup(set, Some(ActivationCause::Operator { until_ms }), true);
+        let may_end = true;
+        self.update_backup(set, Some(ActivationCause::Operator { until_ms }), may_end);
         // Only an episode that this order begins can be a drill.
         if was_standby
             && is_drill
@@ -420,7 +427,8 @@ impl Ledger {
         backup.causes.clear();
         backup.ignored_outages = ongoing_outages;
         backup.operator_override = Some(operator_override);
-        self.update_backup(set, None, true);
+        let (operator_cause, may_end) = (None, true);
+        self.update_backup(set, operator_cause, may_end);
         Ok(())
     }
 
@@ -434,8 +442,8 @@ impl Ledger {
         }
     }
 
-    /// Lets outages of this site activate backup sets again, after an operator's newer order for
-    /// the site.
+    /// Lets the outage of this site activate backup sets that were stood down. Called when an
+    /// operator drains the site, because the newer order takes precedence.
     pub(crate) fn stop_ignoring_outages(&mut self, site: &SiteName) {
         for backup in self.backups.sets.values_mut() {
             backup.ignored_outages.remove(site);

@@ -1,5 +1,5 @@
-//! The ledger's records of sites (data centers) and license sets: which sites may draw units from
-//! which set, which sites are down, and which backup sets are active for them.
+//! The ledger's records of sites (data centers) and license sets: which sites may use which set,
+//! which sites are down, and which backup sets are active for them.
 
 pub(super) mod failover;
 pub(super) mod overrides;

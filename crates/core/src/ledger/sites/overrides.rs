@@ -1,6 +1,6 @@
 //! Lists the operator overrides in the ledger: manual orders that stay in force until they are
-//! revoked or expire, such as a drained site or a fenced node. They are easy to forget, so the
-//! event log gets a reminder of each one every day.
+//! revoked or expire, such as a drained site (it grants no new licenses) or a fenced node (it gets
+//! no lease). They are easy to forget, so the event log gets a reminder of each one every day.
 //!
 //! Each override is stored with its site, license set or node. This file only collects them.
 
@@ -15,7 +15,7 @@ use crate::ledger::{FailoverMode, Ledger, Level, Placement, SetState};
 pub enum OverrideTarget {
     /// An operator keeps this site from granting anything new.
     Drained(SiteName),
-    /// An operator has activated this backup set.
+    /// An operator has activated this backup set (standby licenses for outages).
     Activated(SetName),
     /// An operator has ended the activation of this backup set.
     StoodDown(SetName),
@@ -24,7 +24,8 @@ pub enum OverrideTarget {
     /// An operator keeps this node from opening a lease.
     Fenced(NodeId),
     /// Operators' settings for this set (its placement) take precedence over the vendor's
-    /// entitlement. In events only from format level 2 on.
+    /// entitlement. Events use this variant only from format level 2 on (the cluster-wide version
+    /// of the ledger's format).
     Placed(SetName),
 }
 
@@ -59,8 +60,8 @@ impl Ledger {
     }
 
     /// The sets that have a placement by operators. These are overrides, too, but they may be meant
-    /// to last, so no alert fires for them. A placement that only makes the activation of a backup
-    /// set manual is in [`Ledger::overrides`] instead.
+    /// to last, so no alert fires for them. A placement is left out if its only setting is manual
+    /// activation, because [`Ledger::overrides`] already lists that.
     #[must_use]
     pub fn placed_sets(&self) -> Vec<(OverrideTarget, &OperatorOverride)> {
         let mut placed = Vec::new();

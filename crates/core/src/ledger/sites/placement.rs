@@ -5,6 +5,9 @@
 //! A production set may have a *home* site, and operators may place it freely. A backup set becomes
 //! active when a site that it *covers* is down. Operators may leave out covered sites, but not add
 //! any. A placement is keyed by the set's name, so it stays in force under the next entitlement.
+//!
+//! A set has one *pool* of units for each feature. A node *draws* (takes) units from a pool before
+//! it grants them to clients.
 
 use std::collections::BTreeMap;
 
@@ -27,11 +30,12 @@ pub(crate) type Placements = BTreeMap<SetName, (OperatorOverride, Placement)>;
 pub struct Placement {
     /// The site that a production set is for.
     pub home: Option<HomeSetting>,
-    /// When other sites than the home may draw from the set.
+    /// When sites other than the home may draw from the set.
     pub away: Option<AwayPolicy>,
     /// How many units of each feature other sites must leave to the home.
     pub keep: Option<u64>,
-    /// How long after its last heartbeat an isolated node of the home may keep granting units.
+    /// The set's *autonomy*: how long after its last heartbeat a node at the home site may keep
+    /// granting units, while it is cut off from the leader.
     pub autonomy_ms: Option<u64>,
     /// The sites whose outage activates a backup set.
     pub covers: Option<Vec<SiteName>>,
@@ -110,14 +114,14 @@ pub enum PlacementError {
     AutonomyOutOfRange { ms: u64, lease_ms: u64 },
 }
 
-/// The maximum of sites in one list of a placement. Lists are limited, because every node receives
-/// them with each change of the catalog.
+/// The maximum of sites in one list of a placement. Lists are limited, because they are sent to
+/// every node again whenever any cluster-wide setting changes.
 const MAX_SITES_PER_LIST: usize = 256;
 /// One day, the longest that any timing of a cluster may be.
 const MAX_ACTIVATE_AFTER_MS: u64 = 86_400_000;
 const MAX_AUTONOMY_MS: u64 = AUTONOMY_S_MAX * 1_000;
-/// The default autonomy of a set that is granted only at its home. No other site waits for its
-/// units.
+/// The default autonomy of a set that is granted only at its home: 15 minutes. An autonomy keeps
+/// the units of a cut-off node from other sites, but these can't use such a set anyway.
 const DEFAULT_HOME_ONLY_AUTONOMY_MS: u64 = 900_000;
 
 impl Placement {
@@ -133,13 +137,14 @@ impl Placement {
         if self.away != Some(AwayPolicy::Idle) {
             return Err(PlacementError::KeepWithoutIdle);
         }
-        // `keep` applies to every feature, so the smallest one limits it.
-        let entitled = set.features.iter().map(|line| line.units).min().unwrap_or(0);
+        // `keep` applies to every feature, so the feature with the fewest units limits it.
+        let entitled = set.features.iter().map(|feature| feature.units).min().unwrap_or(0);
         if keep > entitled { Err(PlacementError::KeepsMore { keep, entitled }) } else { Ok(()) }
     }
 
     /// Rejects fields that apply only to the other kind of set.
     fn validate_fields_for(&self, set_kind: SetKind) -> Result<(), PlacementError> {
+        // Each field has the name by which operators set it.
         let production_fields = [
             ("home", self.home.is_some()),
             ("away", self.away.is_some()),
@@ -236,8 +241,9 @@ impl SetRecord {
             SetKind::Backup => {
                 self.serves_sites = placement.serves_sites.clone().unwrap_or_default();
                 let Some(covers) = &placement.covers else { return };
-                let entitled = std::mem::take(&mut self.covers);
-                let allowed = covers.iter().filter(|site| entitlement::covers(&entitled, site));
+                let entitled_covers = std::mem::take(&mut self.covers);
+                let allowed =
+                    covers.iter().filter(|site| entitlement::covers(&entitled_covers, site));
                 self.covers = allowed.cloned().collect();
             }
         }
@@ -294,16 +300,16 @@ impl Ledger {
         placement: &Placement,
     ) -> Result<(), CommandRefusal> {
         let sets = self.entitlement.iter().flat_map(|installed| &installed.entitlement.sets);
-        let entitled = sets.clone().find(|entitled| entitled.name == *set);
-        let entitled =
-            entitled.ok_or_else(|| CommandRefusal::UnknownSet { set: set.clone() })?.clone();
+        let license_set = sets.clone().find(|license_set| license_set.name == *set);
+        let license_set =
+            license_set.ok_or_else(|| CommandRefusal::UnknownSet { set: set.clone() })?.clone();
         let number = self.placement_number(set);
         if number != expected_number {
             return Err(CommandRefusal::PlacementChanged { set: set.clone(), number });
         }
         let lease_ms = self.timings().map_or(0, |timings| timings.lease_ms);
         placement
-            .validate(&entitled, lease_ms)
+            .validate(&license_set, lease_ms)
             .map_err(|flaw| CommandRefusal::InvalidPlacement { set: set.clone(), flaw })?;
         if *placement == Placement::default() {
             self.placements.remove(set);
@@ -311,7 +317,7 @@ impl Ledger {
             let operator_override = self.current_override();
             self.placements.insert(set.clone(), (operator_override, placement.clone()));
         }
-        self.rebuild_set_record(&entitled);
+        self.rebuild_set_record(&license_set);
         self.update_autonomies();
         self.catalog_version += 1;
         self.record_event(EventKind::SetPlaced { set: set.clone() });

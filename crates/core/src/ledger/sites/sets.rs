@@ -1,12 +1,15 @@
 //! License sets in the ledger, and the one rule that decides which sites (data centers) may draw
 //! units from them. A set is a bundle of licenses that the customer has bought, with one *pool* of
-//! units for each feature. This file also installs the *entitlement*, the vendor's signed list of
-//! sets, and starts and ends contracts as the calendar day changes.
+//! units for each feature. A node *draws* (takes) units from a pool before it grants them to
+//! engines, the client programs.
+//!
+//! This file also installs the *entitlement*, the vendor's signed list of sets, and starts and ends
+//! contracts as the calendar day changes.
 //!
 //! Four independent facts decide a draw: whether the **entitlement** in force names the feature,
 //! the set's **contract** on the ledger's day, the set's **state**, and which **sites** are up.
-//! Only [`SetTable::check_draw`] combines them. The ledger, the leader's allocator and each node's
-//! grantor all call it, so they apply the same rule.
+//! Only [`SetTable::check_draw`] combines them. The ledger calls it, and so does the code that
+//! allocates units at the leader and grants them at each node. So all three apply the same rule.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +30,8 @@ pub struct InstalledEntitlement {
     pub entitlement: Entitlement,
 }
 
-/// The sets that the entitlement names, and earlier ones of which units are still allocated.
+/// The sets that the entitlement names, and sets of earlier entitlements while nodes still hold
+/// units of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetTable {
     records: BTreeMap<SetName, SetRecord>,
@@ -48,8 +52,8 @@ pub struct SetRecord {
     pub away: AwayPolicy,
     /// How many units of each feature other sites leave to the home.
     pub keep: u64,
-    /// An isolated node of the home may keep granting units of the set for this long after its last
-    /// heartbeat, or for as long as a lease lasts, if that is longer.
+    /// A node at the home site that is cut off from the leader may keep granting units of the set
+    /// for this long after its last heartbeat, or for as long as a lease lasts, if that is longer.
     pub autonomy_ms: u64,
     /// Whether the home is up and not drained.
     pub is_home_up: bool,
@@ -103,7 +107,7 @@ const EXPIRY_WARNING_DAYS: [u64; 3] = [30, 7, 1];
 pub enum SetState {
     /// Nodes may draw its units.
     Active,
-    /// A backup set that is not needed.
+    /// A backup set (standby licenses for outages) that is not needed.
     Standby,
     /// A backup set that is no longer needed. Units that come back are not granted again.
     Draining,
@@ -134,8 +138,8 @@ impl SetTable {
     /// Whether nodes of `site` may draw from `pool`.
     ///
     /// # Errors
-    /// The reason why not. The home is checked first, because at other sites the other reasons
-    /// don't matter.
+    /// The reason why not. Restrictions to certain sites are checked first: if the set is not for
+    /// this site, its contract and state don't matter here.
     pub fn check_draw(&self, pool: &PoolSpec, site: &SiteName) -> Result<(), NotServedReason> {
         let set = self.get(&pool.set);
         if set.is_some_and(|set| !set.serves_at(site)) {
@@ -212,6 +216,7 @@ impl SetRecord {
                 (SetKind::Backup, Some(_)) => SetState::Draining,
             },
             home: set.home.clone(),
+            // `away`, `keep`, `autonomy_ms` and `serves_sites` are set by `apply_placement`.
             away: AwayPolicy::default(),
             keep: 0,
             autonomy_ms: 0,
@@ -247,8 +252,8 @@ impl SetRecord {
 }
 
 impl ContractPhase {
-    /// The state of the contract of `set`. Until a leader has reported the day, every contract
-    /// counts as running.
+    /// The state of the contract of `set`. Until a leader has reported the day, every contract is
+    /// treated as running.
     fn on_day(set: &LicenseSet, today: Option<Date>) -> Self {
         match today {
             Some(today) if today < set.starts => ContractPhase::NotStarted,
@@ -282,8 +287,8 @@ impl Ledger {
             self.entitlement_serial(),
         )
         .map_err(|error| CommandRefusal::Entitlement { reason: error.to_string() })?;
-        // With a stolen key, a thief could otherwise issue the highest possible serial, and no
-        // entitlement could follow it.
+        // Limit how far the serial may jump. Serials must rise, so a thief with a stolen key could
+        // otherwise issue the highest possible one, and block all later entitlements.
         if let Some(current) = self.entitlement_serial()
             && entitlement.serial - current > SERIALS_SKIPPED_MAX
         {
@@ -308,7 +313,8 @@ impl Ledger {
         Ok(CommandOutcome::Installed { serial })
     }
 
-    /// Makes the record of a set from its entitlement, changed by the operator's placement.
+    /// Makes the record of a set from its entitlement, and applies the operators' settings for it
+    /// (its placement).
     pub(crate) fn rebuild_set_record(&mut self, set: &LicenseSet) {
         let mut record = SetRecord::new(set, self.today, self.sets.get(&set.name));
         let placement = self.placements.get(&set.name).map(|(_, placement)| placement);
@@ -317,13 +323,14 @@ impl Ledger {
     }
 
     /// Records a warning for each contract or maintenance that ends soon. A warning is due if one
-    /// of [`EXPIRY_WARNING_DAYS`] was reached when the ledger's day changed from `before` to `day`:
-    /// for example, if 9 days were left before and 6 are left on `day`.
-    fn record_expiry_warnings(&mut self, before: Option<Date>, day: Date) {
+    /// of [`EXPIRY_WARNING_DAYS`] was reached when the ledger's day changed from `previous_day` to
+    /// `day`: for example, if 9 days were left before and 6 are left on `day`.
+    fn record_expiry_warnings(&mut self, previous_day: Option<Date>, day: Date) {
         let days_left =
             |end: Date, day: Date| end.days_since_epoch().checked_sub(day.days_since_epoch());
         let is_due = |end: Date| {
-            let left_before = before.map_or(u64::MAX, |before| days_left(end, before).unwrap_or(0));
+            let left_before = previous_day
+                .map_or(u64::MAX, |previous_day| days_left(end, previous_day).unwrap_or(0));
             let Some(left) = days_left(end, day) else { return false };
             EXPIRY_WARNING_DAYS
                 .iter()
@@ -332,7 +339,7 @@ impl Ledger {
         let installed = self.entitlement.as_ref();
         let sets = installed.map_or(&[][..], |installed| &installed.entitlement.sets);
         // If other sets replace the units, nothing ends for engines, so no warning is needed.
-        // Format level 1 does not consider that, and always warns.
+        // Format level 1 (the oldest version of the ledger's rules) always warns.
         let upcoming_shortfalls =
             (self.level >= Level(2)).then(|| shortfalls(sets, day, EXPIRY_WARNING_DAYS[0]));
         let needs_warning = |term: ExpiryKind, end: Date| {
@@ -355,9 +362,9 @@ impl Ledger {
     /// Sets the leader's calendar day, by which contracts start and end. The day may also go back,
     /// so a wrong clock does not end a contract permanently.
     pub(crate) fn set_day(&mut self, day: Date) {
-        let before = self.today.replace(day);
-        self.record_expiry_warnings(before, day);
-        if before.is_some_and(|before| before < day) {
+        let previous_day = self.today.replace(day);
+        self.record_expiry_warnings(previous_day, day);
+        if previous_day.is_some_and(|previous_day| previous_day < day) {
             self.record_override_reminders();
         }
         let Some(installed) = &self.entitlement else { return };

@@ -1,6 +1,7 @@
-//! Health tracking with flap damping for sites (data centers), and operators' drains of sites. The
-//! ledger derives a site's health from the leases of its nodes. `failover.rs` activates backup
-//! license sets for the outages that are recorded here.
+//! Health tracking with flap damping for sites (data centers), and *drains*: operators' orders that
+//! a site grants no new licenses. The ledger (the Raft state machine) derives a site's health from
+//! the leases of its nodes. `failover.rs` activates backup license sets for the outages that are
+//! recorded here.
 //!
 //! Every command that changes leases or the ledger's clock also updates the sites. So there is no
 //! timer, and the leader does not have to decide that a site is down.
@@ -31,12 +32,12 @@ pub(crate) type Sites = BTreeMap<SiteName, SiteHealthRecord>;
 /// The state of one site. Times are on the ledger's clock: [`Ledger::clock_ms`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SiteHealthRecord {
-    /// At least one node of the site has a live lease and is not isolated.
+    /// The site is *up*: at least one of its nodes has a live lease and is not *isolated* (cut off
+    /// from the leader).
     #[serde(rename = "is_up")]
     pub has_live_node: bool,
-    /// The site is up, has no drain, and none of its nodes withholds units from the other nodes. A
-    /// node withholds units if it is isolated, or if it was fenced, removed or replaced and may
-    /// still be granting units of a set with a home site.
+    /// The site is up, has no drain, and none of its nodes withholds units from the other nodes.
+    /// See `Ledger::withholding_sites`.
     #[serde(rename = "is_well")]
     pub is_healthy: bool,
     /// When `is_healthy` last changed.
@@ -46,7 +47,8 @@ pub struct SiteHealthRecord {
     pub outage: Option<Outage>,
     /// An operator keeps the site from granting anything new.
     pub drain: Option<DrainOrder>,
-    /// Allocations from before the site last became healthy have this number or a lower one.
+    /// An *allocation* is units that one node holds, and their ids only rise. Allocations made
+    /// before the site last became healthy have this id or a lower one.
     #[serde(rename = "lent_before")]
     last_allocation_before_recovery: AllocationId,
 }
@@ -108,8 +110,9 @@ impl SiteHealthRecord {
 }
 
 impl Ledger {
-    /// The ledger's clock: milliseconds since the bootstrap, as leaders have reported them. Time
-    /// without a leader counts for a minute at most, and no election sets the clock back.
+    /// The ledger's clock: milliseconds since the bootstrap, as leaders have reported them. A
+    /// period without a leader adds a minute at most, and the clock never runs backward, even after
+    /// an election.
     #[must_use]
     pub fn clock_ms(&self) -> u64 {
         self.clock_ms
@@ -129,12 +132,13 @@ impl Ledger {
     /// When the outage of `site` will activate backup sets whose activation delay is `delay_ms`, on
     /// the ledger's clock. `None` if the site has no outage, or is healthy again.
     ///
-    /// Only the time counts for which the site was down. So two quick restarts activate nothing,
-    /// but a site that keeps failing does. With a delay of 5 s, a site that was down for 3 s and
-    /// fails again during the same outage activates the sets 2 s later.
+    /// The delay runs only while the site is down. So two quick restarts activate nothing, but a
+    /// site that keeps failing does. With a delay of 5 s, a site that was down for 3 s and fails
+    /// again during the same outage activates the sets 2 s later.
     pub(crate) fn activation_due_ms(&self, site: &SiteHealthRecord, delay_ms: u64) -> Option<u64> {
         let outage = site.outage?;
-        // At format level 1, an outage also activates a set after the site has become healthy.
+        // At format level 1 (the oldest version of the ledger's rules), an outage also activates a
+        // set after the site has become healthy.
         if self.level < Level(2) {
             return Some(outage.began_ms.saturating_add(delay_ms));
         }
@@ -231,9 +235,10 @@ impl Ledger {
         }
     }
 
-    /// Sites with a node that may keep granting units, although it is isolated or the ledger has
-    /// ended its lease. Other nodes can't have these units yet. After the end of a lease, only sets
-    /// with a home count.
+    /// Sites with a node that *withholds* units: it may still be granting them, so other nodes
+    /// can't have them yet. There are two cases. The node is isolated. Or the ledger has ended its
+    /// lease (it was fenced, removed or replaced) while its process may still run. The second case
+    /// applies only to units of license sets that have a home site.
     fn withholding_sites(&self) -> BTreeSet<SiteName> {
         let maybe_live = self
             .allocations
@@ -269,9 +274,11 @@ impl Ledger {
         }
     }
 
-    /// Whether a site has its own units back: those of the sets that have their home there. None of
-    /// them may still be frozen from before the site became healthy, and no node of another site
-    /// may have drawn any.
+    /// Whether a site has its own units back: the units of the license sets whose home it is.
+    ///
+    /// Two things can keep them away after an outage. Allocations from before the recovery may
+    /// still be *frozen*: locked, because engines may still use them. Or nodes of other sites may
+    /// still hold units that they took from these sets.
     pub(crate) fn has_recovered_home_units(&self, name: &SiteName) -> bool {
         let Some(site) = self.sites.get(name) else { return true };
         let home_sets = self.sets.iter().filter(|(_, set)| set.home.as_ref() == Some(name));
@@ -320,14 +327,15 @@ impl Ledger {
         let until_ms = for_ms.map(|for_ms| self.clock_ms.saturating_add(for_ms));
         site.drain = Some(DrainOrder { operator_override, until_ms, is_suspended: false });
         self.record_event(EventKind::SiteDrained { site: name.clone(), for_ms });
-        // An operator may have stood a backup set down earlier. This drain is newer, so it may
-        // activate the set again.
+        // An operator may have told a backup set to ignore this site's outage. This drain is the
+        // newer order, so it may activate the set again.
         self.stop_ignoring_outages(name);
         self.update_sites();
         Ok(())
     }
 
-    /// Ends a drain by an operator's order. The number keeps a late order from ending a newer one.
+    /// Ends a drain by an operator's order. `drain_number` identifies the drain, so that a delayed
+    /// command can't end a newer drain.
     pub(crate) fn resume_site(
         &mut self,
         name: &SiteName,

@@ -1,7 +1,7 @@
 //! An in-memory table with secondary indexes, for the ledger's allocations. An allocation is the
-//! license units of one pool that one node holds. It is *live* while the node may grant them, and
-//! *frozen* after the node's lease has ended. With the indexes, a Raft command takes time in
-//! proportion to what it changes, not to all allocations.
+//! license units that one node holds of one *pool* (one feature of one license set). It is *live*
+//! while the node may grant them, and *frozen* after the node's lease has ended. With the indexes,
+//! a Raft command takes time in proportion to what it changes, not to all allocations.
 //!
 //! Only `rows` is serialized and compared. The indexes are derived from it, and are updated with
 //! each change. A bounded change log for each node lets the ledger send that node a delta instead
@@ -15,8 +15,8 @@ use crate::id::{AllocationId, NodeId, PoolId};
 use crate::ledger::{Allocation, AllocationState, FrozenLease};
 use crate::units::Units;
 
-/// The capacity of each node's change log, enough for several operations of the largest size. A
-/// reader that asks for older changes gets all allocations.
+/// The capacity of each node's change log, enough for several of the largest commands that a node
+/// may send. A reader that asks for older changes gets all allocations.
 const MAX_CHANGES_PER_NODE: usize = 8_192;
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -25,8 +25,9 @@ pub(crate) struct AllocationTable {
     rows: BTreeMap<AllocationId, Allocation>,
     /// The live allocations of each node.
     live: BTreeMap<NodeId, BTreeSet<AllocationId>>,
-    /// The live allocations that are not bound to (reserved for) one moved checkout. A lease has at
-    /// most one in each pool.
+    /// The live allocations that are *unbound*: the node may grant their units to any client. A
+    /// *bound* allocation is reserved for one checkout that the node has taken over from another
+    /// node. A lease has at most one unbound allocation in each pool.
     unbound: BTreeMap<(NodeId, PoolId), BTreeSet<AllocationId>>,
     frozen: BTreeSet<AllocationId>,
     /// The frozen allocations whose old holder may still be granting their units.
@@ -34,9 +35,10 @@ pub(crate) struct AllocationTable {
     pool_sums: BTreeMap<PoolId, AllocatedSums>,
     node_sums: BTreeMap<NodeId, AllocatedSums>,
     changes: BTreeMap<NodeId, NodeChangeLog>,
-    /// The version from which on `changes` are recorded. `None` before the first command.
+    /// `changes` covers the commands after this ledger version. `None` before the first command.
     tracked_since: Option<u64>,
-    /// The version of the ledger after the command that is being applied.
+    /// The version of the ledger (its number of applied commands), including the command that is
+    /// being applied.
     version: u64,
     /// The allocations that this command has created, changed or removed.
     touched: BTreeSet<AllocationId>,

@@ -1,5 +1,6 @@
-//! The ledger's accounting of license units: the pools, the allocations that nodes hold of them,
-//! the operations by which nodes draw and return units, and moves of checkouts between nodes.
+//! The accounting of license units in the ledger (the Raft state machine). `pools` has the units of
+//! each licensed feature, and `allocations` those that each node holds. `operate` applies a node's
+//! requests to take and return units, and `moves` transfers running checkouts between nodes.
 
 pub(super) mod allocations;
 pub(super) mod moves;

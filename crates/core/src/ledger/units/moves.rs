@@ -1,19 +1,21 @@
 //! Failover of running checkouts (units granted to one engine) from one node to another, as the
-//! ledger records it. `operate.rs` calls this file for the actions of a node's operation.
+//! ledger records it. `operate.rs` calls this file when a node requests such a *move*.
 //!
 //! An engine proves its checkout with a *receipt*. Each *line* of the receipt names an allocation
 //! (units that one node holds) and a number of units. If the engine shows the receipt at another
 //! node, that node **reclaims** the checkout if the old node's lease has ended and its allocations
-//! are frozen. If the old node is live, it **hands the checkout over**. Either way, the units go to
-//! a new allocation that is *bound* to the checkout, so no other engine gets them.
+//! are *frozen* (no node may grant their units). If the old node is live, it **hands the checkout
+//! over**. Either way, the units go to a new allocation that is *bound* to the checkout, so no
+//! other engine gets them.
 //!
 //! The engine may show its old receipt again, for example if a response was lost. So each move
 //! leaves a **forwarding record**, by which a receipt always leads to the same units, and never to
 //! others.
 //!
-//! Later the new node **merges** the bound units into those that it drew itself. That keeps the
-//! ledger small, because each bound allocation is a row of its own. Without merging, a node that
-//! took over from another would have as many rows as calls, for hours.
+//! Later the new node **merges** the bound units into its ordinary allocation: the units that it
+//! has *drawn* from the *reserve* (the units that no node holds). That keeps the ledger small,
+//! because each bound allocation is a row of its own. Without merging, a node that took over from
+//! another would have as many rows as calls, for hours.
 //!
 //! # Example
 //!
@@ -151,7 +153,8 @@ impl Ledger {
             let allocation =
                 self.allocations.get(source).ok_or(ActionRefusal::UnknownAllocation)?;
             match allocation.state {
-                // An isolated node can't be asked for a hand-over, and may still grant these units.
+                // An isolated node is cut off from the cluster. It can't be asked for a hand-over,
+                // and may still grant these units.
                 AllocationState::Live if self.is_isolated(allocation.node) => {
                     withheld.push(line.allocation);
                     continue;
@@ -251,9 +254,9 @@ impl Ledger {
                 return Err(ActionRefusal::TooFewUnits);
             }
         }
-        // While the ledger still has an earlier forwarding record of this checkout, an old receipt
-        // would lead to units that other checkouts share. Earlier records could also form a cycle
-        // with the new ones.
+        // Suppose that a record #1 → #3 of this checkout still exists, and #3 is merged into #2. An
+        // old receipt that names #1 would then lead to #2, whose units other checkouts share.
+        // Earlier records could also form a cycle with the new ones.
         if !self.forwarding.sources_of(checkout).is_empty() {
             return Err(ActionRefusal::OldReceiptMayBeValid);
         }
@@ -272,7 +275,7 @@ impl Ledger {
         else {
             return id;
         };
-        let into = match self.unbound_allocation(holder, pool) {
+        let target_id = match self.unbound_allocation(holder, pool) {
             Some((unbound_id, drawn_units)) => {
                 // The sum always fits: one allocation can hold all units of a pool.
                 let Some(sum) = drawn_units.checked_add(units) else { return id };
@@ -284,8 +287,8 @@ impl Ledger {
         // The empty allocation stays in the ledger for as long as its forwarding record: see
         // `remove_forwarding_record`.
         self.allocations.update(id, |from| from.units = Units::ZERO);
-        self.forwarding.insert(id, checkout, into);
-        into
+        self.forwarding.insert(id, checkout, target_id);
+        target_id
     }
 
     /// If `id` came with a checkout and was merged: the allocation that has its units now.
@@ -297,8 +300,8 @@ impl Ledger {
         self.allocations.get(into).is_some_and(is_merged).then_some(into)
     }
 
-    /// Applies `Forget`: deletes those forwarding records of these checkouts that lead from the
-    /// holder's own live allocations.
+    /// Applies `Forget`: deletes forwarding records of these checkouts. A record is deleted only if
+    /// its source is a live allocation of `holder`.
     pub(crate) fn prune_forwarding(&mut self, holder: LeaseHolder, checkouts: &[CheckoutId]) {
         for checkout in checkouts {
             for id in self.forwarding.sources_of(*checkout) {
@@ -344,7 +347,8 @@ impl Ledger {
     fn move_line(&mut self, to: LeaseHolder, checkout: CheckoutId, line: AllocationLine) {
         let Some(from) = self.allocations.get(line.allocation) else { return };
         let Some(remaining) = from.units.checked_sub(line.units) else { return };
-        // A checkout that moves again keeps its first origin.
+        // The origin is the allocation that the units were first taken from. It stays the same when
+        // the checkout moves again.
         let origin = from.bound.map_or(line.allocation, |bound| bound.origin);
         let pool = from.pool;
         self.allocations.update(line.allocation, |from| from.units = remaining);

@@ -1,10 +1,13 @@
 //! Applies a node's *operations* to the ledger: batches of actions on its license units, made
 //! idempotent by a sequence number for each lease.
 //!
-//! A node *draws* units from a pool's reserve into its allocation, grants them to engines from
-//! memory, and *returns* those that it doesn't need. Both are in this file. The actions that move
-//! a running checkout between nodes are in `moves.rs`. They create allocations that are *bound*
-//! to (reserved for) that checkout.
+//! A *pool* has the units of one licensed feature, and its *reserve* is those that no node holds. A
+//! node *draws* units from the reserve into its *allocation*, and grants them to engines (the
+//! client programs) from memory. It *returns* those that it doesn't need. This file applies draws
+//! and returns.
+//!
+//! The actions that move a running checkout between nodes are in `moves.rs`. They create
+//! allocations that are *bound* to (reserved for) that checkout.
 
 use std::collections::BTreeMap;
 
@@ -90,8 +93,8 @@ impl Ledger {
     ) -> Result<ActionOutcome, ActionRefusal> {
         self.check_draw(holder.node, pool)?;
         if self.is_isolated(holder.node) {
-            // An isolated node can't grant new units before its next heartbeat. So they stay in the
-            // reserve, for other nodes.
+            // The node is isolated (its heartbeats have stopped arriving), and can't grant new
+            // units before its next heartbeat. So they stay in the reserve, for other nodes.
             return Ok(ActionOutcome::Drawn { units: Units::ZERO });
         }
         let available = self
@@ -135,7 +138,7 @@ impl Ledger {
         bound: Option<CheckoutBinding>,
     ) -> AllocationId {
         let id = AllocationId(self.next_number());
-        debug_assert!(!self.allocations.contains(id), "allotment {id} already exists");
+        debug_assert!(!self.allocations.contains(id), "allocation {id} already exists");
         let LeaseHolder { node, epoch } = holder;
         let state = AllocationState::Live;
         let autonomy_ms = self.configured_autonomy_ms(node, pool);
@@ -159,11 +162,12 @@ impl Ledger {
         Ok(())
     }
 
-    /// Returns units of an allocation to the reserve. Units that came with a moved checkout go back
-    /// to the allocation that they came from (their *origin*) instead, while that is frozen.
+    /// Returns units of an allocation to the reserve. Units that came with a moved checkout have an
+    /// *origin*: the allocation that they were first taken from. If the origin is *frozen* (locked,
+    /// because its node's lease has ended), they go back there instead.
     ///
     /// For example, node X has died, and its allocation #1 is frozen with 10 units. Node Y has
-    /// drawn 5 units into #2, and has reclaimed a checkout of 2 units from #1 into #3.
+    /// drawn 5 units into #2, and has taken over a checkout of 2 units from #1 into #3.
     ///
     /// | Y returns | #1 (frozen) | #2 | #3 (bound) | reserve |
     /// |---|---|---|---|---|
@@ -191,8 +195,9 @@ impl Ledger {
             self.add_to_reserve(pool, units);
             return Ok(ActionOutcome::Done);
         };
-        // Until the frozen origin unfreezes, an engine may show a receipt that names it. So the
-        // units go back to the origin, which then always has enough units for such receipts.
+        // Until the origin unfreezes, an engine may present a receipt (its proof of a checkout)
+        // that names the origin. The units go back there, so that the origin always has enough
+        // units for such receipts.
         let frozen_origin = self
             .allocations
             .get(bound.origin)
@@ -212,13 +217,14 @@ impl Ledger {
     /// Returns the units that a stopping node drew and does not use. Units that came with a moved
     /// checkout stay with that checkout.
     ///
-    /// For example, if the node drew 10 units and `used` lists lines of 3 and 1 units for that
+    /// For example, if the node drew 10 units and `used` lists checkouts of 3 and 1 units for that
     /// allocation, 6 units go to the reserve, and the allocation keeps 4.
     pub(crate) fn return_idle_units(&mut self, holder: LeaseHolder, used: &[AllocationLine]) {
         // `None` means that the sum overflowed, so the allocation keeps all its units.
         let mut used_by_allocation: BTreeMap<AllocationId, Option<Units>> = BTreeMap::new();
         for line in used {
-            // The node may not know yet that the line was merged into another allocation.
+            // The units of a moved checkout may have been merged into the node's unbound
+            // allocation. The node may not know that yet, and still name the old allocation.
             let current = self.merged_into(line.allocation).unwrap_or(line.allocation);
             let sum = used_by_allocation.entry(current).or_insert(Some(Units::ZERO));
             *sum = sum.and_then(|sum| sum.checked_add(line.units));

@@ -2,8 +2,9 @@
 //! Its *reserve* is the units that are allocated to no node.
 //!
 //! Installing an entitlement, the vendor's signed list of license sets, creates and resizes the
-//! pools. Running calls keep their units when a pool shrinks: if 80 of 100 units are allocated and
-//! the pool shrinks to 50, its reserve goes from 20 to -30. It is *overdrawn* until 30 come back.
+//! pools. Running checkouts keep their units when a pool shrinks: if 80 of 100 units are allocated
+//! and the pool shrinks to 50, its reserve goes from 20 to -30. It is *overdrawn* until 30 come
+//! back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
@@ -22,7 +23,8 @@ use crate::units::Units;
 pub struct Pool {
     #[serde(rename = "terms")]
     pub spec: PoolSpec,
-    /// Units allocated to no node. Negative after a reduction, until enough calls have ended.
+    /// Units allocated to no node. Negative after the pool has shrunk, until nodes have returned
+    /// enough units.
     pub reserve: i64,
 }
 
@@ -120,7 +122,7 @@ impl Ledger {
     pub(crate) fn set_pools(&mut self, entitlement: &Entitlement) -> Result<(), CommandRefusal> {
         let existing_ids = self.pool_ids_by_name();
         let entitled_keys = entitlement.sets.iter().flat_map(|set| {
-            set.features.iter().map(|line| (set.name.clone(), line.feature.clone()))
+            set.features.iter().map(|entitled| (set.name.clone(), entitled.feature.clone()))
         });
         let new_count = entitled_keys.filter(|key| !existing_ids.contains_key(key)).count();
         if existing_ids.len().saturating_add(new_count) > POOLS_MAX {
@@ -130,11 +132,11 @@ impl Ledger {
             self.pools.update(id, |pool| pool.set_entitled(Units::ZERO));
         }
         for set in &entitlement.sets {
-            for line in &set.features {
-                let key = (set.name.clone(), line.feature.clone());
+            for entitled in &set.features {
+                let key = (set.name.clone(), entitled.feature.clone());
                 // The fallback is never used, because `Entitlement::open_with_parser` has rejected
                 // higher numbers.
-                let units = Units::new(line.units).unwrap_or(Units::MAX);
+                let units = Units::new(entitled.units).unwrap_or(Units::MAX);
                 if let Some(id) = existing_ids.get(&key)
                     && self.pools.update(*id, |pool| pool.set_entitled(units))
                 {
@@ -156,8 +158,8 @@ impl Ledger {
         entries.collect()
     }
 
-    /// Deletes the pools that the entitlement does not name and of which no unit is allocated.
-    /// Takes time in proportion to all allocations, and runs with a new entitlement and once a day.
+    /// Deletes the pools that have no entitled units and no allocated units. Takes time in
+    /// proportion to all allocations, and runs with a new entitlement and once a day.
     pub(crate) fn prune_unused_pools(&mut self) {
         let is_unused = |pool: &Pool| pool.spec.entitled.is_zero() && pool.reserve == 0;
         let mut unused_pools: BTreeSet<PoolId> =
@@ -165,9 +167,10 @@ impl Ledger {
         if unused_pools.is_empty() {
             return;
         }
-        // An unused pool may still have empty allocations, which are deleted with it. But the pool
-        // has to stay if one of them is frozen, or is the source of a moved checkout's forwarding
-        // record.
+        // An unused pool may still have allocations (the nodes' shares of it) with 0 units, which
+        // are deleted with it. But the pool has to stay while one of them is still needed. That is
+        // so if it is frozen after the end of its node's lease, or if a forwarding record leads
+        // from it to the new allocation of a checkout that moved.
         let mut empty_allocations: Vec<(AllocationId, PoolId)> = Vec::new();
         for (id, allocation) in self.allocations.iter() {
             if !unused_pools.contains(&allocation.pool) {
@@ -191,7 +194,7 @@ impl Ledger {
             self.catalog_version += 1;
         }
         for id in unused_pools {
-            // Nodes may still report usage of the feature, and that has to count.
+            // Nodes may still report usage of the feature, and the totals have to accept it.
             if let Some(pool) = self.pools.get(&id) {
                 self.usage.record_removed_feature(pool.spec.feature.clone());
             }

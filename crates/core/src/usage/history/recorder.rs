@@ -2,9 +2,10 @@
 //! report of each node every two seconds. It sums up the reports for each site and for the whole
 //! cluster, and aggregates these samples into one record per minute.
 //!
-//! A site counts toward a sample only if each of its nodes either has no live lease, or has sent a
-//! fresh report under that lease (its *epoch*). The whole cluster counts only if all sites do. A
-//! record's *coverage* says how many seconds were sampled in this way.
+//! A sample includes a site only if the usage of all its nodes is known. That is so for a node
+//! without a live lease, which has no usage, and for a node that has sent a fresh report under its
+//! current lease (its *epoch*). A sample includes the whole cluster only if it includes all sites.
+//! A record's *coverage* says how many seconds were sampled in this way.
 //!
 //! *Unlicensed callers* are phone callers who had to go without a license. Nodes report them as
 //! cumulative counters, and the recorder stores the increase.
@@ -96,8 +97,9 @@ impl ClusterRoster {
         };
         let mut max_units: BTreeMap<FeatureId, u64> = BTreeMap::new();
         for pool in ledger.pools().values() {
-            // If the vendor has reduced a pool, running calls may still hold more units than are
-            // entitled. The pool's reserve is then negative by that amount.
+            // A pool has the units of one feature of one license set. If the vendor has reduced it,
+            // running checkouts may still hold more units than are entitled. The pool's reserve
+            // (its unallocated units) is then negative by that amount.
             let overdrawn = pool.reserve.min(0).unsigned_abs();
             let units = pool.spec.entitled.get().saturating_add(overdrawn);
             let sum = max_units.entry(pool.spec.feature.clone()).or_default();
@@ -165,7 +167,7 @@ impl HistoryRecorder {
             let is_usage_known = lease.is_none() || report.is_some();
             *is_site_covered.entry(site).or_insert(true) &= is_usage_known;
             if let (Some(LatestNodeReport { report, .. }), Some((_, process))) = (report, lease) {
-                // A report counts for the node's site, and for the whole cluster (`None`).
+                // A report is added to the node's site, and to the whole cluster (`None`).
                 let locations = [Some(site.clone()), None];
                 add_report(&mut sample, roster, report, &locations);
                 self.count_unlicensed_callers(&mut sample, (*id, *process), report, &locations);
@@ -189,7 +191,8 @@ impl HistoryRecorder {
                 by_location.iter_mut().filter(|(location, _)| !covered.contains(location))
             {
                 // The sums of this location are incomplete, so drop them. The unlicensed callers
-                // stay, because they were counted whatever the other nodes did.
+                // stay, because each of them is reported as an increase only once, and would
+                // otherwise be lost.
                 *used = UsedUnits {
                     unlicensed_callers: used.unlicensed_callers,
                     ..UsedUnits::default()
