@@ -3,7 +3,7 @@
 //!
 //! The actor keeps its own thread for its timers, and for the requests that callers leave in the
 //! mailbox. A caller never waits for the lock, and the actor waits for one caller at most. The
-//! grantor, the actor that grants license units to engines, keeps its state in this lock.
+//! actor that grants licenses keeps its state in this lock.
 
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::sync::{Mutex, PoisonError};
@@ -58,8 +58,8 @@ impl<State> CombiningLock<State> {
     /// waiting for it, or if the actor is not running.
     ///
     /// A caller puts its request into the mailbox before it calls this, and each thread checks the
-    /// mailbox again after it has released the lock. The two fences order these steps, so at least
-    /// one of the threads sees the request.
+    /// mailbox again after it has released the lock. The two fences order these steps. So either
+    /// the caller gets the lock, or the thread that held the lock sees the request.
     pub fn try_with_state<T>(&self, work: impl FnOnce(&mut State) -> T) -> Option<T> {
         fence(Ordering::SeqCst);
         if self.is_owner_waiting.load(Ordering::SeqCst) {
@@ -93,8 +93,8 @@ impl<State> CombiningLockOwner<'_, State> {
         result.ok_or(CallerPanicked)
     }
 
-    /// Completes if a caller has called [`CombiningLock::wake`] since this last completed, or has
-    /// panicked.
+    /// Waits until a caller calls [`CombiningLock::wake`] or panics. If that has already happened
+    /// since the previous wait, this returns at once.
     pub async fn wait_for_wakeup(&self) {
         self.0.wakeup.notified().await;
     }

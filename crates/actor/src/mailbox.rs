@@ -2,7 +2,7 @@
 //!
 //! Other tasks send through a [`Mailbox`], and the actor receives from its [`Inbox`]. If the queue
 //! is full, a request is rejected at once. An *ask* is a request that carries a [`ReplyTo`], and
-//! whose sender waits for the response until a deadline.
+//! whose sender waits for the response, with a timeout.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -64,13 +64,13 @@ pub enum AskError {
     /// The actor may or may not have acted on the request.
     #[error("{actor} has stopped")]
     Stopped { actor: &'static str },
-    /// The actor may still act on the request.
+    /// The actor may still act on the request. `deadline_ms` is how long the sender waited.
     #[error("{actor} did not answer within {deadline_ms} ms")]
     TimedOut { actor: &'static str, deadline_ms: u128 },
 }
 
-/// Only one request in 64 is timed. To time a request takes two clock reads and two histogram
-/// records, which is about a quarter of what an ask costs. One in 64 adds less than a hundredth.
+/// Only one request in 64 is timed. Timing takes two clock reads and two histogram records, which
+/// is about 25% of the cost of an ask. Sampling brings that overhead below 1%.
 const TIMING_SAMPLE_INTERVAL: u32 = 64;
 
 #[derive(Debug)]
@@ -112,13 +112,13 @@ impl<R> Mailbox<R> {
     /// Builds a request around a new [`ReplyTo`], sends it, and waits for the response.
     ///
     /// # Errors
-    /// Any [`AskError`], within `deadline`.
+    /// Any [`AskError`], at the latest after `timeout`.
     pub async fn ask<A>(
         &self,
-        deadline: Duration,
+        timeout: Duration,
         make_request: impl FnOnce(ReplyTo<A>) -> R,
     ) -> Result<A, AskError> {
-        self.ask_with_hook(deadline, make_request, || ()).await
+        self.ask_with_hook(timeout, make_request, || ()).await
     }
 
     /// Like [`Mailbox::ask`], and calls `on_sent` as soon as the request is in the mailbox. With a
@@ -128,7 +128,7 @@ impl<R> Mailbox<R> {
     /// Like [`Mailbox::ask`].
     pub async fn ask_with_hook<A>(
         &self,
-        deadline: Duration,
+        timeout: Duration,
         make_request: impl FnOnce(ReplyTo<A>) -> R,
         on_sent: impl FnOnce(),
     ) -> Result<A, AskError> {
@@ -142,10 +142,10 @@ impl<R> Mailbox<R> {
             Err(oneshot::error::TryRecvError::Closed) => return Err(AskError::Stopped { actor }),
             Err(oneshot::error::TryRecvError::Empty) => {}
         }
-        match tokio::time::timeout(deadline, receiver).await {
+        match tokio::time::timeout(timeout, receiver).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(_dropped)) => Err(AskError::Stopped { actor }),
-            Err(_elapsed) => Err(AskError::TimedOut { actor, deadline_ms: deadline.as_millis() }),
+            Err(_elapsed) => Err(AskError::TimedOut { actor, deadline_ms: timeout.as_millis() }),
         }
     }
 
@@ -171,8 +171,8 @@ impl<R> Inbox<R> {
     /// Waits for the next request. Safe to cancel in a `select!`. `None`: no request is left, and
     /// none can come, because every [`Mailbox`] is gone or the inbox was closed.
     ///
-    /// The request counts as being handled until the next request is taken, or until
-    /// [`Inbox::finish_handling`] is called.
+    /// For the metrics, the handling of this request lasts until the actor asks for the next one,
+    /// or calls [`Inbox::finish_handling`].
     pub async fn next(&mut self) -> Option<R> {
         self.finish_handling();
         let envelope = self.receiver.recv().await?;

@@ -48,9 +48,9 @@ pub struct SupervisedActor {
     supervisor: JoinHandle<()>,
 }
 
-/// An actor's state. [`ActorSystem::subscribe_states`] lists the states by name. `run` counts the
-/// runs of the actor, from 1. An actor that is `BackingOff` has failed because of `cause`, and
-/// waits for its restart.
+/// An actor's state. [`ActorSystem::subscribe_states`] lists the states by name. `run` is 1 at the
+/// first start, and rises with each restart. An actor that is `BackingOff` has failed because of
+/// `cause`, and waits for its restart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ActorState {
     Running { run: u32 },
@@ -131,22 +131,22 @@ impl ActorSystem {
     }
 
     /// Runs until `signal` completes, or until an actor of [`ShutdownStage::spawn`] fails. Then it
-    /// stops one stage after another, all within `deadline`.
+    /// stops one stage after another, all within `timeout`.
     ///
     /// # Errors
     /// The first failure of an actor that must not fail, before or during the stop.
     pub async fn run(
         mut self,
         signal: impl Future<Output = ()>,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<(), ActorFailure> {
         let first_failure = tokio::select! {
             biased;
             failure = self.failures.recv() => failure,
             () = signal => None,
         };
-        tracing::info!(?deadline, failed = first_failure.is_some(), "this process is stopping");
-        self.stop_stages(deadline).await;
+        tracing::info!(deadline = ?timeout, failed = first_failure.is_some(), "this process is stopping");
+        self.stop_stages(timeout).await;
         // An actor can also fail while it stops, for example in its last flush.
         match first_failure.or_else(|| self.failures.try_recv().ok()) {
             Some(failure) => Err(failure),
@@ -154,8 +154,8 @@ impl ActorSystem {
         }
     }
 
-    async fn stop_stages(&self, deadline: Duration) {
-        let stop_by = Instant::now() + deadline;
+    async fn stop_stages(&self, timeout: Duration) {
+        let stop_by = Instant::now() + timeout;
         for (index, stage) in self.stages.iter().enumerate() {
             let is_last = index + 1 == self.stages.len();
             let remaining = stop_by.saturating_duration_since(Instant::now());
@@ -168,7 +168,7 @@ impl ActorSystem {
 
 impl SupervisedActor {
     /// Tells the actor to stop, and waits until it has. This is for actors that end before their
-    /// stage does, such as those of a leader.
+    /// stage does, such as an actor that runs only while its node is the Raft leader.
     pub async fn stop(self) {
         self.stop.cancel();
         // The supervisor's task can fail only if the runtime ends.
@@ -245,8 +245,9 @@ impl ShutdownStage {
         let stop = self.stop.child_token();
         let supervisor = make_supervisor(stop.clone());
         let reporter = self.reporter.clone();
-        // An actor that is spawned before the stop has to run, so that it can clean up. So the
-        // decision is made here, and not in the task, which may begin after the stop.
+        // An actor that was spawned before the shutdown began must still run, so that it can clean
+        // up. The task below may first be polled after the shutdown has begun, so the token is
+        // checked here and not in the task.
         let should_start = !stop.is_cancelled();
         let task = self.tasks.spawn(async move {
             // The supervisor has a task of its own, so that its panic is noticed. The actor would
@@ -300,6 +301,7 @@ impl ShutdownStage {
         stop: &CancellationToken,
     ) {
         let cause = failure.format_error_chain();
+        // In the log, `incarnation` is the number of the run, and `rest` is the backoff.
         tracing::warn!(actor = name, incarnation = run, rest = ?wait, "{cause}. It starts again after a pause");
         metrics::counter!("leasehold_actor_restarts_total", "actor" => name).increment(1);
         self.reporter.set_state(name, ActorState::BackingOff { run, cause });
@@ -310,12 +312,12 @@ impl ShutdownStage {
         }
     }
 
-    /// Tells this stage's actors to stop, and aborts those that still run after `allowed`.
-    async fn stop_within(&self, allowed: Duration) {
-        tracing::debug!(stage = self.name, ?allowed, "stopping");
+    /// Tells this stage's actors to stop, and aborts those that still run after `grace_period`.
+    async fn stop_within(&self, grace_period: Duration) {
+        tracing::debug!(stage = self.name, allowed = ?grace_period, "stopping");
         self.stop.cancel();
         self.tasks.close();
-        if tokio::time::timeout(allowed, self.tasks.wait()).await.is_err() {
+        if tokio::time::timeout(grace_period, self.tasks.wait()).await.is_err() {
             self.abort.cancel();
             self.tasks.wait().await;
         }

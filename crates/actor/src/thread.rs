@@ -26,8 +26,11 @@ where
 }
 
 /// Like [`run_on_dedicated_thread`], for an actor that spawns many tasks, such as a listener. The
-/// tasks run on a pool of worker threads. The pool has one thread more than there are processors,
-/// so that a listener never takes all of its threads.
+/// tasks run on a pool of worker threads.
+///
+/// The pool has one thread more than there are processors. A `leasehold-transport` listener starts
+/// two workers fewer than its runtime has threads, but at least one. So even on a machine with one
+/// processor, the listener's worker leaves a thread to the other tasks of the pool.
 ///
 /// # Errors
 /// If the actor fails, or if the threads can't be started.

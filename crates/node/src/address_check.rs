@@ -1,5 +1,6 @@
 //! A startup self-check: the node connects to each address that it advertises to engines, operators
-//! and other nodes. A wrong address would otherwise be noticed only when another node fails.
+//! and other nodes. Engines are the licensed programs. A wrong address would otherwise be noticed
+//! only when another node fails, and clients fail over to this one.
 //!
 //! Failed checks are retried with exponential backoff. Unreachable addresses are logged, and go
 //! into the node's reports to the leader through [`Observations`].
@@ -22,8 +23,8 @@ use crate::observations::Observations;
 
 /// The timeout for one connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A wrong address is reported when so many checks have failed. A machine that starts may not
-/// resolve its own name yet.
+/// A wrong address is reported only after this many failed checks, because a machine that is
+/// booting may not resolve its own name yet.
 const FAILURES_BEFORE_REPORT: u32 = 3;
 /// The pause after the first failed check. Each further pause is twice as long, up to
 /// [`MAX_BACKOFF`].
@@ -42,8 +43,8 @@ struct AdvertisedAddress {
     /// The key in the configuration.
     key: &'static str,
     address: String,
-    /// Connects as an engine would. `None`: only the port is tried, because a client needs a
-    /// certificate there.
+    /// Connects as an engine would. `None`: only a TCP connection is tried, because a TLS handshake
+    /// at this address needs a client certificate.
     connector: Option<Connector>,
     /// The connector's resolver, or a default one if there is no connector.
     resolver: Resolver,
@@ -92,7 +93,7 @@ impl AddressChecker {
                 backoff = (2 * backoff).min(MAX_BACKOFF);
             }
         };
-        // An actor that ends before `stop` counts as failed, so wait for it.
+        // The supervisor treats an actor that ends early as failed, so wait for `stop`.
         if stop.run_until_cancelled(checks).await.is_some() {
             stop.cancelled().await;
         }
@@ -144,8 +145,8 @@ impl AdvertisedAddress {
             Err(error) if error.is_wrong_host() => {
                 Err("the node's certificate is not valid for this name".to_owned())
             }
-            // After another error, a proxy with a certificate of its own may be in front of the
-            // node.
+            // Other errors don't prove that the address is wrong. For example, a proxy with a
+            // certificate of its own may be in front of the node.
             Ok(_) | Err(_) => Ok(()),
         }
     }
@@ -155,7 +156,8 @@ impl AdvertisedAddress {
 /// begins with the configuration key.
 pub fn address_advice(problem: &str) -> &'static str {
     if problem.starts_with("peer_address") {
-        // The cluster keeps this address from when the node joined.
+        // The cluster stored this address when the node joined, so a restart alone does not change
+        // it.
         "Correct it in the node's configuration, restart the node, and run `leasehold node set-address`"
     } else {
         "Correct it in the node's configuration, and restart the node"

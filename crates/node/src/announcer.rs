@@ -20,8 +20,8 @@ pub struct Announcer {
 }
 
 impl Announcer {
-    /// Announces this start, and then waits for `stop`, because an actor that ends earlier counts
-    /// as failed.
+    /// Announces this start, and then waits for `stop`, because the supervisor treats an actor that
+    /// ends earlier as failed.
     ///
     /// # Errors
     /// The cluster is at a format level (the version of its log format) that this version can't
@@ -52,8 +52,9 @@ impl Announcer {
         let node = self.context.node;
         let mut announcement = self.announcement.clone();
         let level = self.context.consensus.read(|replica| replica.ledger.level());
-        // A stale start flag is a `--moved` or `--restored` that an earlier start has already
-        // applied. Below format level 2, the ledger refuses an announcement that reports one.
+        // A stale start flag is a `--moved` or `--restored` that is still on the command line,
+        // although an earlier start has applied it. Below format level 2, the ledger refuses an
+        // announcement that reports such a flag, so it is left out.
         announcement.has_stale_start_flag &= level >= Level(2);
         let outcomes = self.context.propose(vec![Command::Announce { node, announcement }]).await;
         match outcomes.as_deref() {

@@ -34,8 +34,8 @@ pub struct Bootstrapper {
     pub peer: Peer,
     /// Used if the operator gives no timings.
     pub default_timings: Timings,
-    /// How long a day lasts when contact with the vendor is counted. It is shorter only in test
-    /// clusters.
+    /// The length of a day, for the time limits on reporting to the vendor. It is 24 hours, except
+    /// in test clusters.
     pub contact_day_ms: u64,
     pub consensus: Consensus,
     pub proposals: ProposalsHandle,
@@ -54,7 +54,8 @@ pub enum BootstrapError {
 }
 
 impl Bootstrapper {
-    /// Bootstraps a cluster with this node as its only member, and returns its id.
+    /// Bootstraps a cluster with this node as its only member, and returns its id. `order` names
+    /// the operator and the reason, for the event log.
     ///
     /// If a bootstrap was interrupted, the next attempt completes it. Timings and keys that the
     /// interrupted attempt had committed to the log stay in force.
@@ -83,6 +84,7 @@ impl Bootstrapper {
             return Err(BootstrapError::AlreadyBootstrapped { cluster });
         }
         let new_cluster = ClusterId(random().map_err(bootstrap_failed)?);
+        // The generation is a secret id that all messages between members carry.
         let new_generation = Generation(random().map_err(bootstrap_failed)?);
         // If an earlier attempt was interrupted, `begin_bootstrap` returns the ids that were chosen
         // then, and this attempt continues with them.
@@ -115,7 +117,9 @@ impl Bootstrapper {
         trusted_keys: Vec<[u8; 32]>,
         order: &OperatorOrder,
     ) -> Result<(), BootstrapError> {
+        // This key authenticates receipts: the proofs that clients get for their licenses.
         let receipt_key = random().map_err(bootstrap_failed)?;
+        // A new cluster starts with the newest log format that this version supports.
         let level = self.consensus.read(|replica| replica.supported_levels.highest);
         let contact_day_ms = self.contact_day_ms;
         let config =

@@ -15,7 +15,7 @@ pub struct Calendar(TimeZone);
 pub(crate) enum CalendarUnit {
     Month,
     Day,
-    /// So many seconds, an hour at most.
+    /// A fixed number of seconds, an hour at most.
     Seconds(i64),
 }
 
@@ -26,8 +26,8 @@ impl Default for Calendar {
     }
 }
 
-/// Work that an engine reports at most this late counts for the day on which it began, even across
-/// midnight. For older work that spans midnight, the day is unknown.
+/// A client's usage report may span midnight. If its oldest usage is at most this old, the whole
+/// report is assigned to the day of that oldest usage. Otherwise the report's day is unknown.
 const MAX_AGE_ACROSS_MIDNIGHT_MS: u64 = 600_000;
 
 impl Calendar {
@@ -56,7 +56,8 @@ impl Calendar {
         let start = match unit {
             CalendarUnit::Month => local.date().first_of_month().to_datetime(Time::midnight()),
             CalendarUnit::Day => local.date().to_datetime(Time::midnight()),
-            // Clocks are set forward and back by whole quarters of an hour.
+            // UTC offsets change by whole quarter hours. So this can subtract from the Unix time,
+            // without converting a local time back.
             CalendarUnit::Seconds(length_s) => {
                 let seconds_into_hour = i64::from(local.minute()) * 60 + i64::from(local.second());
                 return Some(unix_s - seconds_into_hour % length_s);
@@ -70,8 +71,8 @@ impl Calendar {
         self.day_at(Timestamp::now())
     }
 
-    /// The day on which reported work counts, if its oldest part was done `age_ms` ago. `None`: the
-    /// day is unknown.
+    /// The day that a usage report is assigned to, if its oldest usage was `age_ms` ago. `None`:
+    /// the day is unknown.
     pub(crate) fn day_of_work(&self, age_ms: u64) -> Option<Date> {
         self.day_of_work_until(Timestamp::now(), age_ms)
     }

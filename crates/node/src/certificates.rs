@@ -22,7 +22,8 @@ use crate::dependencies::{Dependencies, Dependency};
 #[derive(Clone, Default)]
 pub struct Certificates {
     entries: Vec<Arc<Credentials>>,
-    /// The certificate that engines see. `None`: they connect without TLS.
+    /// The certificate that the node presents to engines (the licensed programs). `None`: they
+    /// connect without TLS.
     engines: Option<Arc<Credentials>>,
     /// Where copies of the revocation lists are kept.
     data_dir: PathBuf,
@@ -62,7 +63,8 @@ impl Certificates {
     }
 
     /// Returns the earliest expiry of all certificates as Unix time (0 if the node uses none), and
-    /// the certificate that operators are warned about, now or next.
+    /// the most urgent certificate: the one that operators are warned about now, or will be warned
+    /// about next.
     pub fn earliest_expiries(&self) -> (u64, Option<CertificateExpiry>) {
         let expiries = || self.expiries().flat_map(|(_, chain)| chain);
         let now_s = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
@@ -76,8 +78,8 @@ impl Certificates {
         self.engines.as_ref()?.expired_certificate()
     }
 
-    /// A connector that acts like an engine without a client certificate, for the address check.
-    /// `None`: the listener accepts no such engine.
+    /// A connector that acts like an engine without a client certificate. The node uses it to check
+    /// that its own advertised address is reachable. `None`: the listener accepts no such engine.
     pub fn engine_connector(&self, listener: &ListenerConfig) -> Option<Connector> {
         match &self.engines {
             None => Some(Connector::plain_text()),

@@ -22,7 +22,9 @@ pub enum Dependency {
     History,
     Diagnostics,
     CertificateFiles,
+    /// The listener for metrics and health checks. It is failing while it rejects connections.
     Scrapers,
+    /// The dashboard's listener. It is failing while it rejects connections.
     Browsers,
     OpenFiles,
     Threads,

@@ -1,6 +1,7 @@
 //! Assembles a cluster member: its Raft consensus, the actors around it, and the gRPC services that
 //! it offers to other members. The main actors are the grantor, which grants license units to
-//! engines, and the allocator, which divides the units among the nodes while this node leads.
+//! engines (the licensed programs), and the allocator, which divides the units among the nodes
+//! while this node leads.
 //!
 //! `leasehold-server` runs the actors and adds the listeners. They are separate because a
 //! simulation of several members in one process needs no listeners.
@@ -69,8 +70,8 @@ pub struct MemberTasks {
     pub grantor: GrantorTask,
     pub allocator: AllocatorTask,
     pub proposals: ProposalsTask,
-    /// The mailbox of the journal actor. The server creates that actor, because it opens the
-    /// journal's disk. Simulated members run without a journal actor.
+    /// The mailbox of the journal actor, which saves billable usage. The server creates that actor,
+    /// because the server opens the journal's files. Simulated members run without a journal actor.
     pub journal: JournalInbox,
     /// The same for the audit trail and the history of use.
     pub audit: AuditInbox,
@@ -92,6 +93,7 @@ impl Member {
             directory,
         } = parts;
         let node = identity.config.node;
+        // `lost_checkout_ttl_ms` is set only if this node was restored from a backup.
         let restored_process = identity.lost_checkout_ttl_ms.map(|_| identity.process);
         let (proposals, proposals_task) = proposals_actor(consensus.clone());
         let (allocator, allocator_inbox) = allocator_mailbox();

@@ -26,19 +26,19 @@ pub struct Observations {
 
 #[derive(Debug)]
 struct ObservationsInner {
-    /// When an engine of a site last asked this node.
+    /// For each site (data center), when this node last got a request from an engine there.
     engine_sites: Mutex<BTreeMap<SiteName, Moment>>,
     /// The earliest expiry as Unix time, and the most urgent certificate.
     certificates: Mutex<(u64, Option<CertificateExpiry>)>,
-    /// Addresses of this node at which it can't be reached, each in a sentence.
+    /// One message for each advertised address at which this node can't be reached.
     wrong_addresses: Mutex<Vec<ShortText>>,
     disk_sync_us: Mutex<Option<u64>>,
     rejected_engines: Mutex<Vec<RejectedEngines>>,
 }
 
 impl Observations {
-    /// `site` is the node's own site. It counts as seen now, because its engines need some time to
-    /// find a node that has just started.
+    /// `site` is the node's own site. It is recorded as if one of its engines had just sent a
+    /// request. Otherwise the site would look silent until its engines find the newly started node.
     pub(crate) fn new(site: SiteName, now: Moment) -> Self {
         let engine_sites = Mutex::new(BTreeMap::from([(site, now)]));
         Self {

@@ -21,7 +21,8 @@ pub const ORDER_TIMEOUT: Duration = Duration::from_secs(9);
 /// back to the new node, which then waits for its admission.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(19);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Marks the response of a node that has certainly done nothing.
+/// The metadata key that marks a request as not executed. Despite its name, it does not mean that
+/// anything was rolled back.
 const NOT_EXECUTED_KEY: &str = "leasehold-undone";
 
 /// An `UNAVAILABLE` error which says that certainly nothing was done.

@@ -1,12 +1,13 @@
 //! The journal actor: a durable outbox for the license usage that the vendor bills.
 //!
 //! It polls the grantor (the actor that grants licenses) for new usage counts, and saves them to a
-//! [`Journal`] on disk, along with engines' own reports. Periodically it seals the counts into a
-//! numbered *segment* and proposes that to the ledger (the Raft state machine), which *aggregates*
-//! it: it adds each segment to the cluster's totals exactly once.
+//! [`Journal`] on disk. The journal also stores the usage reports that engines (the licensed
+//! programs) send directly. Periodically the actor seals the counts into a numbered *segment* and
+//! proposes that to the ledger (the Raft state machine), which *aggregates* it: it adds each
+//! segment to the cluster's totals exactly once.
 //!
 //! If the journal can't be saved, it stays in memory, and the actor retries. Only saved segments
-//! are sent to the ledger. Neither granting nor voting ever waits for this actor. If this actor
+//! are sent to the ledger. Neither granting nor Raft ever waits for this actor. If this actor
 //! fails, the process ends, because the usage in flight would otherwise be lost or counted twice.
 
 use std::time::Duration;
@@ -27,11 +28,11 @@ use crate::actors::node_context::NodeContext;
 
 /// How often the counts are saved. A process that is killed loses what it has counted since then.
 const SAVE_INTERVAL: Duration = Duration::from_millis(200);
-/// How often usage is sent to the ledger. Each time takes a log entry. These entries are few on
-/// purpose, and small: with a thousand features, there is about one a minute.
+/// How often usage is sent to the ledger. Each aggregation takes a Raft log entry, so the interval
+/// is long on purpose.
 const AGGREGATE_INTERVAL: Duration = Duration::from_secs(10);
-/// Features for which one pause of [`AGGREGATE_INTERVAL`] is enough. After a segment with more
-/// features, the pause is longer in proportion.
+/// After a segment with more features than this, [`AGGREGATE_INTERVAL`] is extended in proportion.
+/// With a thousand features, the node writes about one log entry a minute.
 const FEATURES_PER_INTERVAL: usize = 200;
 /// The pause before the next attempt, if the result of an aggregation is not known.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -57,8 +58,8 @@ impl JournalHandle {
         self.0.ask(REQUEST_TIMEOUT, |reply| JournalRequest::Snapshot { reply }).await.ok()
     }
 
-    /// Stores an engine's report for the ledger. Returns how many reports wait for the ledger, once
-    /// this one is on disk. `None`: there is no room for it.
+    /// Stores an engine's report for the ledger. Waits until the report is on disk, and then
+    /// returns the number of queued reports. `None`: the queue is full.
     ///
     /// # Errors
     /// Overloaded, stopped, or the report could not be saved in time.
@@ -174,7 +175,8 @@ impl JournalTask {
             StoredJournal::Damaged => None,
         };
         let journal_on_disk = journal_on_disk.filter(|journal| journal.node() == self.context.node);
-        // This seals the open segment, so the journal has to be saved again.
+        // Sealing the previous process's last segment changes the journal, so it has to be saved
+        // again.
         self.journal = journal_on_disk.map(Journal::with_open_segment_sealed);
         self.is_damaged = self.journal.is_none();
         self.is_saved = false;
@@ -226,12 +228,15 @@ impl JournalTask {
     async fn save_new_counts(&mut self) -> Result<(), BoxError> {
         let (counted, checked_in) = self.context.grantor.take_usage().await.unwrap_or_default();
         if !checked_in.is_empty() {
-            // Without this file, a restarted node can't recognize late renewals of ended checkouts.
+            // Store which checkouts (grants of licenses) have ended. Without these ids, a restarted
+            // node could not tell a late renewal of an ended checkout from a valid renewal.
             let ids: Vec<[u8; 16]> = checked_in.into_iter().map(|id| id.0).collect();
             let _ = self.with_store(move |store| store.record_checked_in(&ids)).await?;
         }
         if !counted.is_empty() {
             record_usage_metrics(&counted);
+            // The series identifies the totals that the counts belong to: after a restore, for
+            // example, new totals begin. Counts get a day only if all nodes support engine reports.
             let (series, supports_days) = self.context.consensus.read(|replica| {
                 (replica.ledger.usage().totals.series, replica.ledger.supports_engine_reports())
             });
@@ -333,8 +338,7 @@ impl JournalTask {
             self.context.consensus.read(|replica| replica.ledger.supports_engine_reports());
         let reports = if supports_reports { journal.oldest_reports() } else { Vec::new() };
         let segment = journal.oldest_sealed().cloned();
-        // Larger segments are sent less often: with 1,000 features, every 50 s instead of every 10
-        // s.
+        // Larger segments are sent less often: with 1,000 features, the interval is 50 s, not 10 s.
         let features = segment.as_ref().map_or(0, |segment| segment.counted.feature_count());
         let intervals = features.div_ceil(FEATURES_PER_INTERVAL).max(1);
         self.aggregation_interval = AGGREGATE_INTERVAL * u32::try_from(intervals).unwrap_or(1);
@@ -402,6 +406,9 @@ impl JournalTask {
                 number: last,
                 digest,
             })) => {
+                // The ledger already has this segment number. If the digest matches, an earlier
+                // attempt succeeded. If not, this journal was restored or copied, and it drops the
+                // conflicting segments.
                 if let Some(dropped) = self.journal().on_refused(last, digest) {
                     self.report_dropped(dropped);
                 }
@@ -456,12 +463,13 @@ impl JournalTask {
             self.unaggregated_since = None;
         }
         let age = self.unaggregated_since.map_or(Duration::ZERO, |since| since.elapsed());
+        // In the metric's name, "unfolded" means not yet aggregated.
         gauge!("leasehold_usage_unfolded_seconds").set(age.as_secs_f64());
         gauge!("leasehold_usage_unsaved").set(f64::from(u8::from(self.has_save_failed)));
     }
 }
 
-/// How often an event is proposed before the actor gives up.
+/// How many times an event is proposed before the actor gives up.
 const MAX_EVENT_ATTEMPTS: usize = 30;
 
 fn record_usage_metrics(counted: &UsageCounts) {

@@ -14,6 +14,10 @@
 //!                          └── ledger views ── consensus ◀── one entry per commit ─┘
 //! ```
 //!
+//! A grantor *opens* its node's lease, renews it by *heartbeats*, and sends *operate* requests to
+//! take or return units. A *recall* asks a grantor to return idle units. The *ledger* is the Raft
+//! state machine, and a *view* lists the units that it has allocated to one node.
+//!
 //! While an actor handles a message, it does not wait for another actor: the other actor's response
 //! comes back as a message. The journal and the history are exceptions. They may wait for other
 //! actors, because no actor waits for them. Grantor and allocator send requests to each other, so
@@ -49,7 +53,7 @@ pub(crate) fn wake_at(now: Now, at: Moment) -> tokio::time::Instant {
 
 /// The time of day that most nodes' clocks show, as Unix time. `None`: the cluster has none yet.
 pub fn time_of_day_ms(replica: &Replica, now: Moment) -> Option<i64> {
-    // The ledger's time of day is as old as its last change, so the time since then is added.
+    // The ledger's clock advances only when a log entry updates it, so add the time since then.
     let elapsed_ms =
         i64::try_from(now.since(replica.applied_times.clock_advanced_at())).unwrap_or(i64::MAX);
     let wall_ms = replica.ledger.wall_ms();

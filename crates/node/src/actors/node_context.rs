@@ -3,7 +3,7 @@
 //!
 //! The actors and the gRPC services use it, so they need not know where the leader is. The grantor
 //! is the actor that grants license units to engines, and the allocator is the leader's actor that
-//! allocates units and leases to the nodes.
+//! allocates units and leases to the nodes. The ledger is the Raft state machine.
 //!
 //! ```text
 //!  grantor ── open, heartbeat, operate ─┐                  ┌─▶ local allocator, proposals, grantor
@@ -62,8 +62,9 @@ pub struct NodeContext {
     /// This node is a restored copy, started to rehearse a restore while the original still runs.
     /// It never reports to the vendor, and no other node can join it.
     pub is_rehearsal: bool,
-    /// Shared by reports and diagnostics, so that neither sends a password that the proxy has
-    /// refused.
+    /// The credentials that the HTTP proxy on the way to the vendor has rejected. Usage reporting
+    /// and diagnostics share this record and don't send them again, because repeated failed logins
+    /// may lock the account.
     pub rejected_proxy_credentials: RejectedProxyCredentials,
     pub consensus: Consensus,
     pub(crate) proposals: ProposalsHandle,
@@ -106,17 +107,18 @@ impl NodeContext {
     /// The cluster's voters, and whether each one answers this node.
     pub async fn poll_voters(&self) -> VoterHealth {
         let voters = self.consensus.status().voters.into_keys();
-        // Any answer counts, even from a node that is being stopped.
+        // A node that is being stopped answers `Ok(false)`. That is an answer too, so only `is_ok`
+        // is checked.
         let probes = voters.map(async |voter| {
-            (voter, voter == self.node || self.peers.is_not_stopping(voter).await.is_ok())
+            (voter, voter == self.node || self.peers.probe(voter).await.is_ok())
         });
         VoterHealth(join_all(probes).await.into_iter().collect())
     }
 
-    /// The last known leader, even if it is down. [`NodeContext::leader`] also asks the consensus
-    /// whether the leader is in contact, and the answer may take long while the consensus waits for
-    /// its disk. The grantor must not wait so long when it renews its lease, so its requests use
-    /// only this function. If the leader is down, these requests fail.
+    /// The last known leader, even if it is down. Unlike [`NodeContext::leader`], this does not ask
+    /// Raft whether the leader is in contact, which can take long while Raft waits for its disk.
+    /// The grantor's requests use this function, because a lease renewal must not be delayed. If
+    /// the leader is down, these requests fail.
     fn last_known_leader(&self) -> Option<LeaderLocation> {
         let leadership = self.consensus.leadership();
         let current = leadership.borrow();
@@ -148,7 +150,8 @@ impl NodeContext {
         }
     }
 
-    /// Sends an operation of this node's grantor to the leader.
+    /// Asks the leader to change this node's units in the ledger: to allocate more, to take some
+    /// back, or to move some to another node.
     pub async fn operate(&self, operation: LedgerOperation) -> Option<OperationResponse> {
         match self.last_known_leader()? {
             LeaderLocation::Local => self.allocator.operate(self.node, operation).await,
@@ -163,8 +166,8 @@ impl NodeContext {
     /// # Errors
     /// `UNAVAILABLE`: no leader, or it is not known whether the commands were committed.
     pub async fn propose(&self, commands: Vec<Command>) -> Result<Vec<CommandOutcome>, Status> {
-        // If some member may not know a command, the command is refused here and not sent. The
-        // leader itself may run an older version that can't read the command.
+        // During an upgrade, a command may be too new for some members. The leader checks for that,
+        // but it may itself be too old to decode the command. So check here, before sending.
         if let Some(refusals) = self.proposals.refuse_unsupported(&commands) {
             return Ok(refusals);
         }
@@ -178,7 +181,8 @@ impl NodeContext {
         }
     }
 
-    /// What the nodes last reported to the leader, and each node's replication lag in log entries.
+    /// The status report in each node's latest heartbeat to the leader, and each node's replication
+    /// lag in log entries.
     pub async fn node_reports(&self) -> Option<(NodeReports, BTreeMap<NodeId, u64>)> {
         // This node's own allocator is asked first. If this node is a leader without a quorum,
         // `leader` returns `None`, but the allocator still has the last reports and their age.
@@ -192,7 +196,8 @@ impl NodeContext {
         }
     }
 
-    /// Asks a node to return idle units. Returns how many units of each pool it will return.
+    /// Asks a node to return idle units. Returns how many units it will return of each pool (one
+    /// feature of one license set).
     pub async fn recall(&self, node: NodeId, recalls: Vec<Recall>) -> Option<Vec<(PoolId, u64)>> {
         if node == self.node {
             return self.grantor.recall(recalls).await.ok();
@@ -243,7 +248,7 @@ impl NodeContext {
         ok_or_log(self.peers.holders(node, request.clone()).await)
     }
 
-    /// The last checkouts that a node has denied.
+    /// The last checkouts (requests for license units) that a node has denied.
     pub async fn fetch_denials(
         &self,
         node: NodeId,
@@ -267,7 +272,7 @@ impl NodeContext {
         ok_or_log(self.peers.dry_run(node, request.clone()).await)
     }
 
-    /// What the leader has recorded of the current minute.
+    /// The license usage that the leader has sampled so far in the current minute.
     pub async fn current_history(&self) -> Option<MinuteRecord> {
         match self.last_known_leader()? {
             LeaderLocation::Local => self.history.current_minute().await,
@@ -275,7 +280,8 @@ impl NodeContext {
         }
     }
 
-    /// The journal of a node, with everything that it has counted.
+    /// A node's usage journal: the billable usage that the node has counted, and not yet added to
+    /// the ledger's totals.
     pub async fn fetch_journal(&self, node: NodeId) -> Option<Journal> {
         if node == self.node {
             return self.journal.snapshot().await;
@@ -283,15 +289,17 @@ impl NodeContext {
         ok_or_log(self.peers.journal(node).await)
     }
 
-    /// Has a node add its usage to the totals, because that node is about to be removed. If the
-    /// node can't do so, the usage stays on its disk.
+    /// Asks a node to add its usage journal to the ledger's totals, before the node is removed. If
+    /// the node can't do so, the usage stays on its disk.
     pub(crate) async fn flush_usage(&self, node: NodeId) {
         ok_or_log(self.peers.flush_usage(node).await);
     }
 
-    /// Passes receipts to the grantor of a node, which may be this one. Returns one response per
-    /// receipt, in order.
-    pub(super) async fn send_peer_call(
+    /// Sends receipts (engines' proofs of their checkouts) to the grantor of the node that has
+    /// those checkouts, which may be this node. `HandOver` asks that grantor to transfer the
+    /// checkouts to this node, and `Checkin` asks it to end them. Returns one response per receipt,
+    /// in order.
+    pub(super) async fn send_receipts(
         &self,
         (node, kind): (NodeId, PeerCallKind),
         receipts: Vec<Bytes>,

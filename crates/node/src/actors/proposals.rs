@@ -1,6 +1,6 @@
 //! Group commit for Raft proposals. Only a few commits may be in flight at a time, and the commands
 //! that arrive meanwhile are batched into the next log entry. The leader's actors and services
-//! propose their ledger commands through [`ProposalsHandle`].
+//! propose their commands for the ledger (the Raft state machine) through [`ProposalsHandle`].
 //!
 //! Commands that open and renew node leases have their own mailbox and entries, and one commit slot
 //! is reserved for them. So no lease expires because its renewal waits behind other commands.
@@ -19,12 +19,12 @@ const MAILBOX_CAPACITY: usize = 1_024;
 /// The maximum number of commands batched into one entry.
 const MAX_COMMANDS_PER_ENTRY: usize = 256;
 /// The maximum number of bytes batched into one entry. This is far below the limit for a message
-/// between nodes. It is also quick to sync, because heartbeats may wait for the sync. A larger
-/// proposal gets an entry of its own.
+/// between nodes. An entry of this size is also quick to sync to disk, which matters because lease
+/// renewals may wait behind it. A larger proposal gets an entry of its own.
 const MAX_BYTES_PER_ENTRY: usize = 512 << 10;
-/// The maximum number of commits in flight. If nodes are far apart, a commit that had to wait for
-/// the one before it would take two round trips instead of one. If they are close together, more
-/// commits would only mean smaller entries, with a sync each.
+/// The maximum number of commits in flight. With only one, a proposal would often wait a round trip
+/// for the previous commit, which is slow between distant nodes. With many, nodes that are close
+/// together would only write smaller entries, with a disk sync for each.
 const MAX_COMMITS_IN_FLIGHT: usize = 4;
 /// Commands that don't concern leases may begin a commit only while fewer than this are in flight.
 /// So one slot is reserved for leases.
@@ -76,8 +76,9 @@ impl ProposalsHandle {
         response.unwrap_or_else(|error| Err(to_propose_error(&error)))
     }
 
-    /// If some member's version may not know one of the commands, returns a refusal for each. They
-    /// must not reach the log, because that member could not read their entry.
+    /// Returns a refusal for every command, if one of them is too new for the log format that all
+    /// members support. Such a command must not reach the log, because a member with an older
+    /// version could not read its entry.
     pub(crate) fn refuse_unsupported(&self, commands: &[Command]) -> Option<Vec<CommandOutcome>> {
         let refusal = self.consensus.read(|replica| {
             commands.iter().find_map(|command| replica.ledger.check_command_level(command).err())

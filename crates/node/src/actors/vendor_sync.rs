@@ -5,7 +5,7 @@
 //! to the ledger (the Raft state machine).
 //!
 //! The [`VendorSync`] exists only while this node leads and has applied an entry of its own term.
-//! No failure of this actor ever stops granting or voting.
+//! No failure of this actor ever stops Raft or the granting of licenses.
 
 use std::io;
 use std::sync::Arc;
@@ -33,6 +33,8 @@ use crate::actors::node_context::NodeContext;
 use crate::actors::{now, wake_at};
 use crate::random::random;
 
+/// The `retry_after_ms` of a failure for which the vendor has not asked for a delay.
+const NO_RETRY_AFTER_MS: u64 = 0;
 /// The timeout for reading the CA certificates and the proxy password.
 const FILE_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -43,7 +45,7 @@ pub struct VendorSyncTask {
     /// The term in which this node leads, and that term's state machine.
     leading: Option<(u64, VendorSync)>,
     completions: JoinSet<VendorSyncCompletion>,
-    /// Held by the thread that reads the files of the settings, so that there is only one.
+    /// Ensures that only one thread at a time reads the CA and password files.
     file_read_lock: Arc<Mutex<()>>,
 }
 
@@ -90,7 +92,8 @@ impl VendorSyncTask {
     }
 
     fn on_leadership(&mut self, leadership: &Leadership) {
-        // A rehearsal of a restore must not report, because the original cluster still runs.
+        // A rehearsal node is a copy that was restored from a backup as a test. It must not report,
+        // because the original cluster still runs.
         let is_leading = leadership.is_leader && leadership.is_ready && !self.context.is_rehearsal;
         if !is_leading {
             self.leading = None;
@@ -130,7 +133,7 @@ impl VendorSyncTask {
                                 &url,
                                 ExchangeStep::Connect,
                                 ShortText::from_text_lossy(&error.to_string()),
-                                0,
+                                NO_RETRY_AFTER_MS,
                             ),
                         };
                         VendorSyncCompletion::Answered { term, token, answer }
@@ -198,7 +201,7 @@ async fn call_vendor(
                 url,
                 ExchangeStep::Proxy,
                 ShortText::from_text_lossy(&refused.to_string()),
-                0,
+                NO_RETRY_AFTER_MS,
             );
         }
         Err(unusable) => {
@@ -208,7 +211,7 @@ async fn call_vendor(
                 url,
                 ExchangeStep::Connect,
                 ShortText::from_text_lossy(&format!("{error}{source}")),
-                0,
+                NO_RETRY_AFTER_MS,
             );
         }
     };

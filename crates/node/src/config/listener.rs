@@ -22,9 +22,11 @@ pub struct ListenerConfig {
     tls: Option<TlsConfig>,
     plain_text: Option<PlainTextOptIn>,
     /// The maximum number of open connections. More are rejected. One client may have at most half
-    /// of the connections that the other clients do not use.
+    /// of what the other clients leave: with a maximum of 100, of which others use 20, it may have
+    /// 40.
     connections_max: Option<usize>,
-    /// The license units that one client may hold at this node. Only for engines.
+    /// The license units that one client may hold at this node. Only allowed in `[engines]`, the
+    /// listener for the licensed programs.
     units_max: Option<u64>,
 }
 

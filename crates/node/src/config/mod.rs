@@ -75,7 +75,8 @@ pub struct NodeSettings {
     /// Where engines and operators reach this node. The other nodes are told these addresses.
     engine_address: Option<Address>,
     admin_address: Option<Address>,
-    /// The customer's time zone, such as `Europe/Berlin`. It decides on which day usage counts.
+    /// The customer's time zone, such as `Europe/Berlin`. It decides to which day usage is
+    /// assigned.
     #[serde(default = "utc")]
     time_zone: String,
 }
@@ -88,7 +89,8 @@ fn utc() -> String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct SnapshotPolicy {
-    /// A snapshot is taken after this many new log entries. An idle cluster writes one a second.
+    /// A snapshot is taken after this many new log entries. An idle cluster writes one entry a
+    /// second.
     pub every_entries: u64,
     /// Log entries that are kept after a snapshot. Nodes that lag less than this get the entries,
     /// and others get the snapshot.
@@ -169,8 +171,8 @@ impl NodeConfig {
         Ok(config)
     }
 
-    /// Rejects `~/data`, which would create a folder named `~`. A folder that has this name is
-    /// used.
+    /// Rejects a path such as `~/data`. Only shells expand `~`, so the node would create a folder
+    /// named `~`. The path is accepted if such a folder already exists.
     fn reject_tilde_paths(&self, directory: &Path) -> Result<(), InvalidConfig> {
         let listeners = self.listeners().into_iter().filter_map(|(_, listener)| listener.tls());
         let files = listeners.flat_map(|tls| {
@@ -221,7 +223,8 @@ impl NodeConfig {
         Ok(())
     }
 
-    /// What this node announces to the others about this start.
+    /// What this node announces to the cluster at this start: its version, the highest log format
+    /// that it supports (`level`), its addresses, and facts about its host.
     #[must_use]
     pub fn announcement(&self, process: ProcessId, provenance: Provenance) -> Announcement {
         let [engine_address, admin_address] = self.advertised_addresses();
@@ -325,9 +328,9 @@ impl NodeSettings {
 }
 
 impl Default for SnapshotPolicy {
-    /// With `every_entries`, an idle cluster takes a snapshot every few hours, and a node that
-    /// starts needs only seconds to apply the entries after the snapshot. With `keep_entries`, a
-    /// node may be down for a day and still get the missing entries, without a snapshot.
+    /// With this `every_entries`, an idle cluster takes a snapshot every few hours, and a node that
+    /// starts needs only seconds to apply the entries after the snapshot. With this `keep_entries`,
+    /// a node may be down for a day and still get the missing entries, without a snapshot.
     fn default() -> Self {
         Self { every_entries: 20_000, keep_entries: 100_000 }
     }
@@ -347,7 +350,8 @@ impl SnapshotPolicy {
     }
 }
 
-/// With less, there would be no whole millisecond between a leader's heartbeats.
+/// Raft's heartbeat interval is a fraction of the election timeout. With a shorter timeout, that
+/// interval would be less than a millisecond.
 const MIN_ELECTION_TIMEOUT_MS: u64 = 5;
 /// The limits of `every_entries`. With less, a node would take snapshots all the time. With more, a
 /// start would take minutes.

@@ -32,7 +32,7 @@ pub enum DefaultValue {
 }
 
 impl Setting {
-    /// Whether the setting has a default, and another value.
+    /// Whether the setting has a fixed default, and its value differs from that default.
     #[must_use]
     pub fn differs_from_default(&self) -> bool {
         matches!(&self.default, DefaultValue::Fixed(default) if *default != self.value)
@@ -47,7 +47,7 @@ impl Display for Setting {
 }
 
 impl NodeConfig {
-    /// Every setting of the node, section by section, in the order of the example.
+    /// Every setting of the node, section by section.
     #[must_use]
     pub fn settings(&self) -> Vec<Setting> {
         let mut settings = self.node_settings();
@@ -91,7 +91,7 @@ impl NodeConfig {
         let node = &self.node;
         let mut section = SettingsSection::new("node");
         section.add_required("id", node.id());
-        section.add_required("name", quoted(node.name()));
+        section.add_derived("name", Some(quoted(node.name())));
         section.add_required("site", quoted(&node.site));
         section.add("time_zone", Some(quoted(&node.time_zone)), Some(quoted(utc())));
         section.add_required("data_dir", quoted_path(&node.data_dir));
@@ -114,6 +114,7 @@ fn listener_settings(kind: ListenerKind, listener: &ListenerConfig) -> Vec<Setti
         section.add("units_max", listener.units_max(), None);
     }
     let Some(tls) = listener.tls() else {
+        // A listener without TLS must have this setting, and this is its only valid value.
         section.add_required("plain_text", quoted("on loopback only"));
         return section.settings;
     };
@@ -150,7 +151,7 @@ fn timings_settings(timings: &Timings) -> Vec<Setting> {
     section.settings
 }
 
-/// A configuration with every section, to look up keys.
+/// A minimal configuration, whose list of settings shows which section a key belongs to.
 const CONFIG_WITH_ALL_SECTIONS: &str = r#"
 node = { id = 1, site = "a", data_dir = "a" }
 engines = { listen = "127.0.0.1:1", tls = { ca = "a", certificate = "a", key = "a" } }
@@ -180,7 +181,7 @@ impl SettingsSection {
 
     /// Adds a setting that has no default.
     fn add_required(&mut self, key: &'static str, value: impl Display) {
-        self.add_derived(key, Some(value));
+        self.push(key, Some(value.to_string()), DefaultValue::NoFixedDefault);
     }
 
     /// Adds a setting whose default depends on other settings.

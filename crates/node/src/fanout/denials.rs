@@ -18,6 +18,7 @@ pub(crate) async fn local_response(
     request: &v1::ListDenialsRequest,
 ) -> Option<v1::ListDenialsResponse> {
     let mut denied = context.grantor.denied_checkouts().await.ok()?;
+    // A checkout may ask for several features. Each of its `lines` is one feature with its units.
     let has_feature = |line: &FeatureUnits| line.feature.as_str() == request.feature;
     denied.retain(|checkout| request.feature.is_empty() || checkout.lines.iter().any(has_feature));
     let surplus = denied.len().saturating_sub(effective_limit(request.limit));
@@ -55,6 +56,7 @@ fn wire_denied_checkout(context: &NodeContext, denied: DeniedCheckout) -> v1::De
     let DeniedCheckout { lines, denial, first_at, denial_count: times, outcome, .. } = denied;
     let wire_line =
         |line: FeatureUnits| v1::WantedUnits { feature: line.feature.into(), units: line.units };
+    // What became of the phone call that needed the license, after the denial.
     let (caller, got_it_after_ms) = match outcome {
         CallerOutcome::Undecided => (v1::DeniedCaller::Undecided, 0),
         CallerOutcome::Unserved => (v1::DeniedCaller::WentWithout, 0),

@@ -5,7 +5,7 @@
 //! only its own units, so it may be undecided. [`merge_responses`] takes the best response of each
 //! site, and resolves undecided ones with the cluster-wide totals of the pools. A *pool* is one
 //! feature of one license set, and *frozen* units are blocked for a while because their node lost
-//! its lease.
+//! its lease. In the protobuf types, an *outlook* is the result of a dry run.
 
 use std::collections::BTreeMap;
 
@@ -89,8 +89,8 @@ pub fn merge_responses(
     }
     for site_result in responses.into_values().flatten().flat_map(|answer| answer.sites) {
         let Some(best) = sites.get_mut(site_result.site.as_str()) else { continue };
-        // The best response counts, because engines fail over to another node if one can't serve
-        // them.
+        // Keep the site's best response, because a client fails over to another node if one node
+        // can't serve it.
         if best.node_id == 0 || rank(&site_result) > rank(best) {
             *best = site_result;
         }
@@ -102,7 +102,8 @@ pub fn merge_responses(
         if site_result.reason() == v1::Reason::Exhausted {
             let expected = estimate_next_free(ledger, &site, &feature, &site_result);
             site_result.expected_in_ms = expected.map(|(in_ms, _)| in_ms);
-            site_result.expectation = expected.map_or(0, |(_, kind)| kind.into());
+            let unspecified = v1::Expectation::Unspecified;
+            site_result.expectation = expected.map_or(unspecified, |(_, kind)| kind).into();
         }
         site_result
     });
@@ -135,7 +136,8 @@ fn add_cluster_totals(
         set.units_in_use = pool.in_use;
         set.units_frozen = pool.frozen;
         if set.obstacle() == v1::SetObstacle::None {
-            // The reserve (units that no node holds) is negative after an entitlement was reduced.
+            // The reserve (units that no node holds) can be negative after the vendor has reduced
+            // the number of licensed units.
             let reserve = u64::try_from(pool.reserve).unwrap_or(0);
             set.units_free = set.units_free.max(reserve.saturating_add(pool.free_at_nodes));
         }
@@ -156,7 +158,8 @@ fn resolve_undecided(site_result: &mut v1::SiteOutlook, requested: u64) {
 }
 
 /// In how many milliseconds the next unit is expected to be free, and why. It is the earliest of
-/// three events: a call ends, frozen units are released, or a backup set becomes active.
+/// three events: a phone call ends and returns its unit, frozen units are released, or a backup set
+/// (licenses for use during an outage) becomes active.
 fn estimate_next_free(
     ledger: &Ledger,
     site: &SiteName,
@@ -167,23 +170,23 @@ fn estimate_next_free(
         || site_result.sets.iter().filter(|set| set.obstacle() == v1::SetObstacle::None);
     let in_use = usable_sets().map(|set| set.units_in_use).fold(0, u64::saturating_add);
     let is_frozen = usable_sets().any(|set| set.units_frozen > 0);
-    let released = if is_frozen {
+    let frozen_released_in_ms = if is_frozen {
         ledger.wait_timings().map(|timings| timings.unfreeze_after_ms())
     } else {
         None
     };
     // If calls last 60 s on average and 100 units are in use, one becomes free every 600 ms.
-    let call_ends = average_use_ms(ledger, feature).and_then(|ms| ms.checked_div(in_use));
+    let call_ends_in_ms = average_use_ms(ledger, feature).and_then(|ms| ms.checked_div(in_use));
     let events = [
-        (call_ends, v1::Expectation::CallsEnd),
-        (released, v1::Expectation::UnitsReleased),
+        (call_ends_in_ms, v1::Expectation::CallsEnd),
+        (frozen_released_in_ms, v1::Expectation::UnitsReleased),
         (backup_activation_in_ms(ledger, site, feature), v1::Expectation::BackupActivated),
     ];
     let estimates = events.into_iter().filter_map(|(in_ms, kind)| Some((in_ms?, kind)));
     estimates.min_by_key(|(in_ms, _)| *in_ms)
 }
 
-/// With fewer checkouts, an average says nothing.
+/// An average over fewer checkouts would be meaningless.
 const MIN_CHECKOUTS_FOR_AVERAGE: u64 = 10;
 
 /// For how long a checkout uses its units on average.

@@ -1,8 +1,9 @@
 //! A scatter-gather query for operators: which clients hold license units, and how many.
 //!
-//! Each node adds up its running checkouts per client and feature, sorts the rows, and returns them
-//! up to the end of the requested page. The node that the operator asked merges these lists, and
-//! cuts out the page. For `skip = 200` and `limit = 100`, each node sends its first 300 rows.
+//! Each node reads its running checkouts (grants of units) from its grantor, the actor that grants
+//! them. It adds them up per client and feature, sorts the rows, and returns them up to the end of
+//! the requested page. The node that the operator asked merges these lists, and cuts out the page.
+//! For `skip = 200` and `limit = 100`, each node sends its first 300 rows.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -25,6 +26,7 @@ pub const MAX_SKIP: u32 = 100_000;
 struct FeatureHolding {
     units: u64,
     checkouts: u64,
+    /// When the oldest of these checkouts began.
     since: Moment,
 }
 
@@ -54,6 +56,7 @@ pub(crate) async fn local_response(
         ..sum
     });
     let mut features: Vec<_> = features.collect();
+    // `features` has the sums over all clients, which the request can opt out of.
     if request.without_sums {
         features.clear();
     }
@@ -115,7 +118,7 @@ fn end_of_page(request: &v1::ListHoldersRequest) -> usize {
 }
 
 /// Adds up the running checkouts that match the request. It reads the grantor's checkout table page
-/// by page, so that no engine waits long.
+/// by page, so that clients' requests are not blocked for long.
 async fn read_holdings(
     context: &NodeContext,
     request: &v1::ListHoldersRequest,
@@ -142,7 +145,8 @@ async fn read_holdings(
     Some(holdings)
 }
 
-/// Adds a checkout to its client's holdings. Lines whose pool is not in `features` are skipped.
+/// Adds a checkout to its client's holdings. Each line of a checkout has units from one pool (one
+/// feature of one license set). A line is skipped if its pool is not in `features`.
 fn add_checkout(
     holdings: &mut BTreeMap<(ClientId, FeatureId), FeatureHolding>,
     features: &BTreeMap<PoolId, FeatureId>,

@@ -7,6 +7,8 @@
 //! added to the ledger first, and to Raft after that. A node that leaves is removed from the ledger
 //! first, which ends its lease, and from Raft after that. If a change is interrupted between the
 //! two, the leader's [reconciliation loop](super::reconcile) completes it.
+//!
+//! An [`OperatorOrder`] says who asked for a change, and why. It is recorded in the event log.
 
 use std::time::Duration;
 
@@ -34,8 +36,9 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl Membership {
     /// At the leader: admits a new node as a learner, and returns the cluster's generation (a
-    /// secret id that all messages between members carry). This is idempotent: if the same data
-    /// directory retries, this completes the earlier attempt and returns the same answer.
+    /// secret id that all messages between members carry). This is idempotent: if the node retries
+    /// with the same data directory, this completes the earlier attempt and returns the same
+    /// answer.
     ///
     /// # Errors
     /// The id was used before, the node does not answer at its address, or the log
@@ -77,15 +80,16 @@ impl Membership {
                 admitted?;
             }
         }
-        // The format level may have risen since the first check. It can't rise any more, because
-        // the ledger has the node now, and waits until the node announces which levels it can
-        // apply.
+        // Check again, because the format level may have risen before the admission was committed.
+        // From now on it can't rise: the ledger raises it only if every member has announced
+        // support for the new level, and the new node has announced nothing yet.
         self.require_level_supported(node, levels)?;
         with_change_timeout(self.consensus.add_learner(node, peer)).await?;
         Ok(generation)
     }
 
-    /// Rejects a node that can't apply the ledger, because such a node would end at once.
+    /// Rejects a node whose version does not support the cluster's format level (the version of its
+    /// log format). Such a node would exit at once.
     fn require_level_supported(
         &self,
         node: NodeId,
@@ -152,7 +156,8 @@ impl Membership {
         Ok(true)
     }
 
-    /// Hands the leadership over if `node` is this leader. Returns `false` if it is another member.
+    /// Hands over leadership if `node` is this node. Returns `false` if `node` is another member,
+    /// because that member does not lead.
     async fn step_down(&self, node: NodeId) -> Result<bool, MembershipError> {
         if node != self.node {
             let is_member = self.context.members().contains(&node);
@@ -179,9 +184,10 @@ impl Membership {
         Err(MembershipError::NotExecuted { reason })
     }
 
-    /// A restored node waits until all checkouts that it has forgotten must have ended, and grants
-    /// nothing before that. No other node may join meanwhile, because a new node would get units at
-    /// once that may still be in use.
+    /// A node that was restored from a backup does not know which licenses it granted after that
+    /// backup. So it grants nothing until all of those grants must have expired. No other node may
+    /// join during this wait, because the new node would at once grant licenses that may still be
+    /// in use.
     fn require_restore_wait_over(&self) -> Result<(), MembershipError> {
         let Some(process) = self.restored_process else { return Ok(()) };
         let has_waited = self.consensus.read(|replica| {
@@ -314,7 +320,8 @@ impl Membership {
         )))
     }
 
-    /// Fences the node's newest epoch (one opening of its lease).
+    /// Fences the node's newest lease, which its epoch number identifies. `powered_off`: the
+    /// operator confirms that the node's machine is off.
     async fn fence(
         &self,
         node: NodeId,

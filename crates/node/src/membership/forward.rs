@@ -45,8 +45,9 @@ fn retry_predicate(change: &MembershipChange) -> fn(&Status) -> bool {
     match change {
         // These changes are idempotent, so they are retried even if they may have been executed.
         MembershipChange::Remove | MembershipChange::StepDown => is_unavailable,
-        // This change is never retried. The node was off when the operator gave the order, but it
-        // may have started since then, and granted units.
+        // A fence ends a node's lease. With `powered_off`, the operator also confirms that the node
+        // is off, so other nodes may take over its licenses at once. This is never retried, because
+        // the node may have started and granted licenses since the operator confirmed that.
         MembershipChange::Fence { powered_off: true } => |_| false,
         MembershipChange::Promote
         | MembershipChange::Unfence

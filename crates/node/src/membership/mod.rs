@@ -64,7 +64,7 @@ pub struct Membership {
     pub(crate) dialer: Dialer,
     pub(crate) directory: Arc<Mutex<dyn MembershipStore>>,
     pub(crate) context: NodeContext,
-    /// The id of this process, if its ledger was restored from an earlier state.
+    /// The id of this process, if the node was restored from a backup at this start.
     pub(crate) restored_process: Option<ProcessId>,
     /// Locked during a change of members. A change takes two commits. Without the lock, the
     /// reconciliation loop would mistake a change between its commits for an interrupted one.
@@ -77,13 +77,14 @@ pub struct Membership {
 pub enum MembershipError {
     #[error("{reason}")]
     Refused { reason: String },
-    /// The node that asks to join is a member already, but with other values than it names.
+    /// The node that asks to join is a member already, but the values in its request differ from
+    /// the recorded ones.
     #[error("{reason}")]
     Mismatch { reason: String },
-    /// The order may succeed later. A part of it may have been executed.
+    /// The request may succeed later. A part of it may have been executed.
     #[error("{reason}; ask again")]
     Unavailable { reason: String },
-    /// The order may succeed later. Certainly no part of it was executed.
+    /// The request may succeed later. Certainly no part of it was executed.
     #[error("{reason}; ask again")]
     NotExecuted { reason: String },
 }
@@ -113,7 +114,8 @@ impl MembershipError {
 impl Membership {
     /// Joins the cluster that the node at `via` belongs to. After an error, the next attempt
     /// continues what was begun. A node that is a member already may join again, because it may
-    /// have lost the log entry that told it of its admission.
+    /// have lost the log entry that told it of its admission. `order` names the operator and the
+    /// reason, for the event log.
     ///
     /// # Errors
     /// No node answers there, this node belongs to another cluster, or the leader refuses it.
@@ -210,9 +212,10 @@ impl Membership {
         Ok(())
     }
 
-    /// Answers a leader that calls back to check which node has this address. The leader names the
-    /// id of a data directory, and `is_meant` says whether that is this node's. The response does
-    /// not contain the id, because this node accepts a sender that knows the id as its leader.
+    /// Answers a leader that calls back to check which node has this address. The leader sends the
+    /// id of a data directory (the *incarnation*), and `is_meant` says whether that id is this
+    /// node's. The response does not reveal the id, because the id works like a password: this node
+    /// accepts a sender as its leader if the sender knows the id.
     #[must_use]
     pub fn answer_call_back(&self, request: &wire::CallBackRequest) -> wire::CallBackResponse {
         let levels = self.consensus.read(|replica| replica.supported_levels);
@@ -222,13 +225,14 @@ impl Membership {
             format: leasehold_consensus::MESSAGE_FORMAT,
             lowest_level: levels.lowest.0,
             highest_level: levels.highest.0,
+            // `leaves` means that this node is being stopped, and must not become the leader.
             leaves: self.is_stopping.load(Ordering::Relaxed),
         }
     }
 
-    /// At the leader: checks that an address leads to the same node that asks, and returns the
-    /// format levels that the asking node can apply. With a wrong address, that node would stay a
-    /// learner forever, and the address would stay in the log.
+    /// At the leader: checks that `node` really answers at the address in `peer`, and returns the
+    /// format levels (versions of the log format) that it supports. With a wrong address, the node
+    /// would stay a learner forever, and the address would stay in the log.
     pub(super) async fn call_back(
         &self,
         cluster: ClusterId,
@@ -317,7 +321,7 @@ impl Membership {
         let request = wire::DescribeRequest { node_id: self.node.0 };
         let response = self.connect(address, None, JOIN_TIMEOUT).await?.describe(request).await;
         response.map(tonic::Response::into_inner).map_err(|status| {
-            // Only an error of the connection has a cause.
+            // A status has a `source` only if the connection failed, not if the other node sent it.
             if std::error::Error::source(&status).is_some() {
                 return unavailable(format!(
                     "{address} closed the connection: check that this is a node's peer_address, and not another port"

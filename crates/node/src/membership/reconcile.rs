@@ -19,7 +19,7 @@ use crate::random::random;
 
 /// How often to check the members. A learner gets its vote within this time after it has caught up.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
-/// How often to check that the data directory still has its metadata file `metadata_repairs`, and
+/// How often to check that the data directory still has its metadata file, named `stamp`, and
 /// to write it again if it is missing.
 const METADATA_REPAIR_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a node looks for a leader before it asks whether it was removed: the time of a few
@@ -108,10 +108,12 @@ impl Membership {
         }
     }
 
-    /// Hands over leadership if this node can't reach the vendor, because only the leader reports.
-    /// The ledger says which node may try next. Each further failed exchange leads to one attempt
-    /// to hand over. `last_seen_exchange` is the number of the newest exchange that this function
-    /// has seen.
+    /// Hands over leadership if this node repeatedly can't reach the vendor. Only the leader
+    /// reports usage to the vendor, and another node may have a working route. The ledger says
+    /// which nodes may try next.
+    ///
+    /// An *exchange* is one numbered attempt to report. `last_seen_exchange` is the newest one that
+    /// this function has acted on, so each failed exchange causes at most one attempt to hand over.
     async fn step_down_if_vendor_unreachable(&self, last_seen_exchange: &mut u64) {
         let (has_exhausted_attempts, newest) = self.consensus.read(|replica| {
             let newest = replica
@@ -151,9 +153,9 @@ impl Membership {
         }
     }
 
-    /// Records the address in this node's configuration, if the node is the only member. It may
-    /// have bootstrapped the cluster without an address, or with another one. Nodes that join ask
-    /// there.
+    /// If this node is the only member, copies its configured peer address into Raft's membership.
+    /// The node may have bootstrapped the cluster without an address, or with another one. Joining
+    /// nodes send their requests to the address in Raft's membership.
     async fn publish_own_address(&self) {
         let status = self.consensus.committed_status();
         let member_count = status.voters.len() + status.learners.len();
@@ -170,7 +172,8 @@ impl Membership {
         }
     }
 
-    /// Removes the nodes from Raft's membership that only the ledger has removed so far.
+    /// Completes interrupted removals: a node that the ledger has removed may still be in Raft's
+    /// membership.
     async fn complete_removals(&self) {
         let status = self.consensus.committed_status();
         let members = status.voters.keys().chain(status.learners.keys());
@@ -184,9 +187,9 @@ impl Membership {
         }
     }
 
-    /// Rotates the key that authenticates receipts (engines' proofs of their checkouts) after a
-    /// node was removed. This waits until the removed node is out of Raft, because until then it
-    /// gets the log, and with it the new key.
+    /// Rotates the key that authenticates receipts (clients' proofs of their licenses) after a
+    /// node was removed. The removed node knows the old key. The rotation waits until that node is
+    /// out of Raft's membership, because until then it would receive the new key with the log.
     async fn rotate_receipt_key(&self) {
         let status = self.consensus.committed_status();
         let is_due = self.consensus.read(|replica| replica.ledger.needs_new_receipt_key());

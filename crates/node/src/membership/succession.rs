@@ -1,7 +1,7 @@
 //! Raft leadership transfer: picks the best successor among the voters, and hands over to it.
 //!
-//! The leader does this before it stops or is removed, on an operator's order, and when the
-//! reconciliation loop finds it unfit to lead.
+//! The leader does this before it stops or is removed, at an operator's request, and when its state
+//! has diverged or it can't reach the vendor's server.
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
@@ -60,13 +60,11 @@ impl Membership {
         let status = self.consensus.status();
         let others = status.voters.keys().copied();
         let others = others.filter(|voter| *voter != self.node && may_lead(*voter));
-        let probes =
-            others.map(async |voter| (voter, self.context.peers.is_not_stopping(voter).await));
+        let probes = others.map(async |voter| (voter, self.context.peers.probe(voter).await));
         let candidates = join_all(probes).await.into_iter();
-        let candidates =
-            candidates.filter(|(_, is_not_stopping)| matches!(is_not_stopping, Ok(true)));
-        // A node with an older version does not report that it is being stopped. But it has given
-        // up its lease, so a live lease shows that a node is not stopping.
+        let candidates = candidates.filter(|(_, keeps_running)| matches!(keeps_running, Ok(true)));
+        // A node with an older version passes the probe even while it is being stopped. But such a
+        // node has given up its lease, so preferring a live lease avoids it.
         let (diverged, live, failed_to_report) = self.consensus.read(|replica| {
             let live = replica.ledger.leases().filter(|(_, lease)| lease.live);
             let live: Vec<NodeId> = live.map(|(node, _)| node).collect();

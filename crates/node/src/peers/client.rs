@@ -7,6 +7,9 @@
 //! * `Steward` is the leader's allocator, which allocates license units and leases to nodes.
 //! * `Desk` is a node's grantor, which grants units to engines.
 //! * `Survey` serves the queries that operators fan out to all nodes.
+//!
+//! A *checkout* is a grant of units to an engine (a licensed program), and a *receipt* is the
+//! engine's proof of it. The *ledger* is the Raft state machine.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -39,22 +42,24 @@ use crate::retry::{not_executed, was_not_executed};
 /// For requests to the leader's allocator: the time of a commit across sites. It can be short,
 /// because the caller retries.
 const ALLOCATOR_TIMEOUT: Duration = Duration::from_secs(3);
-/// For receipts that are sent to another node. Before that node hands over a checkout, the ledger
-/// must move it, and an engine waits for that.
+/// For receipts that are sent to another node. To transfer a checkout, that node needs a commit. An
+/// engine waits for its renewal meanwhile.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(700);
-/// For a recall: one round trip. The node answers from memory, and a checkout elsewhere waits for
-/// the units.
+/// For a request to return idle units: one round trip. The node answers from memory, and a checkout
+/// elsewhere waits for the units.
 const RECALL_TIMEOUT: Duration = Duration::from_millis(300);
 /// For the reports of all nodes: one round trip. An operator waits, and gets only this node's own
 /// status if there is no answer.
 const NODE_REPORTS_TIMEOUT: Duration = Duration::from_secs(1);
-/// For a node's journal. The node may first wait for the commit that adds its usage to the totals.
+/// For a node's usage journal. The node may first wait for the commit that adds its usage to the
+/// totals.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
-/// For [`Peers::is_not_stopping`]: one round trip. A leader that is being stopped waits for it.
-const STOPPING_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
+/// For [`Peers::probe`]: one round trip. A leader that is being stopped waits for it.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// For operators' fan-out queries. An operator waits, and is told which nodes did not answer.
 const FANOUT_TIMEOUT: Duration = Duration::from_secs(4);
-/// For operators' orders. A change of members takes two commits, and an operator waits for it.
+/// For changes that operators request. A change of members takes two commits, and an operator waits
+/// for it.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connections to every other node of the cluster; cheap to clone.
@@ -159,7 +164,8 @@ impl Peers {
         self.call(leader, ALLOCATOR_TIMEOUT, build_request, send).await
     }
 
-    /// Sends an operation of this node's grantor to the leader.
+    /// Asks the leader to change this node's units in the ledger: to allocate more, to take some
+    /// back, or to move some to another node.
     ///
     /// # Errors
     /// No answer in time, or a refusal.
@@ -178,8 +184,8 @@ impl Peers {
         self.call(leader, ALLOCATOR_TIMEOUT, build_request, send).await
     }
 
-    /// Asks the node `from` to hand over running checkouts, which the receipts identify. Returns
-    /// one answer per receipt, in order.
+    /// Asks the node `from` to transfer running checkouts to this node. The receipts identify them.
+    /// Returns one answer per receipt, in order.
     ///
     /// # Errors
     /// No answer in time, or a refusal.
@@ -194,8 +200,8 @@ impl Peers {
         self.call(from, HAND_OVER_TIMEOUT, build_request, send).await
     }
 
-    /// Passes on check-ins to the node that has the checkouts. Returns whether each checkout has
-    /// ended there, in order.
+    /// Forwards check-ins (requests to end a checkout) to the node that has the checkouts. Returns
+    /// whether each checkout has ended there, in order.
     ///
     /// # Errors
     /// No answer in time, or a refusal.
@@ -210,7 +216,8 @@ impl Peers {
         self.call(to, HAND_OVER_TIMEOUT, build_request, send).await
     }
 
-    /// Asks a node to return idle units. Returns how many units of each pool it will return.
+    /// Asks a node to return idle units. Returns how many units it will return of each pool (one
+    /// feature of one license set).
     ///
     /// # Errors
     /// No answer in time, or a refusal.
@@ -225,7 +232,8 @@ impl Peers {
         self.call(node, RECALL_TIMEOUT, build_request, send).await
     }
 
-    /// Returns the node's journal, with everything that the node has counted.
+    /// Returns the node's usage journal: the billable usage that the node has counted, and not yet
+    /// added to the ledger's totals.
     ///
     /// # Errors
     /// No answer in time, or a refusal.
@@ -233,7 +241,8 @@ impl Peers {
         self.request_usage(node, false).await
     }
 
-    /// Has the node add its usage to the totals. Returns what is left in the node's journal.
+    /// Asks the node to add its usage to the ledger's totals. Returns what is left in the node's
+    /// journal.
     ///
     /// # Errors
     /// No answer in time, or a refusal.
@@ -241,9 +250,9 @@ impl Peers {
         self.request_usage(node, true).await
     }
 
-    async fn request_usage(&self, node: NodeId, finish: bool) -> Result<Journal, PeerError> {
+    async fn request_usage(&self, node: NodeId, flush_first: bool) -> Result<Journal, PeerError> {
         let mut grantor = self.grantor_client(node)?;
-        let build_request = |header| Ok(wire::UsageRequest { header, finish });
+        let build_request = |header| Ok(wire::UsageRequest { header, finish: flush_first });
         let send = async |request| decode(&grantor.usage(request).await?.get_ref().payload);
         self.call(node, USAGE_TIMEOUT, build_request, send).await
     }
@@ -316,7 +325,8 @@ impl Peers {
         self.call(node, FANOUT_TIMEOUT, build_request, send).await
     }
 
-    /// Sends the record of a minute to a node.
+    /// Sends one minute of the usage history to a node. If the minute is not complete, a newer
+    /// version follows.
     ///
     /// # Errors
     /// No answer in time, or a refusal.
@@ -324,31 +334,34 @@ impl Peers {
         &self,
         node: NodeId,
         payload: Bytes,
-        is_over: bool,
+        is_complete: bool,
     ) -> Result<(), PeerError> {
         let mut history = self.history_client(node)?;
-        let build_request = |header| Ok(wire::KeepRequest { header, payload, is_over });
+        let build_request =
+            |header| Ok(wire::KeepRequest { header, payload, is_over: is_complete });
         let send = async |request| history.keep(request).await.map(drop);
         self.call(node, FANOUT_TIMEOUT, build_request, send).await
     }
 
-    /// Returns a block of a node's history.
+    /// Returns a block of a node's usage history: a day of quarter-hour records, or an hour of
+    /// one-minute records.
     ///
     /// # Errors
     /// No answer in time, or a refusal.
     pub async fn fetch_history(
         &self,
         node: NodeId,
-        quarters: bool,
+        is_quarter_hours: bool,
         block: u64,
     ) -> Result<wire::FetchResponse, PeerError> {
         let mut history = self.history_client(node)?;
-        let build_request = |header| Ok(wire::FetchRequest { header, quarters, block });
+        let build_request =
+            |header| Ok(wire::FetchRequest { header, quarters: is_quarter_hours, block });
         let send = async |request| Ok(history.fetch(request).await?.into_inner());
         self.call(node, FANOUT_TIMEOUT, build_request, send).await
     }
 
-    /// Returns what the leader has recorded of the current minute.
+    /// Returns the license usage that the leader has sampled so far in the current minute.
     ///
     /// # Errors
     /// No answer in time, or a refusal.
@@ -369,6 +382,8 @@ impl Peers {
         leader: NodeId,
     ) -> Result<(NodeReports, BTreeMap<NodeId, u64>), PeerError> {
         let mut allocator = self.allocator_client(leader, PeerLane::General)?;
+        // `Figures` is the wire name of the reports. `takes_lists` says that this node can read the
+        // unit counts in their faster, columnar encoding.
         let build_request = |header| Ok(wire::FiguresRequest { header, takes_lists: true });
         let send =
             async |request| node_reports::unpack(allocator.figures(request).await?.into_inner());
@@ -408,21 +423,23 @@ impl Peers {
         let change = Some(change.into_wire());
         let build_request =
             |header| Ok(wire::ChangeRequest { header, node_id, change, by, reason });
+        // `was_so` means that the member was already in the requested state.
         let send = async |request| Ok(!membership.change(request).await?.into_inner().was_so);
         self.call(leader, CHANGE_TIMEOUT, build_request, send).await
     }
 
-    /// Whether a node answers and is not being stopped. Older versions never report a stop.
+    /// Checks that a node answers. Returns `true` if the node keeps running, and `false` if it is
+    /// being stopped. Older versions never report a stop.
     ///
     /// # Errors
     /// No answer in time.
-    pub async fn is_not_stopping(&self, node: NodeId) -> Result<bool, PeerError> {
+    pub async fn probe(&self, node: NodeId) -> Result<bool, PeerError> {
         let mut membership = self.membership_client(node)?;
-        // This request can stay empty, because every response says whether the node is being
-        // stopped.
+        // This reuses an RPC of the join protocol. The request can stay empty, because every
+        // response says in `leaves` whether the node is being stopped.
         let build_request = |_| Ok(wire::CallBackRequest::default());
         let send = async |request| Ok(!membership.call_back(request).await?.get_ref().leaves);
-        self.call(node, STOPPING_CHECK_TIMEOUT, build_request, send).await
+        self.call(node, PROBE_TIMEOUT, build_request, send).await
     }
 
     /// Sends one request to another node. `build_request` builds the request around the header, and

@@ -15,7 +15,7 @@ use tonic::transport::{Endpoint, Error};
 
 /// How long to wait for a connection and its TLS handshake. That is enough between any two sites.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// With its first name server down, the resolver answers after 5 s.
+/// Long enough for a lookup while the first name server is down, which takes 5 s.
 const RESOLVER_TIMEOUT: Duration = Duration::from_secs(6);
 /// The interval of pings, and also the wait for each reply. So a broken connection is noticed
 /// within about 10 s, and replaced.
@@ -34,8 +34,8 @@ pub enum DialError {
 #[derive(Clone)]
 pub enum Dialer {
     Network(Connector),
-    /// Nodes in one process, on a simulated network. It has no certificates that could be compared
-    /// with the expected node, and it limits the time of requests itself.
+    /// Nodes in one process, on a simulated network. That network has no certificates, so the
+    /// peer's identity is not checked. It also applies its own request timeouts.
     InProcess(Arc<dyn Fn(&str) -> PeerGrpcChannel + Send + Sync>),
 }
 

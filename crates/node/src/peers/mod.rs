@@ -9,7 +9,9 @@
 //!                  (header: cluster, from, to)   (checks it, and the certificate's node)
 //! ```
 //!
-//! Raft's own messages use channels of the same kind, which the consensus crate holds.
+//! The allocator is the leader's actor that divides license units among the nodes. Each node's
+//! grantor grants those units to clients, in time-limited *checkouts*. Raft's own messages use
+//! channels of the same kind, which the consensus crate holds.
 
 mod client;
 mod connect;
@@ -30,9 +32,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
-/// The size limit of an allocator's response. The largest response contains all allocations of a
-/// node that has taken over as many checkouts as one machine can carry. Most responses are small,
-/// because they contain only what has changed.
+/// The size limit of an allocator's response. Most responses are small, because they list only the
+/// changes to a node's units. The largest one lists everything that a node holds, after the node
+/// has taken over as many checkouts from other nodes as one machine can serve.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// Encodes a payload as MessagePack with named fields. [`leasehold_consensus::MESSAGE_FORMAT`] is
@@ -59,6 +61,7 @@ pub type NodeReports = BTreeMap<NodeId, AgedReport>;
 /// What a node's grantor last reported to the leader, and how long ago.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AgedReport {
+    /// The number of the node's lease at the time of the report.
     pub epoch: Epoch,
     /// The age of the report, as measured by the leader.
     pub age_ms: u64,
@@ -73,8 +76,8 @@ pub enum MembershipChange {
     Remove,
     /// Ends the member's lease, and keeps it from opening another one.
     Fence {
-        /// The operator confirms that the node's machine is off. Then its checkouts may move at
-        /// once.
+        /// The operator confirms that the node's machine is off. Other nodes may then take over its
+        /// checkouts at once.
         powered_off: bool,
     },
     Unfence,

@@ -16,14 +16,14 @@ use super::{NodeReports, decode, encode};
 /// The reports, and each node's replication lag in log entries.
 pub(crate) type ReportsAndLag = (NodeReports, BTreeMap<NodeId, u64>);
 
-/// Encodes the response. Older versions don't set `takes_lists`, and expect the pools inside the
-/// reports.
+/// Encodes the response, whose wire name is `Figures`. `accepts_columns` is the request's field
+/// `takes_lists`. Older versions don't set it, and expect the pools inside the reports.
 pub fn pack(
     mut reports_and_lag: ReportsAndLag,
-    takes_lists: bool,
+    accepts_columns: bool,
 ) -> Result<wire::FiguresResponse, Status> {
     let mut pools = Vec::new();
-    if takes_lists {
+    if accepts_columns {
         let (reports, _) = &mut reports_and_lag;
         for (node, aged) in reports {
             let used = std::mem::take(&mut aged.report.pools);

@@ -1,5 +1,5 @@
-//! Warm standby connections: pings keep open the connections that a leader failover will need,
-//! although they carry nothing until then.
+//! Warm standby connections. Some connections are idle until a leader failover needs them, so
+//! periodic pings keep them open.
 //!
 //! Any voter may be the next leader. So each node stays connected to all voters, and each voter to
 //! all nodes. A failover then needs no DNS lookup, no certificate file and no new file descriptor.
@@ -30,7 +30,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Peers {
-    /// Keeps the connections for leases open. This must run on the grantor's thread: see
+    /// Keeps the connections for leases open. This must run on the dedicated thread of the actor
+    /// that renews the lease, because a connection runs on the thread that first uses it. See
     /// [`PeerLane::Lease`].
     pub async fn maintain_lease_connections(self) -> Infallible {
         self.keep_open(|node| self.channel(node, PeerLane::Lease).ok()).await

@@ -110,6 +110,7 @@ impl MembershipRpc for MembershipService {
             .membership
             .change_as_leader(NodeId(node_id), change, order_from_wire(&by, &reason))
             .await?;
+        // `was_so` means that the member was already in the requested state.
         Ok(Response::new(wire::ChangeResponse { was_so: !is_changed }))
     }
 
@@ -121,8 +122,8 @@ impl MembershipRpc for MembershipService {
         let from =
             self.peers.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
         let commands: Vec<Command> = decode(&request.get_ref().payload)?;
-        // Any node may propose to add the usage of a node that is down, from the journal on that
-        // node's disk.
+        // Normally a node may propose only its own license usage. But the usage of a node that is
+        // down can be salvaged from that node's disk, and any node may propose it.
         let consensus = &self.peers.context.consensus;
         let is_down = |node| !consensus.read(|replica| replica.ledger.is_live_and_connected(node));
         let is_salvaged = |command: &Command| {
@@ -137,8 +138,9 @@ impl MembershipRpc for MembershipService {
                 command_name(command)
             )));
         }
-        // This node, the leader, may have been rolled back to an older version a moment ago. The
-        // older version could not run at the new level.
+        // `RaiseLevel` switches the cluster to a newer log format. This node, the leader, may just
+        // have been downgraded, while the ledger still lists its newer version. So check the format
+        // against the version that really runs here.
         let max_level = consensus.read(|replica| replica.supported_levels.highest);
         let is_too_high = |command: &Command| matches!(command, Command::RaiseLevel { to, .. } if *to > max_level);
         if commands.iter().any(is_too_high) {
@@ -153,9 +155,9 @@ impl MembershipRpc for MembershipService {
     }
 }
 
-/// Whether a node may propose a command. Members commit what concerns themselves, and pass
-/// on what their operators have decided. Everything else is up to the leader, which decides
-/// by what it has observed.
+/// Whether a node may propose a command. A member may propose commands about itself, and forward
+/// the commands of its operators. All other commands come only from the leader, because they depend
+/// on what the leader has observed.
 fn may_propose(from: NodeId, command: &Command) -> bool {
     match command.rules().proposer {
         Proposer::Leader => false,
@@ -167,9 +169,11 @@ fn may_propose(from: NodeId, command: &Command) -> bool {
 /// The name under which a command is stored, without its contents, which may be secret.
 fn command_name(command: &Command) -> String {
     let json = serde_json::to_string(command).unwrap_or_default();
+    // The name is the first string in the JSON.
     json.split('"').nth(1).unwrap_or_default().to_owned()
 }
 
+/// The operator (`by`) and the reason for a change, which go into the event log.
 fn order_from_wire(by: &str, reason: &str) -> OperatorOrder {
     OperatorOrder { by: ShortText::from_text_lossy(by), reason: ShortText::from_text_lossy(reason) }
 }

@@ -5,6 +5,9 @@
 //! * `Desk`: this node's grantor, which grants units to engines, and its usage journal.
 //! * `Survey`: the queries that operators fan out to all nodes.
 //! * `History`: replication of the usage history.
+//!
+//! A *checkout* is a grant of units to an engine (a licensed program), and a *receipt* is the
+//! engine's proof of it. The *ledger* is the Raft state machine.
 
 use bytes::Bytes;
 use leasehold_consensus::{PeerCertificate, node_removed_status};
@@ -57,8 +60,8 @@ impl PeerService {
             return Ok(from);
         }
         if !self.context.consensus.has_left(from) {
-            // The sender must not be told that it was removed, because then it would end. It is
-            // needed until the change that removes it is committed.
+            // The ledger has removed the sender, but Raft's membership still has it. If it were
+            // told now, it would exit. But Raft may need its acknowledgment to commit the removal.
             return Err(Status::unavailable(format!("node {from} is being removed")));
         }
         Err(node_removed_status(from))
@@ -86,6 +89,8 @@ impl Steward for PeerService {
     ) -> Result<Response<wire::BeatResponse>, Status> {
         let node = self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
         let wire::BeatRequest { epoch, seq, heard_seq, payload, .. } = request.into_inner();
+        // `applied` is the state of the sender's replica. The response lists the changes to the
+        // sender's units after the ledger version `since`.
         let (report, applied, since): (GrantorReport, Option<Checkpoint>, u64) = decode(&payload)?;
         let epoch = Epoch(epoch);
         let heartbeat = HeartbeatRequest {
@@ -131,13 +136,15 @@ impl Steward for PeerService {
         let reports = self.context.allocator.node_reports().await;
         let reports = reports.ok_or_else(|| Status::unavailable("not the leader"))?;
         let lag = self.context.consensus.status().replication_lag();
+        // `takes_lists` says that the sender can read the unit counts in their columnar encoding.
         node_reports::pack((reports, lag), request.get_ref().takes_lists).map(Response::new)
     }
 }
 
 #[tonic::async_trait]
 impl Desk for PeerService {
-    /// Moves running checkouts from this node to the sender.
+    /// Transfers running checkouts from this node to the sender, where their engines now renew
+    /// them.
     async fn hand_over(
         &self,
         request: Request<wire::HandOverRequest>,
@@ -176,7 +183,8 @@ impl Desk for PeerService {
         Ok(Response::new(wire::RecallResponse { payload: encode(&returning)? }))
     }
 
-    /// This node's usage journal. With `finish`, the journal is flushed to the ledger first.
+    /// This node's usage journal: billable usage that is not in the ledger yet. With `finish`, the
+    /// journal is flushed to the ledger first.
     async fn usage(
         &self,
         request: Request<wire::UsageRequest>,
@@ -244,7 +252,7 @@ impl Survey for PeerService {
 
 #[tonic::async_trait]
 impl History for PeerService {
-    /// Stores a minute that the leader has broadcast.
+    /// Stores one minute of usage that the leader has broadcast. `is_over`: the minute is complete.
     async fn keep(
         &self,
         request: Request<wire::KeepRequest>,
@@ -281,7 +289,8 @@ pub fn peer_certificate(extensions: &Extensions) -> Option<PeerCertificate> {
     Some(PeerCertificate { node: identity.node, cluster: identity.cluster })
 }
 
-/// Limits the receipts of a request. The grantor can tell only 65,536 items of one request apart.
+/// Limits the receipts of a request. The grantor numbers the items of a request with 16 bits, so
+/// their count must be bounded.
 fn require_receipt_limit(receipts: Vec<Bytes>) -> Result<Vec<Bytes>, Status> {
     let count = receipts.len();
     if count <= ITEMS_PER_REQUEST_MAX {

@@ -2,7 +2,9 @@
 //! nodes while this node is the Raft leader.
 //!
 //! Requests come from the grantors (the actors that grant units to engines): from the local one
-//! through `NodeContext`, and from those of other nodes through `PeerService`.
+//! through `NodeContext`, and from those of other nodes through `PeerService`. A grantor opens its
+//! node's lease, renews it by heartbeats, and sends *operations*: requests to take, return or move
+//! units in the ledger (the Raft state machine).
 
 use std::time::Duration;
 
@@ -66,7 +68,7 @@ impl AllocatorHandle {
         if let Ok(PeerResponse::Heartbeat(answer)) = response { Some(answer) } else { None }
     }
 
-    /// Handles a grantor's operation: its request to take, return or move units in the ledger.
+    /// Handles the request of `node` to take, return or move units in the ledger.
     /// `None`: this node does not lead, or the result is not known.
     pub async fn operate(
         &self,
@@ -78,7 +80,7 @@ impl AllocatorHandle {
         if let Ok(PeerResponse::Operated(answer)) = response { Some(answer) } else { None }
     }
 
-    /// What the nodes last reported; `None` while this node does not lead.
+    /// The status report in each node's latest heartbeat. `None` while this node does not lead.
     pub async fn node_reports(&self) -> Option<NodeReports> {
         self.mailbox.ask(REQUEST_TIMEOUT, AllocatorRequest::NodeReports).await.ok().flatten()
     }
@@ -90,6 +92,7 @@ pub struct AllocatorInbox(pub(crate) Inbox<AllocatorRequest>);
 
 #[must_use]
 pub fn allocator_mailbox() -> (AllocatorHandle, AllocatorInbox) {
+    // "steward" is the allocator's name in metrics and error messages.
     let (mailbox, inbox) = mailbox("steward", MAILBOX_CAPACITY);
     (AllocatorHandle { mailbox }, AllocatorInbox(inbox))
 }

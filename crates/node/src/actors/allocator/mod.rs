@@ -36,8 +36,9 @@ pub struct AllocatorTask {
     clock: Clock,
     context: NodeContext,
     role: AllocatorRole,
+    /// Each request gets the next ticket number, and the [`Allocator`] tags its response with it.
     last_ticket: ResponseTicket,
-    /// The callers that wait for a response, by the ticket that the [`Allocator`] returns with it.
+    /// The callers that wait for a response, by the ticket of their request.
     pending_replies: BTreeMap<ResponseTicket, ReplyTo<PeerResponse>>,
     completions: JoinSet<AllocatorCompletion>,
 }
@@ -47,8 +48,9 @@ enum AllocatorRole {
     Leader { term: u64, allocator: Box<Allocator> },
 }
 
-/// The result of an effect, with the term in which the [`Allocator`] asked for it. `None` as
-/// `outcomes` or `returning` means that the result is not known.
+/// The result of an effect, with the Raft term in which the [`Allocator`] asked for it. `token`
+/// identifies the proposal. `returning` is how many units the node will return of each pool (one
+/// feature of one license set). If `outcomes` or `returning` is `None`, the result is not known.
 enum AllocatorCompletion {
     Proposed { term: u64, token: u64, outcomes: Option<Vec<CommandOutcome>> },
     Recalled { term: u64, node: NodeId, pools: Vec<PoolId>, returning: Option<Vec<(PoolId, u64)>> },
@@ -229,8 +231,8 @@ impl AllocatorTask {
     }
 }
 
-/// Copies the newest reports of all nodes. They name all pools, so they are copied only when a
-/// request needs them.
+/// Copies the status report from each node's latest heartbeat. A report has unit counts for all
+/// pools and can be large, so the reports are copied only on request.
 fn node_reports(allocator: &Allocator, now: Moment) -> NodeReports {
     let reports = allocator.reports().iter().map(|(node, latest)| {
         let NodeReport { epoch, received_at, report, .. } = latest;

@@ -43,10 +43,11 @@ struct DedupWindow {
 }
 
 impl AuditDeduplicator {
-    /// Returns the entry if it is to be written now. Otherwise it is counted.
+    /// Returns the entry if it is to be written now. Otherwise it is counted as a duplicate.
     pub(super) fn admit(&mut self, now: Instant, entry: v1::AuditEntry) -> Option<v1::AuditEntry> {
-        // Failed requests are always written, because they may have changed something. Sign-ins are
-        // deduplicated, because even a viewer can sign in at any rate.
+        // A refused request has changed nothing, but a failed one may have, so it is always
+        // written. Sign-ins are deduplicated whatever their result, because even a read-only user
+        // can sign in arbitrarily often.
         let is_sign_in = ["SignIn", "SignOut"].contains(&entry.action.as_str());
         if entry.result() != v1::AuditResult::Refused && !is_sign_in {
             return Some(entry);
@@ -105,6 +106,7 @@ impl AuditDeduplicator {
             key.request.clear();
         }
         let has_room = self.windows.len() < MAX_KEYS || self.windows.contains_key(&key);
+        // The default key is the overflow key, which all clients share.
         if has_room { key } else { DedupKey::default() }
     }
 }

@@ -48,8 +48,8 @@ impl AuditHandle {
         let fallback_line =
             (entry.result() != v1::AuditResult::Refused).then(|| json_line::format_entry(&entry));
         let sent = self.0.try_send(AuditRequest::Record(Box::new(entry)));
-        // If the mailbox is full, the entry goes to the node's log instead. Refusals don't, because
-        // any client could fill the log with them.
+        // If the mailbox is full, the entry goes to the node's log instead. An entry for a refused
+        // request is dropped, because any client could fill the log with such entries.
         if let (Err(error), Some(line)) = (sent, fallback_line) {
             tracing::error!(%error, "the audit trail can't take this entry: {line}");
         }
@@ -122,7 +122,7 @@ impl AuditTask {
                 },
                 () = stop.cancelled() => break,
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                    self.write_due_repeats(Instant::now());
+                    self.write_due_summaries(Instant::now());
                 }
             }
         }
@@ -149,7 +149,7 @@ impl AuditTask {
         match request {
             AuditRequest::Record(entry) => {
                 // Summaries of duplicates that are due go first, so that the trail stays in order.
-                self.write_due_repeats(Instant::now());
+                self.write_due_summaries(Instant::now());
                 if let Some(entry) = self.deduplicator.admit(Instant::now(), *entry) {
                     self.write(entry);
                 }
@@ -160,7 +160,7 @@ impl AuditTask {
         }
     }
 
-    fn write_due_repeats(&mut self, now: Instant) {
+    fn write_due_summaries(&mut self, now: Instant) {
         for entry in self.deduplicator.take_due(now) {
             self.write(entry);
         }
@@ -203,6 +203,7 @@ pub fn newest_entries<'a>(
     entries: impl IntoIterator<Item = &'a v1::AuditEntry, IntoIter: DoubleEndedIterator>,
     request: v1::ListAuditRequest,
 ) -> Vec<v1::AuditEntry> {
+    // `without_done` leaves out the requests that succeeded.
     let v1::ListAuditRequest { limit, without_done } = request;
     let limit = if limit == 0 { DEFAULT_LIST_LIMIT } else { limit as usize };
     let matches_filter =

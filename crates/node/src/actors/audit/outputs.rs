@@ -18,7 +18,7 @@ use crate::dependencies::Dependency;
 
 const JOURNALD_SOCKET: &str = "/run/systemd/journal/socket";
 const SYSLOG_SOCKET: &str = "/dev/log";
-/// The facility for security messages that only few may read (10), and the severity "notice" (5).
+/// The facility `authpriv` (10), for private security messages, and the severity `notice` (5).
 const SYSLOG_PRIORITY: u8 = 10 * 8 + 5;
 /// A log service that accepts no line for this long is considered hung.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
@@ -108,8 +108,8 @@ impl LineSink for AuditSink {
         if written.is_err() && !self.is_failure_logged {
             tracing::warn!(failed = %self.path.display(), "audit: {text}");
         }
-        // A line that is too long for a socket counts as written, because it would fail forever and
-        // block all later lines.
+        // A line that is too long for a socket is treated as written. Otherwise the writer would
+        // retry it forever, and all later lines would be blocked.
         let is_too_long = |error: &io::Error| Errno::from_io_error(error) == Some(Errno::MSGSIZE);
         let written =
             written.or_else(|error| if is_too_long(&error) { Ok(()) } else { Err(error) });
@@ -144,8 +144,9 @@ pub(super) fn append_line(path: &Path, line: &[u8]) -> io::Result<()> {
     written
 }
 
-/// Creates the operator's file if it is missing. Its group may read it, for example to collect
-/// logs, although the node's umask leaves the group out.
+/// Creates the configured audit file if it is missing. The file is made readable by its group, for
+/// example for a log collector. That takes an explicit `chmod`, because the node's umask removes
+/// the group's permissions.
 fn create_group_readable(path: &Path) -> io::Result<()> {
     if !path.try_exists()? {
         // Some file systems have no permissions.
@@ -166,7 +167,7 @@ fn ends_with_partial_line(path: &Path, length: u64) -> bool {
         && byte != [b'\n']
 }
 
-/// Checks that the file can be written, or else that its folder lets it be created.
+/// Checks that the file can be written. If the file is missing, checks that it can be created.
 fn check_writable(path: &Path) -> io::Result<()> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     let existing = if path.exists() { path } else { folder.unwrap_or(Path::new(".")) };

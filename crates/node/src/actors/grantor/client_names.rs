@@ -1,8 +1,9 @@
 //! An in-memory cache of client names, so that operators can see who holds or was denied a license.
 //!
 //! The grantor (the actor that grants license units) knows clients only by id. A name is cached
-//! only while its client holds or waits for units at this node, or was denied recently. Receipts,
-//! the ledger, logs and reports contain no client names.
+//! only while its client holds or waits for units at this node, or was denied recently. Client
+//! names are not in the receipts that clients get for their licenses, in the replicated state, in
+//! logs or in reports.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -54,7 +55,7 @@ impl ClientNames {
         self.names.get(&client).map(ToString::to_string)
     }
 
-    /// Checks the next chunk of names, and removes those whose client fails `is_needed`.
+    /// Checks the next chunk of names, and removes those for which `is_needed` returns `false`.
     pub(super) fn prune_some(&mut self, is_needed: impl Fn(ClientId) -> bool) {
         let chunk =
             self.names.range((Excluded(self.prune_cursor), Unbounded)).take(MAX_NAMES_PER_PRUNE);

@@ -2,6 +2,9 @@
 //! clients). The gRPC services and the node's other actors call the grantor through
 //! [`GrantorHandle`].
 //!
+//! A *checkout* is a time-limited grant of units to an engine. The engine gets a *receipt* as its
+//! proof, and presents the receipt at any node to renew the checkout or to end it (a *check-in*).
+//!
 //! A request may carry many *items*, such as checkouts or renewals, and each gets its own response.
 //! A semaphore limits the items in flight, with a fair share for each client.
 //!
@@ -31,21 +34,24 @@ use tokio::sync::watch;
 use super::client_names::ClientName;
 use super::state::GrantorState;
 
+/// The grantor's name in metrics and error messages.
+const ACTOR_NAME: &str = "desk";
 /// The maximum number of requests in the mailbox. The grantor moves them to its scheduler before
 /// each batch of work.
 pub(super) const MAILBOX_CAPACITY: usize = 8_192;
 /// How long to wait for the answers to checkouts: the longest wait in the grantor's queue, and one
 /// more second. An answer that takes longer is a bug.
 const CHECKOUT_TIMEOUT: Duration = Duration::from_millis(WAIT_MS_MAX + 1_000);
-/// How long to wait for other answers. A renewal takes longest, because it may first have to move a
-/// checkout to this node.
+/// How long to wait for other answers. A renewal takes longest, because this node may first have to
+/// take over the checkout from the node that granted it.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// If the grantor takes longer than this, an operator gets the state that it published last.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of batches that a caller processes, for itself and for callers that arrived
 /// meanwhile. Its thread has other clients to serve, so the actor's thread does the rest.
 const MAX_CALLER_BATCHES: usize = 3;
-/// The grantor looks up this many names in a fraction of a millisecond. Engines wait meanwhile.
+/// Client names are looked up in chunks of this size, because engines' requests wait during a
+/// lookup. One chunk takes a fraction of a millisecond.
 const MAX_NAMES_PER_REQUEST: usize = 500;
 
 #[derive(Debug)]
@@ -71,8 +77,8 @@ pub(crate) enum GrantorRequest {
         reply: ReplyTo<(UsageCounts, Vec<CheckoutId>)>,
     },
     RememberCheckedIn(BTreeSet<CheckoutId>),
-    AssignWork {
-        reports: Vec<Checkin>,
+    AttributeUsage {
+        reports: Vec<ReceiptUsage>,
         permit: FairPermit,
         reply: ReplyTo<Vec<Result<AssignedWork, DenialKind>>>,
     },
@@ -126,6 +132,10 @@ pub struct Renewal {
     pub age_ms: u64,
     pub usage: EngineUsage,
 }
+
+/// A receipt with the usage under it, from an engine's usage report. It has the same fields as a
+/// check-in, but the checkout does not end.
+pub type ReceiptUsage = Checkin;
 
 /// An engine's request to end a checkout, with the usage that it reports.
 #[derive(Clone, Debug)]
@@ -185,7 +195,7 @@ impl GrantorHandle {
         self.submit_engine_items(client, items, GrantorItem::Renew, REQUEST_TIMEOUT).await
     }
 
-    /// Gives checkouts back. Items and answers are as for [`GrantorHandle::checkout`].
+    /// Ends checkouts. Items and answers are as for [`GrantorHandle::checkout`].
     ///
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
@@ -197,7 +207,7 @@ impl GrantorHandle {
         self.submit_engine_items(client, items, GrantorItem::Checkin, REQUEST_TIMEOUT).await
     }
 
-    /// Ends checkouts that engines have given back at another node. Returns whether
+    /// Ends checkouts that engines have checked in at another node. Returns whether
     /// each has ended here.
     ///
     /// # Errors
@@ -212,7 +222,8 @@ impl GrantorHandle {
         Ok(answers.await?.into_iter().map(|answer| answer == GrantorResponse::Accepted).collect())
     }
 
-    /// Gives running checkouts to the node `to`. One answer per receipt, in order.
+    /// Transfers running checkouts to the node `to`, because their engines now renew them there.
+    /// Returns one answer per receipt, in order.
     ///
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
@@ -234,8 +245,8 @@ impl GrantorHandle {
         Ok(answers.await?.into_iter().map(into_outcome).collect())
     }
 
-    /// Makes the grantor return idle units to the ledger's reserve, for use by other nodes. Returns
-    /// how many units of each pool it will return.
+    /// Makes the grantor return idle units to the cluster, for use by other nodes. Returns how many
+    /// units it will return of each pool (one feature of one license set).
     ///
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
@@ -245,7 +256,7 @@ impl GrantorHandle {
     }
 
     /// Makes the grantor stop granting and renewing. Returns the command that ends the node's lease
-    /// in the ledger. `None`: there is no lease to end.
+    /// in the ledger (the Raft state machine). `None`: there is no lease to end.
     ///
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
@@ -254,7 +265,7 @@ impl GrantorHandle {
     }
 
     /// Returns the usage that the grantor has counted since the last call of this function, and the
-    /// checkouts that engines have given back since then.
+    /// checkouts that engines have checked in since then.
     ///
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
@@ -262,25 +273,27 @@ impl GrantorHandle {
         self.ask_actor_thread(REQUEST_TIMEOUT, |reply| GrantorRequest::TakeUsage { reply }).await
     }
 
-    /// Tells the grantor which checkouts were checked in at this node's previous process.
+    /// Tells the grantor which checkouts were checked in before this node restarted. Their receipts
+    /// still look valid, so the grantor needs this list to deny a late renewal.
     pub fn remember_checked_in(&self, checkouts: BTreeSet<CheckoutId>) {
-        // A stopped grantor renews nothing anyway.
+        // The error is ignored: if the grantor has stopped, it gets no renewals to deny.
         let _ = self.mailbox.try_send(GrantorRequest::RememberCheckedIn(checkouts));
         self.combining_lock.wake();
     }
 
-    /// Attributes the work that engines report to the features of their checkouts. Returns one
-    /// result per report, in order.
+    /// Verifies the receipt of each report, and splits the reported usage, such as a number of
+    /// speech recognitions, by the features in that receipt. The grantor only returns the counts,
+    /// and does not add them to its own. Returns one result per report, in order.
     ///
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
-    pub async fn assign_work(
+    pub async fn attribute_usage(
         &self,
         client: ClientId,
-        reports: Vec<Checkin>,
+        reports: Vec<ReceiptUsage>,
     ) -> Result<Vec<Result<AssignedWork, DenialKind>>, AskError> {
         let permit = self.reserve_items(client, reports.len())?;
-        self.ask_actor_thread(REQUEST_TIMEOUT, |reply| GrantorRequest::AssignWork {
+        self.ask_actor_thread(REQUEST_TIMEOUT, |reply| GrantorRequest::AttributeUsage {
             reports,
             permit,
             reply,
@@ -290,7 +303,7 @@ impl GrantorHandle {
 
     /// Acquires the client's permit for this many items, or fails at once (backpressure).
     fn reserve_items(&self, client: ClientId, items: usize) -> Result<FairPermit, AskError> {
-        let overloaded = AskError::Overloaded { actor: "desk", capacity: ITEMS_IN_FLIGHT_MAX };
+        let overloaded = AskError::Overloaded { actor: ACTOR_NAME, capacity: ITEMS_IN_FLIGHT_MAX };
         self.item_budget.try_acquire(client, items).ok_or(overloaded)
     }
 
@@ -316,8 +329,9 @@ impl GrantorHandle {
         permit: Option<FairPermit>,
         timeout: Duration,
     ) -> Result<Vec<GrantorResponse>, AskError> {
-        // Only engines' requests have a permit. Requests of other nodes arrive on the Raft log's
-        // threads, which must not do work for engines.
+        // Only engines' requests have a permit. Requests of other nodes arrive on the threads that
+        // also replicate the Raft log. Those threads must not run the grantor, because a batch may
+        // include the items of engines.
         let may_run_inline = permit.is_some();
         let items = items.collect();
         let request = |reply| GrantorRequest::Items { client, name, items, permit, reply };
@@ -393,7 +407,8 @@ impl GrantorHandle {
         Ok(names)
     }
 
-    /// Returns the response that a checkout would get now, without granting anything.
+    /// Returns the response that a checkout would get now, without granting anything. `build` is
+    /// the engine's build date.
     ///
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
@@ -425,8 +440,8 @@ impl GrantorHandle {
     }
 }
 
-/// The grantor's mailbox. It is created before the grantor, because grantor and allocator need each
-/// other's handles.
+/// The grantor's mailbox. It is created before the grantor, because the grantor and the allocator
+/// (the actor that divides the units among the nodes) need each other's handles.
 pub struct GrantorInbox {
     pub(crate) inbox: Inbox<GrantorRequest>,
     pub(crate) mailbox: Mailbox<GrantorRequest>,
@@ -436,7 +451,7 @@ pub struct GrantorInbox {
 
 #[must_use]
 pub fn grantor_mailbox() -> (GrantorHandle, GrantorInbox) {
-    let (mailbox, inbox) = mailbox("desk", MAILBOX_CAPACITY);
+    let (mailbox, inbox) = mailbox(ACTOR_NAME, MAILBOX_CAPACITY);
     let (status, status_receiver) = watch::channel(GrantorStatus::default());
     let item_budget = FairSemaphore::new(ITEMS_IN_FLIGHT_MAX, "engines", "items");
     let combining_lock = Arc::default();

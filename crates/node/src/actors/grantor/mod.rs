@@ -2,7 +2,9 @@
 //!
 //! The grantor grants license units to engines (the clients), out of the units that the ledger (the
 //! Raft state machine) has allocated to this node. It may do so only while the node has a lease,
-//! which it renews by heartbeats to the leader.
+//! which it renews by heartbeats to the leader. A grant is called a *checkout*, and the engine gets
+//! a *receipt* as its proof. If an engine presents a receipt from another node, the grantor sends
+//! the receipt to that node, to take over the checkout or to end it.
 //!
 //! ```text
 //!  engine's thread ── mailbox ──▶ GrantorState ◀── actor's thread: timers, ledger, heartbeats
@@ -28,7 +30,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 pub use client_names::ClientName;
-pub use handle::{Checkin, GrantorHandle, GrantorInbox, NamedClient, Renewal, grantor_mailbox};
+pub use handle::{
+    Checkin, GrantorHandle, GrantorInbox, NamedClient, ReceiptUsage, Renewal, grantor_mailbox,
+};
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_clock::Clock;
 use leasehold_core::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
@@ -60,8 +64,9 @@ pub struct GrantorIdentity {
     pub process: ProcessId,
     /// Earlier processes of this node that have certainly ended.
     pub former_processes: Vec<ProcessId>,
-    /// Set if the node's ledger was restored to an earlier state: the longest lifetime of the
-    /// checkouts that were granted after that state.
+    /// Set if the node was restored from a backup. The ledger has then lost the checkouts that were
+    /// granted after the backup. This is their longest TTL, which the grantor must wait out before
+    /// it grants units again.
     pub lost_checkout_ttl_ms: Option<u64>,
     pub record_lease_opened: RecordLeaseOpened,
 }
@@ -79,6 +84,7 @@ struct GrantorThread {
     context: NodeContext,
     /// Runs the work that must not delay lease renewals on the actor's thread.
     main_runtime: Handle,
+    /// Receipts that wait to be sent to other nodes.
     peer_calls: PeerCallBatcher<(PeerRequestKey, Bytes)>,
     completions: JoinSet<GrantorCompletion>,
     status_due: Moment,
@@ -89,7 +95,9 @@ struct GrantorThread {
 
 /// The result of a task that the actor has spawned.
 enum GrantorCompletion {
+    /// A request to the leader has ended.
     Responded(PeerRequestKey, PeerResponse),
+    /// An RPC with a batch of receipts has ended. If it failed, `responses` is `None`.
     PeerCallEnded {
         to: (NodeId, PeerCallKind),
         requests: Vec<PeerRequestKey>,
@@ -98,7 +106,8 @@ enum GrantorCompletion {
     LeaseRecorded,
 }
 
-/// How often the grantor's status is published. Computing it iterates over all pools.
+/// How often the grantor's status is published. Computing it iterates over every feature of every
+/// license set.
 const STATUS_INTERVAL_MS: u64 = 500;
 
 impl GrantorTask {
@@ -128,8 +137,8 @@ impl GrantorTask {
         Self { inbox, grantor, actor_thread }
     }
 
-    /// Has the grantor report how many connections of engines there are, and how many more can be
-    /// accepted.
+    /// Adds two numbers to the grantor's heartbeats: how many engine connections are open, and how
+    /// many more the node can accept.
     pub fn report_connections(&mut self, budget: FairSemaphore) {
         self.actor_thread.connection_budget = Some(budget);
     }
@@ -147,13 +156,14 @@ impl GrantorTask {
             GrantorState::new(grantor, inbox, actor_thread.clock.clone(), applied.clone());
         // The first batch then reads the ledger, without waiting for a change.
         state.applied.mark_changed();
-        let installed = combining_lock.install(state);
+        let lock_owner = combining_lock.install(state);
         let mut completion = None;
         loop {
-            let (wakes_at, has_work) = installed.with_state(|state| {
+            let (wakes_at, has_work) = lock_owner.with_state(|state| {
                 actor_thread.run_batch(state, completion.take(), &status);
-                let has_due_checkouts = state.grantor.has_due_checkouts(now(&actor_thread.clock));
-                (state.wakes_at, state.has_work() || has_due_checkouts)
+                let has_expiries_to_check =
+                    state.grantor.has_due_checkouts(now(&actor_thread.clock));
+                (state.wakes_at, state.has_work() || has_expiries_to_check)
             })?;
             // Heartbeat tasks run on this thread. Let them make progress, even if the next batch is
             // due at once.
@@ -164,7 +174,7 @@ impl GrantorTask {
                 Some(joined) = actor_thread.completions.join_next() => completion = Some(joined?),
                 changed = applied.changed() => changed?,
                 () = std::future::ready(()), if has_work || !mailbox.is_empty() => {}
-                () = installed.wait_for_wakeup() => {}
+                () = lock_owner.wait_for_wakeup() => {}
                 () = tokio::time::sleep_until(wake_at(now(&actor_thread.clock), wakes_at)) => {}
             }
         }
@@ -200,7 +210,7 @@ impl GrantorThread {
         for request in std::mem::take(&mut state.peer_requests) {
             self.send_peer_request(state, request);
         }
-        self.send_peer_calls();
+        self.send_receipt_batches();
         // Freeing the checkouts of an ended lease can take tens of milliseconds, so do it
         // elsewhere.
         if let Some(discarded) = state.grantor.take_discarded() {
@@ -217,6 +227,8 @@ impl GrantorThread {
         let key = request.key();
         match request {
             PeerRequest::OpenLease { after } => {
+                // `after` is the number of the node's last known lease. The leader refuses the
+                // request if there is a newer lease, so a late duplicate opens nothing.
                 let GrantorIdentity { process, former_processes, .. } = self.identity.clone();
                 let request =
                     OpenLeaseRequest { node, process, after, ended_processes: former_processes };
@@ -228,7 +240,8 @@ impl GrantorThread {
             }
             PeerRequest::Heartbeat { epoch, seq, last_answered_seq, since, mut report } => {
                 context.observations.add_to_report(now(&self.clock).steady, &mut report);
-                // The checkpoint is of this node's own replica, not of a view from the leader.
+                // The checkpoint (version and digest) lets the cluster detect a diverged replica.
+                // So it must come from this node's own replica, not from data that the leader sent.
                 let applied =
                     Some(self.context.consensus.read(|replica| replica.ledger.checkpoint()));
                 let connections = self.connection_budget.as_ref().map(|budget| {
@@ -251,6 +264,7 @@ impl GrantorThread {
                     GrantorCompletion::Responded(key, response)
                 });
             }
+            // A request to take, return or move units in the ledger.
             PeerRequest::Operate(operation) => {
                 let task = async move {
                     let answer = context.operate(operation).await;
@@ -260,16 +274,16 @@ impl GrantorThread {
                 self.completions.spawn_on(task, &self.main_runtime);
             }
             PeerRequest::HandOver { from, receipt, .. } => {
-                self.add_peer_call(state, (from, PeerCallKind::HandOver), key, receipt);
+                self.queue_receipt(state, (from, PeerCallKind::HandOver), key, receipt);
             }
             PeerRequest::ForwardCheckin { to, receipt, .. } => {
-                self.add_peer_call(state, (to, PeerCallKind::Checkin), key, receipt);
+                self.queue_receipt(state, (to, PeerCallKind::Checkin), key, receipt);
             }
         }
     }
 
     /// Queues a receipt for another node. If that queue is full, the request fails at once.
-    fn add_peer_call(
+    fn queue_receipt(
         &mut self,
         state: &mut GrantorState,
         to: (NodeId, PeerCallKind),
@@ -282,12 +296,12 @@ impl GrantorThread {
         }
     }
 
-    fn send_peer_calls(&mut self) {
+    fn send_receipt_batches(&mut self) {
         while let Some((to, batch)) = self.peer_calls.next_call() {
             let context = self.context.clone();
             let (requests, receipts) = batch.into_iter().unzip();
             let task = async move {
-                let responses = context.send_peer_call(to, receipts).await;
+                let responses = context.send_receipts(to, receipts).await;
                 GrantorCompletion::PeerCallEnded { to, requests, responses }
             };
             self.completions.spawn_on(task, &self.main_runtime);
@@ -305,8 +319,8 @@ impl GrantorThread {
             }
             GrantorCompletion::PeerCallEnded { to, requests, responses } => {
                 let abandoned = self.peer_calls.on_call_ended(to, responses.is_some());
-                // Every request gets a response. It is `NoResponse` if the call failed, also for
-                // the receipts that were still queued for the same node.
+                // Every request gets a response. If the RPC failed, its receipts get `NoResponse`,
+                // and so do the receipts that were still queued for the same node.
                 let responses =
                     responses.into_iter().flatten().chain(repeat(PeerResponse::NoResponse));
                 let abandoned =
@@ -342,8 +356,8 @@ impl GrantorThread {
         }
     }
 
-    /// Passes changes of the local ledger replica to the grantor: the catalog (pools, license sets,
-    /// timings) and the view (the units allocated to this node).
+    /// Passes changes of the local ledger replica to the grantor: the catalog (license sets, their
+    /// features, timings) and the view (the units allocated to this node).
     fn on_applied(&self, grantor: &mut Grantor) {
         let catalog_version = grantor.catalog_version();
         let synced_version = grantor.synced_version();

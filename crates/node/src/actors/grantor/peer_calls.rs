@@ -4,7 +4,7 @@
 //! A receipt is an engine's proof of a checkout. If an engine presents it at a node that did not
 //! grant it, that node asks the granting node to hand the checkout over, or to end it. When a node
 //! stops, a hundred thousand checkouts may move to one other node, and one RPC for each would
-//! overload both.
+//! overload both. In this file, a *call* is one RPC with a batch of receipts.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,12 +13,14 @@ use leasehold_core::id::NodeId;
 /// What other nodes are asked to do with the receipts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PeerCallKind {
+    /// Transfer the checkouts to this node.
     HandOver,
+    /// End the checkouts.
     Checkin,
 }
 
-/// The maximum number of receipts in one request. They take some tens of KiB. One operation of the
-/// ledger can move twice as many checkouts.
+/// The maximum number of receipts in one request. They take some tens of KiB. The receiving node
+/// can transfer twice as many checkouts with one request to the leader.
 const MAX_RECEIPTS_PER_CALL: usize = 256;
 /// The maximum number of requests in flight to one node. With two, the next request is on its way
 /// while the node works on the first.
@@ -68,8 +70,9 @@ impl<T> PeerCallBatcher<T> {
         Some((*to, queue.waiting.drain(..count).collect()))
     }
 
-    /// Handles the end of a request. If there was no response, this returns all receipts that wait
-    /// for the same node, because otherwise they would wait for a dead node one after the other.
+    /// Handles the end of a request. If there was no response, this removes and returns all
+    /// receipts in the same queue. The node is probably down, and each further batch would
+    /// otherwise wait for its own timeout.
     pub(crate) fn on_call_ended(
         &mut self,
         to: (NodeId, PeerCallKind),

@@ -1,9 +1,9 @@
 //! A two-level fair queue that orders the work of the grantor (the actor that grants license
 //! units).
 //!
-//! A *call* is a phone call that uses a license. Items of running calls, such as renewals and
-//! check-ins, come before the checkouts of new calls three times out of four. Within each of the
-//! two classes, clients are served round-robin.
+//! A *call* is a phone call that uses a license, not an RPC. There are two classes of work: a new
+//! call asks for a license, and a running call renews or returns one. Running calls have priority
+//! three times out of four. Within each class, clients are served round-robin.
 
 use leasehold_core::id::ClientId;
 use leasehold_transport::FairQueue;

@@ -3,7 +3,11 @@
 //!
 //! One thread at a time holds the lock and processes a batch of items (checkouts, renewals,
 //! check-ins). Usually that is the thread that received an engine's request. It leaves timers,
-//! ledger changes and requests to other nodes to the actor's own thread.
+//! changes of the ledger (the Raft state machine) and requests to other nodes to the actor's own
+//! thread.
+//!
+//! A *receipt* is an engine's proof of a checkout. For the scheduler, a checkout belongs to a *new
+//! call* (a phone call that begins), and renewals and check-ins belong to *running calls*.
 
 use leasehold_actor::Inbox;
 use leasehold_clock::Clock;
@@ -17,7 +21,9 @@ use leasehold_core::time::{Moment, Now};
 use tokio::sync::watch;
 
 use super::client_names::ClientNames;
-use super::handle::{Checkin, GrantorItem, GrantorRequest, MAILBOX_CAPACITY, Renewal};
+use super::handle::{
+    Checkin, GrantorItem, GrantorRequest, MAILBOX_CAPACITY, ReceiptUsage, Renewal,
+};
 use super::pending_responses::PendingResponses;
 use super::scheduler::RequestScheduler;
 use crate::actors::now;
@@ -47,8 +53,9 @@ pub(crate) struct GrantorState {
 }
 
 enum ScheduledWork {
+    /// The ticket says to which request, and to which item in it, the answer belongs.
     Item(ResponseTicket, GrantorItem),
-    /// Another node's response to a hand-over or a forwarded check-in.
+    /// Another node's response, after this node asked it to hand over a checkout or to end one.
     PeerResponse(PeerRequestKey, PeerResponse),
 }
 
@@ -77,8 +84,9 @@ impl GrantorState {
     /// Processes one batch on a caller's thread. Returns whether the actor's thread must be woken.
     pub(super) fn run_on_caller_thread(&mut self) -> bool {
         // Leave the work to the actor's thread if the ledger has changed, because an engine must
-        // not get an outdated answer. Also leave it if there is a backlog, because this thread's
-        // time is charged to the caller's client.
+        // not get an outdated answer. Also leave it if there is a backlog. The listener shares CPU
+        // time fairly among clients, and would charge the whole backlog to the one client that this
+        // thread is serving.
         if self.applied.has_changed().unwrap_or(true) || self.has_work() {
             return true;
         }
@@ -106,8 +114,8 @@ impl GrantorState {
         self.run_batch(|_| true);
     }
 
-    /// Drains the mailbox, and processes up to [`MAX_ITEMS_PER_BATCH`] items. Requests that fail
-    /// `may_handle` are deferred.
+    /// Drains the mailbox, and processes up to [`MAX_ITEMS_PER_BATCH`] items. If `may_handle`
+    /// returns `false` for a request, that request is deferred.
     fn run_batch(&mut self, may_handle: fn(&GrantorRequest) -> bool) {
         // Move all requests to the scheduler first, so that it can order them fairly. The loop is
         // bounded, because other threads may refill the mailbox meanwhile.
@@ -121,8 +129,8 @@ impl GrantorState {
             let Some(work) = self.scheduler.pop() else { break };
             let is_peer_response = matches!(work, ScheduledWork::PeerResponse(..));
             self.process(now, work);
-            // End the batch, because with each further peer response the grantor would check
-            // another thousand due checkouts.
+            // With each peer response, the grantor also checks up to a thousand checkouts for
+            // expiry. If more are due, end the batch, so that the lock is not held for long.
             if is_peer_response && self.grantor.has_due_checkouts(now) {
                 break;
             }
@@ -178,11 +186,12 @@ impl GrantorState {
             GrantorRequest::DryRun { requested, build, reply } => {
                 reply.send(self.grantor.dry_run(now(&self.clock), &requested, build));
             }
-            GrantorRequest::AssignWork { reports, permit, reply } => {
+            GrantorRequest::AttributeUsage { reports, permit, reply } => {
                 let now = now(&self.clock);
-                let assigned = reports.into_iter().map(|Checkin { bearer, receipt, usage }| {
-                    self.grantor.assign_work(now, bearer, &receipt, &usage)
-                });
+                let assigned =
+                    reports.into_iter().map(|ReceiptUsage { bearer, receipt, usage }| {
+                        self.grantor.assign_work(now, bearer, &receipt, &usage)
+                    });
                 reply.send(assigned.collect());
                 drop(permit);
             }

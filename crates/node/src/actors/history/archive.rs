@@ -9,7 +9,7 @@
 //! "m" | hour u32 | feature   a part of a block of minutes
 //! "q" | day u32  | feature   a part of a block of quarters
 //! "b"                        the open minute, which the leader is still recording
-//! "g"                        the gap: after this minute, records may be missing that others have
+//! "g"                        the gap: the minute after which this node may have missed records
 //! ```
 //!
 //! The part with an empty feature name holds the *coverage*: for how many seconds of each slot the
@@ -53,7 +53,8 @@ pub struct HistoryArchive {
     store: Arc<HistoryStore>,
     /// The newest stored minute, counted since 1970. 0: there is none.
     newest_minute: u64,
-    /// After this minute, records are missing that other nodes may have.
+    /// The minute after which this node has missed records, for example while it was down. It
+    /// backfills them from other nodes.
     gap: Option<u64>,
 }
 
@@ -80,7 +81,7 @@ impl Resolution {
         }
     }
 
-    /// How many blocks are kept, the newest one not counted.
+    /// How many blocks are kept in addition to the newest one.
     pub(crate) fn retained_blocks(self) -> u64 {
         self.retention_s() / self.seconds() / self.slots_per_block()
     }
@@ -125,7 +126,7 @@ impl HistoryArchive {
         Self { store: Arc::new(store), newest_minute: 0, gap: None }
     }
 
-    /// The first error of any operation, also of a clone.
+    /// The first storage error that this archive or one of its clones has had.
     pub(crate) fn failure(&self) -> Option<StorageError> {
         self.store.failure().cloned()
     }
@@ -138,8 +139,8 @@ impl HistoryArchive {
         self.gap
     }
 
-    /// Records after which minute records are missing. `None`: other nodes have no more than this
-    /// one.
+    /// Stores the minute after which this node has missed records. `None`: there is nothing to
+    /// backfill.
     pub(crate) fn set_gap(&mut self, gap: Option<u64>) -> Result<(), StorageError> {
         self.gap = gap;
         let bytes = gap.map(|minute| minute.to_be_bytes().to_vec()).unwrap_or_default();
@@ -166,7 +167,8 @@ impl HistoryArchive {
             self.set_gap(Some(self.newest_minute))?;
         }
         self.store_record(Resolution::Minute, number, record)?;
-        // Reset the open minute, but carry the running totals over.
+        // Reset the open minute, but keep the cumulative counts of callers that got no license. A
+        // new leader resumes from these counts, so that it records no caller twice.
         self.set_open_minute(&MinuteRecord {
             unlicensed_totals: unlicensed_totals.clone(),
             ..MinuteRecord::default()
@@ -314,7 +316,8 @@ impl HistoryArchive {
         locations: LocationFilter,
     ) -> Result<impl Iterator<Item = Result<TimedBlock, StorageError>> + use<'a>, StorageError>
     {
-        // The newest quarter is not downsampled yet, however old it is, so it is read as minutes.
+        // A quarter is downsampled only when a minute of a later quarter arrives. So the newest
+        // quarter exists only as minutes, however old it is.
         let newest_quarter_s =
             self.newest_minute / MINUTES_PER_QUARTER * Resolution::Quarter.seconds();
         let minutes_from_s = Self::minute_retention_start_s(now_s).min(newest_quarter_s);
@@ -360,8 +363,8 @@ impl HistoryArchive {
         }
     }
 
-    /// Deletes the oldest blocks. Retention goes by the number of blocks and not by their age, so
-    /// that a wrong clock can't delete the history.
+    /// Deletes the oldest blocks. Retention is based on the number of blocks and not on their age,
+    /// so that a wrong clock can't delete the history.
     fn prune(&self) -> Result<(), StorageError> {
         for resolution in [Resolution::Minute, Resolution::Quarter] {
             let numbers = self.block_numbers(resolution)?;

@@ -5,9 +5,12 @@
 //! down backfills its missing records from other nodes, block by block. If that fails, it retries a
 //! minute later.
 //!
-//! This actor may wait for other actors, such as the allocator, because only operators wait for it.
-//! While its disk is full or damaged, it keeps recording for the other nodes. A disk that hangs
-//! blocks it.
+//! A *block* is an hour of one-minute records, or a day of quarter-hour records. The *open minute*
+//! is the one that the leader is still recording.
+//!
+//! No other actor waits for this one, so it may wait for other actors without risk of a deadlock.
+//! While the leader's disk is full or damaged, this actor keeps sampling and broadcasting, so the
+//! other nodes still store the records. A disk that hangs blocks this actor.
 
 pub mod archive;
 pub mod query;
@@ -40,15 +43,15 @@ use crate::actors::time_of_day_ms;
 use crate::dependencies::Dependency;
 use crate::peers::encode;
 
-/// Requests of operators and of other nodes, which ask one after the other.
+/// A small mailbox is enough, because operators and other nodes send one request at a time.
 const MAILBOX_CAPACITY: usize = 64;
 /// A query over 400 days takes some seconds if there are a thousand features.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(9);
 /// The maximum number of queries that run at the same time. Each takes a thread.
 const MAX_CONCURRENT_QUERIES: usize = 8;
 
-/// A rate limit for broadcasts of the open (incomplete) minute, which the leader otherwise sends
-/// after each sample. Only large clusters reach it.
+/// The leader broadcasts the open minute after each sample, unless that would exceed this rate.
+/// Only large clusters reach the limit.
 const MAX_OPEN_MINUTE_BYTES_PER_MS: u64 = 100;
 /// How many nodes the leader asks for its missing blocks. Nearly every node has all of them.
 const MAX_BACKFILL_SOURCES: usize = 2;
@@ -64,7 +67,7 @@ enum HistoryRequest {
     CurrentMinute(ReplyTo<Option<MinuteRecord>>),
     Query {
         request: v1::ShowHistoryRequest,
-        /// What the leader has recorded of the current minute.
+        /// The open minute, as the leader has it.
         current: Option<MinuteRecord>,
         reply: ReplyTo<Result<v1::ShowHistoryResponse, Status>>,
     },
@@ -74,8 +77,8 @@ enum HistoryRequest {
 pub struct HistoryHandle(Mailbox<HistoryRequest>);
 
 impl HistoryHandle {
-    /// Stores a minute that the leader `from` has sent. If it is incomplete, the leader sends it
-    /// again.
+    /// Stores a minute that the leader `from` has sent. If the minute is still open, the leader
+    /// will send a newer version of it.
     pub(crate) fn store_minute(&self, from: NodeId, minute: MinuteRecord, is_complete: bool) {
         if let Err(error) =
             self.0.try_send(HistoryRequest::StoreMinute { from, minute, is_complete })
@@ -96,7 +99,7 @@ impl HistoryHandle {
             .flatten()
     }
 
-    /// What this node has recorded of the current minute. `None`: it does not lead.
+    /// The license usage that this node has sampled in the open minute. `None`: it does not lead.
     pub(crate) async fn current_minute(&self) -> Option<MinuteRecord> {
         self.0.ask(REQUEST_TIMEOUT, HistoryRequest::CurrentMinute).await.ok().flatten()
     }
@@ -138,7 +141,8 @@ pub struct HistoryTask {
     fetches: JoinSet<Result<(Resolution, u64, HistoryBlock), NodeId>>,
     /// Queries in flight. They run on other threads, so that they don't delay a sample.
     queries: JoinSet<()>,
-    /// Talks to other nodes, because this actor's thread may be busy with the disk for seconds.
+    /// Runs the RPCs to other nodes, because this actor's thread may be busy with the disk for
+    /// seconds.
     main_runtime: Handle,
 }
 
@@ -174,8 +178,8 @@ impl HistoryTask {
             // A query in flight keeps the database open, so it can't be reopened until all have
             // ended.
             if self.queries.is_empty() && self.archive.recover() {
-                // The archive was reopened. The pending fetches were for the previous archive's
-                // gap.
+                // The archive was reopened, and may now lack other blocks. Cancel the backfill,
+                // which starts again with the next complete minute.
                 self.missing_blocks.clear();
                 self.fetches = JoinSet::new();
             }
@@ -219,6 +223,8 @@ impl HistoryTask {
                 reply.send(parts.map(|(coverage, features)| {
                     let features =
                         features.into_iter().map(|(feature, part)| (feature.into(), part.into()));
+                    // `known` is the coverage: for how many seconds of each record the usage is
+                    // known.
                     wire::FetchResponse { known: coverage.into(), features: features.collect() }
                 }));
             }
@@ -270,7 +276,8 @@ impl HistoryTask {
 
     /// At the leader, records what is in use now.
     async fn sample(&mut self) {
-        // Only the leader's allocator has reports.
+        // The nodes report their usage in heartbeats to the leader's allocator actor. So there are
+        // no reports if this node does not lead.
         let Some(reports) = self.context.allocator.node_reports().await else {
             return self.stop_recording();
         };
@@ -299,7 +306,7 @@ impl HistoryTask {
         // and broadcast, so that the next leader can resume it.
         if let Some(minute) = recorder.sample(now_s, &roster, &reports) {
             broadcast_minute(&self.context, &self.main_runtime, &minute, true);
-            // The leader may have a gap too, if it was elected soon after it was down.
+            // The leader may need a backfill too, if it was elected soon after it was down.
             let others =
                 self.context.members().into_iter().filter(|node| *node != self.context.node);
             self.store_minute(&minute, &others.take(MAX_BACKFILL_SOURCES).collect::<Vec<_>>());
@@ -317,6 +324,7 @@ impl HistoryTask {
         let gap = self
             .archive
             .with_archive(|archive| archive.store_minute(minute).map(|()| archive.gap()));
+        // The gap is the minute after which this node has missed records.
         let Some(gap) = gap.flatten() else { return };
         if !self.missing_blocks.is_empty() {
             // A backfill is already running.
@@ -368,7 +376,8 @@ impl HistoryTask {
     }
 }
 
-/// Sends a minute to all other members. Returns the bytes of all copies, with this node's own.
+/// Sends a minute to all other members. Returns the size of the record, multiplied by the number of
+/// members including this node.
 fn broadcast_minute(
     context: &NodeContext,
     runtime: &Handle,

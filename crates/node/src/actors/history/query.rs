@@ -35,7 +35,7 @@ struct HistoryQuery {
     by_site: bool,
 }
 
-/// The answer while it is added up. Each list has an entry for each step.
+/// The sums from which the response is built. Each list has an entry for each step.
 #[derive(Default)]
 struct QueryAccumulator {
     coverage_s: BTreeMap<HistoryLocation, Vec<u64>>,
@@ -62,7 +62,7 @@ pub fn run_query(
 ) -> Result<v1::ShowHistoryResponse, Status> {
     let query = HistoryQuery::from_request(calendar, now_s, request)?;
     let range_s = query.from_s..query.until_s;
-    // The storage error's own text is not used, because its advice is about the Raft log.
+    // The text of a `StorageError` advises on a failure of the Raft log, which would mislead here.
     // `leasehold status` shows the cause.
     let unreadable = |_: leasehold_storage::StorageError| {
         Status::unavailable("this node can't read its history: ask another node")
@@ -101,8 +101,8 @@ impl HistoryQuery {
             })
         };
         let unit = step_unit(request.step());
-        // Without `from`, the range starts `last_s` ago, rounded down to a step. Without both, it
-        // starts at midnight.
+        // Without `from`, the range starts `last_s` ago, rounded down to a step. If `last_s` is not
+        // given either, it starts at midnight.
         let from_s = match (&**from, last_s) {
             ("", 0) => step_start_s(calendar, CalendarUnit::Day, now_s),
             ("", _) => {
@@ -111,7 +111,8 @@ impl HistoryQuery {
             (from, _) => parse_time("from", from)?,
         };
         let until_s = if until.is_empty() { u64::MAX } else { parse_time("until", until)? };
-        // The present second belongs to the range, so that a minute is never empty.
+        // The range includes the present second. Otherwise a query for the current minute would
+        // have an empty range during that minute's first second.
         let until_s = until_s.min(now_s + 1);
         if from_s >= until_s {
             let text = format!("`{from}` is in the future, or not before the end of the time");
@@ -160,7 +161,8 @@ fn step_unit(step: HistoryStep) -> Option<CalendarUnit> {
     }
 }
 
-/// A step's start plus this time always falls within the next step, even if clocks were set back.
+/// A step's start plus this time always falls within the next step. That holds even for the longer
+/// day on which daylight saving time ends.
 fn max_step_length_s(unit: CalendarUnit) -> u64 {
     match unit {
         CalendarUnit::Seconds(seconds) => seconds.cast_unsigned(),
@@ -177,7 +179,8 @@ fn step_start_s(calendar: &Calendar, unit: CalendarUnit, at_s: u64) -> u64 {
 }
 
 impl QueryAccumulator {
-    /// Adds each requested slot of a block to the step that contains it.
+    /// Adds each requested slot of a block to the step that contains it. A block is a run of stored
+    /// records, and a slot is one of them: a minute or a quarter hour.
     fn add(
         &mut self,
         query: &HistoryQuery,
@@ -272,6 +275,7 @@ fn wire_usage(sum: &StepUsage) -> v1::HistoryUse {
         peak,
         peak_unix_s: peak_at_s.cast_signed(),
         waiting,
+        // The phone calls that went without a license.
         without: unlicensed_callers,
     }
 }

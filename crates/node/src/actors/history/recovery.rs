@@ -1,7 +1,7 @@
 //! Opens the node's usage history database for the history actor, and reopens it after a failure.
 //!
 //! A damaged database is quarantined (moved aside), whenever the damage is noticed. The new one is
-//! empty, so the node backfills all blocks from the other nodes, as after any gap.
+//! empty, so the node backfills the whole history from the other nodes, as it does after downtime.
 
 use std::time::Duration;
 
@@ -76,13 +76,14 @@ impl RecoveringArchive {
             self.damage = None;
         }
         let mut archive = HistoryArchive::open(self.directory.open()?)?;
-        // Rewrite the gap unchanged, because only a write shows whether the disk is still full.
+        // Rewrite one small value unchanged, because only a write shows whether the disk is still
+        // full.
         archive.set_gap(archive.gap())?;
         Ok(archive)
     }
 
-    /// Reports the failure and schedules a reopen. The error's own text is not used, because its
-    /// advice is about the Raft log.
+    /// Reports the failure and schedules a reopen. The text of a `StorageError` advises on a
+    /// failure of the Raft log, which would mislead here. So the report gives the underlying cause.
     fn on_failure(&mut self, error: &StorageError) {
         self.next_open_at = Instant::now() + REOPEN_DELAY;
         let cause = if let StorageError::Damaged { what, .. } = error {

@@ -1,9 +1,10 @@
 //! The gRPC service that engines (the licensed programs) call to check out, renew and check in
 //! license units, and to report their usage.
 //!
-//! Each handler validates the request, passes its items to the grantor actor, and converts the
-//! answers. A checkout comes with a *receipt*, which the engine presents to renew or end it. The
-//! remaining lifetime of each checkout is computed last, when the response is written.
+//! Each handler validates the request, passes its items to the grantor (the actor that grants
+//! units), and converts the answers. A checkout comes with a *receipt*, which the engine presents
+//! to renew or end it. The remaining lifetime of each checkout is computed last, when the response
+//! is written.
 
 mod parse;
 mod reports;
@@ -43,8 +44,9 @@ pub struct LicensingService {
     clock: Clock,
     observations: Observations,
     calendar: Calendar,
-    /// Caches that the cluster accepts engines' numbered usage reports. Once true, it stays true.
-    takes_reports: Arc<AtomicBool>,
+    /// Caches whether all nodes support the `Report` RPC. Until they do, engines report their usage
+    /// in renewals and check-ins. Once true, it stays true.
+    supports_report_rpc: Arc<AtomicBool>,
     uncounted_log: Arc<UncountedWorkLog>,
     checkout_duration: Histogram,
     renew_duration: Histogram,
@@ -64,7 +66,7 @@ impl LicensingService {
             clock,
             observations,
             calendar,
-            takes_reports: Arc::default(),
+            supports_report_rpc: Arc::default(),
             uncounted_log: Arc::default(),
             checkout_duration: duration("checkout"),
             renew_duration: duration("renew"),
@@ -76,15 +78,17 @@ impl LicensingService {
         Moment(self.clock.now())
     }
 
-    fn takes_reports(&self) -> bool {
-        if self.takes_reports.load(Ordering::Relaxed) {
+    fn supports_report_rpc(&self) -> bool {
+        if self.supports_report_rpc.load(Ordering::Relaxed) {
             return true;
         }
-        let takes_reports = self.consensus.read(|replica| replica.ledger.supports_engine_reports());
-        self.takes_reports.store(takes_reports, Ordering::Relaxed);
-        takes_reports
+        let supports_report_rpc =
+            self.consensus.read(|replica| replica.ledger.supports_engine_reports());
+        self.supports_report_rpc.store(supports_report_rpc, Ordering::Relaxed);
+        supports_report_rpc
     }
 
+    /// Records that an engine at this site (data center) is alive. Unknown sites are ignored.
     fn record_engine_site(&self, site: &str) {
         let is_known = |site: &str| {
             self.consensus
@@ -109,10 +113,10 @@ impl Licensing for LicensingService {
             request.items.into_iter().map(|item| parse_checkout_item(item, client.id)).collect();
         let answers = self.grantor.checkout(client, items).await.map_err(ask_error_to_status)?;
         let now = self.now();
-        let takes_reports = self.takes_reports();
+        let supports_report_rpc = self.supports_report_rpc();
         let answers = answers.into_iter();
         let answers =
-            answers.map(|answer| wire_checkout_answer(answer, now, takes_reports)).collect();
+            answers.map(|answer| wire_checkout_answer(answer, now, supports_report_rpc)).collect();
         self.checkout_duration.record(started_at.elapsed());
         Ok(Response::new(v1::CheckoutResponse { answers }))
     }

@@ -1,5 +1,9 @@
 //! Validates the protobuf requests of engines (the licensed programs), converts them to the types
-//! of `leasehold_core`, and converts the grantor's answers back. The licensing service calls this.
+//! of `leasehold_core`, and converts back the answers of the grantor (the actor that grants license
+//! units). The licensing service calls this.
+//!
+//! An engine that checks out units gets a *receipt*: an authenticated token that names the licensed
+//! features. The engine presents the receipt to renew or end the checkout, and to report its usage.
 //!
 //! A request has many items. A malformed item gets a [`Denial`] of its own, while a malformed
 //! common field fails the whole request with a gRPC status.
@@ -31,7 +35,9 @@ pub(crate) fn named_client_of(extensions: &Extensions) -> NamedClient {
     NamedClient { id: client_of(extensions), name }
 }
 
-/// The client that presents a receipt. An administrator may present any client's receipt.
+/// The identity that a presented receipt is checked against. If a receipt was issued to a client
+/// with a name in its certificate, only that client may present it. An administrator gets
+/// [`ClientId::ANYONE`], which matches the receipts of all clients.
 pub(crate) fn bearer_of(extensions: &Extensions) -> ClientId {
     let identity = extensions.get::<PeerInfo>().and_then(|peer| peer.identity.as_ref());
     let is_admin = identity.is_some_and(|identity| identity.has_any_role(&[Role::Admin]));
@@ -80,6 +86,7 @@ pub(crate) fn parse_checkout_item(
             })?)
         }
     };
+    // Each line asks for units of one feature.
     let lines = item.lines.into_iter().enumerate().map(|(index, line)| {
         let feature = line.feature.parse::<FeatureId>();
         let expected = "a name such as asr.tier1, of a-z 0-9 - _ and dots, at most 64 bytes";
@@ -96,23 +103,27 @@ pub(crate) fn parse_checkout_item(
     })
 }
 
+/// Reads one renewal. `age_ms` is the receipt's age. `overrun_ms` is how long the engine has used
+/// the features without a valid checkout.
 pub(crate) fn parse_renewal(item: v1::RenewItem, bearer: ClientId) -> Result<Renewal, Denial> {
     let v1::RenewItem { receipt, age_ms, overrun_ms, usage } = item;
     Ok(Renewal {
         bearer,
         receipt,
         age_ms,
-        usage: EngineUsage { work: parse_work(usage)?, overrun_ms },
+        usage: EngineUsage { work: parse_usage(usage)?, overrun_ms },
     })
 }
 
 pub(crate) fn parse_checkin(item: v1::CheckinItem, bearer: ClientId) -> Result<Checkin, Denial> {
     let v1::CheckinItem { receipt, usage, overrun_ms } = item;
-    Ok(Checkin { bearer, receipt, usage: EngineUsage { work: parse_work(usage)?, overrun_ms } })
+    Ok(Checkin { bearer, receipt, usage: EngineUsage { work: parse_usage(usage)?, overrun_ms } })
 }
 
-/// Parses the usage that an engine reports for the features of one checkout.
-pub(crate) fn parse_work(reported: Vec<v1::FeatureUsage>) -> Result<Vec<FeatureWork>, Denial> {
+/// Parses the usage that an engine reports for the features of one checkout. For each feature, a
+/// [`FeatureWork`] has the number of speech recognitions, speech syntheses, and results of call
+/// progress analysis (CPA).
+pub(crate) fn parse_usage(reported: Vec<v1::FeatureUsage>) -> Result<Vec<FeatureWork>, Denial> {
     if reported.len() > WORK_PER_REPORT_MAX {
         return Err(InvalidRequestField::new(
             "usage",
@@ -126,7 +137,8 @@ pub(crate) fn parse_work(reported: Vec<v1::FeatureUsage>) -> Result<Vec<FeatureW
         {
             return Err(InvalidRequestField::new("usage", "counts up to 1000000").into());
         }
-        // No receipt contains a malformed feature name, so this work would not be counted anyway.
+        // Skip an entry with a malformed feature name. Usage is counted only for the features in
+        // the receipt, and all of those have valid names.
         let feature = feature.parse().ok();
         Ok(feature.map(|feature| FeatureWork { feature, recognitions, syntheses, cpa_results }))
     });
@@ -136,14 +148,15 @@ pub(crate) fn parse_work(reported: Vec<v1::FeatureUsage>) -> Result<Vec<FeatureW
 pub(crate) fn wire_checkout_answer(
     answer: GrantorResponse,
     now: Moment,
-    takes_reports: bool,
+    supports_report_rpc: bool,
 ) -> v1::CheckoutAnswer {
     use v1::checkout_answer::Answer as Wire;
     let wire = match answer {
         GrantorResponse::Granted { receipt, lifetime } => Wire::Granted(v1::Granted {
             receipt: receipt.into(),
             valid_for_ms: lifetime.valid_for_ms(now),
-            takes_reports,
+            // Tells the engine to send its usage with `Report`, not with renewals and check-ins.
+            takes_reports: supports_report_rpc,
         }),
         other @ (GrantorResponse::Renewed { .. }
         | GrantorResponse::Accepted
@@ -184,7 +197,8 @@ pub(crate) fn wire_checkin_answer(answer: GrantorResponse) -> v1::CheckinAnswer 
 fn into_denial(answer: GrantorResponse) -> Denial {
     match answer {
         GrantorResponse::Denied(denial) => denial,
-        // Any other answer would be a bug in the grantor. `NotReady` makes the engine retry.
+        // These answers belong to another kind of request, which would be a bug in the grantor.
+        // `NotReady` makes the engine retry.
         GrantorResponse::Granted { .. }
         | GrantorResponse::Renewed { .. }
         | GrantorResponse::Accepted

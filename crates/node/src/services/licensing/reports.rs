@@ -2,9 +2,11 @@
 //! speech recognitions. This is part of the licensing service.
 //!
 //! Work arrives in numbered `Report` requests, or from older engines with renewals and check-ins.
-//! Each item carries the receipt of its checkout, by which the grantor actor attributes the work to
-//! a feature. A numbered report is stored in the node's journal, and goes from there to the ledger
-//! (the Raft state machine). Work that can't be counted is listed in the response, and logged.
+//! Each item carries a *receipt*: the engine's proof of a checkout, which names the licensed
+//! features. The grantor (the actor that grants licenses) verifies the receipt, and matches the
+//! work to those features. A numbered report is stored in the node's on-disk journal, and goes from
+//! there to the ledger (the Raft state machine). Work that can't be counted is listed in the
+//! response, and logged.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -17,39 +19,45 @@ use leasehold_core::usage::{EngineReport, UsageCounts};
 use leasehold_proto::v1;
 use tonic::Status;
 
-use super::parse::{parse_work, require_valid};
+use super::parse::{parse_usage, require_valid};
 use super::{LicensingService, ask_error_to_status};
-use crate::actors::grantor::Checkin;
+use crate::actors::grantor::ReceiptUsage;
 
-/// How long an engine waits from one report to the next. A report takes a part of a log entry.
+/// How long an engine waits from one report to the next. Each report takes space in the Raft log.
 const REPORT_INTERVAL_MS: u64 = 10_000;
-/// The interval under backpressure: while this node can't pass reports on to the ledger, and a
-/// tenth of its report queue is full. At this rate, the rest of the queue lasts for a day.
+/// The interval under backpressure. It applies when the node's report queue is more than a tenth
+/// full, because the node can't pass reports on to the ledger. At this rate, the rest of the queue
+/// lasts for a day.
 const BACKLOG_REPORT_INTERVAL_MS: u64 = 600_000;
 
 /// The work that one item of a request reports.
 pub(super) struct ReportedItem {
-    /// The index of the item.
+    /// The position of the item in its request.
     index: u32,
     /// Reported feature names that are malformed.
     invalid_features: Vec<String>,
-    work: Checkin,
+    work: ReceiptUsage,
 }
 
 impl ReportedItem {
-    /// The reports in renewals or check-ins, which are given by their receipts and usage. Items
-    /// whose usage is outside its limits are denied, so they are left out here.
+    /// Parses the usage in renewals or check-ins, in order to find the work that can't be counted.
+    /// `items` has the receipt and the usage of each. An item whose usage exceeds the limits is
+    /// left out, because its renewal or check-in is denied anyway.
     pub(super) fn parse_all<'a>(
         items: impl Iterator<Item = (&'a Bytes, &'a [v1::FeatureUsage])>,
         bearer: ClientId,
     ) -> Vec<Self> {
         let reporting = (0..).zip(items).filter(|(_, (_, usage))| !usage.is_empty());
         let reports = reporting.filter_map(|(index, (receipt, usage))| {
-            Self::parse(index, receipt.clone(), usage.to_vec(), 0, bearer).ok()
+            // The grantor takes the overrun from the renewal or check-in itself.
+            let overrun_ms = 0;
+            Self::parse(index, receipt.clone(), usage.to_vec(), overrun_ms, bearer).ok()
         });
         reports.collect()
     }
 
+    /// `overrun_ms` is how long the engine has worked without a valid checkout. `bearer` is the
+    /// client that presents the receipt.
     fn parse(
         index: u32,
         receipt: Bytes,
@@ -59,7 +67,7 @@ impl ReportedItem {
     ) -> Result<Self, Status> {
         let names = usage.iter().map(|entry| entry.feature.clone());
         let invalid_features = names.filter(|name| name.parse::<FeatureId>().is_err()).collect();
-        let work = parse_work(usage).map_err(|denial| {
+        let work = parse_usage(usage).map_err(|denial| {
             let (path, expected) = denial
                 .invalid_field
                 .map(|field| (field.path(), field.expected))
@@ -67,7 +75,7 @@ impl ReportedItem {
             Status::invalid_argument(format!("items[{index}].{path}: expected {expected}"))
         })?;
         let usage = EngineUsage { work, overrun_ms };
-        Ok(Self { index, invalid_features, work: Checkin { bearer, receipt, usage } })
+        Ok(Self { index, invalid_features, work: ReceiptUsage { bearer, receipt, usage } })
     }
 }
 
@@ -80,6 +88,8 @@ impl LicensingService {
         request: v1::ReportRequest,
     ) -> Result<v1::ReportResponse, Status> {
         let v1::ReportRequest { engine_instance, number, items, age_ms } = request;
+        // Check only the number of items here. A report has no SDK version, and its
+        // `engine_instance` is mandatory, which is checked below.
         require_valid(items.len(), &[], "")?;
         let engine = <[u8; 16]>::try_from(&engine_instance[..]).map(EngineId);
         let engine = engine
@@ -94,7 +104,8 @@ impl LicensingService {
             ReportedItem::parse(index, receipt, usage, overrun_ms, bearer)
         });
         let (counted, uncounted) =
-            self.assign_work(client, reports.collect::<Result<_, _>>()?).await?;
+            self.attribute_usage(client, reports.collect::<Result<_, _>>()?).await?;
+        // The series identifies the usage totals that the report is added to.
         let (received_ms, series) = self
             .consensus
             .read(|replica| (replica.ledger.clock_ms(), replica.ledger.usage().totals.series));
@@ -122,18 +133,23 @@ impl LicensingService {
         if reports.is_empty() {
             return Vec::new();
         }
-        // The request itself was answered, so an overloaded grantor must not make it fail.
-        self.assign_work(client, reports).await.map(|(_, uncounted)| uncounted).unwrap_or_default()
+        // The renewals or check-ins have already been processed. So if the grantor is overloaded
+        // now, return an empty list and don't fail the request.
+        self.attribute_usage(client, reports)
+            .await
+            .map(|(_, uncounted)| uncounted)
+            .unwrap_or_default()
     }
 
     /// Splits the reported work into the usage counts, and the work that can't be counted.
-    async fn assign_work(
+    async fn attribute_usage(
         &self,
         client: ClientId,
         reports: Vec<ReportedItem>,
     ) -> Result<(UsageCounts, Vec<v1::UncountedWork>), Status> {
         let work = reports.iter().map(|report| report.work.clone()).collect();
-        let assigned = self.grantor.assign_work(client, work).await.map_err(ask_error_to_status)?;
+        let assigned =
+            self.grantor.attribute_usage(client, work).await.map_err(ask_error_to_status)?;
         let mut counted = UsageCounts::default();
         let mut uncounted = Vec::new();
         for (ReportedItem { index: item, invalid_features, .. }, assigned) in
