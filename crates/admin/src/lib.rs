@@ -5,7 +5,7 @@
 //! |---|---|
 //! | [`service`] | the gRPC services of the operators' API |
 //! | [`access`] | role-based access control and audit, in front of these services |
-//! | [`doctor`] | network diagnostics: checks the paths to the other nodes and to the vendor |
+//! | [`doctor`] | network diagnostics: tests the connections to the other nodes and to the vendor |
 //! | [`monitor`] | turns the state of the actors into metrics and readiness |
 //! | [`http`] | the HTTP endpoints for metrics and health |
 

@@ -1,5 +1,6 @@
-//! A lock-free deadline that one thread moves, and that any thread can check very quickly. The SDK
-//! keeps the expiry of a checkout in it, so that an engine can check its license often.
+//! A lock-free deadline that one thread sets, and that any thread can check very quickly. The
+//! client SDK keeps the expiry of a license checkout in it, so that a program can check its license
+//! often.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,8 +8,8 @@ use crate::{Clock, steady};
 
 /// A time on the steady clock. No function takes a lock or allocates.
 ///
-/// A reading of the steady clock takes five readings of the kernel's clocks. While the deadline is
-/// far away, a fast path needs only one reading of `BOOTTIME` to see that it has not passed.
+/// The steady clock counts suspends, and NTP never changes its rate. Reading it takes five reads of
+/// the kernel's clocks. While the deadline is far away, a fast path reads only `BOOTTIME`, once.
 #[derive(Debug)]
 pub struct SharedDeadline {
     clock: Clock,
@@ -56,9 +57,10 @@ impl SharedDeadline {
 
 /// Returns the `BOOTTIME` before which `remaining_ms` has certainly not elapsed.
 ///
-/// Linux lets NTP slow `BOOTTIME` down by little more than a tenth. So when it has counted three
-/// quarters of a duration, that duration is not over. 2 ms are subtracted, because both clocks are
-/// rounded to milliseconds. With 30 s remaining, the fast path ends after 22,498 ms.
+/// Linux lets NTP slow `BOOTTIME` down by little more than a tenth. So while `BOOTTIME` has
+/// advanced by less than three quarters of a duration, that duration can't be over. 2 ms are
+/// subtracted, because `BOOTTIME` and the steady clock are each rounded to milliseconds. With 30 s
+/// remaining, the fast path ends after 22,498 ms.
 fn fast_path_until(boot_ms: u64, remaining_ms: u64) -> u64 {
     boot_ms.saturating_add(remaining_ms / 4 * 3).saturating_sub(2)
 }

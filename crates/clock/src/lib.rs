@@ -3,6 +3,7 @@
 //! The *steady clock* counts the time in which the machine was suspended. NTP never *slews* this
 //! clock, which means that NTP never changes the clock's rate. No single clock of the kernel has
 //! both properties.
+//!
 //! NTP may slew `BOOTTIME` and `MONOTONIC` by several percent. `MONOTONIC_RAW` stops during a
 //! suspend, as do the `Instant`s of std and tokio. So the steady clock is a sum of three clocks:
 //!
@@ -15,9 +16,9 @@
 //! machine, so nodes send each other only durations.
 //!
 //! Invariants of [`Clock::Steady`]: within a process, its time never goes back. The kernel's clocks
-//! can only be read one after another, so a reading may be late. It is late by at most
-//! [`SAMPLE_DURATION_NS_MAX`] and the rounding to a millisecond, unless the thread is preempted
-//! repeatedly while it reads the clocks. Linux only.
+//! can only be read one after another, so a reading may lag behind the true time. It lags by at
+//! most [`SAMPLE_DURATION_NS_MAX`] and the rounding to a millisecond, unless the thread is
+//! preempted repeatedly while it reads the clocks. Linux only.
 
 mod deadline;
 mod steady;
@@ -55,7 +56,7 @@ impl Clock {
         self.reading().1
     }
 
-    /// `(steady_ms, wall_ms)`, both at the same instant. With two readings, a caller can compare
+    /// `(steady_ms, wall_ms)`, both at the same instant. With two such pairs, a caller can compare
     /// how far each clock has advanced. If the wall clock has advanced further, the steady clock
     /// may have stopped for some time, as in a virtual machine that was paused.
     #[must_use]

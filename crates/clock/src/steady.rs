@@ -16,9 +16,9 @@ use rustix::time::{ClockId, clock_gettime};
 pub const SAMPLE_DURATION_NS_MAX: i128 = 50_000;
 
 /// How many samples to take at most. If all of them take too long, because the thread is preempted
-/// each time, the last one is used, although its error is larger. That does no harm: a machine that
-/// preempts a thread in four samples in a row, which take some 100 ns each, is so slow that its
-/// answers are late by more than this error anyway.
+/// each time, the last one is used, although its error is larger. That does no harm. A sample takes
+/// about 100 ns, so only a badly overloaded machine preempts four in a row. Such a machine delays
+/// its responses by more than this error anyway.
 const SAMPLES_MAX: usize = 4;
 
 /// The latest time that a reading in this process has returned. No later reading may return less.
@@ -48,7 +48,8 @@ pub(crate) fn boot_ms() -> u64 {
 /// time between these two reads. `BOOTTIME` continues during a suspend, so `duration_ns` also shows
 /// a suspend between the reads. `MONOTONIC` would hide it.
 struct ClockSample {
-    /// Late by at most `duration_ns`, and never early, because `BOOTTIME` is read first.
+    /// Lags behind the true time by at most `duration_ns`. It is never ahead: `BOOTTIME` is read
+    /// before `MONOTONIC`, so their difference can only be too small.
     steady_ns: i128,
     wall_ns: i128,
     duration_ns: i128,

@@ -10,11 +10,12 @@ use std::time::Duration;
 use tokio::runtime::{self, Runtime};
 use tokio::sync::oneshot;
 
-/// The standard library's default stack size. It is set explicitly so that the library does not
-/// read the environment, which a program that has loaded an SDK may be changing at the same time.
+/// The standard library's default stack size. Without an explicit size, the library reads
+/// `RUST_MIN_STACK` from the environment. That could race with `setenv` in a program that has
+/// loaded this code as part of a client SDK.
 const STACK_BYTES: usize = 2 << 20;
-/// Threads in reserve for `spawn_blocking`: one each for a snapshot, the usage journal, the record
-/// of a new lease, and freeing memory.
+/// Threads in reserve for `spawn_blocking`: one each to write a snapshot, to write the usage
+/// journal, to record a new lease on disk, and to free memory.
 const RESERVED_THREADS: usize = 4;
 /// Longer than any process runs, because tokio has no setting that keeps idle threads forever.
 const IDLE_THREAD_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 86_400);

@@ -1,7 +1,7 @@
 //! A passive health check for a dependency outside the process, such as a disk or a log output.
 //!
 //! The code that uses the dependency records each result, and monitoring reads it. An operation
-//! that hangs has no result, so one that takes too long counts as a failure, too.
+//! that hangs has no result, so one that takes too long is reported as a failure, too.
 
 use std::fmt::Display;
 use std::sync::{Arc, Mutex};
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::lock_ignoring_poison;
 
-/// An operation that takes longer counts as hanging. A busy disk may need a few seconds for a sync.
+/// An operation that takes longer is considered hung. A busy disk may need a few seconds to sync.
 const HANG_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// The result of the last use of a dependency, such as a file or a socket. Its user writes this,

@@ -11,8 +11,8 @@
 //! | [`Watchdog`] | a loop of this process that hangs |
 //! | [`DependencyHealth`] | a failure that stays unnoticed |
 //!
-//! Use tokio's `spawn_blocking` only for what the granting of licenses needs, such as the data
-//! disk. Any other call that hangs there would use up the reserved threads.
+//! Use tokio's `spawn_blocking` only for work that is needed to grant licenses, such as writing to
+//! the data disk. Other calls that hang would use up the threads that are reserved for this work.
 
 mod blocking;
 mod health;
@@ -30,7 +30,8 @@ pub use log::{DrainGuard, LogQueue};
 pub use resolver::{ConnectFailure, LookupError, Resolver};
 pub use watchdog::{LoopStall, Watchdog};
 
-/// Takes a lock, even after a panic. No change under this crate's locks can be left half done.
+/// Takes a lock, even if it is poisoned. That is safe, because a panic can't leave the data behind
+/// this crate's locks half updated.
 fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

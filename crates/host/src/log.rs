@@ -9,13 +9,13 @@ use std::time::Duration;
 use crate::{DependencyHealth, LineSink, LineWriter};
 
 /// How long an exiting process waits for its last lines. A healthy reader needs milliseconds.
-const FLUSH_DEADLINE: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The writer for `tracing_subscriber`, which writes each line in one call; cheap to clone.
 #[derive(Clone, Debug)]
 pub struct LogQueue(Arc<LineWriter>);
 
-/// Drains the log when it is dropped, also by a panic.
+/// Calls [`LogQueue::drain`] when it is dropped, including during a panic.
 #[derive(Debug)]
 #[must_use]
 pub struct DrainGuard(LogQueue);
@@ -27,8 +27,10 @@ impl Drop for DrainGuard {
 }
 
 impl LogQueue {
-    /// Starts the log's thread, and sends the messages of panics to `tracing`. Rust's own handler
-    /// writes to standard error, so a stalled reader would keep a task from ever failing.
+    /// Starts the log's thread, and installs a panic hook that logs through `tracing`.
+    ///
+    /// Rust's default hook writes directly to standard error. If that is a full pipe whose reader
+    /// has stalled, the write blocks. The panicking task would then hang instead of failing.
     ///
     /// # Errors
     /// The OS can't start a thread.
@@ -46,7 +48,7 @@ impl LogQueue {
     /// Blocks until the lines so far are written, but for a second at most. Call this before the
     /// process ends.
     pub fn drain(&self) {
-        self.0.flush(FLUSH_DEADLINE);
+        self.0.flush(FLUSH_TIMEOUT);
     }
 
     pub fn drain_on_drop(&self) -> DrainGuard {

@@ -31,8 +31,8 @@ pub struct LoopStall {
 #[derive(Debug)]
 struct WatchedLoop {
     name: &'static str,
-    /// Each check adds a fixed time, and not the time since the last one. So a pause of the whole
-    /// process, such as by `SIGSTOP` or a hypervisor, counts as one check.
+    /// Each check adds [`CHECK_INTERVAL`], not the time that has really passed. So if `SIGSTOP` or
+    /// a hypervisor pauses the whole process, the timer advances only once, and no loop seems hung.
     stalled_for: Mutex<Duration>,
 }
 

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `node` | start and shutdown of a [`Node`], from data directory to listeners |
 //! | `routes` | which services each listener serves |
-//! | `liveness` | a watchdog that ends the process if a loop that granting needs hangs |
+//! | `liveness` | a watchdog that aborts the process if an essential event loop hangs |
 //! | `service_manager` | what the node reports to systemd |
 
 mod liveness;

@@ -1,10 +1,12 @@
-//! A liveness watchdog: it fails the health checks, and then aborts the process, if a loop that is
-//! needed to grant licenses hangs.
+//! A liveness watchdog for the event loops that are needed to grant licenses. If one of them hangs,
+//! the watchdog fails the health checks, and then aborts the process.
 //!
-//! Such a node harms the others. For example, the leader's allocator commits the heartbeats of all
-//! nodes. If it hangs while the Raft core still runs, no new leader is elected, and every node
-//! loses its lease within 10 s. The watchdog checks only that loops make progress, never their
-//! results. So a lost quorum, a drained site, a fenced node or missing units don't count as a hang.
+//! A node that hangs harms the others. For example, a node may grant licenses only while it has a
+//! lease, and one loop at the leader renews the leases of all nodes. If that loop hangs while the
+//! Raft core still runs, no new leader is elected, and every node loses its lease within 10 s.
+//!
+//! The watchdog checks only that loops make progress, never their results. So a lost quorum, a
+//! drained site, a fenced node or missing license units are not treated as a hang.
 
 use std::io;
 use std::time::Duration;
@@ -19,8 +21,9 @@ const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(3);
 /// The process aborts once a loop has stalled for this long, so that the others elect a new leader
 /// before their leases end.
 const ABORT_AFTER: Duration = Duration::from_secs(5);
-/// The longer limit while the data disk stalls, because loops may be waiting for it. The consensus
-/// ends the process after 10 s of that, with a message about the disk.
+/// Replaces [`ABORT_AFTER`] while the data disk stalls, because loops may only be waiting for the
+/// disk. The Raft layer ends the process after a disk stall of 10 s, with a message that names the
+/// disk. This limit is longer, so that the operator gets that message.
 const ABORT_AFTER_DISK_STALL: Duration = Duration::from_secs(12);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +33,7 @@ enum LivenessVerdict {
     MustAbort,
 }
 
-/// Starts the checks. They have a thread of their own, so they need no runtime that may hang.
+/// Starts the checks. They run on their own thread, so they continue if a tokio runtime hangs.
 ///
 /// # Errors
 /// The thread can't be spawned.
@@ -43,8 +46,8 @@ pub(crate) fn start(
     readiness.set(RESPONSIVE_CHECK, true, "yes");
     let mut has_disk_stalled = false;
     watchdog.start(move |LoopStall { name, duration: stalled_for }| {
-        // A loop needs a moment to resume after the disk has answered, so this stays set until
-        // then.
+        // The flag stays set until the loop resumes, which takes a moment after the disk has
+        // answered. Otherwise the shorter limit would abort the process in that moment.
         has_disk_stalled =
             stalled_for >= UNRESPONSIVE_AFTER && (has_disk_stalled || consensus.is_disk_stalled());
         match classify_stall(stalled_for, has_disk_stalled) {

@@ -73,8 +73,8 @@ pub(crate) async fn serve_engines<H: Health>(
     Ok(())
 }
 
-/// The services for operators, behind the check of roles. Commands and the dashboard use the same
-/// ones.
+/// The services for operators, behind the role check. The command line calls them over gRPC, and
+/// the dashboard calls them in process.
 #[derive(Clone)]
 pub(crate) struct OperatorsApi {
     services: AdminServices,
@@ -150,7 +150,7 @@ where
     S::Future: Send + 'static,
 {
     let service = ServiceBuilder::new()
-        // Counts each request's bytes and time against its client's share.
+        // Limits the memory that each client's requests may take, and how slowly they may arrive.
         .layer(MeteringLayer)
         .layer(MapResponseLayer::new(explain_client_errors))
         .service(services);
@@ -167,8 +167,8 @@ pub(crate) async fn serve_peers(
     Ok(())
 }
 
-/// Describes the API of a port to clients: its `services`, and reflection itself. Each port answers
-/// in both versions of the reflection API, because many clients know only the older one, v1alpha.
+/// Configures gRPC reflection to list `services`, and reflection itself. Callers build both
+/// versions of the reflection API, because many clients support only the older one, v1alpha.
 fn reflection(services: &[&str]) -> tonic_reflection::server::Builder<'static> {
     let builder = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
@@ -192,8 +192,9 @@ const CLIENT_ERROR_EXPLANATIONS: [(Code, &str, &str); 3] = [
 ];
 
 /// Rewrites a response in which tonic has rejected a malformed request. Tonic does so before any
-/// service sees the request, with codes that blame the node: an internal error, or a version that
-/// is too old. This function returns `INVALID_ARGUMENT` instead. It is applied to every response.
+/// service sees the request, with misleading codes: `INTERNAL` suggests a bug in the node, and
+/// `UNIMPLEMENTED` that the node is too old. This function returns `INVALID_ARGUMENT` instead. It
+/// is applied to every response.
 fn explain_client_errors<B>(mut response: Response<B>) -> Response<B> {
     // Most responses have no status in their headers, because the status follows the body. The
     // errors that are explained here have no body.

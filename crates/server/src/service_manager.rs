@@ -3,7 +3,7 @@
 //! systemd kills and restarts the node.
 //!
 //! The socket is opened once, so a node that runs out of file descriptors still reports. It is
-//! nonblocking, so a systemd that reads nothing delays nothing.
+//! nonblocking, so the node never waits, even if systemd stops reading.
 
 use std::ffi::OsStr;
 use std::io;
@@ -17,8 +17,8 @@ use leasehold_admin::http::Readiness;
 use leasehold_host::DependencyHealth;
 use sd_notify::{NotifyState, watchdog_enabled};
 
-/// The longest pause between two notifications, so that a failure of the socket, and its recovery,
-/// show soon.
+/// The longest pause between two notifications. Only a send shows whether the socket works, so this
+/// limits how long a failure or a recovery stays unnoticed.
 const MAX_NOTIFY_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) struct ServiceManager {
@@ -49,8 +49,9 @@ impl ServiceManager {
         Ok(())
     }
 
-    /// Retries `READY=1` until it is sent. Then feeds systemd's watchdog for as long as no loop
-    /// hangs. systemd restarts the node after `watchdog_timeout` without a message.
+    /// Retries `READY=1` until it is sent. Then feeds systemd's watchdog, except while one of the
+    /// node's event loops hangs. systemd restarts the node after `watchdog_timeout` without a
+    /// message.
     async fn report(&self, socket: &NotifySocket, watchdog_timeout: Option<Duration>) {
         let pause = watchdog_timeout
             .map_or(MAX_NOTIFY_INTERVAL, |timeout| MAX_NOTIFY_INTERVAL.min(timeout / 4));

@@ -29,6 +29,7 @@ const REQUIRED_ROLES: &[(&str, Role)] = &[
     ("/leasehold.v1.Admin/ShowLevel", Viewer),
     ("/leasehold.v1.Admin/RaiseLevel", Admin),
     ("/leasehold.v1.Audit/ListAudit", Viewer),
+    // The `Cloud` service manages the cluster's connection to the vendor.
     ("/leasehold.v1.Cloud/Enrol", Admin),
     ("/leasehold.v1.Cloud/CloudStatus", Viewer),
     ("/leasehold.v1.Cloud/AskVendor", Operator),

@@ -84,7 +84,8 @@ where
         let required = required_role(request.uri().path());
         let peer = request.extensions().get::<PeerInfo>();
         let role = Role::highest_operator_role(peer.and_then(|peer| peer.identity.as_deref()));
-        // An allowed read-only request is not audited, so its body need not be buffered.
+        // Methods that require only `Viewer` are read-only, and every role may call them. Such a
+        // request is not audited, so its body need not be buffered.
         if required == Role::Viewer && role.is_some() {
             return Box::pin(inner.call(request));
         }
@@ -105,7 +106,8 @@ where
             }
             let request = Request::from_parts(parts, Body::new(Full::new(message)));
             let response = inner.call(request).await?;
-            // An error has its status in the headers, because it has no body.
+            // A gRPC error has no body, so its status is in the headers. A successful response has
+            // no status there.
             audit_guard.finish(Status::from_header_map(response.headers()).as_ref());
             Ok(response)
         })
@@ -125,7 +127,7 @@ impl AccessLayer {
     }
 
     /// Audits an action that is not an API request, such as a sign-in to the dashboard. Fills in
-    /// the node, the time and the count.
+    /// the node, the time, and a repeat count (`times`) of 1.
     pub fn record(&self, entry: v1::AuditEntry) {
         let v1::AuditEntry { node_id, unix_ms, times, .. } = self.base_entry();
         self.audit.record(v1::AuditEntry { node_id, unix_ms, times, ..entry });
@@ -144,6 +146,7 @@ impl AccessLayer {
         let client_name = identity.and_then(|identity| identity.name.as_deref());
         let entry = v1::AuditEntry {
             who: ShortText::from_text_lossy(client_name.unwrap_or_default()).into(),
+            // Empty for a client without a certificate.
             role: identity.and(role).map_or("", Role::as_str).to_owned(),
             address: peer.map(|peer| peer.address.to_string()).unwrap_or_default(),
             action: ShortText::from_text_lossy(method_name(path)).into(),

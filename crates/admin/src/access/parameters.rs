@@ -14,7 +14,7 @@ use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Kind, Value
 pub(super) static DESCRIPTORS: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap_or_default());
 
-/// Fields that are redacted. Of a `bytes` field, only the length is shown in any case.
+/// Fields that are redacted. A `bytes` field need not be listed, because only its length is shown.
 const SECRET_FIELDS: [&str; 1] = ["activation_code"];
 
 /// The size of the gRPC frame header: a compression flag and the length of the message.
@@ -33,6 +33,8 @@ fn decode_request(path: &str, request: &[u8]) -> Option<DynamicMessage> {
     DynamicMessage::decode(method.input(), request.get(HEADER_BYTES..)?).ok()
 }
 
+/// The name and the text of each field that is set. `ShortText` cuts a text to one line of at most
+/// 200 bytes.
 fn format_fields(message: &DynamicMessage) -> impl Iterator<Item = (String, String)> {
     message.fields().map(|(field, value)| {
         let is_secret = SECRET_FIELDS.contains(&field.name());

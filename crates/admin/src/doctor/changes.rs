@@ -25,7 +25,8 @@ const PAST_TENSE: [&str; 3] = ["passed", "failed", "warned"];
 
 /// The paths that differ between two runs. Times are not compared, because they always differ.
 pub(super) fn diff_runs(before: &DiagnosticRun, now: &DiagnosticRun) -> Vec<DiagnosticChange> {
-    // A node that took part in only one run is left out, or all its paths would be new or gone.
+    // Skip a node that took part in only one of the runs. Otherwise all of its paths would be
+    // reported as new or gone.
     let nodes_in_both = &checking_nodes(before) & &checking_nodes(now);
     // Join the runs by key. Each row is (key, earlier path, later path), with one path set.
     let earlier_rows = before.paths.iter().map(|path| (path_key(path), Some(path), None));
@@ -68,6 +69,7 @@ fn diff_path(
         (None, None) => return None,
     };
     let DiagnosticPath { from_node, to_node, address, .. } = now.or(before)?;
+    // A run that lacks the path gets the result 0, which is `Unspecified`.
     let result = |path: Option<&DiagnosticPath>| path.map_or(0, |path| path.result);
     Some(DiagnosticChange {
         from_node: *from_node,
@@ -97,8 +99,9 @@ fn describe_difference(before: &DiagnosticPath, now: &DiagnosticPath) -> Option<
             before.address
         ));
     }
-    // The same fault always has the same repair text, so another text means another cause. Empty
-    // texts are ignored, because the store drops texts from a large run.
+    // `repair` is a step's advice to the operator. The same fault always has the same advice, so a
+    // different text means a different cause. Empty texts are ignored, because the store drops
+    // texts from a large run.
     let has_other_repair = |(earlier, later): (&DiagnosticStep, &DiagnosticStep)| {
         earlier.repair != later.repair && !earlier.repair.is_empty() && !later.repair.is_empty()
     };

@@ -1,8 +1,9 @@
 //! Clock skew detection: the "clock" step of the network diagnostics.
 //!
-//! While a node checks its path to another node or to the vendor, it measures the skew of that
-//! target's clock. [`check_skew`] runs after all paths are checked, because one measurement can't
-//! tell which of two clocks is wrong: the clock that fewer others agree with is blamed.
+//! A *path* is the connection from this node to another node or to the vendor. While the node
+//! checks a path, it measures the skew of the remote clock. One measurement can't tell which of the
+//! two clocks is wrong. So [`check_skew`] runs after all paths are checked, counts how many clocks
+//! agree with each of the two, and blames the one with fewer votes.
 
 use std::cmp::Ordering;
 
@@ -13,7 +14,7 @@ use super::path_recorder::{PathRecorder, PathTarget, StepFinding};
 /// NTP keeps clocks within a second, so a skew this large shows that one of the machines has no
 /// time service.
 const WARN_SKEW_MS: u64 = 5_000;
-/// From this skew on, `leasehold status` reports a wrong clock, too.
+/// A skew of this size fails the step. `leasehold status` reports a wrong clock at the same limit.
 const FAIL_SKEW_MS: u64 = 60_000;
 
 /// A lower bound on how far the remote clock is ahead of the local one; negative if it is behind.

@@ -57,7 +57,8 @@ use self::store::DiagnosticRunStore;
 
 /// The time in which a node checks all of its paths.
 const ALL_PATHS_TIMEOUT: Duration = Duration::from_secs(12);
-/// How long to wait for the paths of another member: its check, a connection, and the answer.
+/// How long to wait for another member's results: its [`ALL_PATHS_TIMEOUT`], plus time to connect
+/// and to respond.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(14);
 /// The limit on concurrent path checks, and so on concurrent DNS lookups. It is enough for all
 /// members of the largest cluster, so that no path waits behind one that is down.
@@ -65,8 +66,8 @@ const MAX_CONCURRENT_PATHS: usize = 128;
 /// The largest padding in the "large bodies" step between two nodes. It fills several packets at
 /// any MTU, and still crosses a link of 1 Mbit/s in time.
 pub(crate) const MAX_FILLER_BYTES: u32 = 256 << 10;
-/// The padding that a node sends to all other nodes together. It is limited so that checking a
-/// large cluster does not delay heartbeats. With 100 nodes, each one gets 41 KiB.
+/// The total padding that a node sends in one check, divided among the other nodes. It is limited
+/// so that checking a large cluster does not delay heartbeats. With 100 nodes, each gets 41 KiB.
 const FILLER_BYTES_PER_CHECK: u32 = 4 << 20;
 /// The timeout for reading or writing stored runs. It is short enough that a run still ends before
 /// the command line gives up.
@@ -88,7 +89,7 @@ struct DoctorInner {
     connector: Connector,
     cloud: CloudSettings,
     store: Arc<Mutex<DiagnosticRunStore>>,
-    /// The check of this node's paths, which operators and other members share.
+    /// The check of this node's paths. Requests from operators and from other members share it.
     own_paths: SingleFlight<Vec<DiagnosticPath>>,
     /// The run in flight for this node only.
     local_run: SingleFlight<v1::RunDiagnosticsResponse>,
@@ -144,7 +145,8 @@ impl Doctor {
         single_flight
             .join_or_start(async move {
                 let run = doctor.collect_run(all_members, requested_by).await;
-                // If the disk hangs, the operator gets the run without a number.
+                // The store numbers the runs. If its disk hangs, the operator still gets the run,
+                // but without a number.
                 let unstored =
                     v1::RunDiagnosticsResponse { run: Some(run.clone()), ..Default::default() };
                 doctor.with_store(|store| store.add(run)).await.unwrap_or(unstored)
@@ -170,6 +172,7 @@ impl Doctor {
         self.0.own_paths.join_or_start(async move { inner.check_paths().await }).await
     }
 
+    /// Checks this node's paths, and with `all` those of the other members. `who` is the operator.
     async fn collect_run(&self, all: bool, who: ShortText) -> DiagnosticRun {
         let NodeContext { node, clock, .. } = self.context();
         let node_id = node.0;
@@ -245,8 +248,8 @@ impl DoctorInner {
         others.filter_map(|node| Some((node, self.context.consensus.address(node)?))).collect()
     }
 
-    /// The vendor's URLs. A cluster that only rehearses a restore has none, because it never
-    /// contacts the vendor.
+    /// The vendor's URLs. Empty in a rehearsal, which is a copy of a cluster that was restored from
+    /// a backup as a test. Such a copy never contacts the vendor.
     fn vendor_urls(&self) -> Vec<Url> {
         self.context.consensus.read(|replica| {
             if self.context.is_rehearsal {

@@ -1,8 +1,8 @@
 //! Partial protobuf decoding of stored diagnostic runs, for the run store.
 //!
 //! A run has a network path for each pair of nodes, and seven steps for each path. With a hundred
-//! nodes that makes 70,000 steps, of which a page shows a few hundred. So this module walks the
-//! wire format itself, and skips the repeated fields that are not needed.
+//! nodes that makes 70,000 steps, but a dashboard page shows a few hundred. So this module walks
+//! the wire format itself, and skips the repeated fields that are not needed.
 
 use leasehold_proto::v1::{DiagnosticPath, DiagnosticResult, DiagnosticRun};
 use prost::{Message, decode_length_delimiter as decode_varint};
@@ -21,8 +21,8 @@ pub(super) fn decode_summary(bytes: &[u8]) -> Option<DiagnosticRun> {
     decode_without(bytes, PATHS_FIELD, |_| ())
 }
 
-/// Decodes a run with all its paths. A path that has passed gets its steps only if `needs_steps` is
-/// true for its source node. `None`: the run is malformed.
+/// Decodes a run with all its paths, but omits the steps of paths that have passed. Those steps are
+/// kept only if `needs_steps` is true for the path's source node. `None`: the run is malformed.
 pub(super) fn decode_outline(
     bytes: &[u8],
     needs_steps: impl Fn(u64) -> bool,
@@ -49,8 +49,8 @@ fn decode_without<'a, M: Message + Default>(
     while !rest.is_empty() {
         let entry_start = rest;
         let key = decode_varint(&mut rest).ok()?;
-        // These messages have only two wire types. A varint is complete after this number. In a
-        // length-delimited field, this number is the length of the content that follows.
+        // These messages use only two wire types, and in both a number follows the key. In a varint
+        // field, it is the value. In a length-delimited field, it is the length of the content.
         let value_or_length = decode_varint(&mut rest).ok()?;
         let is_varint = key & WIRE_TYPE_MASK == WIRE_TYPE_VARINT;
         let content_length = if is_varint { 0 } else { value_or_length };

@@ -25,8 +25,8 @@ const STEP_KINDS: [Kind; 7] = [
     Kind::Clock,
     Kind::LargeBodies,
 ];
-/// The timeout of one step. It allows for several round trips around the globe and a lost packet,
-/// and a path that fails at its last step still fits into a run.
+/// The timeout of one step. It is long enough for several round trips around the globe and a lost
+/// packet. It is short enough that a path which fails at its last step ends before its deadline.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest text of a step, in characters. Texts quote untrusted input from the network.
 const MAX_TEXT_CHARS: usize = 600;
@@ -43,8 +43,8 @@ pub(super) enum PathTarget {
 pub(super) struct StepFinding {
     /// What the check observed.
     pub(super) seen: String,
-    /// What the operator should do. The same fault always gives the same text, because runs are
-    /// compared by it.
+    /// What the operator should do. The same fault must always give the same text, because a later
+    /// check compares these texts to see whether the cause has changed.
     pub(super) repair: String,
 }
 
@@ -104,6 +104,7 @@ impl PathRecorder {
         format!("{:.0} s", self.step_began.elapsed().as_secs_f64())
     }
 
+    /// Records that a step has passed. `seen` is what the check observed.
     pub(super) fn pass(&mut self, kind: Kind, seen: &str) {
         self.pass_at(Instant::now(), kind, seen);
     }
@@ -144,6 +145,7 @@ impl PathRecorder {
             from_node: self.from.0,
             to_node: match self.to {
                 PathTarget::Node(node) => node.0,
+                // In the API, node 0 means the vendor.
                 PathTarget::Vendor => 0,
             },
             address: self.address,
@@ -154,8 +156,8 @@ impl PathRecorder {
         }
     }
 
-    /// Stores the result of a step, and starts the timer of the next one. `texts` is `[seen,
-    /// repair]`.
+    /// Stores the result of a step, and starts the timer of the next one. `texts` has the two texts
+    /// of a [`StepFinding`]: `[seen, repair]`.
     fn record_step(
         &mut self,
         ended: Instant,
@@ -184,6 +186,7 @@ impl fmt::Display for PathTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Node(node) => write!(f, "node {node}"),
+            // The product name of the vendor's server.
             Self::Vendor => f.write_str("the License Node"),
         }
     }

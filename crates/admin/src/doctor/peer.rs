@@ -31,8 +31,8 @@ use super::steps::{
 };
 use super::{DoctorInner, clocks};
 
-/// How many small echo requests are sent. The fastest one counts, because the first one also waits
-/// for the HTTP/2 handshake.
+/// How many small echo requests are sent. The shortest round trip is reported, because the first
+/// request also waits for the HTTP/2 handshake.
 const ECHO_COUNT: usize = 3;
 
 /// The state of a check once its TCP connection is open.
@@ -62,7 +62,7 @@ pub(super) async fn check_path(
     {
         recorder.skip(Kind::Proxy, "nodes connect to each other without a proxy");
         let mut check = PeerCheck { doctor, recorder: &mut recorder, node, hop, firewall_rule };
-        // The error carries nothing, because the recorder already has the failed step.
+        // The error can be ignored, because the recorder already has the failed step.
         let _ = check.run_steps(tcp, remote, filler_bytes).await;
     }
     recorder
@@ -130,8 +130,8 @@ impl PeerCheck<'_> {
         let from = self.recorder.from;
         match error {
             PeerConnectError::Connect(ConnectorError::Handshake { source, host, .. }) => {
-                // Either the other node rejected this node's certificate, or the connection broke,
-                // or the fault is in the other node's TLS.
+                // There are three cases, checked in this order: the other node rejected this node's
+                // certificate, the connection broke, or this node rejected the other node's TLS.
                 if let Some(rejection) = CertificateRejection::from_error(&source) {
                     return self.rejected_certificate_finding(rejection);
                 }
@@ -271,7 +271,8 @@ impl PeerCheck<'_> {
             }
             Some((_, Err(status))) => {
                 match (rejection.reason_for(&status), connection_error(&status)) {
-                    // With TLS 1.3, this rejection arrives after the handshake.
+                    // With TLS 1.3, a client learns only after the handshake that its certificate
+                    // was rejected. So the "TLS" step, which has passed, is changed to failed.
                     (Some(rejection), _) => {
                         let finding = self.rejected_certificate_finding(rejection);
                         return Err(self.recorder.fail(Kind::Tls, &finding));
@@ -301,6 +302,7 @@ impl PeerCheck<'_> {
         for _ in 0..ECHO_COUNT {
             let sent_at = Instant::now();
             let sent_ms = self.doctor.context.clock.wall_ms();
+            // No padding in either direction.
             let response = self.echo(channel, 0, 0).await;
             let round_trip = sent_at.elapsed();
             let local_interval = [sent_ms, self.doctor.context.clock.wall_ms()];
@@ -353,6 +355,7 @@ impl PeerCheck<'_> {
         Ok(())
     }
 
+    /// Sends one echo request. The two sizes are the padding of the request and of the response.
     async fn echo(
         &self,
         channel: &Channel,

@@ -1,8 +1,8 @@
 //! The gRPC handlers of the network diagnostics, which delegate to the [`Doctor`].
 //!
-//! Operators use the `Diagnostics` service to start, list and show runs. Other nodes use the
-//! internal `Doctor` service, as the echo target of their checks, and to have this node check its
-//! own network paths.
+//! Operators use the `Diagnostics` service to start, list and show runs of the diagnostics. Other
+//! nodes use the internal `Doctor` service: `Echo` tests their connection to this node, and
+//! `CheckPaths` asks this node to test its own connections.
 
 use leasehold_core::id::ShortText;
 use leasehold_node::services::peers::PeerService;

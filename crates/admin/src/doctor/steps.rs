@@ -1,6 +1,6 @@
-//! The steps of the network diagnostics that paths to nodes and paths to the vendor share: the DNS
-//! lookup ("name") and the TCP connect ("connection"). Also the shared texts about certificates and
-//! firewalls.
+//! The first two steps of the network diagnostics: the DNS lookup ("name") and the TCP connect
+//! ("connection"). They are the same for every *path*, which is the connection from this node to
+//! another node or to the vendor. The shared texts about certificates and firewalls are here, too.
 //!
 //! Each step reports to a [`PathRecorder`]. A failure is a [`StepFinding`]: what was observed, and
 //! how the operator can repair it.
@@ -19,7 +19,7 @@ use super::path_recorder::{PathAborted, PathRecorder, PathTarget, STEP_TIMEOUT, 
 /// many shares, so that each attempt gets a second or more.
 const MAX_TIMEOUT_SHARES: u32 = 3;
 
-/// What a node opens its connection to: the target of the path, or a proxy.
+/// The server that this node connects to directly: the target of the path, or a proxy.
 pub(super) struct FirstHop {
     /// Such as `node 2` or `the proxy`.
     pub(super) name: String,
@@ -60,7 +60,8 @@ pub(super) async fn resolve_and_connect(
         let error = match attempt {
             Some(Ok(tcp)) => {
                 match reported_failure {
-                    // An earlier address that drops packets delays new connections between nodes.
+                    // This address works, but an earlier one drops packets. That delays new
+                    // connections between nodes, so the step gets a warning.
                     Some(ConnectFailure { is_timeout: true, finding })
                         if recorder.to != PathTarget::Vendor =>
                     {
@@ -75,8 +76,8 @@ pub(super) async fn resolve_and_connect(
             Some(Err(error)) => error,
             None => ErrorKind::TimedOut.into(),
         };
-        // Report the first timeout, or else the first failure. Dropped packets tell more than a
-        // missing route, such as for an IPv6 address.
+        // Report the first timeout, or else the first failure. A timeout is more informative,
+        // because another error may only mean that the machine has no route to an IPv6 address.
         let is_timeout = error.kind() == ErrorKind::TimedOut;
         if reported_failure.as_ref().is_none_or(|earlier| is_timeout && !earlier.is_timeout) {
             let finding = connect_failure_finding(recorder, hop, remote, &error, &firewall_rule);

@@ -2,7 +2,10 @@
 //!
 //! Each run is a file `<number>.run` in the folder `diagnostics` of the data directory: a header
 //! line that names the format, and then the protobuf message `DiagnosticRun`. A node works without
-//! these files, so it skips one that it can't read. All methods block on disk I/O.
+//! these files, so the store skips a file that it can't read. All methods block on disk I/O.
+//!
+//! A run lists network *paths*, each from a node to another node or to the vendor. A path consists
+//! of *steps* (DNS lookup, TCP connection, TLS and so on), which pass, warn or fail.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -52,7 +55,7 @@ impl DiagnosticRunStore {
     /// can't be written.
     pub(crate) fn add(&mut self, mut run: DiagnosticRun) -> v1::RunDiagnosticsResponse {
         // This also loads the summaries, and with them `last_number`, on first use.
-        let previous = self.newest_before(u64::MAX, |_| false);
+        let previous = self.newest_before(u64::MAX, omit_passed_steps);
         self.last_number = self.last_number.saturating_add(1);
         run.number = self.last_number;
         truncate_texts(&mut run);
@@ -77,8 +80,11 @@ impl DiagnosticRunStore {
         self.summaries().values().rev().cloned().collect()
     }
 
-    /// Returns a run, and how it differs from another one. In the request, 0 selects the defaults:
-    /// the newest run, the run before it, and the passed paths of all nodes.
+    /// Returns run `number`, and how it differs from run `compare_with`. Paths that have passed are
+    /// included only if they start at node `passed_only_from`.
+    ///
+    /// In each of these fields, 0 selects the default: the newest run, the run before the one that
+    /// is shown, and all nodes.
     pub(crate) fn show(
         &mut self,
         request: v1::ShowDiagnosticsRequest,
@@ -99,11 +105,11 @@ impl DiagnosticRunStore {
             _ => self.read(number, |bytes| decode_outline(bytes, shows_passed_from)),
         };
         let mut run = run.ok_or_else(|| not_found(number))?;
-        // Passed steps are not compared, so the baseline is decoded without those of passed paths.
         let baseline = match compare_with {
-            0 => self.newest_before(run.number, |_| false),
+            0 => self.newest_before(run.number, omit_passed_steps),
             _ => {
-                let baseline = self.read(compare_with, |bytes| decode_outline(bytes, |_| false));
+                let baseline =
+                    self.read(compare_with, |bytes| decode_outline(bytes, omit_passed_steps));
                 Some(baseline.ok_or_else(|| not_found(compare_with))?)
             }
         };
@@ -114,7 +120,8 @@ impl DiagnosticRunStore {
         Ok(v1::ShowDiagnosticsResponse { run: Some(run), changes, compared_with })
     }
 
-    /// The newest readable run with a number below `number`, decoded by [`decode_outline`].
+    /// The newest readable run with a number below `number`. A path that has passed is decoded with
+    /// its steps only if `needs_steps` is true for its source node.
     fn newest_before(
         &mut self,
         number: u64,
@@ -183,6 +190,12 @@ impl DiagnosticRunStore {
     fn path(&self, number: u64) -> PathBuf {
         self.directory.join(format!("{number}.run"))
     }
+}
+
+/// The `needs_steps` predicate for a run that is only a baseline. A comparison ignores steps that
+/// have passed, so they need not be decoded for any node.
+fn omit_passed_steps(_from_node: u64) -> bool {
+    false
 }
 
 /// Returns the changes since `baseline`, and its number. Without a baseline, the number is 0.

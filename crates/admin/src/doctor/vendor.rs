@@ -2,9 +2,9 @@
 //! for each of its URLs.
 //!
 //! A path is tested in steps: DNS name, TCP connection, HTTP proxy, TLS, a small request for the
-//! vendor's key set, and an upload of 1 MiB. The check uses the same proxy and CAs as the usage
-//! reports. The first step that fails ends the check, with a [`StepFinding`]: what was observed,
-//! and how the operator can repair it.
+//! vendor's key set (its public keys), and an upload of 1 MiB. The check uses the same proxy and
+//! CAs as the usage reports. The first step that fails ends the check, with a [`StepFinding`]: what
+//! was observed, and how the operator can repair it.
 
 use std::error::Error as _;
 use std::pin::pin;
@@ -29,8 +29,9 @@ use super::steps::{
 };
 use super::{DoctorInner, clocks};
 
-/// If the proxy needs a password, the other URLs wait this long for the first one. A proxy rejects
-/// a wrong password within this time, so the other checks don't send it again.
+/// If the proxy needs a password, the check of the first URL starts this much before the others. A
+/// proxy rejects a wrong password within this time. The node remembers the rejection, so the other
+/// checks don't send that password again.
 const PASSWORD_HEAD_START: Duration = Duration::from_secs(1);
 /// The timeout for a new connection, its handshake and the small request for the key set.
 const KEY_SET_TIMEOUT: Duration = Duration::from_secs(5);
@@ -87,7 +88,7 @@ async fn check_path(doctor: &DoctorInner, url: &Url, deadline: Instant) -> PathR
         steps::resolve_and_connect(&mut recorder, &hop, doctor.connector.resolver()).await
     {
         let mut check = VendorCheck { doctor, recorder: &mut recorder, url, server, firewall_rule };
-        // The error carries nothing, because the recorder already has the failed step.
+        // The error can be ignored, because the recorder already has the failed step.
         let _ = Box::pin(check.run_steps(tcp)).await;
     }
     recorder
@@ -134,7 +135,8 @@ impl VendorCheck<'_> {
             "Correct the files that [cloud] names on node {}. `leasehold config check` checks them.",
             self.recorder.from
         );
-        // No step is about files, so blame the proxy if it has a user, and otherwise TLS.
+        // Reading files is not a step of its own. The files hold the proxy's password and the CAs,
+        // so fail the "proxy" step if a proxy user is configured, and otherwise the "TLS" step.
         let kind = if self.doctor.cloud.proxy_user().is_some() { Kind::Proxy } else { Kind::Tls };
         Err(self.recorder.fail(kind, &StepFinding::new(seen, repair)))
     }
@@ -179,10 +181,10 @@ impl VendorCheck<'_> {
                 self.recorder.skip(Kind::Tls, "the URL uses HTTP, and reports are encrypted")
             }
         }
-        let is_forwarded = self.proxy().is_some() && !is_https(self.url);
+        let is_plain_http_via_proxy = self.proxy().is_some() && !is_https(self.url);
         let (kind, finding) = match &response {
             Some(Ok(key_set)) => {
-                if is_forwarded {
+                if is_plain_http_via_proxy {
                     self.recorder.pass(Kind::Proxy, "the proxy passed the request on");
                 }
                 self.record_answer(key_set);
@@ -196,7 +198,7 @@ impl VendorCheck<'_> {
                 (Kind::Proxy, self.diagnose_failure(failure))
             }
             Some(Err(failure)) => (Kind::Answer, self.diagnose_failure(failure)),
-            None if is_forwarded => (
+            None if is_plain_http_via_proxy => (
                 Kind::Proxy,
                 self.proxy_upstream_finding(&format!(
                     "no answer in {}",

@@ -1,8 +1,9 @@
 //! The HTTP endpoints for monitoring: `/metrics` for Prometheus, and `/livez` and `/readyz` for
 //! Kubernetes-style health checks. There is no user interface, and no request changes anything.
 //!
-//! `/livez` reports that the process responds, and that none of the loops needed to grant licenses
-//! hangs. It checks nothing else, because a restart doesn't help a node that waits for a leader.
+//! `/livez` fails only if the process, or a loop that is needed to grant licenses, hangs. It checks
+//! nothing else, because a failed liveness probe causes a restart, and a restart doesn't help a
+//! node that waits for a leader.
 //!
 //! `/readyz` reports whether engines (the programs that check out licenses) should use this node.
 //! It lists the failed checks, and with `?verbose` every check.

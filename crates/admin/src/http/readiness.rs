@@ -16,8 +16,9 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-/// Fails while operators drain the node's site. New engines should go elsewhere, but the node
-/// itself is healthy: engines with running checkouts renew them here.
+/// Fails while operators have drained the node's site (its data center), so that it grants nothing
+/// new. New engines should go elsewhere, but the node itself is healthy: engines still renew their
+/// existing checkouts here.
 pub const SITE_OPEN_CHECK: &str = "site_open";
 /// Fails while the cluster denies every new checkout. The node stays ready, because no other node
 /// is better, and engines still renew here.

@@ -17,7 +17,7 @@ const PAUSE_FACTOR: u32 = 19;
 /// The limit on the pause, even after a very slow render.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// The newest page. Clones share it.
+/// Holds the most recently rendered `/metrics` page. Clones share it.
 #[derive(Clone, Default)]
 pub(super) struct ScrapeCoalescer(Arc<Mutex<Option<RenderedMetrics>>>);
 

@@ -63,8 +63,8 @@ impl Telemetry {
         self.log.as_ref()
     }
 
-    /// Replaces all metrics of the node's state with those that `publish` sets and describes. In
-    /// this way, the metrics of a removed pool or member disappear.
+    /// Runs `publish` with a new, empty registry, which then replaces the registry of the node's
+    /// state. So the metrics of a removed license set or member disappear.
     pub fn publish_state(&self, publish: impl FnOnce()) {
         let recorder = PrometheusBuilder::new().build_recorder();
         metrics::with_local_recorder(&recorder, publish);
@@ -98,15 +98,15 @@ const DURATION_BUCKETS: [f64; 16] = [
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
     1.0, 5.0, 30.0,
 ];
-/// Buckets for round trips of heartbeats, which may take 200 ms. The alert on slow peers compares
-/// with 150 ms.
+/// Buckets for round trips of Raft heartbeats, which may take 200 ms. There is a bucket at 150 ms,
+/// because that is the threshold of the alert on slow peers.
 const ROUND_TRIP_BUCKETS: [f64; 12] =
     [0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.15, 0.2, 0.25];
 /// Buckets for sizes: from a small request to a large snapshot.
 const SIZE_BUCKETS: [f64; 8] =
     [256.0, 1_024.0, 4_096.0, 16_384.0, 65_536.0, 1_048_576.0, 16_777_216.0, 268_435_456.0];
-/// Buckets for counts, such as the entries of a batch. Without buckets, the exporter would make a
-/// summary of a histogram, and summaries can't be added up over nodes.
+/// Buckets for counts, such as the entries of a batch. Without buckets, the exporter would publish
+/// a histogram as a Prometheus summary, and summaries can't be aggregated across nodes.
 const COUNT_BUCKETS: [f64; 8] = [1.0, 2.0, 4.0, 8.0, 16.0, 64.0, 256.0, 1_024.0];
 
 fn build_recorder() -> Result<PrometheusRecorder, BuildError> {

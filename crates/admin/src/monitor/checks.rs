@@ -5,6 +5,10 @@
 //! replicated state) and the status of the grantor (the actor that grants license units on this
 //! node). [`follow_readiness`] mirrors the checks into the gRPC health service, for load balancers,
 //! probes and engines.
+//!
+//! A node grants units only while it has a lease from the leader. The exception is an *isolated*
+//! node: it can't renew its lease, but may keep granting some of its own site's license sets for a
+//! limited time. Operators can *drain* a site (a data center), so that it grants nothing new.
 
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_core::entitlement::Date;
@@ -21,7 +25,8 @@ use super::Monitor;
 use crate::http::{NEW_CHECKOUTS_CHECK, Readiness, SITE_OPEN_CHECK};
 
 /// The names of the checks, as `/readyz` prints them. `founded` means that the cluster is
-/// bootstrapped, and `lending` that this node may grant units.
+/// bootstrapped, `entitled` that the vendor's license document (the entitlement) is installed, and
+/// `lending` that this node may grant units.
 pub const READINESS_CHECKS: [&str; 7] = [
     "founded",
     "leader_known",
@@ -51,9 +56,11 @@ impl Monitor {
         let set_check = |name, ok: bool, failure_detail: &str| {
             self.readiness.set(name, ok, if ok { "yes" } else { failure_detail });
         };
-        let lost = self.context.consensus.lost_membership().map(|lost| lost.to_string());
-        let advice =
-            lost.unwrap_or_else(|| membership_advice(self.context.consensus.membership_state()));
+        // Set if this node has lost its data, but a cluster still contacts it as a member.
+        let lost_data_advice =
+            self.context.consensus.lost_membership().map(|lost| lost.to_string());
+        let advice = lost_data_advice
+            .unwrap_or_else(|| membership_advice(self.context.consensus.membership_state()));
         set_check("founded", is_bootstrapped, &advice);
         // An isolated site keeps granting its own units without a leader, so it must
         // stay ready for its engines.
@@ -80,7 +87,8 @@ impl Monitor {
     }
 }
 
-/// Describes the drain of `node`'s site. `None` if there is no drain, or if it is suspended.
+/// Describes the drain of `node`'s site. `None` if there is no drain, or if the drain is suspended
+/// because no other site is up.
 fn describe_own_drain(ledger: &Ledger, node: NodeId) -> Option<String> {
     let own_site = ledger.site_of(node)?;
     let (name, site) = ledger.sites().find(|(name, _)| *name == own_site)?;
@@ -90,7 +98,8 @@ fn describe_own_drain(ledger: &Ledger, node: NodeId) -> Option<String> {
     Some(describe_drain(ledger, name.as_str(), site.drain.as_ref()?))
 }
 
-/// Why the cluster denies every new checkout, if it does although it has an entitlement.
+/// Why the cluster denies every new checkout. `None` if it doesn't, or if it only lacks an
+/// entitlement, which the check `entitled` reports.
 fn cluster_denial_reason(ledger: &Ledger) -> Option<&'static str> {
     let has_running_contract =
         ledger.sets().iter().any(|(_, set)| set.contract == ContractPhase::Running);
@@ -126,7 +135,6 @@ fn not_granting_reason(grantor: &GrantorStatus, now: Moment) -> &'static str {
 fn describe_drain(ledger: &Ledger, site: &str, drain: &DrainOrder) -> String {
     let OperatorOverride { order, .. } = &drain.operator_override;
     let end = match drain.until_ms {
-        // The ledger's clock has no date, so the time that is left is added to the time of day.
         Some(until_ms) => {
             // `until_ms` is on the ledger's clock, which has no date. So add the remaining time to
             // the ledger's wall time.
@@ -147,8 +155,8 @@ fn format_utc_minute(unix_ms: i64) -> String {
     format!("{day} {:02}:{:02} UTC", minutes / 60, minutes % 60)
 }
 
-/// The next step for a node that has no ledger yet. After a join this must never be `init`, which
-/// would bootstrap a second cluster.
+/// Tells the operator what to do with a node that has no ledger yet. Once the node has asked to
+/// join, the advice must never be `cluster init`, because that would bootstrap a second cluster.
 fn membership_advice(state: MembershipState) -> String {
     match state {
         MembershipState::Fresh => {
@@ -194,8 +202,9 @@ pub async fn follow_readiness(
     }
 }
 
-/// A node of a drained site keeps serving, except for new checkouts. A load balancer that dropped
-/// the node would cut off running calls, which renew there.
+/// Publishes the current readiness. A node of a drained site still reports that it serves, except
+/// for new checkouts. Otherwise a load balancer would drop the node, and engines could not renew
+/// their existing checkouts there.
 async fn publish_health(health: &HealthReporter, readiness: &Readiness) {
     set_serving_status(health, readiness.can_serve(), readiness.can_grant_new()).await;
 }

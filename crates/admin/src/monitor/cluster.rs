@@ -1,8 +1,8 @@
 //! Prometheus metrics with cluster-wide totals: the units of each pool (one feature of one license
 //! set), running checkouts, queues and denials.
 //!
-//! Only the leader's monitor publishes them, because all nodes send their reports to the leader. So
-//! the totals are complete even while Prometheus can't scrape one of the nodes.
+//! Every node regularly sends the leader a *report* of its own numbers, so only the leader's
+//! monitor publishes the totals. They are complete even while Prometheus can't scrape some node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,7 @@ pub(super) struct ClusterTotals {
 }
 
 impl ClusterTotals {
-    /// Publishes the totals, unless the report of a node with a lease is missing.
+    /// Publishes the totals. Publishes nothing if a node with a live lease has not reported.
     pub(super) fn publish(
         &mut self,
         now: Moment,
@@ -38,30 +38,34 @@ impl ClusterTotals {
             return;
         }
         // Nothing limits the numbers that nodes report, so the sum must not overflow.
-        let sum = |value_of: &dyn Fn(&GrantorReport) -> u64| {
+        let sum_over_nodes = |value_of: &dyn Fn(&GrantorReport) -> u64| {
             live.reports.values().map(|report| value_of(report)).fold(0, u64::saturating_add)
         };
-        for (id, spec, total) in pools.iter() {
+        for (id, spec, ledger_totals) in pools.iter() {
             let set_units = |state, units| {
                 gauge!("leasehold_cluster_pool_units", &PoolsSnapshot::labels(spec, state))
                     .set(units);
             };
-            for (state, units) in PoolsSnapshot::units_by_state(total) {
+            for (state, units) in PoolsSnapshot::units_by_state(ledger_totals) {
                 set_units(state, units);
             }
-            set_units("in_use", to_gauge(sum(&|report| reported_pool_use(report, *id).in_use)));
-            set_units("free", to_gauge(sum(&|report| reported_pool_use(report, *id).free)));
+            let in_use = sum_over_nodes(&|report| reported_pool_use(report, *id).in_use);
+            set_units("in_use", to_gauge(in_use));
+            let free = sum_over_nodes(&|report| reported_pool_use(report, *id).free);
+            set_units("free", to_gauge(free));
         }
-        let peaks = self.peaks.update(now, pools, |id| sum(&|report| report.peak(id)));
+        let peaks = self.peaks.update(now, pools, |id| sum_over_nodes(&|report| report.peak(id)));
         for (labels, peak) in peaks {
             gauge!("leasehold_cluster_pool_peak_units", &labels).set(peak);
         }
-        gauge!("leasehold_cluster_checkouts_running").set(to_gauge(sum(&|report| report.running)));
+        gauge!("leasehold_cluster_checkouts_running")
+            .set(to_gauge(sum_over_nodes(&|report| report.running)));
         let features: BTreeSet<&FeatureId> =
             pools.iter().map(|(_, spec, _)| &spec.feature).collect();
         for feature in features {
             let label = [("feature", feature.to_string())];
-            let waiting = sum(&|report| report.waiting.get(feature).copied().unwrap_or(0));
+            let waiting =
+                sum_over_nodes(&|report| report.waiting.get(feature).copied().unwrap_or(0));
             gauge!("leasehold_cluster_feature_waiting_units", &label).set(to_gauge(waiting));
             let denied = self.denials.totals.get(feature).copied().unwrap_or(0);
             counter!("leasehold_cluster_feature_denials_total", &label).absolute(denied);
@@ -78,7 +82,7 @@ fn reported_pool_use(report: &GrantorReport, pool: PoolId) -> PoolUse {
 #[derive(Default)]
 struct ClusterDenialCounter {
     /// What each node reported last: its denials since its process started. `None`: this node has
-    /// just begun to lead, so earlier denials don't count.
+    /// just become the leader, so the next reports are only the baseline.
     last_reported: Option<BTreeMap<(NodeId, FeatureId), u64>>,
     totals: BTreeMap<FeatureId, u64>,
 }

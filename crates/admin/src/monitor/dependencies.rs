@@ -1,8 +1,8 @@
 //! Health probes for a node's external dependencies, such as DNS, file descriptors and threads.
 //!
 //! Most dependencies report their health when an actor uses them. The monitor calls this module on
-//! each tick to probe those that no actor uses regularly, and to publish the state of all as a
-//! metric and in the log.
+//! each tick. It probes the dependencies that no actor uses regularly, and publishes the state of
+//! all dependencies as a metric and in the log.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -34,7 +34,8 @@ pub struct DependencyMonitor {
     resolver_health: DependencyHealth,
     open_files: DependencyHealth,
     threads: DependencyHealth,
-    /// The listeners whose clients may stall, and so use up their connections.
+    /// The HTTP listeners, each with the connections that it has recently rejected. A listener is
+    /// reported as failing if a client, such as a stalled scraper, has hit its connection limit.
     listeners: Vec<(RecentRejections, DependencyHealth)>,
     probe_due: Instant,
     /// The dependencies whose failure was logged.
@@ -96,8 +97,9 @@ impl DependencyMonitor {
         self.resolver_health.set_failure(failure.map(|error| error.to_string()));
     }
 
-    /// Connects in the background if a name resolves to a new address, because open connections
-    /// would not notice that the new one is wrong. The resolver remembers the result.
+    /// Makes a test connection in the background if a node's name resolves to a new address. Open
+    /// connections keep using the old address, so a wrong DNS answer would otherwise stay
+    /// unnoticed. The resolver records the result.
     fn probe_if_changed(&self, address: &str, expected: ExpectedPeer) {
         if self.connector.resolver().is_answer_unproven(address)
             && let Ok(uri) = format!("http://{address}").parse()

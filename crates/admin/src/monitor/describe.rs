@@ -1,5 +1,9 @@
 //! The `# HELP` text of each Prometheus metric, grouped by topic. The monitor registers them
 //! through [`all`]. The values are set elsewhere, many of them in `publish`.
+//!
+//! In these texts, an *engine* is a program that checks out license units, and a *pool* is one
+//! feature of one license set. The *ledger* is the replicated state, and the *entitlement* is the
+//! vendor's signed list of the cluster's license sets.
 
 use metrics::{describe_counter, describe_gauge, describe_histogram};
 
@@ -216,6 +220,7 @@ fn contact_and_sites() {
         "1 if nodes grant no new licenses until the vendor answers."
     );
     describe_counter!(
+        // A License Node is the vendor's server.
         "leasehold_cloud_attempts_total",
         "Reports that this node has sent to a License Node, by result."
     );
@@ -235,6 +240,7 @@ fn contact_and_sites() {
         "How often the backup set was active, among the newest 1000 activations of all backup sets."
     );
     describe_counter!(
+        // "desk" is the name in metrics for the grantor, the actor that serves checkouts.
         "leasehold_invariant_violations_total",
         "1 if an invariant of the node's ledger or desk is broken."
     );
@@ -266,6 +272,7 @@ fn engines() {
     describe_counter!("leasehold_feature_checkouts_total", "Checkout requests, by feature.");
     describe_counter!("leasehold_feature_denials_total", "Denials, by feature.");
     describe_counter!(
+        // Work is the usage that engines report, such as recognitions and syntheses.
         "leasehold_uncounted_work_total",
         "Reports of work under features that the checkout does not have."
     );

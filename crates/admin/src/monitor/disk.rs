@@ -18,8 +18,8 @@ const MEASURE_INTERVAL: Duration = Duration::from_secs(15);
 pub(super) struct DiskMonitor {
     data_dir: PathBuf,
     due: Instant,
-    /// The two measurements are separate, because only the size walks into subfolders, which may be
-    /// other disks. If one of those hangs, the free space is still known.
+    /// The two measurements are separate, because measuring the size descends into subdirectories,
+    /// which may be on other disks. If such a disk hangs, the free space is still published.
     size: DiskMeasurement,
     available: DiskMeasurement,
 }
@@ -52,8 +52,8 @@ impl DiskMonitor {
 }
 
 impl DiskMeasurement {
-    /// Starts a measurement, unless the last one is still in flight. `gauge` is called only once
-    /// there is a result, because a new gauge shows 0.
+    /// Starts a measurement, unless the last one is still in flight. `gauge` registers the
+    /// gauge. It is called only when there is a result, because a new gauge would show 0 bytes.
     fn start(&mut self, path: &Path, measure: fn(&Path) -> io::Result<u64>, gauge: fn() -> Gauge) {
         if self.0.as_ref().is_some_and(|task| !task.is_finished()) {
             return;

@@ -108,9 +108,9 @@ impl LedgerCheck {
     }
 }
 
-/// Wakes the monitor when the ledger's catalog (its license sets, pools and settings) changes. That
-/// happens with a new entitlement, and when operators drain a site, and readiness must follow at
-/// once.
+/// Wakes the monitor when the ledger's *catalog* changes: its license sets, their features, and its
+/// settings. The catalog changes when an operator installs new licenses or drains a site, for
+/// example. Readiness must reflect that at once, without waiting for the next tick.
 struct CatalogWatcher {
     consensus: Consensus,
     applied: watch::Receiver<u64>,
@@ -247,8 +247,8 @@ impl Monitor {
         }
     }
 
-    /// Logs once when a node's ledger diverges from this node's. `logged` has the nodes for which
-    /// that was done.
+    /// Logs once when a node's ledger diverges from this node's. `logged` has the nodes that were
+    /// already logged.
     fn log_divergences(&self, logged: &mut BTreeMap<NodeId, u64>) {
         let (divergences, diverged_nodes) = self.context.consensus.read(|replica| {
             let divergences: Vec<Divergence> = replica.divergence_detector.divergences().collect();
@@ -262,6 +262,7 @@ impl Monitor {
             tracing::error!(
                 %node,
                 version,
+                // The nodes in the minority.
                 odd = ?diverged_nodes,
                 "the ledger of a node differs from this node's: nodes in the minority grant \
                  nothing. Remove them, and let them join under new ids with empty data directories"
@@ -270,10 +271,11 @@ impl Monitor {
     }
 }
 
-/// How often a follower polls the leader for the nodes' reports, which list all pools.
+/// How often a follower polls the leader for the nodes' reports. These can be large, because they
+/// list every feature of every license set.
 const REPORTS_POLL_INTERVAL_MS: u64 = 10_000;
-/// Cached reports are used for this long if polling fails. So during an election no metric
-/// disappears, and no alert fires again.
+/// Cached reports are used for this long if polling fails. Otherwise metrics would disappear during
+/// an election, and their alerts would resolve and then fire again.
 const MAX_REPORTS_AGE_MS: u64 = 60_000;
 
 /// The newest reports of all nodes, and when this node received them.
@@ -295,7 +297,7 @@ impl NodeReportsCache {
         }
     }
 
-    /// The reports and the time of their receipt, unless they are too old.
+    /// When the reports were received, and the reports. `None` if they are too old.
     fn get(&self, now: Moment) -> Option<(Moment, &NodeReports)> {
         let (at, reports) = self.newest.as_ref()?;
         (now.since(*at) < MAX_REPORTS_AGE_MS).then_some((*at, reports))

@@ -47,6 +47,7 @@ pub(super) fn grantor(grantor: &GrantorStatus, now: Moment) {
     let left_ms = grantor.grant_until.map_or(0, |until| until.since(now));
     gauge!("leasehold_lease_left_seconds").set(ms_to_seconds(left_ms));
     let isolated_ms = grantor.grant_isolated_until.map_or(0, |until| until.since(now));
+    // Autonomy is how long a node may keep granting its own site's sets while it is isolated.
     gauge!("leasehold_autonomy_left_seconds").set(ms_to_seconds(isolated_ms));
     gauge!("leasehold_lease_epoch").set(to_gauge(grantor.epoch.map_or(0, |epoch| epoch.0)));
     gauge!("leasehold_checkouts_running").set(to_gauge(grantor.running as u64));
@@ -60,6 +61,7 @@ pub(super) fn grantor(grantor: &GrantorStatus, now: Moment) {
     counter!("leasehold_checkouts_reclaimed_total").absolute(counters.reclaimed);
     counter!("leasehold_checkouts_covered_total").absolute(counters.substituted);
     counter!("leasehold_checkouts_handed_over_total").absolute(counters.handed_over);
+    // "desk" is the grantor's name in metrics.
     invariant_violations("desk", grantor.invariant_violation.is_some());
     engines(counters);
 }
@@ -74,7 +76,8 @@ const REASONS_WITH_ALERT: [DenialKind; 5] = [
     DenialKind::CutOff,
 ];
 
-/// Publishes what engines asked for, what they were denied, and their overrun.
+/// Publishes the requests and denials of engines (the programs that check out licenses), and their
+/// *overrun*: the time for which they kept working after a checkout had expired.
 fn engines(counters: &GrantorCounters) {
     let never_denied =
         REASONS_WITH_ALERT.iter().filter(|reason| !counters.denied.contains_key(*reason));
@@ -171,6 +174,7 @@ impl PoolPeaks {
         pools.iter().for_each(|(id, ..)| self.0.record(now, *id, current_peak(*id)));
         let peaks = self.0.by_pool();
         let labeled = pools.iter().map(|(id, spec, _)| {
+            // A peak has no `state` label.
             let [set, feature, _] = PoolsSnapshot::labels(spec, "");
             ([set, feature], to_gauge(peaks.get(id).copied().unwrap_or(0)))
         });
@@ -178,14 +182,15 @@ impl PoolPeaks {
     }
 }
 
-/// The leases of all members, as this node has applied them. The label is `member`, because
-/// Prometheus has labels of its own for the node that it scrapes.
+/// Publishes the leases of all members, as this node has applied them. The label is `member`,
+/// because Prometheus has labels of its own for the node that it scrapes.
 pub(super) fn nodes(replica: &Replica, now: Moment) {
     for (id, node) in replica.ledger.nodes() {
         let labels = member_labels(id, &node.site);
         let lease = node.lease.as_ref();
         let is_live = lease.is_some_and(LeaseRecord::is_live_and_connected) && !node.removed;
         gauge!("leasehold_member_lease_live", &labels).set(bool_to_gauge(is_live));
+        // Units that an unreachable node may still be granting, so that no other node can get them.
         let withheld = to_gauge(replica.ledger.units_withheld(id));
         gauge!("leasehold_member_units_withheld", &labels).set(withheld);
         let heartbeat =
@@ -221,7 +226,8 @@ pub(super) fn ledger(ledger: &Ledger, has_failed_check: bool, now_ms: i64) {
     invariant_violations("ledger", has_failed_check);
 }
 
-/// How long ago the vendor last answered.
+/// Publishes how long ago the vendor last answered. Contact has *lapsed* once that exceeds the
+/// limit, and nodes then grant no new licenses.
 fn contact(ledger: &Ledger) {
     let ContactAge { state, age_ms, limit_ms } = ledger.contact_age(ledger.clock_ms());
     let left_ms = limit_ms.saturating_sub(age_ms);
@@ -234,6 +240,7 @@ fn sites_and_backups(ledger: &Ledger) {
     for (name, site) in ledger.sites() {
         let label = || [("member_site", name.to_string())];
         gauge!("leasehold_site_up", &label()).set(bool_to_gauge(site.has_live_node));
+        // "well" means healthy.
         gauge!("leasehold_site_well", &label()).set(bool_to_gauge(site.is_healthy));
         gauge!("leasehold_site_drained", &label()).set(bool_to_gauge(site.drain.is_some()));
     }
@@ -242,14 +249,16 @@ fn sites_and_backups(ledger: &Ledger) {
         let label = [("set", name.to_string())];
         gauge!("leasehold_backup_set_active", &label)
             .set(bool_to_gauge(set.state == SetState::Active));
+        // An episode is one period in which a backup set was in use.
         let episodes = ledger.episodes().filter(|episode| episode.set == *name).count();
         gauge!("leasehold_backup_set_episodes", &label).set(to_gauge(episodes as u64));
     }
 }
 
-/// Publishes what only the reports of all nodes show about a site: units in use there that could
-/// not be replaced if the site were lost, although a backup set covers it; and whether its engines
-/// are served by other sites only.
+/// Publishes the two metrics of a site that need the reports of all nodes:
+///
+/// * For a site that has a backup set: the units in use that could not be replaced if it failed.
+/// * Whether only nodes of other sites serve the site's engines.
 pub(super) fn sites(ledger: &Ledger, reports: &NodeReports) {
     let reports = LiveReports::new(ledger, reports).reports;
     for (site, feature, units) in loss::unreplaced_units_by_site(ledger, &reports) {
@@ -264,8 +273,8 @@ pub(super) fn sites(ledger: &Ledger, reports: &NodeReports) {
     }
 }
 
-/// Publishes when the first certificate of each node expires. A node whose certificate has expired
-/// can't report, so its last report counts.
+/// Publishes the earliest expiry among each node's certificates. Old reports are used, too, because
+/// a node can't report any more once its certificate has expired.
 pub(super) fn certificates(ledger: &Ledger, reports: &NodeReports) {
     for (node, aged) in reports {
         let member = ledger.node(*node).filter(|member| !member.removed);
@@ -280,7 +289,8 @@ pub(super) fn certificates(ledger: &Ledger, reports: &NodeReports) {
 }
 
 /// Publishes the clocks that are certainly wrong. If fewer than three nodes report their clocks,
-/// `wrong` lists those that have jumped. These may be right, because a correction is a jump, too.
+/// there is no majority to compare with, and `wrong` lists the clocks that have jumped. They are
+/// left out here, because a clock also jumps when it is corrected.
 pub(super) fn clocks(wrong: &[WrongClock]) {
     for WrongClock { node, ahead_ms, .. } in wrong.iter().filter(|clock| clock.is_certain) {
         let sign = if *ahead_ms < 0 { -1.0 } else { 1.0 };
@@ -293,11 +303,14 @@ pub(super) fn clocks(wrong: &[WrongClock]) {
 /// may have forgotten it.
 fn oldest_override(ledger: &Ledger, now_ms: i64) {
     let ordered_at_ms = ledger.overrides().into_iter().map(|(_, order)| order.wall_ms);
+    // The time is 0 if the override is from before the cluster's first heartbeat.
     let oldest_ms = ordered_at_ms.filter(|wall_ms| *wall_ms > 0).min();
     let age_ms = oldest_ms.map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms).max(0));
     gauge!("leasehold_override_age_seconds").set(ms_to_seconds(age_ms.unsigned_abs()));
 }
 
+/// Publishes whether an invariant of `component` is violated. The label `books` names the
+/// component.
 fn invariant_violations(component: &'static str, is_violated: bool) {
     counter!("leasehold_invariant_violations_total", "books" => component)
         .absolute(u64::from(is_violated));

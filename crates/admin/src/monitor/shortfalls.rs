@@ -1,6 +1,9 @@
 //! Prometheus metrics for *shortfalls*: license units that are missing, or soon will be, because
 //! the contract or the maintenance of a license set ends. There is no shortfall if another set
-//! replaces the units. The monitor publishes them on each tick.
+//! replaces the units. The monitor publishes the metrics on each tick.
+//!
+//! When a contract ends, the set grants nothing. When maintenance ends, its units are missing only
+//! for programs that were built after that date.
 
 use leasehold_core::analysis::shortfall::{Shortfall, next_day, shortfalls};
 use leasehold_core::entitlement::Date;
@@ -10,8 +13,9 @@ use metrics::gauge;
 use super::publish::{ms_to_seconds, to_gauge};
 use crate::service::warnings::EXPIRY_WARNING_DAYS;
 
-/// Memoizes the shortfalls. Computing them for many license sets is slow and holds the ledger's
-/// lock, so they are recomputed only if the ledger's catalog or the date has changed.
+/// Memoizes the shortfalls. Computing them for many license sets is slow, and holds the lock of the
+/// ledger (the replicated state). So they are recomputed only if the date or the catalog version
+/// has changed. That version rises with every change of the license sets.
 #[derive(Default)]
 pub(super) struct ShortfallCache {
     /// The cache key: the catalog version and the date.
@@ -37,6 +41,8 @@ impl ShortfallCache {
 fn publish_shortfall(shortfall: &Shortfall) {
     let Shortfall { term, last_day, missing, .. } = shortfall;
     let Some(from) = next_day(*last_day) else { return };
+    // `kind` is production or backup, `before` is the number of units on `last_day`, and `term`
+    // says whether the contract or the maintenance ends.
     for ((kind, feature), (missing, before)) in missing {
         let labels = [
             ("kind", kind.to_string()),

@@ -48,8 +48,8 @@ pub(crate) fn describe_skew(ahead_s: i64) -> String {
     const UNITS: [(u64, &str); 4] =
         [(86_400, "day"), (3_600, "hour"), (60, "minute"), (1, "second")];
     let skew_s = ahead_s.unsigned_abs();
-    // The number is rounded, because reports are some seconds old: a clock that is 365 days ahead
-    // must not seem to be 364 days ahead.
+    // The number is rounded, not truncated, because the readings are a few seconds old. A clock
+    // that is 365 days ahead may measure slightly less, and must not be shown as 364 days ahead.
     let (unit_s, name) =
         UNITS.into_iter().find(|(unit, _)| skew_s >= *unit).unwrap_or((1, "second"));
     let count = (skew_s + unit_s / 2) / unit_s;

@@ -5,6 +5,9 @@
 //! report and gets a reply; one such round is an *exchange*. The handlers here never contact the
 //! vendor. They commit commands to the Raft log, and the vendor sync task on the leader acts on
 //! them. For an air gap, operators export the report and import the reply as files.
+//!
+//! A *sealed* report or reply is an encrypted one. The cluster's *identity* is the key with which
+//! it signs its reports. An *order* is a command together with the operator's name and reason.
 
 use leasehold_core::exchange::ActivationCode;
 use leasehold_core::id::{Secret, Url};
@@ -105,6 +108,7 @@ impl Cloud for CloudService {
         let v1::InstallVendorKeysRequest { keys, reason } = request.get_ref();
         require_length("keys", keys.len(), KEY_SET_BYTES_MAX)?;
         let envelope = keys.to_vec();
+        // The version of the parsing rules that all members support.
         let parser = self.context.consensus.read(|replica| replica.ledger.exchange_parser());
         let verified_keys = self
             .context
@@ -126,6 +130,7 @@ impl Cloud for CloudService {
             let ledger = &replica.ledger;
             match ledger.cloud().pending_report() {
                 Some(pending) => (pending.body.clone(), true),
+                // This is only a preview that is never sent, so its seed need not be random.
                 None => (ledger.next_report(ReportSeed::default()).payload(), false),
             }
         });
@@ -166,6 +171,8 @@ impl Cloud for CloudService {
     ) -> Result<Response<v1::ImportReplyResponse>, Status> {
         let sealed = &request.get_ref().sealed;
         require_length("sealed", sealed.len(), SEALED_REPLY_BYTES_MAX)?;
+        // The reply may make the cluster start new usage totals. This is the id that they would
+        // get.
         let next_series = Series::from_random_bytes(random().map_err(rng_error_status)?);
         let consensus = &self.context.consensus;
         let apply_reply =
@@ -185,8 +192,8 @@ impl Cloud for CloudService {
 }
 
 impl CloudService {
-    /// Refuses a request that would produce a report, if this cluster only rehearses a restore from
-    /// a backup.
+    /// Fails in a rehearsal, which is a copy of a cluster that was restored from a backup as a
+    /// test. Such a copy must produce no report for the vendor.
     fn refuse_in_rehearsal(&self) -> Result<(), Status> {
         if !self.context.is_rehearsal {
             return Ok(());
@@ -220,15 +227,19 @@ fn build_status(replica: &Replica, now: Moment) -> v1::CloudStatusResponse {
     let contact = ledger.contact_age(replica.clock_ms(now));
     let enrollment = cloud.enrollment();
     let state = match contact.state {
+        // No license is installed yet, so there is no limit on the time without contact.
         ContactState::NotCounted => v1::ContactState::NotCounted,
         ContactState::Current => v1::ContactState::Current,
         ContactState::Overdue => v1::ContactState::Overdue,
+        // The limit is exceeded, so nodes grant no new licenses.
         ContactState::Lapsed => v1::ContactState::Lapsed,
     };
     let urls = enrollment.map(|enrollment| enrollment.urls()).unwrap_or_default();
     v1::CloudStatusResponse {
         is_enrolled: enrollment.is_some(),
+        // The vendor has not answered the activation code yet.
         is_new: enrollment.is_some_and(|enrollment| enrollment.is_pending()),
+        // The vendor says that another cluster has replaced this one.
         is_retired: enrollment.is_some_and(|enrollment| enrollment.is_retired()),
         urls: urls.iter().map(ToString::to_string).collect(),
         identity: enrollment
@@ -242,6 +253,7 @@ fn build_status(replica: &Replica, now: Moment) -> v1::CloudStatusResponse {
         report_under_way: cloud.pending_report().map_or(0, |pending| pending.seq),
         is_asked: cloud.exchange_requested_at().is_some(),
         exchanges: cloud.exchanges().map(wire_exchange).collect(),
+        // The caller sets this.
         is_rehearsal: false,
     }
 }

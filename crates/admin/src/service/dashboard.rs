@@ -1,7 +1,7 @@
 //! The `Dashboard` gRPC service, which manages this node's web dashboard: it creates sign-in links,
 //! shows the node's settings, certificates and browser sessions, and ends sessions.
 //!
-//! A sign-in link carries the identity of the client that requested it over to a browser.
+//! A browser that opens a sign-in link gets the identity of the client that requested the link.
 
 use std::net::SocketAddr;
 
@@ -55,7 +55,7 @@ impl Dashboard for DashboardService {
         let to_unix_s = |time_s: Option<u64>| {
             time_s.and_then(|time_s| time_s.try_into().ok()).unwrap_or(i64::MAX)
         };
-        // A chain is valid only until its first certificate expires.
+        // A chain is valid only until the earliest expiry among its certificates.
         let certificates = self.certificates.expiries().map(|(file, chain)| v1::CertificateInUse {
             file: file.display().to_string(),
             ends_unix_s: to_unix_s(chain.iter().map(|expiry| expiry.ends_s).min()),
@@ -73,7 +73,8 @@ impl Dashboard for DashboardService {
         request: Request<v1::EndSessionRequest>,
     ) -> Result<Response<v1::EndSessionResponse>, Status> {
         let v1::EndSessionRequest { number, reason } = request.get_ref();
-        // Nothing is committed to the log, so this only validates the reason.
+        // `parse_order` returns the operator's name and reason for a Raft log entry. Ending a
+        // session writes no entry, so it is called only to validate the reason.
         parse_order(&request, reason)?;
         if !self.sessions.end(*number) {
             return Err(Status::not_found(format!("this node has no session {number}")));

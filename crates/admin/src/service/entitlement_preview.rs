@@ -2,8 +2,9 @@
 //! cluster's license sets.
 //!
 //! The `PreviewEntitlement` handler installs it in a copy of the ledger (the replicated state).
-//! This module compares the two ledgers, and warns of lost units, of operators' placements that
-//! stop applying, and of unknown sites.
+//! This module compares the two ledgers. It warns of lost license units, of unknown sites, and of
+//! *placements* that stop applying. A placement is the operators' setting for where a set is
+//! granted.
 
 use std::collections::BTreeSet;
 
@@ -40,7 +41,7 @@ fn installed_sets(ledger: &Ledger) -> &[LicenseSet] {
     ledger.installed_entitlement().map_or(&[], |installed| &installed.entitlement.sets)
 }
 
-/// Features that lose units on the day of the installation.
+/// Warns of features that have fewer units today under the `new` sets than under the `old` ones.
 fn reduction_warnings(old: &[LicenseSet], new: &[LicenseSet], today: Date) -> Vec<String> {
     let new_units = units_on(new, today, ExpiryKind::Contract);
     let old_units = units_on(old, today, ExpiryKind::Contract).into_iter();
@@ -56,8 +57,7 @@ fn reduction_warnings(old: &[LicenseSet], new: &[LicenseSet], today: Date) -> Ve
     warnings.collect()
 }
 
-/// Warns of placements (operators' settings for where a set is granted) whose set is missing from
-/// the new entitlement.
+/// Warns of sets that have a placement, but are missing from the new entitlement.
 fn dropped_placement_warnings(before: &Ledger, new: &[LicenseSet]) -> Vec<String> {
     let new_names: BTreeSet<&SetName> = new.iter().map(|set| &set.name).collect();
     let dropped =
@@ -71,7 +71,8 @@ fn dropped_placement_warnings(before: &Ledger, new: &[LicenseSet]) -> Vec<String
     warnings.collect()
 }
 
-/// Warns of sites that a set names but that have no nodes, which suggests a typo.
+/// Warns if a set names a site that has no nodes, which suggests a typo. A set names its own site
+/// in `home`, and a backup set names the sites that it replaces in `covers`.
 fn unknown_site_warnings(after: &Ledger) -> Vec<String> {
     let members = after.nodes().filter(|(_, node)| !node.removed);
     let sites_with_nodes: BTreeSet<&SiteName> = members.map(|(_, node)| &node.site).collect();

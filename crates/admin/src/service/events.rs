@@ -29,6 +29,7 @@ type KindAndText = (&'static str, String);
 
 pub(crate) fn wire_event(event: &LedgerEvent) -> v1::Event {
     let (kind, text) = kind_and_text(&event.kind);
+    // The name and the reason of the operator who caused the event. Both are empty otherwise.
     let order = event.order.clone().unwrap_or_default();
     let mut wire = v1::Event {
         number: event.number,
@@ -83,7 +84,7 @@ fn kind_and_text(kind: &EventKind) -> KindAndText {
             ("node.removed", format!("node {node} was removed; its id is never used again"))
         }
         EventKind::EntitlementInstalled { serial } => entitlement_installed(*serial),
-        EventKind::SetChanged { set, availability } => set_changed(set, *availability),
+        EventKind::SetChanged { set, availability } => set_availability_changed(set, *availability),
         EventKind::SetEnds { set, term, on } => set_ends(set, *term, *on),
         EventKind::LeaseOpened { node, epoch, frozen } => lease_opened(*node, *epoch, *frozen),
         EventKind::LeaseEnded { node, epoch, units } => lease_ended(*node, *epoch, *units),
@@ -104,7 +105,7 @@ fn kind_and_text(kind: &EventKind) -> KindAndText {
         }
         EventKind::MemberChanged { node, change } => member_changed(*node, change),
         EventKind::DirectoryMovedOrRestored { node, provenance } => {
-            directory_started(*node, *provenance)
+            directory_moved_or_restored(*node, *provenance)
         }
         EventKind::Cloud(event) => cloud_event(event),
         EventKind::Leaderless { for_ms } => leaderless(*for_ms),
@@ -121,9 +122,7 @@ fn kind_and_text(kind: &EventKind) -> KindAndText {
             ("site.down", format!("no node of site {site} may grant licenses: outage {outage}"))
         }
         EventKind::SiteUp { site, outage } => site_up(site, *outage),
-        EventKind::SiteRecovered { site, outage } => {
-            ("site.well", format!("site {site} is healthy: outage {outage} is over"))
-        }
+        EventKind::SiteRecovered { site, outage } => site_recovered(site, *outage),
         EventKind::SiteDrained { site, for_ms } => site_drained(site, *for_ms),
         EventKind::SiteResumed { site } => {
             ("site.resumed", format!("site {site} is no longer drained"))
@@ -134,15 +133,17 @@ fn kind_and_text(kind: &EventKind) -> KindAndText {
         }
         EventKind::SetPlaced { set } => set_placed(set),
         EventKind::BackupStateChanged { set, state, causes } => {
-            set_state_changed(set, *state, causes)
+            backup_state_changed(set, *state, causes)
         }
     }
 }
 
+/// An entitlement is the vendor's signed list of the cluster's license sets.
 fn entitlement_installed(serial: u64) -> KindAndText {
     ("entitlement.installed", format!("the entitlement with serial {serial} was put in force"))
 }
 
+/// The format level says which log commands all nodes can apply, like etcd's cluster version.
 fn level_raised(to: Level) -> KindAndText {
     let text = format!("every node supports format level {to}: the cluster uses it from now on");
     ("cluster.level", text)
@@ -156,6 +157,7 @@ fn leaderless(for_ms: u64) -> KindAndText {
     ("cluster.leaderless", text)
 }
 
+/// A placement is the operators' setting for where a license set may be granted.
 fn set_placed(set: &SetName) -> KindAndText {
     ("set.placed", format!("an operator changed the placement of set {set}"))
 }
@@ -214,6 +216,7 @@ fn cloud_event(event: &CloudEvent) -> KindAndText {
 fn verdict_text(verdict: ReportVerdict) -> KindAndText {
     match verdict {
         ReportVerdict::Accepted => ("cloud.accepted", "the vendor accepted a report".to_owned()),
+        // In the texts of this file, "set back" means rolled back, such as by restoring a backup.
         ReportVerdict::Fork => (
             "cloud.fork",
             "the vendor has another report with this number: the cluster was copied or set back, and begins \
@@ -264,6 +267,7 @@ fn node_isolated(node: NodeId, epoch: Epoch, units: u64) -> KindAndText {
     ("node.alone", text)
 }
 
+/// Fencing ends a node's lease, and keeps the node from opening another one.
 fn fenced(node: NodeId, epoch: Epoch, units: u64, powered_off: bool) -> KindAndText {
     let confirmation = if powered_off { ", and confirmed that it is powered off" } else { "" };
     let text = format!(
@@ -277,9 +281,17 @@ fn unfenced(node: NodeId) -> KindAndText {
     ("node.unfenced", format!("an operator unfenced node {node}: it may grant licenses again"))
 }
 
+/// The first step of a site's recovery: one of its nodes has a lease again. The outage, which is
+/// identified by its number, is not over yet.
 fn site_up(site: &SiteName, outage: u64) -> KindAndText {
     let text = format!("site {site} grants licenses again. If that lasts, outage {outage} is over");
     ("site.up", text)
+}
+
+/// The second step: the site has stayed healthy ("well") for one checkout TTL, which ends the
+/// outage.
+fn site_recovered(site: &SiteName, outage: u64) -> KindAndText {
+    ("site.well", format!("site {site} is healthy: outage {outage} is over"))
 }
 
 fn site_drained(site: &SiteName, for_ms: Option<u64>) -> KindAndText {
@@ -299,14 +311,19 @@ fn drains_suspended(is_suspended: bool) -> KindAndText {
     (kind, text.to_owned())
 }
 
-fn set_changed(set: &SetName, availability: Result<(), NotServedReason>) -> KindAndText {
+fn set_availability_changed(
+    set: &SetName,
+    availability: Result<(), NotServedReason>,
+) -> KindAndText {
     match availability {
         Ok(()) => ("set.opened", format!("set {set} grants licenses")),
         Err(reason) => ("set.closed", format!("set {set} grants nothing: {reason}")),
     }
 }
 
-fn set_state_changed(set: &SetName, state: SetState, causes: &[ActivationCause]) -> KindAndText {
+/// A backup set is a license set that stays on standby until a site has an outage, or until an
+/// operator activates it. Afterward it is *draining*, until the nodes have returned all its units.
+fn backup_state_changed(set: &SetName, state: SetState, causes: &[ActivationCause]) -> KindAndText {
     let causes = causes.iter().map(|cause| match cause {
         ActivationCause::Outage { site, number } => format!("outage {number} of site {site}"),
         ActivationCause::Operator { .. } => "an operator's order".to_owned(),
@@ -363,6 +380,10 @@ fn member_changed(node: NodeId, change: &MemberChange) -> KindAndText {
         MemberChange::BecameLeader { term } => {
             ("node.leads", format!("node {node} became the leader, term {term}"))
         }
+        // A node records usage in a local journal, in numbered batches called segments, and each
+        // segment is added to the cluster's totals once. After a rollback, or with a copied data
+        // directory, the totals may already have a different segment with the same or a higher
+        // number. The node then drops its own segments.
         MemberChange::UsageDropped(DroppedSegments { first, last }) => {
             let text = format!(
                 "segments {first} to {last} of the usage of node {node} were dropped, because the totals already have \
@@ -370,6 +391,7 @@ fn member_changed(node: NodeId, change: &MemberChange) -> KindAndText {
             );
             ("usage.dropped", text)
         }
+        // The node could not read its journal file, and continues with a new one.
         MemberChange::JournalSetAside => {
             let text = format!(
                 "the usage journal of node {node} was damaged, and set aside: the totals lack the \
@@ -394,7 +416,8 @@ fn member_changed(node: NodeId, change: &MemberChange) -> KindAndText {
     }
 }
 
-fn directory_started(node: NodeId, provenance: Provenance) -> KindAndText {
+/// An operator has started a node with `--moved` or `--restored`.
+fn directory_moved_or_restored(node: NodeId, provenance: Provenance) -> KindAndText {
     let (kind, statement) = match provenance {
         Provenance::InPlace => ("node.started", "is where it was"),
         Provenance::Moved => ("node.moved", "was moved there for good"),

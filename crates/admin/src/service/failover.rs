@@ -2,12 +2,13 @@
 //! centers).
 //!
 //! A *backup set* is a license set that stays on standby until a site that it covers has an outage.
-//! Operators can activate it by hand or stand it down, *drain* a site so that it grants nothing
-//! new, and *place* a set, which overrides where it may be granted.
+//! Operators can activate it manually, or *stand it down*, which returns it to standby. They can
+//! also *drain* a site, so that it grants nothing new, and *place* a set, which overrides where the
+//! set may be granted.
 //!
-//! Each change is committed through Raft to the ledger, the replicated state. The handler then
-//! waits until this node has applied it, so that the operator's next read shows it. `was_so` in a
-//! response means that the order was already in force.
+//! Each change is an *order*: a command together with the operator's name and reason. It is
+//! committed through Raft to the ledger, the replicated state. The handler then waits until this
+//! node has applied the order, so that the operator's next read shows it.
 
 use std::time::Duration;
 
@@ -35,8 +36,8 @@ use crate::service::placement::{placement_from_wire, placement_warnings, wire_ov
 use crate::service::status::wire_set_state;
 use crate::service::what_if;
 
-/// The longest time limit that an operator may set for a drained site or an active backup set. Even
-/// a day is long for an exercise, and more than a year would be no limit.
+/// The longest time limit that an operator may set on a drain or on a manual activation. A failover
+/// drill rarely needs even a day. An order that should last for more than a year needs no limit.
 const MAX_ORDER_DURATION: Duration = Duration::from_secs(365 * 86_400);
 
 #[derive(Clone)]
@@ -61,7 +62,7 @@ impl Failover for FailoverService {
     ) -> Result<Response<v1::WhatIfResponse>, Status> {
         let query = request.get_ref();
         // The request names a node, or a whole site if `node_id` is 0.
-        let lost = match query.node_id {
+        let stopped = match query.node_id {
             0 => FailureDomain::Site(parse_field("site", &query.site)?),
             node => FailureDomain::Node(NodeId(node)),
         };
@@ -71,9 +72,10 @@ impl Failover for FailoverService {
             Status::unavailable("the leader, which knows what nodes use, gave no answer")
         })?;
         self.context.consensus.read(|replica| {
-            require_known(&replica.ledger, &lost)?;
+            require_known(&replica.ledger, &stopped)?;
+            // How it would stop: by a failure, by removal from the cluster, or by being fenced.
             let departure = query.departure();
-            what_if::what_if(&replica.ledger, &lost, departure, &voters, &reports)
+            what_if::what_if(&replica.ledger, &stopped, departure, &voters, &reports)
                 .map(Response::new)
         })
     }
@@ -91,6 +93,8 @@ impl Failover for FailoverService {
             "" => placement_from_wire(&placement.clone().unwrap_or_default())?,
             template_set => self.copy_placement(&parse_field("like", template_set)?)?,
         };
+        // This is a compare-and-swap. `after` is the number of the placement that the operator has
+        // seen, and the ledger refuses the command if the set was placed again since then.
         let command =
             Command::Place { set: set.clone(), after: *after, placement: placement.clone() };
         if *dry_run {
@@ -135,9 +139,10 @@ impl Failover for FailoverService {
         let command = Command::StandDown { set: set.clone() };
         let is_duplicate =
             |refusal: &CommandRefusal| matches!(refusal, CommandRefusal::AlreadyOnStandby { .. });
-        let was_so = commit_order_idempotent(&self.context, order, command, is_duplicate).await?;
+        let is_unchanged =
+            commit_order_idempotent(&self.context, order, command, is_duplicate).await?;
         self.wait_for_state(&set, |state| state != SetState::Active).await;
-        Ok(Response::new(v1::StandDownSetResponse { was_so }))
+        Ok(Response::new(v1::StandDownSetResponse { was_so: is_unchanged }))
     }
 
     async fn drain_site(
@@ -154,15 +159,16 @@ impl Failover for FailoverService {
             return Ok(Response::new(v1::DrainSiteResponse { changes, was_so: false }));
         }
         let is_duplicate = |refusal: &CommandRefusal| {
-            // An existing drain counts as the same order only if it has the same time limit.
+            // The request repeats an existing drain only if both have the same time limit.
             let is_drained = |ledger: &Ledger| is_drained_for(ledger, &site, for_ms);
             matches!(refusal, CommandRefusal::SiteDrained { .. })
                 && self.context.consensus.read(|replica| is_drained(&replica.ledger))
         };
-        let was_so = commit_order_idempotent(&self.context, order, command, is_duplicate).await?;
+        let is_unchanged =
+            commit_order_idempotent(&self.context, order, command, is_duplicate).await?;
         wait_until_applied(&self.context.consensus, |ledger| drain_number(ledger, &site).is_some())
             .await;
-        Ok(Response::new(v1::DrainSiteResponse { changes: Vec::new(), was_so }))
+        Ok(Response::new(v1::DrainSiteResponse { changes: Vec::new(), was_so: is_unchanged }))
     }
 
     async fn resume_site(
@@ -172,20 +178,24 @@ impl Failover for FailoverService {
         let v1::ResumeSiteRequest { site, reason } = request.get_ref();
         let site: SiteName = parse_field("site", site)?;
         let order = parse_order(&request, reason)?;
-        // The command names the drain that it ends, or 0 if this node knows of none.
-        let drain = self.context.consensus.read(|replica| {
+        // The command has the number of the drain that it ends, so that a delayed command can't end
+        // a newer drain. The number is 0 if this node's ledger shows no drain.
+        let drain_to_end = self.context.consensus.read(|replica| {
             require_site(&replica.ledger, &site)?;
             Ok::<_, Status>(drain_number(&replica.ledger, &site).unwrap_or(0))
         })?;
         let consensus = &self.context.consensus;
-        let command = Command::ResumeSite { site: site.clone(), drain };
+        let command = Command::ResumeSite { site: site.clone(), drain: drain_to_end };
         let is_duplicate = |refusal: &CommandRefusal| {
-            drain == 0 && matches!(refusal, CommandRefusal::SiteNotDrained { .. })
+            drain_to_end == 0 && matches!(refusal, CommandRefusal::SiteNotDrained { .. })
         };
-        let was_so = commit_order_idempotent(&self.context, order, command, is_duplicate).await?;
-        if was_so {
-            // This node may lag behind, and an order that it has not applied yet may have drained
-            // the site. Wait for that before reporting that there was no drain.
+        let is_unchanged =
+            commit_order_idempotent(&self.context, order, command, is_duplicate).await?;
+        if is_unchanged {
+            // `SiteNotDrained` only means that the site has no drain with the given number, here 0.
+            // If this node lags behind, the site may have a drain that the node has not applied
+            // yet. So wait briefly. If a drain appears, the command has not ended it, and the
+            // refusal is returned as an error. Otherwise there really was nothing to resume.
             wait_until_applied(consensus, |ledger| drain_number(ledger, &site).is_some()).await;
             if consensus.read(|replica| drain_number(&replica.ledger, &site).is_some()) {
                 return Err(refusal_status(&CommandRefusal::SiteNotDrained { site }));
@@ -193,7 +203,7 @@ impl Failover for FailoverService {
         } else {
             wait_until_applied(consensus, |ledger| drain_number(ledger, &site).is_none()).await;
         }
-        Ok(Response::new(v1::ResumeSiteResponse { was_so }))
+        Ok(Response::new(v1::ResumeSiteResponse { was_so: is_unchanged }))
     }
 }
 
@@ -210,7 +220,8 @@ impl FailoverService {
         Ok((ledger_after, changes.collect()))
     }
 
-    /// The placement that operators have made for a set, even if the entitlement in force lacks it.
+    /// Returns the placement of `set`. The ledger keeps a placement after the vendor has dropped
+    /// its set, so operators can copy it to the set that replaces the old one.
     fn copy_placement(&self, set: &SetName) -> Result<Placement, Status> {
         let placement_of =
             |ledger: &Ledger| ledger.placement(set).map(|(_, placement)| placement.clone());
@@ -228,8 +239,9 @@ impl FailoverService {
     }
 }
 
-/// An operator retries an order if its response was lost. A retry with a time limit ends slightly
-/// later, so it counts as the same order if the ends differ by this much at most.
+/// An operator retries a drain if the response was lost. A drain for 1 hour that is retried after
+/// 10 s would end 10 s later than the original. So two drains are treated as the same order if
+/// their end times differ by at most this much.
 const RETRY_TOLERANCE_MS: u64 = 60_000;
 
 /// Whether operators have drained the site, and for as long as `for_ms` asks for.
@@ -261,8 +273,8 @@ fn require_site(ledger: &Ledger, name: &SiteName) -> Result<(), Status> {
 }
 
 /// Rejects a site or node that is not part of the cluster.
-fn require_known(ledger: &Ledger, lost: &FailureDomain) -> Result<(), Status> {
-    match lost {
+fn require_known(ledger: &Ledger, stopped: &FailureDomain) -> Result<(), Status> {
+    match stopped {
         FailureDomain::Site(site) => require_site(ledger, site),
         FailureDomain::Node(node) if ledger.node(*node).is_some_and(|record| !record.removed) => {
             Ok(())
@@ -279,13 +291,14 @@ fn drain_number(ledger: &Ledger, name: &SiteName) -> Option<u64> {
     Some(site.drain.as_ref()?.operator_override.number)
 }
 
-/// The state of all sites and backup sets, and the backup sets' activations (episodes). The
-/// ledger's clock has no date, so all times are relative to `now`.
+/// The state of all sites and backup sets, and the *episodes*: the periods in which a backup set
+/// was in use. The ledger's clock has no date, so all times are relative to `now`.
 fn build_response(replica: &Replica, now: Moment) -> v1::ShowFailoverResponse {
     let ledger = &replica.ledger;
     let clock_ms = replica.clock_ms(now);
-    let steady_ms = ledger.steady_after_ms();
-    let sites = ledger.sites().map(|(name, site)| wire_site(name, site, clock_ms, steady_ms));
+    let healthy_needed_ms = ledger.steady_after_ms();
+    let sites =
+        ledger.sites().map(|(name, site)| wire_site(name, site, clock_ms, healthy_needed_ms));
     let backups = ledger.sets().iter().filter(|(_, set)| set.kind == SetKind::Backup);
     v1::ShowFailoverResponse {
         sites: sites.collect(),
@@ -294,26 +307,30 @@ fn build_response(replica: &Replica, now: Moment) -> v1::ShowFailoverResponse {
     }
 }
 
+/// An outage ends once the site has been healthy for `healthy_needed_ms`.
 fn wire_site(
     name: &SiteName,
     site: &SiteHealthRecord,
     clock_ms: u64,
-    steady_ms: u64,
+    healthy_needed_ms: u64,
 ) -> v1::SiteRecord {
     let left_ms = |until_ms: u64| until_ms.saturating_sub(clock_ms);
     v1::SiteRecord {
         name: name.to_string(),
         up: site.has_live_node,
+        // Healthy: up, not drained, and none of the site's units are held by an unreachable node.
         well: site.is_healthy,
         for_ms: clock_ms.saturating_sub(site.since_ms),
         outage: site.outage.map(|outage| v1::Outage {
             number: outage.number,
             for_ms: clock_ms.saturating_sub(outage.began_ms),
-            ends_in_ms: site.steady_at_ms(steady_ms).map(left_ms),
+            ends_in_ms: site.steady_at_ms(healthy_needed_ms).map(left_ms),
         }),
         drain: site.drain.as_ref().map(|drain| v1::SiteDrain {
+            // Who drained the site, when and why.
             word: Some(wire_override(&drain.operator_override)),
             ends_in_ms: drain.until_ms.map(left_ms),
+            // No other site is up, so this site grants licenses despite the drain.
             suspended: drain.is_suspended,
         }),
     }
@@ -335,12 +352,15 @@ fn wire_backup(ledger: &Ledger, name: &SetName, set: &SetRecord, clock_ms: u64) 
             in_ms: due_ms.saturating_sub(clock_ms),
         }),
         manual: placement.and_then(|placement| placement.activation) == Some(FailoverMode::Manual),
+        // The set would become active only after a failed site's checkouts have expired.
         too_late_for_running: !ledger.can_save_running_calls(name),
+        // The sites whose current outage is ignored, because an operator stood the set down.
         silenced: backup
             .iter()
             .flat_map(|backup| backup.ignored_outages.keys())
             .map(ToString::to_string)
             .collect(),
+        // Who last activated the set or stood it down, when and why.
         word: backup.and_then(|backup| backup.operator_override.as_ref()).map(wire_override),
     }
 }

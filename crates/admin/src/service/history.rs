@@ -22,14 +22,15 @@ impl History for HistoryService {
         let current = self.context.current_history().await;
         let feature = request.get_ref().feature.clone();
         let response = self.context.history.query(request.into_inner(), current).await?;
-        // The history also has features that the entitlement has dropped. So an unknown feature is
+        // The history also has features that are no longer licensed. So an unknown feature is
         // rejected only if the history shows no use of it either.
         let is_unused = response
             .rows
             .iter()
             .all(|row| row.used.unwrap_or_default() == v1::HistoryUse::default());
         if is_unused {
-            require_known_names(&self.context, &feature, "")?;
+            let any_site = "";
+            require_known_names(&self.context, &feature, any_site)?;
         }
         Ok(Response::new(response))
     }

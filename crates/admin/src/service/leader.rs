@@ -52,7 +52,9 @@ fn wire_leaderless(
         site: replica.ledger.site_of(*node).map(ToString::to_string).unwrap_or_default(),
         answers: *is_reachable,
     });
-    // A restarted node can tell the time since the last heartbeat only by the wall clock.
+    // `picture_age_ms` is how stale this node's state is: the time since the last heartbeat that it
+    // has applied. After a restart, only the wall clock shows that time, so the larger of the two
+    // measurements is used.
     let wall_age_ms = wall_ms.saturating_sub(replica.ledger.wall_ms());
     let wall_age_ms = u64::try_from(wall_age_ms).unwrap_or(0);
     v1::Leaderless {

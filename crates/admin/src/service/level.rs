@@ -39,9 +39,12 @@ pub(crate) fn build_response(
     })
 }
 
-/// Returns the command that raises the level to the highest one that every member can apply. If
-/// some member can apply no higher level, this function still returns the command, because the
-/// ledger's refusal names that member. `None`: this node itself can apply no higher level.
+/// Returns the command that raises the level to the highest one that every member supports. `None`
+/// if this node itself supports no higher level.
+///
+/// If only some other member supports no higher level, the command asks for this node's highest
+/// level. The ledger (the state machine) refuses it, and the error tells the operator which member
+/// is too old.
 pub(crate) fn raise_command(replica: &Replica) -> Option<Command> {
     let from = replica.ledger.level();
     let own_highest = replica.supported_levels.highest;

@@ -58,7 +58,7 @@ use tonic::{Request, Response, Status};
 
 /// How many events are buffered for one reader. A slow reader gets backpressure: the stream waits.
 const EVENTS_BUFFER_CAPACITY: usize = 64;
-/// A reader that follows the events gets new ones at the latest after this time.
+/// The longest delay before a reader that follows the event stream gets a new event.
 const FOLLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
@@ -80,8 +80,8 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::InitClusterResponse>, Status> {
         let v1::InitClusterRequest { timings, trusted_keys: keys, reason, contact_day_ms, force } =
             request.get_ref();
-        // An existing cluster still contacts this node as its member, so bootstrapping another
-        // cluster here is probably a mistake.
+        // If this node has lost its data, its old cluster still contacts it as a member.
+        // Bootstrapping another cluster here is then probably a mistake.
         if let Some(lost) = self.context.consensus.lost_membership()
             && !force
         {
@@ -92,6 +92,8 @@ impl Admin for AdminService {
         let timings =
             timings.map(|wire| timings::timings_from_wire(wire, self.bootstrapper.default_timings));
         let order = parse_order(&request, reason)?;
+        // The length of a day in the limit on days without contact with the vendor. Only test
+        // clusters shorten it.
         let contact_day_ms = if *contact_day_ms == 0 { DAY_MS } else { *contact_day_ms };
         let bootstrapper = Bootstrapper { contact_day_ms, ..self.bootstrapper.clone() };
         let bootstrapped = bootstrapper.bootstrap(timings, parse_trusted_keys(keys)?, &order).await;
@@ -134,6 +136,7 @@ impl Admin for AdminService {
         // The ledger validates the entitlement, too. Checking it here first keeps an invalid one
         // out of the log.
         let is_new = self.check_entitlement(&envelope, *force)?;
+        // The version of the parsing rules that all members support.
         let parser = self.context.consensus.read(|replica| replica.ledger.entitlement_parser());
         let install = Command::InstallEntitlement { envelope, parser };
         let outcome = commit_order(&self.context, order, install).await?;
@@ -151,7 +154,9 @@ impl Admin for AdminService {
         request: Request<v1::PreviewEntitlementRequest>,
     ) -> Result<Response<v1::PreviewEntitlementResponse>, Status> {
         let envelope = parse_envelope(&request.get_ref().entitlement)?;
-        self.check_entitlement(&envelope, true)?;
+        // A preview changes nothing, so it needs no confirmation by `--force`.
+        let force = true;
+        self.check_entitlement(&envelope, force)?;
         let before = self.context.consensus.read(|replica| replica.ledger.clone());
         let install = Command::InstallEntitlement { envelope, parser: before.entitlement_parser() };
         let (after, _) =
@@ -291,6 +296,8 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::SetTimingsRequest>,
     ) -> Result<Response<v1::SetTimingsResponse>, Status> {
+        // This is a compare-and-swap: `after` is the number of the last change that the operator
+        // has seen.
         let v1::SetTimingsRequest { timings, after, reason } = request.get_ref();
         let order = parse_order(&request, reason)?;
         let parse_requested = |ledger: &Ledger| timings::parse_requested(ledger, *timings, *after);
@@ -326,7 +333,7 @@ impl Admin for AdminService {
             return Err(not_bootstrapped());
         }
         let raise = consensus.read(level::raise_command);
-        let was_so = raise.is_none();
+        let is_unchanged = raise.is_none();
         if let Some(raise) = raise {
             let previous_level = consensus.read(|replica| replica.ledger.level());
             commit_with_retry(&self.context, raise)
@@ -334,7 +341,7 @@ impl Admin for AdminService {
                 .map_err(|refusal| refusal_status(&refusal))?;
             wait_until_applied(consensus, |ledger| ledger.level() > previous_level).await;
         }
-        Ok(Response::new(v1::RaiseLevelResponse { was_so }))
+        Ok(Response::new(v1::RaiseLevelResponse { was_so: is_unchanged }))
     }
 
     type EventsStream = ReceiverStream<Result<v1::EventsResponse, Status>>;
@@ -398,8 +405,8 @@ impl AdminService {
     /// Warnings about the cluster's fault tolerance after `node` has joined.
     async fn new_node_warnings(&self, node: NodeId) -> Vec<String> {
         let consensus = &self.context.consensus;
-        // A node that has just joined gets the ledger, and announces its addresses, within moments.
-        // After that, engines can learn of it.
+        // Wait until the new node has received the ledger and announced its addresses, which takes
+        // only moments. After that, clients can discover the node.
         let has_announced =
             |ledger: &Ledger| ledger.node(node).is_some_and(|record| record.announced.is_some());
         wait_until_applied(consensus, has_announced).await;
@@ -408,9 +415,12 @@ impl AdminService {
         warning.into_iter().collect()
     }
 
-    /// Validates an entitlement. Returns `false` if it is already installed. An entitlement limits
-    /// how many days the cluster may go without contact with the vendor. Without `force`, it is
-    /// rejected if that limit is already exceeded.
+    /// Validates the entitlement in the signed `envelope`. Returns `false` if it is already
+    /// installed.
+    ///
+    /// An entitlement limits how many days the cluster may go without contact with the vendor. If
+    /// the cluster has already exceeded the new limit, installing would stop all new grants. So the
+    /// entitlement is then rejected, unless `force` is set.
     fn check_entitlement(&self, envelope: &[u8], force: bool) -> Result<bool, Status> {
         self.context.consensus.read(|replica| {
             let ledger = &replica.ledger;
@@ -438,8 +448,8 @@ impl AdminService {
         })
     }
 
-    /// Returns the trusted key with which the entitlement in `envelope` was signed, as the envelope
-    /// says. Empty if the envelope names no trusted key.
+    /// Returns the trusted key that `envelope` names as its signer, without verifying the
+    /// signature. Empty if the envelope names no trusted key.
     fn find_signer(
         &self,
         envelope: &[u8],
@@ -448,7 +458,8 @@ impl AdminService {
         let Ok(unverified) = Entitlement::decode_unverified(envelope) else {
             return bytes::Bytes::new();
         };
-        // Before the vendor's first key set, the root keys signed entitlements.
+        // The vendor's root keys sign entitlements until its first set of signing keys is
+        // installed. The installed entitlement may be from that time, so search both.
         let mut keys = replica.ledger.entitlement_signers();
         keys.extend(replica.ledger.root_keys());
         let signer = keys.iter().find(|key| unverified.key_ids.contains(&key_id(key)));

@@ -1,9 +1,14 @@
 //! Converts *placements* to and from protobuf, and warns of surprising ones.
 //!
-//! A placement is the operators' settings for one license set, which take precedence over the
-//! vendor's entitlement: its home site, when other sites may use it, which sites a backup set
-//! covers and how it is activated, and its autonomy (how long an isolated site may keep granting
-//! it). The `Failover` service and the status use this module.
+//! A placement holds the operators' settings for one license set. They take precedence over the
+//! vendor's license document (the entitlement). The main ones are:
+//!
+//! * `home`: the site (data center) that the set is for. A *floating* set has no home.
+//! * `away`: when other sites may use the set. `keep` is how many units they leave to the home.
+//! * `covers`: the sites whose outage activates a backup set, which is otherwise on standby.
+//! * `autonomy_ms`: how long an isolated node of the home site may keep granting the set.
+//!
+//! The `Failover` service and the status use this module.
 
 use leasehold_core::entitlement::{ANY_SITE, SetKind};
 use leasehold_core::id::{SetName, SiteName};
@@ -14,8 +19,8 @@ use leasehold_proto::v1;
 use leasehold_proto::v1::placement::Home as WireHome;
 use tonic::Status;
 
-/// Returns who set the operators' placement of a license set, and that placement. Both are `None`
-/// if operators have set none.
+/// Returns who placed a license set, and the placement. Both are `None` if the set has no
+/// placement.
 pub(crate) fn wire_set_placement(
     ledger: &Ledger,
     set: &SetName,
@@ -28,7 +33,7 @@ pub(crate) fn wire_set_placement(
     }
 }
 
-/// Who gave an order that is still in force, when, and why.
+/// Describes who made a manual change that is still in force, when, and why.
 pub(crate) fn wire_override(operator_override: &OperatorOverride) -> v1::Override {
     v1::Override {
         number: operator_override.number,
@@ -148,7 +153,8 @@ fn format_duration(ms: u64) -> String {
     }
 }
 
-/// The warning that a backup set becomes active too late to take over running calls.
+/// The warning that a backup set becomes active too late for the phone calls in progress at a site
+/// that fails: their checkouts expire first.
 fn late_activation_warning(name: &SetName) -> String {
     format!(
         "set {name} can take over only new calls: the calls that run when a site dies end before \

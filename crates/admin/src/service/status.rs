@@ -5,8 +5,12 @@
 //! say how many of these are in use. Reports may be old or missing, so the response says whether
 //! they are complete.
 //!
-//! The API calls allocated units `allocated`, an isolated node `alone`, and the membership state
-//! `membership_state`.
+//! A node may grant units while it has a lease, and each new lease has a higher *epoch*. When a
+//! lease ends, the node's units are *frozen* until no checkout can still use them. An *isolated*
+//! node can't renew its lease, but may keep granting its own site's sets for a limited time.
+//!
+//! The API calls allocated units `lent`, an isolated node `alone`, and the membership state
+//! `standing`.
 
 use std::collections::BTreeMap;
 use std::hash::Hash;
@@ -56,8 +60,8 @@ pub(crate) struct StatusSources {
 impl StatusSources {
     /// Collects what can be learned within a second. This node's own report is always included.
     pub(crate) async fn gather(context: &NodeContext, clock: &Clock) -> Self {
-        // The local grantor, which serves this node's checkouts, has newer numbers than its last
-        // report to the leader. They replace that report below.
+        // The grantor is the actor that serves this node's checkouts. Its numbers are newer than
+        // its last report to the leader, so they replace that report below.
         let (reports, grantor) = tokio::join!(context.node_reports(), context.grantor.status());
         let (mut reports, entries_behind) = reports.unwrap_or_default();
         let now = Moment(clock.now());
@@ -115,6 +119,7 @@ pub(crate) fn build_status(
     let mut status = consensus
         .read(|replica| status_from_replica(replica, membership_state, sources, certificates));
     if let Some(lost) = consensus.lost_membership() {
+        // This node has lost its data, and this cluster still contacts it as a member.
         status.counted_by_cluster_id = lost.cluster.0.to_vec().into();
         status.warnings.push(lost.to_string());
     }
@@ -153,6 +158,7 @@ pub(crate) fn status_from_replica(
         entitlement_serial: ledger.entitlement_serial().unwrap_or(0),
         software_version: env!("CARGO_PKG_VERSION").to_owned(),
         timings: ledger.timings().map(wire_timings),
+        // Whether the sums include every live node, and the age of the oldest report in them.
         cluster_wide: live.is_complete,
         figures_age_ms: live.age_ms,
         sites: site_statuses(ledger, &nodes),
@@ -224,14 +230,14 @@ fn node_status(
         node.lease.as_ref().and_then(|lease| replica.applied_times.last_heartbeat(id, lease.epoch));
     let last_heartbeat_ms_ago = heartbeat.map(|(_, at)| sources.now.since(at));
     let heartbeat_ms = replica.ledger.timings().map_or(0, |timings| timings.heartbeat_ms);
-    // A node counts as silent when two heartbeats are missing.
+    // A node is *silent* when two heartbeats are missing.
     let silent_after_ms = 2 * heartbeat_ms + MAX_COMMIT_MS;
     // After this node has started, it knows no heartbeats until the leader's next log entry
-    // arrives. Until then, nodes count as silent only if there is no leader.
+    // arrives. Until then, nodes are shown as silent only if there is no leader.
     let is_silent =
         last_heartbeat_ms_ago.map_or(sources.leader.is_none(), |ms| ms > silent_after_ms);
-    // The ledger knows which other nodes are isolated. That this node itself is isolated, only its
-    // own grantor knows.
+    // The ledger shows which other nodes are isolated. If this node is isolated, it receives no log
+    // entries, so only its own grantor knows that.
     let isolated_until = match &node.lease {
         Some(lease) if lease.is_isolated => {
             heartbeat.map(|(_, at)| at + replica.ledger.max_grant_window_ms(id))
@@ -268,6 +274,7 @@ fn node_status(
             .flat_map(|report| &report.rejected_engines)
             .map(wire_rejected)
             .collect(),
+        // A second process runs under this node's id.
         is_contested: node.lease.as_ref().is_some_and(|lease| lease.is_contested()),
         entries_behind: sources.entries_behind.get(&id).copied(),
         alone_for_ms: isolated_until.map(|until| until.since(sources.now)),
@@ -354,6 +361,7 @@ fn pool_statuses(
         (!live.is_complete).then(|| sum_by_key(pool_uses, |pool_use| pool_use.free));
     let waiting = sum_by_key(live_reports.flat_map(|report| &report.waiting), |units| *units);
     let denied = sum_by_key(all_reports.clone().flat_map(|report| &report.denied), |times| *times);
+    // Overrun is the time for which clients kept working after a checkout had expired.
     let overrun_ms = sum_by_key(all_reports.flat_map(|report| &report.overrun_ms), |ms| *ms);
     let pools = ledger.pools().iter().map(|(id, pool)| {
         let totals = totals.get(id).copied().unwrap_or_default();
@@ -438,7 +446,8 @@ pub(crate) fn wire_set_state(set: Option<&SetRecord>) -> v1::SetState {
     }
 }
 
-/// The license sets of the installed entitlement, with their state and placement.
+/// The license sets of the installed entitlement (the vendor's license document), each with its
+/// state and its placement (the operators' settings for where it is granted).
 pub(crate) fn wire_sets(ledger: &Ledger) -> Vec<v1::LicenseSet> {
     let Some(installed) = ledger.installed_entitlement() else { return Vec::new() };
     installed.entitlement.sets.iter().map(|set| wire_set(ledger, set)).collect()
@@ -446,11 +455,11 @@ pub(crate) fn wire_sets(ledger: &Ledger) -> Vec<v1::LicenseSet> {
 
 fn wire_set(ledger: &Ledger, set: &LicenseSet) -> v1::LicenseSet {
     let record = ledger.sets().get(&set.name);
-    let (placed, placement) = placement::wire_set_placement(ledger, &set.name);
+    let (placed_by, placement) = placement::wire_set_placement(ledger, &set.name);
     let features = set
         .features
         .iter()
-        .map(|line| v1::SetFeature { feature: line.feature.to_string(), units: line.units });
+        .map(|entry| v1::SetFeature { feature: entry.feature.to_string(), units: entry.units });
     v1::LicenseSet {
         name: set.name.to_string(),
         kind: wire_set_kind(set.kind).into(),
@@ -468,7 +477,7 @@ fn wire_set(ledger: &Ledger, set: &LicenseSet) -> v1::LicenseSet {
             .flat_map(|record| &record.serves_sites)
             .map(ToString::to_string)
             .collect(),
-        placed,
+        placed: placed_by,
         placement,
         contract_start: set.starts.to_string(),
         contract_end: set.contract_end.to_string(),

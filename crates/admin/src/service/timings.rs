@@ -1,8 +1,9 @@
 //! Shows and validates the cluster's timings (lease duration, heartbeat interval, checkout TTL and
 //! so on), for the `ShowTimings` and `SetTimings` requests.
 //!
-//! A change is a compare-and-swap: the operator sends the number of the last change that they know,
-//! and the request fails if there was another one since.
+//! The timings are stored in the ledger, the replicated state. A change is a compare-and-swap: the
+//! operator sends the number of the last change that they have seen, and the request fails if there
+//! was another one since.
 
 use leasehold_core::ledger::Ledger;
 use leasehold_core::ledger::command::CommandRefusal;
@@ -36,8 +37,10 @@ pub(crate) fn timings_from_wire(wire: v1::Timings, defaults: Timings) -> Timings
     }
 }
 
-/// The timings in force. After a change, also the longer timings that nodes may still rely on.
-/// `None` before the cluster is bootstrapped.
+/// Returns the timings in force, or `None` before the cluster is bootstrapped.
+///
+/// After a change, leases and checkouts that were granted under the old timings may still run.
+/// Until they have ended, `promised` has the longest value of each timing that may apply to them.
 pub(crate) fn build_response(ledger: &Ledger) -> Option<v1::ShowTimingsResponse> {
     Some(v1::ShowTimingsResponse {
         timings: Some(wire_timings(ledger.timings()?)),
@@ -46,9 +49,9 @@ pub(crate) fn build_response(ledger: &Ledger) -> Option<v1::ShowTimingsResponse>
     })
 }
 
-/// Merges the requested timings into the current ones. `known_change` is the newest change that the
-/// operator knows. If there was another one since, or the timings are invalid, the ledger would
-/// refuse them. Refusing them here already keeps them out of the log.
+/// Merges the requested timings into the current ones. `known_change` is the number of the last
+/// change that the operator has seen. Fails if there was another change since, or if the timings
+/// are invalid. The ledger checks both, too, but failing here keeps the command out of the log.
 pub(crate) fn parse_requested(
     ledger: &Ledger,
     requested: Option<v1::Timings>,
@@ -71,18 +74,26 @@ pub(crate) fn parse_requested(
     Ok(timings)
 }
 
-/// Warns if checkouts outlast the default wait of a node that is restored from an earlier backup.
-/// Only a cluster of one member can be restored. The advised time includes the drift and the
-/// margin, because the backup may have smaller ones.
+/// Warns if the new `timings` make it unsafe to restore an older backup with the default options.
+/// Only a cluster of one member can be restored, so larger clusters get no warning.
+///
+/// A restored node doesn't know which checkouts it granted after the backup, so it grants nothing
+/// until they must have expired. By default it waits 61 s. Suppose the TTL is raised to 120 s after
+/// a backup: a node restored from that backup would grant units that are still in use.
+///
+/// The warning advises 122 s in this example: the TTL plus the new allowance for clock drift and
+/// the new safety margin. A restored node adds only the backup's values, which may be smaller.
 pub(crate) fn restore_warning(timings: Timings, member_count: usize) -> Option<String> {
-    let needed_ms = timings.unfreeze_after_ms();
-    let default_ms = Timings::default().wait_after_restore_ms(LOST_CHECKOUT_TTL_MS);
-    (member_count == 1 && needed_ms > default_ms).then(|| {
+    // The longest time that a checkout can stay in use: its TTL, plus drift and margin.
+    let needed_wait_ms = timings.unfreeze_after_ms();
+    // By default, a restored node assumes that its lost checkouts have `LOST_CHECKOUT_TTL_MS`.
+    let default_wait_ms = Timings::default().wait_after_restore_ms(LOST_CHECKOUT_TTL_MS);
+    (member_count == 1 && needed_wait_ms > default_wait_ms).then(|| {
         format!(
             "earlier backups don't contain these timings, so make a new backup. To restore an \
              earlier one, use `leasehold serve --restored --longest-checkout {}s`. Otherwise the \
              node may grant units that are still in use",
-            needed_ms.div_ceil(1_000)
+            needed_wait_ms.div_ceil(1_000)
         )
     })
 }

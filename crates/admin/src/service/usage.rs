@@ -1,9 +1,11 @@
 //! The `Usage` gRPC service: the cluster's metered usage, which the vendor bills.
 //!
-//! Each node counts usage in a local *journal*, in numbered *segments*. Each segment is aggregated
-//! exactly once into the totals in the ledger (the replicated state), and the totals are reported
-//! to the vendor. A *series* is one unbroken line of totals; a restore starts a new one. The API
-//! calls aggregated usage `folded`.
+//! Each node records usage in a local *journal*, in numbered batches called *segments*. Each
+//! segment is aggregated exactly once into the totals in the ledger (the replicated state), and the
+//! totals are reported to the vendor. The API calls aggregated usage `folded`.
+//!
+//! After a restore from a backup, the cluster starts new totals. A *series* identifies one such
+//! generation of totals.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -37,7 +39,7 @@ impl Usage for UsageService {
     ) -> Result<Response<v1::UsageTotalsResponse>, Status> {
         let (journals, silent_nodes) = self.fetch_journals().await;
         // Read the totals after the journals. A segment that was aggregated in between is then in
-        // both, and `unaggregated_usage` leaves it out.
+        // both, and `unaggregated_usage` skips it. In the opposite order, it would be in neither.
         let (series, rows) = self.context.consensus.read(|replica| {
             let usage = replica.ledger.usage();
             let pending_report =
@@ -91,7 +93,7 @@ impl Usage for UsageService {
         &self,
         request: Request<v1::SalvageUsageRequest>,
     ) -> Result<Response<v1::SalvageUsageResponse>, Status> {
-        // Seal the open segment, so that it can be aggregated too.
+        // Only sealed (closed) segments can be aggregated, so seal the one that was being written.
         let mut journal = Journal::from_bytes(&request.get_ref().journal)
             .ok_or_else(|| Status::invalid_argument("journal: these are not bytes of a journal"))?
             .with_open_segment_sealed();
@@ -123,9 +125,10 @@ impl Usage for UsageService {
             {
                 Ok(CommandOutcome::Done) => _ = journal.on_aggregated(number),
                 Err(CommandRefusal::AlreadyAggregated { number, digest }) => {
-                    // If the totals have this very segment, it counts as added. If they have
-                    // another one with its number, `on_refused` drops all segments that are left,
-                    // and these count as refused.
+                    // `number` and `digest` identify the node's last segment in the totals. If the
+                    // journal has that segment, `on_refused` removes all segments up to it, and
+                    // they are reported as aggregated. Otherwise the journal has diverged from the
+                    // totals: all remaining segments are dropped, and reported as refused.
                     let segments_left = journal.sealed().count();
                     refused += journal.on_refused(number, digest).map_or(0, |_| segments_left);
                 }
@@ -133,8 +136,9 @@ impl Usage for UsageService {
                 Ok(_) => return Err(Status::internal("the ledger gave another answer")),
             }
         }
-        // Engines' numbered reports are in the journal beside the segments, and are committed
-        // separately.
+        // The journal also holds usage that engines (the licensed programs) have sent in numbered
+        // reports. An engine may retry a report at several nodes, so these are kept outside the
+        // segments, and the ledger deduplicates them.
         let reports: Vec<EngineReport> = journal.reports().cloned().collect();
         for batch in reports.chunks(REPORTS_PER_COMMAND_MAX) {
             let count_reports = Command::CountReports { node, reports: batch.to_vec() };

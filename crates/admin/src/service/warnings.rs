@@ -2,9 +2,12 @@
 //! such as expiring contracts and certificates, isolated nodes and forgotten overrides.
 //!
 //! Each function checks one condition, in the ledger (the replicated state) or in the nodes' last
-//! reports to the leader, and returns sentences for the operator. An *override* is an operator's
-//! order that stays in force, such as a drained site. The entitlement preview and the event log
-//! reuse some of the texts.
+//! reports to the leader, and returns sentences for the operator. The entitlement preview and the
+//! event log reuse some of the texts.
+//!
+//! An *override* is an operator's manual change that stays in force, such as a drained site. An
+//! *engine* is a program that checks out license units. The *entitlement* is the vendor's signed
+//! list of the cluster's license sets.
 
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -53,8 +56,8 @@ pub(crate) fn collect(ledger: &Ledger, certificates: &Certificates) -> Vec<Strin
     warnings
 }
 
-/// Warnings about certificates of nodes other than `local_node`, by the nodes' last reports. A node
-/// with an expired certificate can't warn by itself, because no operator can connect to it.
+/// Warnings about the certificates of nodes other than `local_node`, based on their last reports. A
+/// node with an expired certificate can't show its own warning, because no operator can connect.
 pub(crate) fn certificates_of_others(
     ledger: &Ledger,
     local_node: NodeId,
@@ -108,7 +111,7 @@ pub(crate) fn dependencies_of_others(
         .collect()
 }
 
-/// Warnings about addresses that nodes announce, but can't reach themselves.
+/// Warnings about nodes that can't connect to an address which they advertise as their own.
 pub(crate) fn wrong_addresses(reports: &BTreeMap<NodeId, &GrantorReport>) -> Vec<String> {
     let wrong = reports.iter().flat_map(|(node, report)| {
         let wrong = report.wrong_addresses.iter();
@@ -143,7 +146,7 @@ fn duplicate_addresses(ledger: &Ledger) -> Vec<String> {
     shared.map(warning).collect()
 }
 
-/// Warnings about sites whose own nodes are up, although only other sites serve their engines.
+/// Warns if a site's nodes are up, but all of the site's engines use nodes of other sites.
 pub(crate) fn sites_served_elsewhere(
     ledger: &Ledger,
     reports: &BTreeMap<NodeId, &GrantorReport>,
@@ -193,8 +196,8 @@ fn describe_shortfall(shortfall: &Shortfall, today: Date) -> String {
     }
 }
 
-/// Warns if operators have placed a set (overridden where it is granted), but not the set that
-/// replaces it.
+/// Warns if a set has a *placement* (the operators' setting for where it is granted), but its
+/// successor has none. For example, `main-2026` was placed, and `main-2027` replaces it.
 pub(crate) fn unplaced_successors(ledger: &Ledger, today: Date) -> Vec<String> {
     let pairs = ledger.unplaced_successors(today, EXPIRY_WARNING_DAYS).into_iter();
     let pairs = pairs.map(|(old, new)| {
@@ -229,8 +232,9 @@ fn contact_warning(ledger: &Ledger) -> Option<String> {
     }
 }
 
-/// Warns if `--moved` or `--restored` is still in a node's start command. With such a flag, the
-/// node would accept the next copy of its data directory, or not notice the next restore.
+/// Warns if `--moved` or `--restored` is still in a node's start command. These flags confirm, for
+/// one start, that the data directory was moved or restored on purpose. If one stays, the node
+/// would accept the next copy of its data directory, or not notice the next restore.
 fn stale_start_flags(ledger: &Ledger) -> impl Iterator<Item = String> {
     let members = ledger.nodes().filter(|(_, node)| !node.removed);
     let flagged = members.filter(|(_, node)| {
@@ -244,7 +248,8 @@ fn stale_start_flags(ledger: &Ledger) -> impl Iterator<Item = String> {
     })
 }
 
-/// Warnings about isolated nodes: no other node can grant the units that they hold.
+/// Warnings about isolated nodes. Such a node sends no heartbeats but may still be granting its
+/// units, so no other node can get them.
 fn isolated_nodes(ledger: &Ledger) -> impl Iterator<Item = String> {
     let isolated = ledger.leases().filter(|(_, lease)| lease.is_isolated);
     isolated.map(|(node, _)| {
@@ -256,8 +261,8 @@ fn isolated_nodes(ledger: &Ledger) -> impl Iterator<Item = String> {
     })
 }
 
-/// Warnings about overrides in force, which operators may forget, and about backup sets that are
-/// active without an operator's order.
+/// Warnings about overrides in force, which operators may forget, and about backup sets (standby
+/// licenses) that an outage has activated.
 fn override_warnings(ledger: &Ledger) -> Vec<String> {
     let overrides = ledger.overrides();
     let is_manually_activated = |name: &SetName| {
@@ -299,6 +304,7 @@ pub(crate) fn describe_override(
 /// Says who ordered an override, such as `, by anna since 2026-12-19: a new switch`.
 fn describe_order(operator_override: &OperatorOverride) -> String {
     let OperatorOverride { order: OperatorOrder { by, reason }, wall_ms, .. } = operator_override;
+    // The time is 0 if the override is from before the cluster's first heartbeat.
     let day = if *wall_ms > 0 { Date::from_unix_ms(*wall_ms) } else { None };
     let since = day.map(|day| format!(" since {day}")).unwrap_or_default();
     let reason =

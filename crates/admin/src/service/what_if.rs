@@ -1,11 +1,12 @@
 //! Impact analysis for the `WhatIf` request: what would be left if a site or a node stopped. All
-//! commands that stop one use this answer.
+//! commands that stop a site or a node use this analysis.
 //!
-//! It covers the Raft quorum, the license units of each feature, the connections that engines would
-//! open to other nodes, and access to the vendor. `analysis::loss` in the core computes the
-//! numbers, and this module turns them into a response with warnings. A `Departure` says how the
-//! site or node goes: it fails (`Unspecified`), is removed from the cluster, or is fenced, which
-//! stops its granting but keeps its vote.
+//! It covers the Raft quorum, the license units of each feature, the connections that engines (the
+//! licensed programs) would open to other nodes, and access to the vendor. `analysis::loss` in the
+//! core computes the numbers, and this module turns them into a response with warnings.
+//!
+//! A `Departure` says how the site or node stops. It fails (`Unspecified`), is removed from the
+//! cluster, or is fenced. A fenced node grants nothing, but keeps running and voting.
 
 use leasehold_core::analysis::loss::{
     self, DisplacedConnections, FailureDomain, LossImpact, VoterHealth,
@@ -19,8 +20,8 @@ use tonic::Status;
 use crate::service::not_bootstrapped;
 use crate::service::status::LiveReports;
 
-/// Answers what would be left without `lost`. `votes` are the cluster's voters now, and `reports`
-/// are what the nodes last reported to the leader.
+/// Answers what would be left without `lost`. `voters` says which voters are reachable now,
+/// and `reports` are what the nodes last reported to the leader.
 pub(crate) fn what_if(
     ledger: &Ledger,
     lost: &FailureDomain,
@@ -45,7 +46,9 @@ pub(crate) fn what_if(
         }
     });
     let activation_delay_ms = backups.map(|(name, _)| ledger.activation_delay_ms(name)).max();
-    // A site counts as down, and its units are frozen, when the leases of its nodes have ended.
+    // Two delays begin when the leases of the lost nodes end. Backup sets (standby licenses) wait
+    // for their activation delay. The lost nodes' units stay *frozen*, so that no other node can
+    // grant them, until all of their checkouts must have expired.
     let lease_end_ms = timings.end_lease_after_ms();
     let mut warnings = Vec::new();
     warnings.extend(quorum_warning(lost, departure, voters, &remaining));
@@ -125,8 +128,8 @@ fn vendor_contact_warning(
     lost: &FailureDomain,
     departure: v1::Departure,
 ) -> Option<String> {
-    let stops = departure != v1::Departure::Fenced;
-    (stops && loss::would_lose_vendor_access(ledger, lost)).then(|| {
+    let stops_running = departure != v1::Departure::Fenced;
+    (stops_running && loss::would_lose_vendor_access(ledger, lost)).then(|| {
         let days = ledger.contact_age(ledger.clock_ms()).limit_ms / ledger.day_ms();
         format!(
             "Without {lost}, no node is left that has reached the vendor: check that the others can. After {days} days \

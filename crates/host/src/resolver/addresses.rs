@@ -1,7 +1,8 @@
 //! The addresses of one name, and the order in which to try them.
 //!
-//! A name server may answer nonsense, so an answer replaces the one before it only after one of its
-//! addresses has worked. Say that a name has been `A`, and the resolver now answers `B`:
+//! An *answer* is the list of addresses that one DNS lookup returns. A name server may give a wrong
+//! answer, so the previous answer is kept until a connection to a new address has worked. Suppose a
+//! name used to resolve to `A`, and now resolves to `B`:
 //!
 //! | what happens | the order from then on |
 //! |---|---|
@@ -15,11 +16,11 @@ use std::net::SocketAddr;
 pub(super) struct ResolvedAddresses {
     /// The resolver's last answer.
     newest: Vec<SocketAddr>,
-    /// The last answer with an address that has worked. Until one has, the first answer.
+    /// The last answer that led to a connection. Before any connection, this is the first answer.
     last_good: Vec<SocketAddr>,
     /// Addresses whose last attempt has failed, the latest failure last.
     failed: Vec<SocketAddr>,
-    /// The address of the last connection.
+    /// The address of the last successful connection.
     connected: Option<SocketAddr>,
 }
 
@@ -47,14 +48,16 @@ impl ResolvedAddresses {
         addresses
     }
 
-    /// An address of the newest answer, if all of them have failed while an earlier one works.
+    /// Detects a wrong answer: all addresses of the newest answer have failed, but an address of an
+    /// earlier answer still works. Returns the first wrong address, for the error message.
     pub(super) fn wrong_answer(&self) -> Option<SocketAddr> {
         let earlier_works = self.connected.is_some_and(|address| !self.failed.contains(&address));
         let all_failed = self.newest.iter().all(|address| self.failed.contains(address));
         if earlier_works && all_failed { self.newest.first().copied() } else { None }
     }
 
-    /// Whether the last connection used an address that the newest answer lacks.
+    /// Whether the answer has changed, and no connection has confirmed it yet: the last connection
+    /// used an address that is not in the newest answer.
     pub(super) fn is_answer_unproven(&self) -> bool {
         self.connected.is_some_and(|address| !self.newest.contains(&address))
     }

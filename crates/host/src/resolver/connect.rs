@@ -1,8 +1,9 @@
 //! Connects to all addresses of a name, as in Happy Eyeballs (RFC 8305): if one address does not
 //! respond soon, the next one is tried in parallel, and the first connection wins.
 //!
-//! Handshakes don't race, because that would double the work of a node that is already slow. If one
-//! hangs until the caller's deadline, the next connection tries the other addresses first.
+//! Only the TCP connects race. Handshakes run one at a time, because a second one would double the
+//! work of a server that is already slow. If a handshake hangs until the caller's deadline, the
+//! next connection tries the other addresses first.
 
 use std::io;
 use std::net::SocketAddr;
@@ -62,7 +63,8 @@ impl Resolver {
                 let state = answers.borrow_and_update();
                 let may_try = |address: &SocketAddr| {
                     !tried.contains(address)
-                        && (self.falls_back || state.addresses.newest().contains(address))
+                        && (self.falls_back_to_last_good
+                            || state.addresses.newest().contains(address))
                 };
                 let untried = state.addresses.in_attempt_order().into_iter().find(may_try);
                 (untried, state.is_in_flight, state.error.clone())
@@ -118,7 +120,8 @@ impl ConnectAttemptGuard {
 
 impl Drop for ConnectAttemptGuard {
     fn drop(&mut self) {
-        // The closure returns `false`, because only a lookup should wake other connections.
+        // The cache entry is a watch channel, on which other connections wait for a lookup. The
+        // closure returns `false`, so that this update doesn't wake them.
         self.cache_entry.send_if_modified(|state| {
             if self.has_succeeded {
                 state.addresses.on_connected(self.address);

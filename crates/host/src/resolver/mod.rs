@@ -7,6 +7,11 @@
 //!
 //! Addresses never expire, and a failed lookup removes none. A stale address is safe, because TLS
 //! authenticates the other side.
+//!
+//! A lookup may also succeed with a wrong *answer* (list of addresses). So the cache keeps two
+//! answers for each name: the newest one, and the last one that led to a connection. Connections
+//! try the newest answer first, and fall back to the last good one. A changed answer is *unproven*
+//! until a connection to one of its addresses succeeds.
 
 mod addresses;
 mod connect;
@@ -27,7 +32,8 @@ use tokio::time::Instant;
 use crate::blocking::spawn_detached;
 use crate::lock_ignoring_poison;
 
-/// A name server that works answers within milliseconds, and a lost packet costs 5 s.
+/// A lookup that takes this long is reported as slow. A healthy name server answers within
+/// milliseconds, whereas a single lost packet adds 5 s.
 const SLOW_LOOKUP_THRESHOLD: Duration = Duration::from_secs(2);
 /// A connection is retried many times a second. Retries within this interval share one lookup.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,9 +42,9 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct Resolver {
     cache: Arc<Mutex<HashMap<String, ResolverCacheEntry>>>,
-    look_up: Arc<LookupFn>,
-    /// Whether connections also try the addresses of an earlier answer.
-    falls_back: bool,
+    lookup_fn: Arc<LookupFn>,
+    /// Whether connections also try the last good answer, in addition to the newest one.
+    falls_back_to_last_good: bool,
 }
 
 /// Asks the system's resolver. This blocks.
@@ -76,11 +82,15 @@ impl Default for Resolver {
 }
 
 impl Resolver {
-    /// Asks `look_up` in place of the system's resolver.
+    /// Uses `lookup_fn` in place of the system's resolver.
     pub fn with_lookup(
-        look_up: impl Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static,
+        lookup_fn: impl Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static,
     ) -> Self {
-        Self { cache: Arc::default(), look_up: Arc::new(look_up), falls_back: true }
+        Self {
+            cache: Arc::default(),
+            lookup_fn: Arc::new(lookup_fn),
+            falls_back_to_last_good: true,
+        }
     }
 
     /// Begins a lookup in the background, unless one is in flight or began within `max_age`.
@@ -94,11 +104,11 @@ impl Resolver {
         if !is_due {
             return;
         }
-        let look_up = Arc::clone(&self.look_up);
+        let lookup_fn = Arc::clone(&self.lookup_fn);
         let thread_entry = entry.clone();
         let thread_address = address.to_owned();
         let spawned = spawn_detached("resolver", move || {
-            let result = look_up(&thread_address);
+            let result = lookup_fn(&thread_address);
             thread_entry.send_modify(|state| state.finish(&thread_address, result));
         });
         if let Err(error) = spawned {
@@ -143,7 +153,8 @@ impl Resolver {
         state.addresses.wrong_answer().map(|given| LookupError::WrongAnswer { host, given })
     }
 
-    /// Whether the newest answer lacks the address that was connected last.
+    /// Whether the answer has changed, and no connection has confirmed it yet. The caller can test
+    /// the answer by connecting with [`Resolver::without_fallback`].
     #[must_use]
     pub fn is_answer_unproven(&self, address: &str) -> bool {
         self.cache_entry(address).borrow().addresses.is_answer_unproven()
@@ -153,7 +164,7 @@ impl Resolver {
     /// Such a connection shows whether that answer is right.
     #[must_use]
     pub fn without_fallback(self) -> Self {
-        Self { falls_back: false, ..self }
+        Self { falls_back_to_last_good: false, ..self }
     }
 
     /// After a connection has timed out, returns the lookup's error if the lookup is the cause:
@@ -181,7 +192,7 @@ impl Resolver {
 }
 
 impl LookupState {
-    /// Returns whether a lookup is due. It then counts as in flight.
+    /// Returns whether a lookup is due, and if so marks it as in flight.
     fn start_if_due(&mut self, max_age: Duration) -> bool {
         let is_due = !self.is_in_flight && (self.started_at.is_none() || self.has_elapsed(max_age));
         if is_due {
@@ -214,8 +225,8 @@ impl LookupState {
     }
 }
 
-/// Whether no name server has answered. The standard library keeps only the text of that error,
-/// which is one of these with glibc and with musl.
+/// Whether the lookup failed because no name server answered (`EAI_AGAIN`). The standard library
+/// keeps only the text of that error, so this matches the texts of glibc and of musl.
 fn is_temporary(error: &io::Error) -> bool {
     let text = error.to_string();
     text.contains("Temporary failure") || text.contains("Try again")

@@ -50,8 +50,9 @@ impl Listeners {
     /// Binds the listeners, and makes the connector to other nodes.
     pub(super) fn bind(config: &NodeConfig) -> Result<(Self, Certificates, Connector), StartError> {
         let mut certificates = Certificates::new(config.node.data_dir.clone());
-        // The connector comes first, because it also checks whether other nodes would accept the
-        // certificate. Listeners with the same files then get the certificate that was checked.
+        // Build the connector before the listeners. It loads the node's certificate, and checks
+        // that other nodes would accept it. A listener that is configured with the same files then
+        // reuses the checked certificate.
         let connector = certificates.peer_connector(config)?;
         let configured_limits =
             config.listeners().into_iter().map(|(kind, listener)| listener.limits(kind));
@@ -98,7 +99,7 @@ impl Listeners {
         self.engines.recent_rejections()
     }
 
-    /// The recent rejections of the listeners for scrapers and for browsers.
+    /// The connections that the two HTTP listeners (metrics and dashboard) have recently rejected.
     pub(super) fn http_rejections(&self) -> Vec<(Dependency, RecentRejections)> {
         let browsers = self.dashboard.iter().map(|listener| (Dependency::Browsers, listener));
         let http_listeners = browsers.chain([(Dependency::Scrapers, &self.http)]);
@@ -110,7 +111,7 @@ impl Listeners {
         self.engines
     }
 
-    /// Spawns a server for each listener, in the shutdown stage that it belongs to.
+    /// Spawns a server for each listener. At shutdown, the stage `edge` stops before `services`.
     pub(super) fn serve<H: Health>(
         self,
         stages: &ShutdownStages,
@@ -127,8 +128,8 @@ impl Listeners {
             })
         });
         let licensing = LicensingService::new(member.context.clone(), clock.clone());
-        // Engines are served on dedicated threads, so that Raft and the node's lease get their
-        // share of the CPU however many engines there are.
+        // Engines are served on dedicated threads, so that even many engines can't starve Raft or
+        // the renewal of the node's lease.
         let watchdog = stages.watchdog.clone();
         stages.services.spawn("engines", |stop| {
             let listener = self.engines.with_own_threads(watchdog.clone());
@@ -177,14 +178,15 @@ impl Listeners {
     }
 }
 
-/// Checks the files that the configuration names, without writing anything. Returns the problems
-/// that would not keep a running node from restarting.
+/// Checks the files that the configuration names, without writing anything. Returns the non-fatal
+/// problems: a running node could restart despite them.
 ///
 /// # Errors
 /// A certificate can't be used, so the node would not start.
 pub fn check_files(config: &NodeConfig) -> Result<Vec<String>, TlsError> {
     let mut problems = BTreeSet::new();
-    // A node whose revocation lists can't be used keeps those that it used before.
+    // A bad certificate revocation list is not fatal, because a node falls back to the lists that
+    // it used before. So report it, and check the other files without it.
     let mut without_bad_revocations = |files: TlsFiles| match files.validate_revocation_file() {
         Ok(()) => files,
         Err(error) => {
@@ -223,5 +225,6 @@ pub fn check_files(config: &NodeConfig) -> Result<Vec<String>, TlsError> {
     Ok(problems.into_iter().collect())
 }
 
-/// File descriptors that the listeners leave for the log, snapshots and connections to other nodes.
+/// File descriptors that are reserved for the Raft log, snapshots and connections to other nodes.
+/// The listeners share the rest.
 const RESERVED_FILE_DESCRIPTORS: usize = 1_024;

@@ -2,8 +2,8 @@
 //! supervises them until shutdown. `leasehold serve` calls both.
 //!
 //! ```text
-//!  listeners      state           member            tasks          listeners       stop
-//!  bind ────────▶ open_state ───▶ Member::new ────▶ run_… ───────▶ serve ────────▶ Node::run
+//!  listeners      state           member            tasks          listeners       shutdown
+//!  bind ────────▶ open_state ───▶ Member::new ────▶ spawn_… ─────▶ serve ────────▶ Node::run
 //!  ports,         directory,      handles and       actors, and    gRPC, HTTP      ordered stop
 //!  certificates   consensus       actors            upkeep
 //! ```
@@ -68,16 +68,17 @@ pub enum StartError {
 /// The flags that the operator gives for this one start.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StartOptions {
-    /// The data directory was moved here, and its former place is out of use for good.
+    /// The data directory was moved here, and its old location will never be used again.
     pub was_moved: bool,
     /// The data directory was restored to an earlier state. The node then starts only if it is the
     /// only member of its cluster.
     pub was_restored: bool,
-    /// With `was_restored`: the longest lifetime that checkouts have had since the backup. `None`:
-    /// the default.
+    /// With `was_restored`: the longest TTL that license checkouts have had since the backup. The
+    /// node grants nothing for that long, so that the checkouts it has forgotten can expire.
+    /// `None`: the default.
     pub longest_checkout_ms: Option<u64>,
-    /// The restore is a rehearsal: the original still runs elsewhere. So this node never reports to
-    /// the vendor, also after later starts.
+    /// The restore is only a test, and the original node still runs elsewhere. So this node never
+    /// reports usage to the vendor, not even after a restart.
     pub is_rehearsal: bool,
     /// A log entry to skip, because it can't be applied.
     pub skip: Option<EntrySkip>,
@@ -121,6 +122,8 @@ impl Node {
         let OpenedState { member_parts, directory, announcement } = opened;
         let clock = member_parts.clock.clone();
         let (member, mut tasks) = Member::new(member_parts);
+        // The grantor serves checkouts from engines (the licensed programs). Its reports to the
+        // leader include how many engine connections this node has.
         tasks.grantor.report_connections(listeners.engine_connection_budget());
 
         let mut system = ActorSystem::new();

@@ -1,8 +1,8 @@
 //! Graceful shutdown of a node: [`Node::run`] waits for a signal or a fatal error, and then stops
 //! the actors in order.
 //!
-//! [`serve_as_removed`] is the stub server that remains of a node which was removed from its
-//! cluster.
+//! [`serve_as_removed`] is a stub server for a node that was removed from its cluster. It answers
+//! engines (the programs that check out licenses) with an error.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -41,8 +41,9 @@ pub enum RunError {
 
 impl Node {
     /// Runs until `signal` completes or a vital part fails. After a signal, the node first gives up
-    /// its lease. Then it stops in order: health reporting, the services, the usage journal, the
-    /// grantor (which serves checkouts), the Raft log, the disk.
+    /// its lease, which is its right to grant licenses. Then it stops in order: health reporting,
+    /// the services, the usage journal, the grantor (which serves checkouts), the Raft log, the
+    /// disk.
     ///
     /// # Errors
     /// A vital part has failed, or the node was removed from the cluster.
@@ -57,7 +58,7 @@ impl Node {
                     cause = member.consensus.wait_for_failure() => *failure = Some(cause.into()),
                     reason = member.wait_until_removed() => *failure = Some(RunError::Removed { reason }),
                     () = signal => {
-                        drain(member).await;
+                        prepare_to_stop(member).await;
                     }
                 }
             };
@@ -77,9 +78,12 @@ impl Node {
     }
 }
 
-/// Gives up the lease, so that running calls can move to other nodes at once. Then adds this node's
-/// usage to the totals. Then hands over leadership, so that no node has to wait for an election.
-async fn drain(Member { grantor, membership, context, .. }: &Member) {
+/// The steps of a graceful shutdown that need the rest of the cluster:
+///
+/// 1. Give up the lease, so that engines can renew their checkouts at other nodes at once.
+/// 2. Add the usage that this node has recorded to the cluster's totals.
+/// 3. Transfer Raft leadership, so that no node has to wait for an election.
+async fn prepare_to_stop(Member { grantor, membership, context, .. }: &Member) {
     membership.mark_stopping();
     let close_lease = grantor.retire().await;
     if let Ok(Some(close_lease)) = close_lease {

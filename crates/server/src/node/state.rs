@@ -1,10 +1,12 @@
 //! Opens a node's persistent state at startup: the data directory, and Raft on top of it.
 //!
-//! This is also where the operator's recovery flags take effect. `--moved` confirms that the
-//! directory was moved to this place. `--restored` confirms that it was restored from a backup: the
-//! node may have granted licenses since that backup, so it must be the cluster's only member, and
-//! it grants nothing until those checkouts have expired. With `--rehearsal`, a restored node never
-//! contacts the vendor.
+//! This is also where the operator's recovery flags take effect:
+//!
+//! * `--moved` confirms that the directory was moved to this place.
+//! * `--restored` confirms that it was restored from a backup. The node has forgotten its votes and
+//!   the license checkouts that it granted after that backup. So it must be the cluster's only
+//!   member, and it grants nothing until those checkouts have expired.
+//! * `--rehearsal` marks a restore as a test. Such a node never contacts the vendor.
 
 use std::sync::Arc;
 
@@ -50,8 +52,8 @@ pub(super) async fn open_state(
         dialer.clone().transport(),
     )
     .await?;
-    // True if the operator gave `--restored` at this start, or at an earlier start after which the
-    // node has opened no lease.
+    // True if the operator gave `--restored` at this start. It stays true across restarts until the
+    // node has opened a lease (the right to grant licenses), so a restart can't skip the wait.
     let was_restored = directory.is_restored();
     if was_restored {
         require_only_member(node, &consensus).await?;
@@ -142,6 +144,8 @@ fn confirm_restored(
     options: StartOptions,
 ) -> Result<u64, StartError> {
     let requested_ms = options.longest_checkout_ms.unwrap_or(LOST_CHECKOUT_TTL_MS);
+    // The directory remembers the longest time that any start with `--restored` has given. A
+    // restart without the flag gives none.
     let longest_ms = directory.confirm_restored(options.was_restored.then_some(requested_ms))?;
     let longest_ms = longest_ms.unwrap_or(LOST_CHECKOUT_TTL_MS);
     tracing::warn!(
@@ -172,11 +176,12 @@ fn lease_opened_recorder(directory: &Arc<Mutex<DataDirectory>>) -> RecordLeaseOp
 
 /// Requires that a restored node is the only member of its cluster. A restored node has forgotten
 /// what it did after the backup, so it must neither grant licenses nor vote together with other
-/// nodes. Learners count as members: after the backup, a learner may have got a vote. A node that
-/// knows no cluster is rejected as well, because it may have joined one after the backup.
+/// nodes. Learners are treated as members, because a learner may have been promoted after the
+/// backup. A node that belongs to no cluster is rejected as well, because it may have joined one
+/// after the backup.
 async fn require_only_member(node: NodeId, consensus: &Consensus) -> Result<(), StartError> {
-    // `is_initialized` waits for the answer of the Raft core. `status` has the members only after
-    // that.
+    // Call `is_initialized` first. It waits for the Raft core, and `status` lists the members only
+    // after the core has answered.
     let is_initialized = consensus.is_initialized().await.is_ok();
     let ConsensusStatus { voters, learners, .. } = consensus.status();
     let members: Vec<u64> = voters.keys().chain(learners.keys()).map(|member| member.0).collect();

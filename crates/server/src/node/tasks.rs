@@ -42,7 +42,7 @@ pub(super) struct ShutdownStages {
     grantor: ShutdownStage,
     /// The proposals to the Raft log, and the allocator.
     log: ShutdownStage,
-    /// Watches the actors that granting needs.
+    /// Detects a hang in the actors that are needed to grant licenses.
     pub(super) watchdog: Watchdog,
 }
 
@@ -85,6 +85,7 @@ impl ShutdownStages {
         let [raft_watchdog, proposals_watchdog, allocator_watchdog, grantor_watchdog] =
             std::array::from_fn(|_| self.watchdog.clone());
         let consensus = context.consensus;
+        // The Raft core is not one of these actors, so the watchdog pings it instead.
         self.edge.spawn("raft pulse", |stop| async move {
             run_until_stopped(
                 stop,
@@ -98,8 +99,8 @@ impl ShutdownStages {
         self.log.spawn("steward", |stop| {
             allocator_watchdog.watch("steward", tasks.allocator.run(stop))
         });
-        // The grantor has its own thread, so renewing the lease waits for one batch of engine
-        // requests at most.
+        // The grantor also renews the node's lease, which is its right to grant licenses. On its
+        // own thread, a renewal waits for at most one batch of client requests.
         let peers = context.peers;
         self.grantor.spawn("desk", |stop| {
             run_on_dedicated_thread("desk", async {
@@ -112,7 +113,8 @@ impl ShutdownStages {
     }
 
     /// Spawns the tasks that maintain the node and report on it. The vendor sync, the monitor, the
-    /// membership task and the standby connections are restarted with backoff if they fail.
+    /// membership task and the task that keeps connections to other nodes open are restarted
+    /// with backoff if they fail.
     pub(super) fn spawn_background_tasks(
         &self,
         monitor: Monitor,
@@ -143,7 +145,8 @@ impl ShutdownStages {
         self.edge.spawn_restartable("standby connections", backoff, move |stop| {
             run_until_stopped(stop, peers.clone().maintain_other_connections())
         });
-        // With a thread of its own, the health changes even if the node's runtime hangs.
+        // This has its own thread, so the gRPC health status is updated even if the node's runtime
+        // hangs.
         self.edge.spawn("health", |stop| {
             run_on_dedicated_thread("health", follow_readiness(health, readiness, stop))
         });
