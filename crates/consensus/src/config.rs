@@ -29,13 +29,14 @@ pub struct ConsensusConfig {
     /// How many entries stay in the log although a snapshot contains them. A peer that was down for
     /// a while catches up from these entries, and needs no snapshot.
     pub retained_entries: u64,
-    /// The longest that one fsync may take before the node exits. A leader that can't write, but
-    /// still sends heartbeats, would keep the others from electing one that can.
+    /// The longest that one fsync may take before the node exits. Without this limit, a leader with
+    /// a hung disk would keep sending heartbeats, so the other nodes would never replace it.
     pub disk_stall_timeout: Duration,
-    /// The log entry that operators have named with `--skip-entry`, if any.
+    /// The log entry whose commands this node ignores, because applying them would crash it.
+    /// Operators name it with `--skip-entry`.
     pub skip: Option<EntrySkip>,
-    /// The versions of the ledger's format that this build can apply. Simulations change them to
-    /// run a cluster of mixed versions.
+    /// The format versions of the replicated state that this build can apply. Simulations change
+    /// them to run a cluster of mixed versions.
     pub levels: SupportedLevels,
 }
 
@@ -84,9 +85,10 @@ impl ConsensusConfig {
             // A leader that restarts doesn't continue to lead, but must be elected again. Otherwise
             // it could lead before it has applied every committed entry.
             enable_leader_restore: Some(false),
-            // A leader that has lost its quorum pauses its heartbeats for this long, sends them for
-            // as long, and so on. Without the pauses, its followers would never elect another
-            // leader in a one-way partition that lets only the leader's messages through.
+            // A leader that has lost its quorum alternates between pausing and sending heartbeats,
+            // each for this long. Suppose a one-way partition lets only the leader's messages
+            // through. The leader can commit nothing, but without the pauses its followers would
+            // never elect another leader.
             //
             // openraft requires at least this value. After one `election_max_ms` without a
             // heartbeat, followers may vote for another node. After a second one, they have asked
@@ -100,9 +102,9 @@ impl ConsensusConfig {
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_after_entries),
             max_in_snapshot_log_to_keep: self.retained_entries,
             // A node that lags further behind gets a snapshot instead of log entries. The limit is
-            // more than the log holds, so only a node that needs purged entries gets one.
-            // Installing a snapshot into a running node is openraft's least tested path (its issue
-            // 2116).
+            // above the number of entries in the log, so a node gets a snapshot only if it needs
+            // purged entries. We avoid snapshots because installing one into a running node is
+            // openraft's least tested path (its issue 2116).
             replication_lag_threshold: 2 * self.retained_entries + self.snapshot_after_entries,
             purge_batch_size: PURGE_BATCH,
             ..openraft::Config::default()
@@ -111,7 +113,8 @@ impl ConsensusConfig {
     }
 }
 
-/// Enough for more than a day, because the renewals of node leases take one entry a second.
+/// Enough for more than a day, because an otherwise idle cluster writes one entry a second, which
+/// renews the nodes' leases.
 const RETAINED_ENTRIES: u64 = 100_000;
 /// The deadline for sending a snapshot. A snapshot has a few megabytes, which take up to a minute
 /// over the slowest connection in use.

@@ -278,9 +278,9 @@ impl Consensus {
     /// Whether this node is a leader that a quorum acknowledges, or a follower that has recently
     /// received a message from the leader.
     ///
-    /// [`ConsensusStatus::leader`] doesn't show this, because it may name a leader that is dead or
-    /// unreachable. It changes only with the next election, and a node without a quorum can't start
-    /// one: it gets no pre-votes.
+    /// [`ConsensusStatus::leader`] may name a leader that is dead or unreachable, because that
+    /// field changes only with the next election. A node that can't reach a quorum gets no
+    /// pre-votes, so it never starts an election.
     pub async fn has_live_leader(&self) -> bool {
         let (leader, is_leader) = {
             let metrics = self.inner.metrics.borrow_watched();
@@ -359,7 +359,8 @@ impl Consensus {
         peer.map(|peer| peer.address.clone())
     }
 
-    /// The channel that carries Raft's messages to a member, now or after an election.
+    /// The channel for Raft's messages to a member. A follower can use it to keep the connection
+    /// open, so that the connection is ready at the next election.
     #[must_use]
     pub fn raft_channel(&self, node: NodeId) -> Option<PeerGrpcChannel> {
         let peer = self.inner.quorum.peer(node.0)?;
@@ -435,7 +436,7 @@ fn recovery_error(machine: &LedgerStateMachine, error: &impl ToString) -> Consen
 
 /// Checks that neither the vote nor a needed snapshot is missing from the disk.
 ///
-/// Log entries are purged only after a snapshot contains them. If that snapshot is gone, a part of
+/// Log entries are purged only after a snapshot contains them. If this snapshot is gone, a part of
 /// the ledger is lost, and the node must not start.
 fn check_stores_complete(stores: &RaftStores) -> Result<(), ConsensusStartError> {
     // Every entry after entry 0 is written after a vote. So a log with such an entry, but without a

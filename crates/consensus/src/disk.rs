@@ -17,8 +17,9 @@ pub trait SnapshotStorage: Debug + Send + Sync + 'static {
     /// on disk or has failed. By then the write no longer keeps the data directory open.
     fn save(&self, index: u64, content: Vec<u8>, on_durable: OnDurable);
 
-    /// The newest snapshot. If it is damaged, this returns the one before it, but only if the log
-    /// still holds all entries after that one. The log was purged up to entry `purged`.
+    /// The newest snapshot. If it is damaged, this returns the previous snapshot, provided that the
+    /// log still holds all entries after the previous snapshot. `purged` is the last entry that was
+    /// purged from the log.
     ///
     /// # Errors
     /// The newest snapshot is damaged and needed, or can't be read.

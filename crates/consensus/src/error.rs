@@ -31,6 +31,7 @@ pub enum ConsensusStartError {
          the node from the cluster, and let it join again with a new id and an empty data directory"
     )]
     VoteMissing,
+    /// The replicated state, the *ledger*, has a format version that this build can't apply.
     #[error(transparent)]
     UnsupportedLevel(UnsupportedLevel),
     #[error("the state on disk can't be loaded: {reason}")]

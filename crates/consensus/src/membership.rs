@@ -23,6 +23,7 @@ use crate::watchdog::Leadership;
 /// How far the admission of a joining node has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AdmissionProgress {
+    /// The admission has not begun.
     New,
     /// The ledger knows the node, but the node isn't a Raft member yet: its admission was
     /// interrupted.
@@ -76,10 +77,10 @@ impl Consensus {
     }
 
     /// Whether a node may join, and how much of its admission is already done. Call this on a
-    /// leader that is ready (`Leadership::is_ready`).
+    /// leader that has applied an entry of its own term (`Leadership::is_ready`).
     ///
     /// # Errors
-    /// A member has this id, but another data directory or other values.
+    /// A member has this id, but another data directory, name, site or address.
     pub fn check_joining_node(
         &self,
         node: NodeId,
@@ -93,8 +94,10 @@ impl Consensus {
             }
             Some(_) => Err(JoinConflict::OtherDirectory { node }),
             None => {
-                // The node may even hold a lease, which it got while it was a Raft member. If its
-                // membership entry was never committed, a new leader may have truncated that entry.
+                // The node is no Raft member, but an earlier attempt may have recorded it in the
+                // ledger. It may even hold a lease to grant licenses: it got the lease while its
+                // Raft membership was uncommitted, and then a new leader truncated the membership
+                // entry.
                 let is_in_ledger = self.read(|replica| {
                     let record = replica.ledger.node(node);
                     record.is_some_and(|record| !record.removed && record.site == peer.site)
@@ -175,8 +178,9 @@ impl Consensus {
     /// Proposes a membership change, and waits until it is committed.
     ///
     /// Only a leader that has committed an entry of its own term may change the members. openraft
-    /// 0.10.0-alpha.37 doesn't check this rule, so this function does. Without the rule, a leader
-    /// may not know the newest change, and two quorums may have no node in common.
+    /// 0.10.0-alpha.37 doesn't check this rule, so this function does. Without the rule, a new
+    /// leader could make a change while an uncommitted change of the previous leader still exists
+    /// on other nodes. The quorums of the two memberships might then have no node in common.
     async fn change_membership(
         &self,
         change: ChangeMembers<u64, Peer>,
@@ -199,13 +203,14 @@ impl Consensus {
     /// Transfers leadership to `to`, and waits for one election timeout. Returns `true` if a node
     /// leads in a later term by then, even if it is not `to`.
     ///
-    /// Otherwise this node starts an election, and waits as long again for a leader. So a caller
-    /// that stops this node next doesn't interrupt the election.
+    /// Otherwise this node starts an election, waits for up to another election timeout, and
+    /// returns `false`. The second wait is for callers that stop this node next, which would
+    /// interrupt the election.
     ///
     /// In openraft 0.10.0-alpha.37, a leader that has started a transfer commits nothing until
     /// another node leads. If its successor dies meanwhile, perhaps no other node has all entries,
-    /// and so no other node can be elected. That is why the old leader starts an election after a
-    /// timeout. It can be elected again.
+    /// and so no other node can be elected. The old leader has all entries and can be elected
+    /// again, so it starts an election after a timeout.
     ///
     /// # Errors
     /// Consensus has stopped on this node.
@@ -237,8 +242,8 @@ impl Consensus {
     }
 
     /// Makes this leader step down and start an election. A leader steps down when it receives a
-    /// vote request in a higher term. So this function sends such a request to this node itself.
-    /// Its term is the one that the successor would have used.
+    /// vote request in a higher term. So this function passes such a request to this node's own
+    /// Raft core. It is the request that `successor` should have sent, for `term + 1`.
     async fn start_election(&self, term: u64, successor: NodeId) -> Result<(), ProposeError> {
         let stopped = |_| ProposeError::Stopped;
         let last_log = self.inner.raft.with_raft_state(|state| state.log_ids.last().copied());
@@ -250,7 +255,8 @@ impl Consensus {
         let response = self.inner.raft.vote(request).await.map_err(|_| ProposeError::Stopped)?;
         if response.vote_granted {
             tracing::warn!(%successor, "the chosen successor did not become the leader in time: this node starts an election");
-            self.inner.raft.trigger().elect(false).await.map_err(stopped)?;
+            let with_pre_vote = false;
+            self.inner.raft.trigger().elect(with_pre_vote).await.map_err(stopped)?;
         }
         Ok(())
     }

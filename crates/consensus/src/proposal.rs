@@ -27,15 +27,15 @@ impl Consensus {
     ///
     /// # Errors
     /// This node is not the leader, the commands are too large for one entry, or the entry was not
-    /// confirmed within `deadline`. An unconfirmed entry may still be committed later.
+    /// confirmed within `timeout`. An unconfirmed entry may still be committed later.
     pub async fn propose(
         &self,
         commands: Vec<Command>,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<Vec<CommandOutcome>, ProposeError> {
         let _pending = GaugeGuard::increment(metrics::gauge!("leasehold_server_proposals_pending"));
         let started_at = Instant::now();
-        let outcomes = self.propose_without_metrics(CommandBatch(commands), deadline).await;
+        let outcomes = self.propose_without_metrics(CommandBatch(commands), timeout).await;
         if outcomes.is_ok() {
             metrics::histogram!("leasehold_server_proposal_duration_seconds")
                 .record(started_at.elapsed());
@@ -48,17 +48,16 @@ impl Consensus {
     async fn propose_without_metrics(
         &self,
         batch: CommandBatch,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<Vec<CommandOutcome>, ProposeError> {
         let bytes = codec::encoded_len(&batch).unwrap_or(usize::MAX);
         if bytes > ENTRY_BYTES_MAX {
             return Err(ProposeError::TooLarge { bytes, max: ENTRY_BYTES_MAX });
         }
-        let Ok(response) =
-            tokio::time::timeout(deadline, self.inner.raft.client_write(batch)).await
+        let Ok(response) = tokio::time::timeout(timeout, self.inner.raft.client_write(batch)).await
         else {
             return Err(ProposeError::Unavailable {
-                reason: UnknownOutcomeCause::Deadline(deadline),
+                reason: UnknownOutcomeCause::Deadline(timeout),
             });
         };
         Ok(response?.data)

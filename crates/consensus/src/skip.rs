@@ -14,8 +14,9 @@ use sha2::{Digest, Sha256};
 
 use crate::codec;
 
-/// Identifies the entry to skip by its index and a hash of its content. So a skip that is left in
-/// place, or meant for another cluster, skips no other entry.
+/// Identifies the entry to skip by its index and a hash of its content. With the index alone, a
+/// flag that was meant for another cluster would skip a healthy entry. With the hash, it is safe to
+/// leave the flag in place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntrySkip {
     pub(crate) index: u64,

@@ -5,9 +5,10 @@
 //! a version that every node must support. [`LedgerStateMachine`] holds the state for readers, and
 //! [`StateMachineAdapter`] implements openraft's traits on it.
 //!
-//! `apply` is deterministic. A `Replica` is the ledger plus the local times at which this process
-//! applied heartbeats and freezes. These applied times are never stored or sent
-//! (`core/src/ledger/replica.rs`).
+//! `apply` is deterministic. A `Replica` is the ledger plus local timestamps that drive timeouts.
+//! For example, each node grants licenses under a *lease*, which it renews by heartbeats in the
+//! log. The replica records when this process applied each heartbeat. These timestamps are never
+//! stored or sent (`core/src/ledger/replica.rs`).
 //!
 //! A stored snapshot is `version u8 | length u32 | metadata | encoded ledger`. The length is that
 //! of the metadata, which names the last entry and the members.
@@ -42,7 +43,8 @@ pub(crate) struct LedgerStateMachine {
     /// The index of the last applied entry, plus one; 0 before the first.
     pub(crate) applied: watch::Sender<u64>,
     clock: Clock,
-    /// The log entry that operators have named with `--skip-entry`, if any.
+    /// The log entry whose commands this node ignores, because applying them would crash it.
+    /// Operators name it with `--skip-entry`.
     skip: Option<EntrySkip>,
     /// Set if this process can't apply the ledger's format level. The process must then exit.
     unsupported_level: OnceLock<UnsupportedLevel>,
@@ -80,13 +82,12 @@ impl LedgerStateMachine {
         })
     }
 
-    /// Decodes the ledger in another node's snapshot, and checks it. Callers do this before the
-    /// ledger replaces this node's own one, because `apply` relies on properties that every valid
-    /// ledger has.
+    /// Decodes the ledger in another node's snapshot, and checks it. Callers must do this before
+    /// they install the ledger, because `apply` relies on the ledger's invariants.
     pub(crate) fn decode_snapshot(&self, data: &[u8]) -> io::Result<Ledger> {
         // The level is checked first, because this version may be unable to decode the ledger of a
-        // later version. `require_level` isn't used here. It records that this process must exit,
-        // but rejecting the snapshot is enough.
+        // later version. Unlike `require_level`, this check only rejects the snapshot, and doesn't
+        // make the process exit.
         let FormatLevelProbe { level } = codec::decode(data, "the level of a snapshot")?;
         self.read(|replica| replica.supported_levels.check_supported(level))
             .map_err(io::Error::other)?;
@@ -120,10 +121,12 @@ impl LedgerStateMachine {
         Moment(self.clock.now())
     }
 
-    /// Applies an entry, with the time at which this function begins as its applied time.
+    /// Applies an entry, and passes the current time to the replica.
     ///
-    /// Node leases expire relative to applied times. So the time must not be earlier than the
-    /// moment when the lease heartbeats in the entry were sent. That holds, because the entry
+    /// A node measures its lease from the moment when it sent a heartbeat. The leader measures the
+    /// same lease from the moment when it applied that heartbeat. The leader must never consider
+    /// the lease expired before the node does, so `now` must not be earlier than the send time.
+    /// That holds, because `now` is read after the entry has arrived. That holds, because the entry
     /// arrived here only after they were sent.
     fn apply(&self, entry: Entry) -> Vec<leasehold_core::ledger::command::CommandOutcome> {
         let now = self.now();
@@ -170,7 +173,8 @@ impl LedgerStateMachine {
         self.applied.send_replace(meta.last_log_id.map_or(0, |id| id.index() + 1));
     }
 
-    /// Copies the state for a snapshot. With 100,000 allocations, this blocks `apply` for 17 ms.
+    /// Copies the state for a snapshot. If the ledger has 100,000 allocations (records of units
+    /// that a node may grant), this blocks `apply` for 17 ms.
     fn capture_snapshot(&self) -> (SnapshotMeta, Ledger) {
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
         let meta =
@@ -247,8 +251,8 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: Vec<u8>) -> io::Result<()> {
         let in_progress = metrics::gauge!("leasehold_server_snapshot_apply_in_progress_total");
         let _in_progress = GaugeGuard::increment(in_progress);
-        // The snapshot may be this node's own, which openraft installs at the start. If a later
-        // version has written the snapshot, `require_level` records why this process must exit.
+        // At startup, openraft installs this node's own snapshot. If a later release has written
+        // it, this process can't run, and `require_level` records the reason.
         let FormatLevelProbe { level } = codec::decode(&data, "the level of a snapshot")?;
         self.machine.require_level(level)?;
         let ledger = self.machine.decode_snapshot(&data)?;

@@ -21,8 +21,9 @@ openraft::declare_raft_types!(
         AsyncRuntime = DeterministicRuntime,
 );
 
-/// The commands of one log entry. While the maximum number of commits is in flight, new commands
-/// wait, and then share the next entry: see `node/src/actors/proposals.rs`.
+/// The commands of one log entry. The leader limits the number of uncommitted entries. At the
+/// limit, new commands wait, and then go into the next entry together: see
+/// `node/src/actors/proposals.rs`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct CommandBatch(pub Vec<Command>);

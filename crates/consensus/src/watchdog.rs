@@ -2,8 +2,8 @@
 //! node.
 //!
 //! openraft's core is an async task. If it dies, the process keeps running, but Raft no longer
-//! responds. The watchdog reports that, a failed log write or a stalled fsync through
-//! `Consensus::wait_for_failure`, and the caller must then exit the process.
+//! responds. The watchdog detects a dead core, a failed log write and a stalled fsync. It reports
+//! them through `Consensus::wait_for_failure`, and the caller must then exit the process.
 //!
 //! It also publishes who leads, drops the channels to removed members, and requests a new snapshot
 //! if someone has deleted the newest one.
@@ -98,13 +98,13 @@ impl RaftWatchdog {
         self.leadership.send_modify(|leadership| {
             *leadership = Leadership { term: leadership.term, ..Leadership::default() };
         });
-        // If this build doesn't support the format level of the replicated state, that is the real
-        // cause, and more useful than the core's error.
+        // If this build doesn't support the format version (*level*) of the replicated state, that
+        // is the real cause, and more useful than the core's error.
         let cause = cause.map(|cause| {
             self.machine.unsupported_level().map_or(cause, FatalError::UnsupportedLevel)
         });
         if let Some(cause) = cause {
-            // Publish the failure before logging it, because the log may be what has failed.
+            // Publish the failure before logging it, because logging may be what has failed.
             self.fatal.send_replace(Some(cause.clone()));
             tracing::error!(error = %cause, "consensus has failed on this node, so its process ends");
         }
@@ -176,7 +176,8 @@ impl Consensus {
 /// and `sync_duration` is how long the current fsync has been running.
 ///
 /// If the process is paused during an fsync, `sync_duration` includes the pause, though the disk is
-/// fine. So each check adds a fixed time: a pause of 12 s counts as one check of 500 ms.
+/// fine. So the stall time is not `sync_duration` itself, but grows by 500 ms with each check that
+/// finds a slow fsync. No checks run during a pause, so a pause of 12 s adds only 500 ms.
 fn accumulate_stall_time(stalled_for: Duration, sync_duration: Duration) -> Duration {
     if sync_duration > STALL_CHECK_INTERVAL {
         stalled_for + STALL_CHECK_INTERVAL

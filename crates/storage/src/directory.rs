@@ -3,7 +3,8 @@
 //! it.
 //!
 //! A Raft node must never run from a copy or an older state of its directory, because it would have
-//! forgotten votes and granted licenses. So a copy is rejected unless the operator passes a flag:
+//! forgotten its later votes and the licenses that it granted later. So a copy is rejected unless
+//! the operator passes a flag:
 //!
 //! * `--moved`: this is the newest state, and nothing runs at the old place.
 //! * `--restored`: this is a backup. The node waits until everything that was granted since the
@@ -74,13 +75,16 @@ impl DataDirectory {
         let lock = Arc::new(DirectoryLock::acquire(path)?);
         restrict_to_owner(path);
         let stored = DirectoryMetadata::read(path)?;
+        // The directory is the original, and not a copy, if its metadata names its own inode.
         let is_original = stored.as_ref().is_none_or(|stored| stored.is_original);
         let is_same_boot = predecessors::is_from_current_boot(path, &lock)?;
 
-        // A flag is stale if an earlier start already had it: the operator has left it in the start
-        // command. In a copy of the directory, that earlier start was one of the original, so the
-        // flag isn't stale. A whole machine that was rolled back looks like the original, but has
-        // rebooted since. So `--restored` is stale only within one boot.
+        // A flag is *stale*, and ignored, if the previous start of this directory had it, too: the
+        // operator has left it in the start command. In a copy, the flag is never stale, because
+        // the recorded start was a start of the original.
+        //
+        // `--restored` is also never stale after a reboot. If the whole machine was rolled back,
+        // the files look like the originals, and the reboot is the only sign of the restore.
         let is_stale = |flag: RecoveryFlag| {
             is_original && flag.is_recorded(path) && (flag == RecoveryFlag::Moved || is_same_boot)
         };
@@ -94,10 +98,12 @@ impl DataDirectory {
         let restore_is_unrecorded =
             options.was_restored && stored.is_some() && !is_stale(RecoveryFlag::Restored);
 
-        // A mistaken start must not turn the original into a rehearsal. So a rehearsal needs copied
-        // files, or a reboot, which is the only sign that a whole machine was restored.
-        let is_copy = restore_is_unrecorded && !(is_original && is_same_boot);
-        let is_rehearsal = (is_copy && options.is_rehearsal) || path.join(REHEARSAL_FILE).exists();
+        // A rehearsal is permanent and never reports usage to the vendor, so a mistaken flag must
+        // not turn the original into one. `--rehearsal` is accepted only if the directory may be a
+        // copy: its files are copies, or the machine has rebooted.
+        let may_be_copy = restore_is_unrecorded && !(is_original && is_same_boot);
+        let is_rehearsal =
+            (may_be_copy && options.is_rehearsal) || path.join(REHEARSAL_FILE).exists();
         if options.is_rehearsal && !is_rehearsal {
             return Err(OpenError::RehearsalNotAllowed { path: path.to_owned() });
         }
@@ -130,11 +136,13 @@ impl DataDirectory {
         self.ignored_flag
     }
 
-    /// Records that the directory was restored, as the operator has confirmed. If this isn't
-    /// called, the next start behaves as if the current one had not happened.
+    /// Records that the directory was restored, as the operator has confirmed. Until this is
+    /// called, the restore is not recorded on disk, so the next start needs `--restored` again.
     ///
-    /// `longest_checkout_ms` is how long a checkout (licenses granted to a client) from after the
-    /// backup may last. Returns the longest such time that any start has given since the restore.
+    /// A *checkout* is a grant of licenses to a client. The node has forgotten the checkouts that
+    /// it granted after the backup, and must wait until they expire. `longest_checkout_ms` is their
+    /// maximum lifetime. Returns the highest value that any start has passed since the restore, so
+    /// that a restart can't shorten the wait.
     ///
     /// # Errors
     /// The directory can't be written.
@@ -207,7 +215,8 @@ impl DataDirectory {
         LogStore::open(&self.path, Arc::clone(&self.lock))
     }
 
-    /// The store of the usage journal. This call doesn't access the disk yet.
+    /// The store of the usage journal: usage that this node has counted, and that is not yet in the
+    /// cluster's totals. This call doesn't access the disk yet.
     #[must_use]
     pub fn usage_store(&self) -> UsageStore {
         UsageStore::new(&self.path, Arc::clone(&self.lock))
@@ -241,6 +250,8 @@ impl MembershipStore for DataDirectory {
         if membership_state == self.metadata.membership_state {
             return Ok(());
         }
+        // A restore must be on disk before the metadata is rewritten, or the next start would not
+        // notice it. `None` keeps the recorded checkout lifetime.
         self.confirm_restored(None)?;
         let metadata = DirectoryMetadata { membership_state, ..self.metadata.clone() };
         metadata.write(&self.path)?;
@@ -282,7 +293,8 @@ fn create(path: &Path) -> Result<(), OpenError> {
     }
 }
 
-/// Only the owner may read the directory, because it holds the key that authenticates receipts.
+/// Only the owner may read the directory, because it holds the key that authenticates receipts, the
+/// clients' proofs of their licenses.
 const OWNER_ONLY_MODE: u32 = 0o700;
 
 /// Checks that the directory belongs to this node, and that a copy comes with a valid flag.
@@ -309,7 +321,8 @@ fn check_metadata(
     Ok(metadata)
 }
 
-/// The metadata of a new directory. Fails if there is Raft state, because its owner is unknown.
+/// The metadata of a new directory. Fails if the directory holds a log or snapshots, because
+/// without metadata nothing shows which node they belong to.
 fn new_metadata(
     path: &Path,
     options: DirectoryOpenOptions,

@@ -118,8 +118,9 @@ fn is_disk_full(kind: io::ErrorKind) -> bool {
     matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Why the log, a snapshot or the usage journal can't be read or written. The process must exit if
-/// the log can't be written: see `lib.rs`.
+/// Why the Raft log, a snapshot or the stored usage data can't be read or written. The process must
+/// exit if the log can't be written. The kernel may have dropped the pages that it could not write,
+/// so a later successful sync would prove nothing.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StorageError {
     #[error("the disk that holds {path} is full: free some space, then start the node again")]

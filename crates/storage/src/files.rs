@@ -39,10 +39,10 @@ pub(crate) fn replace_with_identity(
     sync_directory(parent(path))
 }
 
-/// Identifies a file by inode and creation time, which stay the same after a reboot. A copy has
-/// another identity, and so has a file that was replaced. Some file systems have no creation times.
-/// Then only the inode counts, which may be reused. The device number is left out, because it may
-/// change at each boot.
+/// Identifies a file by inode and creation time, which stay the same after a reboot. Copying or
+/// replacing the file changes its identity. On file systems without creation times, the identity is
+/// only the inode number, which a later file may reuse. The device number is left out, because it
+/// may change at each boot.
 pub(crate) fn identity(file: &File) -> io::Result<String> {
     let metadata = file.metadata()?;
     let created = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());

@@ -5,9 +5,9 @@
 //! stays in a service file for years. So `DataDirectory::open` records it in a marker file, and
 //! later starts ignore it.
 //!
-//! A start without the flag deletes the marker, so the operator can use the flag again.
-//! `--restored` also counts again after a reboot, because the whole disk may have been rolled back
-//! meanwhile.
+//! A start without the flag deletes the marker, so the operator can use the flag again. After a
+//! reboot, `--restored` takes effect even if its marker exists, because the whole disk, including
+//! the marker, may have been restored meanwhile.
 
 use std::path::Path;
 
@@ -31,6 +31,7 @@ impl RecoveryFlag {
         }
     }
 
+    /// The marker's name. `said` means that the operator has passed the flag.
     fn marker_file(self) -> &'static str {
         match self {
             Self::Moved => "said-moved",

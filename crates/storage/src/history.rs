@@ -24,9 +24,9 @@ const FILTER_BITS_PER_KEY: f64 = 10.0;
 /// Limits for RocksDB's own text log.
 const TEXT_LOG_FILES: usize = 2;
 const TEXT_LOG_BYTES: usize = 1 << 20;
-/// Threads in each of RocksDB's two pools, for flushes and for compactions. All databases of a
-/// process share the pools, and each uses one thread of each. So a history whose disk hangs leaves
-/// a thread to the log.
+/// Threads in each of RocksDB's two pools, for flushes and for compactions. The history and the
+/// Raft log share these pools, and each database uses one thread per pool. So if the history's disk
+/// hangs and blocks one thread, the Raft log still has the other.
 const BACKGROUND_THREADS: i32 = 2;
 
 /// The location of the history in a data directory. It can open the store, and quarantine a damaged
@@ -183,7 +183,8 @@ fn open(path: &Path) -> Result<DB, rocksdb::Error> {
     options.set_write_buffer_size(MEMTABLE_BYTES);
     // Without a filter, each lookup searches all files that are not compacted yet.
     let mut table_options = BlockBasedOptions::default();
-    table_options.set_bloom_filter(FILTER_BITS_PER_KEY, false);
+    let is_block_based = false;
+    table_options.set_bloom_filter(FILTER_BITS_PER_KEY, is_block_based);
     options.set_block_based_table_factory(&table_options);
     options.set_keep_log_file_num(TEXT_LOG_FILES);
     options.set_max_log_file_size(TEXT_LOG_BYTES);

@@ -15,6 +15,8 @@
 //!                  said-*         exists if the last start had the flag `--moved` or `--restored`
 //! ```
 //!
+//! A *lease* is a node's right to grant licenses, and a *unit* is one concurrent use of a license.
+//!
 //! This crate stores bytes. It doesn't know what they mean to Raft or to its state machine. It
 //! guarantees:
 //!

@@ -33,8 +33,8 @@ use crate::error::OpenError;
 use crate::files;
 
 /// The format of the metadata and of the other files in the data directory. Only this node reads
-/// them. What nodes share has its own version, the ledger's format level. `CONTRIBUTING.md` lists
-/// the formats that later versions must be able to read.
+/// them. The replicated state, which all nodes share, has a separate version. `CONTRIBUTING.md`
+/// lists the formats that later versions must be able to read.
 pub(crate) const FORMAT: u32 = 9;
 const FILE_NAME: &str = "stamp";
 const TITLE: &str = "leasehold data directory";
@@ -100,8 +100,9 @@ pub trait MembershipStore: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Records that `process` has opened a node lease, its right to grant licenses. A failure does
-    /// no harm: the next process only gets a longer list of predecessors than it needs.
+    /// Records that `process` has opened a node lease, its right to grant licenses. The next
+    /// process can take over without waiting for that lease to expire, if it names the processes
+    /// that ran before it. A failure does no harm: that list only gets longer than necessary.
     ///
     /// # Errors
     /// The record can't be written.
@@ -215,9 +216,9 @@ impl MembershipState {
         }
     }
 
-    /// The state of a node that is told to join `cluster`, before it asks any other node. A member
-    /// of `cluster` stays one, and may repeat its request, because the cluster may have lost its
-    /// admission.
+    /// The state of a node that is told to join `cluster`, before it asks any other node. If the
+    /// node is already a member of `cluster`, its state doesn't change. It may still ask to join
+    /// again, because the log entry that admitted it may have been lost.
     ///
     /// # Errors
     /// The node is bootstrapping a cluster, or is joining or a member of another one.
@@ -275,7 +276,7 @@ impl MembershipState {
         InvalidMembershipTransition { membership_state: self, attempted }
     }
 
-    /// The state's name in the metadata file.
+    /// The state's name in the metadata file, which says `founding` for bootstrapping.
     fn name(&self) -> &'static str {
         match self {
             Self::Fresh => "fresh",

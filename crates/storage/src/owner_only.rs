@@ -1,8 +1,9 @@
 //! Restricts the permissions of a data directory to its owner, like `chmod -R go-rwx`, because it
 //! holds the cluster's keys. `DataDirectory::open` does this at each start.
 //!
-//! The directory itself may belong to another user, as a Kubernetes volume belongs to root. So each
-//! file and folder that the node creates in it is restricted, too.
+//! The directory itself may belong to another user: a Kubernetes volume, for example, belongs to
+//! root. The node then can't change the directory's mode. So each file and folder that the node
+//! creates in it is restricted, too.
 
 use std::fs::{self, Metadata, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -104,7 +105,8 @@ fn restrict_recursively(path: &Path) -> io::Result<()> {
     }
     let mut result = restrict_permissions(path, &metadata);
     if metadata.is_dir() {
-        // The usage journal may have a disk of its own, whose `lost+found` only root can list.
+        // A folder that can't be listed is skipped. For example, `usage` may be a mount point with
+        // a `lost+found` that only root can list.
         for entry in fs::read_dir(path).into_iter().flatten().flatten() {
             result = result.and(restrict_recursively(&entry.path()));
         }
@@ -112,7 +114,8 @@ fn restrict_recursively(path: &Path) -> io::Result<()> {
     result
 }
 
-/// Doesn't open the file, because closing it again would drop RocksDB's POSIX lock.
+/// Changes the mode by path, without opening the file. Closing any descriptor of a file releases
+/// the process's POSIX locks on it, and RocksDB holds such a lock.
 fn restrict_permissions(path: &Path, metadata: &Metadata) -> io::Result<()> {
     let mode = metadata.permissions().mode();
     if mode & GROUP_AND_OTHERS_MASK == 0 {

@@ -21,7 +21,7 @@ use crate::files;
 use crate::lock::DirectoryLock;
 
 const FILE: &str = "process";
-/// As many processes as a node may name as its predecessors when it opens a lease.
+/// When a node asks for a lease, it lists its predecessors. The request has room for this many.
 const MAX_RECORDED_PROCESSES: usize = PREDECESSORS_MAX;
 
 /// Records `process` as the directory's user. Returns the processes before it, oldest first,
@@ -39,8 +39,9 @@ pub(crate) fn record_process(
     let predecessors = parse_ended_processes(&recorded, proof.as_deref());
     let mut processes = predecessors.clone();
     if processes.len() >= MAX_RECORDED_PROCESSES {
-        // The list is full. Only its first process can have opened a lease, because
-        // `record_lease_opened` removes all earlier ones. So keep the first, and drop the second.
+        // The list is full. `record_lease_opened` restarts the list with the process that has
+        // opened a lease. So the first process may still have a lease, and the others have opened
+        // none. Keep the first, and drop the second.
         processes.remove(1);
     }
     processes.push(process);
@@ -48,8 +49,10 @@ pub(crate) fn record_process(
     Ok(predecessors)
 }
 
-/// Whether the record was written with this lock, and since the machine last booted. If so, the
-/// whole disk can't have been rolled back since the last process used the directory.
+/// Whether the record was written with this lock, and since the machine last booted.
+///
+/// `DataDirectory::open` uses this to rule out that the whole machine was restored from a backup,
+/// because such a restore needs a reboot.
 pub(crate) fn is_from_current_boot(
     directory: &Path,
     lock: &DirectoryLock,

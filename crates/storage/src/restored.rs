@@ -15,11 +15,12 @@ use std::path::Path;
 use crate::files;
 
 pub(crate) const RESTORED_FILE: &str = "restored";
+/// The first line of the file. It is only for people, and is never parsed.
 const TITLE: &str = "waits until what it has forgotten is over\n";
 const MAX_CHECKOUT_PREFIX: &str = "longest-checkout-ms ";
 
-/// Writes the file. If it exists and names a longer lifetime than `given_ms`, that one stays.
-/// Returns the lifetime in the file.
+/// Writes the file. `given_ms` is the maximum lifetime of a forgotten checkout. If the file already
+/// holds a longer lifetime, it keeps that value. Returns the lifetime in the file.
 pub(crate) fn record(directory: &Path, given_ms: Option<u64>) -> io::Result<Option<u64>> {
     let path = directory.join(RESTORED_FILE);
     let existing = files::read_if_exists(&path)?;

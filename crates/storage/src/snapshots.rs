@@ -82,8 +82,9 @@ impl SnapshotStore {
 
     /// The newest snapshot, `None` if there is none.
     ///
-    /// If the newest one is damaged, this returns the one before it, but only if the log still
-    /// holds all entries after that one. The log was purged up to entry `purged`.
+    /// If the newest snapshot is damaged, this returns the previous one, provided that the log
+    /// still holds all entries after the previous one. `purged` is the last entry that was purged
+    /// from the log.
     ///
     /// # Errors
     /// The newest snapshot is damaged and needed, or can't be read.

@@ -31,9 +31,11 @@ const HEADER_BYTES: usize = 28;
 const CHECKSUMMED_HEADER_BYTES: usize = 24;
 const SLOT_FILES: [&str; 2] = ["even", "odd"];
 
-/// A ring buffer with the ids of checkouts that clients have checked in (given back), 16 bytes
-/// each. Their order does not matter, and neither does a damaged id, because no checkout has it.
-/// The file is not synced, because it only has to survive the end of a process.
+/// A *checkout* is a grant of licenses to a client, which ends when the client *checks in*. This
+/// file is a ring buffer with the ids of recently checked-in checkouts, 16 bytes each, so that the
+/// node still knows them after a restart. Their order does not matter. A damaged id does no harm,
+/// because it matches no checkout. The file is not synced, because it only has to survive the end
+/// of a process.
 const CHECKED_IN_FILE: &str = "checked-in";
 
 /// Stores the journal's newest value.
@@ -118,9 +120,9 @@ impl UsageStore {
         bytes.as_chunks().0.to_vec()
     }
 
-    /// Moves the stored files to another directory, so that someone can examine them. Returns this
-    /// directory. It is inside the journal's directory, because the journal may have a disk of its
-    /// own.
+    /// Moves the slot files to a subdirectory `damaged-N`, so that someone can examine them, and
+    /// returns its path. It is a subdirectory because the journal may have a disk of its own, and a
+    /// rename can't cross disks.
     ///
     /// # Errors
     /// The files can't be renamed. The call can be retried.

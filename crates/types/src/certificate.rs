@@ -89,8 +89,11 @@ impl CertificateExpiry {
     }
 
     /// Of the certificates whose warning has begun, returns the one that expires first. If there is
-    /// none, returns the one whose warning begins first. So a one-day certificate that is renewed
-    /// in time doesn't hide that its CA expires next week.
+    /// none, returns the one whose warning begins first.
+    ///
+    /// The earliest expiry alone would be the wrong choice. Suppose a node's certificate lasts a
+    /// day and is always renewed in time, and its CA expires next week. Operators need the CA's
+    /// warning.
     pub fn most_urgent(expiries: impl IntoIterator<Item = Self>, now_s: u64) -> Option<Self> {
         // All warnings that have begun tie at `now_s`, so the expiry decides among them.
         expiries.into_iter().min_by_key(|expiry| (expiry.warn_from_s.max(now_s), expiry.ends_s))

@@ -3,10 +3,10 @@
 //! key sets and replies, and a cluster's usage reports.
 //!
 //! The specification is at <https://github.com/secure-systems-lab/dsse>. The signed bytes are
-//! `PAE("DSSEv1", type, payload)`: the document's type, its payload, and the length of each. So a
-//! signature is never valid for a document of another type. No field names an algorithm, so an
-//! attacker can't choose a weak one. One signature of a trusted key is enough. Signatures of
-//! unknown keys are ignored, so that keys can be rotated.
+//! DSSE's pre-authentication encoding (PAE): `DSSEv1`, the document's type, its payload, and the
+//! length of each. So a signature is never valid for a document of another type. No field names an
+//! algorithm, so an attacker can't choose a weak one. One signature of a trusted key is enough.
+//! Signatures of unknown keys are ignored, so that keys can be rotated.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -70,7 +70,7 @@ struct KeySignature {
     sig: String,
 }
 
-/// The short name of an Ed25519 public key: the first 16 hexadecimal digits of its SHA-256.
+/// The id of an Ed25519 public key: the first 16 hexadecimal digits of its SHA-256.
 #[must_use]
 pub fn key_id(public: &[u8; 32]) -> String {
     Sha256::digest(public)[..8].iter().map(|byte| format!("{byte:02x}")).collect()

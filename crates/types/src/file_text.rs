@@ -45,7 +45,7 @@ fn decode_utf8(bytes: &[u8]) -> Result<&str, TextEncodingError> {
     })
 }
 
-/// Removes empty lines and spaces at the end of lines, which parsers of PEM reject.
+/// Removes empty lines, and whitespace at both ends of each line. PEM parsers reject them.
 #[must_use]
 pub fn normalize_pem(text: &str) -> String {
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
@@ -54,7 +54,8 @@ pub fn normalize_pem(text: &str) -> String {
 
 /// Whether a path begins with a `~` that a shell should have expanded to the home directory. A
 /// program that used such a path would create a folder named `~`. `directory` is where relative
-/// paths start. If it has an entry of that name, the `~` is taken literally.
+/// paths start. Returns `false` if the path's first component exists there, because then the `~` is
+/// part of a real name.
 #[must_use]
 pub fn has_unexpanded_tilde(path: &Path, directory: &Path) -> bool {
     let first = path.iter().next().unwrap_or_default();

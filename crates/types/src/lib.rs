@@ -18,7 +18,7 @@
 //! Without the feature `documents`, only the modules up to `file_text` exist: the SDK for engines
 //! needs no others.
 //!
-//! As in `core`, nothing here reads a clock, makes a random number or waits.
+//! Nothing here reads a clock, makes a random number or waits.
 
 #[cfg(feature = "documents")]
 mod as_text;

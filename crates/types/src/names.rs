@@ -51,8 +51,9 @@ impl ClientId {
     /// This bit is set in ids made from names, and not in those made from addresses.
     const NAMED_BIT: u64 = 1 << 63;
 
-    /// Stands for other nodes and administrators. They may present the receipt (the proof of a
-    /// checkout) of any client, so their names don't matter.
+    /// The id for requests from other nodes and administrators. A client with a named certificate
+    /// gets receipts (proofs of granted licenses) that only this client may renew or return.
+    /// Requests with this id skip that check.
     pub const ANYONE: Self = Self(0);
 
     /// The client whose certificate has this name.
@@ -61,7 +62,7 @@ impl ClientId {
         Self(Self::digest(name.as_bytes()) | Self::NAMED_BIT)
     }
 
-    /// The client without a certificate at this address. For IPv6 only the /64 network counts,
+    /// The client without a certificate at this address. For IPv6, only the /64 network is used,
     /// because the owner of one address has the whole network.
     #[must_use]
     pub fn from_address(address: IpAddr) -> Self {
@@ -132,15 +133,12 @@ bytes16! {
     ClusterId
 }
 
-/// An unbroken series of totals of what a cluster has used. A ledger that was restored from an old
-/// copy begins another series, so that new usage is not taken for what was counted before. Written
-/// as 16 hexadecimal digits.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
 /// The id of an unbroken series of a cluster's usage totals. A cluster that was restored from an
 /// old copy begins a new series, so that new usage is not mistaken for what was counted before.
 /// Written as 16 hexadecimal digits.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[serde(transparent)]
 pub struct Series(pub u64);
 
@@ -242,8 +240,8 @@ macro_rules! name {
 }
 
 name! {
-    /// What an engine asks for, such as `asr.tier1`. Features are not an enum, so that a new one
-    /// needs no new software.
+    /// What a license client asks for, such as `asr.tier1`. Features are not an enum, so that a new
+    /// one needs no new software.
     FeatureId, "feature", |text| is_dotted_name(text, FEATURE_BYTES_MAX),
     "1 to 64 lower-case letters, digits, `-` and `_` in parts joined by dots, such as asr.tier1"
 }
@@ -259,7 +257,7 @@ name! {
 }
 
 name! {
-    /// A node's name for people. A host name will do.
+    /// A node's name for people. It may be a host name.
     NodeName, "node name", is_node_name,
     "1 to 63 ASCII letters, digits, `-`, `.` and `_`, such as east-1"
 }

@@ -2,10 +2,10 @@
 //! Raft log gives the same result in every release. One version of the rules is called a *parser*.
 //!
 //! The log names the parser of each document, and a node reads its log from the start. So a
-//! released parser is never removed, and its rules never change. They include the document formats
-//! that it accepts and the texts of its errors, which events contain. Different rules get a new
-//! parser, whose number is the *format level* that introduces it. A cluster's format level says
-//! what all of its nodes can read, even if they run different releases.
+//! released parser is never removed, and its rules never change. The rules include the accepted
+//! document formats. They also include the error texts, because the replicated event log stores
+//! them. Different rules get a new parser, whose number is the *format level* that introduces it. A
+//! cluster's format level says what all of its nodes can read, even if they run different releases.
 
 /// The numbers of all parsers of one kind of document, in ascending order. The first one is 1.
 #[derive(Clone, Copy, Debug)]

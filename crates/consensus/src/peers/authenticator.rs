@@ -80,14 +80,15 @@ pub(crate) enum ReceiverRole {
 
 /// The node id that the sender declares, and the reason why its messages are rejected.
 type RejectionKey = (u64, &'static str);
-/// The reason, as a label for the metrics, and the status to return to the sender.
+/// The reason for a rejection, which is a metric label, and the status to return to the sender.
 type HeaderRejection = (&'static str, Status);
 
-/// The version of the header and of the payload's encoding. Which commands the payload may contain
-/// depends on another version, the format level of the ledger (the replicated state machine).
+/// The version of the header and of the payload's encoding. The commands inside the payload have a
+/// separate version, the *format level*. It is part of the replicated state, and rises only when
+/// all nodes support the new level.
 ///
-/// From the first release on, a build with a new version also reads the old version. The build
-/// sends the old version until the ledger's level shows that all nodes can read the new one.
+/// A build that introduces a new message format must still read the previously released one. It
+/// sends the old format until the format level shows that all nodes can read the new one.
 pub const MESSAGE_FORMAT: u32 = 2;
 /// How far the term in a message may be above this node's own term. No node misses so many
 /// elections: at one election a millisecond, that would take 49 days.
@@ -166,7 +167,7 @@ impl PeerAuthenticator {
         }
     }
 
-    /// Checks the header of an AppendEntries, the only message that a joining node accepts, too.
+    /// Checks the header of an AppendEntries. Unlike other messages, a joining node accepts these.
     pub(crate) fn check_append_header(
         &self,
         header: Option<&Header>,
@@ -197,8 +198,8 @@ impl PeerAuthenticator {
     /// Checks the highest term in a message from node `from`, before this node stores it.
     ///
     /// If a node stored the highest possible term, no election would be possible any more. So a
-    /// term that is too far ahead is rejected. Each election begins one term, so a healthy cluster
-    /// never gets there.
+    /// term that is too far ahead is rejected. An election raises the term only by one, so a
+    /// healthy cluster never reaches the limit.
     pub(crate) fn check_term(
         &self,
         from: u64,
@@ -287,8 +288,8 @@ impl PeerAuthenticator {
     }
 
     /// Handles a message that arrives while this node belongs to no cluster. Only members get
-    /// messages with a header, so the node must have lost its data. The message counts as evidence
-    /// only if it is for this node's id and its sender has a matching certificate.
+    /// messages with a header, so the node must have lost its data. The node draws this conclusion
+    /// only if the message is for this node's id and the sender has a matching certificate.
     fn detect_lost_membership(
         &self,
         header: &Header,
@@ -304,8 +305,9 @@ impl PeerAuthenticator {
         Some(LostMembership { node, cluster })
     }
 
-    /// Checks that this node is the receiver. If it isn't, the sender is not at fault. The address
-    /// or the incarnation in the membership, which the sender uses, is then wrong.
+    /// Checks that this node is the receiver. If it isn't, the sender is not at fault: it has used
+    /// the address and the incarnation that the Raft membership lists, and one of them is out of
+    /// date.
     fn validate_receiver(&self, header: &Header) -> Result<(), HeaderRejection> {
         let LocalNodeIdentity { node, incarnation } = self.local;
         if header.to_node != node.0 {
@@ -375,7 +377,8 @@ pub fn node_removed_status(node: NodeId) -> Status {
 }
 
 /// Whether a member of this node's own cluster reports that this node was removed. Any other
-/// rejection proves nothing: the responding node may have lost its disk and changed clusters.
+/// rejection proves nothing. For example, the responding node may have lost its disk and joined
+/// another cluster.
 #[must_use]
 pub fn is_node_removed_status(status: &Status) -> bool {
     status.metadata().contains_key(REMOVED_METADATA_KEY)

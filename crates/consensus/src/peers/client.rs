@@ -168,8 +168,9 @@ impl PeerClient {
     /// Prepares a message to the peer's newest address.
     ///
     /// When a member's address is corrected, openraft keeps using the old client. So this function
-    /// looks up the address in the log for each message. The entry with the correction may not be
-    /// committed yet, because its commit may need the acknowledgment of this very member.
+    /// looks up the address in the log for each message. It also uses a correction that is not
+    /// committed yet, because the commit may need an acknowledgment from the member at the new
+    /// address.
     fn prepare_call(
         &mut self,
         action: RPCTypes,
@@ -284,7 +285,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let mut call =
             self.prepare_call(RPCTypes::InstallSnapshot, RaftRpcKind::Other, option.hard_ttl())?;
         let description = message::WireSnapshotHeader::new(vote, snapshot.meta);
-        let own_term = description.highest_term();
+        let request_term = description.highest_term();
         let description = codec::encode(&description).map_err(|error| NetworkError::new(&error))?;
         let in_flight = call.health.start_rpc(RaftRpcKind::Other, snapshot.snapshot.len());
         let chunks = split_snapshot(call.header.clone(), description, snapshot.snapshot);
@@ -297,7 +298,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 if has_peer_responded(&result) {
                     in_flight.record_response();
                 }
-                let response: message::WireSnapshotResponse = call.decode_response(own_term, result)?;
+                let response: message::WireSnapshotResponse = call.decode_response(request_term, result)?;
                 Ok(response.into())
             }
         }

@@ -28,6 +28,7 @@ pub(crate) struct PeerHealthTracker {
 struct PeerHealthInner {
     node: NodeId,
     peer: Peer,
+    /// The upper bound of the randomized election timeout.
     election_max: Duration,
     state: Mutex<PeerReachability>,
     reversions: LogReversionDetector,
@@ -42,11 +43,12 @@ enum PeerReachability {
     /// No RPC that was sent at `since` or later got a response. The newest of them was sent at
     /// `last_sent`. Perhaps only one message was lost, so nothing is reported yet.
     Suspect { since: Instant, last_sent: Instant },
-    /// The peer has not responded since `since`, and the operator has a log line about that.
+    /// The peer has not responded since `since`, and a warning about that was logged.
     Unreachable { since: Instant },
 }
 
 struct PeerMetrics {
+    /// 0 while the peer is `Unreachable`, and 1 otherwise.
     active: Gauge,
     round_trip: Histogram,
     sent_bytes: Counter,
@@ -73,9 +75,9 @@ pub(crate) struct InFlightRpcGuard {
 /// A silent peer is reported after this many election timeouts (`election_max`), which is as long
 /// as an election takes. A lost message or a second of high load is not worth a report.
 const REPORT_AFTER_ELECTION_TIMEOUTS: u32 = 2;
-/// If nothing was sent to the peer for this many times `election_max`, its earlier silence doesn't
-/// count any more. The time is longer than the pauses of a leader without a quorum (`quorum.rs`),
-/// so these pauses don't end a silence.
+/// If nothing was sent to a `Suspect` peer for this many times `election_max`, its earlier failures
+/// are forgotten. A leader without a quorum stops sending for twice `election_max` at a time
+/// (`quorum.rs`). This limit is longer, so such a leader still reports its silent peers.
 const RESET_AFTER_ELECTION_TIMEOUTS: u32 = 6;
 
 impl PeerHealthTracker {
@@ -140,7 +142,7 @@ impl PeerHealthTracker {
         }
         let mut state = self.state();
         match *state {
-            // Nothing was sent for a long time, so the earlier silence doesn't count any more.
+            // Nothing was sent for a long time, so forget the earlier failures and start over.
             PeerReachability::Suspect { last_sent, .. }
                 if sent_at.duration_since(last_sent)
                     > RESET_AFTER_ELECTION_TIMEOUTS * *election_max =>
@@ -215,8 +217,8 @@ impl PeerMetrics {
 /// response that the peer sent before the rollback may still arrive. openraft would take it for the
 /// peer's current state, and could count a quorum that doesn't exist. So there are two steps:
 ///
-/// 1. The first rejection is hidden from openraft. From then on, responses to entries that were
-///    sent before it are discarded.
+/// 1. The first rejection is hidden from openraft. From then on, a response is discarded if its
+///    AppendEntries was sent before that rejection.
 /// 2. openraft gets the second rejection, and resets its match index.
 #[derive(Debug, Default)]
 pub(super) struct LogReversionDetector {
@@ -227,8 +229,9 @@ pub(super) struct LogReversionDetector {
 }
 
 impl LogReversionDetector {
-    /// The number of rejected heartbeats. If it has changed since an append was created, the
-    /// response to this append is discarded.
+    /// The number of rejected heartbeats. The caller reads it when it creates an AppendEntries, and
+    /// again when the response arrives. If the number has changed, the caller discards the
+    /// response.
     pub(super) fn rejection_count(&self) -> u64 {
         self.rejected_heartbeats.load(Ordering::SeqCst)
     }

@@ -2,7 +2,8 @@
 //! transfer. `codec.rs` serializes these types into the payload of a gRPC message.
 //!
 //! They mirror openraft's types (`convert.rs` translates), but are our own, so that another version
-//! of openraft can't change the bytes. You may add fields with a default, but never change one.
+//! of openraft can't change the bytes. You may add a field that has a default, but never change an
+//! existing field.
 
 use std::collections::{BTreeMap, BTreeSet};
 

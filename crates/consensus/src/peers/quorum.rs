@@ -4,8 +4,8 @@
 //!
 //! This matters in a one-way partition, where the leader can send but not receive. openraft 0.10
 //! already pauses the heartbeats of such a leader, but it keeps resending entries that no node
-//! acknowledges. Each of them keeps the followers from starting an election, until the connections
-//! time out. So the leader must pause its entries, too.
+//! acknowledges. Each resent entry resets the followers' election timers, so no election starts
+//! until the connections time out. So the leader must pause its entries, too.
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
@@ -78,8 +78,8 @@ impl QuorumMonitor {
         self.last_quorum_ack(&metrics).elapsed()
     }
 
-    /// When this leader sent the newest message that a quorum acknowledged. If there is none yet,
-    /// when it began to lead.
+    /// Returns the send time of the newest message that a quorum has acknowledged. Before the first
+    /// acknowledgment, returns the time when this node began to lead.
     fn last_quorum_ack(&self, metrics: &Metrics) -> Instant {
         if let Some(acked) = metrics.last_quorum_acked {
             return acked.into_inner();

@@ -70,11 +70,11 @@ impl RaftRpcCall {
         self.send_encoded(payload.into(), request.highest_term(), send).await
     }
 
-    /// Sends an encoded message. `own_term` is the highest term in it.
+    /// Sends an encoded message. `request_term` is the highest term in it.
     async fn send_encoded<Resp, SendFn, SendFuture>(
         &self,
         payload: Bytes,
-        own_term: u64,
+        request_term: u64,
         send: SendFn,
     ) -> Result<Resp, RpcError>
     where
@@ -90,14 +90,14 @@ impl RaftRpcCall {
         if has_peer_responded(&result) {
             in_flight.record_response();
         }
-        self.decode_response(own_term, result)
+        self.decode_response(request_term, result)
     }
 
     /// Maps failures to openraft's errors, and decodes a response. Rejects a response whose term is
-    /// implausibly far above `own_term`, the highest term in the request.
+    /// implausibly far above `request_term`, the highest term in the request.
     pub(super) fn decode_response<Resp: DeserializeOwned + HasRaftTerms>(
         &self,
-        own_term: u64,
+        request_term: u64,
         result: TimedRpcResult,
     ) -> Result<Resp, RpcError> {
         let Ok(result) = result else {
@@ -112,14 +112,16 @@ impl RaftRpcCall {
         let encoded = result.map_err(|status| rpc_error(&status))?.into_inner();
         let response: Resp = codec::decode(&encoded.payload, "an answer of a peer")
             .map_err(|error| NetworkError::new(&error))?;
-        let checked = self.authenticator.check_term(self.target, own_term, response.highest_term());
+        let checked =
+            self.authenticator.check_term(self.target, request_term, response.highest_term());
         checked.map_err(|status| NetworkError::new(&status))?;
         Ok(response)
     }
 }
 
 /// Whether the peer itself has responded, which includes a rejection. If the connection failed,
-/// tonic creates the status on this side, and that status has a source.
+/// tonic creates the status on this side, and attaches the connection's error as its `source`. A
+/// status from the peer has no `source`.
 pub(super) fn has_peer_responded(result: &TimedRpcResult) -> bool {
     match result {
         Ok(Ok(_)) => true,
@@ -138,8 +140,9 @@ fn rpc_error(status: &Status) -> RpcError {
     }
 }
 
-/// The maximum number of appends in flight to one peer. 4 are for the commits that may be in flight
-/// at once (`node/src/actors/proposals.rs`), and 4 for appends that only advance the commit index.
+/// The maximum number of appends in flight to one peer. The leader has up to 4 uncommitted
+/// proposals at once (`node/src/actors/proposals.rs`). Each needs one append for its entry, and one
+/// that only advances the commit index.
 const MAX_APPENDS_IN_FLIGHT: usize = 8;
 
 /// How far the peer's log matches the leader's, or why that is unknown. It is computed from the
@@ -152,17 +155,16 @@ pub(super) struct PendingAppend {
     payload: Bytes,
     /// The highest term in the message. `PeerAuthenticator::check_term` compares the response's
     /// term with it.
-    own_term: u64,
+    request_term: u64,
     /// The entry that comes directly before the sent ones.
     prev_log_id: Option<LogId>,
     /// The last sent entry, or `prev_log_id` if none is sent.
     last_log_id: Option<LogId>,
-    /// Whether this append is not the first one in its stream, so that it may overtake an earlier
-    /// one.
+    /// Whether this append may overtake an earlier one. `false` only for the first in its stream.
     may_overtake: bool,
     /// How many heartbeats the peer had rejected when this append was created: see
     /// `LogReversionDetector` in `health.rs`.
-    reversion_count: u64,
+    rejections_at_creation: u64,
 }
 
 /// An append and the peer's response, before `resolve` has checked it.
@@ -207,31 +209,34 @@ impl PendingAppend {
         let prev_log_id = request.prev_log_id;
         let last_log_id = request.entries.last().map_or(prev_log_id, |entry| Some(entry.log_id));
         let message = message::WireAppendRequest::from(request);
-        let own_term = message.highest_term();
+        let request_term = message.highest_term();
         let payload = codec::encode(&message).map_err(|error| NetworkError::new(&error))?.into();
-        let reversion_count = call.health.reversions().rejection_count();
+        let rejections_at_creation = call.health.reversions().rejection_count();
         Ok(Self {
             call,
             payload,
-            own_term,
+            request_term,
             prev_log_id,
             last_log_id,
             may_overtake,
-            reversion_count,
+            rejections_at_creation,
         })
     }
 
     async fn send(self) -> Result<CompletedAppend, RpcError> {
         let payload = self.payload.clone();
         let response: message::WireAppendResponse =
-            self.call.send_encoded(payload, self.own_term, send_append).await?;
+            self.call.send_encoded(payload, self.request_term, send_append).await?;
         Ok(CompletedAppend { append: self, response: response.into() })
     }
 
-    /// Returns an error in place of a response that would mislead openraft after the peer's log
-    /// became shorter. There are two kinds of such responses: the first rejected heartbeat, and
-    /// responses to entries that were sent before it. `LogReversionDetector` in `health.rs`
-    /// explains why.
+    /// Hides responses that would mislead openraft after the peer's disk was rolled back. A
+    /// response from before the rollback confirms entries that the peer has lost, so openraft could
+    /// count a quorum that doesn't exist.
+    ///
+    /// The first rejected heartbeat is the sign of a rollback. This function returns an error for
+    /// that heartbeat, and for all appends that were created before the rejection arrived. openraft
+    /// gets the next rejected heartbeat, and then resets its match index for the peer.
     fn check_reversions(
         &self,
         response: &AppendEntriesResponse<TypeConfig>,
@@ -239,7 +244,7 @@ impl PendingAppend {
         let reversions = self.call.health.reversions();
         let is_misleading = match self.call.kind {
             RaftRpcKind::Heartbeat => reversions.record_heartbeat(response.is_conflict()),
-            RaftRpcKind::Other => reversions.rejection_count() != self.reversion_count,
+            RaftRpcKind::Other => reversions.rejection_count() != self.rejections_at_creation,
         };
         if is_misleading {
             return Err(NetworkError::from_string("the peer's log has become shorter"));
@@ -259,8 +264,9 @@ impl CompletedAppend {
         let prev_log_id = append.prev_log_id;
         let last_log_id = append.last_log_id;
         if response.is_conflict() && prev_log_id.is_none() {
-            // A correct peer never rejects the very first entries of the log. Such a response would
-            // stop this leader, so openraft gets an error instead.
+            // A conflict means that the peer lacks `prev_log_id`, so a correct peer never reports
+            // one if there is no `prev_log_id`. Such a response would stop this leader, so openraft
+            // gets an error instead.
             let reason = "a peer refused the first entries of the log";
             return Err(NetworkError::from_string(reason).into());
         }

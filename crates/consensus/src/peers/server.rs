@@ -34,7 +34,7 @@ use crate::state_machine::LedgerStateMachine;
 use crate::types::{LogId, Raft, Snapshot, TypeConfig, Vote};
 
 /// The largest snapshot that a node accepts. Without a limit, a sender could make the node allocate
-/// all of its memory. The state of a million nodes and pools would fit.
+/// all of its memory. A state with a million records of nodes and licenses would fit.
 const SNAPSHOT_BYTES_MAX: u64 = 1 << 30;
 
 /// How long a heartbeat waits for openraft's response, before `RaftService::handle_heartbeat` tries
@@ -44,7 +44,8 @@ const HEARTBEAT_FALLBACK_DELAY: Duration = Duration::from_millis(20);
 /// Reads the peer's certificate from a message's connection. `None` without TLS.
 pub type PeerCertificateExtractor = fn(&Extensions) -> Option<PeerCertificate>;
 
-/// Records on disk that this node, which has asked to join, has become a member.
+/// Records on disk that this joining node has become a member of the cluster. The `Generation` is a
+/// secret id that tells apart two clusters with the same cluster id.
 pub type AdmissionCallback =
     Arc<dyn Fn(ClusterId, Generation) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
@@ -201,8 +202,8 @@ struct ReceivedSnapshot {
 }
 
 impl ReceivedSnapshot {
-    /// Validates the snapshot. openraft must never get one that this node can't use, because it
-    /// would stop the node, and again after each restart.
+    /// Validates the snapshot. If openraft got a snapshot that this node can't use, it would stop
+    /// the node, and would do so again after each restart.
     fn into_snapshot(self, machine: &LedgerStateMachine) -> Result<(Vote, Snapshot), Status> {
         let (vote, meta) = self.header.into_parts().map_err(malformed_status)?;
         machine.decode_snapshot(&self.content).map_err(|error| {

@@ -73,7 +73,8 @@ pub(super) fn read_meta(db: &DB, path: &Path, key: &[u8]) -> Result<Option<Vec<u
     Ok(Some(content.to_vec()))
 }
 
-/// Reads the purge record: the last purged index in 8 bytes, then the caller's content.
+/// Reads the purge record: the last purged index in 8 bytes, then the opaque bytes that were passed
+/// to `LogStorage::purge` (the encoded id of that entry).
 pub(super) fn read_purged(db: &DB, path: &Path) -> Result<Option<PurgeRecord>, StorageError> {
     let Some(record) = read_meta(db, path, PURGED_KEY)? else { return Ok(None) };
     let Some((index, content)) = record.split_first_chunk::<8>() else {
@@ -100,6 +101,8 @@ pub(super) fn verify_log(db: &DB, path: &Path) -> Result<RecoveredLog, StorageEr
     }
     let last_write = match read_meta(db, path, LAST_WRITE_KEY)? {
         None => 0,
+        // The checksum has matched, so the value has the 8 bytes that were written. The same holds
+        // for the keys below.
         Some(bytes) => u64::from_be_bytes(bytes.try_into().unwrap_or_default()),
     };
     let purged = read_purged(db, path)?.map(|purged| purged.index);
@@ -111,8 +114,10 @@ pub(super) fn verify_log(db: &DB, path: &Path) -> Result<RecoveredLog, StorageEr
             item.map_err(|error| StorageError::rocksdb(path, "reading the log", error))?;
         frame::decode(&key, &value).map_err(|reason| StorageError::damaged(path, reason))?;
         let index = u64::from_be_bytes(key[..].try_into().unwrap_or_default());
-        let first_index = *first_index.get_or_insert(index);
-        expected_index = expected_index.max(first_index);
+        // If nothing was purged, the first entry may have any index, and sets the expectation. For
+        // all other entries, these two lines change nothing.
+        let log_start = *first_index.get_or_insert(index);
+        expected_index = expected_index.max(log_start);
         if index != expected_index {
             let reason = format!("entry {index} is there, entry {expected_index} is missing");
             return Err(StorageError::damaged(path, reason));

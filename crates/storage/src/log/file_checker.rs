@@ -89,8 +89,8 @@ impl FileChecker {
             .map_err(to_storage_error)
     }
 
-    /// Checks the SST files. RocksDB keeps them open, so it can still read a deleted one and
-    /// rewrite it. A truncated one can't be repaired.
+    /// Checks the SST files (*tables*). RocksDB keeps them open, so it can still read a deleted one
+    /// and rewrite it. A truncated one can't be repaired.
     fn check_tables(&mut self) -> Result<(), StorageError> {
         let tables = self.db.live_files();
         let tables =
@@ -99,7 +99,7 @@ impl FileChecker {
             fs::metadata(self.path.join(name.trim_start_matches('/')))
                 .map(|metadata| metadata.len())
         };
-        let mut lost = Vec::new();
+        let mut unrepairable = Vec::new();
         let mut missing = BTreeSet::new();
         for table in tables {
             match size(&table.name) {
@@ -107,18 +107,19 @@ impl FileChecker {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     missing.insert(table.name);
                 }
-                Ok(_) | Err(_) => lost.push(table.name),
+                Ok(_) | Err(_) => unrepairable.push(table.name),
             }
         }
-        // RocksDB also deletes tables that it no longer needs. Such a table may be missing in one
-        // check, but not in two. So a table that is missing in two checks was deleted by someone
+        // RocksDB also deletes tables that it no longer needs. If it does so just after
+        // `live_files` has listed a table, that table is missing in this check, but the next check
+        // won't list it. So a table that is missing in two checks in a row was deleted by someone
         // else.
         let was_deleted = missing.intersection(&self.missing_tables).next().is_some();
         self.missing_tables = missing;
         if !self.has_manifest() {
-            lost.push("MANIFEST".to_owned());
+            unrepairable.push("MANIFEST".to_owned());
         }
-        if was_deleted && lost.is_empty() {
+        if was_deleted && unrepairable.is_empty() {
             // A full compaction writes all tables again.
             for name in [LOGS_FAMILY, META_FAMILY] {
                 let mut options = rocksdb::CompactOptions::default();
@@ -134,16 +135,20 @@ impl FileChecker {
             );
         }
         // Log only when the list changes, and not at every check.
-        if lost != self.lost_files && !lost.is_empty() {
+        if unrepairable != self.lost_files && !unrepairable.is_empty() {
             tracing::error!(
-                path = %self.path.display(), files = ?lost,
+                path = %self.path.display(), files = ?unrepairable,
                 "files of the log were damaged while this node runs, and the node will not start \
                  again. While the other nodes are healthy, remove this node from the cluster, and \
                  let it join again with a new id and an empty data directory"
             );
         }
-        metrics::gauge!("leasehold_disk_files_lost").set(if lost.is_empty() { 0.0 } else { 1.0 });
-        self.lost_files = lost;
+        metrics::gauge!("leasehold_disk_files_lost").set(if unrepairable.is_empty() {
+            0.0
+        } else {
+            1.0
+        });
+        self.lost_files = unrepairable;
         Ok(())
     }
 

@@ -5,8 +5,9 @@
 //! throughput.
 //!
 //! The flusher also records how far the log is durable, so that the next start notices lost writes
-//! (`tail.rs`). It overwrites the *mark* after each fsync, and saves the *tail* once a second. Both
-//! hold the same high-water mark, but only the tail is synced.
+//! (`tail.rs`). It overwrites the *mark* after each fsync, and saves the *tail* once a second.
+//! These are two small files that hold the same kind of value, a [`DurableTail`]. The mark is
+//! always current, but is never synced. The tail is synced, so it survives a power cut.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -56,7 +57,7 @@ impl Flusher {
             }
             // No write becomes durable during the next steps. So time them like an fsync: if they
             // hang, the disk counts as stalled.
-            self.health.begin_sync();
+            self.health.start_stall_timer();
             if Instant::now() >= next_save {
                 saved = self.save_tail(saved, durable);
                 next_save = Instant::now() + tail::SAVE_INTERVAL;
@@ -65,7 +66,7 @@ impl Flusher {
                 self.check_files();
                 next_check = Instant::now() + file_checker::CHECK_INTERVAL;
             }
-            self.health.end_wait();
+            self.health.stop_stall_timer();
         }
         self.save_tail(saved, durable);
     }
@@ -94,7 +95,7 @@ impl Flusher {
     /// may have dropped the pages that it could not write, so a later success would prove nothing.
     fn sync(&self, new_tail: DurableTail) -> Result<(), StorageError> {
         self.health.check()?;
-        self.health.begin_sync();
+        self.health.start_stall_timer();
         let started_at = Instant::now();
         let synced = self.db.flush_wal(true);
         metrics::histogram!("leasehold_disk_wal_fsync_duration_seconds")
@@ -180,18 +181,18 @@ impl DiskHealth {
     }
 
     /// Starts the stall timer that [`DiskHealth::current_sync_duration`] reads.
-    pub(super) fn begin_sync(&self) {
+    pub(super) fn start_stall_timer(&self) {
         *self.sync_started_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }
 
-    /// Stops the stall timer, and returns when it was started. Unlike [`DiskHealth::end_sync`],
-    /// this records no latency sample.
-    pub(super) fn end_wait(&self) -> Option<Instant> {
+    /// Stops the stall timer, and returns when it was started. It records no latency sample.
+    pub(super) fn stop_stall_timer(&self) -> Option<Instant> {
         self.sync_started_at.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
+    /// Stops the stall timer after an fsync, and records the fsync's latency.
     pub(super) fn end_sync(&self) {
-        let started_at = self.end_wait();
+        let started_at = self.stop_stall_timer();
         let mut latencies =
             self.recent_sync_latencies.lock().unwrap_or_else(PoisonError::into_inner);
         if latencies.len() >= SYNC_LATENCY_SAMPLES {

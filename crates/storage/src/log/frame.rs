@@ -1,5 +1,5 @@
-//! Checksummed framing for every value of the Raft log, and for its high-water mark files: `version
-//! u8 | crc32c u32 little-endian | content`.
+//! Checksummed framing for every value of the Raft log, and for the files that record how far the
+//! log is synced. A frame is `version u8 | crc32c u32 little-endian | content`.
 //!
 //! The checksum covers the key too, so that a value under the wrong key is noticed.
 

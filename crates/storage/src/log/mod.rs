@@ -6,8 +6,9 @@
 //! `on_durable` callbacks. Each write has a sequence number, with which the next start detects lost
 //! writes (`tail.rs`).
 //!
-//! Votes and entries share one write-ahead log, so they reach the disk in order. If a vote reached
-//! the disk before an earlier entry, committed entries could be overwritten.
+//! Votes and entries share one write-ahead log, so they reach the disk in order. Suppose a node
+//! saves its vote for term 5 and then an entry of term 5, but only the entry survives a crash. The
+//! node would accept the leader of an older term again, which could overwrite the committed entry.
 //!
 //! Entries have no gaps. Entries up to `purged` are deleted, and a snapshot contains them.
 
@@ -161,9 +162,9 @@ impl LogStore {
     pub(crate) fn open(directory: &Path, lock: Arc<DirectoryLock>) -> Result<Self, StorageError> {
         let path = directory.join("log");
         let wal_numbers = WriteNumbers::read(&path)?;
-        // When RocksDB opens, it drops records that it can't read. So first save what these records
-        // say about how far the log was synced. Then this start and every later one notices if
-        // synced writes are lost.
+        // When RocksDB opens, it drops the first damaged record of its write-ahead log, and all
+        // later ones. These later records may be the only evidence that the damaged one was synced.
+        // So save that evidence first. Then this start and every later one notices the lost write.
         tail::advance_to(directory, wal_numbers.synced)?;
         let db = Arc::new(database::open(&path)?);
         let recovered = database::verify_log(&db, &path)?;
@@ -355,8 +356,8 @@ impl LogStorage for LogStore {
         for index in range {
             let key = index.to_be_bytes();
             let value = self.inner.get(self.inner.logs_family(), &key)?;
-            // Another thread has purged or truncated the entry, so the reader needs no more of
-            // them.
+            // Another thread has purged or truncated the entry meanwhile. Return the entries that
+            // were read so far.
             let Some(value) = value else { break };
             let content = frame::decode(&key, &value)
                 .map_err(|reason| StorageError::damaged(&self.inner.path, reason))?;

@@ -29,8 +29,8 @@ use super::frame;
 use crate::error::StorageError;
 use crate::files;
 
-/// How often the tail is saved. If a disk loses synced writes in a power cut, those of the last
-/// interval may be missing unnoticed. One more sync per interval is cheap.
+/// How often the tail is saved. If a faulty disk loses synced writes in a power cut, the node may
+/// not notice the loss of writes from the last interval. One more sync per interval is cheap.
 pub(super) const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 const TAIL_FILE: &str = "durable-tail";
 const MARK_FILE: &str = "durable-mark";
@@ -38,7 +38,7 @@ const MARK_FILE: &str = "durable-mark";
 /// A high-water mark: the log is on disk up to this point.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct DurableTail {
-    /// The sequence number of the last write, of entries, votes and purges alike.
+    /// The sequence number of the last write. Appends, votes and purges share one sequence.
     pub(super) write: u64,
     /// The last entry at that point. Only messages to the operator use it.
     pub(super) entry: u64,
@@ -112,7 +112,8 @@ pub(super) fn advance_to(directory: &Path, write: u64) -> Result<(), StorageErro
 }
 
 /// Checks that RocksDB has recovered every write that was known to be on disk. `last_written` is
-/// the last write of which the log files hold a part.
+/// the highest write number that appears in the write-ahead log files, even in a record that
+/// RocksDB has dropped.
 pub(super) fn check_no_lost_writes(
     directory: &Path,
     recovered: DurableTail,
@@ -137,7 +138,7 @@ pub(super) fn check_no_lost_writes(
             found: recovered.write,
         }),
         Some(_) => Ok(()),
-        // The log is new: this file is created before the log's first write.
+        // The log is new. Create the tail file now, before the log's first write.
         None if recovered.write == 0 => DurableTail::default().save(directory),
         None => Err(StorageError::damaged(&directory.join(TAIL_FILE), "the file is missing")),
     }
@@ -155,7 +156,7 @@ pub(super) fn check_no_lost_writes(
 pub(super) struct WriteNumbers {
     /// All writes up to this one were on disk.
     pub(super) synced: u64,
-    /// The last write of which the files hold a part.
+    /// The highest write number that appears in the files, synced or not.
     pub(super) written: u64,
 }
 

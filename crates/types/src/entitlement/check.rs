@@ -70,6 +70,8 @@ fn check_customer(customer: &str) -> Result<(), InvalidEntitlement> {
 /// Whether a character is neither a control character nor an invisible one that reorders or splits
 /// the text after it.
 fn is_printable(character: char) -> bool {
+    // The list: soft hyphen, zero-width characters and direction marks, line separators and
+    // direction overrides, invisible formatting characters, byte order mark.
     !character.is_control()
         && !matches!(
             character,
@@ -123,8 +125,9 @@ fn check_sites(set: &LicenseSet) -> Result<(), InvalidEntitlement> {
     Ok(())
 }
 
-/// Autonomy is how long a set's home site may keep granting while it is cut off. So only a
-/// production set with a home can have it.
+/// A set's *home* is the site that it is for. Its *autonomy* is how long that site may keep
+/// granting the set while the site is cut off from the cluster. So only a production set with a
+/// home site can have an autonomy.
 fn check_autonomy(set: &LicenseSet) -> Result<(), InvalidEntitlement> {
     let Some(autonomy_s) = set.autonomy_s else { return Ok(()) };
     let set_name = || set.name.clone();

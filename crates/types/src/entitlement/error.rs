@@ -1,8 +1,9 @@
 //! The errors for rejecting an entitlement, the vendor's signed list of a cluster's license sets. A
 //! rejected entitlement changes nothing.
 //!
-//! The texts appear in the cluster's replicated events, so those of a released parser must never
-//! change (see [`crate::parsers`]).
+//! The error texts are stored in the cluster's replicated event log, so all nodes must produce the
+//! same text for the same document. A released text must therefore never change. Different texts
+//! need a new *parser*, which is a version of the validation rules (see [`crate::parsers`]).
 
 use super::{Date, FORMAT, PARSER};
 use crate::dsse::DsseError;

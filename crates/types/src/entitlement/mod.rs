@@ -32,17 +32,17 @@ use crate::limits::{CONTACT_DAYS_MIN, ENTITLEMENT_BYTES_MAX};
 use crate::names::{ClusterId, FeatureId, SetName, SiteName};
 use crate::parsers::ParserVersions;
 
-/// The format that this software writes and reads. It is one of the rules of parser 1, which must
-/// keep rejecting later formats.
+/// The document format that this software writes and reads. Don't simply raise it: version 1 of the
+/// validation rules ([`PARSERS`]) must keep rejecting every later format.
 pub const FORMAT: u32 = 1;
 
 /// The versions of the rules for checking and interpreting entitlements: signatures, limits,
-/// relations between fields. The rules of a version never change. Different rules get a new
-/// version, and the old one stays, because nodes with different software apply the same Raft log
-/// and must reach the same state.
+/// relations between fields. One such version is called a *parser*. Its rules never change.
+/// Different rules get a new version, and the old one stays, because nodes with different software
+/// apply the same Raft log and must reach the same state.
 pub const PARSERS: ParserVersions = ParserVersions(&[1]);
-/// The newest of [`PARSERS`]. The replicated state machine uses the one that all nodes have
-/// instead: see [`ParserVersions::at_level`].
+/// The newest of [`PARSERS`]. During an upgrade, some nodes may lack it. So the replicated state
+/// machine uses the newest parser that all nodes have: see [`ParserVersions::at_level`].
 pub const PARSER: u32 = PARSERS.newest();
 
 const DOCUMENT: DocumentType = DocumentType {
@@ -59,7 +59,7 @@ pub struct Entitlement {
     pub format: u32,
     #[serde(with = "crate::as_text")]
     pub cluster: ClusterId,
-    /// From 1. A cluster accepts only a serial that is higher than its current one.
+    /// Starts at 1. A cluster accepts only a serial that is higher than its current one.
     pub serial: u64,
     pub issued: Date,
     /// For people: 1 to [`CUSTOMER_CHARACTERS_MAX`](crate::limits::CUSTOMER_CHARACTERS_MAX)
@@ -90,10 +90,12 @@ pub struct LicenseSet {
     pub contract_end: Date,
     /// The set may be granted only to software that was built on this day or earlier.
     pub maintenance_until: Date,
-    /// The set's *autonomy*: for how many seconds a home site that is cut off may keep granting a
-    /// production set. If this is shorter than a node lease, the duration of the lease counts. If
-    /// this is missing, the set has no autonomy. The exception is a set that operators restrict to
-    /// its home site, which then has 15 minutes.
+    /// The set's *autonomy*: for how many seconds the nodes of its home site may keep granting it
+    /// while they are cut off from the cluster. Only for production sets.
+    ///
+    /// A node that is cut off may always grant until its lease ends (10 s by default), so a shorter
+    /// autonomy has no effect. `None` means no autonomy. But if operators restrict the set to its
+    /// home site, `None` means 15 minutes.
     #[serde(default)]
     pub autonomy_s: Option<u64>,
     pub features: Vec<FeatureLine>,
@@ -189,8 +191,8 @@ impl Entitlement {
     }
 }
 
-/// In [`LicenseSet::covers`], this name stands for all sites. The vendor needs it, because it may
-/// not know how customers name their sites.
+/// In [`LicenseSet::covers`], this name stands for all sites. It exists because the vendor may not
+/// know how a customer names its sites.
 pub const ANY_SITE: &str = "any";
 
 /// Whether `site` is among those that a backup set covers.

@@ -3,7 +3,7 @@
 //!
 //! A code has 120 random bits in Crockford's base 32 (<https://www.crockford.com/base32.html>),
 //! which has no letters that look like digits. Two more symbols are a checksum against typing
-//! errors. They hold the code, read as one number, modulo the prime 1021.
+//! errors. The checksum is the 120-bit number modulo the prime 1021.
 
 use std::fmt;
 use std::str::FromStr;
@@ -62,7 +62,8 @@ impl fmt::Display for ActivationCode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let number = self.number();
         let checksum = number % CHECK_MODULUS;
-        // Each symbol holds 5 bits, the most significant ones first. The checksum takes two.
+        // Each symbol holds 5 bits, the most significant ones first. The checksum takes two
+        // symbols. Only the lowest 5 bits of each value are used below.
         let values = (0..RANDOM_SYMBOLS).rev().map(|position| number >> (5 * position));
         for (index, value) in values.chain([checksum >> 5, checksum]).enumerate() {
             if index > 0 && index % SYMBOLS_PER_GROUP == 0 {

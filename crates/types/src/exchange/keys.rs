@@ -1,6 +1,7 @@
-//! The vendor's key set, a signed document for key rotation in the manner of TUF. It lists the keys
-//! that may sign entitlements and replies, and the *exchange* keys to which a cluster seals
-//! (encrypts) its usage reports.
+//! The vendor's key set, a signed document for key rotation in the manner of TUF (The Update
+//! Framework). It lists the keys that may sign entitlements (license files) and the vendor's
+//! replies to usage reports, and the *exchange* keys to which a cluster seals (encrypts) its usage
+//! reports.
 //!
 //! A root key that the cluster trusts signs the key set. The root can stay offline, and the other
 //! keys can change without any work at the clusters. The version of a key set only increases, which
@@ -18,7 +19,8 @@ const DOCUMENT: DocumentType = DocumentType {
     bytes_max: KEY_SET_BYTES_MAX,
 };
 const FORMAT: u32 = 1;
-/// The algorithms that [`sealed`](super::sealed) calls suite 1, with X25519 for the key.
+/// The only cipher suite that this version supports: HPKE with X25519 keys. See
+/// [`sealed`](super::sealed).
 const SUITE: u8 = 1;
 
 /// One version of the vendor's public keys.
@@ -48,12 +50,13 @@ pub struct NamedKey {
 pub enum KeyUse {
     Entitlement,
     Reply,
-    /// A use that a newer vendor has added, for documents that this version does not read.
+    /// A use that a later version of the vendor's software has added, for documents that this
+    /// version does not read.
     #[serde(other)]
     Other,
 }
 
-/// A key to which reports are sealed. `suite` is the number of its set of algorithms.
+/// A key to which reports are sealed. `suite` is the number of its cipher suite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExchangeKey {
     pub suite: u8,

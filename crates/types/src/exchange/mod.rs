@@ -10,8 +10,8 @@
 //! Messages are [signed documents](crate::dsse), sealed with HPKE (RFC 9180): [`sealed`]. So HTTP,
 //! HTTPS or a file can carry them, and whatever carries them can neither read nor change them.
 //!
-//! * A reply belongs to one report. It names the report's digest, and only the cluster that made
-//!   the report's reply key can open it.
+//! * A reply belongs to one report. It names the report's digest. Each report contains a new public
+//!   key, and the reply is sealed to that key, so only the report's sender can open it.
 //! * Nothing in a reply is executed, names an address or changes a setting.
 //! * Readers skip the fields of a document that they don't know, because the other side may be
 //!   newer.
@@ -48,9 +48,10 @@ pub enum ExchangeStep {
     Proxy,
     /// The TLS handshake failed.
     Tls,
-    /// The server that answered is not a License Node, or it rejected the request.
+    /// The HTTP response: the server is not a License Node, or it rejected the request.
     Answer,
-    /// The answer is not signed by the vendor, or does not belong to this report.
+    /// The reply inside the response: it is not signed by the vendor, or does not belong to this
+    /// report.
     Reply,
 }
 
@@ -67,11 +68,12 @@ impl ExchangeStep {
     }
 }
 
-/// The versions of the rules for checking and interpreting replies and key sets. As with
-/// [entitlements](crate::entitlement::PARSERS), the rules of a version never change.
+/// The versions of the rules for checking and interpreting replies and key sets. One such version
+/// is called a *parser*. As with [entitlements](crate::entitlement::PARSERS), the rules of a
+/// version never change.
 pub const PARSERS: ParserVersions = ParserVersions(&[1]);
-/// The newest of [`PARSERS`]. The replicated state machine uses the one that all nodes have
-/// instead: see [`ParserVersions::at_level`].
+/// The newest of [`PARSERS`]. During an upgrade, some nodes may lack it. So the replicated state
+/// machine uses the newest parser that all nodes have: see [`ParserVersions::at_level`].
 pub const PARSER: u32 = PARSERS.newest();
 
 /// The content type of sealed messages.

@@ -24,7 +24,8 @@ pub struct VendorReply {
     format: u32,
     #[serde(with = "crate::as_text")]
     pub cluster: ClusterId,
-    /// The report's series of usage totals.
+    /// The id of the report's *series*: an unbroken run of cumulative usage totals. A cluster that
+    /// is restored from a backup begins a new series.
     #[serde(with = "crate::as_text")]
     pub series: Series,
     /// The report's sequence number.
@@ -36,9 +37,10 @@ pub struct VendorReply {
     /// that have increased.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_forgotten: bool,
-    /// The License Node took [`Report::replaces`](super::Report::replaces) into account when it set
-    /// `has_forgotten`. License Nodes of version 0.1 don't, and mistake replaced reports for lost
-    /// ones.
+    /// Whether `has_forgotten` is reliable for a report that replaces earlier ones
+    /// ([`Report::replaces`](super::Report::replaces)). If a proxy rejects a report as too long,
+    /// the cluster sends a replacement, and the vendor sees a gap in the sequence numbers. License
+    /// Nodes of version 0.1 mistake that gap for lost reports, and never set this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub knows_replaced: bool,
     /// The envelope of an entitlement that is newer than the cluster's.
@@ -54,8 +56,8 @@ pub struct VendorReply {
 #[serde(rename_all = "snake_case")]
 pub enum ReportVerdict {
     Accepted,
-    /// The report is accepted, but another report had the same number. So two clusters continue
-    /// from copies of the same state. This cluster must begin new totals.
+    /// The report is accepted, but a different report had the same sequence number. So two clusters
+    /// are running from copies of the same state. This cluster must begin a new series.
     Fork,
     /// Another cluster has replaced this one.
     Retired,
@@ -138,7 +140,7 @@ impl VendorReply {
     fn decode_payload(payload: &[u8]) -> Result<Self, ReplyError> {
         let reply: Self = serde_json::from_slice(payload)
             .map_err(|error| ReplyError::Payload { reason: error.to_string() })?;
-        // Raft logs contain replies of every released format.
+        // Older formats stay readable, because a node may replay old replies from its Raft log.
         if (1..=FORMAT).contains(&reply.format) {
             return Ok(reply);
         }

@@ -6,9 +6,9 @@
 //! also tells the vendor which entitlement (signed list of licenses) and which vendor keys the
 //! cluster has, so that the reply can carry newer ones.
 //!
-//! Every text in a report was chosen by the vendor (features, license sets), or has a form that no
-//! name fits into ([`host`](super::host)). So a report can't name anybody at a site, whatever the
-//! machines there are called.
+//! A report contains no free text from the customer, such as host names. The vendor has chosen the
+//! names of features and license sets. Descriptions of machines are reduced to numbers and values
+//! from an allowlist ([`host`](super::host)).
 
 use ed25519_dalek::SigningKey;
 use serde::{Deserialize, Serialize};
@@ -45,7 +45,7 @@ pub struct Report {
     pub replaces: u64,
     /// The key that the reply is sealed (encrypted) to. It is made for this report only.
     pub reply_key: PublicKey,
-    /// The key that the next reports are signed with.
+    /// The cluster's public key, with which the vendor verifies the next reports.
     pub identity: PublicKey,
     /// The serial of the entitlement in force; 0 for none.
     pub serial: u64,
@@ -59,8 +59,8 @@ pub struct Report {
     /// This is a test cluster, whose days are shorter.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub test: bool,
-    /// The vendor has told the cluster that another one has replaced it. A License Node that was
-    /// restored from a backup may not know this any more.
+    /// The vendor has told this cluster that another cluster has replaced it. The cluster repeats
+    /// this, because the vendor's server may have lost the fact in a restore from a backup.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub retired: bool,
     /// The order of the nodes has no meaning.
@@ -68,16 +68,17 @@ pub struct Report {
     /// The counts that have increased since the last accepted report, each with its present total.
     pub usage: Vec<ReportedUse>,
     pub backup: Vec<BackupUse>,
-    /// The series before the current one, the oldest first, with the counts that are not yet
-    /// reported.
+    /// The series before the current one, the oldest first, with the counts that are not reported
+    /// yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier: Vec<EarlierSeries>,
-    /// The days of the current series whose usage has increased since the last accepted report,
-    /// each with all that was counted on it.
+    /// Usage by day, for the current series. A day is listed, with its full counts, if they have
+    /// increased since the last accepted report.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub days: Vec<ReportedDay>,
     /// The envelope of the entitlement in force. It is sent only after a reply has said that the
-    /// vendor has lost earlier reports, because the order behind the entitlement may be lost, too.
+    /// vendor has lost earlier reports, because the vendor may also have lost its record of the
+    /// sale.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub entitlement: Option<String>,
     /// The one-time code that enrolls the cluster. Only in the first report.
@@ -107,6 +108,7 @@ pub struct ReportedUse {
     pub kind: SetKind,
     pub recognitions: u64,
     pub syntheses: u64,
+    /// Results of call progress analysis (CPA).
     pub cpa_results: u64,
 }
 
@@ -118,12 +120,13 @@ pub struct ReportedDay {
     pub usage: Vec<ReportedUse>,
 }
 
-/// How often a backup set was needed, and for how long in total.
+/// How often a backup set was active, and for how long in total. A backup set is a bundle of
+/// licenses that is granted only during an outage or a drill.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupUse {
     pub set: SetName,
     pub activations: u64,
-    /// How many of the activations were the customer's exercises.
+    /// How many of the activations were failover tests by the customer.
     pub drills: u64,
     pub active_seconds: u64,
 }
@@ -169,7 +172,8 @@ impl Report {
         let malformed =
             |error: serde_json::Error| ReportError::Payload { reason: error.to_string() };
         let report: Self = serde_json::from_slice(payload).map_err(malformed)?;
-        // Raft logs contain reports of every released format, and older clusters send them.
+        // Older formats stay readable, because older clusters send them, and a node may replay them
+        // from its Raft log.
         if !(1..=FORMAT).contains(&report.format) {
             let reason = format!("format {}, expected {FORMAT}", report.format);
             return Err(ReportError::Payload { reason });
@@ -215,8 +219,8 @@ impl Report {
         Ok(DOCUMENT.verify(envelope, keys)?)
     }
 
-    /// The report in `envelope`, without a check of its signatures: it tells which cluster's key to
-    /// check them with.
+    /// The report in `envelope`, without a check of its signatures. The receiver needs the cluster
+    /// id in the report to find the key for that check.
     ///
     /// # Errors
     /// The envelope can't be read.

@@ -81,8 +81,8 @@ const HEADER_BYTES: usize = 16;
 /// Where the header has the message's kind.
 const KIND_OFFSET: usize = 5;
 const ENCAPSULATED_KEY_BYTES: usize = 32;
-/// The size of the sealed part is a multiple of this, because the exact length of a report shows
-/// how much a customer does.
+/// The size of the sealed part is a multiple of this, because the exact length of a report would
+/// reveal how much a customer uses.
 const PADDING_BLOCK_BYTES: usize = 4_096;
 
 impl DecryptionKey {
