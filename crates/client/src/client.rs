@@ -79,9 +79,10 @@ impl Client {
         let is_same_site: Vec<bool> = config.endpoints.iter().map(is_own_site).collect();
         let Deadlines { call_ms, checkout_ms, .. } = config.deadlines;
         let seed = u64::from_be_bytes(random_bytes()?);
-        // `call_ms` is also how long a node that has failed may take to answer a probe, because a
-        // probe is an ordinary request.
-        let router = Router::new(&is_same_site, call_ms, seed);
+        // The router probes a failed node with an ordinary request, so a probe has the same timeout
+        // as any other RPC.
+        let probe_timeout_ms = call_ms;
+        let router = Router::new(&is_same_site, probe_timeout_ms, seed);
         let first_request_id = u128::from_be_bytes(random_bytes()?);
         let timeouts = MachineTimeouts { call_ms, checkout_ms };
         let machine = ClientMachine::new(timeouts, router, first_request_id);

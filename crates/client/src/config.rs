@@ -1,5 +1,6 @@
 //! The client's configuration and its validation: the addresses of the license server nodes, TLS,
-//! and timeouts. An engine passes a [`ClientConfig`] to [`crate::Client::connect`].
+//! and timeouts. An engine (a program that needs licenses) passes a [`ClientConfig`] to
+//! [`crate::Client::connect`].
 
 use std::path::PathBuf;
 
@@ -56,8 +57,8 @@ pub struct TlsFiles {
 pub struct Deadlines {
     /// Time to open a connection to a node. Default 1000.
     pub connect_ms: u64,
-    /// Time for one attempt of a request. A checkout that may wait for units gets its `wait_ms` in
-    /// addition. Default 2000: a node promises an answer within 500 ms, and the rest is for a slow
+    /// Time for one attempt of an RPC. If a checkout may wait for free licenses, its `wait_ms` is
+    /// added. Default 2000: a node promises an answer within 500 ms, and the rest is for a slow
     /// network.
     pub call_ms: u64,
     /// Time for all attempts of a checkout together, again plus its `wait_ms`. Default 5000: enough

@@ -1,8 +1,8 @@
 //! A thin gRPC client for the licensing API of one node.
 //!
 //! Each method sends one RPC with a deadline, and never retries. Retries and failover are decided
-//! in [`crate::machine`]. The client's task sends its RPCs through a [`Connection`], and so do
-//! tools that check out, renew and check in by hand.
+//! in [`crate::machine`]. The client of an engine (a program that needs licenses) sends its RPCs
+//! through a [`Connection`]. So do tools that check out, renew and check in by hand.
 //!
 //! A failure says whether the node certainly did not execute the RPC
 //! ([`CallError::was_not_done`]). Only then can the usage counts in a renewal or check-in be sent
@@ -44,6 +44,7 @@ pub struct CallError {
 #[derive(Clone, Debug)]
 pub struct Connection {
     address: String,
+    /// The timeout for one RPC.
     call_ms: u64,
     client: LicensingClient<Channel>,
     health: HealthClient<Channel>,
@@ -100,10 +101,10 @@ impl Connection {
     }
 
     /// Waits until the resolver has answered for the node's host name, or has given up. A tool that
-    /// sends only one request calls this first, because a slow resolver takes longer than a
-    /// request may.
+    /// sends only one request calls this first, because a slow DNS lookup could otherwise use up
+    /// the request's timeout.
     pub async fn wait_for_resolver(&self) {
-        // The next request reports a failure.
+        // If the lookup fails, the next request returns the error.
         let _ = self.connector.resolver().look_up(&self.address).await;
     }
 
@@ -132,17 +133,17 @@ impl Connection {
     pub(crate) async fn checkout_with_deadline(
         &self,
         items: Vec<v1::CheckoutItem>,
-        deadline_ms: u64,
+        timeout_ms: u64,
     ) -> Result<Vec<v1::CheckoutAnswer>, CallError> {
         let SenderInfo { engine_instance, sdk_version, site } = self.sender.clone();
         let engine_instance = engine_instance.into();
         let request = v1::CheckoutRequest { items, engine_instance, sdk_version, site };
         let mut client = self.client.clone();
-        let response_future = client.checkout(with_deadline(request, deadline_ms));
-        Ok(self.await_response(deadline_ms, response_future).await?.answers)
+        let response_future = client.checkout(with_deadline(request, timeout_ms));
+        Ok(self.await_response(timeout_ms, response_future).await?.answers)
     }
 
-    /// Renews checkouts. A node that does not know a checkout takes it over, if it can.
+    /// Renews checkouts. If another node granted a checkout, this node tries to take it over.
     ///
     /// # Errors
     /// Like [`Connection::checkout`]. The checkouts then stay valid until their old deadlines.
@@ -205,26 +206,26 @@ impl Connection {
     }
 
     /// Asks the node's gRPC health service whether the node grants new checkouts. Nodes of the
-    /// first release don't have this health check, and count as not serving.
-    pub(crate) async fn is_serving(&self, deadline_ms: u64) -> Result<bool, CallError> {
+    /// first release don't have this health check, so the result for them is `false`.
+    pub(crate) async fn is_serving(&self, timeout_ms: u64) -> Result<bool, CallError> {
         let request = HealthCheckRequest { service: CHECKOUT_HEALTH_SERVICE.to_owned() };
         let mut health = self.health.clone();
-        let response_future = health.check(with_deadline(request, deadline_ms));
-        match self.await_response(deadline_ms, response_future).await {
+        let response_future = health.check(with_deadline(request, timeout_ms));
+        match self.await_response(timeout_ms, response_future).await {
             Ok(answer) => Ok(answer.status() == ServingStatus::Serving),
             Err(CallError { code: Code::Unimplemented | Code::NotFound, .. }) => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    /// Waits for the answer until the deadline. The node gets the same deadline, but a node that
-    /// hangs does not enforce it.
+    /// Waits for the answer for at most `timeout_ms`. The node gets the same timeout with the
+    /// request, but a node that hangs does not enforce it.
     async fn await_response<Answer>(
         &self,
-        deadline_ms: u64,
+        timeout_ms: u64,
         response_future: impl Future<Output = Result<Response<Answer>, Status>>,
     ) -> Result<Answer, CallError> {
-        match tokio::time::timeout(Duration::from_millis(deadline_ms), response_future).await {
+        match tokio::time::timeout(Duration::from_millis(timeout_ms), response_future).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(CallError {
                 address: self.address.clone(),
@@ -236,7 +237,7 @@ impl Connection {
                 address: self.address.clone(),
                 code: Code::DeadlineExceeded,
                 was_not_done: false,
-                detail: format!("no answer in {deadline_ms} ms"),
+                detail: format!("no answer in {timeout_ms} ms"),
             }),
         }
     }
@@ -281,8 +282,9 @@ fn build_connector(security: &Security) -> Result<Connector, InvalidConfig> {
     let Security::Tls(TlsFiles { ca, identity, server_name }) = security else {
         return Ok(Connector::plain_text());
     };
+    let metrics_label = "engine";
     let connector = Connector::tls(
-        "engine",
+        metrics_label,
         CredentialPaths {
             ca: ca.clone(),
             certificate_and_key: identity.clone(),
@@ -308,9 +310,9 @@ pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N], InvalidConfig> {
     Ok(bytes)
 }
 
-fn with_deadline<Message>(message: Message, deadline_ms: u64) -> Request<Message> {
+fn with_deadline<Message>(message: Message, timeout_ms: u64) -> Request<Message> {
     let mut request = Request::new(message);
-    request.set_timeout(Duration::from_millis(deadline_ms));
+    request.set_timeout(Duration::from_millis(timeout_ms));
     request
 }
 

@@ -13,8 +13,7 @@ pub struct Denial {
     /// Why the node denied the request. [`Reason::Unspecified`] means that this version of the SDK
     /// does not know the node's reason.
     pub reason: Reason,
-    /// Retry at this node after so many milliseconds. 0 means that a retry at this node does not
-    /// help.
+    /// How long to wait before a retry at this node. 0 means that a retry there does not help.
     pub retry_after_ms: u64,
     /// The feature that was denied, if the reason concerns one feature.
     pub feature: Option<String>,
@@ -107,17 +106,17 @@ fn describe_reason(denial: &Denial) -> &'static str {
     }
 }
 
-/// Why a checkout returned no guard.
+/// Why a checkout failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CheckoutError {
     /// A node denied the checkout. If other nodes might grant it, the client has tried them until
     /// its deadline, and this is the last denial.
     #[error("checkout denied: {0}")]
     Denied(Denial),
-    /// No node answered before the deadline.
+    /// No node answered before the deadline. `last` describes the last failed attempt.
     #[error("no license server gave an answer in {tried_for_ms} ms; the last error: {last}")]
     Unavailable { tried_for_ms: u64, last: String },
-    /// Too many checkouts of this client are waiting already.
+    /// Too many checkouts of this client are waiting already. `most` is the limit.
     #[error("{most} checkouts of this client wait for an answer already: try again later")]
     Overloaded { most: usize },
     #[error("the client has been stopped")]

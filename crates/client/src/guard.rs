@@ -1,4 +1,5 @@
-//! The RAII [`Guard`] that an engine holds while it uses licensed features.
+//! The RAII [`Guard`] that an engine (a program that needs licenses) holds while it uses licensed
+//! features.
 //!
 //! [`crate::Client::checkout`] returns the guard. The client's task renews the checkout in the
 //! background, and publishes its state to the guard twice: through a watch channel, for callers
@@ -137,14 +138,14 @@ impl Guard {
         Arc::clone(&self.probe)
     }
 
-    /// The guard's number within its client. Observers get the same number.
+    /// The guard's number within its client. Events for an [`crate::Observer`] carry this number.
     #[must_use]
     pub fn number(&self) -> u64 {
         self.key
     }
 
     /// Returns whether the license is valid at this moment. This reads the clock, so a deadline
-    /// that passed while the machine was suspended takes effect at once.
+    /// that passed while the host was suspended takes effect at once.
     #[must_use]
     pub fn state(&self) -> GuardState {
         let state = *self.state.borrow();
@@ -199,7 +200,7 @@ impl Guard {
             if changes.changed().await.is_err() {
                 // The client's task has ended, so it reports no changes. The license can still
                 // expire, so read the clock again after a pause.
-                tokio::time::sleep(ORPHAN_POLL_INTERVAL).await;
+                tokio::time::sleep(POLL_INTERVAL_WITHOUT_TASK).await;
             }
         }
     }
@@ -235,7 +236,7 @@ impl Guard {
         self.start_checkin().await
     }
 
-    /// Like [`Guard::checkin`], but the license ends at once, and not when the future is first
+    /// Like [`Guard::checkin`], but starts the check-in at once, even if the future is never
     /// polled.
     pub fn start_checkin(self) -> impl Future<Output = Result<(), CheckinError>> {
         let (reply, reply_receiver) = oneshot::channel();
@@ -256,7 +257,7 @@ impl Guard {
 
 /// How often a guard reads the clock after the client's task has ended. This is often enough,
 /// because a license lasts tens of seconds.
-const ORPHAN_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
+const POLL_INTERVAL_WITHOUT_TASK: std::time::Duration = std::time::Duration::from_millis(200);
 
 impl Drop for Guard {
     fn drop(&mut self) {

@@ -1,5 +1,5 @@
-//! Flap damping for one node: decides whether it has been healthy for long enough that running
-//! checkouts may move to it.
+//! Flap damping for one node: decides whether the node has been healthy for long enough that the
+//! client may move checkouts (licenses in use) to it from other nodes.
 //!
 //! The router (`router.rs`) keeps one tracker for each node, and feeds it the results of health
 //! checks and failed requests. A node is stable after 10 s of successful checks. Each time it fails
@@ -25,8 +25,8 @@ struct HealthyPeriod {
 /// How long a node must be healthy before checkouts move to it. A site that recovers has all its
 /// nodes back within seconds.
 const SETTLE_MS: u64 = 10_000;
-/// If a node fails again within this time, its settling time doubles. This keeps checkouts from
-/// following a flapping node.
+/// If a node fails while it settles, or within this time afterwards, its settling time doubles.
+/// This keeps checkouts from moving back and forth when a node flaps.
 const FLAP_WINDOW_MS: u64 = 300_000;
 /// The settling time is doubled at most five times, to about five minutes.
 const MAX_FLAP_COUNT: u32 = 5;

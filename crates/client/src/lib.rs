@@ -7,16 +7,16 @@
 //!        ▲                       │ ▲                   │
 //!        └──── state, answers ───┘ └──── completions ──┘
 //!                                │
-//!                            machine: decides (no I/O, time is an argument)
+//!                         state machine: decides (no I/O, time is an argument)
 //! ```
 //!
 //! What the client guarantees, whatever nodes and networks do:
-//! * A license is valid only until its deadline. A node answers with a lifetime. The client uses
-//!   99 % of that lifetime, because clocks differ, and counts from the moment when it *sent* the
-//!   answered attempt. The client's clock also runs while the machine is suspended.
+//! * A license is valid only until its deadline. A node grants it for a lifetime, such as 30 s. The
+//!   client uses 99 % of that lifetime, because its clock may be slow. It measures from when it
+//!   *sent* the request, with a clock that also runs while the host is suspended.
 //! * After the deadline, the guard is [`GuardState::Lapsed`], even if a late answer extends the
 //!   checkout. While the guard exists, the client tries to check the same features out again. It
-//!   reports the time without a license as overrun.
+//!   reports to the cluster how long the engine ran without a license (the *overrun*).
 //! * The client renews after a third of the lifetime, and batches all renewals for a node in one
 //!   message. If a node fails or reports that it can't serve, the client fails over to another
 //!   node, preferably of the engine's own site (data center).
@@ -28,9 +28,8 @@
 //!   engine.
 //! * The client reports what the engine passed to [`Guard::usage`], and each count is billed at
 //!   most once. It sends numbered reports, which it retries and the cluster deduplicates. Older
-//!   nodes take the counts with renewals and check-ins instead. If such a request fails although a
-//!   node may have received it, the client drops its counts, because the node may have counted
-//!   them.
+//!   nodes expect the counts in renewals and check-ins instead, without deduplication. So if such a
+//!   request fails after it may have reached a node, the client does not send its counts again.
 //! * Every request has a deadline. If a checkout gets no answer, the client retries it with the
 //!   same request id, so that no node grants it twice.
 //!

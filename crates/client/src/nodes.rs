@@ -12,8 +12,8 @@ use tokio::task::JoinSet;
 use crate::config::{ClientConfig, ENDPOINTS_MAX, InvalidConfig};
 use crate::connection::{CallError, Connection, Dialer};
 
-/// How often the client asks for the list of nodes. At this rate, engines find a new node of their
-/// site within minutes, and a thousand engines cause little load.
+/// How often the client asks for the list of nodes. At this rate, engines (the programs that use
+/// this client) find a new node within minutes, and a thousand engines cause little load.
 const DISCOVERY_INTERVAL_MS: u64 = 60_000;
 /// How long the client waits before it retries a failed request for the list.
 const DISCOVERY_RETRY_DELAY_MS: u64 = 5_000;
@@ -22,12 +22,12 @@ const DISCOVERY_RETRY_DELAY_MS: u64 = 5_000;
 const DNS_REFRESH_INTERVAL_MS: u64 = 5_000;
 
 pub(crate) struct NodeConnections {
-    /// A connection's index is the index of its node in the router.
+    /// One connection for each node. The client's load balancer (`Router`) uses the same indexes.
     connections: Vec<Connection>,
     /// The addresses of `connections`, to skip nodes that are already known.
     addresses: BTreeSet<String>,
     dialer: Dialer,
-    /// The engine's own site. Empty if it is not configured.
+    /// The engine's own site (data center). Empty if it is not configured.
     site: String,
     /// When to request the list of nodes. `u64::MAX` if discovery is disabled.
     next_discovery_ms: u64,

@@ -2,8 +2,8 @@
 //! [`Observer`] that was passed to [`crate::Client::connect_with`]. With it, a program keeps its
 //! own record of the licenses in use, for tests and audits that must not trust the nodes.
 
-/// Gets every change in what the engine may use. The client's task calls `on_use` and waits for it,
-/// so `on_use` must return quickly.
+/// Receives every change in the licenses of the engine (the program that uses this client). The
+/// client's background task calls `on_use` synchronously, so `on_use` must return quickly.
 pub trait Observer: Send + Sync + 'static {
     fn on_use(&self, event: &Use);
 }
@@ -14,8 +14,8 @@ pub trait Observer: Send + Sync + 'static {
 /// comes first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Use {
-    /// A checkout was granted. If the license lapses and the client gets a new one, the same guard
-    /// has another `Began`.
+    /// A checkout was granted. If the license expires and the client gets a new one, there is
+    /// another `Began` for the same [`crate::Guard`].
     Began {
         /// The guard's number within its client.
         guard: u64,

@@ -2,8 +2,8 @@
 //!
 //! The client's state machine asks the [`Router`] where to send each RPC, and reports the outcome.
 //!
-//! * **Order.** Nodes of the engine's own site (data center) come first. Each engine shuffles the
-//!   nodes, so that the engines of a site spread over its nodes.
+//! * **Order.** Each engine (a program that uses this client) prefers the nodes of its own site
+//!   (data center). It shuffles the nodes, so that the engines of a site spread over its nodes.
 //! * **Backoff.** A node that failed is avoided for a random time: up to 100 ms after the first
 //!   failure, up to 200 ms after the second, and so on, up to 2 s.
 //! * **Probe.** Then a single request goes to that node (the breaker is half open). If the node is
@@ -50,8 +50,8 @@ struct NodeRoutingState {
     /// The node gets no requests before this time.
     avoid_until_ms: u64,
     failed_at_ms: u64,
-    /// Until this time, the node counts as slow, because a request to it waited for too long. It
-    /// gets requests only if all nodes are slow.
+    /// The node is considered slow until this time, because a request to it took long to fail. A
+    /// slow node gets requests only if all nodes are slow.
     slow_until_ms: u64,
     health: NodeHealthTracker,
 }
@@ -63,10 +63,11 @@ const BACKOFF_BASE_MS: u64 = 50;
 /// node within this time. If ten thousand engines probe a node, their probes are spread evenly over
 /// this time.
 const BACKOFF_MAX_MS: u64 = 2_000;
-/// A node counts as slow if a request to it failed only after this time.
+/// A node is considered slow if a request to it takes at least this long to fail.
 const SLOW_THRESHOLD_MS: u64 = 500;
-/// How long a node counts as slow. Without this rule, a renewal would try one dead node of its own
-/// site after the other, until its license had expired.
+/// How long a node is considered slow. Suppose that all nodes of the engine's site hang. While a
+/// renewal waits for one of them, the backoff of another ends. Without this penalty, the renewal
+/// would alternate between these nodes and never reach another site before the license expires.
 const SLOW_PENALTY_MS: u64 = 5_000;
 /// A node that reports that it can't serve gets no requests for at least this long.
 const AVOID_MS_MIN: u64 = 250;
@@ -92,7 +93,7 @@ impl Router {
     }
 
     /// Adds a node and returns its index. A new node of the engine's site is tried after the other
-    /// nodes of that site, until it is known to serve. Any other new node is tried last of all.
+    /// nodes of that site, until it passes a health check. Any other new node is tried last of all.
     pub(crate) fn add(&mut self, is_same_site: bool) -> NodeIndex {
         let node = self.nodes.len();
         self.nodes.push(NodeRoutingState::default());
@@ -146,13 +147,13 @@ impl Router {
         })
     }
 
-    /// New nodes of the engine's site that have not served this engine yet.
+    /// Discovered nodes of the engine's site that have not passed a health check yet.
     pub(crate) fn untried(&self) -> &[NodeIndex] {
         &self.untried
     }
 
-    /// Records the answer of a health check. When a new node of the engine's site first serves, it
-    /// gets a random place in the order. So it gets its share of the engines.
+    /// Records the result of a health check. When a new node of the engine's site passes its first
+    /// check, it gets a random place in the order. So some of the site's engines prefer it.
     pub(crate) fn on_health(&mut self, now_ms: u64, node: NodeIndex, is_serving: bool) {
         if !is_serving {
             self.nodes[node].health.on_unhealthy(now_ms);
@@ -161,7 +162,7 @@ impl Router {
         self.nodes[node].health.on_serving(now_ms);
         if let Some(index) = self.untried.iter().position(|untried| *untried == node) {
             self.untried.remove(index);
-            // Any position among the site's tried nodes: before the first, up to after the last.
+            // Insert `node` anywhere among the site's other tried nodes. The 1 excludes `node`.
             let tried_count = self.same_site_count - 1 - self.untried.len();
             let position =
                 usize::try_from(self.rng.below(tried_count as u64 + 1)).unwrap_or(tried_count);
@@ -170,8 +171,8 @@ impl Router {
         }
     }
 
-    /// Records that a request goes to this node. If the node has failed before, this request is the
-    /// probe, and keeps further requests away until it is answered.
+    /// Records that a request goes to this node. If the node has failed since its last answer, this
+    /// request is the probe. The node gets no other request until the probe completes or times out.
     fn on_request_sent(&mut self, now_ms: u64, node: NodeIndex) {
         let node = &mut self.nodes[node];
         if node.failures > 0 {
@@ -189,7 +190,7 @@ impl Router {
         node.health.on_unhealthy(now_ms);
         node.failures = node.failures.saturating_add(1);
         node.failed_at_ms = now_ms;
-        // Exponential backoff with full jitter.
+        // Exponential backoff with full jitter. `min(10)` keeps the shift from overflowing.
         let window_ms = (BACKOFF_BASE_MS << node.failures.min(10)).min(BACKOFF_MAX_MS);
         node.avoid_until_ms = now_ms + 1 + self.rng.below(window_ms);
         if sent_ms + SLOW_THRESHOLD_MS <= now_ms {

@@ -4,6 +4,9 @@
 //! feeds it one input at a time: a request from a [`crate::Client`] handle, a released [`Guard`], a
 //! completed RPC, or a timer. After each input, the task applies the machine's effects: it updates
 //! guards, wakes waiting callers, notifies the observer, and spawns RPCs.
+//!
+//! A guard is the RAII handle that the engine (the program that needs licenses) holds for one
+//! checkout. In the machine's method names, a *call* is an RPC.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,8 +32,8 @@ use crate::observer::{Observer, Use};
 /// The capacity of the task's mailbox. The task needs microseconds for each request, so a full
 /// mailbox means that the engine's runtime is stalled.
 pub(crate) const MAILBOX_CAPACITY: usize = 4_096;
-/// The longest sleep. Tokio's clock stops while the machine is suspended, so the task must check
-/// its deadlines soon after the machine wakes.
+/// The longest sleep. Tokio's timers stop while the host is suspended, but licenses keep expiring.
+/// With short sleeps, the task notices that soon after the host resumes.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// A message from a `Client` handle, with the channel for its reply.
@@ -64,6 +67,7 @@ pub(crate) struct ClientTask {
 
 /// The channels through which the task reports on one checkout.
 struct GuardEntry {
+    /// The features of the checkout, each with its number of units.
     lines: Vec<CheckoutLine>,
     /// The caller of `Client::checkout`. `None` after it got its guard.
     checkout_waiter: Option<oneshot::Sender<Result<Guard, CheckoutError>>>,
@@ -190,8 +194,8 @@ impl ClientTask {
 
     /// Dispatches the state machine's notices, and sends its RPCs.
     fn apply_effects(&mut self) {
-        // Notices come before requests, because observers must learn that a use has ended before
-        // its check-in is sent.
+        // Dispatch notices before sending RPCs. The observer must learn that a license is no longer
+        // in use before a node can receive the check-in and grant the same units again.
         for notice in self.machine.take_notices() {
             self.dispatch_notice(notice);
         }
@@ -273,8 +277,7 @@ impl ClientTask {
         let features = entry.lines.iter().map(|line| line.feature.clone()).collect();
         let waiter = entry.checkout_waiter.take();
         let began = Use::Began { guard: key, lines, sent_ms, at_ms, valid_until_ms };
-        // Only the first license creates a guard. Later ones are for a guard whose license had
-        // lapsed.
+        // Only the first grant creates a guard. A later grant replaces the guard's expired license.
         if let Some(waiter) = waiter {
             let sender = entry.state.insert(GuardStateSender::new(self.clock.clone(), state));
             let clock = self.clock.clone();
@@ -334,7 +337,7 @@ async fn send_rpc(connection: Connection, rpc: OutgoingRpc) -> RpcCompletion {
         RpcItems::Report { number, items, age_ms } => {
             match connection.report(number, items, age_ms).await {
                 Ok(response) => Ok(RpcAnswers::Report(ReportAnswer::Counted(response))),
-                // A retry can't repair an invalid report, so this counts as an answer.
+                // A retry can't repair an invalid report, so treat the error as an answer.
                 Err(CallError { code: Code::InvalidArgument, detail, .. }) => {
                     Ok(RpcAnswers::Report(ReportAnswer::Refused { detail }))
                 }

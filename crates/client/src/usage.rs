@@ -35,8 +35,8 @@ impl Unreported {
         sum.cpa_results = sum.cpa_results.saturating_add(usage.cpa_results);
     }
 
-    /// Takes the counts for the next report, each up to the limit of one report. The rest stays for
-    /// the report after that.
+    /// Takes the counts for the next report. Each count is capped at `COUNT_PER_REPORT_MAX`, and
+    /// the excess is left for the next call.
     pub(crate) fn take(&self) -> Vec<FeatureUsage> {
         let mut by_feature = self.lock();
         let taken = by_feature.iter_mut().map(|(feature, usage)| FeatureUsage {
@@ -54,7 +54,7 @@ impl Unreported {
         self.lock().is_empty()
     }
 
-    /// Restores counts that were taken for a request that no node has counted.
+    /// Undoes `take`. Call this only if no node has recorded these counts.
     pub(crate) fn put_back(&self, taken: Vec<FeatureUsage>) {
         for FeatureUsage { feature, recognitions, syntheses, cpa_results } in taken {
             self.add(&feature, Usage { recognitions, syntheses, cpa_results });

@@ -57,7 +57,7 @@ pub(crate) struct EmbeddedClientState {
     build_date: Option<String>,
 }
 
-/// The part of the state that `close` takes away.
+/// The part of the state that exists only until `close`.
 #[derive(Debug)]
 pub(crate) struct OpenClient {
     client: Client,
@@ -120,18 +120,19 @@ impl EmbeddedClient {
         Ok(&self.0.get()?.events)
     }
 
-    /// Checks out all of the units, or none. If the caller drops the result, the license is checked
-    /// in.
+    /// Checks out all of `features`, or none. Each entry is a feature's name and a number of units.
+    /// The request may wait up to `wait_ms` for units to become free. If the caller drops the
+    /// result, the license is checked in.
     ///
     /// # Errors
     /// The request is outside its limits, or the client is closed.
     pub fn checkout(
         &self,
-        lines: &[(&str, u64)],
+        features: &[(&str, u64)],
         wait_ms: u64,
     ) -> Result<PendingResult<License>, SdkError> {
         let (sender, receiver) = mpsc::sync_channel(1);
-        self.submit_checkout(lines, wait_ms, Some(sender))?;
+        self.submit_checkout(features, wait_ms, Some(sender))?;
         Ok(PendingResult(receiver))
     }
 
@@ -141,10 +142,10 @@ impl EmbeddedClient {
     /// Like [`Self::checkout`]. Then no event follows.
     pub fn start_checkout(
         &self,
-        lines: &[(&str, u64)],
+        features: &[(&str, u64)],
         wait_ms: u64,
     ) -> Result<CheckoutTicket, SdkError> {
-        self.submit_checkout(lines, wait_ms, None)
+        self.submit_checkout(features, wait_ms, None)
     }
 
     /// Completes a started checkout with [`SdkError::Canceled`], unless it has completed already.
@@ -209,14 +210,14 @@ impl EmbeddedClient {
 
     fn submit_checkout(
         &self,
-        lines: &[(&str, u64)],
+        features: &[(&str, u64)],
         wait_ms: u64,
         recipient: Option<CheckoutResultSender>,
     ) -> Result<CheckoutTicket, SdkError> {
         let state = self.0.get()?;
-        check_limits(lines, wait_ms)?;
-        let owned_lines: Vec<(String, u64)> =
-            lines.iter().map(|(feature, units)| ((*feature).to_owned(), *units)).collect();
+        check_limits(features, wait_ms)?;
+        let owned_features: Vec<(String, u64)> =
+            features.iter().map(|(feature, units)| ((*feature).to_owned(), *units)).collect();
         let options = CheckoutOptions { wait_ms, build_date: state.build_date.clone() };
         state.with_open(|open| {
             open.last_ticket += 1;
@@ -225,9 +226,11 @@ impl EmbeddedClient {
             let state = Arc::clone(state);
             open.pending_checkouts.insert(ticket, recipient);
             open.runtime.spawn(async move {
-                let lines: Vec<_> =
-                    owned_lines.iter().map(|(feature, units)| (feature.as_str(), *units)).collect();
-                let result = client.checkout_with(&lines, options).await.map_err(SdkError::from);
+                let features: Vec<_> = owned_features
+                    .iter()
+                    .map(|(feature, units)| (feature.as_str(), *units))
+                    .collect();
+                let result = client.checkout_with(&features, options).await.map_err(SdkError::from);
                 state.complete_checkout(ticket, result);
             });
             ticket
@@ -359,14 +362,14 @@ async fn drain_and_flush(client: Client) -> Result<(), SdkError> {
     }
 }
 
-/// Validates a checkout before it is sent. A node would reject it, too, but a request that is far
-/// too large gets no clear error there.
-fn check_limits(lines: &[(&str, u64)], wait_ms: u64) -> Result<(), SdkError> {
-    let malformed = lines.iter().find_map(|(feature, _)| feature.parse::<FeatureId>().err());
-    let text = if !(1..=FEATURES_PER_CHECKOUT_MAX).contains(&lines.len()) {
+/// Validates a checkout before it is sent. Nodes check the same limits, but they return no clear
+/// error for a request that is far too large.
+fn check_limits(features: &[(&str, u64)], wait_ms: u64) -> Result<(), SdkError> {
+    let malformed = features.iter().find_map(|(feature, _)| feature.parse::<FeatureId>().err());
+    let text = if !(1..=FEATURES_PER_CHECKOUT_MAX).contains(&features.len()) {
         format!(
             "the checkout has {} features: expected 1 to {FEATURES_PER_CHECKOUT_MAX}",
-            lines.len()
+            features.len()
         )
     } else if wait_ms > WAIT_MS_MAX {
         format!("a wait of {wait_ms} ms is out of range: expected 0 to {WAIT_MS_MAX}")

@@ -3,7 +3,7 @@
 
 use leasehold_client::{CheckinError, CheckoutError, Denial};
 
-/// Each language has an error code or an exception for each variant.
+/// Why an operation failed. Each variant maps to a status code in C and an exception in Python.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SdkError {
     /// A node rejected the request, with a reason.
@@ -15,7 +15,7 @@ pub enum SdkError {
     /// Too many checkouts of this client wait for an answer.
     #[error("{0}")]
     Overloaded(String),
-    /// A mistake in the engine, or in its settings.
+    /// The calling program passed an invalid argument or setting.
     #[error("{0}")]
     Invalid(String),
     #[error("the client is closed")]

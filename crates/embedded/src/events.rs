@@ -21,9 +21,10 @@ const LOG_DROP_THRESHOLD: usize = 1_000;
 
 #[derive(Debug)]
 pub enum ClientEvent {
-    /// A started checkout has ended. Each ticket gets exactly one such event.
+    /// The result of a `start_checkout` call, which returned `ticket`. Each ticket gets exactly one
+    /// such event.
     Answered { ticket: CheckoutTicket, answer: Result<License, SdkError> },
-    /// A watched license has lapsed, or is valid again.
+    /// A watched license has expired, or is valid again.
     Changed { license: u64, is_valid: bool },
     /// A log line of the I/O thread.
     Logged { level: Severity, text: String },
@@ -95,7 +96,7 @@ impl EventQueue {
         }
     }
 
-    /// Subscribes to changes in a license's validity. If it has lapsed already, an event is queued
+    /// Subscribes to changes in a license's validity. If it has expired already, an event is queued
     /// at once.
     pub(crate) fn watch(&self, license: u64, probe: &GuardProbe) {
         let mut state = locked(&self.state);
@@ -139,6 +140,7 @@ impl EventQueue {
 
 impl Observer for EventQueue {
     fn on_use(&self, event: &Use) {
+        // `guard` is the number of the license.
         match *event {
             Use::Began { guard, .. } | Use::Extended { guard, .. } => {
                 self.notify_validity_change(&mut locked(&self.state), guard, true)

@@ -34,7 +34,7 @@ impl License {
         self.number
     }
 
-    /// Whether the engine may start work with this license. This neither locks nor allocates.
+    /// Whether the program may start work with this license. This neither locks nor allocates.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         self.client.get().is_ok() && self.probe.is_valid()

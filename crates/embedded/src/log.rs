@@ -1,7 +1,7 @@
-//! A minimal `tracing` subscriber that forwards the SDK's log lines to the engine.
+//! A minimal `tracing` subscriber that forwards the SDK's log lines to the host program.
 //!
 //! The library prints nothing itself. One global subscriber formats each line, and pushes it to the
-//! event queue in a thread-local. Each client's I/O thread sets that to its own queue, so the lines
+//! current thread's event queue. Each client has its own I/O thread and its own queue, so the lines
 //! of several clients in one process stay apart.
 
 use std::cell::OnceCell;
@@ -21,9 +21,9 @@ thread_local! {
 
 /// Sends all later log lines of the current thread to `queue`.
 pub(crate) fn redirect_to(queue: Arc<EventQueue>) {
-    // The subscriber is global, because one for each thread would take a lock in `tracing`, which a
-    // forked child may find held. The library links its own copy of `tracing`, so this does not
-    // affect the host program.
+    // Setting a subscriber for each thread would take a lock in `tracing`. If the process forked
+    // while another thread held that lock, the child would deadlock. So the subscriber is global.
+    // This does not affect the host program, because the library links its own copy of `tracing`.
     if !tracing::dispatcher::has_been_set() {
         let _ = tracing::subscriber::set_global_default(EventQueueSubscriber);
     }

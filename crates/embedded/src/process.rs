@@ -18,8 +18,8 @@ use crate::SdkError;
 /// call.
 static FORK_COUNT: AtomicU64 = AtomicU64::new(0);
 
-/// The stack size of the SDK's threads. With an explicit size, the standard library does not read
-/// the environment.
+/// The stack size of the SDK's threads. Without an explicit size, the standard library would read
+/// an environment variable, while the host program may be changing the environment.
 const STACK_BYTES: usize = 8 << 20;
 
 /// A value that can be used only in the process that created it.
@@ -59,9 +59,9 @@ impl<T> Drop for ProcessLocal<T> {
     }
 }
 
-/// Registers the handler that counts forks, unless that is done. This uses no `Once`, because a
-/// child would wait forever for one that another thread was running. If two threads register the
-/// handler, each `fork` counts twice, which does no harm.
+/// Registers the handler that counts forks, unless it is registered already. This avoids `Once`: if
+/// the process forked while another thread was running the `Once`, the child would wait forever.
+/// Two threads may both register the handler. Each `fork` is then counted twice, which is harmless.
 fn register_fork_handler() {
     static IS_REGISTERED: AtomicBool = AtomicBool::new(false);
     extern "C" fn in_child() {
@@ -97,7 +97,7 @@ pub fn spawn_without_signals(
     spawned
 }
 
-/// Locks a mutex and ignores poisoning: a panic in the SDK must not end the engine's other calls.
+/// Locks a mutex and ignores poisoning: one panic in the SDK must not make all later calls panic.
 pub fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

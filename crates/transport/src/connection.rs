@@ -28,7 +28,7 @@ use crate::listener::server::{ServerTls, TlsServerSettings};
 #[derive(Debug)]
 pub enum Socket {
     Plain(TcpStream),
-    /// Boxed, because a TLS session takes a kilobyte, and tests have many plain streams.
+    /// Boxed, so that plain streams, of which tests have many, don't also take a kilobyte each.
     Tls(Box<TlsStream<TcpStream>>),
 }
 
@@ -89,7 +89,8 @@ pub struct PeerInfo {
     pub(crate) connection_state: Arc<ConnectionState>,
 }
 
-/// A client's certificate, for rights that outlast its connection.
+/// A client's certificate, kept so that it can be verified again after its connection has closed.
+/// A service needs this if it has given the client a right that lasts longer than the connection.
 #[derive(Clone, Debug)]
 pub struct ClientCertificate {
     tls: Arc<ServerTls>,
@@ -106,8 +107,8 @@ impl ClientCertificate {
 }
 
 impl PeerInfo {
-    /// Returns the client whose limits apply to this connection. The client is the name in the
-    /// certificate, or else the address.
+    /// Returns the key for per-client limits. It is derived from the name in the client's
+    /// certificate or, without such a name, from the client's address.
     #[must_use]
     pub fn client(&self) -> ClientId {
         self.client

@@ -11,8 +11,8 @@
 //! * If a client presents a certificate, the TLS handshake checks the certificate and its role. A
 //!   service gets the connection only after that, so no service can forget the check.
 //! * Plain text is allowed on loopback addresses only, whatever the configuration says. The
-//!   exception is a License Node, the vendor's server, because clusters encrypt their messages to
-//!   it.
+//!   exception is the vendor's server (the *License Node*), because clusters encrypt each message
+//!   to it themselves.
 //! * Each listener has limits for handshakes, open connections, and the bytes of requests in
 //!   flight. Within each limit, a client gets at most half of what the other clients leave. A fair
 //!   scheduler divides CPU time between clients.
@@ -55,7 +55,7 @@ pub use listener::{
     RejectionCallback,
 };
 
-/// The log target of the code that also runs inside engines, through the SDK. Engines may have it
+/// The log target of the code that the client SDK also uses. Programs that use the SDK may have it
 /// in their log filters, so it must not change.
 const SDK_LOG_TARGET: &str = "leasehold_tls";
 
@@ -78,6 +78,7 @@ pub fn describe_metrics() {
         "Connections that were rejected before any request, by listener and reason."
     );
     metrics::describe_gauge!("leasehold_connections_open", "Open connections, by listener.");
+    // The "desk" is the part of a node that grants licenses. `answers` are unread responses.
     metrics::describe_counter!(
         "leasehold_limit_reached_total",
         "How often clients reached a limit, by listener: `connections`, `bytes` of requests, \

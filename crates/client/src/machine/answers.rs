@@ -1,10 +1,13 @@
 //! The response handlers of the client's state machine: how the result of an RPC changes the
 //! sessions that it was sent for.
 //!
-//! A session is the state of one checkout: `Asking`, `Held`, `Lapsed` or `Ending` (see `mod.rs`).
+//! A *session* is the state of one checkout. It is `Asking` for a license, then `Held`, and
+//! `Lapsed` if the license expires while in use. It is `Ending` once the application has dropped
+//! its *guard*, the RAII handle of the checkout.
+//!
 //! An RPC carries one item for each of its sessions, and the node answers the items in order. A
-//! grant or renewal comes with a receipt, the opaque token with which the client renews and checks
-//! in.
+//! grant comes with a *receipt*, the opaque token with which the client renews and checks in. A
+//! renewal may replace the receipt.
 //!
 //! An answer can be late: the license has expired meanwhile, or the session has stopped waiting for
 //! this RPC (`is_awaited` is false). A late answer never makes a license valid. But the node has
@@ -109,9 +112,10 @@ impl ClientMachine {
             Some(checkout_answer::Answer::Granted(granted)) => {
                 let valid_until_ms = verdict::valid_until(rpc.sent_ms, granted.valid_for_ms);
                 if is_awaited && now_ms < valid_until_ms {
-                    let takes_reports = granted.takes_reports;
+                    // Whether the cluster accepts usage in `Report` RPCs. Older nodes don't.
+                    let accepts_reports = granted.takes_reports;
                     self.become_held(now_ms, rpc, key, granted.receipt.into(), valid_until_ms);
-                    if takes_reports && let Some(session) = self.sessions.get_mut(&key) {
+                    if accepts_reports && let Some(session) = self.sessions.get_mut(&key) {
                         session.has_numbered_reports = true;
                         self.reports.expect_usage();
                     }
@@ -123,6 +127,7 @@ impl ClientMachine {
             Some(checkout_answer::Answer::Denied(denied)) if is_awaited => {
                 self.on_checkout_denied(now_ms, rpc, key, denied.into());
             }
+            // A newer node has sent a kind of answer that this client can't decode.
             None if is_awaited => {
                 self.on_checkout_denied(now_ms, rpc, key, Denial::unspecified());
             }
@@ -131,7 +136,7 @@ impl ClientMachine {
         self.check_in_if_guard_dropped(now_ms, key);
     }
 
-    /// Handles a license that had expired before its answer arrived. This happens if the engine was
+    /// Handles a license that had expired before its answer arrived. This happens if the client was
     /// stalled for a checkout's whole lifetime. If the session still waits for a license, it
     /// retries with a new request id.
     fn on_late_grant(&mut self, now_ms: u64, key: CheckoutKey, is_awaited: bool) {
@@ -164,12 +169,12 @@ impl ClientMachine {
         let request_id = self.new_request_id();
         let verdict = verdict::for_checkout(denial.reason);
         let pause_ms = match verdict {
-            CheckoutVerdict::Final => self.router.jitter(retry_delay_ms(&denial)),
+            CheckoutVerdict::DeniedEverywhere => self.router.jitter(retry_delay_ms(&denial)),
             CheckoutVerdict::TryOtherNode | CheckoutVerdict::AvoidNode => 0,
         };
         let Some(session) = self.sessions.get_mut(&key) else { return };
         match verdict {
-            CheckoutVerdict::Final => {}
+            CheckoutVerdict::DeniedEverywhere => {}
             CheckoutVerdict::TryOtherNode => {
                 session.denied_until.insert(rpc.node, now_ms + retry_delay_ms(&denial));
             }
@@ -179,7 +184,7 @@ impl ClientMachine {
         }
         session.set_next_attempt(now_ms + pause_ms);
         match &mut session.stage {
-            SessionStage::Asking(_) if verdict == CheckoutVerdict::Final => {
+            SessionStage::Asking(_) if verdict == CheckoutVerdict::DeniedEverywhere => {
                 self.fail_checkout(key, CheckoutError::Denied(denial));
             }
             // A retry needs a new request id, because the old one would get the same denial.
@@ -188,7 +193,8 @@ impl ClientMachine {
                 asking.last_denial = Some(denial);
             }
             SessionStage::Lapsed(lapsed) => {
-                // With the same id, nodes count all attempts as one caller that waits for a unit.
+                // If no unit was free, keep the id. Nodes then see the retries as one waiting
+                // caller, and not as additional demand.
                 if denial.reason != v1::Reason::Exhausted {
                     lapsed.request_id = request_id;
                 }
@@ -210,8 +216,8 @@ impl ClientMachine {
         valid_until_ms: u64,
     ) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
-        // The time since the lapse is overrun: use without a valid license. If the guard is gone,
-        // `ClientMachine::depart` has counted it already.
+        // Record how long the application ran without a valid license (the overrun). If the guard
+        // was dropped, that time was recorded at the drop.
         if let SessionStage::Lapsed(lapsed) = &session.stage
             && !session.is_guard_dropped
         {
@@ -221,7 +227,7 @@ impl ClientMachine {
         session.stage = SessionStage::Held(HeldStage {
             receipt,
             node: rpc.node,
-            extension_sent_ms: sent_ms,
+            last_success_sent_ms: sent_ms,
             valid_until_ms,
             next_try_ms: renewal_time_ms(sent_ms, valid_until_ms),
             planned_move: None,
@@ -248,6 +254,7 @@ impl ClientMachine {
             Some(renew_answer::Answer::Denied(denied)) if is_awaited => {
                 self.on_renewal_denied(now_ms, rpc, key, &denied.into());
             }
+            // A newer node has sent a kind of answer that this client can't decode.
             None if is_awaited => {
                 self.on_renewal_denied(now_ms, rpc, key, &Denial::unspecified());
             }
@@ -264,14 +271,14 @@ impl ClientMachine {
         is_awaited: bool,
         renewed: v1::Renewed,
     ) {
-        let promised_until_ms = verdict::valid_until(rpc.sent_ms, renewed.valid_for_ms);
+        let renewed_until_ms = verdict::valid_until(rpc.sent_ms, renewed.valid_for_ms);
         let has_new_receipt = !renewed.receipt.is_empty();
         let Some(session) = self.sessions.get_mut(&key) else {
             return self.check_in_orphan_if_any(now_ms, rpc, renewed.receipt.into());
         };
         let is_guard_dropped = session.is_guard_dropped;
         match &mut session.stage {
-            // A renewal counts if its answer arrived before the deadline. If the guard is gone, the
+            // Accept a renewal if its answer arrived before the deadline. If the guard is gone, the
             // deadline does not matter: the receipt is needed only for the check-in.
             SessionStage::Held(held)
                 if is_awaited && (now_ms < held.valid_until_ms || is_guard_dropped) =>
@@ -279,13 +286,13 @@ impl ClientMachine {
                 if has_new_receipt {
                     held.receipt = renewed.receipt.into();
                 }
-                // Another node has taken the checkout over, by failover or by a planned move.
+                // Another node has taken the checkout over, by failover or by failback.
                 if held.node != rpc.node {
                     held.node = rpc.node;
                     held.planned_move = None;
                 }
-                held.extension_sent_ms = rpc.sent_ms;
-                held.valid_until_ms = held.valid_until_ms.max(promised_until_ms);
+                held.last_success_sent_ms = rpc.sent_ms;
+                held.valid_until_ms = held.valid_until_ms.max(renewed_until_ms);
                 held.next_try_ms = renewal_time_ms(rpc.sent_ms, held.valid_until_ms);
                 session.denied_until.clear();
                 let valid_until_ms = held.valid_until_ms;
@@ -337,7 +344,8 @@ impl ClientMachine {
         session.restore_in_flight_usage();
         let is_guard_dropped = session.is_guard_dropped;
         let SessionStage::Held(held) = &mut session.stage else { return };
-        // A denied move says nothing about the checkout at its current node.
+        // This renewal was an attempt to move the checkout to a better node (failback). That node
+        // has denied it, but the checkout is still valid at its current node.
         if held.is_moving(rpc.sent_ms) {
             held.on_move_denied(now_ms, denial.reason, retry_delay_ms(denial), &mut self.router);
             self.reschedule(key);
@@ -403,7 +411,8 @@ impl ClientMachine {
             SessionStage::Held(held) => held.cancel_due_move(now_ms),
             SessionStage::Lapsed(_) => {}
         }
-        // If the node may have counted the usage, sending it again could bill it twice.
+        // Send the usage again only if the node certainly did not execute the request. Otherwise
+        // the usage could be billed twice.
         if failure.was_not_done {
             session.restore_in_flight_usage();
         }

@@ -1,7 +1,8 @@
 //! The client's logic as a sans-I/O state machine. It decides which RPC to send to which node and
 //! when, and what each answer means. The current time and all random seeds are arguments.
 //!
-//! A session is the checkout of one guard. These are its stages:
+//! An *engine* (a program that needs licenses) holds one [`crate::Guard`] for each checkout, and
+//! drops it when it is done. A *session* is the machine's state for one guard. Its stages are:
 //!
 //! ```text
 //!           granted            deadline passed, or a node reports that the checkout has ended
@@ -14,7 +15,8 @@
 //! The driver passes events in (`checkout`, `depart`, `on_call_ended`, `tick`), drains the effects
 //! (`take_calls`, `take_notices`), and sleeps until `next_wake`. The task of [`crate::Client`] is
 //! one driver. The simulator, which has its own clock and network, is another. In the names of this
-//! API, a *call* is an RPC.
+//! API, a *call* is an RPC. A *receipt* is the opaque token that a node returns with a grant. The
+//! client presents it to renew or check in.
 //!
 //! | file | job |
 //! |---|---|
@@ -64,7 +66,7 @@ pub type RpcId = u64;
 pub struct OutgoingRpc {
     pub id: RpcId,
     pub node: NodeIndex,
-    /// How long the request may take.
+    /// The timeout of the request. This is a duration, not a point in time.
     pub deadline_ms: u64,
     pub items: RpcItems,
 }
@@ -107,7 +109,7 @@ pub struct RpcFailure {
 /// An event for guards and observers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientNotice {
-    /// A node granted the first license, or a new one after a lapse.
+    /// A node granted the first license, or a replacement for an expired one.
     Granted { key: CheckoutKey, sent_ms: u64, valid_until_ms: u64 },
     /// A renewal has moved the deadline.
     Extended { key: CheckoutKey, valid_until_ms: u64 },
@@ -220,14 +222,15 @@ impl ClientMachine {
         self.sessions.get(&key).map(|session| Arc::clone(&session.unreported))
     }
 
-    /// Ends a session and starts its check-in, because its guard was dropped or checked in.
+    /// Reports that the engine has released a guard, by dropping it or checking it in. The session
+    /// starts its check-in as soon as it has no RPC in flight.
     pub fn depart(&mut self, now_ms: u64, key: CheckoutKey) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
         if session.is_guard_dropped {
             return;
         }
-        // Time since the deadline is overrun: use without a valid license. The deadline may have
-        // passed since the last `tick`, so a `Held` session can have overrun, too.
+        // Record how long the engine ran without a valid license (the overrun). This can also apply
+        // to a `Held` session, if its license has expired since the last `tick`.
         if let SessionStage::Held(held) = &session.stage
             && now_ms >= held.valid_until_ms
         {
@@ -251,7 +254,7 @@ impl ClientMachine {
         self.check_better_nodes(now_ms);
         let mut renewals = Batches::new();
         let mut checkins = Batches::new();
-        let mut targets = BTreeMap::new();
+        let mut route_cache = BTreeMap::new();
         while let Some((due_ms, key)) = self.schedule.first().copied()
             && due_ms <= now_ms
         {
@@ -268,13 +271,13 @@ impl ClientMachine {
                     self.become_lapsed(now_ms, key, since_ms);
                 }
                 SessionStage::Held(_) => {
-                    self.batch_renewal(now_ms, key, &mut targets, &mut renewals)
+                    self.batch_renewal(now_ms, key, &mut route_cache, &mut renewals)
                 }
                 SessionStage::Ending(_) => self.batch_checkin(now_ms, key, &mut checkins),
             }
         }
         if !renewals.is_empty() {
-            self.batch_early_renewals(now_ms, &mut targets, &mut renewals);
+            self.batch_early_renewals(now_ms, &mut route_cache, &mut renewals);
         }
         self.send_batches(now_ms, renewals, RpcItems::Renew);
         self.send_batches(now_ms, checkins, RpcItems::Checkin);
@@ -288,8 +291,8 @@ impl ClientMachine {
         next_session_ms.into_iter().chain(self.next_report_ms()).min()
     }
 
-    /// Takes the requests to send. Send them at once, because renewals contain the age of their
-    /// receipts.
+    /// Takes the requests to send. Send them at once: each renewal states how long ago its license
+    /// was last extended, and a delay would make that value too low.
     pub fn take_calls(&mut self) -> Vec<OutgoingRpc> {
         std::mem::take(&mut self.outgoing_rpcs)
     }
@@ -372,6 +375,7 @@ impl ClientMachine {
     /// Checks in an orphan: a checkout that a node granted or renewed in an answer that arrived too
     /// late. The check-in gets its own session, which has no guard.
     fn check_in_orphan(&mut self, now_ms: u64, receipt: Vec<u8>, node: NodeIndex) {
+        // The terms are empty, because this session never requests a license.
         let terms = CheckoutTerms { lines: Vec::new(), wait_ms: 0, build_date: String::new() };
         let ending = EndingStage::new(now_ms, receipt, node);
         self.add_session(Session::new(terms, SessionStage::Ending(ending)));

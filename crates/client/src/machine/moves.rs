@@ -1,5 +1,7 @@
-//! Failback and rebalancing: moves running checkouts to a better node. That is a node of the
-//! engine's own site (data center) after an outage or a drain, or a node that joined the site.
+//! Failback and rebalancing: moves running checkouts to a better node. An engine (a program that
+//! needs licenses) ranks the nodes, with those of its own site (data center) first. A *better* node
+//! is a node of that site that ranks above the checkout's current node. Typically it is back after
+//! an outage or a drain, or has just joined the site.
 //!
 //! To move a checkout, the client sends its renewal to the better node, which takes the checkout
 //! over from the current node. Until then, the current node still has it. These rules keep the
@@ -26,8 +28,8 @@ use crate::router::{NodeIndex, Router};
 #[derive(Debug)]
 pub(super) struct PlannedMove {
     pub(super) at_ms: u64,
-    /// Until this time, the client retries if the better node answers `NotReady`, because the
-    /// checkout may not have arrived there yet.
+    /// Until this time, the client retries if the better node answers `NotReady`, because that node
+    /// may still be taking the checkout over.
     deadline_ms: u64,
 }
 
@@ -39,16 +41,16 @@ const HEALTH_CHECK_INTERVAL_MS: u64 = 5_000;
 const MOVE_SPREAD_MS: u64 = 30_000;
 /// Checkouts that move in the same step share a message.
 const MOVE_STEP_MS: u64 = 1_000;
-/// How long a checkout may take to arrive at the better node. A node answers after a second at the
-/// latest, and the checkout may arrive just after that. Two thirds of the license's lifetime are
-/// left when the move begins.
+/// How long the better node may need to take a checkout over. A node answers a renewal within a
+/// second, even if the takeover completes just after that, so the client allows time for retries.
+/// This is safe, because two thirds of the license's lifetime are left when the move begins.
 const MOVE_TIMEOUT_MS: u64 = 3_000;
-/// A checkout whose move was denied stays at its node for this long, and for up to twice as long.
+/// After a denied move, the next attempt waits for a random time from this value to twice as long.
 const MOVE_BACKOFF_MS: u64 = 60_000;
 
 impl ClientMachine {
-    /// Sends health checks to the nodes that are better than those that hold checkouts, and to
-    /// newly discovered nodes of the engine's site. Plans moves if a better node is stable.
+    /// Sends a health check to each node that would be better for some checkout, and to newly
+    /// discovered nodes of the engine's site. Plans moves if a better node is stable.
     pub(super) fn check_better_nodes(&mut self, now_ms: u64) {
         if now_ms < self.next_health_check_ms {
             return;
@@ -59,9 +61,10 @@ impl ClientMachine {
         let better_nodes = current_nodes.iter().flat_map(|node| self.router.better_than(*node));
         let nodes_to_check: BTreeSet<NodeIndex> =
             better_nodes.chain(self.router.untried().to_vec()).collect();
-        let deadline_ms = self.timeouts.call_ms.min(HEALTH_CHECK_INTERVAL_MS);
+        let timeout_ms = self.timeouts.call_ms.min(HEALTH_CHECK_INTERVAL_MS);
         for node in nodes_to_check {
-            self.send(now_ms, node, deadline_ms, Vec::new(), RpcItems::Health);
+            let waiting_sessions = Vec::new();
+            self.send(now_ms, node, timeout_ms, waiting_sessions, RpcItems::Health);
         }
         for node in current_nodes {
             if self.router.move_target(now_ms, node).is_some() {
@@ -114,7 +117,7 @@ impl HeldStage {
         self.planned_move.as_ref().is_some_and(|planned| planned.at_ms <= sent_ms)
     }
 
-    /// Handles a denial from the better node. If the checkout may still be on its way there, the
+    /// Handles a denial from the better node. If its takeover may still be in progress, the
     /// client retries at that node. Otherwise it postpones the move, and renews at the current node
     /// at once.
     pub(super) fn on_move_denied(

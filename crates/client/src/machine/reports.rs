@@ -6,10 +6,14 @@
 //! about every 10 s.
 //!
 //! ```text
-//!  counters of the guards ─▶ pending_items ─▶ unacknowledged: one numbered report ─▶ counted
+//!  counters of each session ─▶ pending_items ─▶ unacknowledged: one numbered report ─▶ counted
 //! ```
 //!
-//! Older nodes don't accept these reports. The usage of their checkouts goes with renewals and
+//! A *session* is the client's state for one checkout. Each item of a report names its checkout by
+//! the *receipt*, the opaque token that the node returned with the grant. In addition to counts, an
+//! item has the *overrun*: how long the application kept using an expired license.
+//!
+//! Older nodes don't accept these reports. The client sends them the usage in renewals and
 //! check-ins instead (see `Session::has_numbered_reports`).
 
 use std::collections::BTreeMap;
@@ -36,14 +40,14 @@ pub enum ReportAnswer {
 pub(super) struct ReportOutbox {
     /// Usage that was collected from sessions, and is not in a report yet.
     pending_items: Vec<ReportItem>,
-    /// A lower bound for when the usage that is not in a report yet happened: the last time that
-    /// collecting left `pending_items` empty.
+    /// The last time at which all collected usage had been put into reports. Any usage that still
+    /// waits for a report happened later. The next report's age is computed from this time.
     oldest_usage_ms: u64,
     unacknowledged: Option<UnacknowledgedReport>,
     last_number: u64,
     /// When to collect the usage of running checkouts, and to start the next report.
     next_report_ms: u64,
-    /// Whether there may be something to report. If not, the report timer does not wake the driver.
+    /// Whether there may be something to report. If not, no timer is set for `next_report_ms`.
     may_have_usage: bool,
 }
 
@@ -51,7 +55,7 @@ pub(super) struct ReportOutbox {
 struct UnacknowledgedReport {
     number: u64,
     items: Vec<ReportItem>,
-    /// A lower bound for when the usage in `items` happened.
+    /// No usage in `items` happened before this time.
     oldest_usage_ms: u64,
     created_ms: u64,
     next_try_ms: u64,
@@ -60,8 +64,8 @@ struct UnacknowledgedReport {
 
 /// The default time between two reports. A node's answer sets the time until the next one.
 const REPORT_INTERVAL_MS: u64 = 10_000;
-/// The delay before a failed report is retried, so that an overloaded node or the only node gets a
-/// pause.
+/// The delay before a failed report is retried. The retry may go to the same node, which may be
+/// overloaded.
 const REPORT_RETRY_DELAY_MS: u64 = 500;
 /// How long `Client::flush` and the client's shutdown wait for a node to acknowledge a report.
 const FLUSH_TIMEOUT_MS: u64 = 30_000;
@@ -71,7 +75,8 @@ impl ClientMachine {
     /// its retry is not due yet.
     pub(super) fn send_reports(&mut self, now_ms: u64) {
         if self.reports.next_report_ms <= now_ms {
-            self.reports.may_have_usage = self.collect_usage();
+            let has_reporting_sessions = self.collect_usage();
+            self.reports.may_have_usage = has_reporting_sessions;
             self.reports.next_report_ms = now_ms + REPORT_INTERVAL_MS;
             self.reports.start_next_report(now_ms);
             if self.reports.pending_items.is_empty() {
@@ -82,7 +87,11 @@ impl ClientMachine {
         if report.in_flight_rpc.is_some() || report.next_try_ms > now_ms {
             return;
         }
-        match self.router.route(now_ms, None, &BTreeMap::new()) {
+        // Any node accepts a report, so the client neither prefers nor excludes one.
+        let preferred_node = None;
+        let denied_until = BTreeMap::new();
+        match self.router.route(now_ms, preferred_node, &denied_until) {
+            // The retry must be in the future, or the timer would fire again at once.
             RouteDecision::WaitUntil(until_ms) => report.next_try_ms = until_ms.max(now_ms + 1),
             RouteDecision::Node(node) => {
                 // `send` gives this id to the RPC.
@@ -92,7 +101,8 @@ impl ClientMachine {
                     items: report.items.clone(),
                     age_ms: now_ms - report.oldest_usage_ms,
                 };
-                self.send(now_ms, node, self.timeouts.call_ms, Vec::new(), items);
+                let waiting_sessions = Vec::new();
+                self.send(now_ms, node, self.timeouts.call_ms, waiting_sessions, items);
             }
         }
     }
@@ -100,11 +110,11 @@ impl ClientMachine {
     /// Moves the usage of running checkouts into the outbox. Returns whether any session uses
     /// numbered reports.
     fn collect_usage(&mut self) -> bool {
-        let mut has_sessions = false;
+        let mut has_reporting_sessions = false;
         for session in self.sessions.values_mut().filter(|session| session.has_numbered_reports) {
-            has_sessions = true;
-            // A phone call continues after its license has lapsed, and nodes accept an expired
-            // receipt in a report.
+            has_reporting_sessions = true;
+            // `Lapsed` sessions are included: the application may finish its work after the license
+            // has expired, and nodes accept an expired receipt in a report.
             if let SessionStage::Held(HeldStage { receipt, .. })
             | SessionStage::Lapsed(LapsedStage { receipt, .. }) = &session.stage
             {
@@ -112,11 +122,11 @@ impl ClientMachine {
                 self.reports.add_session_usage(&receipt, session);
             }
         }
-        has_sessions
+        has_reporting_sessions
     }
 
-    /// Handles the completion of an RPC, if it carried the unacknowledged report, and returns
-    /// whether it did. `answer` is `None` if the RPC failed.
+    /// Handles the completion of the RPC that carried the unacknowledged report. `answer` is `None`
+    /// if the RPC failed. For any other RPC, this does nothing and returns `false`.
     pub(super) fn on_report_ended(
         &mut self,
         now_ms: u64,
@@ -138,6 +148,7 @@ impl ClientMachine {
                 now_ms + next_after_ms
             }
             ReportAnswer::Refused { detail } => {
+                // An empty feature name stands for the whole report.
                 let feature = String::new();
                 self.notices.push(ClientNotice::Uncounted { feature, reason: detail });
                 now_ms + REPORT_INTERVAL_MS

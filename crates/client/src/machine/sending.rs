@@ -3,8 +3,11 @@
 //!
 //! `ClientMachine::tick` calls these functions for each session (the state of one checkout) that is
 //! due. They ask the router for a node. If all nodes are backed off, the session is deferred.
-//! Nothing is sent here: the RPCs are queued until the driver takes them. A renewal or check-in
-//! identifies its checkout by the receipt, the opaque token that the node returned with the grant.
+//! Nothing is sent here: the RPCs are queued until the caller, which does the I/O, takes them.
+//!
+//! A renewal or check-in identifies its checkout by the *receipt*, the opaque token that the node
+//! returned with the grant. It may also carry data for billing: usage counts, and the *overrun*,
+//! which is how long the application kept using an expired license.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +19,7 @@ use super::{CheckoutKey, ClientMachine, InFlightRpc, OutgoingRpc, RpcItems};
 use crate::error::{CheckinError, CheckoutError};
 use crate::router::{NodeIndex, RouteDecision};
 
-/// How long before its time a renewal may be sent, so that it shares a message with others.
+/// How early a renewal may be sent, so that it shares a message with other renewals.
 const BATCH_WINDOW_MS: u64 = 1_000;
 
 /// The items to send to each node, each with the key of its session.
@@ -38,7 +41,8 @@ impl ClientMachine {
             self.fail_checkout(key, error);
             return;
         }
-        match self.router.route(now_ms, None, &session.denied_until) {
+        let preferred_node = None;
+        match self.router.route(now_ms, preferred_node, &session.denied_until) {
             RouteDecision::WaitUntil(until_ms) => {
                 session.defer_until(until_ms);
                 self.reschedule(key);
@@ -47,37 +51,39 @@ impl ClientMachine {
                 let request_id = asking.request_id;
                 let remaining_ms = asking.deadline_ms - now_ms;
                 let wait_ms = session.terms.wait_ms;
-                let deadline_ms = (self.timeouts.call_ms + wait_ms).min(remaining_ms);
+                let timeout_ms = (self.timeouts.call_ms + wait_ms).min(remaining_ms);
                 let item = checkout_item(&session.terms, request_id, wait_ms);
-                self.send(now_ms, node, deadline_ms, vec![key], RpcItems::Checkout(vec![item]));
+                self.send(now_ms, node, timeout_ms, vec![key], RpcItems::Checkout(vec![item]));
             }
         }
     }
 
-    /// Sends a new checkout for a session whose license has lapsed.
+    /// Sends a new checkout for a session whose license has expired while in use.
     pub(super) fn send_checkout_after_lapse(&mut self, now_ms: u64, key: CheckoutKey) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
         let SessionStage::Lapsed(lapsed) = &mut session.stage else { return };
-        match self.router.route(now_ms, None, &session.denied_until) {
+        let preferred_node = None;
+        match self.router.route(now_ms, preferred_node, &session.denied_until) {
             RouteDecision::WaitUntil(until_ms) => {
                 session.defer_until(until_ms);
                 self.reschedule(key);
             }
             RouteDecision::Node(node) => {
-                // `wait_ms` is 0, because the nodes' queues are for phone calls that have not
-                // begun.
-                let item = checkout_item(&session.terms, lapsed.request_id, 0);
-                let deadline_ms = self.timeouts.call_ms;
-                self.send(now_ms, node, deadline_ms, vec![key], RpcItems::Checkout(vec![item]));
+                // A node's wait queue is for work that can't start without a license. This
+                // session's work is already running, so it retries instead of queueing.
+                let wait_ms = 0;
+                let item = checkout_item(&session.terms, lapsed.request_id, wait_ms);
+                let timeout_ms = self.timeouts.call_ms;
+                self.send(now_ms, node, timeout_ms, vec![key], RpcItems::Checkout(vec![item]));
             }
         }
     }
 
-    /// Adds the renewals that are due soon, so that an engine's renewals stay in one message.
+    /// Adds the renewals that are due soon, so that they share a message with those that are due.
     pub(super) fn batch_early_renewals(
         &mut self,
         now_ms: u64,
-        targets: &mut BTreeMap<NodeIndex, RouteDecision>,
+        route_cache: &mut BTreeMap<NodeIndex, RouteDecision>,
         renewals: &mut Batches<v1::RenewItem>,
     ) {
         let window = (now_ms + 1, 0)..(now_ms + BATCH_WINDOW_MS, CheckoutKey::MAX);
@@ -88,19 +94,19 @@ impl ClientMachine {
                 && !session.is_deferred
                 && held.is_renewal_due_soon(now_ms)
             {
-                self.batch_renewal(now_ms, key, targets, renewals);
+                self.batch_renewal(now_ms, key, route_cache, renewals);
             }
         }
     }
 
-    /// Adds a session's renewal to a batch. `targets` caches the routing decisions of this tick, by
-    /// the node that holds the checkout. So the renewals of one node stay in one batch, even if
-    /// they fail over.
+    /// Adds a session's renewal to a batch. `route_cache` holds the routing decisions of this tick,
+    /// keyed by the node that holds the checkout. So the renewals of one node stay in one batch,
+    /// even if they fail over.
     pub(super) fn batch_renewal(
         &mut self,
         now_ms: u64,
         key: CheckoutKey,
-        targets: &mut BTreeMap<NodeIndex, RouteDecision>,
+        route_cache: &mut BTreeMap<NodeIndex, RouteDecision>,
         renewals: &mut Batches<v1::RenewItem>,
     ) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
@@ -108,11 +114,12 @@ impl ClientMachine {
         if session.in_flight_rpc.is_some() {
             return;
         }
+        // Failback: the client moves a checkout to a node that it prefers by renewing it there.
         if let Some(better_node) = held.due_move_target(now_ms, &self.router) {
-            // The usage in a failed renewal may be lost. A move is optional and must not risk that,
-            // so it leaves the usage to the next renewal.
+            // This renewal carries no usage. If it timed out, its usage could not be sent again
+            // without the risk of double billing. The next regular renewal carries the usage.
             let receipt = held.receipt.clone().into();
-            let age_ms = now_ms.saturating_sub(held.extension_sent_ms);
+            let age_ms = held.receipt_age_ms(now_ms);
             session.in_flight_usage = SessionUsage::default();
             let item = v1::RenewItem { receipt, age_ms, ..v1::RenewItem::default() };
             renewals.entry(better_node).or_default().push((key, item));
@@ -121,10 +128,10 @@ impl ClientMachine {
         let denied_until = &mut session.denied_until;
         denied_until.retain(|_, until_ms| *until_ms > now_ms);
         let current_node = held.node;
-        // A session that some node has denied is routed by itself, because it avoids that node.
+        // If a node has denied this session, bypass the cache, which might lead to that node.
         let target = if denied_until.is_empty() {
             let router = &mut self.router;
-            *targets
+            *route_cache
                 .entry(current_node)
                 .or_insert_with(|| router.route(now_ms, Some(current_node), denied_until))
         } else {
@@ -137,7 +144,7 @@ impl ClientMachine {
             }
             RouteDecision::Node(node) => {
                 let receipt = held.receipt.clone().into();
-                let age_ms = now_ms.saturating_sub(held.extension_sent_ms);
+                let age_ms = held.receipt_age_ms(now_ms);
                 let SessionUsage { usage, overrun_ms } = session.take_usage_for_request();
                 let item = v1::RenewItem { receipt, age_ms, overrun_ms, usage };
                 renewals.entry(node).or_default().push((key, item));
@@ -190,19 +197,20 @@ impl ClientMachine {
         }
     }
 
-    /// Queues one RPC for the driver, and marks the sessions in `keys` as waiting for it.
+    /// Queues one RPC for sending, and marks the sessions in `keys` as waiting for it.
     pub(super) fn send(
         &mut self,
         now_ms: u64,
         node: NodeIndex,
-        deadline_ms: u64,
+        timeout_ms: u64,
         keys: Vec<CheckoutKey>,
         items: RpcItems,
     ) {
         let id = self.next_rpc_id;
         self.next_rpc_id += 1;
-        // A checkout carries no usage. Clear `in_flight_usage`, or a failure of this RPC would
-        // restore the usage of an earlier one.
+        // If an RPC fails without being executed, the session sends its `in_flight_usage` again. A
+        // checkout carries no usage, but that field may still hold the usage of an earlier renewal.
+        // Clear it, so that this usage can't be billed twice.
         let is_checkout = matches!(items, RpcItems::Checkout(_));
         for key in &keys {
             if let Some(session) = self.sessions.get_mut(key) {
@@ -215,15 +223,21 @@ impl ClientMachine {
             self.reschedule(*key);
         }
         self.in_flight.insert(id, InFlightRpc { node, sent_ms: now_ms, keys });
-        self.outgoing_rpcs.push(OutgoingRpc { id, node, deadline_ms, items });
+        self.outgoing_rpcs.push(OutgoingRpc { id, node, deadline_ms: timeout_ms, items });
     }
 }
 
 impl HeldStage {
+    /// The time since the client sent the last successful checkout or renewal request. A node
+    /// denies a renewal if this exceeds the lifetime of a checkout.
+    fn receipt_age_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.last_success_sent_ms)
+    }
+
     /// Whether the renewal is due soon enough to share a message with others: within a tenth of the
     /// license's lifetime, and within `BATCH_WINDOW_MS`.
     fn is_renewal_due_soon(&self, now_ms: u64) -> bool {
-        let lifetime_ms = self.valid_until_ms - self.extension_sent_ms;
+        let lifetime_ms = self.valid_until_ms - self.last_success_sent_ms;
         self.next_try_ms <= now_ms + (lifetime_ms / 10).min(BATCH_WINDOW_MS)
     }
 }

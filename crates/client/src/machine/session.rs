@@ -1,9 +1,10 @@
 //! The state of one checkout in the client's state machine.
 //!
-//! A [`Session`] starts in `Asking`, is `Held` while its license is valid, `Lapsed` if the license
-//! expires while the engine's guard exists, and `Ending` during the check-in. `mod.rs` has the
-//! diagram. This file has the data of each stage, the session's next timer, and the bookkeeping
-//! that keeps usage from being billed twice.
+//! The engine (the program that needs licenses) holds a [`crate::Guard`] while it uses a license.
+//! The guard's [`Session`] starts in `Asking`, and is `Held` while the license is valid. It becomes
+//! `Lapsed` if the license expires, and `Ending` when the guard is dropped. This file has the data
+//! of each stage, the session's next timer, and the bookkeeping that keeps usage from being billed
+//! twice.
 //!
 //! A *receipt* is the opaque token from a node with which the client renews and checks in.
 //! *Overrun* is the time for which the engine kept using an expired license.
@@ -22,14 +23,16 @@ use crate::usage::Unreported;
 /// What an engine asks for in a checkout. It is the same in each attempt.
 #[derive(Clone, Debug)]
 pub struct CheckoutTerms {
+    /// The requested features, each with its number of units.
     pub lines: Vec<CheckoutLine>,
+    /// How long the request may wait in a node's queue for units to become free.
     pub wait_ms: u64,
-    /// `YYYY-MM-DD`, or empty.
+    /// When the engine's software was built: `YYYY-MM-DD`, or empty.
     pub build_date: String,
 }
 
-/// The checkout of one guard. A session without a guard only checks in what a node granted too
-/// late.
+/// The checkout of one guard. If a grant arrives too late to be used, the machine also creates a
+/// session without a guard, only to check that grant in.
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) terms: CheckoutTerms,
@@ -48,8 +51,7 @@ pub(super) struct Session {
     pub(super) is_deferred: bool,
     /// The guard adds usage here, and requests report it.
     pub(super) unreported: Arc<Unreported>,
-    /// How long the engine used an expired license. Time that a request has reported is not
-    /// included.
+    /// The overrun that has not been taken for a request yet.
     pub(super) overrun_ms: u64,
     /// The usage and the overrun that the RPC in flight carries.
     pub(super) in_flight_usage: SessionUsage,
@@ -79,10 +81,12 @@ pub(super) struct AskingStage {
     /// The idempotency key of the checkout. It stays the same if an attempt gets no answer.
     pub(super) request_id: [u8; 16],
     pub(super) started_ms: u64,
+    /// When the client stops retrying and fails the checkout.
     pub(super) deadline_ms: u64,
     pub(super) next_try_ms: u64,
-    /// The error to return at the deadline. If no node has denied the checkout, `last_failure` is.
+    /// The error to return at the deadline, if a node has denied the checkout.
     pub(super) last_denial: Option<Denial>,
+    /// The error to return at the deadline otherwise.
     pub(super) last_failure: String,
 }
 
@@ -92,11 +96,11 @@ pub(super) struct HeldStage {
     pub(super) receipt: Vec<u8>,
     /// The node that granted the checkout or last renewed it.
     pub(super) node: NodeIndex,
-    /// When the attempt was sent that granted this license or last extended it.
-    pub(super) extension_sent_ms: u64,
+    /// When the client sent the last successful checkout or renewal request.
+    pub(super) last_success_sent_ms: u64,
     pub(super) valid_until_ms: u64,
     pub(super) next_try_ms: u64,
-    /// The planned move to a better node.
+    /// When to transfer the checkout to a node that the client prefers, if that is planned.
     pub(super) planned_move: Option<PlannedMove>,
 }
 
@@ -119,6 +123,7 @@ pub(super) struct EndingStage {
     pub(super) receipt: Vec<u8>,
     /// The node that held the checkout, which is tried first.
     pub(super) node: NodeIndex,
+    /// When the client stops retrying the check-in.
     pub(super) deadline_ms: u64,
     pub(super) next_try_ms: u64,
     pub(super) last_failure: String,
@@ -150,15 +155,16 @@ impl Session {
         }
     }
 
-    /// Takes the usage for a renewal or check-in that is about to be sent. The usage of an earlier
-    /// RPC is dropped, because a node may have counted it.
+    /// Takes the usage for a renewal or check-in that is about to be sent, and keeps a copy in
+    /// `in_flight_usage`. This discards the copy for the previous RPC: unless that usage was
+    /// restored, a node may have counted it, so it must not be sent again.
     pub(super) fn take_usage_for_request(&mut self) -> SessionUsage {
         self.in_flight_usage =
             if self.has_numbered_reports { SessionUsage::default() } else { self.take_usage() };
         self.in_flight_usage.clone()
     }
 
-    /// Takes the accumulated usage, up to the limit of one item, and the overrun.
+    /// Takes the overrun, and as much of the accumulated usage as one item of a request may carry.
     pub(super) fn take_usage(&mut self) -> SessionUsage {
         let mut usage = self.unreported.take();
         // A report may contain only features of its own checkout.
@@ -191,7 +197,8 @@ impl Session {
                     held.planned_move.as_ref().map_or(u64::MAX, |planned| planned.at_ms);
                 Some(held.next_try_ms.min(held.valid_until_ms).min(move_at_ms))
             }
-            // While a renewal is in flight, the license can still expire.
+            // A renewal is in flight, but the license can expire before the answer arrives. That
+            // matters only if the engine still holds the guard.
             SessionStage::Held(held) => (!self.is_guard_dropped).then_some(held.valid_until_ms),
             SessionStage::Lapsed(lapsed) => is_idle.then_some(lapsed.next_try_ms),
             SessionStage::Ending(ending) => {

@@ -1,12 +1,13 @@
 //! The client's retry policy: a table from the reason of a denial to the client's next step, for
 //! checkouts, renewals and check-ins. The response handlers in `answers.rs` look it up. This file
-//! also computes when a granted license expires on the engine's clock.
+//! also computes when a granted license expires on the client's clock.
 
 use leasehold_proto::v1::Reason;
 use leasehold_types::sdk_contract::usable_ms;
 
-/// Returns when a license expires. `valid_for_ms` is the lifetime that the node promised. `sent_ms`
-/// is when the client sent the attempt that the node answered.
+/// Returns when a license expires. `valid_for_ms` is the lifetime that the node granted. The client
+/// uses only 99 % of it (`usable_ms`), because the client's clock may be slow. The lifetime is
+/// measured from `sent_ms`, when the client sent the attempt that the node answered.
 pub(crate) fn valid_until(sent_ms: u64, valid_for_ms: u64) -> u64 {
     sent_ms.saturating_add(usable_ms(valid_for_ms))
 }
@@ -14,9 +15,10 @@ pub(crate) fn valid_until(sent_ms: u64, valid_for_ms: u64) -> u64 {
 /// What to do after a denied checkout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CheckoutVerdict {
-    /// Other nodes would answer the same. So the first checkout of a guard fails. If the guard has
-    /// lapsed, the client retries after a pause.
-    Final,
+    /// Other nodes would give the same answer, so don't fail over. A new checkout returns the
+    /// denial to its caller. A checkout that replaces an expired license has no caller waiting for
+    /// it, and is retried after a pause.
+    DeniedEverywhere,
     /// This node can't serve this request now: ask another node.
     TryOtherNode,
     /// This node can't serve any request now: all requests avoid it for a while.
@@ -44,19 +46,25 @@ struct DenialPolicy {
 /// The policy table. It has no wildcard arm, so a new reason must be added here to compile.
 fn denial_policy(reason: Reason) -> DenialPolicy {
     let (checkout, renewal, checkin_may_be_retried) = match reason {
-        // With `CutOff`, the node can't reach the leader. It may still grant units of its own site
-        // to other requests, and it may be the only node that the client reaches. So other requests
-        // don't avoid it.
+        // `CutOff` means that the node can't reach the leader. It may still grant other requests,
+        // from licenses that its site may use while isolated. It may also be the only node that the
+        // client can reach. So only this request avoids the node.
         Reason::CutOff | Reason::NotReady => {
             (CheckoutVerdict::TryOtherNode, RenewVerdict::TryOtherNode, true)
         }
+        // `Quarantined` means that an operator has fenced the node.
         Reason::Draining | Reason::Quarantined => {
             (CheckoutVerdict::AvoidNode, RenewVerdict::TryOtherNode, true)
         }
-        Reason::Unspecified => (CheckoutVerdict::Final, RenewVerdict::TryOtherNode, true),
-        Reason::ReceiptExpired => (CheckoutVerdict::Final, RenewVerdict::CheckoutEnded, false),
-        // `ReceiptInvalid` may come from a node of another cluster, if the configuration lists one
-        // by mistake. This denial must not end a license that the right cluster would renew.
+        Reason::Unspecified => {
+            (CheckoutVerdict::DeniedEverywhere, RenewVerdict::TryOtherNode, true)
+        }
+        Reason::ReceiptExpired => {
+            (CheckoutVerdict::DeniedEverywhere, RenewVerdict::CheckoutEnded, false)
+        }
+        // A receipt is the token with which the client renews. If the configuration lists a node of
+        // another cluster by mistake, that node answers `ReceiptInvalid`. The right cluster would
+        // still renew the license, so this denial must not end it.
         Reason::ReceiptInvalid
         | Reason::Exhausted
         | Reason::NoEntitlement
@@ -66,7 +74,9 @@ fn denial_policy(reason: Reason) -> DenialPolicy {
         | Reason::MaintenanceEnded
         | Reason::ContactLapsed
         | Reason::RequestReused
-        | Reason::BadRequest => (CheckoutVerdict::Final, RenewVerdict::TryOtherNode, false),
+        | Reason::BadRequest => {
+            (CheckoutVerdict::DeniedEverywhere, RenewVerdict::TryOtherNode, false)
+        }
     };
     DenialPolicy { checkout, renewal, checkin_may_be_retried }
 }

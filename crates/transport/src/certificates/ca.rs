@@ -1,8 +1,11 @@
 //! Two checks on the trusted CAs, which run whenever certificate files are loaded:
 //!
-//! * Which CAs may grant the admin role. Roles are URIs in a certificate, and name constraints
-//!   limit only host names. So a CA that is meant for a few hosts must not create admins.
-//! * Whether two CAs have the same name, so that clients with OpenSSL may choose the wrong one.
+//! * Which CAs may grant the admin role. A CA can be restricted to a few hosts by X.509 name
+//!   constraints. But roles are URIs in a certificate, and host constraints don't apply to them.
+//!   Without this check, such a CA could issue admin certificates.
+//! * Whether two CAs have the same name. Clients that use OpenSSL may then choose the wrong one.
+//!
+//! This code also runs in the client SDK, so its warnings use the SDK's stable log target.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,9 +20,12 @@ use crate::certificates::revocation::may_be_valid_signature;
 
 /// Returns the CAs that may grant the admin role, or `None` if all of them may.
 ///
-/// A CA with name constraints may not, with two exceptions: the CA that issued this process's own
-/// certificate, because the cluster depends on it, and a file in which all CAs have constraints.
-/// `own_chain` is this process's certificate with its intermediates.
+/// `own_chain` is this process's certificate with its intermediates. The rules are:
+///
+/// * A CA without name constraints may grant the role.
+/// * The CA that issued `own_chain` may, because the cluster already depends on that CA.
+/// * If all trusted CAs have name constraints, all of them may.
+/// * No other CA may.
 pub(crate) fn admin_roots(
     trusted_cas: &[CertificateDer<'static>],
     own_chain: &[CertificateDer<'_>],
@@ -49,8 +55,9 @@ fn non_admin_cas<'a>(
     constrained.into_iter().filter(|ca| !is_own_issuer(ca)).collect()
 }
 
-/// Logs a warning for each CA that may not grant the admin role, because its admin certificates may
-/// have been accepted before.
+/// Logs a warning for each CA that may not grant the admin role. A change to the files can take
+/// this right away, for example if an operator adds the first CA without constraints. Admin
+/// certificates that worked until then are rejected, and the warning says why.
 pub(crate) fn warn_about_non_admin_cas(
     file: &Path,
     trusted_cas: &[CertificateDer<'static>],
@@ -68,7 +75,8 @@ pub(crate) fn warn_about_non_admin_cas(
     }
 }
 
-/// Whether `ca` has signed `certificate`. Both are in DER.
+/// Whether `ca` has signed `certificate`. Both are in DER. If the signature's algorithm is unknown,
+/// it can't be verified, and a matching issuer name is enough.
 fn has_issued(ca: &[u8], certificate: &[u8]) -> bool {
     let Ok((_, ca)) = X509Certificate::from_der(ca) else { return false };
     let Ok((_, certificate)) = X509Certificate::from_der(certificate) else { return false };
@@ -94,7 +102,7 @@ pub(crate) fn warn_if_issuer_ambiguous(
 }
 
 /// Returns the name of the CA that issued `own_chain`, if a second CA has the same name and the
-/// chain doesn't identify the CA's key. Clients with OpenSSL then try only one of the two.
+/// chain has no authority key identifier. OpenSSL then tries only one of the two CAs.
 fn ambiguous_issuer(
     trusted_cas: &[CertificateDer<'_>],
     own_chain: &[CertificateDer<'_>],

@@ -24,10 +24,10 @@ use crate::certificates::material::{TlsMaterial, format_utc};
 /// settings of its listeners and connectors are built from them.
 ///
 /// After the files have changed, all of these listeners and connectors use the new files, or none
-/// does. Otherwise, those that kept the old certificate would stop working when it expires.
+/// does. After a partial reload, some of them would still fail when the old certificate expires.
 ///
-/// New connections use the current settings. Open connections continue, but a listener checks their
-/// clients' certificates again with the new files.
+/// New connections use the current settings. Existing connections stay open, but a listener
+/// verifies each connected client's certificate again, against the new files.
 pub struct Credentials {
     files: CredentialPaths,
     /// If this is set, the certificate must be that of this node.
@@ -122,7 +122,7 @@ impl Credentials {
         &self.files
     }
 
-    /// Fails while the files hang, can't be read or are rejected.
+    /// The health of the files. It is bad while a read hangs or fails, or the files are rejected.
     #[must_use]
     pub fn health(&self) -> &DependencyHealth {
         &self.health
@@ -140,7 +140,7 @@ impl Credentials {
         label: &'static str,
         build: impl Fn(&TlsMaterial) -> Result<C, TlsError> + Send + Sync + 'static,
     ) -> Result<ReloadableConfig<C>, TlsError> {
-        let (contents, _) = self.files.read_at_start()?;
+        let (contents, _revocation_error) = self.files.read_at_start()?;
         let material = TlsMaterial::parse(&self.files, &contents, self.node)?;
         let config = Arc::new(ArcSwap::from_pointee(build(&material)?));
         set_expiry_metrics(label, &material);
@@ -211,7 +211,8 @@ impl Credentials {
 
     /// Reloads the files whenever they change, until `stop`. A failure is logged once per change.
     pub async fn watch_files(self: &Arc<Self>, stop: CancellationToken) {
-        // A new node may have had no folder for the copy when it loaded the files, so try again.
+        // A node keeps a fallback copy of its revocation lists. `load` can't save it if the folder
+        // does not exist yet, as on a new node. So try again here.
         if let Some(contents) =
             &self.last_attempt.lock().unwrap_or_else(PoisonError::into_inner).contents
         {
@@ -233,7 +234,7 @@ impl Credentials {
         self.refresh_with_timeout(FILE_READ_TIMEOUT).await;
     }
 
-    /// Like [`Credentials::refresh`], and waits for `timeout` at most.
+    /// Like [`Credentials::refresh`], but waits for at most `timeout`.
     pub(crate) async fn refresh_with_timeout(self: &Arc<Self>, timeout: Duration) {
         if self.is_reading.swap(true, Ordering::Relaxed) {
             return;

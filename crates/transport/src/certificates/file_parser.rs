@@ -228,7 +228,7 @@ impl<'a> CredentialFileParser<'a> {
         /// Windows' `copy` appends.
         const ALLOWED_IN_TEXT: &[u8] = b"\0\t\n\x0B\x0C\r\x1A";
         let is_control = |byte: &u8| *byte < b' ' && !ALLOWED_IN_TEXT.contains(byte);
-        // In UTF-16, the letters of other scripts consist of any bytes.
+        // In UTF-16, a non-ASCII letter may contain any byte, so control bytes prove nothing.
         let has_control = !self.is_utf_16 && line.iter().any(is_control);
         has_control || contains_bytes(line, NAME_OID_PREFIX) || contains_bytes(line, ZEROS)
     }
@@ -326,8 +326,10 @@ fn der_length(bytes: &[u8]) -> Option<usize> {
 /// Parses a DER object as a private key. A key begins with version 0 or 1. rustls doesn't check
 /// that, and would mistake PKCS #12 for a key.
 fn parse_der_key(der: &[u8]) -> Option<PrivateKeyDer<'static>> {
+    // Skip the tag and the length. A second byte of 0x80 + n means that n length bytes follow.
     let length_bytes = der.get(1)?.saturating_sub(0x80);
     let content = der.get(2 + usize::from(length_bytes)..)?;
+    // An INTEGER (tag 0x02) of one byte, with the value 0 or 1.
     let has_key_version = matches!(content, [0x02, 1, 0 | 1, ..]);
     if !has_key_version {
         return None;
@@ -365,7 +367,7 @@ fn is_pem_fragment(line: &str) -> bool {
     is_base64 || line.contains("-----BEGIN ") || line.contains("-----END ")
 }
 
-/// Returns the offset in `line` just after its dash number `dashes`. Counting dashes works in both
+/// Returns the offset in `line` just after the first `dashes` dashes. Counting dashes works in both
 /// UTF-8 and UTF-16.
 fn offset_after_dashes(line: &[u8], dashes: usize) -> usize {
     let mut ends = (1..).zip(line).filter(|(_, byte)| **byte == b'-');

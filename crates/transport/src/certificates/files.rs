@@ -26,8 +26,8 @@ pub struct TlsFiles {
     pub certificate: PathBuf,
     /// The certificate's key.
     pub key: PathBuf,
-    /// Revoked certificates. The file has any number of revocation lists in PEM or DER, and of
-    /// lines with the SHA-256 fingerprint of a certificate.
+    /// Revoked certificates. The file may contain revocation lists in PEM or DER, and SHA-256
+    /// fingerprints of certificates, one on each line.
     #[serde(default)]
     pub revoked: Option<PathBuf>,
 }
@@ -55,7 +55,7 @@ impl TlsFiles {
     }
 }
 
-/// The same files for a program that may have no certificate of its own, such as an engine.
+/// The same files for a program that may have no certificate of its own, such as a license client.
 /// [`TlsFiles`] is for programs that must have one, and converts to this type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CredentialPaths {

@@ -21,7 +21,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 /// What a certificate's holder may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// May check units out.
+    /// A program that may check licenses out.
     Engine,
     /// May read everything that operators can see.
     Viewer,
@@ -132,7 +132,7 @@ impl Identity {
     }
 
     /// Adds what a URI says. A holder can have several roles. If several URIs give a name or a
-    /// node, the first one counts.
+    /// node, the first one wins.
     fn add_uri(&mut self, uri: &str) {
         let Some(path) = uri.strip_prefix(URI_SCHEME) else { return };
         let parts: Vec<&str> = path.split('/').collect();
@@ -143,7 +143,7 @@ impl Identity {
                 self.name.get_or_insert_with(|| (*name).to_owned());
             }
             ["cluster", cluster, "node", node] => {
-                // The URI counts only if both ids are valid.
+                // Ignore the URI unless both ids are valid.
                 if self.node.is_none()
                     && let Ok(cluster) = cluster.parse()
                     && let Ok(node) = node.parse()
@@ -170,12 +170,12 @@ impl fmt::Display for Identity {
     }
 }
 
-/// Whether a CA may issue certificates only for certain hosts. Such a CA must not grant roles,
-/// because its constraints cover host names, and not the URIs that grant roles. Otherwise, a
+/// Whether a CA may issue certificates only for certain hosts. Such constraints don't cover the
+/// URIs that grant roles, so callers limit the roles that they accept from this CA. Otherwise, a
 /// company's branch that may issue certificates for its own hosts could create administrators.
 pub(crate) fn has_name_constraints(ca: &[u8]) -> bool {
     let parsed = X509Certificate::from_der(ca);
-    // An extension that can't be parsed counts as a constraint.
+    // An extension that can't be parsed is treated as a constraint.
     parsed.is_ok_and(|(_, certificate)| !matches!(certificate.name_constraints(), Ok(None)))
 }
 

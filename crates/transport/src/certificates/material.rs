@@ -110,6 +110,7 @@ impl TlsMaterial {
     }
 
     /// Turns rustls's error about the holder's own certificate into one that names the file.
+    /// `purpose` is "client" or "server".
     #[allow(clippy::wildcard_enum_match_arm, reason = "rustls's enums are open")]
     pub(crate) fn to_tls_error(&self, purpose: &'static str, error: rustls::Error) -> TlsError {
         use rustls::{CertificateError, Error};
@@ -179,8 +180,8 @@ impl OwnCertificate {
 }
 
 /// Warns if every user can read the private key, because anyone with the key can impersonate the
-/// holder. This is no error, because some systems provide keys with such permissions, but let no
-/// other user access them.
+/// holder. This is only a warning, because some systems provide keys with such permissions, and
+/// keep other users out by other means.
 fn warn_if_world_readable(key_file: &Path) {
     const MODE_BITS_OF_OTHERS: u32 = 0o007;
     if std::fs::metadata(key_file)
@@ -236,7 +237,7 @@ fn check_node_identity(
 }
 
 /// Returns when the certificates of `chain` and their CAs expire. If several CAs have the same
-/// name, the one that expires last counts. Certificates that have expired already are ignored,
+/// name, the one that expires last is used. Certificates that have expired already are ignored,
 /// because the holder does not depend on them.
 fn chain_expiries(
     chain: &[CertificateDer<'_>],

@@ -2,9 +2,9 @@
 //! and connectors check the other side's chain against a [`RevocationSet`] at each handshake.
 //!
 //! One file holds the CRLs that CAs publish. The operator can also list the SHA-256 fingerprints of
-//! certificates there, because not every CA has a CRL. All CRLs in the file are in force, however
-//! many a CA has. A CRL belongs to the key that has signed it, and not only to a name, because a CA
-//! with a new key often keeps its old name.
+//! certificates there, because not every CA has a CRL. If the file has several CRLs of one CA, all
+//! of them apply. A CRL is matched to its CA by signature as well as by name, because a CA often
+//! keeps its name when it gets a new key.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -117,7 +117,7 @@ impl RevocationSet {
             list.issuer == issuer && list.serials.contains(certificate.raw_serial())
         });
         // A name and a serial number are not enough: the same key must have signed both the
-        // certificate and the list. This is checked last, because almost no certificate is listed.
+        // certificate and the list. Signatures are slow to verify, so they are checked last.
         matching_lists.any(|list| {
             let candidates = self.trusted_cas.iter().chain(chain.iter().copied());
             candidates.filter_map(|der| X509Certificate::from_der(der).ok()).any(|(_, ca)| {
@@ -165,7 +165,7 @@ impl RevocationList {
         Ok(Self { der, issuer, serials })
     }
 
-    /// Whether `ca` has signed the list. An unknown signature algorithm counts as a match.
+    /// Whether `ca` has signed the list. An unknown signature algorithm is treated as a match.
     fn may_be_signed_by(&self, ca: &X509Certificate<'_>) -> bool {
         let list = CertificateRevocationList::from_der(&self.der);
         list.is_ok_and(|(_, list)| may_be_valid_signature(&list.verify_signature(ca.public_key())))
@@ -241,7 +241,7 @@ fn looks_like_fingerprint(line: &str) -> bool {
     /// The unindented lines that openssl prints about a list or a CA begin with one of these.
     const OPENSSL_FIELDS: [&str; 3] = ["issuer", "subject", "crlnumber"];
     let line = strip_comment(line).to_lowercase();
-    // openssl's text output has long hex numbers, too. In such lines only the label counts.
+    // openssl's text output has long hex numbers, too. So in such lines, look only for the label.
     let is_openssl_output =
         line.starts_with([' ', '\t']) || OPENSSL_FIELDS.iter().any(|name| line.starts_with(name));
     if is_openssl_output {
@@ -256,8 +256,9 @@ fn looks_like_fingerprint(line: &str) -> bool {
     line.contains("fingerprint") || is_hex_with_colons || has_long_number
 }
 
-/// Whether a fingerprint was appended by accident to a comment without a final newline. A
-/// fingerprint directly after `#` was commented out on purpose.
+/// Whether a fingerprint has ended up in a comment by accident. That happens if it is appended to a
+/// file that ends in a comment without a newline: `# old laptopsha256 Fingerprint=...`. A
+/// fingerprint directly after `#` was commented out on purpose, so it is not reported.
 fn has_fingerprint_in_comment(line: &str) -> bool {
     let comment = line[strip_comment(line).len()..].to_lowercase();
     let comment = comment.trim_start_matches(['#', ' ', '\t']);

@@ -39,8 +39,8 @@ use crate::certificates::revocation::RevocationSet;
 use crate::connection::Socket;
 use crate::crypto_provider;
 
-/// How long a connection waits for the certificate files, before it uses their last contents. An
-/// SDK allows a second for a connection. This leaves most of it, even if the files' mount hangs.
+/// How long a new connection waits for the certificate files, before it uses their last contents.
+/// The SDKs' default connect timeout is 1 s, so most of that time is left even if a mount hangs.
 const FILE_READ_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Makes connections, for [`tonic::transport::Endpoint::connect_with_connector`]. Cheap to clone.
@@ -180,8 +180,8 @@ impl Connector {
     /// side has not received the request.
     ///
     /// tonic wraps each error of a channel's connector in `tonic::ConnectError`, and
-    /// [`was_never_connected`] looks for that. A timeout by `Endpoint::connect_timeout` lies
-    /// outside the wrapper. It is a plain I/O error, and proves nothing.
+    /// [`was_never_connected`] looks for that type. Don't use `Endpoint::connect_timeout` instead:
+    /// its timeout is a plain I/O error, which could also have occurred after the request was sent.
     #[must_use]
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { connect_timeout: Some(timeout), ..self }
@@ -198,14 +198,15 @@ impl Connector {
         &self.resolver
     }
 
-    /// Connects only to the addresses of the newest DNS answer, to find out whether it is right.
+    /// Connects only to the addresses of the newest DNS answer, without falling back to addresses
+    /// that worked earlier. Use this to test whether the DNS record is correct.
     #[must_use]
     pub fn without_fallback(self) -> Self {
         Self { resolver: self.resolver.without_fallback(), ..self }
     }
 
-    /// Connects to the first address that passes the handshake and `check`. The resolver remembers
-    /// only such an address as good.
+    /// Connects to the first address that passes the handshake and `check`. The resolver records an
+    /// address as working only if both succeed.
     async fn connect<E: From<ConnectorError>>(
         self,
         uri: Uri,
@@ -230,7 +231,7 @@ impl Connector {
                 Ok(Err(ConnectFailure::Tcp(source))) => {
                     ConnectorError::Unreachable { host, port, source }
                 }
-                // If no address was known, the lookup is to blame, and not the other machine.
+                // Timed out. If no address was known yet, report a DNS failure.
                 Err(_) => match self.resolver.timeout_cause(&address) {
                     Some(error) => ConnectorError::Lookup(error),
                     None => ConnectorError::TimedOut { uri: uri.clone(), limit },

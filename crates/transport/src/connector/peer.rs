@@ -57,6 +57,7 @@ impl PeerConnector {
     /// logs nothing.
     #[must_use]
     pub fn without_logging(connector: Connector, expected: ExpectedPeer) -> Self {
+        // Setting the flag from the start suppresses the log line.
         Self { connector, expected, is_mismatch_logged: Arc::new(AtomicBool::new(true)) }
     }
 
@@ -66,6 +67,7 @@ impl PeerConnector {
         };
         let connected = self.connector.connect(uri.clone(), check).await;
         let Err(PeerConnectError::WrongPeer(mismatch)) = connected else { return connected };
+        // "callee": the wrong node is the server of this connection, not its client.
         metrics::counter!("leasehold_network_peer_refused_total", "reason" => "callee")
             .increment(1);
         if !self.is_mismatch_logged.swap(true, Ordering::Relaxed) {
@@ -80,8 +82,8 @@ pub(super) fn verify_peer(socket: &Socket, expected: ExpectedPeer) -> Result<(),
     // Without TLS, there is no certificate to check. Only nodes on the same machine use plain text.
     let Some(der) = socket.peer_certificate() else { return Ok(()) };
     let identity = Identity::from_certificate(der)?;
-    // The first certificate is the node's own, and the others are its intermediates. A CA with name
-    // constraints is meant for certain hosts only, so it may not grant roles.
+    // The first certificate is the other node's, and the rest are intermediate CAs. An intermediate
+    // with name constraints is meant for certain hosts only, so it may not grant roles.
     let mut intermediates = socket.peer_certificates().iter().skip(1);
     let may_grant_roles = !intermediates.any(|ca| has_name_constraints(ca));
     if !may_grant_roles || !identity.has_any_role(&[Role::Peer]) {

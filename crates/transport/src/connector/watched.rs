@@ -40,9 +40,8 @@ pub struct WatchedSocket {
 }
 
 impl Connector {
-    /// Returns a connector, and the record in which the connector keeps why its certificate was
-    /// rejected. Use the connector for one address only, because the record is about the newest
-    /// connection.
+    /// Returns a connector that records certificate rejections, and a handle to read that record.
+    /// Use the connector for one address only, because each new connection resets the record.
     #[must_use]
     pub fn watched(self) -> (WatchedConnector, LastCertificateRejection) {
         let last_rejection = LastCertificateRejection::default();
@@ -181,6 +180,7 @@ impl CertificateRejection {
         let name = alert.split(|c: char| !c.is_ascii_alphanumeric()).next()?;
         Some(match name {
             "AccessDenied" => Self::WrongRole,
+            // `DecryptError` is a bad signature: the server trusts another CA of the same name.
             "UnknownCA" | "DecryptError" => Self::UnknownCa,
             "CertificateExpired" => Self::Expired,
             "CertificateRevoked" => Self::Revoked,

@@ -4,7 +4,7 @@
 //! and the response data that is not sent yet, for two purposes:
 //!
 //! * Memory limits. Each request charges its bytes to the listener's [`FairSemaphore`], and is
-//!   rejected if its client would exceed its share.
+//!   rejected if its client would exceed its share: half of what the other clients leave free.
 //! * Timeouts. The connection calls [`ConnectionState::check_timeouts`] periodically, and is closed
 //!   if the client is silent, is idle, reads too slowly, or has an expired certificate.
 
@@ -67,8 +67,8 @@ pub struct ConnectionTimeouts {
     /// How long a client may be silent before its first request. gRPC clients may connect long
     /// before that request, but they send pings, or answer those of the node.
     pub first_request: Duration,
-    /// How long a connection may have no request in flight. Engines renew their checkouts every ten
-    /// seconds, and an engine without checkouts reconnects for its next request.
+    /// How long a connection may have no request in flight. A client with licenses renews them
+    /// every ten seconds, so it is never idle. Other clients reconnect for their next request.
     pub idle: Duration,
     /// How long a client may leave a response unread, because the response takes memory until then.
     pub unread_response: Duration,
@@ -78,7 +78,7 @@ pub struct ConnectionTimeouts {
     pub max_age: Duration,
 }
 
-/// The slowest transfer rate that is tolerated. Timeouts grow by a second for each this many bytes.
+/// The slowest tolerated transfer rate. A timeout is extended by the transfer time at this rate.
 pub(crate) const MIN_BYTES_PER_SECOND: usize = 64 << 10;
 /// The limit for what a large response adds to [`ConnectionTimeouts::unread_response`].
 const MAX_EXTRA_RESPONSE_TIME: Duration = Duration::from_secs(60);
@@ -94,8 +94,9 @@ struct ConnectionActivity {
     /// Chunks of responses that are ready but not sent yet, and their total size.
     unsent_chunks: usize,
     unsent_bytes: usize,
-    /// Timeouts count from here: when a request last began or ended, or a chunk became ready or was
-    /// sent. While a chunk is unsent, new requests and new chunks don't count as progress.
+    /// Timeouts are measured from this time. It is updated when a request begins or ends, and when
+    /// a chunk becomes ready or is sent. But while a chunk is unsent, new requests and new chunks
+    /// don't update it. So a client that never reads can't stay connected by sending requests.
     last_progress: Instant,
 }
 
@@ -195,14 +196,14 @@ impl ConnectionState {
 
         let activity = self.activity();
         let timeouts = self.timeouts;
-        // Before the first request, `last_progress` is when the connection opened. Each read, such
-        // as of a ping, extends the time for that request, but not beyond the idle timeout.
-        let last_read = Duration::from_millis(self.last_read_ms.load(Ordering::Relaxed));
+        // Before the first request, `last_progress` is when the connection opened. Any data from
+        // the client, such as a ping, restarts the `first_request` timeout, until `idle` applies.
+        let last_read_offset = Duration::from_millis(self.last_read_ms.load(Ordering::Relaxed));
         let (timeout, reason) = match *activity {
             ConnectionActivity { has_sent_request: false, .. }
-                if last_read + timeouts.first_request < timeouts.idle =>
+                if last_read_offset + timeouts.first_request < timeouts.idle =>
             {
-                (last_read + timeouts.first_request, CloseReason::NoFirstRequest)
+                (last_read_offset + timeouts.first_request, CloseReason::NoFirstRequest)
             }
             ConnectionActivity { unsent_chunks: 1.., unsent_bytes, .. } => {
                 let transfer_time =
@@ -222,6 +223,7 @@ impl ConnectionState {
             CloseReason::NoFirstRequest => {
                 limit_reached_counter(self.listener_state.listener, "first_request").increment(1)
             }
+            // The metric's label for unread responses is "answers".
             CloseReason::SlowReader => {
                 limit_reached_counter(self.listener_state.listener, "answers").increment(1)
             }
@@ -265,16 +267,16 @@ impl ConnectionState {
     }
 }
 
-/// For each byte of a request, this many bytes are reserved for its response, because a renewed
-/// receipt (the client's proof of a checkout) may be twice as long as the old one. So a response is
-/// not rejected for lack of memory after the work is done.
+/// For each byte of a request, this many bytes are reserved for its response. So a response is not
+/// rejected for lack of memory after the request was executed. The factor comes from renewals: they
+/// exchange a license token for a new one, which may be twice as long.
 const RESPONSE_RESERVE_FACTOR: usize = 2;
-/// This is enough for the response to the largest request of an engine.
+/// This is enough for the response to the largest request of a license client.
 const MAX_RESPONSE_RESERVE_BYTES: usize = 2 << 20;
 
 impl InFlightRequest {
-    /// Charges `bytes` more of the request, received or announced, and a reserve for the response.
-    /// Returns `false` if the client would exceed its share.
+    /// Charges another `bytes` of the request body, plus a reserve for the response. Returns
+    /// `false` if the client would exceed its share.
     #[must_use]
     pub(crate) fn try_charge_request(&self, bytes: usize) -> bool {
         let reserved = self.reserved_response_bytes.load(Ordering::Relaxed);

@@ -1,6 +1,6 @@
 //! A round-robin queue with one FIFO for each client, so that a client with many items can't starve
 //! the others. If client A has queued `a1 a2 a3`, client B adds `b1`, and A is next, they are
-//! popped as `a1 b1 a2 a3`. A node queues the license requests of its engines in it.
+//! popped as `a1 b1 a2 a3`. A node uses this queue for license requests.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;

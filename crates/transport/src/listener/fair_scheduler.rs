@@ -119,17 +119,18 @@ struct CpuAccount {
 /// After this much work, the scheduler yields so that tokio can poll for I/O. So it soon learns
 /// that another client is waiting.
 const TIME_SLICE: Duration = Duration::from_micros(100);
-/// If a task waits for more than this much of its own client's work, the metrics count that the
-/// client has reached its limit.
+/// If a client uses more than this much CPU time while one of its new tasks is queued, the client
+/// has a backlog. The metrics record that as a limit that was reached.
 const LONG_WAIT_THRESHOLD: Duration = Duration::from_millis(100);
-/// A poll takes longer only if the machine or the process was paused, which is not the client's
-/// fault.
+/// The most that one poll adds to a client's virtual runtime. A poll takes longer only if the
+/// machine or the process was paused, which is not the client's fault.
 const MAX_CHARGE_PER_POLL: Duration = Duration::from_millis(100);
 /// The lowest value of `RunQueue::prune_threshold` after a pruning.
 const MIN_PRUNE_THRESHOLD: usize = 1_024;
 
 impl SchedulerHandle {
-    /// Grows by one with each connection of this thread, because each one keeps a clone.
+    /// A measure of this scheduler's load: the number of clones of this handle. Each scheduled
+    /// connection keeps one clone.
     pub(crate) fn load(&self) -> usize {
         Arc::strong_count(&self.handle_count)
     }
@@ -273,8 +274,8 @@ impl ScheduledTask {
     }
 }
 
-/// Drops a task's future and catches a panic: after a panic in a connection, its requests panic
-/// when they are dropped.
+/// Drops a task's future, and catches any panic from the drop. If a connection's task has panicked,
+/// the futures of its requests panic when they are dropped.
 fn drop_future(future_slot: &mut Option<TaskFuture>) {
     let _ = catch_unwind(AssertUnwindSafe(|| drop(future_slot.take())));
 }

@@ -37,7 +37,7 @@ struct Handshake {
 }
 
 /// How long the node has waited for a client in its handshake. Time in which the node itself had
-/// work to do does not count. Cheap to clone.
+/// work to do is excluded. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StallTimer(Arc<Mutex<StallTimerState>>);
 
@@ -60,7 +60,7 @@ pub(crate) enum HandshakeSlot {
 }
 
 /// If the node has waited longer than this for a client, its handshake may be evicted.
-/// A client needs one or two round trips for a handshake, and one around the globe takes 300 ms.
+/// A handshake needs one or two round trips, and a round trip around the globe takes 300 ms.
 const STALL_THRESHOLD: Duration = Duration::from_millis(700);
 /// How many of a client's oldest handshakes are searched for a stalled one.
 const MAX_EVICTION_CANDIDATES: usize = 16;
@@ -106,8 +106,8 @@ impl HandshakeTable {
             if own_count < fair_share_limit(capacity, self.count - own_count) {
                 return HandshakeSlot::Free;
             }
-            // A client with handshakes can only evict one of its own. A client without any can
-            // evict one of the busiest client.
+            // A client that has handshakes in flight may evict only its own. A client that has none
+            // may evict a handshake of the busiest client.
             let victim = if own_count > 0 { Some(client) } else { self.busiest_client() };
             if let Some(address) = victim.and_then(|victim| self.evict_stalled(victim)) {
                 return HandshakeSlot::Evicted(address);

@@ -28,20 +28,22 @@ use crate::connection::Socket;
 use crate::listener::connection_state::ConnectionState;
 use crate::{Listener, ListenerKind, PeerInfo};
 
-/// Time to receive the head of a request. It fits in one packet, so a client that needs longer only
-/// holds a connection.
+/// Time to receive the headers of a request. They fit in one packet, so a client that needs longer
+/// is only occupying a connection slot.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often the server pings an idle connection, so that a client that vanished frees its slot. A
-/// client that answers is alive, even if it has not sent a request yet. So the interval is shorter
-/// than [`ConnectionTimeouts::first_request`](crate::ConnectionTimeouts::first_request).
+/// How often the server pings an idle connection, so that a client that vanished frees its slot.
+///
+/// The listener closes a new connection that stays silent for
+/// [`ConnectionTimeouts::first_request`](crate::ConnectionTimeouts::first_request). This interval
+/// is shorter, so a live client answers a ping in time, even if it has no request to send yet.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Requests in flight on one connection. An engine host with a thousand phone calls batches its
-/// requests.
+/// Requests in flight on one connection. This is enough even for a client with a thousand licenses,
+/// because clients batch their requests.
 const STREAMS_PER_CONNECTION_MAX: u32 = 1_024;
 /// Requests that a client may cancel before the node has read them: as many as may be in flight.
-/// hyper's own limit is some twenty. With that, an engine that cancels all its requests at once
-/// would lose its connection, and running phone calls would lose their renewals.
+/// hyper's default is about 20. With that, a client that cancels all its requests at once would
+/// lose its connection, which it also needs to renew its licenses.
 const MAX_RESET_STREAMS: usize = STREAMS_PER_CONNECTION_MAX as usize;
 /// How long requests in flight may take when a server stops. A client that stalls can't delay the
 /// stop for longer.
@@ -168,6 +170,7 @@ async fn serve<S, B>(
             }
         });
     }
+    // Stop accepting, but keep the workers that run the connections' tasks for the grace period.
     let workers = incoming.into_workers();
     let all_closed = async { while connection_tasks.join_next().await.is_some() {} };
     let _ = tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, all_closed).await;

@@ -37,7 +37,7 @@ struct MeteredRequestBody {
     started_at: Instant,
     received_bytes: usize,
     framing: GrpcFrameTracker,
-    /// How many bytes of the body were charged so far.
+    /// How many bytes of the body were charged so far, including announced bytes.
     charged_bytes: usize,
     /// The timer for [`BODY_TIMEOUT`]. It is created when the body first has to wait for data.
     timeout: Option<Pin<Box<Sleep>>>,
@@ -166,8 +166,8 @@ impl HttpBody for MeteredRequestBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
-        // A length prefix is charged at the poll after it arrived, so that the service can first
-        // reject a message that is too large.
+        // Charge the length that the previous chunk announced. This is delayed by one poll, so that
+        // the service sees the length prefix first, and can reject a message that is too large.
         if !this.try_charge(this.announced_bytes()) {
             return Poll::Ready(Some(Err(over_limit_status())));
         }

@@ -8,6 +8,9 @@
 //! 3. It gets a connection slot. If the client has its full share, it gets an error response.
 //! 4. It is passed to the HTTP server through [`IncomingConnections`].
 //!
+//! A client's *share* of a limit is half of what the other clients leave free. Most clients are
+//! *engines*, the programs that check licenses out.
+//!
 //! Dropping [`IncomingConnections`] ends the task and the handshakes in flight. The socket closes,
 //! too, unless a clone of the [`Listener`] still exists.
 
@@ -152,12 +155,13 @@ impl ListenerLimits {
             // connect at once.
             ListenerKind::Engines => (16_384, 4_096, 128 << 20),
             ListenerKind::Admin => (512, 128, 64 << 20),
-            // A node may send the largest possible snapshot and everything else at the same time.
+            // Another node may send the largest possible Raft snapshot along with other requests.
             ListenerKind::Peers => (1_024, 256, 4 << 30),
             // A few scrapers and probes.
             ListenerKind::Http => (256, 64, 1 << 20),
             // A browser opens up to six connections.
             ListenerKind::Dashboard => (256, 64, 1 << 20),
+            // The vendor's server, to which clusters connect.
             ListenerKind::Exchange => (1_024, 256, 64 << 20),
         };
         Self {
@@ -188,6 +192,7 @@ impl Listener {
         limits: ListenerLimits,
     ) -> Result<Self, BindError> {
         let listener = kind.as_str();
+        // On the `Exchange` listener, each message is already encrypted by its sender.
         let may_be_plain = address.ip().is_loopback() || kind == ListenerKind::Exchange;
         if matches!(transport, Transport::PlainText) && !may_be_plain {
             return Err(BindError::PlainTextBeyondLoopback { listener, address });
@@ -234,8 +239,8 @@ impl Listener {
         self.admission_control.connection_slots.clone()
     }
 
-    /// Passes rejected connections to `on_rejected`, for each address at most one in a minute. Only
-    /// the first call has an effect.
+    /// Registers a callback for rejected connections. It runs at most once a minute for each
+    /// address. Only the first registration has an effect.
     pub fn report_rejections(&self, on_rejected: RejectionCallback) {
         let _ = self.admission_control.rejections.on_logged.set(on_rejected);
     }
@@ -378,8 +383,8 @@ impl AdmissionControl {
         // From here on, limits apply to the name in the certificate, if there is one.
         let name = identity.as_ref().and_then(|identity| identity.name.as_deref());
         let client = name.map_or_else(|| ClientId::from_address(address.ip()), ClientId::from_name);
-        // Requests of other nodes bypass the fair scheduler, because a node must follow the Raft
-        // log, whatever else there is to do.
+        // Requests of other nodes bypass the fair scheduler, because Raft replication must keep up
+        // under any load.
         let scheduler = (self.kind != ListenerKind::Peers).then_some(scheduler);
         let connection_state = ConnectionState::new(
             client,
@@ -455,8 +460,9 @@ impl Drop for OpenConnectionGuard {
     }
 }
 
-/// Reads what a rejected client still sends. Otherwise the kernel would reset the connection, and a
-/// client that can't write gives up before it has read why it was rejected.
+/// Reads and discards what a rejected client still sends. Closing a socket with unread data would
+/// reset the connection. The client's next write would then fail, and the client would give up
+/// before it has read why it was rejected.
 async fn drain_before_close(mut stream: TcpStream) {
     let drain = async {
         stream.shutdown().await?;

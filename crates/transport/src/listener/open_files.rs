@@ -39,7 +39,7 @@ impl OpenFileBudget {
     /// listeners are lowered in the same proportion.
     #[must_use]
     pub fn scale_limits(&self, limits: ListenerLimits) -> ListenerLimits {
-        // One client gets half of a listener's slots, so a listener needs at least two.
+        // A client may use at most half of a listener's slots, so keep at least two.
         let scale = |limit: usize| limit.min((limit * self.available / self.required).max(2));
         ListenerLimits {
             connections_max: scale(limits.connections_max),
@@ -50,8 +50,8 @@ impl OpenFileBudget {
 }
 
 /// Raises this process's limit of open files as far as the system allows, and returns the new
-/// limit. `None` means that there is no limit. This is safe, because the usual limit of 1,024 only
-/// protects programs that use `select`.
+/// limit. `None` means that there is no limit. Raising it is safe, because the usual limit of 1,024
+/// only protects programs that use `select`.
 #[must_use]
 pub fn raise_open_files_limit() -> Option<u64> {
     let mut limit = getrlimit(Resource::Nofile);

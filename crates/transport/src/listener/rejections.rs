@@ -59,8 +59,8 @@ pub struct RejectedClient {
 #[derive(Clone, Debug)]
 pub struct RecentRejections(pub(super) Arc<RejectionLog>);
 
-/// A node sends these with each heartbeat to the leader, so the list is short. The log has all
-/// addresses.
+/// How many addresses [`RecentRejections`] lists. The list is short, because a node sends it to the
+/// leader with each heartbeat. The other addresses are in the log.
 const MAX_RECENT_ADDRESSES: usize = 4;
 
 impl RecentRejections {
@@ -117,6 +117,7 @@ impl RejectionLog {
         }
         self.add_to_recent(peer.ip(), rejection);
         if let Some(suppressed) = self.check_log_rate_limit(peer.ip()) {
+            // `unsaid` is the number of rejections of this address that were not logged.
             tracing::warn!(listener, %peer, reason, unsaid = suppressed, "connection refused: {rejection}");
             if let Some(on_logged) = self.on_logged.get() {
                 on_logged(peer, &rejection.to_string());

@@ -23,8 +23,8 @@ use crate::certificates::material::{OwnCertificate, TlsMaterial};
 use crate::certificates::revocation::RevocationSet;
 use crate::{Identity, Role, crypto_provider};
 
-/// The listeners of a node, and the listener of a License Node, which is the vendor's server. Each
-/// accepts only its own roles.
+/// The kinds of listener. `Exchange` belongs to the vendor's server (the *License Node*), and the
+/// others belong to a cluster node. Each kind accepts only certain roles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ListenerKind {
     /// gRPC for the programs that check licenses out.
@@ -35,7 +35,7 @@ pub enum ListenerKind {
     Peers,
     /// Metrics and health probes.
     Http,
-    /// People sign in with a link, so a certificate gives no rights here.
+    /// The web dashboard. People sign in with a link, so a certificate gives no rights here.
     Dashboard,
     /// A License Node's listener for clusters. Clusters encrypt each message, so the connection
     /// itself may be plain text.
@@ -73,7 +73,7 @@ impl ListenerKind {
     /// If a client presents a certificate, it must have one of these roles.
     fn accepted_roles(self) -> &'static [Role] {
         match self {
-            // Admins may check units out by hand.
+            // Admins may check licenses out by hand.
             ListenerKind::Engines => &[Role::Engine, Role::Admin],
             // The service checks for each request which of these roles may send it.
             ListenerKind::Admin | ListenerKind::Dashboard => {

@@ -27,13 +27,14 @@ pub(crate) struct ListenerWorkers {
 #[derive(Clone, Debug)]
 pub(crate) struct WorkerBalancer(Arc<[SchedulerHandle]>);
 
-/// The limit for dedicated threads. Each one's runtime has a few open files, which the limits of
-/// listeners don't count. And this many threads serve far more requests than the node's one grantor
-/// (the actor that grants licenses) can handle.
+/// The limit for dedicated threads. Each thread's runtime needs a few open files, which are not
+/// included in the listeners' limits. More threads would not help either: a single actor grants all
+/// licenses of a node, and this many threads already serve far more requests than it can handle.
 const THREADS_MAX: usize = 32;
 
-/// A runtime for listeners that have no threads of their own. It has one thread more than there are
-/// processors, so that a listener never takes all of its threads.
+/// Builds a runtime for listeners that have no threads of their own. It has one thread more than
+/// there are processors. A listener starts at least one worker, which can keep a thread busy. So
+/// even with a single processor, the runtime has a thread left for other tasks.
 ///
 /// # Errors
 /// If the OS can't start the threads.
@@ -45,7 +46,8 @@ impl ListenerWorkers {
     /// With a `thread_watchdog`, each processor gets a thread with a runtime of its own, which that
     /// watchdog watches. Otherwise the workers are tasks of the current runtime.
     pub(crate) fn start(listener: &'static str, thread_watchdog: Option<&Watchdog>) -> Self {
-        // On a shared runtime, a listener leaves a processor and a thread to the other tasks.
+        // A shared runtime has one thread more than there are processors (see `build_runtime`).
+        // With two workers fewer than threads, a listener leaves one processor to other tasks.
         let shared_workers = Handle::current().metrics().num_workers().saturating_sub(2).max(1);
         let stop = CancellationToken::new();
         let (running, ended) = mpsc::channel(1);
