@@ -51,7 +51,7 @@ pub(crate) fn unit_changes(
 ) -> Vec<UnitChange> {
     let all_sets = || sets_before.iter().chain(sets_after);
     let features: BTreeSet<(SetKind, &FeatureId)> = all_sets()
-        .flat_map(|set| set.features.iter().map(|line| (set.kind, &line.feature)))
+        .flat_map(|set| set.features.iter().map(|entry| (set.kind, &entry.feature)))
         .collect();
     // Units only change on the first day of a set, or on the day after its last day.
     let boundaries = all_sets().flat_map(|set| [Some(set.starts), add_days(set.contract_end, 1)]);
@@ -89,19 +89,23 @@ pub(crate) fn unit_changes(
 fn units_on_day(sets: &[LicenseSet], kind: SetKind, feature: &FeatureId, day: Date) -> u64 {
     let is_in_force =
         |set: &&LicenseSet| set.kind == kind && set.starts <= day && day <= set.contract_end;
-    let lines = sets.iter().filter(is_in_force).flat_map(|set| &set.features);
-    lines.filter(|line| line.feature == *feature).map(|line| line.units).sum()
+    let entries = sets.iter().filter(is_in_force).flat_map(|set| &set.features);
+    entries.filter(|entry| entry.feature == *feature).map(|entry| entry.units).sum()
 }
 
 /// Returns one line for each change, other than units, of a set that exists before and after the
-/// order: its home site, the sites that it covers as a backup set, its autonomy (how long an
-/// isolated site may keep granting its units), and its maintenance date.
+/// order. These terms are compared:
+///
+/// * the home site that the set is for ("floating" if the set is for all sites),
+/// * for a backup set, the sites whose outage activates it (`covers`),
+/// * the autonomy, which is how long an isolated site may keep granting the set's units,
+/// * the last day of software maintenance.
 pub(crate) fn describe_other_changes(before: &[LicenseSet], after: &[LicenseSet]) -> Vec<String> {
     let mut changes = Vec::new();
     for new in after {
         let Some(old) = before.iter().find(|old| old.name == new.name) else { continue };
-        let placement = |set: &LicenseSet| match &set.home {
-            Some(home) => format!("at home in {home}"),
+        let home = |set: &LicenseSet| match &set.home {
+            Some(site) => format!("at home in {site}"),
             None => "floating".to_owned(),
         };
         let covers = |set: &LicenseSet| {
@@ -109,7 +113,7 @@ pub(crate) fn describe_other_changes(before: &[LicenseSet], after: &[LicenseSet]
         };
         let autonomy = |set: &LicenseSet| set.autonomy_s.unwrap_or(0).to_string();
         let terms = [
-            ("", placement(old), placement(new)),
+            ("", home(old), home(new)),
             ("covers ", covers(old), covers(new)),
             ("autonomy in seconds ", autonomy(old), autonomy(new)),
             (
@@ -134,7 +138,7 @@ pub(crate) fn new_features(
     ordered_sets: &[LicenseSet],
 ) -> Vec<(FeatureId, Vec<FeatureId>)> {
     let ordered_features =
-        ordered_sets.iter().flat_map(|set| set.features.iter().map(|line| &line.feature));
+        ordered_sets.iter().flat_map(|set| set.features.iter().map(|entry| &entry.feature));
     let new_features: BTreeSet<&FeatureId> =
         ordered_features.filter(|feature| !existing_features.contains(*feature)).collect();
     new_features

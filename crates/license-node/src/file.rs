@@ -39,8 +39,8 @@ pub(crate) fn read(path: &Path, max_bytes: usize) -> anyhow::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Writes a file that must not exist yet. The file has the permissions `mode` from the start, so
-/// that no other user can read a private key for a moment.
+/// Writes a file that must not exist yet. The file is created with the permissions `mode`, so a
+/// private key is never readable by other users, not even briefly.
 pub(crate) fn write_new(path: &Path, bytes: &[u8], mode: u32) -> anyhow::Result<()> {
     let mut file = match OpenOptions::new().write(true).create_new(true).mode(mode).open(path) {
         Ok(file) => file,
@@ -103,7 +103,8 @@ pub(crate) fn make_private_folder(path: &Path) -> anyhow::Result<()> {
 /// Removes the permissions of group and others from a file or folder, if it exists. Only the owner
 /// can do that, so a failure only logs a warning.
 ///
-/// This doesn't open the file, because closing it would drop SQLite's POSIX locks on it.
+/// This doesn't open the file, because it may be the database. Closing any descriptor of a file
+/// drops all POSIX locks of this process on that file, including SQLite's.
 pub(crate) fn restrict_to_owner(path: &Path) {
     const GROUP_AND_OTHER_BITS: u32 = 0o077;
     let mode = fs::metadata(path).map_or(0, |metadata| metadata.permissions().mode());

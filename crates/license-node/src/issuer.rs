@@ -3,7 +3,7 @@
 //! `license-node order place` calls [`apply_order`] and stores the result. This module does no I/O.
 //!
 //! An order may replace a set from a future day on. The current set must stay in force until then,
-//! so the customer has both. The later one, the *successor*, gets its start date appended to its
+//! so the customer has both. The later set, the *successor*, gets its start date appended to its
 //! name. Orders keep using the plain name, which refers to the set and all its successors.
 //!
 //! # Example
@@ -51,8 +51,8 @@ pub(crate) enum OrderChange {
     Renew { set: SetName, contract_end: Option<Date>, maintenance_until: Option<Date> },
 }
 
-/// How many days an expired set is retained after a successor has replaced it, because phone calls
-/// that began under it may still be running.
+/// How many days an expired set is retained after a successor has replaced it. The licenses are for
+/// phone calls, and calls that got their units from the old set may still be running.
 const REPLACED_SET_RETENTION_DAYS: u64 = 30;
 
 /// Returns the license sets after an order. The changes are applied in sequence. Afterwards,
@@ -95,14 +95,14 @@ fn apply_change(
             if matching_sets.iter().any(|set| set.contract_end >= today) {
                 matching_sets.retain(|set| set.contract_end >= today);
             }
-            let lines = matching_sets.into_iter().flat_map(|set| &mut set.features);
-            let lines: Vec<_> = lines.filter(|line| line.feature == *feature).collect();
-            if lines.is_empty() {
+            let entries = matching_sets.into_iter().flat_map(|set| &mut set.features);
+            let entries: Vec<_> = entries.filter(|entry| entry.feature == *feature).collect();
+            if entries.is_empty() {
                 bail!("set {name} has no {feature}: order the whole set with --sets");
             }
-            for line in lines {
-                line.units = line.units.checked_add_signed(*delta).with_context(|| {
-                    format!("{feature} has {} units, so {delta:+} is impossible", line.units)
+            for entry in entries {
+                entry.units = entry.units.checked_add_signed(*delta).with_context(|| {
+                    format!("{feature} has {} units, so {delta:+} is impossible", entry.units)
                 })?;
             }
         }
@@ -124,9 +124,10 @@ fn apply_change(
 ///
 /// * If one of them is in force today and `ordered` starts in the future, `ordered` becomes a
 ///   successor. See order 1 in the module's example.
-/// * Otherwise `ordered` replaces them at once, except for those that start after it ends. To
-///   continue the example: on 2027-03-10, `main` is ordered with 50 units from 2027-03-01. The only
-///   set left is `main-2027-02-01`, which has 50 units and still starts on 2027-02-01.
+/// * Otherwise `ordered` replaces the existing sets at once. Only sets that start after the end of
+///   `ordered` are kept. To continue the example: on 2027-03-10, `main` is ordered with 50 units
+///   from 2027-03-01. The only set left is `main-2027-02-01`, which has 50 units and still starts
+///   on 2027-02-01.
 fn upsert_set(sets: &mut Vec<LicenseSet>, ordered: &LicenseSet, today: Date) {
     let has_ordered_name = |set: &LicenseSet| matches_order_name(set, &ordered.name);
     let set_in_force = sets

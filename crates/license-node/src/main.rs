@@ -6,14 +6,17 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`serve`], [`service`] | the server, which answers the reports of clusters |
-//! | [`office`] | the commands of the vendor's staff: customers, orders, codes, usage |
+//! | [`office`] | the commands of the vendor's staff: customers, orders, activation codes, usage |
 //! | [`store`] | the SQLite database that the server and the staff's commands share |
 //! | [`issuer`], [`effects`] | how an order changes licenses, and what is gained or lost |
 //! | [`keys`], [`sign`] | generating keys and signing entitlements by hand, on an offline machine |
 //!
-//! Exit codes: 0 done; 1 rejected, with the file, field, value and fix on standard error; 2 wrong
-//! usage; 3 for the command `silent`: some clusters have stopped reporting. A command that exits
-//! with 1 leaves no new file behind.
+//! | exit code | meaning |
+//! |---|---|
+//! | 0 | success |
+//! | 1 | rejected: standard error names the file, field, value and fix. No new file is left |
+//! | 2 | invalid command line |
+//! | 3 | the command `silent` has found clusters that have stopped reporting |
 
 mod draft;
 mod effects;
@@ -127,8 +130,8 @@ fn run(arguments: &Arguments, out: &mut impl Write) -> anyhow::Result<ExitCode> 
             let result = runtime.block_on(serve::serve(folder, options, &log));
             return Ok(match result {
                 Ok(()) => ExitCode::SUCCESS,
-                // The final error also goes through the log queue. A direct write could block on a
-                // stalled reader, and keep a failed server from exiting.
+                // The final error also goes through the log queue. If nothing reads standard error,
+                // a direct write could block forever, and the failed server would never exit.
                 Err(error) => report_error(&error, &mut log),
             });
         }

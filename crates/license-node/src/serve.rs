@@ -83,8 +83,8 @@ pub(crate) async fn serve(
         silent_after_s: i64::from(options.silent_after) * 3_600,
         notice_command: options.notice_command.clone(),
     };
-    // The two listeners share the process's limit on open files, so that connections to the metrics
-    // port can't starve clusters.
+    // The process's limit on open files is divided between the listener for clusters (`Exchange`)
+    // and the one for metrics (`Http`), so that connections to the metrics port can't use it up.
     let default_limits = [ListenerKind::Exchange, ListenerKind::Http].map(ListenerLimits::for_kind);
     let open_files = OpenFileBudget::divide(default_limits, RESERVED_OPEN_FILES);
     let [limits, metrics_limits] = default_limits.map(|limits| open_files.scale_limits(limits));
@@ -177,8 +177,8 @@ fn stop_on_signal(stop: CancellationToken) -> anyhow::Result<impl Future<Output 
     })
 }
 
-/// Sends log lines to standard error through a queue, so that a stalled reader can't block the
-/// server.
+/// Sends log lines to standard error through a queue, so that the server doesn't block if nothing
+/// reads standard error.
 pub(crate) fn start_log() -> anyhow::Result<LogQueue> {
     let queue = LogQueue::start().context("the log can't be started")?;
     let writer = queue.clone();

@@ -15,6 +15,9 @@ use leasehold_types::names::{ClusterId, SiteName};
 
 use crate::{draft, file, keys};
 
+/// Tells [`Entitlement::open`] not to require a minimum serial number.
+const ANY_SERIAL: Option<u64> = None;
+
 /// Signs the entitlement that the TOML file `input` describes, and prints a summary of it.
 pub(crate) fn sign(
     key_path: &Path,
@@ -28,7 +31,7 @@ pub(crate) fn sign(
     let envelope = entitlement.sign(&key);
     // Checks the signed entitlement as a cluster will check it, before it leaves this machine.
     let public_key = key.verifying_key().to_bytes();
-    Entitlement::open(&envelope, &[public_key], entitlement.cluster, None)
+    Entitlement::open(&envelope, &[public_key], entitlement.cluster, ANY_SERIAL)
         .with_context(|| format!("{} makes no good entitlement", input.display()))?;
     file::replace_envelope(envelope_path, &envelope)?;
 
@@ -59,7 +62,7 @@ pub(crate) fn show(
         writeln!(out, "\nsignature not checked: give --trust PUBKEY")?;
         return Ok(());
     }
-    Entitlement::open(&envelope, &trusted_keys, entitlement.cluster, None)
+    Entitlement::open(&envelope, &trusted_keys, entitlement.cluster, ANY_SERIAL)
         .with_context(file_context)?;
     writeln!(out, "\nverified: signed by a trusted key")?;
     Ok(())
@@ -88,8 +91,10 @@ fn write_summary(entitlement: &Entitlement, out: &mut impl Write) -> anyhow::Res
     Ok(())
 }
 
+/// Prints one license set, a named bundle of features. Its autonomy is how long an isolated site
+/// may keep granting its licenses.
 fn write_set(set: &LicenseSet, out: &mut impl Write) -> anyhow::Result<()> {
-    writeln!(out, "\n  {} set {}, {}", set.kind, set.name, describe_placement(set))?;
+    writeln!(out, "\n  {} set {}, {}", set.kind, set.name, describe_sites(set))?;
     writeln!(
         out,
         "    {} to {}, maintenance until {}",
@@ -105,9 +110,9 @@ fn write_set(set: &LicenseSet, out: &mut impl Write) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Describes which site a set belongs to ("floating" if none), and which sites it covers as a
-/// backup set.
-fn describe_placement(set: &LicenseSet) -> String {
+/// Describes which site a set is for ("floating" if it is for all sites). For a backup set, it also
+/// lists the sites whose outage activates the set.
+fn describe_sites(set: &LicenseSet) -> String {
     let home = match &set.home {
         Some(site) => format!("at home in {site}"),
         None => "floating".to_owned(),

@@ -1,6 +1,6 @@
 //! A small certificate authority (CA) for tests, demos and `leasehold certs dev`. It issues the
-//! mutual TLS certificates of nodes, administrators and engines, and writes them as PEM files. A
-//! *holder* is the owner of one certificate and its key.
+//! mutual TLS certificates of nodes, administrators and engines (license clients), and writes them
+//! as PEM files. A *holder* is the owner of one certificate and its key.
 //!
 //! Not for production: the CA's key is stored unencrypted beside the certificates.
 
@@ -57,7 +57,7 @@ pub struct DevelopmentCertificates {
     /// The id and the name of each node. A node's certificate names the id. It is valid for the
     /// node's own listeners, and for its connections to other nodes.
     pub nodes: Vec<(NodeId, String)>,
-    /// The role and the name of each further client.
+    /// The role and the name of each further client, besides the built-in `admin` and `engine`.
     pub clients: Vec<(Role, String)>,
     /// Hosts in addition to those of the loopback interface.
     pub hosts: Vec<String>,
@@ -370,7 +370,7 @@ pub fn tls_files_of(directory: &Path, name: &str) -> TlsFiles {
     }
 }
 
-/// Returns the security settings of an engine's SDK, with the files in the same directory.
+/// Returns the SDK's security settings for the holder `engine`, whose files are in `directory`.
 #[must_use]
 pub fn engine_security(directory: &Path) -> Security {
     let TlsFiles { ca, certificate, key, .. } = tls_files_of(directory, "engine");

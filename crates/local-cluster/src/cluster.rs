@@ -20,7 +20,7 @@ use crate::process::{NodeProcess, STOP_TIMEOUT};
 #[derive(Debug)]
 pub struct ClusterProcesses {
     // Declared before `directory`, so that the processes end before their files are deleted.
-    /// By node id.
+    /// By node id. A process that exits by itself stays here until it is discarded.
     running: BTreeMap<u64, NodeProcess>,
     directory: TempDir,
 }
@@ -65,18 +65,19 @@ impl ClusterProcesses {
         Ok(())
     }
 
-    /// Returns the process of a node that was started and not discarded since.
+    /// Returns the process of a started node, even if it has exited by itself. Returns `None` once
+    /// the node was killed, stopped or removed with [`ClusterProcesses::discard`].
     pub fn process(&mut self, id: u64) -> Option<&mut NodeProcess> {
         self.running.get_mut(&id)
     }
 
-    /// Returns the process id of a node that was started and not discarded since.
+    /// Like [`ClusterProcesses::process`], but returns the process id.
     #[must_use]
     pub fn process_id(&self, id: u64) -> Option<u32> {
         self.running.get(&id).map(NodeProcess::id)
     }
 
-    /// Returns the nodes that were started and not discarded since.
+    /// Returns the ids of the nodes for which [`ClusterProcesses::process`] returns a process.
     #[must_use]
     pub fn started_nodes(&self) -> Vec<u64> {
         self.running.keys().copied().collect()

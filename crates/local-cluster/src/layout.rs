@@ -27,10 +27,10 @@ pub struct NodeLayout {
     pub timings: Option<Timings>,
     /// After how many log entries the node makes a snapshot. `None` for the default.
     pub snapshot_every: Option<u64>,
-    /// Whether the node keeps Raft log entries that a snapshot already contains, as is the default.
-    /// Without `snapshot_every`, this has no effect.
+    /// If false, the node deletes all Raft log entries that a snapshot covers. If true, it keeps
+    /// the default number of them. Without `snapshot_every`, this has no effect.
     pub keeps_log: bool,
-    /// Lines of the section `[cloud]`.
+    /// The TOML text of the section `[cloud]`, which configures the connection to the vendor.
     pub cloud_section: String,
     pub plain_text: PlainTextListeners,
 }
@@ -54,7 +54,7 @@ pub struct NodePorts {
     pub admin: SocketAddr,
     pub peers: SocketAddr,
     pub http: SocketAddr,
-    /// `None`: the node serves no dashboard. It is always plain text.
+    /// `None` if the node serves no dashboard. The dashboard never uses TLS.
     pub dashboard: Option<SocketAddr>,
 }
 

@@ -1,5 +1,6 @@
 //! A test harness that runs a Leasehold cluster as processes on one machine. The demo, the
-//! benchmark and the tests with real processes share it.
+//! benchmark and the tests with real processes share it. Engines are the cluster's clients, which
+//! check out units (licenses).
 //!
 //! ```text
 //!  ClusterProcesses ── starts, kills ──▶ NodeProcess … (a NodeLayout each: files and ports)
@@ -10,7 +11,7 @@
 //! | module | holds |
 //! |---|---|
 //! | [`ca`] | certificates, not for production |
-//! | [`vendor`], [`license_node`] | a test vendor's entitlements, and its License Node |
+//! | [`vendor`], [`license_node`] | a test vendor's signed licenses, and its server |
 //! | [`cluster`], [`process`] | nodes as processes of this machine |
 //! | [`layout`], [`ports`] | a node's configuration file, and where it listens |
 //! | [`operator`] | an operator's requests to a node, and commands |

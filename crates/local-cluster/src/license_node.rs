@@ -89,6 +89,7 @@ impl LicenseNode {
             Some(root) => self.init_with_root_key(root)?,
             None => self.run(&["init"]).map(drop)?,
         }
+        // `customer keep` adds or updates a customer.
         self.run(&["customer", "keep", "For testing", "--contact", "nobody"])?;
         self.run(&["installation", "add", "--customer", "For testing"])?;
         Ok(())
@@ -146,10 +147,11 @@ impl LicenseNode {
         checked_stdout("license-node", arguments, &output)
     }
 
-    /// Places the customer's order for these sets.
+    /// Places the customer's order for these license sets (named bundles of licenses). `reference`
+    /// is a unique order number.
     ///
     /// # Errors
-    /// If no cluster would accept them.
+    /// If the sets are invalid.
     pub fn order_sets(&self, reference: &str, sets: &[LicenseSet]) -> anyhow::Result<()> {
         let path = self.directory.join("order.toml");
         fs::write(&path, toml::to_string(&OrderFileSets { sets })?)?;
@@ -221,10 +223,11 @@ impl LicenseNode {
 
     /// Kills the server process, as if its machine had lost power.
     pub fn kill(&mut self) {
+        // Dropping a `NodeProcess` sends SIGKILL.
         self.process = None;
     }
 
-    /// Returns the recognitions that clusters have reported, by feature.
+    /// Returns the speech recognitions that clusters have reported, by feature.
     ///
     /// # Errors
     /// If the command fails.

@@ -90,7 +90,7 @@ impl OperatorClient {
         Ok(())
     }
 
-    /// Installs an entitlement.
+    /// Installs an entitlement, the vendor's list of licenses. `envelope` is its signed form.
     ///
     /// # Errors
     /// If the node rejects the entitlement or does not answer.
@@ -122,7 +122,7 @@ impl OperatorClient {
         .await
     }
 
-    /// Returns the events with numbers above `since` that the node knows.
+    /// Returns the cluster's events with numbers above `since`, as far as the node has them.
     ///
     /// # Errors
     /// If the node does not answer.

@@ -4,8 +4,8 @@
 //!
 //! Binding port 0 would not do, because the system would take the port from the ephemeral range,
 //! which it uses for outgoing connections. A node's port in that range could be taken before the
-//! node listens, or while the node is down. Even an engine that tries to reach this very port can
-//! take it: TCP then connects the engine to itself.
+//! node listens, or while the node is down. Even a client that connects to this very port may get
+//! it as its source port: TCP then connects the client to itself.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -91,8 +91,8 @@ fn usable_ports() -> Range<u16> {
     let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range");
     let ephemeral_start =
         range.ok().and_then(|range| range.split_whitespace().next()?.parse().ok());
-    // On some systems, nearly all ports are for outgoing connections, and too few are left below
-    // them. Then ports for outgoing connections have to be used, too.
+    // On some systems, the ephemeral range starts so low that too few ports are left below it. Then
+    // the default limit is used, even though the result overlaps the ephemeral range.
     let end = ephemeral_start
         .filter(|ephemeral_start| *ephemeral_start >= MIN_PORT + MIN_RANGE_SIZE)
         .unwrap_or(DEFAULT_EPHEMERAL_START);

@@ -70,8 +70,8 @@ impl NodeProcess {
     /// # Panics
     /// If the system refuses.
     pub fn kill_9(&mut self) {
-        self.child.kill().expect("an own child can be killed");
-        self.child.wait().expect("an own child can be waited for");
+        self.child.kill().expect("a parent can kill its child");
+        self.child.wait().expect("a parent can wait for its child");
     }
 
     /// Stops the process cleanly and waits for its end. Returns `None` if it does not end in time.
@@ -103,7 +103,7 @@ impl NodeProcess {
     /// If the system can't provide the status.
     #[must_use]
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().expect("an own child can be waited for")
+        self.child.try_wait().expect("a parent can wait for its child")
     }
 
     /// Whether the process is still running.
@@ -129,7 +129,7 @@ impl NodeProcess {
 
     fn signal(&self, signal: Signal) {
         let pid = Pid::from_child(&self.child);
-        kill_process(pid, signal).expect("an own child can be signalled");
+        kill_process(pid, signal).expect("a parent can signal its child");
     }
 }
 

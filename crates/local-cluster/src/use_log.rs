@@ -1,14 +1,15 @@
-//! A client-side history of license use: when each engine could use which units. Tests and the demo
-//! check it for over-issue, without relying on the nodes' own counts.
+//! A client-side history of license use: when each engine (client) could use which units
+//! (licenses). Tests and the demo use it to check that no more units were in use than the customer
+//! has bought, without relying on the nodes' own counts.
 //!
 //! The SDK reports each change to an observer, which writes it here. A *guard* is the SDK's handle
 //! for the license of one phone call. A license *lapses* if its deadline passes without a renewal.
 //!
 //! A use begins when the grant *arrives* at the engine. While the request waited in the node's
-//! queue, another engine may have used the same unit, which is no error. A use ends with the first
-//! of these: the deadline that the engine counted, the lapse, the end of the guard. The SDK reports
-//! the end before it sends the check-in. So no use seems to overlap with the next use of the same
-//! unit.
+//! queue, another engine may have used the same unit, which is no error. A use ends when its
+//! deadline passes on the engine's clock, when the SDK reports a lapse, or when the guard ends,
+//! whichever is first. The SDK reports the end of a guard before it sends the check-in. So a use is
+//! always closed before the node can grant the same unit again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,8 +26,7 @@ pub struct UseLog {
 
 #[derive(Debug, Default)]
 struct UseLogState {
-    /// The uses that have not ended, by engine and guard. Until its end is reported, a use counts
-    /// until its newest deadline.
+    /// The uses that have not ended, by engine and guard. Their `until_ms` is the newest deadline.
     open: BTreeMap<(usize, u64), UseInterval>,
     closed: Vec<UseInterval>,
     /// Guards that lost their license, by engine and guard. If a guard gets another license, it is

@@ -1,6 +1,6 @@
-//! A sweep-line check for over-issue: were more units of a feature ever in use at once than the
-//! customer is entitled to? Its input is the intervals in which engines could use units, as tests
-//! and the demo record them in a [`UseLog`](crate::use_log::UseLog).
+//! A sweep-line check for over-issue: were more units (licenses) of a feature ever in use at once
+//! than the customer is entitled to? Its input is the intervals in which engines (clients) could
+//! use units, as tests and the demo record them in a [`UseLog`](crate::use_log::UseLog).
 //!
 //! For example, with 2 units entitled and one unit used in each of 0..100, 50..200 and 99..300 ms,
 //! the use peaks at 3, and the feature is over-issued for 1 ms, from 99 to 100.
@@ -16,7 +16,7 @@ use serde::Serialize;
 /// The time in which an engine could use these units: from `from_ms` until before `until_ms`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UseInterval {
-    /// Features and their units.
+    /// One `(feature, units)` pair for each feature of the checkout.
     pub lines: Vec<(String, u64)>,
     pub from_ms: u64,
     pub until_ms: u64,
@@ -45,7 +45,7 @@ pub struct FeatureUse {
     pub over_issued_from_ms: Option<u64>,
 }
 
-/// Adds up overlapping intervals for each feature. A feature without an entitlement has 0 units.
+/// Adds up overlapping intervals for each feature. If `entitled` lacks a feature, its limit is 0.
 #[must_use]
 pub fn use_by_feature(
     intervals: &[UseInterval],
@@ -72,6 +72,7 @@ impl UseSummary {
     /// Returns the peak number of units of `feature` that were in use at the same time.
     #[must_use]
     pub fn peak_in_use(&self, feature: &str) -> u64 {
+        // The peak does not depend on the entitled units, so none are passed.
         let uses = use_by_feature(&self.intervals, &BTreeMap::new());
         uses.iter().find(|used| used.feature == feature).map_or(0, |used| used.most_in_use)
     }

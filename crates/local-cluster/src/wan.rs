@@ -1,8 +1,8 @@
 //! Simulates WAN latency between data centers on one machine, with delay proxies in front of the
 //! nodes.
 //!
-//! Traffic from other sites goes through a node's proxy, for peers and engines alike. Traffic from
-//! the node's own site and from operators goes directly to the node.
+//! Traffic from other sites goes through a node's proxy, for peers and engines (license clients)
+//! alike. Traffic from the node's own site and from operators goes directly to the node.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub struct ReachableAddresses {
     pub peers: SocketAddr,
 }
 
-/// The party of the [`ProxyMesh`] that stands for all sites other than the node's own. One party is
+/// The id under which the [`ProxyMesh`] knows all sites other than the node's own. One id is
 /// enough, because all other sites are equally far away. No node has this id, because node ids
 /// begin with 1.
 const OTHER_SITES: u64 = 0;
@@ -58,8 +58,8 @@ impl SimulatedWan {
         Ok(())
     }
 
-    /// Returns the addresses at which other sites reach a node. `node` counts the calls of
-    /// [`SimulatedWan::add_node`] from 0.
+    /// Returns the addresses at which other sites reach a node. `node` is an index from 0, in the
+    /// order in which the nodes were added.
     #[must_use]
     pub fn proxy_addresses_of(&self, node: usize) -> Option<ReachableAddresses> {
         self.proxy_addresses.get(node).copied()

@@ -84,11 +84,13 @@ impl VendorClient {
         rejected_credentials: &RejectedProxyCredentials,
         builder: impl Fn() -> ClientBuilder,
     ) -> Result<Self, CloudSettingsError> {
-        match Self::build(settings, rejected_credentials, builder(), true) {
+        let trusts_system_cas = true;
+        match Self::build(settings, rejected_credentials, builder(), trusts_system_cas) {
             // A container image may have no system CAs. Retry without them, because plain HTTP
             // needs none.
             Err(CloudSettingsError::HttpClient(_)) if settings.ca_file.is_none() => {
-                Self::build(settings, rejected_credentials, builder(), false)
+                let trusts_system_cas = false;
+                Self::build(settings, rejected_credentials, builder(), trusts_system_cas)
             }
             result => result,
         }
@@ -232,7 +234,8 @@ pub(crate) async fn parse_response(
     max_bytes: usize,
 ) -> Result<VendorAnswer, VendorRequestError> {
     // A cached key set is as good as a fresh one, but a cached reply belongs to another report.
-    // `Age` is above 0 only if a cache has responded without asking the server.
+    // `Age` is above 0 only if a cache has responded without asking the server. Replies have the
+    // type `CONTENT_TYPE`, whereas key sets are JSON.
     let age = response.headers().get(AGE).and_then(|age| age.to_str().ok()?.parse::<u64>().ok());
     let expects_reply = expected_type == CONTENT_TYPE;
     if expects_reply && age.is_some_and(|age| age > 0) {
@@ -290,7 +293,8 @@ pub(crate) async fn diagnose_response(response: Response) -> VendorRequestError 
         return VendorRequestError::proxy_auth_required();
     }
     // A 503 may come from a proxy or from a busy License Node. A proxy names itself in `Server` or
-    // `Via`. A License Node doesn't, and a reverse proxy in front of it forwards its `Retry-After`.
+    // `Via`, and a License Node doesn't. But a reverse proxy may add its name to the License Node's
+    // own 503. That response is recognized by `Retry-After`, which the License Node always sets.
     let server_suffix = server_name_suffix(&headers);
     let is_gateway_error = matches!(status, StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT);
     let is_unavailable_from_proxy = status == StatusCode::SERVICE_UNAVAILABLE

@@ -2,8 +2,8 @@
 //! tests the proxy's tunnel, a small download and a large upload, with the same client that sends
 //! usage reports. A probe sends no report, and the License Node stores nothing of it.
 //!
-//! A probe makes only two requests to the License Node, because that limits each address to 60
-//! requests a minute that are not reports. The caller sets a timeout for each step.
+//! Apart from reports, the License Node accepts only 60 requests a minute from each address. So a
+//! probe sends it only two requests. The caller sets a timeout for each step.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -105,8 +105,9 @@ impl VendorProbe {
             .await
             .map_err(record_failure)?;
         let round_trip = self.connected_at().map(|at| at.elapsed()).unwrap_or_default();
-        // Some proxies answer a wrong password with 401. But the 401 may also be the server's, so
-        // the password is not recorded as rejected, and reports keep using it.
+        // Some proxies answer a wrong password with 401. With plain HTTP, the proxy forwards the
+        // request without a tunnel, so the 401 may also come from the server. So this path skips
+        // `record_failure`, which would keep the node from sending the password again.
         let is_forwarded_with_credentials =
             self.client.proxy_credentials.is_some() && url.as_str().starts_with("http:");
         if is_forwarded_with_credentials && response.status() == StatusCode::UNAUTHORIZED {
@@ -130,9 +131,9 @@ impl VendorProbe {
         }
     }
 
-    /// Tests whether the largest possible report would get through, by posting that many zeros. A
-    /// License Node reads the whole body, and then rejects it unparsed because of its content type.
-    /// So its `400 Bad Request` means success.
+    /// Tests whether the largest possible report would get through, by posting a body of zeros of
+    /// that size. A License Node reads the whole body, and then rejects it unparsed because the
+    /// content type is wrong. So a `400 Bad Request` from the License Node means success.
     ///
     /// # Errors
     /// If any other response arrives, or none.

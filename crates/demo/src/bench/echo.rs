@@ -1,4 +1,5 @@
-//! The benchmark's baseline: a bare gRPC server that answers every checkout with a canned grant.
+//! The benchmark's baseline: a bare gRPC server that answers every checkout (a request for a
+//! license) with a canned grant.
 //!
 //! It shows the best that any gRPC server can do on this machine. It runs one single-threaded
 //! runtime per core, and has none of a node's serving code, such as client limits and fair
@@ -39,6 +40,7 @@ impl EchoServer {
     /// Starts the echo server. Its answer is a copy of a real grant from `node`, so that both
     /// servers send the same bytes.
     pub(super) async fn start(node: &EmbeddedNode) -> anyhow::Result<Self> {
+        // One connection, with the certificate of engine (license client) number 0.
         let node_connections = open_connections(&node.endpoint(), &node.security(0), 1)?;
         let service = Arc::new(EchoService {
             granted: load::check_out_and_in(&node_connections[0], FEATURE).await?,

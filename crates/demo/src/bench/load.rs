@@ -15,7 +15,8 @@ use tokio::task::JoinSet;
 use super::report::LatencySamples;
 use super::threads::MeasuredServer;
 
-/// The number of workers, and the number of items in each of their requests.
+/// The number of workers, and the number of items in each of their requests. Each item is one
+/// checkout of one unit (one license).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Load {
     pub concurrency: usize,
@@ -33,7 +34,7 @@ pub(super) struct LoadMeasurement {
     pub(super) latencies: LatencySamples,
 }
 
-/// How long a checkout may wait if the node has no free unit and must get some from the ledger.
+/// How long a checkout may wait if the node has no free unit and must get some from the leader.
 const CHECKOUT_WAIT_MS: u64 = 2_000;
 
 impl Load {
@@ -103,7 +104,7 @@ pub(super) struct LoadWorker {
     feature: String,
     /// The number of checkouts in each request.
     pub(super) items: usize,
-    /// Random bytes. A request id has their first half, and then the number of the request.
+    /// Random bytes. A request id consists of the first 8 of them, followed by `request_count`.
     request_id_prefix: [u8; 16],
     request_count: u64,
 }
@@ -158,6 +159,7 @@ impl LoadWorker {
 
     pub(super) async fn check_in(&self, answers: Vec<v1::CheckoutAnswer>) -> anyhow::Result<()> {
         let items = answers.into_iter().map(|answer| {
+            // The receipt is the opaque token that identifies the checkout.
             let receipt = require_grant(answer)?.receipt;
             Ok(v1::CheckinItem { receipt, ..v1::CheckinItem::default() })
         });
@@ -184,7 +186,7 @@ impl LoadWorker {
 }
 
 /// Returns the grant in `answer`. A denial is an error and ends the measurement, because a denial
-/// takes less time than a grant.
+/// takes less time than a grant and would make the result look too good.
 pub(super) fn require_grant(answer: v1::CheckoutAnswer) -> anyhow::Result<v1::Granted> {
     match answer.answer {
         Some(checkout_answer::Answer::Granted(granted)) => Ok(granted),

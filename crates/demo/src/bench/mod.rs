@@ -1,15 +1,16 @@
 //! `leasehold bench`: an A/B benchmark of a node against a bare gRPC echo server that sends the
-//! same messages. The grantor is the part of a node that grants license units from memory.
+//! same messages. The workers act as engines, the programs that check out licenses. The grantor is
+//! the part of a node that grants licenses from memory.
 //!
 //! ```text
 //!  workers ══ same client code, same TLS ══▶ a node's engines listener ─▶ service ─▶ grantor
 //!        └══ same client code, same TLS ══▶ the echo: a ready-made answer
 //! ```
 //!
-//! Both servers run in this process. Each connection is a different client, as in a fleet. The runs
-//! alternate, so that a machine that becomes slower meanwhile slows both. Each round gives the
-//! ratio of node to echo, and the median of these ratios counts. The difference between this median
-//! and 1 is the cost of licensing, and of the node's limits for clients.
+//! Both servers run in this process. Each connection is a different client, as in a fleet. Runs
+//! against the node and the echo alternate, so a change in the machine's speed affects both. Each
+//! round gives a ratio of node to echo, and the result is the median of these ratios. Its distance
+//! from 1 is the cost of licensing, and of enforcing the node's per-client limits.
 
 mod echo;
 mod load;
@@ -53,8 +54,8 @@ pub enum BenchTarget {
     Running { endpoint: Endpoint, security: Security, feature: String },
 }
 
-/// How long a load runs before it is measured. Opening connections, filling pools and loading code
-/// are not part of a checkout's cost.
+/// How long a load runs before it is measured. One-time work, such as opening connections and
+/// loading code, is not part of a checkout's cost.
 const WARM_UP: Duration = Duration::from_millis(500);
 /// One caller is measured while this load runs, to see whether it has to wait behind other clients.
 const BACKGROUND_LOAD: Load = Load { concurrency: 256, items: 1 };
@@ -74,9 +75,10 @@ pub async fn run(plan: &Plan, mut progress: impl FnMut(&str)) -> anyhow::Result<
                 .chain([&BACKGROUND_LOAD])
                 .map(|load| load.concurrency * load.items)
                 .max();
-            // Ten times the units that are in use at a time, so that the node can always grant.
+            // Ten times as many licenses (units) as are in use at once, so that none is denied.
             let units = 10 * max_units_in_use.context("there is no load to measure")? as u64;
-            let node = EmbeddedNode::start(*tls, plan.connections, units, None).await?;
+            let default_ttl = None;
+            let node = EmbeddedNode::start(*tls, plan.connections, units, default_ttl).await?;
             let echo = EchoServer::start(&node).await?;
             let report = compare_with_echo(plan, &node, &echo, &mut progress).await;
             drop(echo);
@@ -98,7 +100,9 @@ pub async fn run(plan: &Plan, mut progress: impl FnMut(&str)) -> anyhow::Result<
                 runs.push(Run::without_echo(load, &rounds));
             }
             let is_encrypted = !matches!(security, Security::Plain);
-            Ok(BenchReport::new(plan, Some(endpoint.address.clone()), is_encrypted, runs, None))
+            let address = Some(endpoint.address.clone());
+            let contended_latency = None;
+            Ok(BenchReport::new(plan, address, is_encrypted, runs, contended_latency))
         }
     }
 }
@@ -154,13 +158,9 @@ async fn compare_with_echo(
             tokio::join!(caller, run_against(MeasuredServer::Node, BACKGROUND_LOAD));
         contended_latencies.append(background_result.and(caller_result)?.latencies);
     }
-    Ok(BenchReport::new(
-        plan,
-        None,
-        is_encrypted,
-        runs,
-        is_encrypted.then(|| contended_latencies.percentiles()),
-    ))
+    let external_address = None;
+    let contended_latency = is_encrypted.then(|| contended_latencies.percentiles());
+    Ok(BenchReport::new(plan, external_address, is_encrypted, runs, contended_latency))
 }
 
 /// Runs a load with one connection for each engine of `fleet`.

@@ -31,14 +31,16 @@ pub(super) struct EmbeddedNode {
     task: JoinHandle<Result<(), leasehold_server::RunError>>,
 }
 
-/// The longest time from the start to the first lease: an election, a commit and a heartbeat.
+/// How long to wait for the first grant. Before it can grant, the node needs a lease, which takes
+/// an election, a commit and a heartbeat.
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CERTIFICATE_DAYS: u32 = 2;
 
 impl EmbeddedNode {
-    /// Starts a node that can grant `units`. The engines from 0 to `last_engine` get a certificate
-    /// each. `checkout_ttl_ms` replaces the default lifetime of checkouts.
+    /// Starts a node that can grant `units` licenses at once. The engines (license clients) from 0
+    /// to `last_engine` get a certificate each. `checkout_ttl_ms` replaces the default lifetime of
+    /// checkouts.
     pub(super) async fn start(
         tls: bool,
         last_engine: usize,
@@ -113,8 +115,11 @@ impl EmbeddedNode {
         let timings = checkout_ttl_ms
             .map(|checkout_ttl_ms| v1::Timings { checkout_ttl_ms, ..v1::Timings::default() });
         let cluster = operator.bootstrap(timings, key.verifying_key().to_bytes()).await?;
-        let set = vendor::production_set("production", None, [(FEATURE, units)])?;
-        operator.install_entitlement(vendor::entitlement(cluster, 1, vec![set])?.sign(&key)).await
+        let home_site = None;
+        let set = vendor::production_set("production", home_site, [(FEATURE, units)])?;
+        let serial = 1;
+        let entitlement = vendor::entitlement(cluster, serial, vec![set])?;
+        operator.install_entitlement(entitlement.sign(&key)).await
     }
 
     pub(super) fn endpoint(&self) -> Endpoint {
@@ -125,6 +130,7 @@ impl EmbeddedNode {
     /// server that uses [`EmbeddedNode::engines_transport`], such as the echo.
     pub(super) fn security(&self, engine: usize) -> Security {
         match self.layout.plain_text {
+            // Only the HTTP listener is in plain text, so the listener for engines uses TLS.
             PlainTextListeners::Http => {
                 let files =
                     tls_files_of(&self.layout.certificates_dir, &format!("engine-{engine}"));

@@ -37,9 +37,9 @@ pub struct Level {
 
 /// The maximum memory that an outstanding checkout may add. A million checkouts then take 200 MB.
 const MAX_BYTES_PER_CHECKOUT: f64 = 200.0;
-/// The items of a request that only adds outstanding checkouts: as many as a request may have.
+/// The batch size for filling the node: the most checkouts (items) that one request may have.
 const FILL_BATCH_ITEMS: usize = leasehold_types::limits::ITEMS_PER_REQUEST_MAX;
-/// The items of a measured request, and the number of such requests at each level.
+/// The batch size of a measured request, and the number of such requests at each level.
 const MEASURED_ITEMS: usize = 16;
 const MEASURED_REQUESTS: usize = 500;
 /// The lifetime of checkouts. None of them may expire during the measurement.
@@ -57,8 +57,10 @@ pub async fn measure_growth(
 ) -> anyhow::Result<Growth> {
     // Many more units than checkouts, so that the node always has free units.
     let units = 2 * max_outstanding as u64 + 100_000;
-    let node = EmbeddedNode::start(false, 0, units, Some(TTL_MS)).await?;
-    let connection = open_connections(&node.endpoint(), &node.security(0), 1)?.remove(0);
+    let uses_tls = false;
+    let only_client = 0;
+    let node = EmbeddedNode::start(uses_tls, only_client, units, Some(TTL_MS)).await?;
+    let connection = open_connections(&node.endpoint(), &node.security(only_client), 1)?.remove(0);
     let growth = measure_levels(max_outstanding, &connection, &mut progress).await;
     node.stop().await;
     growth
@@ -71,8 +73,8 @@ async fn measure_levels(
 ) -> anyhow::Result<Growth> {
     let mut filler = LoadWorker::new(connection, FEATURE, FILL_BATCH_ITEMS)?;
     let mut probe = LoadWorker::new(connection, FEATURE, MEASURED_ITEMS)?;
-    // This first measurement only warms up. It allocates buffers, fills pools and loads code, and
-    // that memory does not depend on the number of checkouts.
+    // This first measurement only warms up. The memory that it allocates, such as for buffers and
+    // code, does not depend on the number of checkouts, so it belongs to the baseline.
     measure_us_per_checkout(&mut probe).await?;
     let resident_before = resident_bytes()?;
     let mut outstanding = 0;

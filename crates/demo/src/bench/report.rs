@@ -29,7 +29,7 @@ pub struct BenchReport {
     pub connections: usize,
     pub runs: Vec<Run>,
     /// The latency of one caller, while other clients have 256 requests in flight at the node.
-    /// `null` without an echo, and in plain text.
+    /// `null` if there was no echo, or if the benchmark ran without TLS.
     pub beside_crowd: Option<Latency>,
     /// Empty if there was no echo to compare with.
     pub targets: Vec<Target>,
@@ -39,6 +39,7 @@ pub struct BenchReport {
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Run {
     pub concurrency: usize,
+    /// The number of checkouts (items) in each request. In this report, a "call" is an RPC.
     pub items_per_call: usize,
     pub node: Side,
     pub echo: Option<Side>,
@@ -64,9 +65,10 @@ pub struct Side {
 /// One measured figure, checked against a hard limit and against a more ambitious goal.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Target {
+    /// The name of the figure.
     pub what: String,
     pub measured: f64,
-    /// The limit. Beyond it, something is wrong with the node or the machine.
+    /// The hard limit, as text. If it is not `met`, something is wrong with the node or machine.
     pub expected: String,
     pub met: bool,
     /// What the project aims for.
@@ -87,7 +89,8 @@ struct TargetBounds {
 const SINGLE_ITEM_THROUGHPUT: TargetBounds =
     TargetBounds { is_lower_bound: true, limit: 0.56, goal: 0.9 };
 /// The throughput for requests with many items, as a fraction of the echo's throughput. It is
-/// lower, because licensing costs time for each item, and transport only for each request.
+/// lower than for one item: both servers pay for transport once per request, but the node also does
+/// licensing work for each item.
 const BATCHED_THROUGHPUT: TargetBounds =
     TargetBounds { is_lower_bound: true, limit: 0.32, goal: 0.65 };
 /// The median latency with one request at a time, as a multiple of the echo's latency.
@@ -143,6 +146,7 @@ impl Run {
                 ("checkouts/s, many items a call", self.throughput_ratio?, BATCHED_THROUGHPUT)
             }
         };
+        // "By the echo's" means divided by the echo's figure.
         Some(bounds.evaluate(format!("{name}, by the echo's"), measured))
     }
 }

@@ -1,6 +1,6 @@
 //! Per-thread CPU accounting for the benchmark. The node, the echo server and the load-generating
-//! engines share one process, so their CPU time is told apart by thread name, from
-//! `/proc/self/task/*/stat`.
+//! clients (engines) share one process. So this module reads the CPU time of each thread from
+//! `/proc/self/task/*/stat`, and attributes it by thread name.
 
 use std::fs;
 use std::time::Duration;

@@ -1,8 +1,9 @@
 //! Tracks the backup license set during the demo, and checks that it failed over and back.
 //!
 //! A backup set is on standby until a site that it covers is down. Then it is active, and nodes may
-//! grant its units. After the outage it drains, and returns to standby. The timeline passes each
-//! poll of the cluster to [`Relief::record`], and the summary uses the result for its verdict.
+//! grant its units (licenses). After the outage it drains, and returns to standby. The demo's main
+//! loop passes each poll of the cluster to [`Relief::record`], and the final summary uses the
+//! result for its verdict.
 
 use leasehold_proto::v1;
 use serde::Serialize;
@@ -12,8 +13,11 @@ use super::observer::ClusterObservation;
 use super::summary::format_seconds;
 use super::timeline::NodeOutage;
 
-/// When the backup set was active. Times are on the engines' clock. Each is the moment at which the
-/// demo observed the change. The field names are part of the demo's JSON output.
+/// The activity of the backup set, which "relieves" a site that is down. Each time is the moment at
+/// which the demo observed the change, on the monotonic clock that the demo's clients share.
+///
+/// The field names are part of the demo's JSON output. In them, "lends" means active, "stands by"
+/// means on standby, and "lent" means allocated to nodes.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Relief {
     /// When the set first became active. `null` if it never was.
@@ -24,8 +28,9 @@ pub struct Relief {
     pub most_lent: u64,
 }
 
-/// The latest time after a kill at which the set must be active: a lease of 10 s, a delay of 5 s,
-/// and 2 s until the demo observes it.
+/// The set must be active this long after the demo kills a node. The node's lease expires within
+/// 10 s, the cluster waits another 5 s before it activates the set, and the demo needs up to 2 s to
+/// observe that.
 const MAX_ACTIVATION_DELAY_MS: u64 = 17_000;
 
 impl Relief {
@@ -40,7 +45,7 @@ impl Relief {
                     self.lends_from_ms.get_or_insert(now_ms);
                     self.stands_by_from_ms = None;
                 }
-                v1::SetState::Standby if self.lends_from_ms.is_some() => {
+                v1::SetState::Standby if self.was_activated() => {
                     self.stands_by_from_ms.get_or_insert(now_ms);
                 }
                 v1::SetState::Standby | v1::SetState::Draining | v1::SetState::Unspecified => {}
@@ -63,14 +68,18 @@ impl Relief {
 
     /// Whether the set is active, or not yet back on standby.
     pub(super) fn is_in_use(&self) -> bool {
-        self.lends_from_ms.is_some() && self.stands_by_from_ms.is_none()
+        self.was_activated() && self.stands_by_from_ms.is_none()
     }
 
-    /// Whether the set did its work: it became active if an outage was long enough to need it, and
-    /// is on standby again.
+    fn was_activated(&self) -> bool {
+        self.lends_from_ms.is_some()
+    }
+
+    /// Whether the set behaved correctly: it became active if an outage was long enough to need it,
+    /// and is on standby again.
     pub(super) fn is_good<'a>(&self, mut outages: impl Iterator<Item = &'a NodeOutage>) -> bool {
         let is_needed = outages.any(|outage| outage.downtime_ms() > MAX_ACTIVATION_DELAY_MS);
-        !self.is_in_use() && (self.lends_from_ms.is_some() || !is_needed)
+        !self.is_in_use() && (self.was_activated() || !is_needed)
     }
 }
 

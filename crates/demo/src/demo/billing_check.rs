@@ -1,6 +1,6 @@
-//! The demo's end-to-end check of usage metering. It compares three counts of the same work: what
-//! the engines did, what the nodes counted, and what the cluster reported to the vendor for
-//! billing.
+//! The demo's end-to-end check of usage metering. It compares three counts of speech recognitions:
+//! how many the simulated speech engines did, how many the nodes counted, and how many the cluster
+//! reported to the vendor for billing.
 //!
 //! A node first counts usage in a local journal, and later aggregates it into the cluster's
 //! replicated totals. A killed node loses its newest counts, so the check allows a small shortfall.
@@ -29,8 +29,8 @@ pub struct Metered {
 const AGGREGATION_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How much usage is lost if a process is killed, given as time. This covers what the process
-/// counted in its last 200 ms, and the engines' reports that were on their way to it.
+/// A killed node may lose the usage of this much time: what it counted in its last 200 ms, and the
+/// engines' reports that were in flight to it.
 const USAGE_LOSS_WINDOW_MS: u64 = 400;
 
 impl Metered {
@@ -40,7 +40,7 @@ impl Metered {
         recorded: u64,
         cluster: &mut Cluster,
     ) -> anyhow::Result<Self> {
-        // The License Node was stopped when the leader was killed.
+        // The demo stopped the vendor's server when it killed the leader. Restart the server.
         cluster.vendor.start(&[]).await?;
         let started_at = Instant::now();
         loop {
@@ -48,9 +48,11 @@ impl Metered {
             let sum_recognitions = |column: fn(&v1::UsageRow) -> &HashMap<String, u64>| -> u64 {
                 totals.rows.iter().filter_map(|row| column(row).get("recognitions")).sum()
             };
+            // The API calls aggregated counts `folded`, and those still in journals `waiting`.
             let aggregated = sum_recognitions(|row| &row.folded);
             let in_journals = sum_recognitions(|row| &row.waiting);
             if in_journals == 0 || started_at.elapsed() > AGGREGATION_TIMEOUT {
+                // `leasehold cloud sync`, run at the first node, sends a report to the vendor.
                 cluster.command(0, &["cloud", "sync"]).await?;
                 let billed = cluster.vendor.recognitions()?.values().sum();
                 return Ok(Self { noted: recorded, counted: aggregated + in_journals, billed });

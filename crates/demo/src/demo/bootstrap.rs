@@ -16,12 +16,13 @@ use super::{Plan, SITES, licenses};
 /// The longest time until all nodes are Raft voters. A node becomes a voter as soon as it has the
 /// whole log, which is almost empty.
 const VOTERS_TIMEOUT: Duration = Duration::from_secs(20);
-/// The longest time from the entitlement to a site's first checkout. Before that, the site's node
-/// must open its lease and get units from the leader.
+/// How long to wait for a site's first checkout after the entitlement is installed. The site's node
+/// must first acquire its lease, and get a share of the licenses from the leader.
 const FIRST_CHECKOUT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Starts and forms the cluster. Returns the configuration of an engine at each site.
+/// Starts and forms the cluster. Returns, for each site, the SDK configuration of the engines (the
+/// license clients) there.
 pub(super) async fn bootstrap_cluster(
     plan: &Plan,
     cluster: &mut Cluster,
@@ -105,8 +106,9 @@ async fn wait_for_first_checkout(config: &ClientConfig) -> anyhow::Result<()> {
         Client::connect(&ClientConfig { endpoints, learns_nodes: false, ..config.clone() })?;
     let started_at = Instant::now();
     loop {
+        // One license for the feature `cpa` (call progress analysis).
         match client.checkout(&[("cpa", 1)]).await {
-            Ok(guard) => return guard.checkin().await.context("the first check-in failed"),
+            Ok(checkout) => return checkout.checkin().await.context("the first check-in failed"),
             Err(error) if started_at.elapsed() > FIRST_CHECKOUT_TIMEOUT => {
                 return Err(error).context(format!("the node of {} grants nothing", config.site));
             }

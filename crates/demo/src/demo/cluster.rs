@@ -25,12 +25,13 @@ use leasehold_transport::TlsFiles;
 use leasehold_types::names::{ClusterId, NodeId};
 
 /// Nodes that form one cluster, or will form one. The parameter `index` of a method is the position
-/// of the node's site in the list of sites.
+/// of the node's site in the list of sites. Engines are the cluster's license clients.
 #[derive(Debug)]
 pub struct Cluster {
     program: PathBuf,
     processes: ClusterProcesses,
     nodes: Vec<NodeLayout>,
+    /// An admin client for each node.
     operators: Vec<OperatorClient>,
     admin_cli: AdminCli,
     pub vendor: LicenseNode,
@@ -99,6 +100,7 @@ impl Cluster {
             nodes.push(layout);
         }
         let admin_cli = AdminCli::new(&program, tls_files_of(&certificates_dir, "admin"));
+        // Without a given root key, the License Node generates one.
         let vendor = LicenseNode::prepare(&program, processes.path().join("license-node"), None)?;
         Ok(Self { program, processes, nodes, operators, admin_cli, vendor, latency_proxies: wan })
     }
@@ -150,7 +152,8 @@ impl Cluster {
     pub fn start(&mut self, index: usize) -> anyhow::Result<()> {
         let node = &self.nodes[index];
         let mut command = serve_command(&[], &self.program, &node.config_path());
-        // Ctrl-C in the terminal must reach only this process, which then stops its nodes cleanly.
+        // The node gets its own process group, so Ctrl-C in the terminal reaches only this process,
+        // which then stops the nodes cleanly.
         self.processes.start(node, command.process_group(0))
     }
 
@@ -194,7 +197,7 @@ impl Cluster {
         self.operators[index].status().await
     }
 
-    /// Returns the events with numbers above `since` that a node knows.
+    /// Returns the cluster's events with numbers above `since`, as far as a node has them.
     ///
     /// # Errors
     /// If the node does not answer.
@@ -210,12 +213,13 @@ impl Cluster {
         self.operators[index].usage().await
     }
 
-    /// Bootstraps the cluster at the first node. The cluster trusts this demo's vendor.
+    /// Founds (bootstraps) the cluster at the first node. The cluster trusts this demo's vendor.
     ///
     /// # Errors
     /// If the node rejects the request or does not answer.
     pub async fn found(&self) -> anyhow::Result<ClusterId> {
-        self.operators[0].bootstrap(None, self.vendor.root_key()?).await
+        let default_timings = None;
+        self.operators[0].bootstrap(default_timings, self.vendor.root_key()?).await
     }
 
     /// Makes a node join the cluster of the first one.

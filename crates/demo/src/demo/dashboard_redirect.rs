@@ -16,8 +16,8 @@ use leasehold_local_cluster::operator::OperatorClient;
 use leasehold_transport::{Listener, ListenerKind, ListenerLimits, Transport, serve_http};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// How often to try all nodes. A browser that arrives before the nodes have started waits
-/// meanwhile.
+/// How many times to try all nodes. The retries keep a browser waiting if it arrives before the
+/// nodes have started.
 const MAX_ATTEMPTS: usize = 100;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 

@@ -1,8 +1,9 @@
 //! Latency probes for the slow path of a checkout, and the demo's final check for leaked units.
 //!
-//! A node normally grants from units that it already holds. If it has too few, it must first *draw*
-//! more: it gets them from the leader. To measure that, an extra client at each site asks for more
-//! units of a feature than its node keeps free.
+//! A *unit* is one concurrent license for a feature. A node normally grants from units that it
+//! already holds. If it has too few, it must first *draw* more: it gets them from the leader. To
+//! measure that, an extra client (an *engine*) at each site asks for more units than its node keeps
+//! free.
 //!
 //! At the end of the demo, one client checks out all units at the same time, to show that each is
 //! free again.
@@ -33,7 +34,7 @@ pub(super) struct DrawProbes {
 pub struct Draw {
     /// The index of the engine's site.
     pub site: usize,
-    /// When the engine asked, on the engines' clock.
+    /// When the engine asked, on the clock that all engines of the demo share.
     pub asked_ms: u64,
     /// Time from the request to the grant, with all attempts.
     pub took_ms: u64,
@@ -41,12 +42,12 @@ pub struct Draw {
     pub at_a_kill: bool,
 }
 
-/// How many units an engine asks for. A node keeps fewer units free of a feature that is not in
-/// use.
+/// How many units a probe asks for. This is more than a node keeps free for an idle feature, so the
+/// node has to draw.
 const PROBE_UNITS: u64 = 5;
-/// The time between two draws. It is long enough for the node to return the units of the first
-/// draw. The node keeps as many units as it granted in the last 6 s, and returns the others within
-/// some heartbeats.
+/// The time between two probes. The node must have returned the units of one probe to the leader,
+/// or it would not need to draw for the next. A node keeps as many free units as it granted in the
+/// last 6 s, and returns the rest within a few heartbeats.
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(8);
 /// How long a probe waits after a denial before it retries.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -76,12 +77,12 @@ impl DrawProbes {
             let [feature_while_healthy, feature_after_kill] = PROBE_FEATURES;
             let feature = if at_a_kill { feature_after_kill } else { feature_while_healthy };
             while started_at.elapsed() < PROBE_TIMEOUT {
-                if let Ok(guard) = client.checkout(&[(feature, PROBE_UNITS)]).await {
+                if let Ok(checkout) = client.checkout(&[(feature, PROBE_UNITS)]).await {
                     let took_ms =
                         u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
                     lock(&recorded).push(Draw { site, asked_ms, took_ms, at_a_kill });
                     // An error does not matter. The final check shows whether all units are free.
-                    let _ = guard.checkin().await;
+                    let _ = checkout.checkin().await;
                     return;
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -114,8 +115,9 @@ const FINAL_CHECKOUT_WAIT_MS: u64 = 10_000;
 /// Each feature gets a second attempt, in case an answer was lost.
 const FINAL_CHECKOUT_ATTEMPTS: usize = 2;
 
-/// Checks out all units of every feature at the same time, at the site whose node may draw from
-/// every set. Returns the features for which that failed, with their units.
+/// Checks out all units of every feature at the same time. Returns the features for which that
+/// failed, with their units. The client runs at [`HOME_SITE`], because some of the licenses are for
+/// that site only.
 pub(super) async fn check_out_all_units(
     engines: &Engines,
     configs: &[ClientConfig],
@@ -124,17 +126,18 @@ pub(super) async fn check_out_all_units(
     let home_site_index = SITES.iter().position(|site| *site == HOME_SITE).unwrap_or(0);
     // Each extra client needs its own number. `DrawProbes` has taken one for each site, from 0.
     let client = engines.idle_client(configs.len(), &configs[home_site_index])?;
-    let mut guards = Vec::new();
+    let mut checkouts = Vec::new();
     let mut missing = BTreeMap::new();
     for (feature, units) in entitled {
         match check_out_with_retry(&client, feature, *units).await {
-            Some(guard) => guards.push(guard),
+            Some(checkout) => checkouts.push(checkout),
             None => {
                 missing.insert(feature.clone(), *units);
             }
         }
     }
-    drop(guards);
+    // Dropping a `Guard` checks its units in.
+    drop(checkouts);
     client.flush().await;
     Ok(missing)
 }
@@ -152,8 +155,8 @@ async fn check_out_with_retry(client: &Client, feature: &str, units: u64) -> Opt
     for _ in 0..FINAL_CHECKOUT_ATTEMPTS {
         let options =
             CheckoutOptions { wait_ms: FINAL_CHECKOUT_WAIT_MS, ..CheckoutOptions::default() };
-        if let Ok(guard) = client.checkout_with(&[(feature, units)], options).await {
-            return Some(guard);
+        if let Ok(checkout) = client.checkout_with(&[(feature, units)], options).await {
+            return Some(checkout);
         }
     }
     None

@@ -3,7 +3,8 @@
 //!
 //! A call checks out a license for a recognizer and a voice together, holds it for a while and
 //! checks it in. The call is *lost* if its license lapses (expires without a renewal) before it
-//! ends. The engines record every outcome for the demo's summary.
+//! ends. Licenses are counted in *units*: one unit is one concurrent use of a feature. The engines
+//! record every outcome for the demo's summary.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,8 +24,7 @@ use super::licenses::{SCARCE_FEATURE, next_call_features};
 pub(super) const MIN_CALL_DURATION: Duration = Duration::from_secs(2);
 pub(super) const MAX_CALL_DURATION: Duration = Duration::from_secs(60);
 /// The mean time between two calls of an engine. It equals the mean duration of a call, so that an
-/// engine has one call at a time on average. A call also arrives while another call of the engine
-/// runs.
+/// engine has one call at a time on average. Calls of one engine may overlap.
 const MEAN_ARRIVAL_INTERVAL: Duration = Duration::from_secs(17);
 /// Each engine's first call arrives within this time. Not all arrive at once, because each of them
 /// opens a connection.
@@ -74,7 +74,7 @@ pub struct CallCounts {
 pub struct GrantedCheckout {
     /// The index of the engine's own site.
     pub site: usize,
-    /// Whether the engine asked for a feature that has too few units.
+    /// Whether the call needed the scarce feature, which has too few units on purpose.
     pub is_scarce: bool,
     pub asked_ms: u64,
     pub granted_ms: u64,
@@ -118,8 +118,8 @@ impl Engines {
         })
     }
 
-    /// Returns how many phone calls are running. Clients from [`Engines::idle_client`] have
-    /// higher numbers than the engines, and make no phone calls.
+    /// Returns how many phone calls are running. This leaves out the checkouts of the clients from
+    /// [`Engines::idle_client`], whose numbers start at `self.count`.
     #[must_use]
     pub fn running(&self) -> usize {
         self.record.calls_running_where(self.clock.now(), |engine| engine < self.count)
@@ -135,7 +135,7 @@ impl Engines {
     }
 
     /// Returns an additional client, which makes no phone calls. Its use of units goes into the
-    /// same record. `number` counts these clients from 0.
+    /// same record. `number` is the index of this client among the additional ones.
     ///
     /// # Errors
     /// If the SDK rejects the configuration.
@@ -190,31 +190,31 @@ impl DemoEngine {
                 Some(_) = calls.join_next() => continue,
             }
             next_call_at += rng.exponential(MEAN_ARRIVAL_INTERVAL);
-            let lines = next_call_features(&mut rng);
+            let features = next_call_features(&mut rng);
             let call_duration = rng.log_uniform(MIN_CALL_DURATION, MAX_CALL_DURATION);
-            calls.spawn(self.clone().run_call(lines, call_duration));
+            calls.spawn(self.clone().run_call(features, call_duration));
         }
         while calls.join_next().await.is_some() {}
         self.client.flush().await;
     }
 
-    /// Runs one phone call. `lines` are the features and units that it needs.
-    async fn run_call(self, lines: Vec<(&'static str, u64)>, call_duration: Duration) {
+    /// Runs one phone call. `features` lists what the call needs, as `(feature, units)`.
+    async fn run_call(self, features: Vec<(&'static str, u64)>, call_duration: Duration) {
         self.outcomes.lock().asked += 1;
         let asked_ms = self.clock.now();
         let started_at = Instant::now();
-        match self.client.checkout(&lines).await {
+        match self.client.checkout(&features).await {
             Ok(guard) => {
                 let took = started_at.elapsed();
                 let granted_ms = self.clock.now();
                 self.outcomes.lock().granted.push(GrantedCheckout {
                     site: self.site,
-                    is_scarce: lines.iter().any(|(feature, _)| *feature == SCARCE_FEATURE),
+                    is_scarce: features.iter().any(|(feature, _)| *feature == SCARCE_FEATURE),
                     asked_ms,
                     granted_ms,
                     took,
                 });
-                let recognizer = lines.first().map(|(feature, _)| *feature);
+                let recognizer = features.first().map(|(feature, _)| *feature);
                 self.hold_license(guard, recognizer, granted_ms, call_duration).await;
             }
             Err(error) => self.record_denial(&error),
@@ -222,7 +222,7 @@ impl DemoEngine {
     }
 
     /// Holds the license until the call ends, the license lapses or the demo hangs up. Then reports
-    /// one recognition and checks the license in.
+    /// one recognition and checks the license in. `guard` is the SDK's handle for the license.
     async fn hold_license(
         &self,
         guard: Guard,

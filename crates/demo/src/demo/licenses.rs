@@ -4,7 +4,7 @@
 //! A *unit* is one concurrent use of a feature. The customer has three license sets: a floating
 //! production set for all sites, a production set for one home site, and a backup set that is
 //! active only while one of the other sites is down. Most numbers of units scale with the number of
-//! engines.
+//! engines, the simulated speech servers that handle the calls.
 
 use std::collections::BTreeMap;
 
@@ -39,10 +39,10 @@ pub(super) const BACKUP_SET_NAME: &str = "backup";
 const FLOATING_SET_NAME: &str = "production";
 /// The feature and the units that are ordered later, while calls run.
 pub(super) const LATER_ORDER: (&str, u64) = ("cpa", 20);
-/// Features that are used only to measure how long a node needs to draw units from the leader: the
-/// first while all nodes are healthy, the second right after a kill. There are two, because a node
-/// keeps some units after a draw. With those, it might not need to draw again when a node is
-/// killed.
+/// Features that are used only to measure how long a node needs to get units from the leader. The
+/// first is used while all nodes are healthy, the second right after the demo kills a node. One
+/// feature would not do: a node keeps some units after each measurement, so after the kill it might
+/// not need to ask the leader at all.
 pub(super) const PROBE_FEATURES: [&str; 2] = ["asr.batch", "tts.batch"];
 const PROBE_FEATURE_UNITS: u64 = 40;
 
@@ -54,10 +54,12 @@ const fn feature_profile(
     FeatureProfile { feature, units_per_1000_engines, percent_of_calls }
 }
 
-/// A phone call needs one of these. Except for the scarce feature, each has more than twice the
-/// units that are in use on average. The additional units are needed after a node is killed: if a
-/// call ends before the lease of the node that granted its license, its units stay frozen (no node
-/// may grant them) for up to 31 s.
+/// A phone call needs one of these. The two numbers are the units for each 1000 engines, and the
+/// percentage of calls.
+///
+/// Except for the scarce feature, each has more than twice the units that are in use on average.
+/// The spare units are needed after a node is killed. Suppose a call got its units from that node,
+/// and ends before the node's lease expires. No node may grant these units again for up to 31 s.
 const RECOGNIZERS: [FeatureProfile; 4] = [
     feature_profile("asr.tier1", 1_100, 45),
     feature_profile("asr.tier2", 650, 25),
@@ -104,8 +106,8 @@ pub fn entitled(engines: usize) -> BTreeMap<String, u64> {
     entitled
 }
 
-/// Returns the units after all orders, including the backup set. More units than these may never be
-/// in use.
+/// Returns the units after all orders, including the backup set. The units in use must never exceed
+/// these.
 pub(super) fn entitled_with_backup(engines: usize) -> BTreeMap<String, u64> {
     let mut entitled = entitled_after_all_orders(engines);
     let (feature, units) = scale_to_engines(BACKUP_SET_UNITS, engines);
@@ -132,11 +134,11 @@ fn scale_to_engines(
 /// Returns the features of the next phone call: a recognizer and a voice, and sometimes call
 /// progress analysis.
 pub(super) fn next_call_features(rng: &mut SeededRng) -> Vec<(&'static str, u64)> {
-    let mut lines = vec![(pick_feature(&RECOGNIZERS, rng), 1), (pick_feature(&VOICES, rng), 1)];
+    let mut features = vec![(pick_feature(&RECOGNIZERS, rng), 1), (pick_feature(&VOICES, rng), 1)];
     if rng.below(100) < u64::from(CALL_PROGRESS_ANALYSIS.percent_of_calls) {
-        lines.push((CALL_PROGRESS_ANALYSIS.feature, 1));
+        features.push((CALL_PROGRESS_ANALYSIS.feature, 1));
     }
-    lines
+    features
 }
 
 /// Picks a feature at random, weighted by `percent_of_calls`.

@@ -1,7 +1,7 @@
 //! `leasehold demo`: a failover test that a user can watch. It starts three sites as real
 //! processes, and simulated speech engines check out licenses for their phone calls. Two nodes are
 //! killed along the way. The verdict comes from the engines' own records: no running call may lose
-//! its license, and no more units may be in use than the customer has bought.
+//! its license, and no more licenses (*units*) may be in use than the customer has bought.
 //!
 //! ```text
 //!  Cluster ── starts, kills ──▶ 3 × `leasehold serve` ◀──SDK, TLS── Engines ──observer──▶ UseLog
@@ -79,7 +79,7 @@ pub async fn run(
 ) -> anyhow::Result<Ending> {
     screen.note(&guide::announcement(plan))?;
     let mut cluster = Cluster::prepare(plan.program.clone(), &SITES, plan.round_trip).await?;
-    // The demo avoids killing the node of this site, so an open page stays live to the end.
+    // The demo avoids killing the node at `HOME_SITE`, so a dashboard on that node keeps working.
     let dashboard = DashboardRedirect::start(cluster.operators_preferring(licenses::HOME_SITE))?;
     screen.note(&format!("Watch it in your browser: {}\n", dashboard.url))?;
     let mut interrupt = std::pin::pin!(interrupt);
@@ -126,6 +126,7 @@ async fn run_scenario(
     let mut seed = [0; 8];
     getrandom::fill(&mut seed).context("the system gives no random numbers")?;
     let mut engines = Engines::start(plan.engines, &configs, u64::from_be_bytes(seed))?;
+    // These probes time *draws*: checkouts for which a node must first get units from the leader.
     let mut draws = DrawProbes::new(&engines, &configs)?;
     let entitled = licenses::entitled_after_all_orders(plan.engines);
     let mut timeline = DemoTimeline::new(cluster, &engines, &mut draws, screen, entitled.clone());

@@ -1,6 +1,6 @@
 //! Polls the demo's nodes from outside, as a monitoring system would: status and events from the
-//! admin port, counters from `/metrics`. The timeline polls on each tick, to redraw the screen and
-//! to decide whether the cluster is healthy enough for the next kill.
+//! admin port, counters from `/metrics`. The demo's main loop polls on each tick, to redraw the
+//! screen and to decide whether the cluster is healthy enough to kill the next node.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -33,21 +33,22 @@ pub(super) struct ClusterObserver {
     moved: MovedCalls,
 }
 
-/// Phone calls whose licenses moved to another node, from the nodes' counters. What a node counted
+/// How many running phone calls moved their checkout to another node, from the nodes' counters. A
+/// call holds *units* (licenses), which the old node granted under its lease. What a node counted
 /// between its last poll and its kill is missing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct MovedCalls {
-    /// The dead node's lease had ended. Its units moved with the call.
+    /// The old node was dead and its lease had expired, so the new node took over the call's units.
     pub reclaimed: u64,
-    /// The dead node's lease had not ended yet. Another node substituted units of its own.
+    /// The old node was dead but its lease had not expired, so the new node used units of its own.
     pub covered: u64,
-    /// A live node handed the call over.
+    /// The old node was alive, and transferred the checkout to the new node.
     pub handed_over: u64,
 }
 
 /// How long to wait for a node's answer. After that, the node is shown as silent. The time is
 /// longer than a second, because a node first asks the leader, and waits up to a second for the
-/// leader's answer. If that happens, the demo's next observation is late.
+/// leader's answer. Such a wait delays the demo's next poll.
 const POLL_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl ClusterObserver {

@@ -2,9 +2,10 @@
 //! features is redrawn in place. If the output is not a terminal, a plain line is printed every few
 //! seconds instead of the table.
 //!
-//! The numbers of units come from the ledger, the replicated record of who holds them. A unit is in
-//! the *reserve* (no node has it), *allocated* to a node (the column `LENT`), or *frozen*: its
-//! node's lease has ended, and engines might still use it.
+//! A *unit* is one concurrent license, which an engine (a client) uses for a phone call. The
+//! numbers of units come from the ledger, the replicated record of which node holds them. A unit is
+//! in the *reserve* (no node has it), *allocated* to a node (`lent` in fields and columns), or
+//! *frozen*: its node's lease has ended, and engines might still use it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -32,9 +33,10 @@ pub struct Frame<'a> {
     pub running: usize,
     pub ended: u64,
     pub denied: u64,
+    /// Calls whose license expired before they ended.
     pub lost: u64,
     pub sites: Vec<SiteRow>,
-    /// Units of the production sets, by feature.
+    /// The units that the customer has bought, by feature, without the backup units for outages.
     pub entitled: &'a BTreeMap<String, u64>,
     /// Units that engines use, by feature. This comes from the engines' own records.
     pub in_use: &'a BTreeMap<String, u64>,
@@ -205,8 +207,8 @@ struct LedgerFeatureTotals {
     frozen: u64,
 }
 
-/// Returns a table with one row per feature. A feature has one pool in each license set that
-/// contains it, and the row adds these up.
+/// Returns a table with one row per feature. A feature may be in several license sets (bundles of
+/// licenses). The status has one *pool* for each of them, and the row adds these pools up.
 fn pools_table(frame: &Frame<'_>) -> String {
     let mut totals_by_feature: BTreeMap<&str, LedgerFeatureTotals> = BTreeMap::new();
     for pool in frame.status.iter().flat_map(|status| &status.pools) {
@@ -216,9 +218,9 @@ fn pools_table(frame: &Frame<'_>) -> String {
         totals.frozen += pool.frozen;
     }
     // The last column shows a bar and has no heading.
-    let numeric_headers = ["ENTITLED", "ENGINES USE", "LENT", "RESERVE", "FROZEN", "DENIED", ""];
-    let headers = [&["FEATURE"][..], &numeric_headers].concat();
-    let mut table = new_table(&headers, &numeric_headers[..6]);
+    let numeric_headers = ["ENTITLED", "ENGINES USE", "LENT", "RESERVE", "FROZEN", "DENIED"];
+    let headers = [&["FEATURE"][..], &numeric_headers, &[""]].concat();
+    let mut table = new_table(&headers, &numeric_headers);
     let count_for =
         |map: &BTreeMap<String, u64>, feature: &str| map.get(feature).copied().unwrap_or(0);
     for (feature, entitled) in frame.entitled {

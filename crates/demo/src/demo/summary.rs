@@ -1,8 +1,12 @@
-//! The demo's final report and its verdict, computed mostly from the engines' own records.
+//! The demo's final report and its verdict. In the demo, simulated speech engines check out *units*
+//! (licenses) for phone calls while nodes are killed. The report is computed mostly from the
+//! engines' own records. The verdict is good if all of this holds:
 //!
-//! The verdict is good if calls ran and none lost its license, no feature was *over-issued* (had
-//! more units in use than the customer is entitled to), service continued after each kill, the
-//! backup set failed over and back, billing matches, and all units are free again at the end.
+//! * Calls ran, and none lost its license.
+//! * No feature was *over-issued*: had more units in use than the customer is entitled to.
+//! * Service continued after each kill.
+//! * The backup set (extra units for the outage of a site) was activated, and is on standby again.
+//! * Billing matches, and all units are free again at the end.
 //!
 //! A *draw* is the slow path of a checkout, in which the node must first get units from the leader.
 
@@ -42,7 +46,7 @@ pub struct Summary {
     pub checkout_p99_us: u64,
     pub checkout_longest_us: u64,
     /// Times of the checkouts while all nodes were healthy: after the first seconds and before the
-    /// first kill, for features that are not scarce.
+    /// first kill. This leaves out the scarce feature, which has too few units on purpose.
     pub usual_p50_us: u64,
     pub usual_p99_us: u64,
     /// Phone calls whose licenses moved to another node, as the nodes counted them.
@@ -90,14 +94,15 @@ pub(super) struct DemoObservations<'a> {
     pub(super) sites: usize,
     pub(super) round_trip: Option<Duration>,
     pub(super) counts: &'a CallCounts,
-    /// When engines used units, before the final check.
+    /// When engines used units, before the final check. That check takes all units at once, to show
+    /// that they are free again.
     pub(super) call_intervals: &'a [UseInterval],
     /// When engines used units, including the final check.
     pub(super) all_intervals: &'a [UseInterval],
-    /// Units of all sets.
+    /// All units that the customer has bought, including the backup set.
     pub(super) entitled: &'a BTreeMap<String, u64>,
-    /// Units of the production sets after the first and after the later order. Until a site has
-    /// failed, no more than these may be in use.
+    /// The units without the backup set: after the first order, and after a later order for more
+    /// units. Until a site has failed, no more than these may be in use.
     pub(super) production_units: [&'a BTreeMap<String, u64>; 2],
     /// When the later order was placed.
     pub(super) later_order_at_ms: u64,
@@ -109,7 +114,7 @@ pub(super) struct DemoObservations<'a> {
     pub(super) not_free_again: BTreeMap<String, u64>,
 }
 
-/// Checkouts of the first seconds don't count for `usual_p50_us` and `usual_p99_us`: all engines
+/// `usual_p50_us` and `usual_p99_us` leave out the checkouts of the first seconds: all engines
 /// begin at once, and the nodes have no units yet.
 const WARM_UP_MS: u64 = 5_000;
 
@@ -429,24 +434,23 @@ pub(super) fn format_seconds(ms: u64) -> String {
     format!("{}.{} s", ms / 1_000, ms % 1_000 / 100)
 }
 
-/// Checks each feature for over-issue. The limit rises twice during the demo: until the later
-/// order, only units of the first order may be in use, and until the first kill, only units of
-/// production sets.
+/// Checks each feature for over-issue. The limit rises twice during the demo. It starts at the
+/// units of the first order. The later order adds units, and the first kill adds the backup set.
 fn check_feature_use(observed: &DemoObservations<'_>, first_kill_ms: u64) -> Vec<FeatureUse> {
     let mut features =
         overall_feature_use(observed.call_intervals, observed.all_intervals, observed.entitled);
     let [after_first_order, after_later_order] = observed.production_units;
-    // Check each early phase, from the start until `end_ms`, against its own lower limit.
+    // Check each early phase, from the start until `end_ms`, against the limit of that phase.
     for (end_ms, entitled) in [
         (observed.later_order_at_ms.min(first_kill_ms), after_first_order),
         (first_kill_ms, after_later_order),
     ] {
-        let before =
+        let phase_uses =
             use_summary::use_by_feature(&clip_intervals(observed.call_intervals, end_ms), entitled);
         for feature_use in &mut features {
-            let before = before.iter().find(|before| before.feature == feature_use.feature);
-            let before_ms = before.map_or(0, |before| before.over_issued_ms);
-            feature_use.over_issued_ms = feature_use.over_issued_ms.max(before_ms);
+            let in_phase = phase_uses.iter().find(|used| used.feature == feature_use.feature);
+            let over_issued_in_phase_ms = in_phase.map_or(0, |used| used.over_issued_ms);
+            feature_use.over_issued_ms = feature_use.over_issued_ms.max(over_issued_in_phase_ms);
         }
     }
     features
@@ -460,10 +464,10 @@ fn overall_feature_use(
     entitled: &BTreeMap<String, u64>,
 ) -> Vec<FeatureUse> {
     let mut features = use_summary::use_by_feature(all_intervals, entitled);
-    let by_calls = use_summary::use_by_feature(call_intervals, entitled);
+    let uses_by_calls = use_summary::use_by_feature(call_intervals, entitled);
     for feature_use in &mut features {
-        let by_calls = by_calls.iter().find(|by_calls| by_calls.feature == feature_use.feature);
-        feature_use.most_in_use = by_calls.map_or(0, |by_calls| by_calls.most_in_use);
+        let by_calls = uses_by_calls.iter().find(|used| used.feature == feature_use.feature);
+        feature_use.most_in_use = by_calls.map_or(0, |used| used.most_in_use);
     }
     features
 }

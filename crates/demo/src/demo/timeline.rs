@@ -1,9 +1,9 @@
 //! The demo's fault injection schedule, and the loop that runs it.
 //!
-//! While the engines make phone calls, the timeline orders more licenses, kills and restarts a
-//! follower, and then kills and restarts the leader. Twice a second it polls the nodes and redraws
-//! the screen. It also starts probes that time a *draw*, in which a node gets units from the
-//! leader.
+//! Simulated speech engines make phone calls, and check out *units* (licenses) for each. Meanwhile,
+//! the timeline orders more units, kills and restarts a follower, and then kills and restarts the
+//! leader. Twice a second it polls the nodes and updates the screen. It also starts probes that
+//! time a *draw*, in which a node gets units from the leader.
 //!
 //! Afterwards it waits until no unit is *frozen*: when a node's lease ends, its units are held back
 //! until every checkout that might use them has expired.
@@ -25,7 +25,7 @@ use super::observer::{
 };
 use super::screen::{Frame, Role, Screen, SiteRow};
 
-/// A node that was killed and started again. Times are on the engines' clock.
+/// A node that was killed and started again. Times are on the clock that all engines share.
 #[derive(Clone, Debug, Serialize)]
 pub struct NodeOutage {
     pub node: String,
@@ -44,7 +44,7 @@ pub struct NodeOutage {
     /// Units in checkouts at the other nodes when it was killed.
     pub units_in_use_elsewhere: u64,
     /// The highest number of units in checkouts at the other nodes, from this kill until the next
-    /// one or the final check.
+    /// kill or the end of the timeline.
     pub most_in_use_elsewhere: u64,
 }
 
@@ -99,7 +99,8 @@ type ScheduledTimelineAction = (Duration, TimelineAction);
 /// that is due.
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the follower stays down. This is longer than its lease of 10 s, so that its units move
-/// to other nodes, and long enough for the backup set to become active.
+/// to other nodes. It is also long enough to activate the backup set, the extra units that the
+/// customer may use while a site is down.
 const FOLLOWER_DOWNTIME: Duration = Duration::from_secs(20);
 /// How long the killed leader stays down. It runs again before its lease ends.
 const LEADER_DOWNTIME: Duration = Duration::from_secs(4);
@@ -131,7 +132,7 @@ pub(super) fn estimated_duration(traffic: Duration) -> Duration {
 }
 
 /// Time from the restart of a killed node until it has a new lease and the units under its old
-/// lease are released: a checkout's lifetime, with clock error and margin.
+/// lease are unfrozen. This is a checkout's lifetime (30 s), plus clock error and a margin.
 const UNFREEZE_DELAY: Duration = Duration::from_secs(33);
 
 /// The promised limit: every unit that no engine uses can be checked out again within a node lease
@@ -196,7 +197,7 @@ impl<'a> DemoTimeline<'a> {
     }
 
     /// Keeps observing while the engines end their calls, until no unit is frozen and the backup
-    /// set is on standby. Gives up at the time by which both must be true.
+    /// set is on standby. Gives up [`MAX_RECOVERY_MS`] after the last restart.
     pub(super) async fn wait_until_settled(&mut self) -> anyhow::Result<()> {
         self.print_message(
             "The engines end their calls. When no unit is frozen, all units are checked out again.",
@@ -243,7 +244,7 @@ impl<'a> DemoTimeline<'a> {
         }
     }
 
-    /// Places another order at the vendor, and has the cluster fetch the new entitlement.
+    /// Places another order at the vendor, and has the cluster fetch its new licenses.
     async fn place_later_order(&mut self) -> anyhow::Result<()> {
         let (feature, units) = LATER_ORDER;
         self.later_order_at_ms = self.engines.clock.now();
@@ -254,12 +255,13 @@ impl<'a> DemoTimeline<'a> {
         ))
     }
 
-    /// Returns a node that is not the leader, if possible at a site without its own set.
+    /// Returns a node that is not the leader. If possible, it is not at [`HOME_SITE`], because the
+    /// backup set only covers the other sites.
     fn pick_follower(&self, observation: &ClusterObservation) -> usize {
         let nodes = self.cluster.nodes();
         let is_follower = |index: &usize| observation.leader() != Some(*index);
-        let has_no_set = |index: &usize| nodes[*index].site != HOME_SITE;
-        (0..nodes.len()).filter(is_follower).max_by_key(has_no_set).unwrap_or(0)
+        let is_covered_by_backup = |index: &usize| nodes[*index].site != HOME_SITE;
+        (0..nodes.len()).filter(is_follower).max_by_key(is_covered_by_backup).unwrap_or(0)
     }
 
     /// Kills a node, and records the load at that moment for the summary.
@@ -271,7 +273,8 @@ impl<'a> DemoTimeline<'a> {
         // Another node must draw units right after the kill, so that the summary can say how long
         // that takes.
         let survivor = (index + 1) % self.cluster.nodes().len();
-        self.draws.start_probe(survivor, true);
+        let at_a_kill = true;
+        self.draws.start_probe(survivor, at_a_kill);
         let node = self.cluster.nodes()[index].name.clone();
         let was_leader = observation.leader() == Some(index);
         let role_text = if was_leader { "the leader" } else { "a follower" };
@@ -323,7 +326,7 @@ impl<'a> DemoTimeline<'a> {
         }
         self.backup_activity.record(&observation, self.engines.clock.now());
         self.print_events(&observation)?;
-        self.draw_frame(&observation)?;
+        self.update_screen(&observation)?;
         Ok(observation)
     }
 
@@ -371,11 +374,12 @@ impl<'a> DemoTimeline<'a> {
                 .unwrap_or(0);
         let follower_sites =
             (0..sites).filter(|site| observation.leader() != Some(*site)).collect::<Vec<_>>();
-        self.draws.start_probe(follower_sites[probe_number % follower_sites.len()], false);
+        let at_a_kill = false;
+        self.draws.start_probe(follower_sites[probe_number % follower_sites.len()], at_a_kill);
         self.next_draw += draws::PROBE_INTERVAL;
     }
 
-    fn draw_frame(&mut self, observation: &ClusterObservation) -> anyhow::Result<()> {
+    fn update_screen(&mut self, observation: &ClusterObservation) -> anyhow::Result<()> {
         let counts = self.engines.tally.counts();
         let sites = (0..self.cluster.nodes().len())
             .map(|index| self.site_row(index, observation))
@@ -399,7 +403,8 @@ impl<'a> DemoTimeline<'a> {
         let layout = &self.cluster.nodes()[index];
         let status_response = observation.statuses[index].as_ref();
         let own_status = status_response.and_then(own_node_status);
-        let ledger_status = observation
+        // The node as the most up-to-date node sees it. This is also known while the node is down.
+        let cluster_view = observation
             .newest_status()
             .and_then(|status| status.nodes.iter().find(|node| node.node_id == node_id_at(index)));
         let has_lease = own_status.is_some_and(|node| node.lease() == v1::LeaseState::Live);
@@ -416,9 +421,9 @@ impl<'a> DemoTimeline<'a> {
             role,
             calls: self.engines.running_at(index),
             checkouts: own_status.and_then(|node| node.checkouts),
-            lent: ledger_status.map_or(0, |node| node.units_lent),
+            lent: cluster_view.map_or(0, |node| node.units_lent),
             in_use: own_status.and_then(|node| node.units_in_use),
-            frozen: ledger_status.map_or(0, |node| node.units_frozen),
+            frozen: cluster_view.map_or(0, |node| node.units_frozen),
         }
     }
 }

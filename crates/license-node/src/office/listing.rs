@@ -18,7 +18,7 @@ impl Listing {
     }
 
     pub(crate) fn add_row<const COUNT: usize>(&mut self, row: [Value; COUNT]) {
-        debug_assert_eq!(COUNT, self.headers.len(), "a cell for each head");
+        debug_assert_eq!(COUNT, self.headers.len(), "a row must have one cell for each header");
         self.rows.push(row.into());
     }
 

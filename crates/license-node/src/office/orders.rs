@@ -93,8 +93,8 @@ pub(super) async fn run_customer_command(
             for (name, contact) in sales::customers(&mut transaction).await? {
                 listing.add_row([name.into(), contact.into()]);
             }
-            // Ends the transaction first, because a slow reader of this output must not block
-            // clusters' reports.
+            // The transaction holds the database's write lock. End it before printing, so that a
+            // slow reader of the output can't keep the server from storing clusters' reports.
             drop(transaction);
             listing.write(*json, out)?;
         }

@@ -1,5 +1,5 @@
 //! `license-node order place`: changes the license sets (named bundles of licenses) of a customer's
-//! installation, in three steps: plan, confirm, apply.
+//! installation, which is the vendor's record of one cluster. There are three steps:
 //!
 //! 1. Compute the new sets with [`crate::issuer`], and print what the customer gains and loses.
 //! 2. On a terminal, ask for confirmation. No transaction is open during this step.
@@ -91,7 +91,8 @@ pub(super) async fn place(
     let mut transaction = store.begin().await?;
     let plan = options.plan(&mut transaction, &changes).await?;
     let existing_features = sales::features(&mut transaction).await?;
-    // An open transaction would block the reports of clusters while the user reads the plan.
+    // The transaction holds the database's write lock. If it stayed open while the user reads the
+    // plan, the server could not store clusters' reports.
     drop(transaction);
     for line in plan.describe(options.contact_days, &existing_features) {
         writeln!(stderr, "{}", escape_control_chars(&line))?;
@@ -107,8 +108,9 @@ pub(super) async fn place(
     }
     let mut transaction = store.begin().await?;
     let current_plan = options.plan(&mut transaction, &changes).await?;
-    // Another order may have been placed in the meantime. That is fine for scripts, which may place
-    // orders concurrently. But a user has confirmed exactly the plan that was shown.
+    // Another order may have changed the sets between the two transactions. If the user confirmed
+    // the first plan, a different plan is rejected. Without a confirmation, the new plan is used,
+    // so that scripts can place orders concurrently.
     let is_plan_unchanged = current_plan.before == plan.before && current_plan.after == plan.after;
     ensure!(
         !needs_confirmation || is_plan_unchanged,
@@ -214,7 +216,7 @@ impl OrderOptions {
         Ok(OrderPlan { installation, changes: changes.to_vec(), before, after, today })
     }
 
-    /// Stores the order without committing, and returns the serial of the new entitlement.
+    /// Stores the order without committing, and returns the serial number of the new entitlement.
     async fn store_order(
         &self,
         transaction: &mut WriteTransaction,
@@ -229,8 +231,8 @@ impl OrderOptions {
         };
         let installation = &plan.installation;
         let serial = sales::place_order(transaction, installation, order).await?;
-        // Rejects an order whose entitlement no cluster would accept. If no cluster has enrolled
-        // yet, the check uses an id of zeros.
+        // Rejects the order if the resulting entitlement is invalid. An entitlement needs a cluster
+        // id, so an id of zeros is used if the installation has no cluster yet.
         let updated = sales::installation(transaction, self.installation).await?;
         let cluster = installation.cluster.unwrap_or_default();
         sales::entitlement(transaction, &updated, cluster).await?.validate()?;

@@ -4,7 +4,8 @@
 //! They list what clusters have reported, carry entitlements (signed lists of licenses) and replies
 //! as files to air-gapped clusters, and repair the records after a restore of the database. A
 //! *series* is an unbroken sequence of reports from one cluster. A *flag* marks a problem that the
-//! staff must resolve, such as two clusters with the same id.
+//! staff must resolve, such as two clusters with the same id. An *installation* is the customer's
+//! account for one cluster. Each order for it raises the *serial* number of its entitlement.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -209,8 +210,8 @@ async fn list_clusters(
             flags.join(", ").into(),
         ]);
     }
-    // Ends the transaction first, because a slow reader of this output must not block
-    // clusters' reports.
+    // The transaction holds the database's write lock. End it before printing, so that a slow
+    // reader of the output can't keep the server from storing clusters' reports.
     drop(transaction);
     listing.write(options.json, out)
 }
@@ -221,9 +222,11 @@ async fn list_series(
     options: &ListOptions,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
+    // The last three columns count speech recognitions, syntheses and call progress analyses (CPA).
     let headers = &["series", "last_report", "billed", "recognitions", "syntheses", "cpa_results"];
     let mut listing = Listing::new(headers);
     for totals in series::list_totals(&mut transaction, cluster).await? {
+        // `last_at` is 0 if no report of this series has arrived.
         let last_report = Timestamp::from_second(totals.last_at)?.to_string();
         listing.add_row([
             totals.id.into(),
@@ -289,8 +292,9 @@ async fn reconcile(
     let installation = sales::installation(transaction, record.installation).await?;
     let flags = clusters::flags(transaction, record.id).await?;
     if flags.iter().any(|flag| flag == ClusterFlag::DatabaseRolledBack.as_str()) {
-        // The database was restored to an earlier state, so two different entitlements may have the
-        // same serial. The next serial must be higher than any that was used.
+        // The database was restored from a backup, so the cluster's entitlement may differ from the
+        // stored one, even if their serials are equal. A cluster only installs an entitlement with
+        // a higher serial than its own, so the new serial must be above both.
         let serial = record.reported_serial.max(installation.serial) + 1;
         let entitlement = sales::entitlement(transaction, &installation, record.id).await?;
         anyhow::ensure!(
@@ -319,7 +323,7 @@ pub(super) async fn export_entitlement(
         format!("no cluster runs installation {} yet: an entitlement names one", installation.id)
     })?;
     let entitlement = sales::entitlement(&mut transaction, &installation, cluster).await?;
-    // Ends the transaction first, because a disk that hangs must not block clusters' reports.
+    // Release the write lock before the file I/O, so that a disk that hangs can't block the server.
     transaction.rollback().await?;
     let envelope = Vault::load(&folder.keys_path())?.sign_entitlement(&entitlement)?;
     file::replace_envelope(&options.out, envelope.as_bytes())?;
@@ -342,13 +346,17 @@ pub(super) async fn answer_report_file(
     };
     let input = options.input.display();
     let sealed_report = file::read(&options.input, SEALED_REPORT_BYTES_MAX)?;
-    let reply = report_handler.handle_report(&sealed_report, "file", keys::random_bytes()?).await;
+    let via = "file";
+    let reply = report_handler.handle_report(&sealed_report, via, keys::random_bytes()?).await;
     let reply = reply.with_context(|| input.to_string())?;
     file::replace(&options.out, &reply.sealed_reply)?;
     writeln!(out, "{}: bring {} to the cluster", reply.outcome, options.out.display())?;
     Ok(())
 }
 
+/// `license-node usage`: lists the billed usage. With `--backup-sets`, it lists how often each
+/// backup set (licenses for the outage of a site) was activated. `drills` are the activations that
+/// were exercises.
 pub(super) async fn list_usage(
     store: &VendorDatabase,
     options: &UsageOptions,
@@ -395,6 +403,8 @@ pub(super) async fn list_usage(
     listing.write(options.json, out)
 }
 
+/// `license-node silent`: lists the clusters that have stopped reporting. `left_days` is the time
+/// until such a cluster stops granting licenses, and `via` is how its last report arrived.
 pub(super) async fn list_silent(
     store: &VendorDatabase,
     options: &ListOptions,

@@ -1,5 +1,7 @@
 //! `license-node init | rotate-keys | restore`: the commands that create or replace files in the
-//! data folder of the vendor's server, which holds the SQLite database and the keys.
+//! data folder of the vendor's server (the License Node). The folder holds the SQLite database and
+//! the keys. Customers' clusters trust one *root key*, which signs the *key set*: the versioned
+//! list of the server's other public keys.
 //!
 //! This file defines the options and prints the next steps for the operator. The work is done in
 //! [`crate::service::vault`] (keys) and [`crate::store::backup`] (database).
@@ -89,6 +91,8 @@ async fn restore(folder: &LicenseNodeDir, from: &Path, out: &mut impl Write) -> 
             folder.keys_path().display()
         )?;
     }
+    // A cluster sends its entitlement (the signed list of its licenses) back to a restored server.
+    // The server stores the orders that it had lost as one order, named `all until entitlement …`.
     writeln!(
         out,
         "now start `license-node serve`. Clusters will show what they were sold since the backup. \
@@ -98,8 +102,7 @@ async fn restore(folder: &LicenseNodeDir, from: &Path, out: &mut impl Write) -> 
     Ok(())
 }
 
-/// Creates the keys and an empty database. Without `root`, it also generates the root key, which
-/// clusters trust and which signs the list of the other keys (the key set).
+/// Creates the keys and an empty database. Without `root`, it also generates the root key.
 async fn init(
     folder: &LicenseNodeDir,
     root: Option<&Path>,

@@ -9,7 +9,12 @@
 //!
 //! A cluster numbers its reports (`seq`) within a *series*. These numbers reveal a cluster that was
 //! copied or rolled back, and reports that this database has lost. Likewise, the *serial* of an
-//! entitlement rises with each order, and reveals orders that this database has lost.
+//! entitlement rises with each order, and reveals orders that this database has lost. The handler
+//! raises a *flag* on the cluster for each problem that the vendor's staff must resolve.
+//!
+//! Orders belong to an *installation*, the customer's account for one cluster. A cluster *enrolls*
+//! for an installation with a one-time activation code. The installation's previous cluster, if
+//! any, is then *retired*.
 
 use anyhow::{Context, anyhow};
 use leasehold_types::exchange::sealed::{SealedMessageKind, seal};
@@ -33,8 +38,8 @@ pub(crate) struct ReportHandler {
     pub(crate) accepts_test_clusters: bool,
 }
 
-/// The report is encrypted to a key that this License Node does not have. This is the only error
-/// whose reason the sender learns. With it, the cluster knows that it must fetch the key set.
+/// The report is encrypted to a key that this server does not have. This is the only error whose
+/// reason is revealed to the sender, so that the cluster fetches the vendor's current public keys.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("encrypted to a key that this License Node does not have")]
 pub(crate) struct UnknownKey;
@@ -104,15 +109,18 @@ impl ReportHandler {
         Ok(ExchangeResult { sealed_reply, outcome })
     }
 
-    /// Returns the rejection for a cluster that is not enrolled. Such a cluster gets no reply, but
-    /// is recorded for the vendor's staff, because it may have enrolled after the backup from which
-    /// this database was restored. `Err` means that the database has failed.
+    /// Records a cluster that is not enrolled, and returns the rejection in `Ok`. `Err` means that
+    /// the database has failed.
+    ///
+    /// The record is for the vendor's staff. If this database was restored from a backup, the
+    /// sender may be a customer's cluster that enrolled after the backup was made.
     async fn reject_unknown_cluster(
         &self,
         mut transaction: WriteTransaction,
         envelope: &[u8],
         unverified: &Report,
     ) -> anyhow::Result<anyhow::Error> {
+        // `identity` is the cluster's public key, as the report itself states it.
         let is_self_signed = Report::verify(envelope, &[unverified.identity.0]).is_ok();
         if is_self_signed && (!unverified.test || self.accepts_test_clusters) {
             unknown_clusters::record(&mut transaction, unverified).await?;
@@ -146,9 +154,12 @@ impl ReportHandler {
             .await?;
         clusters::merge_usage(transaction, report).await?;
         let mut reply = self.new_reply(verified, verdict);
-        // `has_forgotten` asks the cluster to send all its counts again. `knows_replaced` tells it
-        // that this server has not mistaken replaced reports for lost ones.
+        // `has_forgotten` tells the cluster that this server has lost reports, so the cluster sends
+        // all its counts again.
         reply.has_forgotten = has_gap;
+        // If a proxy rejects a report as too large, the cluster replaces it by a shorter one with
+        // the next `seq`. Servers of version 0.1 mistake the skipped number for a lost report.
+        // `knows_replaced` tells the cluster that this server does not.
         reply.knows_replaced = report.replaces > 0;
         // The usage of a retired cluster is recorded, but the cluster gets no updates.
         if verdict != ReportVerdict::Retired {
@@ -174,8 +185,9 @@ impl ReportHandler {
         let mut installation = sales::installation(transaction, cluster.installation).await?;
         let mut is_serial_lost =
             sales::is_serial_lost(transaction, installation.id, report.serial).await?;
-        // If the cluster has a serial that this database doesn't know, the database was restored
-        // from a backup. Recover the orders from the report, or else flag the cluster.
+        // After a restore from a backup, the cluster may have an entitlement that this database
+        // doesn't know. Its serial is then above the stored one, or in the range that the restore
+        // has marked as lost. Recover the orders from the report, or else flag the cluster.
         let are_orders_missing = is_serial_lost || installation.serial < report.serial;
         if are_orders_missing && self.recover_orders(transaction, report, &installation).await? {
             installation = sales::installation(transaction, installation.id).await?;
@@ -194,9 +206,9 @@ impl ReportHandler {
         Ok(Some(self.vault.sign_entitlement(&entitlement)?))
     }
 
-    /// Recovers the orders that were lost in a restore from the entitlement in a report. A cluster
-    /// attaches its entitlement after a reply with `has_forgotten`. Returns whether the database
-    /// has all orders of the installation again.
+    /// Uses the entitlement in a report to recover the orders that this database lost in a restore.
+    /// A cluster attaches its entitlement after a reply with `has_forgotten`. Returns whether the
+    /// database has all orders of the installation again.
     async fn recover_orders(
         &self,
         transaction: &mut WriteTransaction,
@@ -232,7 +244,7 @@ impl ReportHandler {
     /// |---|---|
     /// | `seq` 8 | accepted |
     /// | `seq` 10 | accepted with a gap: 8 and 9 are missing |
-    /// | `seq` 10, `replaces` 2 | accepted without a gap: it stands for 8 and 9 |
+    /// | `seq` 10, `replaces` 2 | accepted without a gap: it replaces 8 and 9 |
     /// | `seq` 7, with other content than the stored report | a fork: the series is closed |
     async fn check_and_extend_series(
         &self,
@@ -242,12 +254,12 @@ impl ReportHandler {
         was_enrolled: bool,
     ) -> anyhow::Result<(ReportVerdict, bool)> {
         let stored_series = clusters::find_series(transaction, cluster.id, report.series).await?;
-        // A cluster never repeats a number and never returns to a closed series. If this one does,
-        // it was copied, or restored to an earlier state.
         let last_seq = stored_series.as_ref().map_or(0, |stored| stored.last_seq);
         // A report that was replaced by a shorter one may arrive late, for example as a file.
         let is_late_arrival =
             report.seq <= last_seq && clusters::was_replaced(transaction, report).await?;
+        // A cluster never repeats a number and never returns to a closed series. If this one does,
+        // it was copied, or restored to an earlier state.
         let is_fork = stored_series
             .is_some_and(|stored| stored.is_closed || (report.seq <= last_seq && !is_late_arrival));
         let has_gap = report.seq.saturating_sub(report.replaces) > last_seq.saturating_add(1);
@@ -255,6 +267,7 @@ impl ReportHandler {
         for earlier in &report.earlier {
             clusters::close_series(transaction, cluster.id, earlier.series).await?;
         }
+        // The staff has excluded this series from billing, but it is still in use.
         if series::is_unbilled(transaction, report).await? {
             clusters::raise_flag(transaction, cluster.id, ClusterFlag::Unbilled).await?;
         }
@@ -270,8 +283,8 @@ impl ReportHandler {
                 clusters::raise_flag(transaction, cluster.id, ClusterFlag::Clone).await?;
             }
         }
-        // A restore may have lost the record that this cluster was replaced. The cluster remembers
-        // it until it enrolls again with a new code.
+        // A restore of this database may have lost the fact that the cluster is retired. A retired
+        // cluster says so in each report, until it enrolls again with a new code.
         if report.retired && !cluster.is_retired {
             clusters::retire(transaction, cluster.id).await?;
             tracing::warn!(cluster = %cluster.id, "another cluster had replaced this one before this database was restored: it is retired again");
@@ -318,8 +331,9 @@ fn verify_report(
 
 /// Enrolls a cluster if its activation code is valid, and returns whether it did.
 ///
-/// A used code is always rejected, even for the same cluster. Otherwise an attacker who finds the
-/// code together with the cluster's key of that time could take the cluster's place.
+/// A used code is always rejected, even for the same cluster. Enrolling resets the key that may
+/// sign the cluster's reports. So an attacker who finds the used code, along with the key that the
+/// cluster had back then, could otherwise enroll again and take the cluster's place.
 async fn try_enroll(
     transaction: &mut WriteTransaction,
     report: &Report,

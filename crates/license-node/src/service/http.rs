@@ -3,7 +3,7 @@
 //!
 //! The server faces the internet, so a middleware guards every request with a size limit, a
 //! per-client rate limiter, a semaphore for the requests in flight, and a timeout. New reports of
-//! enrolled clusters don't count against the rate limit. Invalid requests all get the same
+//! known clusters don't count against the rate limit. Invalid requests all get the same
 //! `400 Bad Request`, so that a scanner learns nothing. The exception is a report that is encrypted
 //! to an unknown key.
 
@@ -36,14 +36,14 @@ struct ExchangeServerState {
     report_handler: ReportHandler,
     rate_limiter: ClientRateLimiter,
     /// Each request in flight holds one of [`MAX_IN_FLIGHT_REQUESTS`] permits. The semaphore is
-    /// fair: no client gets more than half of the permits that the other clients leave.
+    /// fair: a client gets at most half of the permits that other clients don't hold.
     semaphore: FairSemaphore,
     /// How reports arrive (`http` or `https`), for the log and the database.
     via: &'static str,
 }
 
 /// A response extension that tells the middleware not to count the request against the rate limit.
-/// Only a new report of an enrolled cluster is exempt. A repeated report is not, because an
+/// Only a new report of a known cluster is exempt. A repeated report is not, because an
 /// attacker could capture a report and replay it.
 #[derive(Clone, Copy, Debug)]
 struct RateLimitExemption;
@@ -53,6 +53,7 @@ pub(crate) fn router(
     via: &'static str,
     rate_limiter: ClientRateLimiter,
 ) -> Router {
+    // The two strings are the labels `listener` and `limit` of the metric that counts rejections.
     let semaphore = FairSemaphore::new(MAX_IN_FLIGHT_REQUESTS, "exchange", "items");
     let state = Arc::new(ExchangeServerState { report_handler, rate_limiter, semaphore, via });
     Router::new()
@@ -116,6 +117,7 @@ async fn handle_exchange(
         Ok(ExchangeResult { sealed_reply, outcome }) => {
             let content_type = [(header::CONTENT_TYPE, CONTENT_TYPE)];
             let mut response = (content_type, sealed_reply).into_response();
+            // Anyone can cause these two outcomes, with a wrong activation code or a replay.
             if !["activation_refused", "repeated"].contains(&outcome) {
                 response.extensions_mut().insert(RateLimitExemption);
             }

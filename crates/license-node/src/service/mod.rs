@@ -7,8 +7,8 @@
 //!          ◀── sealed reply ──────────────────┘ └─ vault: the vendor's keys, in files
 //! ```
 //!
-//! [`rate_limiter`] throttles other clients. [`silence`] is a background task that alerts the
-//! vendor when a cluster stops reporting.
+//! [`rate_limiter`] throttles requests that are not new reports. [`silence`] is a background task
+//! that alerts the vendor when a cluster stops reporting.
 //!
 //! The License Node only answers requests. It never opens a connection, and this program contains
 //! no HTTP client.

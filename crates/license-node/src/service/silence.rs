@@ -39,7 +39,7 @@ pub(crate) struct SilenceMonitor {
     pub(crate) notice_command: Option<String>,
 }
 
-/// A cluster without recent reports, and its customer.
+/// A cluster without recent reports, and the customer's account for it (`installation`).
 pub(crate) struct SilentCluster {
     pub(crate) cluster: ClusterRecord,
     pub(crate) installation: Installation,
@@ -72,7 +72,9 @@ impl SilenceMonitor {
     /// once, and the notice command runs for it.
     async fn check_clusters(&self, stop: &CancellationToken) -> anyhow::Result<()> {
         let mut transaction = self.store.begin().await?;
+        // The heartbeat shows that a server is running. Gaps between heartbeats are the downtime.
         jobs::record_heartbeat(&mut transaction).await?;
+        // The daily log is the job `silent`. Only one server gets its lock each day.
         let is_daily_log_due = jobs::try_lock(&mut transaction, "silent", DAY_S).await?;
         transaction.commit().await?;
         let silent_clusters = find_silent_clusters(&self.store, self.silent_after_s).await?;
@@ -100,7 +102,8 @@ impl SilenceMonitor {
     ) -> anyhow::Result<()> {
         let job = format!("notice {}", silent.cluster.id);
         let mut transaction = self.store.begin().await?;
-        // Commands that hang can make one poll last so long that it would count as downtime.
+        // A gap of over ten minutes between heartbeats is recorded as downtime. Each notice command
+        // may take a minute, so one heartbeat per poll is not enough if many commands hang.
         jobs::record_heartbeat(&mut transaction).await?;
         let has_job_lock = jobs::try_lock(&mut transaction, &job, NOTICE_RETRY_INTERVAL_S).await?;
         transaction.commit().await?;
@@ -116,7 +119,8 @@ impl SilenceMonitor {
         Ok(transaction.commit().await?)
     }
 
-    /// Returns whether the notice command has succeeded. No command counts as a success.
+    /// Runs the notice command, and returns whether it succeeded. Returns true if no command is
+    /// configured.
     async fn run_notice_command(&self, silent: &SilentCluster) -> bool {
         let Some(notice) = &self.notice_command else { return true };
         let SilentCluster { cluster, installation, silent_days, .. } = silent;
@@ -186,6 +190,7 @@ pub(crate) async fn find_silent_clusters(
         }
         let installation = sales::installation(&mut transaction, cluster.installation).await?;
         let silent_days = since_contact_s / DAY_S;
+        // `contact_days` is how long the cluster keeps granting without contact to the vendor.
         let remaining_days = i64::from(installation.contact_days) - silent_days;
         silent_clusters.push(SilentCluster { cluster, installation, silent_days, remaining_days });
     }

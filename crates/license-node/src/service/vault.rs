@@ -1,8 +1,9 @@
 //! The file-based key store of the vendor's server, with crash-safe key rotation.
 //!
 //! Customers' clusters trust only the root key. It signs the *key set*, a versioned list of the
-//! other public keys, so these can be rotated without configuring any cluster again. The server
-//! uses them to decrypt usage reports, and to sign replies and entitlements (lists of licenses).
+//! other public keys. So the other keys can be rotated without reconfiguring any cluster. The
+//! server uses them to decrypt usage reports, and to sign replies and entitlements (lists of
+//! licenses).
 //!
 //! Each key has its own file. Only the system account that runs this program can read the private
 //! keys.
@@ -191,7 +192,9 @@ impl Vault {
         cluster: ClusterId,
     ) -> anyhow::Result<Entitlement> {
         let issuer = self.entitlement_key.verifying_key().to_bytes();
-        Ok(Entitlement::open(envelope.as_bytes(), &[issuer], cluster, None)?)
+        // Any serial number is accepted.
+        let newer_than = None;
+        Ok(Entitlement::open(envelope.as_bytes(), &[issuer], cluster, newer_than)?)
     }
 
     pub(crate) fn sign_entitlement(&self, entitlement: &Entitlement) -> anyhow::Result<String> {
@@ -225,7 +228,8 @@ fn promote_staged_keys(folder: &Path, key_set: &KeySet) -> anyhow::Result<()> {
         let [staged_private, staged_public] = keys::pair_paths(folder, &staged_name);
         let [current_private, current_public] = keys::pair_paths(folder, name);
         let [archived_private, archived_public] = keys::pair_paths(folder, &archived_name);
-        // The private key comes last, because its staged file shows that there is work left to do.
+        // The private key is renamed last. After a crash, this loop only resumes the promotion if
+        // it still finds the staged private key.
         promote_file(&staged_public, &current_public, &archived_public)?;
         promote_file(&staged_private, &current_private, &archived_private)?;
     }

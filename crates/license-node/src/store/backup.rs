@@ -28,10 +28,11 @@ const SIDE_FILES: [&str; 3] = ["-wal", "-shm", "-journal"];
 pub(crate) struct DatabaseRestoreSummary {
     /// Where the replaced database is preserved, if there was one.
     pub(crate) previous_database: Option<PathBuf>,
-    /// The reference of the newest order in the backup, and when it was placed. Later ones are
+    /// The order number (`reference`) and time of the newest order in the backup. Later orders are
     /// missing.
     pub(crate) newest_order: Option<(String, Timestamp)>,
-    /// The installations whose unused activation code is void.
+    /// The installations (customers' accounts, one for each cluster) whose unused activation code
+    /// was voided.
     pub(crate) installations_with_voided_code: Vec<i64>,
 }
 
@@ -58,6 +59,7 @@ impl VendorDatabase {
         let name = partial_path.to_str().context("the name of the file must be UTF-8")?;
         sqlx::query("VACUUM INTO $1").bind(name).execute(&self.pool).await?;
         let mut copy = open_without_wal(partial_path).await?;
+        // A distinct id lets `identity` detect a backup that was copied over the database by hand.
         identity::assign_new_id(&mut copy).await?;
         copy.close().await?;
         Ok(File::open(partial_path)?.sync_all()?)
@@ -70,7 +72,8 @@ pub(crate) async fn restore(path: &Path, from: &Path) -> anyhow::Result<Database
     let is_same_file = fs::canonicalize(path)
         .is_ok_and(|canonical| fs::canonicalize(from).ok() == Some(canonical));
     ensure!(!is_same_file, "{} is the database itself: name a backup", from.display());
-    // Each `license-node` process that uses the database holds a shared lock on its folder.
+    // Each `license-node` process that uses the database holds a shared lock on the database's
+    // folder. So the exclusive lock is only available if no such process runs.
     let folder = file::open_parent_folder(path)?;
     if let Err(TryLockError::WouldBlock) = folder.try_lock() {
         bail!("{} is in use: stop `license-node serve`, then try again", path.display());
@@ -141,14 +144,15 @@ async fn stage_backup(
 /// are missing.
 async fn void_codes_and_skip_serials(copy: &mut SqliteConnection) -> anyhow::Result<Vec<i64>> {
     let mut transaction = copy.begin().await?;
-    // After the backup, a cluster may have used its code. A thief of that code could use it again.
+    // A code that is unused in the backup may have been used since. If it stayed valid, anyone who
+    // has stolen it could use it a second time.
     let select_unused =
         "SELECT DISTINCT installation FROM codes WHERE used_by IS NULL AND expires_at > $1";
     let installations_with_voided_code =
         sqlx::query_scalar(select_unused).bind(now_s()).fetch_all(&mut *transaction).await?;
     sqlx::query("DELETE FROM codes WHERE used_by IS NULL").execute(&mut *transaction).await?;
     // The next serials must be above those of lost orders. The jump is random, because the same
-    // backup may be restored again.
+    // backup may be restored twice. With a fixed jump, both restores would issue the same serials.
     let skip_serials = "UPDATE installations SET serial = serial + 100 + abs(random() % 1000) \
                    WHERE serial > 0 RETURNING id, serial";
     let select_serials = "SELECT id, serial FROM installations WHERE serial > 0 ORDER BY id";
@@ -157,6 +161,7 @@ async fn void_codes_and_skip_serials(copy: &mut SqliteConnection) -> anyhow::Res
     for row in old_serials {
         let installation: i64 = row.try_get("id")?;
         let old_serial: i64 = row.try_get("serial")?;
+        // The lost serials lie strictly between the old serial (`above`) and the new one (`below`).
         let record_lost_range = "INSERT INTO forgotten_serials (installation, above, below) \
                      SELECT id, $2, serial FROM installations WHERE id = $1";
         sqlx::query(record_lost_range)
@@ -176,11 +181,11 @@ async fn preserve_previous_database(path: &Path) -> anyhow::Result<Option<PathBu
         return Ok(None);
     }
     if identity::check_wal_matches(path).is_ok() {
-        // Leaving WAL mode checkpoints the write-ahead log into the database file. If the database
-        // is damaged, the log is preserved next to it instead.
+        // Leaving WAL mode checkpoints the write-ahead log into the database file. If that fails
+        // because the database is damaged, the loop below preserves the log as a separate file.
         match open_without_wal(path).await {
             Ok(database) => drop(database.close().await),
-            // Programs other than this one don't lock the folder.
+            // The lock on the folder doesn't detect this case, because only `license-node` uses it.
             Err(error) if is_busy(&error) => bail!(
                 "{} is open in another program, such as sqlite3: close it there, then try again",
                 path.display()

@@ -15,7 +15,7 @@ use sqlx::sqlite::SqliteRow;
 
 use super::{WriteTransaction, from_sql_integer, now_s, to_sql_integer};
 
-/// An enrolled cluster.
+/// A cluster that has enrolled, which means registered with the vendor for a customer's orders.
 #[derive(Clone, Debug)]
 pub(crate) struct ClusterRecord {
     pub(crate) id: ClusterId,
@@ -32,11 +32,13 @@ pub(crate) struct ClusterRecord {
     pub(crate) last_contact_at: i64,
     /// How the last report arrived: `http`, `https` or `file`.
     pub(crate) last_via: String,
-    /// The serial of the entitlement that the cluster had at its last report.
+    /// The serial number of the entitlement (the signed list of licenses) that the cluster had at
+    /// its last report.
     pub(crate) reported_serial: u64,
     /// The software versions of the cluster's nodes.
     pub(crate) versions: String,
-    /// Whether the vendor has been notified that this cluster has stopped reporting.
+    /// Whether the vendor has been notified that this cluster has stopped reporting. The column is
+    /// called `is_silent`.
     pub(crate) is_notice_sent: bool,
 }
 
@@ -56,14 +58,16 @@ pub(crate) enum ClusterFlag {
     Fork,
     /// Two clusters report under one id.
     Clone,
-    /// A series still reports although it was excluded from billing as a rehearsal of a restore.
+    /// A report has arrived in a series that is excluded from billing. The staff excludes a series
+    /// if it comes from a copy of the cluster on which the customer rehearsed a restore.
     Unbilled,
     /// A cluster has a newer entitlement than this database knows. The database was restored to an
-    /// earlier state.
+    /// earlier state. This flag is stored and shown as `set back`.
     DatabaseRolledBack,
 }
 
-/// Usage of one feature that a cluster has reported.
+/// The reported usage of one feature at one cluster: speech recognitions, syntheses, and results of
+/// call progress analysis (CPA). Production sets and backup sets have separate rows (`usage.kind`).
 #[derive(Clone, Debug)]
 pub(crate) struct ClusterUsageRow {
     pub(crate) cluster: ClusterId,
@@ -148,6 +152,8 @@ pub(crate) async fn enroll(
     report: &Report,
     installation: i64,
 ) -> anyhow::Result<()> {
+    // `report.identity` is the cluster's public key. It becomes both the current and the next key.
+    // `last_via`, `reported_serial` and `versions` are placeholders until `update_from_report`.
     let upsert = sqlx::query(
         "INSERT INTO clusters (id, installation, is_retired, public_key, next_key, series, last_contact_at, \
          last_via, reported_serial, versions, is_silent) \
@@ -266,7 +272,7 @@ pub(crate) async fn stored_reply(
 }
 
 /// Whether the next stored report has replaced this one. A cluster replaces a report by a shorter
-/// one if a proxy rejects it as too large. For example, `seq` 10 with `replaces` 2 stands for the
+/// one if a proxy rejects it as too large. For example, `seq` 10 with `replaces` 2 replaces the
 /// reports 8 and 9.
 pub(crate) async fn was_replaced(
     transaction: &mut WriteTransaction,
@@ -382,7 +388,7 @@ pub(crate) async fn merge_usage(
 }
 
 /// Returns the billed usage of each cluster by feature, summed over its series. With `by_day`, each
-/// day has its own rows.
+/// day has its own rows. The table `rehearsals` lists the series that are excluded from billing.
 pub(crate) async fn usage(
     transaction: &mut WriteTransaction,
     by_day: bool,
@@ -397,7 +403,7 @@ pub(crate) async fn usage(
     });
     let rows = query.fetch_all(&mut **transaction).await?;
     // The series of a cluster are added up here and not in SQL. If a cluster reports absurd
-    // numbers, an overflow in the query would hide the usage of all clusters.
+    // numbers, `sum()` would overflow and fail the query for all clusters.
     let mut totals: Vec<ClusterUsageRow> = Vec::new();
     for row in &rows {
         let series_usage = usage_from_row(row)?;
@@ -425,7 +431,8 @@ fn usage_from_row(row: &SqliteRow) -> anyhow::Result<ClusterUsageRow> {
 }
 
 /// Returns how often and for how long each cluster's backup sets were active. A backup set holds
-/// licenses that are only granted while a site is down.
+/// licenses that are only granted while a site is down. `drills` counts the activations that were
+/// exercises.
 pub(crate) async fn backup_use(
     transaction: &mut WriteTransaction,
 ) -> anyhow::Result<Vec<(ClusterId, BackupUse)>> {

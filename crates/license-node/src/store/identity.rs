@@ -1,6 +1,7 @@
-//! Detects a SQLite database that was copied over another one whose write-ahead log (WAL) is still
-//! there, as in a manual restore after a crash. SQLite would apply the stale WAL to the copy, and
-//! corrupt it. `VendorDatabase` runs this check each time before it opens the database.
+//! Detects a write-ahead log (WAL) that belongs to another SQLite database. Suppose the server
+//! crashes and leaves its WAL behind, and an operator then copies a backup over the database file.
+//! SQLite would apply the stale WAL to the backup, and corrupt it. `VendorDatabase` runs this check
+//! each time before it opens the database.
 //!
 //! Each database has a random id in its first page (`PRAGMA user_version`), and each backup gets a
 //! new one. The `.identity` file next to the database records the id of the database that was last
@@ -64,7 +65,7 @@ pub(super) async fn record_id(
 }
 
 /// Gives the database an id, and returns it. Returns `None` if another program blocks the
-/// checkpoint, so that the id may not be in the database file yet.
+/// checkpoint, because the id may then not be in the database file yet.
 async fn assign_id(pool: &SqlitePool) -> anyhow::Result<Option<u32>> {
     sqlx::query(AssertSqlSafe(new_id_statement()?)).execute(pool).await?;
     // The id is only in the WAL until a checkpoint writes it to the database file.

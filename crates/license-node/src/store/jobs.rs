@@ -2,12 +2,13 @@
 //! `service/silence.rs`, which watches for clusters that have stopped reporting.
 //!
 //! * A named job is a lock with an expiry, so only one instance runs the job in each interval.
-//! * Each instance records a heartbeat. A long gap between heartbeats is stored as downtime, in
-//!   which no cluster could report.
+//! * Each instance records a heartbeat. A long gap between heartbeats is downtime, in which no
+//!   cluster could report. Downtimes are stored in the table `absences`.
 
 use super::{WriteTransaction, now_s};
 
-/// A running server records a heartbeat every minute. A longer gap than this counts as downtime.
+/// A gap between heartbeats that is longer than this is downtime. A running server records a
+/// heartbeat every minute.
 const DOWNTIME_THRESHOLD_S: i64 = 600;
 /// The row of the table `jobs` whose `last_run` is the time of the last heartbeat.
 const HEARTBEAT_JOB: &str = "present";
@@ -47,6 +48,7 @@ pub(crate) async fn record_heartbeat(transaction: &mut WriteTransaction) -> anyh
         let insert = sqlx::query("INSERT INTO absences VALUES ($1, $2) ON CONFLICT DO NOTHING");
         insert.bind(began_at).bind(ended_at).execute(&mut **transaction).await?;
     }
+    // With an interval of 0, this just sets `last_run` to the current time.
     try_lock(transaction, HEARTBEAT_JOB, 0).await?;
     Ok(())
 }
@@ -63,7 +65,8 @@ pub(crate) async fn downtimes(transaction: &mut WriteTransaction) -> anyhow::Res
 
 /// Returns the time from the last heartbeat until now, if it is long enough to count as downtime.
 async fn current_downtime(transaction: &mut WriteTransaction) -> anyhow::Result<Option<Downtime>> {
-    // Version 0.1 records no heartbeats, only its daily job `silent`. So that job counts as well.
+    // `present` is `HEARTBEAT_JOB`. Version 0.1 of the server records no heartbeats, so a run of
+    // the daily job `silent` is treated as a heartbeat, too.
     let sql = "SELECT max(last_run) FROM jobs WHERE name IN ('present', 'silent')";
     let last_heartbeat: Option<i64> = sqlx::query_scalar(sql).fetch_one(&mut **transaction).await?;
     let now = now_s();

@@ -18,7 +18,8 @@
 //! activation codes.
 //!
 //! While no process uses the database, it is one file. After a process was killed, SQLite's
-//! write-ahead log remains next to it. This log belongs to that file only: see [`identity`].
+//! write-ahead log remains next to it. If a backup is then copied over the database file, that log
+//! would corrupt the backup. [`identity`] detects this case.
 
 pub(crate) mod backup;
 pub(crate) mod clusters;
@@ -56,12 +57,12 @@ pub(crate) struct VendorDatabase {
 
 /// How long to wait while another program writes. Each write takes some milliseconds.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
-/// SQLite allows one writer at a time. Waiting in this pool's queue is better than SQLite's
-/// retries.
+/// One connection, because SQLite allows one writer at a time. Tasks then wait in the pool's queue
+/// instead of in SQLite's retry loop.
 const POOL_SIZE: u32 = 1;
-/// How long to wait in that queue. Even with `BUSY_TIMEOUT` added, it is well below the timeout of
-/// an HTTP request. So while another program blocks the database, the server asks clusters to
-/// retry.
+/// How long to wait in the pool's queue. Even with `BUSY_TIMEOUT` added, this is well below the
+/// 30 s timeout of an HTTP request. So if another program locks the database, the transaction fails
+/// first, and the server can still tell the cluster to retry.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Times in the database are Unix seconds. This is a day in that unit.
@@ -126,8 +127,9 @@ impl VendorDatabase {
     }
 }
 
-/// Restricts the permissions of the database, its side files, and the databases that restores have
-/// preserved to their owner. An earlier release may have left them readable by other users.
+/// Makes the database files accessible only to their owner, because an earlier release may have
+/// left them readable by other users. This includes SQLite's side files, such as the write-ahead
+/// log, and the old databases that `license-node restore` has kept.
 fn restrict_database_files(path: &Path) {
     let database_name = path.file_name().unwrap_or_default().as_encoded_bytes();
     // This is best effort: a folder or an entry that can't be read is skipped.
@@ -161,10 +163,13 @@ fn migrations() -> Migrator {
     let steps = [
         ("the tables", include_str!("schema.sql")),
         ("usage by day", include_str!("days.sql")),
+        // `absences` is the table of the server's downtimes.
         ("restores and absences", include_str!("restores.sql")),
     ];
+    // Each migration runs in a transaction.
+    let no_tx = false;
     let migration = |(version, (name, sql)): (i64, (&'static str, &'static str))| {
-        Migration::new(version, name.into(), MigrationType::Simple, sql.into_sql_str(), false)
+        Migration::new(version, name.into(), MigrationType::Simple, sql.into_sql_str(), no_tx)
     };
     Migrator::with_migrations((1..).zip(steps).map(migration).collect())
 }

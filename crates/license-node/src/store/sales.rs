@@ -1,9 +1,13 @@
 //! SQL queries on the vendor's database for customers, installations, orders and activation codes.
 //!
-//! A customer has installations, each of which runs as one cluster. An installation has license
-//! sets (named bundles of licenses), which orders change. The signed list of these sets is the
-//! *entitlement*, and its *serial* rises with each order. An activation code is a one-time secret
-//! with which a cluster enrolls for an installation.
+//! A customer has installations, each of which runs as one cluster at a time. An installation has
+//! license sets (named bundles of licenses), which orders change. The signed list of these sets is
+//! the *entitlement*, and its *serial* rises with each order. An activation code is a one-time
+//! secret with which a cluster enrolls for an installation, replacing the previous cluster.
+//!
+//! Restoring this database from a backup loses the orders placed since. So a restore skips ahead in
+//! each installation's serials, for example from 7 to 350, and records 8 to 349 as *lost serials*.
+//! The table `forgotten_serials` stores that range as "`above` 7 and `below` 350".
 //!
 //! The callers are the staff's commands in `office/`, and the report handler in `service/`.
 
@@ -34,7 +38,7 @@ pub(crate) struct Installation {
     pub(crate) serial: u64,
     /// The issue date of the newest entitlement.
     issued: Date,
-    /// For how many days the cluster may go without contact to the vendor.
+    /// For how many days the cluster keeps granting licenses without contact to the vendor.
     pub(crate) contact_days: u32,
 }
 
@@ -232,8 +236,8 @@ pub(crate) async fn set_serial(
     Ok(())
 }
 
-/// Whether this serial is in a range that a restore has skipped (see `backup.rs`). If a cluster has
-/// such an entitlement, it was issued after the backup, and its order is missing here.
+/// Whether `serial` is a lost serial. An entitlement with such a serial was issued after the
+/// backup, so its order is missing from this database.
 pub(crate) async fn is_serial_lost(
     transaction: &mut WriteTransaction,
     installation: i64,
@@ -260,11 +264,11 @@ pub(crate) async fn clear_lost_serials(
     Ok(())
 }
 
-/// Recovers the orders that were lost in a restore, from an entitlement that a cluster got before
-/// the restore. They are stored as one order that contains all sets of that entitlement.
+/// Recovers the orders that were lost in a restore. `entitlement` is the one that a cluster got
+/// before the restore, and has sent back. All its sets are stored as one new order.
 ///
-/// Returns false, and changes nothing, if the installation has newer orders. The staff must then
-/// resolve the conflict.
+/// Returns false, and changes nothing, if the installation has an order with a higher serial. The
+/// staff must then resolve the conflict.
 pub(crate) async fn recover_orders(
     transaction: &mut WriteTransaction,
     installation: &Installation,
@@ -277,6 +281,7 @@ pub(crate) async fn recover_orders(
     }
     let changes: Vec<OrderChange> =
         entitlement.sets.iter().cloned().map(OrderChange::Put).collect();
+    // The order number says that this order replaces all orders up to that entitlement.
     let reference =
         format!("all until entitlement {} of cluster {}", entitlement.serial, entitlement.cluster);
     let order = NewOrder {
@@ -286,12 +291,13 @@ pub(crate) async fn recover_orders(
         issued: entitlement.issued,
         contact_days: Some(entitlement.contact_days),
     };
-    // The new serial must be above the cluster's, as well as above the stored one.
+    // `place_order` adds 1, so the new serial is above both the cluster's and the stored one.
     let serial = installation.serial.max(entitlement.serial);
     let installation = Installation { serial, ..installation.clone() };
     place_order(transaction, &installation, order).await?;
-    // The serials above this one still count as lost, because another cluster of this installation
-    // may have received a later entitlement.
+    // Raise the lower bound of the lost range. If 8 to 349 were lost and 9 is recovered, 10 to 349
+    // stay lost: after the backup, another cluster may have replaced this one and received a later
+    // entitlement.
     let shrink_lost_range = sqlx::query(
         "UPDATE OR REPLACE forgotten_serials SET above = $2 WHERE installation = $1 AND above < $2 AND $2 < below",
     );
@@ -310,7 +316,7 @@ pub(crate) async fn features(
     let mut features = BTreeSet::new();
     for row in sqlx::query("SELECT terms FROM sets").fetch_all(&mut **transaction).await? {
         let set: LicenseSet = serde_json::from_str(row.try_get("terms")?)?;
-        features.extend(set.features.into_iter().map(|line| line.feature));
+        features.extend(set.features.into_iter().map(|entry| entry.feature));
     }
     Ok(features)
 }
@@ -332,8 +338,8 @@ pub(crate) async fn orders(
     orders.collect()
 }
 
-/// Adds an activation code. The new code replaces the installation's unused codes, so that a lost
-/// code is worthless.
+/// Adds an activation code, and deletes the installation's unused codes. So the staff can revoke a
+/// leaked code by making a new one.
 pub(crate) async fn add_code(
     transaction: &mut WriteTransaction,
     code: &ActivationCode,

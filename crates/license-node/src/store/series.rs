@@ -15,16 +15,17 @@ use super::{WriteTransaction, from_sql_integer};
 /// A series with its usage counts, summed over all features.
 pub(crate) struct SeriesTotals {
     pub(crate) id: String,
-    /// The Unix time of the last report. It is 0 if no report of this series has arrived, and the
-    /// cluster has only mentioned it as an earlier series.
+    /// The Unix time of the last report, or 0 if no report of this series has arrived. Such a
+    /// series is known because a report also lists the unreported usage of earlier series.
     pub(crate) last_at: i64,
     pub(crate) is_billed: bool,
     pub(crate) recognitions: u64,
     pub(crate) syntheses: u64,
+    /// Results of call progress analysis.
     pub(crate) cpa_results: u64,
 }
 
-/// Returns the series of a cluster, the latest last.
+/// Returns the series of a cluster, sorted by the time of their last report.
 pub(crate) async fn list_totals(
     transaction: &mut WriteTransaction,
     cluster: ClusterId,

@@ -1,5 +1,5 @@
 //! A bounded list, in the vendor's database, of clusters that send usage reports but are not
-//! enrolled. Its table is called `records`.
+//! enrolled (registered for a customer). The list is the table `strangers`.
 //!
 //! After the database was restored from a backup, some of them may be customers' clusters that
 //! enrolled after that backup. The vendor's staff lists them with `license-node cluster unknown`,
@@ -16,7 +16,7 @@ const MAX_UNKNOWN_CLUSTERS: i64 = 1_000;
 
 pub(crate) struct UnknownClusterRecord {
     pub(crate) id: ClusterId,
-    /// The serial of the entitlement that the cluster says it has.
+    /// The serial number of the cluster's entitlement (its signed list of licenses), as reported.
     pub(crate) serial: u64,
     /// The Unix time of its first report.
     pub(crate) first_at: i64,
@@ -24,8 +24,9 @@ pub(crate) struct UnknownClusterRecord {
     pub(crate) last_at: i64,
 }
 
-/// Records the sender of a report. The caller must have verified that the report is signed with the
-/// key that it names. A later report with the same cluster id but another key changes nothing.
+/// Records the sender of a report. The caller must have verified the report's signature with the
+/// public key in `report.identity`. A later report with the same cluster id but another key changes
+/// nothing.
 pub(crate) async fn record(
     transaction: &mut WriteTransaction,
     report: &Report,
@@ -41,6 +42,7 @@ pub(crate) async fn record(
     .bind(to_sql_integer(report.serial))
     .bind(now_s());
     upsert.execute(&mut **transaction).await?;
+    // `LIMIT -1` means no limit, so this deletes all rows after the newest `$1`.
     let evict = sqlx::query(
         "DELETE FROM strangers WHERE cluster IN \
          (SELECT cluster FROM strangers ORDER BY last_at DESC LIMIT -1 OFFSET $1)",
@@ -72,6 +74,9 @@ pub(crate) async fn adopt(
     cluster: ClusterId,
     installation: i64,
 ) -> anyhow::Result<bool> {
+    // A cluster may sign a report with its `public_key` or its `next_key`. Only one key is known
+    // here, so it fills both columns. `is_retired` and `is_silent` start as 0 (false). `last_via`
+    // and `versions` stay empty until the next report.
     let insert = sqlx::query(
         "INSERT INTO clusters (id, installation, is_retired, public_key, next_key, series, \
          last_contact_at, last_via, reported_serial, versions, is_silent) \

@@ -1,5 +1,5 @@
 //! A set of fault-injecting TCP proxies that forms the network of a test cluster. A *party* is a
-//! node, or engines that connect through a proxy. Each ordered pair of parties has its own one-way
+//! node, or a group of clients that share a proxy. Each ordered pair of parties has its own one-way
 //! *route*, so a test can create any partition, including an asymmetric one, or add latency.
 
 use std::collections::BTreeMap;
@@ -33,8 +33,9 @@ impl ProxyMesh {
         Self::default()
     }
 
-    /// Starts a proxy at `listen` for party `to`, which listens at `target`. The proxy finds out
-    /// which party has opened a connection by the client's process: see [`ProxyMesh::set_process`].
+    /// Starts a proxy at `listen` for party `to`, which listens at `target`. For each connection,
+    /// the proxy looks up the process that opened it. [`ProxyMesh::set_process`] maps that process
+    /// to its party.
     ///
     /// # Errors
     /// If the address can't be listened on.

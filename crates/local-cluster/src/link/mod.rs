@@ -6,7 +6,7 @@
 //!         ◀──            ◀─ to_client: OneWayRoute ──
 //! ```
 //!
-//! Each direction between two parties is a *route* with its own faults. Bytes are delayed, held or
+//! Each direction between two hosts is a *route* with its own faults. Bytes are delayed, held or
 //! slowed, but never changed, dropped or reordered, because TCP itself repairs loss. If a route is
 //! cut, its connections stay open and nothing arrives, not even the news that a connection was
 //! closed. After the repair, everything that was sent arrives late, like retransmitted segments. A

@@ -16,7 +16,8 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
-/// Both directions of the connections that one party opens to another.
+/// The two routes of the connections that one client opens to a node. The client may itself be a
+/// node.
 #[derive(Clone, Debug, Default)]
 pub struct DuplexLink {
     /// From the client to the node.
@@ -120,8 +121,8 @@ fn reset_on_close(stream: &TcpStream) {
     let _ = stream.set_zero_linger();
 }
 
-/// The direction from one party to another. All connections between the two use it, whichever side
-/// opened them. Cheap to clone, and clones are the same route.
+/// The route for all bytes that host A sends to host B. It is the `to_node` of connections that A
+/// opens, and the `to_client` of connections that B opens. Clones are cheap and share the state.
 #[derive(Clone, Debug, Default)]
 pub struct OneWayRoute(watch::Sender<RouteCondition>);
 
@@ -196,14 +197,15 @@ async fn pump(
 ) -> io::Result<()> {
     let mut pending = DelayBuffer::default();
     let mut read_buffer = vec![0; MAX_CHUNK_BYTES];
-    let mut slow_until = Instant::now();
+    // On a slow route, the earliest time at which the next byte may be written.
+    let mut next_write_at = Instant::now();
     loop {
         let condition = *route.borrow_and_update();
         if condition.reset_count != initial_reset_count {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
         let now = Instant::now();
-        let next_due = pending.chunks.front().map(|chunk| chunk.due.max(slow_until));
+        let next_due = pending.chunks.front().map(|chunk| chunk.due.max(next_write_at));
         let is_due = next_due.is_some_and(|due| due <= now);
         if is_due && !condition.is_cut && pending.is_eof_next() {
             // An error means that the other side has closed first.
@@ -216,7 +218,7 @@ async fn pump(
             Ok(()) = route.changed() => {}
             written = to.write(pending.next_bytes(condition)), if is_due && !condition.is_cut => {
                 pending.consume(written?);
-                slow_until = Instant::now() + condition.byte_interval.unwrap_or_default();
+                next_write_at = Instant::now() + condition.byte_interval.unwrap_or_default();
             }
             () = sleep_until(next_due.unwrap_or(now)), if next_due.is_some() && !is_due => {}
             // Not reading from a cut route, or into a full buffer, gives the sender backpressure.

@@ -1,14 +1,14 @@
 //! Finds the process that has opened a TCP connection on this machine, as `ss -p` does. The test
 //! network's proxies use it to apply the faults of the right pair of nodes.
 //!
-//! All other nodes use the same address of a node, so the proxy at this address has to find out
+//! A node has one address for all its peers, so the proxy at this address has to find out
 //! which node opened a connection. The kernel knows the inode of the client's socket, and the
 //! process that has this inode open is the client. This needs no privilege for processes of the
 //! same user.
 //!
-//! The kernel is asked for the one socket, by `sock_diag(7)`. `/proc/net/tcp` lists all sockets of
-//! the machine. Beside a test with ten thousand connections, reading it for each new connection
-//! stalls a proxy for longer than a node's lease.
+//! This module looks up a single socket with `sock_diag(7)`. Reading `/proc/net/tcp` would be too
+//! slow, because it lists all sockets of the machine. While a test has ten thousand connections
+//! open, reading that file for each new connection stalls a proxy until a node's lease expires.
 
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
