@@ -143,7 +143,7 @@ impl ReceiptKeyring {
 
 impl fmt::Debug for KeyringEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Known").field("key", &self.key).finish_non_exhaustive()
+        f.debug_struct("KeyringEntry").field("key", &self.key).finish_non_exhaustive()
     }
 }
 

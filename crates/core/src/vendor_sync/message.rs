@@ -44,7 +44,7 @@ impl std::fmt::Debug for VendorRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::FetchKeys => f.write_str("FetchKeys"),
-            Self::SendReport(sealed) => write!(f, "Exchange({} bytes)", sealed.len()),
+            Self::SendReport(sealed) => write!(f, "SendReport({} bytes)", sealed.len()),
         }
     }
 }

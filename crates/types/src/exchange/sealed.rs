@@ -128,7 +128,7 @@ impl DecryptionKey {
 
 impl fmt::Debug for DecryptionKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("OpeningKey").field("public", &self.public).finish_non_exhaustive()
+        f.debug_struct("DecryptionKey").field("public", &self.public).finish_non_exhaustive()
     }
 }
 
