@@ -26,10 +26,10 @@ use tower::{Service, ServiceExt};
 /// All gRPC services of the admin API, as one tower service.
 pub type AdminServices = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 
-/// Fits the largest response: the diagnostics of all paths between a hundred nodes.
+/// Fits the largest response: the network diagnostics for all pairs of a hundred nodes.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// A channel to the admin API that acts for one signed-in user.
+/// A channel to the admin API that sends each request on behalf of one signed-in user.
 #[derive(Clone)]
 pub(crate) struct InProcessApi {
     pub(crate) services: AdminServices,

@@ -3,8 +3,11 @@
 //!
 //! The home page lists all concerns, and the page of a node lists its own. The rules cover the
 //! leader, sites, node leases, features that run out of license units, and the contact with the
-//! vendor. *Frozen* units belonged to a node whose lease has ended. No node may grant them until
-//! the calls that might use them have ended.
+//! vendor.
+//!
+//! A node may grant units to speech *engines* only while it has a lease. When the lease ends, the
+//! node's units are *frozen*: phone calls may still use them, so no node may grant them yet. A
+//! *backup set* is a bundle of spare licenses that becomes active when a site (data center) fails.
 
 use std::cmp::Reverse;
 
@@ -26,7 +29,7 @@ const RECENT_DENIALS_WINDOW_S: u64 = 600;
 pub(crate) const SLOW_SYNC_US: u64 = 100_000;
 /// At or above this utilization, a feature is about to run out.
 const HIGH_UTILIZATION_PER_MILLE: u64 = 900;
-/// How many of the tightest features are looked up in the history.
+/// Recent denials are fetched for at most this many features: those closest to running out.
 const MAX_FEATURES_CHECKED: usize = 50;
 /// How many backup sets the advice for a failed site mentions.
 const MAX_BACKUP_SETS_MENTIONED: usize = 3;
@@ -34,7 +37,8 @@ const MAX_BACKUP_SETS_MENTIONED: usize = 3;
 /// Returns all concerns, the worst first.
 pub(crate) async fn collect_all(context: &PageContext) -> Vec<Concern> {
     let overview = &context.overview;
-    // A node that is not a working member knows nothing about a cluster, so no other rule applies.
+    // A node that has lost its data or has not joined yet has no cluster state to check. So these
+    // two cases skip all other rules. `standing` is the node's membership state.
     if !overview.status.counted_by_cluster_id.is_empty() {
         let what = "A cluster counts this node as a member, but its data directory is empty.";
         let advice = "Start the node with its data. If that is lost, remove the node from the \
@@ -56,6 +60,7 @@ pub(crate) async fn collect_all(context: &PageContext) -> Vec<Concern> {
         concerns.extend(overview.nodes().flat_map(|node| node_concerns(context, node)));
         concerns.extend(feature_concerns(context).await);
     }
+    // The entitlement is the vendor's signed list of licenses. Its serial is 0 if there is none.
     if overview.status.entitlement_serial == 0 {
         let advice = "Install the file from your vendor, or run `leasehold cloud enroll`.";
         concerns.push(
@@ -64,7 +69,8 @@ pub(crate) async fn collect_all(context: &PageContext) -> Vec<Concern> {
         );
     }
     concerns.extend(vendor_unreachable_concern(context));
-    // Skip the status warning that the concern above repeats with the cause and with buttons.
+    // The status has its own warning about an unreachable vendor. Skip it, because the concern
+    // above says the same, and adds the cause and buttons.
     let is_not_duplicate =
         |text: &&String| !text.starts_with("the last report did not reach the vendor");
     concerns.extend(
@@ -100,7 +106,8 @@ fn no_leader_concern(context: &PageContext, leaderless: &v1::Leaderless) -> Conc
 }
 
 fn site_down_concern(context: &PageContext, site: &v1::SiteRecord) -> Option<Concern> {
-    // A site that is drained or recovering also has an outage, but needs no repair.
+    // A site also has an `outage` while an operator has drained it, and for a while after it is up
+    // again. Neither case needs a repair.
     if site.up || site.drain.is_some() {
         return None;
     }
@@ -115,6 +122,7 @@ fn site_down_concern(context: &PageContext, site: &v1::SiteRecord) -> Option<Con
         context.overview.failover.sets.iter().filter(covers_site).take(MAX_BACKUP_SETS_MENTIONED)
     {
         let name = &set.name;
+        // `next` is the pending automatic activation of the set, if there is one.
         advice += &match (set.state(), &set.next) {
             (v1::SetState::Active, _) => format!(" The backup set {name} is active."),
             (_, Some(activation)) => {
@@ -196,7 +204,8 @@ fn lease_concern(context: &PageContext, node: &v1::NodeStatus) -> Option<Concern
         LeaseState::Silent | LeaseState::Ended | LeaseState::None => {
             (format!("Node {name} has sent no heartbeat{silence}.{frozen_text}"), advice, None)
         }
-        // An isolated node may keep granting its units for a set time, the *autonomy*.
+        // `Alone` means isolated. Such a node may keep granting for a configured time, the
+        // *autonomy*. `units_lent` are the units that are allocated to it.
         LeaseState::Alone => (
             format!(
                 "Node {name} is isolated or down, and holds {}.",
@@ -245,25 +254,27 @@ pub(crate) fn rejection_advice(rejected: &v1::RejectedEngines) -> &'static str {
 /// Features that have run out, or are about to.
 async fn feature_concerns(context: &PageContext) -> Vec<Concern> {
     let features = context.overview.features.iter();
-    let is_tight = |feature: &FeatureAvailability| {
+    let may_run_out = |feature: &FeatureAvailability| {
         feature.utilization_per_mille() >= HIGH_UTILIZATION_PER_MILLE
             || feature.denied > 0
             || !feature.exhausted_sites.is_empty()
     };
-    let mut tight: Vec<_> = features.filter(|(_, feature)| is_tight(feature)).collect();
-    tight.sort_by_key(|(_, feature)| {
+    let mut scarce_features: Vec<_> =
+        features.filter(|(_, feature)| may_run_out(feature)).collect();
+    scarce_features.sort_by_key(|(_, feature)| {
         Reverse((feature.exhausted_sites.len(), feature.utilization_per_mille(), feature.denied))
     });
-    tight.truncate(MAX_FEATURES_CHECKED);
-    let names = tight.iter().map(|(name, _)| name.as_str());
+    scarce_features.truncate(MAX_FEATURES_CHECKED);
+    let names = scarce_features.iter().map(|(name, _)| name.as_str());
     let history =
         context.fetch_history(names, RECENT_DENIALS_WINDOW_S, v1::HistoryStep::Unspecified).await;
     let history = history.unwrap_or_default();
-    let concerns = tight.into_iter().filter_map(|(name, availability)| {
+    let concerns = scarce_features.into_iter().filter_map(|(name, availability)| {
         let denied_callers = history
             .feature_rows(name)
             .into_iter()
             .filter_map(|row| row.used)
+            // `without` is the number of callers who went without a license.
             .map(|used| used.without);
         let buttons = [
             Button::link(format!("Who holds {name}"), feature_url(name)),
@@ -312,6 +323,7 @@ fn feature_concern(
         let what = what + &recent_denials.unwrap_or_default();
         let advice = "Check whether an engine holds units for longer than a call lasts. If all are real \
                       calls, activate a backup set, or buy more units.";
+        // Offer to activate a backup set with this feature. A pool is one feature of one set.
         let pools = context.overview.status.pools.iter();
         let mut standby =
             pools.filter(|pool| pool.feature == name && pool.state() == v1::SetState::Standby);
@@ -332,7 +344,8 @@ fn feature_concern(
 }
 
 fn vendor_unreachable_concern(context: &PageContext) -> Option<Concern> {
-    // An exchange has no verdict if the vendor gave no valid reply.
+    // An exchange is one attempt to send a usage report. Its verdict is empty if the vendor gave no
+    // valid reply.
     let last_exchange =
         context.overview.cloud.exchanges.last().filter(|exchange| exchange.verdict.is_empty())?;
     let failure = last_exchange.failures.last()?;
@@ -350,8 +363,9 @@ fn vendor_unreachable_concern(context: &PageContext) -> Option<Concern> {
 
 /// Turns a warning of `leasehold status` into a concern, with a link to the page of its details.
 fn status_warning_concern(text: &str) -> Concern {
-    // A keyword in the warning, and the label and URL of the link. The first match counts.
+    // A keyword in the warning, and the label and URL of the link. The first match wins.
     const PAGES: [(&str, &str, &str); 6] = [
+        // This phrase is part of the warning about an expiring certificate.
         ("what issued it", "Certificates", "/settings#certificates"),
         ("contract", "Entitlement", "/vendor"),
         ("maintenance", "Entitlement", "/vendor"),

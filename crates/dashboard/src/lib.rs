@@ -7,7 +7,8 @@
 //! ```
 //!
 //! The dashboard is only a client of the admin API, like the command line, and has no rights of its
-//! own. It sends each request in the name of the certificate that asked for the sign-in link.
+//! own. An operator requests a sign-in link with a client certificate. The dashboard then sends all
+//! requests of that session with the identity and role of this certificate.
 //!
 //! Pages are data (`view`), and only the templates write HTML. They escape every text, so user
 //! input can't become markup.
@@ -32,7 +33,7 @@ pub use server::router;
 pub use sessions::{LINK_LIFETIME, SessionStore};
 use tokio_util::sync::CancellationToken;
 
-/// What the dashboard needs of its node.
+/// The services and settings that a node provides to its dashboard.
 pub struct DashboardBackend {
     /// The admin API, including its role checks.
     pub services: AdminServices,
@@ -47,6 +48,6 @@ pub struct DashboardBackend {
     pub port: u16,
     /// Whether the listener uses TLS. If so, the session cookie is marked `Secure`.
     pub is_encrypted: bool,
-    /// Ends the streams of open pages when it is canceled.
+    /// Canceling this token ends the live updates of all open pages.
     pub shutdown: CancellationToken,
 }

@@ -1,8 +1,8 @@
 //! Live updates by server-sent events. The node renders an open page again about once a second and
 //! streams the HTML. The script `assets/live.js` patches what has changed.
 //!
-//! Semaphores limit the streams of each session and of the node, and the concurrent renders. A tab
-//! that gets no stream polls the same endpoint instead.
+//! Semaphores limit the number of streams per signed-in browser (session) and per node, and the
+//! number of concurrent renders. A tab that gets no stream polls the same endpoint instead.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -24,14 +24,14 @@ use crate::query::PageQuery;
 use crate::server::{DashboardServer, HandlerResult, SignedInUser, parse_query};
 use crate::view::LiveFragment;
 
-/// Nodes report once a second, so nothing changes faster.
+/// Nodes report their statistics to the leader once a second, so nothing changes faster.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// After a render, a stream pauses this many times as long as the render took, up to
-/// `MAX_REFRESH_INTERVAL`. This slows down pages that read much history, or many checkouts at all
-/// nodes.
+/// `MAX_REFRESH_INTERVAL`. So expensive pages refresh less often, such as those that read a long
+/// usage history or query all nodes.
 const SLOW_PAGE_BACKOFF_FACTOR: u32 = 10;
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
-/// How often the node sends a keepalive between two updates, so the browser knows that it is up.
+/// The interval of keepalives between two updates. They tell the browser that the node is up.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// How many pages all streams may render at the same time. This leaves capacity for the command
 /// line, which uses the same services.
@@ -48,8 +48,8 @@ const MAX_STREAMS_PER_NODE: usize = 64;
 pub(crate) struct PageStreams {
     stream_permits: Arc<Semaphore>,
     render_permits: Semaphore,
-    /// All streams share one overview, so that the leader is asked only once a second. Sharing is
-    /// safe because every role may read it.
+    /// The snapshot of the cluster's state that pages are rendered from. All streams share it, so
+    /// the leader is asked only once a second. Sharing is safe because every role may read it.
     cached_overview: Mutex<Option<Arc<ClusterOverview>>>,
 }
 
@@ -83,7 +83,7 @@ pub(crate) async fn stream_page(
     let [Ok(session_permit), Ok(node_permit)] =
         semaphores.map(|semaphore| Arc::clone(semaphore).try_acquire_owned())
     else {
-        // After this status a browser does not ask for the stream again.
+        // Status 204 tells the browser's `EventSource` not to reconnect. The tab polls instead.
         return Ok(StatusCode::NO_CONTENT.into_response());
     };
     let started_at = Instant::now();

@@ -1,8 +1,9 @@
-//! A snapshot of the cluster's state that every page is rendered from, and the headline that says
-//! in one sentence whether calls get licenses.
+//! A snapshot of the cluster's state, from which every page is rendered. It also provides the
+//! headline, which says in one sentence whether phone calls get licenses.
 //!
-//! The admin API counts units by *pool*, which is one feature of one license set. Operators think
-//! in features, so [`FeatureAvailability`] adds up the pools of each feature.
+//! Licenses are sold in *license sets*, each with a number of units for some features. The admin
+//! API counts units by *pool*, which is one feature of one set. Operators think in features, so
+//! [`FeatureAvailability`] adds up the pools of each feature.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,7 @@ pub(crate) struct ClusterOverview {
     /// Present if the cluster has no leader.
     pub(crate) leaderless: Option<v1::Leaderless>,
     pub(crate) failover: v1::ShowFailoverResponse,
-    /// The contact with the vendor.
+    /// The state of the cluster's connection to the software vendor.
     pub(crate) cloud: v1::CloudStatusResponse,
     pub(crate) features: BTreeMap<String, FeatureAvailability>,
     pub(crate) fetched_at: Instant,
@@ -29,18 +30,19 @@ pub(crate) struct ClusterOverview {
 /// The units of a feature in all license sets.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FeatureAvailability {
-    /// Units of the sets that grant now.
+    /// The licensed units of all sets that are active now.
     pub(crate) entitled: u64,
     pub(crate) in_use: u64,
     pub(crate) free: u64,
-    /// Units of nodes whose lease has ended. They can't be granted yet, because engines may still
-    /// use them.
+    /// Units that a node held when its lease ended. They can't be granted again yet, because
+    /// clients may still use them.
     pub(crate) frozen: u64,
     /// Units that queued requests wait for.
     pub(crate) waiting: u64,
-    /// The sites that may use some of the units, but none of the free ones.
+    /// The sites (data centers) where the feature has run out: no pool that the site may use has a
+    /// free unit. Pools for other sites may still have some.
     pub(crate) exhausted_sites: Vec<String>,
-    /// Units of backup sets that are not active.
+    /// Units of backup sets (spare licenses for the outage of a site) that are not active.
     pub(crate) on_standby: u64,
     /// Denials since the nodes started.
     pub(crate) denied: u64,
@@ -105,6 +107,7 @@ impl ClusterOverview {
         let (tone, sentence) = self.health();
         let leader = self.status.leader.map_or("none".to_owned(), |id| self.node_name(id));
         // Without a leader, the state is as old as the last heartbeat that this node has applied.
+        // `picture_age_ms` is that age. Otherwise, the age is that of the oldest node statistics.
         let leaderless_age_ms =
             self.leaderless.as_ref().map(|leaderless| leaderless.picture_age_ms);
         let age_ms = leaderless_age_ms.or(self.status.figures_age_ms).unwrap_or(0);
@@ -124,6 +127,8 @@ impl ClusterOverview {
     fn health(&self) -> (Tone, String) {
         if self.leaderless.is_some() {
             let answering_node = self.node(self.status.answering_node);
+            // `Alone` means isolated. Such a node may keep granting some sets for a configured
+            // time, their *autonomy*.
             let text = if answering_node.is_some_and(|node| node.lease() == LeaseState::Alone) {
                 "This node has no leader, so it grants only the license sets with an autonomy."
             } else {
@@ -135,11 +140,16 @@ impl ClusterOverview {
             return (Tone::Bad, format!("New calls get no licenses: {cause}."));
         }
         let sites = &self.status.sites;
-        let serving = sites.iter().filter(|site| site.live_nodes > 0 && !site.drained).count();
+        let granting_site_count =
+            sites.iter().filter(|site| site.live_nodes > 0 && !site.drained).count();
         let at_sites = match sites.len() {
             1 => String::new(),
-            site_count if site_count == serving => format!(" at all {site_count} sites"),
-            site_count => format!(" at {serving} of {}", format_count(site_count as u64, "site")),
+            site_count if site_count == granting_site_count => {
+                format!(" at all {site_count} sites")
+            }
+            site_count => {
+                format!(" at {granting_site_count} of {}", format_count(site_count as u64, "site"))
+            }
         };
         let unavailable_features =
             self.features.iter().filter_map(|(name, feature)| match &feature.exhausted_sites[..] {
@@ -148,7 +158,9 @@ impl ClusterOverview {
                 sites => Some(format!("{name} at {}", format_list(sites))),
             });
         match format_list(unavailable_features).as_str() {
-            "" if serving == sites.len() => (Tone::Good, format!("Calls get licenses{at_sites}.")),
+            "" if granting_site_count == sites.len() => {
+                (Tone::Good, format!("Calls get licenses{at_sites}."))
+            }
             "" => (Tone::Warn, format!("Calls get licenses{at_sites}.")),
             unavailable_features => (
                 Tone::Bad,
@@ -183,9 +195,9 @@ fn free_units(pool: &v1::PoolStatus) -> u64 {
 
 impl FeatureAvailability {
     fn from_pools(pools: &[&v1::PoolStatus], sites: &[v1::SiteStatus]) -> Self {
-        let serving = sites.iter().filter(|site| site.live_nodes > 0 && !site.drained);
+        let granting_sites = sites.iter().filter(|site| site.live_nodes > 0 && !site.drained);
         // `max` is `None` at a site that may use none of the pools. Such a site is not exhausted.
-        let exhausted_sites = serving.map(|site| &site.name).filter(|site| {
+        let exhausted_sites = granting_sites.map(|site| &site.name).filter(|site| {
             let usable = pools.iter().filter(|pool| pool.usable_at.contains(site));
             usable.map(|pool| free_units(pool)).max() == Some(0)
         });
@@ -198,10 +210,11 @@ impl FeatureAvailability {
     fn add_pool(&mut self, pool: &v1::PoolStatus) {
         self.in_use = self.in_use.saturating_add(pool.in_use);
         self.frozen = self.frozen.saturating_add(pool.frozen);
-        // These two count the whole feature, and each of its pools repeats them.
+        // Don't add these two: each pool already carries the total for the whole feature.
         self.waiting = pool.waiting;
         self.denied = pool.denied;
-        // A `withheld_reason` other than 0 means that the pool grants nothing.
+        // A `withheld_reason` other than 0 means that the pool grants nothing, for example because
+        // its contract has ended.
         match (pool.withheld_reason, pool.state()) {
             (0, v1::SetState::Active) => {
                 self.entitled += pool.entitled;
@@ -216,8 +229,9 @@ impl FeatureAvailability {
         self.entitled > 0 && self.free == 0
     }
 
-    /// Whether a new call gets no unit. A feature without any set in force counts only after
-    /// engines have asked for it, because the customer may have stopped using it.
+    /// Whether the headline reports that new calls get no unit of this feature. If no active set
+    /// has the feature, the customer may have stopped using it. So it is then reported only after a
+    /// request for it was denied.
     fn is_unavailable(&self) -> bool {
         self.is_exhausted() || (self.entitled == 0 && self.denied > 0)
     }

@@ -31,7 +31,7 @@ impl PageQuery {
         self.fields.get(name).map_or("", |text| text.trim())
     }
 
-    /// A field that holds a number. 0 if it does not.
+    /// Parses a field as a number. Returns 0 if the field is missing or is not a number.
     pub(crate) fn number(&self, name: &str) -> u64 {
         self.text(name).parse().unwrap_or(0)
     }
@@ -40,7 +40,7 @@ impl PageQuery {
         self.fields.insert(name.to_owned(), text);
     }
 
-    /// All fields except some.
+    /// All fields whose names are not in `excluded`.
     pub(crate) fn fields_except(&self, excluded: &[&str]) -> Vec<(String, String)> {
         let fields = self.fields.iter().filter(|(name, _)| !excluded.contains(&name.as_str()));
         fields.map(|(name, text)| (name.clone(), text.clone())).collect()
@@ -55,7 +55,7 @@ impl PageQuery {
     }
 }
 
-/// A URL with those fields that are not empty.
+/// Builds a URL from a path and query fields. Omits fields with an empty value.
 pub(crate) fn build_url(path: &str, fields: &[(&str, &str)]) -> String {
     let fields = fields.iter().filter(|(_, text)| !text.is_empty());
     let fields = form_urlencoded::Serializer::new(String::new()).extend_pairs(fields).finish();

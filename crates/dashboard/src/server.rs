@@ -45,12 +45,14 @@ const SECURITY_HEADERS: [(&str, &str); 5] = [
          require-trusted-types-for 'script'; trusted-types leasehold",
     ),
     ("cross-origin-opener-policy", "same-origin"),
-    // With `no-referrer`, browsers would hide the origin of a form from this node, too.
+    // With `no-referrer`, browsers would send `Origin: null` with forms, and `is_same_origin` would
+    // reject them.
     ("referrer-policy", "same-origin"),
     ("x-content-type-options", "nosniff"),
     ("cache-control", "no-store"),
 ];
-/// The largest form: an entitlement in Base64, and a few short fields.
+/// Fits the largest form: an entitlement (the vendor's license file) in Base64, and a few short
+/// fields.
 const MAX_FORM_BYTES: usize = 2 * ENTITLEMENT_BYTES_MAX;
 /// The sign-in form contains only the link's secret.
 const MAX_SIGN_IN_BYTES: usize = 1_024;
@@ -73,6 +75,7 @@ pub(crate) struct SignedInUser {
     pub(crate) session: Arc<Session>,
     /// The secret in the cookie.
     pub(crate) session_secret: String,
+    /// A client for the node's admin API that has this user's identity.
     pub(crate) api: InProcessApi,
 }
 
@@ -126,6 +129,7 @@ async fn show_page(State(server): State<Arc<DashboardServer>>, head: Parts) -> H
     }
     Ok(match pages::render(&context).await {
         Some(page) => {
+            // With no field changed, this is the page's own URL.
             let page_url = context.query.url_with(&[]);
             let stream_url = build_url("/live", &[("page", &page_url)]);
             render_with_menu(&context, &page, Some(stream_url))
@@ -186,6 +190,7 @@ async fn submit_action(
     let context = server.page_context(&user, form).await?;
     match changes::perform(&context).await {
         Ok(OperatorActionOutcome { notice, result_page }) => {
+            // The page after the redirect shows this as a flash message.
             user.session.replace_notice(Some(notice));
             Ok(Redirect::to(result_page).into_response())
         }
@@ -417,6 +422,7 @@ fn render_with_menu(context: &PageContext, page: &Page, stream: Option<String>) 
     let frame = PageFrame {
         who: format!("{} ({})", user.name(), user.role().as_str()),
         csrf_token,
+        // Takes the flash message, so that it is shown only once.
         notice: context.session.replace_notice(None),
         menu: &MENU,
         path: &context.query.path,

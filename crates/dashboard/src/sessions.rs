@@ -1,10 +1,10 @@
 //! The session store of the dashboard: one-time sign-in links, and the sessions that they open.
 //! Both exist only in the memory of one node.
 //!
-//! The admin API creates a link for `leasehold dashboard`, and the HTTP server trades it for a
-//! session. Both stand for the client certificate that asked for the link, and end when the node
-//! would reject that certificate. Only hashes of their secrets are stored, so the timing of a
-//! lookup reveals no secret.
+//! The command `leasehold dashboard` requests a link from the admin API, with the operator's client
+//! certificate. The HTTP server trades the link for a session. Links and sessions carry the
+//! identity of that certificate, and become invalid once the node would reject it. Only hashes of
+//! their secrets are stored, so the timing of a lookup reveals no secret.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -25,9 +25,10 @@ pub const LINK_LIFETIME: Duration = Duration::from_secs(60);
 const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// One shift of work.
 const MAX_SESSION_AGE: Duration = Duration::from_secs(8 * 3_600);
-/// The limit for one user's links, and for that user's sessions. A further one evicts the oldest.
+/// A user can have this many links, and this many sessions. One more evicts the user's oldest.
 const MAX_ENTRIES_PER_USER: usize = 16;
-/// Browsers open six connections to a host, and each stream takes one.
+/// Limits the streams of live page updates. Browsers open at most six connections to a host, and
+/// each stream occupies one.
 const MAX_STREAMS_PER_SESSION: usize = 4;
 
 /// The links and sessions of a node. Clones share them.
@@ -53,7 +54,7 @@ struct SessionEntry<T> {
     last_used_at: Instant,
 }
 
-/// The user for whom a link or a session stands.
+/// The user who owns a link or a session.
 #[derive(Clone, Debug)]
 pub(crate) struct UserIdentity {
     /// `None` if the admin port is plain text on loopback, where clients have no certificate.
@@ -64,7 +65,7 @@ pub(crate) struct UserIdentity {
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) user: UserIdentity,
-    /// Each form that changes something contains this secret, so no other site can send one.
+    /// Each form that changes something contains this secret, so other websites can't forge it.
     pub(crate) csrf_token: String,
     pub(crate) stream_permits: Arc<Semaphore>,
     /// A flash message: the result of the last action, until the next page shows it.

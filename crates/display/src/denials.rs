@@ -1,6 +1,6 @@
-//! Denied checkouts as text: why a node denies a request for license units, when a unit is expected
-//! to be free, and what became of the caller. The commands `denials` and `explain` and the
-//! dashboard's page of denials use these texts.
+//! Describes denied checkouts. A *checkout* is a request for license units that a speech engine
+//! makes for a phone call. The texts say why a node denies it, when a unit is expected to be free,
+//! and what became of the caller. The commands `denials` and `explain` and the dashboard use them.
 
 use leasehold_client::Denial;
 use leasehold_proto::v1::{self, DeniedCaller, Expectation, SetObstacle};
@@ -13,7 +13,8 @@ pub fn describe_reason(reason: v1::Reason) -> String {
     Denial::from(v1::Denied { reason: reason.into(), ..v1::Denied::default() }).to_string()
 }
 
-/// Answers whether a license set would grant units to an engine: `yes`, or `no` with the cause.
+/// Answers whether an engine could get units of a license set (a bundle of licenses): `yes`, or
+/// `no` with the cause.
 #[must_use]
 pub fn describe_obstacle(obstacle: SetObstacle) -> &'static str {
     match obstacle {
@@ -28,8 +29,8 @@ pub fn describe_obstacle(obstacle: SetObstacle) -> &'static str {
     }
 }
 
-/// When a unit is expected to be free at a site whose dry run of a checkout was denied. Returns
-/// `None` if the node has no estimate.
+/// Says when a unit is expected to be free. `dry_run` is the result of a simulated checkout that
+/// was denied at one site. Returns `None` if the node has no estimate.
 #[must_use]
 pub fn describe_expectation(dry_run: &v1::SiteOutlook) -> Option<String> {
     let duration = format_duration(dry_run.expected_in_ms?);
@@ -59,7 +60,7 @@ pub fn format_repeated_reason(reason: v1::Reason, times: u32) -> String {
     reason_name(reason) + &repeats
 }
 
-/// What became of a caller after a denial, as a released JSON value, such as `went_without`.
+/// What became of a caller after a denial, as a stable JSON value, such as `went_without`.
 #[must_use]
 pub fn denied_caller_name(caller: DeniedCaller) -> String {
     caller.as_str_name().trim_start_matches("DENIED_CALLER_").to_lowercase()

@@ -9,7 +9,7 @@ pub fn diagnostic_result_name(result: DiagnosticResult) -> String {
     result.as_str_name().trim_start_matches("DIAGNOSTIC_RESULT_").to_lowercase()
 }
 
-/// A step as a released JSON value, such as `tls` or `large_bodies`.
+/// A step as a stable JSON value, such as `tls` or `large_bodies`.
 #[must_use]
 pub fn diagnostic_step_name(kind: DiagnosticStepKind) -> String {
     kind.as_str_name().trim_start_matches("DIAGNOSTIC_STEP_KIND_").to_lowercase()

@@ -10,7 +10,8 @@ pub fn format_duration(ms: u64) -> String {
     format!("{:#}", SignedDuration::from_secs(seconds))
 }
 
-/// A duration in its largest unit that gives a number of at least 2, such as `59 days`.
+/// A duration in a single unit: the largest unit that fits into it at least twice. For example, 90
+/// minutes are `90 min`, and 150 minutes are `2 hours`.
 #[must_use]
 pub fn format_rough_duration(ms: u64) -> String {
     const UNITS: [(u64, &str); 3] = [(86_400_000, "days"), (3_600_000, "hours"), (60_000, "min")];
@@ -36,9 +37,9 @@ pub fn format_time(unix_ms: i64) -> String {
     }
 }
 
-/// A Unix time in RFC 3339, such as `2026-12-19T08:00:00Z`. The command line uses this instead of
-/// [`format_time`], because it is the released form in its JSON and its tables. Returns `None` for
-/// an unknown time, which the API sends as 0.
+/// A Unix time in RFC 3339, such as `2026-12-19T08:00:00Z`. The command line prints this format in
+/// JSON and in tables. It can't switch to [`format_time`], because scripts rely on its output.
+/// Returns `None` for an unknown time, which the API sends as 0.
 #[must_use]
 pub fn format_timestamp(unix_ms: i64) -> Option<String> {
     if unix_ms <= 0 {

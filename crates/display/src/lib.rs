@@ -2,9 +2,9 @@
 //! admin API into text. The text is plain, and the dashboard's templates escape it.
 //!
 //! A `*_name` function returns the value that the command line prints in JSON, and mostly in its
-//! tables too. A `*_label` function returns the text for people, which the dashboard shows. Scripts
-//! match on released names, so a name can't follow its label where the two differ (`alone` and
-//! `isolated`). Such pairs stand side by side, so that a new value gets both.
+//! tables too. Scripts match on these names, so they must not change. A `*_label` function returns
+//! the text that the dashboard shows, which may be clearer: the name `alone` has the label
+//! `isolated`. Keep the two functions of a pair together, so that a new value is added to both.
 
 mod audit;
 mod denials;

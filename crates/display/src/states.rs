@@ -1,7 +1,7 @@
 //! The states of nodes, sites, license sets and the contact with the vendor, as text.
 //!
-//! Most states have two spellings. The *name* is a released value in the JSON and the tables of the
-//! command line. Scripts match on it, so it must not change. The *label* is what the dashboard
+//! Most states have two spellings. The *name* appears in the JSON and the tables of the command
+//! line. Scripts match on it, so it must not change. The *label* is what the dashboard
 //! shows to people, so it can use a clearer word.
 //!
 //! `Unspecified` is also how a value from a newer node is decoded. Most names report it as
@@ -11,8 +11,8 @@ use leasehold_proto::v1::{self, ContactState, LeaseState, NodeRole, SetKind, Set
 
 use crate::format_enum_name;
 
-/// The state of a node's lease on the command line. An isolated node is `alone` here, because that
-/// value is released.
+/// The state of a node's lease on the command line. `fenced`: an operator has ended the lease.
+/// `silent`: the lease still runs, but no heartbeats arrive. `alone`: the node is isolated.
 #[must_use]
 pub fn lease_state_name(lease: LeaseState) -> &'static str {
     match lease {
@@ -54,7 +54,7 @@ pub fn node_role_name(role: NodeRole) -> &'static str {
 }
 
 /// A node's Raft role on the dashboard. Returns `None` for a node that has no part in Raft, such as
-/// a removed one. The dashboard then shows a dash, where the released name is `unknown`.
+/// a removed one. The dashboard then shows a dash, where the command line prints `unknown`.
 #[must_use]
 pub fn node_role_label(role: NodeRole) -> Option<String> {
     (role != NodeRole::Unspecified).then(|| format_enum_name(role.as_str_name(), "NODE_ROLE_"))
@@ -118,7 +118,7 @@ pub fn set_kind_label(kind: SetKind) -> &'static str {
     }
 }
 
-/// The state of a license set on the command line. `standby` is a released value.
+/// The state of a license set on the command line.
 #[must_use]
 pub fn set_state_name(state: SetState) -> &'static str {
     match state {
@@ -138,8 +138,9 @@ pub fn set_state_label(state: SetState) -> &'static str {
     }
 }
 
-/// Whether the vendor has answered recently enough, on the command line. `not counted` and
-/// `current` are released values.
+/// Whether the vendor has answered recently enough, on the command line. `not counted`: no licenses
+/// are installed yet, so there is no deadline. `overdue`: there was no answer for 7 days or more.
+/// `lapsed`: the deadline has passed, and the cluster grants nothing new.
 #[must_use]
 pub fn contact_state_name(contact: ContactState) -> &'static str {
     match contact {

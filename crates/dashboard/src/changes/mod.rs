@@ -1,5 +1,5 @@
-//! The actions that an operator can take in the dashboard, such as fencing a node (ending its
-//! lease) or draining a site (stopping new grants there).
+//! The actions that an operator can take in the dashboard, such as fencing a node (ending its lease
+//! to grant licenses) or draining a site (stopping new grants in one data center).
 //!
 //! An action takes two requests. A button opens the [`preview`], which shows the effects and asks
 //! for a reason. Its form is then posted to [`perform`], which calls the admin API. The API checks
@@ -23,6 +23,8 @@ use crate::query::{PageQuery, build_url};
 pub(crate) enum OperatorAction {
     Fence {
         node: u64,
+        /// The operator confirms that the machine is off. Other nodes can then take over the
+        /// licenses of its phone calls at once.
         powered_off: bool,
     },
     Unfence {
@@ -41,6 +43,7 @@ pub(crate) enum OperatorAction {
     Resume {
         site: String,
     },
+    /// Activates a backup set: spare licenses that are normally on standby.
     Activate {
         set: String,
     },
@@ -48,11 +51,13 @@ pub(crate) enum OperatorAction {
     StandDown {
         set: String,
     },
-    /// `file` is the entitlement in Base64.
+    /// Installs an entitlement, the vendor's signed list of licenses. `file` holds it in Base64.
     Install {
         file: String,
     },
+    /// Sends a usage report to the vendor now.
     SyncWithVendor,
+    /// Signs a browser out of this node's dashboard.
     EndSession {
         number: u64,
     },
@@ -98,7 +103,8 @@ impl OperatorAction {
 
     /// Reads what [`OperatorAction::form_fields`] wrote.
     fn from_query(query: &PageQuery) -> Option<Self> {
-        // The field `of` is the target: a node id, a session number, or a site's or set's name.
+        // The field `what` is the kind of action. The field `of` is its target: a node id, a
+        // session number, or the name of a site or a backup set.
         let node = query.number("of");
         let name = query.text("of").to_owned();
         Some(match query.text("what") {
@@ -167,7 +173,7 @@ impl OperatorAction {
         }
     }
 
-    /// The service and method of the API that performs this action. It decides the required role.
+    /// The gRPC service and method that perform this action. The required role depends on them.
     pub(crate) fn rpc_method(&self) -> &'static str {
         match self {
             Self::Fence { .. } => "Admin/FenceNode",
@@ -207,8 +213,8 @@ impl OperatorAction {
         Some(overview.node_name(*node))
     }
 
-    /// Sends the request to the admin API. `for_ms` is how long a drain or an activation lasts, and
-    /// 0 means until an operator ends it.
+    /// Sends the request to the admin API. `for_ms` is the duration of a drain or an activation.
+    /// With 0, it lasts until an operator ends it.
     async fn send(&self, api: &InProcessApi, reason: String, for_ms: u64) -> Result<(), Status> {
         let mut admin = api.admin();
         let mut failover = api.failover();
@@ -234,6 +240,7 @@ impl OperatorAction {
                 failover.resume_site(v1::ResumeSiteRequest { site, reason }).await.map(drop)
             }
             Self::Activate { set } => {
+                // `drill` would record the activation as an exercise.
                 let request = v1::ActivateSetRequest { set, for_ms, reason, drill: false };
                 failover.activate_set(request).await.map(drop)
             }

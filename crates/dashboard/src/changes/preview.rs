@@ -1,7 +1,11 @@
-//! The confirmation page of an operator action, such as fencing a node or draining a site.
+//! The confirmation page of an operator action, such as fencing a node (ending its lease to grant
+//! licenses) or draining a site (stopping new grants in one data center).
 //!
 //! It explains the action, shows a dry run of its effects on this cluster, and asks for a reason.
 //! Its form is posted to [`super::perform`]. If that fails, the page is shown again with the error.
+//!
+//! A *license set* is a bundle of licenses, with a number of units for each feature. A *call* is a
+//! phone call that uses such units.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -28,8 +32,8 @@ pub(crate) async fn page(context: &PageContext, failure: Option<Status>) -> Page
     let cancel_button = Block::Buttons(vec![Button::link("Cancel", action.result_page())]);
     let mut blocks = vec![Block::text(describe_action(&action))];
     let effects = Box::pin(preview_effects(context, &action)).await;
-    // Without a leader there is no dry run, but the operator may still know what to do. Any other
-    // error of the dry run blocks the action.
+    // Without a leader, the dry run fails with `Unavailable`. The operator may then proceed without
+    // a preview. Any other error of the dry run blocks the action.
     let may_proceed =
         effects.as_ref().err().is_none_or(|status| status.code() == tonic::Code::Unavailable);
     blocks.extend(effects.unwrap_or_else(|status| vec![Block::failure(&status)]));
@@ -130,6 +134,8 @@ async fn preview_effects(
     context: &PageContext,
     action: &OperatorAction,
 ) -> Result<Vec<Block>, Status> {
+    // Asks what would be left without one site or one node. The request names one of the two, and
+    // has `""` or 0 for the other. `Departure::Unspecified` simulates an ordinary failure.
     let simulate_loss = |site: &str, node_id: u64, departure: Departure| {
         let request =
             v1::WhatIfRequest { site: site.to_owned(), node_id, departure: departure.into() };
@@ -198,8 +204,8 @@ pub(crate) fn what_if_blocks(response: &v1::WhatIfResponse) -> Vec<Block> {
     warning_blocks(&response.warnings).chain([facts, Block::Table(table)]).collect()
 }
 
-/// Shows which sites would gain or lose a license set. Returns `None` if the user lacks the role
-/// to drain, because the dry run is the same request as the drain.
+/// Shows which sites would gain or lose the use of a license set. The dry run calls the same gRPC
+/// method as the drain, so it needs the same role. Returns `None` if the user lacks that role.
 async fn preview_drain(
     context: &PageContext,
     action: &OperatorAction,
@@ -221,7 +227,7 @@ async fn preview_drain(
     )))
 }
 
-/// Shows the units of a license set. A set has one pool for each of its features.
+/// Shows the units of a license set. The status lists them as *pools*, one for each feature.
 fn set_units_blocks(context: &PageContext, set: &str) -> Result<Vec<Block>, Status> {
     let pools = || context.overview.status.pools.iter().filter(|pool| pool.set == set);
     if pools().next().is_none() {
@@ -232,11 +238,12 @@ fn set_units_blocks(context: &PageContext, set: &str) -> Result<Vec<Block>, Stat
     Ok(vec![Block::Facts(vec![("Units of the set", units.into()), ("In use now", in_use.into())])])
 }
 
-/// How an entitlement differs from the one in force.
+/// Shows how a new entitlement (the vendor's signed list of license sets) differs from the
+/// installed one.
 fn entitlement_diff_blocks(response: &v1::PreviewEntitlementResponse) -> Vec<Block> {
     // Maps a set's name and one of its properties to the values before and after.
     let mut values: BTreeMap<(&str, String), [Option<String>; 2]> = BTreeMap::new();
-    for (side, sets) in [&response.before, &response.after].into_iter().enumerate() {
+    for (before_or_after, sets) in [&response.before, &response.after].into_iter().enumerate() {
         for set in sets {
             let days = [
                 ("contract starts", &set.contract_start),
@@ -247,9 +254,9 @@ fn entitlement_diff_blocks(response: &v1::PreviewEntitlementResponse) -> Vec<Blo
             let units = set
                 .features
                 .iter()
-                .map(|line| (format!("units of {}", line.feature), line.units.to_string()));
+                .map(|entry| (format!("units of {}", entry.feature), entry.units.to_string()));
             for (property, value) in days.into_iter().chain(units) {
-                values.entry((&set.name, property)).or_default()[side] = Some(value);
+                values.entry((&set.name, property)).or_default()[before_or_after] = Some(value);
             }
         }
     }

@@ -12,7 +12,7 @@ use tonic::Status;
 use super::{JUST_FETCHED_TEXT, PageContext, or_dash};
 use crate::view::{Block, Cell, Concern, FormField, Input, Page, Section, Table, Tone};
 
-/// Each node sends this many, so more would cost much in a large cluster.
+/// Each node returns up to this many denials, so a higher limit is expensive in a large cluster.
 const MAX_DENIALS_SHOWN: u32 = 100;
 
 pub(super) async fn page(context: &PageContext) -> Page {
@@ -36,6 +36,8 @@ pub(super) async fn page(context: &PageContext) -> Page {
     Page::new("Denials and explain", sections)
 }
 
+/// Performs the dry run. Shows the result for each site, and the units of each license set (a
+/// bundle of licenses) that has the feature.
 async fn explain_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
     let text = |name| context.query.text(name).to_owned();
     if !text("units").is_empty() && context.query.number("units") == 0 {
@@ -61,19 +63,21 @@ async fn explain_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
             ]
         })
     });
+    // `#` marks a numeric column. Frozen units belonged to a failed node, and are not free yet.
     let headers = ["Site", "Set", "#Entitled", "#In use", "#Free", "#Frozen", "Serves the engine"];
     let sets =
         Table::new("sets", &headers, rows).with_empty_text("No license set has this feature.");
     let blocks = [
         Block::Concerns(response.sites.iter().map(site_verdict).collect()),
         Block::Table(sets.apply_query(&context.query)),
-        // The API has accepted the name, so it has nothing that a shell would interpret.
+        // Users copy this command into a shell. It needs no quoting, because the API has validated
+        // the feature name.
         Block::command(format!("explain {}", text("feature"))),
     ];
     Ok(context.silent_nodes_notice(&response.silent_nodes).into_iter().chain(blocks).collect())
 }
 
-/// The result of the dry run at one site.
+/// The result of the dry run at one site. Its `node_id` is 0 if no node of the site has answered.
 fn site_verdict(dry_run: &v1::SiteOutlook) -> Concern {
     let site = &dry_run.site;
     if dry_run.node_id == 0 {
@@ -122,7 +126,7 @@ async fn denial_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
 }
 
 fn denial_row(context: &PageContext, denied: &v1::DeniedCheckout) -> [Cell; 7] {
-    let requested = denied.wanted.iter().map(|line| format!("{} {}", line.units, line.feature));
+    let requested = denied.wanted.iter().map(|item| format!("{} {}", item.units, item.feature));
     let in_use = format!("{} of {}", denied.units_in_use, denied.units_entitled);
     let outcome = describe_denied_caller(denied.caller(), Some(denied.got_it_after_ms));
     let tone = if denied.caller() == DeniedCaller::WentWithout { Tone::Bad } else { Tone::Plain };

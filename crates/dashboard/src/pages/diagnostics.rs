@@ -16,7 +16,8 @@ use tonic::{Code, Status};
 use super::{PageContext, or_dash};
 use crate::view::{Block, Button, Cell, Concern, FormField, Input, Page, Section, Table, Tone};
 
-/// A dead site in a large cluster breaks thousands of paths, all for the same reason.
+/// Limits the list of failures. A dead site in a large cluster breaks thousands of paths, all for
+/// the same reason.
 const MAX_FAILURES_SHOWN: usize = 10;
 
 /// With more nodes, the paths that work are shown for one node at a time.
@@ -24,12 +25,14 @@ const MAX_NODES_FOR_ALL_PATHS: usize = 12;
 
 pub(super) async fn page(context: &PageContext) -> Page {
     let mut sections = vec![Section::new("Check the network", start_run_blocks(context))];
-    // If a field is missing, it is 0: the newest run, compared with the one before it.
+    // A missing query field reads as 0. For `run`, 0 selects the newest run. For `compare`, it
+    // selects the run before the shown one.
     let number = context.query.number("run");
     let compare_with = context.query.number("compare");
     let is_large = context.overview.nodes().count() > MAX_NODES_FOR_ALL_PATHS;
     let selected_node = Some(context.query.number("from")).filter(|node| *node > 0);
-    // Failed paths are always shown. 0 asks for the passed paths of all nodes.
+    // The API omits paths that have passed, unless they begin at the node `passed_only_from`. With
+    // 0, it omits nothing.
     let passed_only_from =
         if is_large { selected_node.unwrap_or(context.overview.status.answering_node) } else { 0 };
     sections.extend(is_large.then(|| node_selector(context, passed_only_from)));
@@ -169,8 +172,8 @@ fn paths_table(context: &PageContext, run: &v1::DiagnosticRun) -> Block {
     let mut table = Table::new("paths", &headers, rows)
         .with_empty_text("There is no other node, and no vendor.");
     table = table.apply_query(&context.query);
-    // Only the shown rows get a link, because a hundred nodes have ten thousand paths. Up to here,
-    // the last cell of a row holds the key of its path.
+    // The last cell of each row holds the key of its path so far. Turn it into a link only now,
+    // after pagination, because a hundred nodes have ten thousand paths.
     for details in table.rows.iter_mut().filter_map(|row| row.last_mut()) {
         *details = Cell::from("Steps")
             .with_link(context.query.url_with(&[("path", &details.text)]) + "#steps");
@@ -211,12 +214,13 @@ async fn earlier_runs_blocks(context: &PageContext) -> Result<Vec<Block>, Status
             Cell::from(format!("Compare with {number}")).with_link(link("compare")),
         ]
     });
+    // `#` marks a numeric column. "Work" is the number of paths that work.
     let headers = ["Run", "Time", "By", "From", "#Work", "#Warnings", "#Failed", "Compare"];
     Ok(vec![Block::Table(Table::new("runs", &headers, rows))])
 }
 
-/// Identifies a path in a URL. It has the address instead of the target, because the vendor may
-/// have several addresses.
+/// Identifies a path in a URL. The key contains the target's address and not its node id, because
+/// the vendor may have several addresses.
 fn path_key(path: &v1::DiagnosticPath) -> String {
     format!("{} {}", path.from_node, path.address)
 }

@@ -1,5 +1,5 @@
-//! The page "Engines": which speech engines hold license units (as `leasehold who` shows), and
-//! which ones the nodes have recently refused a connection.
+//! The page "Engines". Speech engines are the cluster's clients. The page lists the engines that
+//! hold license units, as `leasehold who` does, and the connections that nodes recently rejected.
 
 use leasehold_display::{format_rough_duration, ms_since};
 use leasehold_proto::v1;
@@ -11,13 +11,13 @@ use crate::view::{Block, Cell, FormField, Input, Page, ROWS_PER_PAGE, Section, T
 
 pub(super) async fn page(context: &PageContext) -> Page {
     let text = |name| context.query.text(name);
-    let orders = [("", "most units first"), ("oldest", "oldest checkout first")];
-    let orders = orders.map(|(value, label)| (value.to_owned(), label.to_owned())).into();
+    let sort_orders = [("", "most units first"), ("oldest", "oldest checkout first")];
+    let sort_orders = sort_orders.map(|(value, label)| (value.to_owned(), label.to_owned())).into();
     let fields = vec![
         FormField::new("client", "Client name or address", text("client"), Input::Optional),
         FormField::new("feature", "Feature", text("feature"), Input::Optional),
         FormField::new("site", "Site", text("site"), Input::Optional),
-        FormField::new("order", "Order", text("order"), Input::Choice(orders)),
+        FormField::new("order", "Order", text("order"), Input::Choice(sort_orders)),
     ];
     let request = v1::ListHoldersRequest {
         client: text("client").to_owned(),
@@ -52,7 +52,8 @@ pub(super) async fn fetch_holders(
     let to_u32 = |rows: usize| u32::try_from(rows).unwrap_or(u32::MAX);
     let skip = to_u32(page * ROWS_PER_PAGE);
     let limit = to_u32(ROWS_PER_PAGE);
-    // The sums by node and feature can be most of the response. Only a feature's page shows them.
+    // The API can add totals by node and feature, which may be most of the response. Only the page
+    // of a single feature shows them, so omit them unless the request names a feature.
     let without_sums = request.feature.is_empty();
     let request = v1::ListHoldersRequest { skip, limit, without_sums, ..request };
     let response = context.api.engines().list_holders(request).await?.into_inner();
@@ -67,6 +68,7 @@ pub(super) async fn fetch_holders(
             format_rough_duration(ms_since(holder.since_unix_ms)).into(),
         ]
     });
+    // `#` marks a numeric column. A checkout is one grant of units to a client.
     let headers = ["Client", "Feature", "Site", "Node", "#Units", "#Checkouts", "#Oldest checkout"];
     let total_rows = usize::try_from(response.count).unwrap_or(usize::MAX);
     let table =

@@ -10,7 +10,7 @@ use tonic::Status;
 use super::{JUST_FETCHED_TEXT, PageContext, or_dash};
 use crate::view::{Block, Cell, Page, Section, Table, Tone};
 
-/// Each node sends this many, so more would cost much in a large cluster.
+/// Each node returns up to this many entries, so a higher limit is expensive in a large cluster.
 const MAX_AUDIT_ENTRIES_SHOWN: u32 = 100;
 
 pub(super) async fn page(context: &PageContext) -> Page {
@@ -40,6 +40,7 @@ pub(super) fn events_table<'a>(
 }
 
 async fn audit_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
+    // `without_done` would omit the actions that succeeded.
     let request = v1::ListAuditRequest { limit: MAX_AUDIT_ENTRIES_SHOWN, without_done: false };
     let response = context.api.audit().list_audit(request).await?.into_inner();
     let rows = response.entries.iter().rev().map(|entry| {

@@ -1,8 +1,10 @@
 //! The list of all features, and the page of one feature: its units, who holds them, and its use in
 //! the last 24 hours.
 //!
-//! A feature is what an engine asks a license for, such as `asr.tier1`. Its units come from one
-//! *pool* in each license set that has it. A pool's *reserve* is allocated to no node yet.
+//! A feature is a licensed capability of a speech engine, such as `asr.tier1`. Several license sets
+//! (bundles of licenses) can contain it, and its units in one set are a *pool*. The pool's
+//! *reserve* is the units that are not allocated to any node. *Frozen* units belonged to a failed
+//! node, and are not free yet.
 
 use std::cmp::Reverse;
 
@@ -24,7 +26,7 @@ pub(super) async fn list_page(context: &PageContext) -> Page {
     )
 }
 
-/// A row for each feature, the tightest first.
+/// A row for each feature, the highest utilization first.
 pub(super) fn features_table(context: &PageContext) -> Table {
     let mut features: Vec<_> = context.overview.features.iter().collect();
     features.sort_by_key(|(_, availability)| Reverse(availability.utilization_per_mille()));
@@ -41,6 +43,7 @@ pub(super) fn features_table(context: &PageContext) -> Table {
             availability.on_standby.into(),
         ]
     });
+    // `#` marks a numeric column.
     let headers = [
         "Feature",
         "#Taken",
@@ -101,6 +104,8 @@ pub(super) async fn detail_page(context: &PageContext) -> Option<Page> {
 fn pools_table(context: &PageContext, feature: &str) -> Block {
     let pools = context.overview.status.pools.iter().filter(|pool| pool.feature == feature);
     let rows = pools.map(|pool| {
+        // A reason other than 0 means that the pool grants nothing, for example because its
+        // contract has ended.
         let state = match pool.withheld_reason {
             0 => sets::state_cell(pool.kind(), pool.state()),
             _ => Cell::from("not in force").with_tone(Tone::Warn),
@@ -112,7 +117,8 @@ fn pools_table(context: &PageContext, feature: &str) -> Block {
             pool.entitled.into(),
             pool.in_use.into(),
             pool.free_at_nodes.into(),
-            // The reserve is negative after a smaller entitlement, until enough units are returned.
+            // If the vendor reduces the licensed units, the reserve can be negative until nodes
+            // have returned enough of them.
             Cell::with_sort_key(pool.reserve.to_string(), pool.reserve.max(0).cast_unsigned()),
             pool.frozen.into(),
             Cell::buttons(
@@ -138,11 +144,12 @@ async fn holder_sections(context: &PageContext, feature: &str) -> Vec<Section> {
     let is_first_page = Table::requested_page("holders", &context.query) == 0;
     let is_exhausted =
         context.overview.features.get(feature).is_some_and(FeatureAvailability::is_exhausted);
-    // If the feature has run out, an engine may have leaked units. The oldest checkout shows that.
+    // If the feature has run out, an engine may have leaked units. A leak shows as a checkout (a
+    // grant of units) that is older than any phone call, so point out the oldest one.
     let oldest_holder = if is_exhausted && is_first_page { response.holders.first() } else { None };
     let leak_hint = oldest_holder.map(|holder| {
-let client = &holder.client;
-let age = format_rough_duration(ms_since(holder.since_unix_ms));
+        let client = &holder.client;
+        let age = format_rough_duration(ms_since(holder.since_unix_ms));
         Block::text(format!(
             "The oldest checkout belongs to {client}, and has run for {age}. If no call lasts so long, \
              that engine has not returned its units: restart it."

@@ -1,5 +1,5 @@
-//! The dashboard's home page: the concerns that need an operator, the key figures of the cluster,
-//! and the features that are closest to running out of license units.
+//! The dashboard's home page. It shows the problems that need an operator (*concerns*), the key
+//! figures of the cluster, and the features that are closest to running out of license units.
 
 use leasehold_display::format_rough_duration;
 use leasehold_proto::v1;
@@ -8,7 +8,7 @@ use super::{PageContext, features, nodes};
 use crate::concerns;
 use crate::view::{Block, Cell, Page, Section};
 
-/// More would hide the rest of the page. The worst ones come first.
+/// More concerns would hide the rest of the page. The worst ones come first.
 const MAX_CONCERNS_SHOWN: usize = 20;
 const MAX_FEATURES_SHOWN: usize = 8;
 
@@ -23,16 +23,16 @@ pub(super) async fn page(context: &PageContext) -> Page {
     if omitted > 0 {
         concern_blocks.push(Block::text(format!("There are {omitted} more. See the other pages.")));
     }
-    let mut tightest = features::features_table(context);
-    tightest.rows.truncate(MAX_FEATURES_SHOWN);
-    let tightest = features::with_last_day_peaks(context, tightest).await;
+    let mut most_utilized = features::features_table(context);
+    most_utilized.rows.truncate(MAX_FEATURES_SHOWN);
+    let most_utilized = features::with_last_day_peaks(context, most_utilized).await;
     let sections = [
         Section::new("Needs you", concern_blocks),
         Section::new(
             "Now",
             [key_figures(context), nodes::sites_table(context), Block::command("status")],
         ),
-        Section::new("Tightest features", [tightest]),
+        Section::new("Tightest features", [most_utilized]),
     ];
     Page::new("Overview", sections)
 }
@@ -44,17 +44,18 @@ fn key_figures(context: &PageContext) -> Block {
         |numbers: &mut dyn Iterator<Item = u64>| Cell::from(numbers.fold(0, u64::saturating_add));
     let live_nodes = overview.nodes().filter(|node| node.lease() == v1::LeaseState::Live).count();
     let cloud = &overview.cloud;
-    // The cluster stops granting if it can't reach the vendor for too long. That time is counted
-    // only after an entitlement is installed.
-    let is_counted =
+    // The cluster stops granting licenses if it can't reach the vendor for too long. This deadline
+    // applies only after the first entitlement (the vendor's list of licenses) is installed.
+    let has_contact_deadline =
         !matches!(cloud.contact(), v1::ContactState::NotCounted | v1::ContactState::Unspecified);
-    let contact_time_left = is_counted.then(|| {
+    let contact_time_left = has_contact_deadline.then(|| {
         format_rough_duration(cloud.contact_limit_ms.saturating_sub(cloud.contact_age_ms))
     });
     Block::Facts(vec![
         ("Running checkouts", sum(&mut overview.status.sites.iter().map(|site| site.checkouts))),
         ("Units in use", sum(&mut features().map(|feature| feature.in_use))),
         ("Units waited for", sum(&mut features().map(|feature| feature.waiting)).warn_if_any()),
+        // Frozen units belonged to a failed node, and are not free yet.
         ("Units frozen", sum(&mut features().map(|feature| feature.frozen)).warn_if_any()),
         ("Live nodes", format!("{live_nodes} of {}", overview.nodes().count()).into()),
         ("Time left to reach the vendor", contact_time_left.into()),

@@ -1,4 +1,4 @@
-//! Routes a URL to its page, and has what all pages share.
+//! Routes a URL to its dashboard page, and provides the helpers that all pages share.
 //!
 //! Each page is a function that gets a [`PageContext`], calls the admin API, and returns a [`Page`]
 //! of sections and blocks. The server calls [`render`] for a normal request, and the module `live`
@@ -50,7 +50,8 @@ pub(crate) const MENU: [(&str, &str); 11] = [
 ];
 
 const DAY_S: u64 = 86_400;
-/// The age of a section whose data was fetched from all nodes for this render.
+/// The freshness note for a section whose data was fetched from all nodes for this render. "The
+/// time above" is the time in the page's headline.
 const JUST_FETCHED_TEXT: &str = "The nodes were asked for this at the time above.";
 
 /// Builds the page that the URL asks for. Returns `None` if there is no such page.
@@ -83,7 +84,7 @@ pub(crate) struct PageContext {
     required_role: fn(&str) -> Role,
 }
 
-/// The time series of units in use, by feature.
+/// The time series of license units in use, by feature.
 #[derive(Default)]
 pub(crate) struct FeatureHistory {
     rows: BTreeMap<String, Vec<v1::HistoryRow>>,
@@ -141,6 +142,7 @@ impl PageContext {
         last_s: u64,
         step: v1::HistoryStep,
     ) -> Result<FeatureHistory, Status> {
+        // The request has a field for a single `feature`, and `more_features` for a list.
         let more_features: Vec<String> = features.map(str::to_owned).collect();
         if more_features.is_empty() {
             return Ok(FeatureHistory::default());
@@ -156,6 +158,7 @@ impl PageContext {
 
     /// The event log, the newest event first.
     async fn fetch_events(&self) -> Result<Vec<v1::Event>, Status> {
+        // `since: 0` asks for all events that the cluster keeps.
         let request = v1::EventsRequest { since: 0, follow: false };
         let mut stream = self.api.admin().events(request).await?.into_inner();
         let mut events = Vec::new();
@@ -166,7 +169,7 @@ impl PageContext {
         Ok(events)
     }
 
-    /// A warning that names the nodes that did not answer a fanout request, if there are any.
+    /// Some requests collect data from all nodes. Returns a warning if any `nodes` did not answer.
     fn silent_nodes_notice(&self, nodes: &[u64]) -> Option<Block> {
         let names = format_list(nodes.iter().map(|id| self.overview.node_name(*id)));
         let text = format!("These nodes did not answer, so their part is missing: {names}.");

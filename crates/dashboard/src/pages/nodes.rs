@@ -1,7 +1,9 @@
 //! The page "Sites and nodes", and the page of one node with the actions that it allows.
 //!
 //! A site is a data center. A node may grant licenses only while it has a *lease*, which its
-//! heartbeats renew.
+//! heartbeats renew. A *checkout* is one grant of license units to a client. When a node's lease
+//! ends, its units are *frozen* until clients must have stopped using them. An operator can *fence*
+//! a node, which ends its lease, or *drain* a site, which stops new grants there.
 
 use leasehold_display::{SiteState, format_us_as_ms, lease_state_label, node_role_label};
 use leasehold_proto::v1::{self, LeaseState};
@@ -26,6 +28,7 @@ pub(super) fn list_page(context: &PageContext) -> Page {
             or_dash(&node.software_version),
         ]
     });
+    // `#` marks a numeric column.
     let headers = [
         "Node",
         "Site",
@@ -62,6 +65,7 @@ pub(super) fn sites_table(context: &PageContext) -> Block {
                 site.live_nodes.into(),
             ),
             (site.live_nodes > 0).then_some(site.checkouts).into(),
+            // "Lent" means allocated to nodes, whether in use or not.
             site.units_lent.into(),
             Cell::buttons([context.action_button(&action)]),
         ]
@@ -137,7 +141,8 @@ fn available_actions(status: &v1::NodeStatus) -> Vec<OperatorAction> {
         | LeaseState::Ended
         | LeaseState::Silent
         | LeaseState::Alone => {
-            // No heartbeats arrive, so the machine may be off. Offer both kinds of fence.
+            // No heartbeats arrive (`Alone` means isolated), so the machine may be off. Also offer
+            // the fence that confirms this, so other nodes can take over its checkouts at once.
             [false, true].map(|powered_off| OperatorAction::Fence { node, powered_off }).into()
         }
     };

@@ -2,7 +2,8 @@
 //!
 //! A license set is a bundle of licenses that the customer has bought. A *backup set* stays on
 //! standby until a site that it covers has an outage, or an operator activates it. The time from an
-//! activation until the set is on standby again is an *episode*.
+//! activation until the set is on standby again is an *episode*. At its end the set is *draining*:
+//! it grants nothing new, but phone calls still use some of its units.
 
 use leasehold_display::{
     format_duration, format_list, format_rough_duration, set_kind_label, set_state_label,
@@ -30,7 +31,7 @@ pub(super) async fn page(context: &PageContext) -> Page {
 
 pub(super) fn state_cell(kind: SetKind, state: SetState) -> Cell {
     let tone = match state {
-        // A backup set is not active in normal operation.
+        // An active backup set gets a warning, because it is on standby in normal operation.
         SetState::Active if kind == SetKind::Backup => Tone::Warn,
         SetState::Active => Tone::Good,
         SetState::Draining => Tone::Warn,
@@ -67,12 +68,13 @@ fn backup_sets_table(context: &PageContext) -> Block {
 
 /// Why a backup set is in its present state, or what would activate it.
 fn explain_state(set: &v1::BackupSet) -> String {
+    // `set.word` is the operator's override: who last changed the set's state, and why.
     let describe_cause = |cause: &v1::Cause| match (&*cause.site, &set.word) {
         // A cause without a site is an operator's override.
         ("", operator_override) => {
             let by = operator_override
                 .as_ref()
-                .map(|order| format!(" by {} ({})", order.by, order.reason))
+                .map(|details| format!(" by {} ({})", details.by, details.reason))
                 .unwrap_or_default();
             let ends =
                 cause.ends_in_ms.map(|ms| format!(", for {} more", format_rough_duration(ms)));
@@ -80,6 +82,7 @@ fn explain_state(set: &v1::BackupSet) -> String {
         }
         (site, _) => format!("site {site} has an outage"),
     };
+    // `set.next` is the pending automatic activation, if there is one.
     match (set.state(), &set.next) {
         (SetState::Active, _) => format_list(set.causes.iter().map(describe_cause)),
         (_, Some(activation)) => {
@@ -116,7 +119,8 @@ async fn site_failure_blocks(context: &PageContext) -> Result<Vec<Block>, Status
 async fn all_sets_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
     let sets = context.api.admin().list_sets(v1::ListSetsRequest {}).await?.into_inner().sets;
     let rows = sets.iter().map(|set| {
-        let features = set.features.iter().map(|line| format!("{} {}", line.units, line.feature));
+        let features =
+            set.features.iter().map(|entry| format!("{} {}", entry.units, entry.feature));
         [
             (&set.name).into(),
             set_kind_label(set.kind()).into(),
@@ -131,6 +135,8 @@ async fn all_sets_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
             format_list(features).into(),
         ]
     });
+    // `#` marks a numeric column. The home is the site that a set is meant for. The autonomy is how
+    // long that site may keep granting the set's units while it is isolated.
     let headers =
         ["Set", "Kind", "State", "Home", "#Autonomy", "Contract ends", "Maintenance ends", "Units"];
     let table = Table::new("sets", &headers, rows).with_empty_text("No entitlement is installed.");
@@ -141,7 +147,8 @@ fn episodes_table(context: &PageContext) -> Block {
     let rows = context.overview.failover.episodes.iter().rev().map(|episode| {
         let duration =
             format_duration(episode.for_ms) + if episode.ended { "" } else { " until now" };
-        let peak_units = episode.peak.iter().map(|line| format!("{} {}", line.units, line.feature));
+        let peak_units =
+            episode.peak.iter().map(|entry| format!("{} {}", entry.units, entry.feature));
         [
             (&episode.set).into(),
             Cell::time_ago(episode.began_ms_ago),

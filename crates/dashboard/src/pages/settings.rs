@@ -1,5 +1,6 @@
-//! The page "Settings": the cluster's timings, and this node's certificates, dashboard sessions and
-//! configuration. It is read-only, except that a session can be ended here.
+//! The page "Settings". It shows the cluster's timings (such as the duration of a lease), and this
+//! node's certificates, configuration and sessions (signed-in browsers). It is read-only, except
+//! that a session can be ended here.
 
 use leasehold_display::{format_time, ms_since};
 use leasehold_proto::v1;
@@ -55,21 +56,26 @@ fn timings_blocks(context: &PageContext) -> [Block; 2] {
         ]
     });
     let rows = rows.map(|(name, value, meaning)| [name.into(), value.into(), meaning.into()]);
+    // `#` marks a numeric column. `Block::command` shows the equivalent `leasehold` command.
     let table = Table::new("timings", &["Timing", "#Value", "Meaning"], rows);
     [Block::Table(table), Block::command("cluster timings")]
 }
 
 fn certificate_blocks(certificates: &[v1::CertificateInUse]) -> [Block; 2] {
     let rows = certificates.iter().map(|certificate| {
-        let ends_ms = certificate.ends_unix_s.saturating_mul(1_000);
-        let warn_from_ms = certificate.warn_from_unix_s.saturating_mul(1_000);
+        let expires_unix_ms = certificate.ends_unix_s.saturating_mul(1_000);
+        let warn_from_unix_ms = certificate.warn_from_unix_s.saturating_mul(1_000);
         // `ms_since` is 0 for a time that is still in the future.
-        let (state, tone) = match (ms_since(ends_ms), ms_since(warn_from_ms)) {
+        let (state, tone) = match (ms_since(expires_unix_ms), ms_since(warn_from_unix_ms)) {
             (1.., _) => ("expired", Tone::Bad),
             (0, 1..) => ("expires soon", Tone::Warn),
             (0, 0) => ("valid", Tone::Good),
         };
-        [Cell::from(state).with_tone(tone), format_time(ends_ms).into(), (&certificate.file).into()]
+        [
+            Cell::from(state).with_tone(tone),
+            format_time(expires_unix_ms).into(),
+            (&certificate.file).into(),
+        ]
     });
     let table = Table::new("certificates", &["State", "It or its authority expires", "File"], rows);
     let text = "To renew a certificate, replace its file and its key. The node loads them within seconds, \

@@ -2,7 +2,8 @@
 //!
 //! * The history, from samples: peak and average units in use, and callers who went without a
 //!   license. It shows all features, or one feature over time and by site.
-//! * The billed usage (`?show=billed`): the exact totals, and what the vendor has received of them.
+//! * The billed usage (`?show=billed`): the exact totals, and how much of them the vendor has
+//!   received.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -22,7 +23,7 @@ struct TimeRange {
     key: &'static str,
     label: &'static str,
     last_s: u64,
-    /// The resolution of the charts.
+    /// The resolution of the charts. `Quarter` is a quarter of an hour.
     step: HistoryStep,
 }
 
@@ -89,7 +90,8 @@ async fn all_features_usage(
     let mut blocks: Vec<Block> = names().map(|name| charted.chart(context, name)).collect();
 
     // Only the features on one page of the table are looked up. So the table is filtered and
-    // paginated first, and gets its columns of numbers afterwards.
+    // paginated first, and gets its columns of numbers afterwards. `HistoryStep::Unspecified` asks
+    // for one row per feature, which covers the whole time range.
     let range = context.query.text("range");
     let link = |name: &str| {
         Cell::from(name).with_link(build_url("/usage", &[("feature", name), ("range", range)]))
@@ -146,7 +148,8 @@ async fn feature_usage(
         history.chart(context, feature),
         Block::Table(sites.apply_query(&context.query)),
         Block::Table(steps.apply_query(&context.query)),
-        // The API has accepted the name, so it has nothing that a shell would interpret.
+        // Users copy this command into a shell. It needs no quoting, because the API has validated
+        // the feature name.
         Block::command(format!(
             "history {feature} --by {} --csv",
             format_enum_name(step.as_str_name(), "HISTORY_STEP_")
@@ -155,12 +158,14 @@ async fn feature_usage(
     Ok((history, blocks))
 }
 
+/// The headers for [`usage_cells`]. `#` marks a numeric column.
 const USAGE_COLUMNS: [&str; 6] =
     ["#Peak", "Peak at", "#Average", "#Most waiting", "#Went without", "#Time known"];
 
 fn usage_cells(history: &FeatureHistory, row: &v1::HistoryRow) -> [Cell; USAGE_COLUMNS.len()] {
     let used = row.used;
-    // The average counts only the seconds for which there are samples.
+    // `known_s` is the number of seconds that have samples. `unit_s` is the sum of the units in use
+    // over those seconds. So gaps don't lower the average.
     let average_tenths =
         used.and_then(|used| used.unit_s.saturating_mul(10).checked_div(row.known_s));
     let duration_s = (row.until_unix_s - row.from_unix_s).max(0).cast_unsigned();
@@ -179,7 +184,8 @@ async fn billed_usage_blocks(context: &PageContext) -> Result<Vec<Block>, Status
     let response = context.api.usage().usage_totals(v1::UsageTotalsRequest {}).await?.into_inner();
     let rows = response.rows.iter().flat_map(|row| {
         let mut counted: BTreeMap<&String, u64> = BTreeMap::new();
-        // `folded` is aggregated in the cluster's totals. `waiting` is still in nodes' journals.
+        // `folded` is the usage that the cluster has added to its replicated totals. `waiting` is
+        // the usage that is still only on the disks of the nodes that counted it.
         for (counter, number) in row.folded.iter().chain(&row.waiting) {
             let sum = counted.entry(counter).or_default();
             *sum = sum.saturating_add(*number);
@@ -192,7 +198,8 @@ async fn billed_usage_blocks(context: &PageContext) -> Result<Vec<Block>, Status
                 counted.into(),
                 row.reported.get(counter).copied().into(),
                 row.acknowledged.get(counter).copied().into(),
-                // A new series of totals begins after the cluster was restored or copied.
+                // After the cluster is restored or copied, it keeps new totals under a new id, the
+                // `series`.
                 if row.series == response.series { "current" } else { "earlier" }.into(),
             ]
         })

@@ -46,6 +46,7 @@ async fn entitlement_blocks(context: &PageContext) -> Result<Vec<Block>, Status>
         ("First contract ends", earliest(|set| &set.contract_end)),
         ("First maintenance ends", earliest(|set| &set.maintenance_until)),
     ]);
+    // `Block::command` shows the `leasehold` command that prints the same data.
     Ok(vec![facts, Block::command("entitlement show")])
 }
 
@@ -67,11 +68,13 @@ fn contact_blocks(context: &PageContext) -> Vec<Block> {
         ContactState::NotCounted | ContactState::Unspecified => Tone::Plain,
         ContactState::Current => Tone::Good,
         ContactState::Overdue => Tone::Warn,
+        // The deadline has passed, so the cluster grants nothing new.
         ContactState::Lapsed => Tone::Bad,
     };
-    // The time without contact is counted only after an entitlement is installed.
-    let is_counted = tone != Tone::Plain;
-    let duration_cell = |ms| Cell::from(is_counted.then(|| format_rough_duration(ms)));
+    // The deadline for reaching the vendor applies only after an entitlement is installed. Before
+    // that, the state is `NotCounted`, which has the plain tone above.
+    let has_contact_deadline = tone != Tone::Plain;
+    let duration_cell = |ms| Cell::from(has_contact_deadline.then(|| format_rough_duration(ms)));
     let destination = match (cloud.is_enrolled, format_list(&cloud.urls)) {
         (false, _) => "not enrolled: run leasehold cloud enroll".to_owned(),
         (true, urls) if urls.is_empty() => "as files".to_owned(),
@@ -86,6 +89,7 @@ fn contact_blocks(context: &PageContext) -> Vec<Block> {
         ),
         ("Reports go", destination.into()),
     ]);
+    // An exchange is one attempt to send a report. Its verdict is empty without a valid reply.
     let rows = cloud.exchanges.iter().rev().map(|exchange| {
         let verdict = match exchange.verdict.as_str() {
             "" => Cell::from("failed").with_tone(Tone::Bad),
@@ -108,6 +112,7 @@ fn contact_blocks(context: &PageContext) -> Vec<Block> {
             or_dash(&format_list(failures)),
         ]
     });
+    // `#` marks a numeric column.
     let table = Table::new("exchanges", &["Time", "#Report", "Result", "What failed"], rows);
     let table = table.with_empty_text("No report was sent yet.").apply_query(&context.query);
     let send_button = (!cloud.urls.is_empty())

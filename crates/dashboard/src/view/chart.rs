@@ -1,5 +1,5 @@
-//! Column charts and sparklines of a feature's units in use over time, as SVG path data. The
-//! template `parts.html` puts the paths into an `<svg>`.
+//! Column charts and sparklines that show how many license units of a feature were in use over
+//! time. The result is SVG path data, which the template `parts.html` puts into an `<svg>`.
 //!
 //! Each history row is one *step* on the x axis. A step without samples is drawn as a gap, never as
 //! zero. As in all SVG, y grows downwards: 0 is the top of the plot.
@@ -8,7 +8,7 @@ use std::fmt::Write;
 
 use leasehold_proto::v1;
 
-/// Each step is one unit wide, and the plot is this many units high. The browser stretches both.
+/// The height of the plot in SVG coordinates. Each step has width 1. The browser scales both axes.
 const PLOT_HEIGHT: u64 = 100;
 /// The top of a thin mark at the bottom of the plot.
 const THIN_MARK_Y: u64 = PLOT_HEIGHT - 5;
@@ -19,7 +19,7 @@ pub(crate) struct Chart {
     pub(super) title: String,
     /// The number at the top of the plot.
     pub(super) top: u64,
-    /// The entitled units, and the y coordinate of their line.
+    /// The number of licensed units, and the y coordinate of the line that marks this limit.
     pub(super) entitled: Option<(u64, u64)>,
     /// The path of the columns of peak use.
     pub(super) peak: String,
@@ -45,9 +45,11 @@ impl Chart {
     ) -> Self {
         let peaks = || rows.iter().map(|row| row.used.map(|used| used.peak));
         let top = peaks().flatten().fold(entitled.max(1), u64::max);
-        // In hundredths, because averages are often below 1.
+        // The average is the unit-seconds of use (`unit_s`) divided by the seconds with samples
+        // (`known_s`). It is in hundredths, because averages are often below 1.
         let averages =
             rows.iter().map(|row| row.used?.unit_s.saturating_mul(100).checked_div(row.known_s));
+        // `without` is the number of callers who went without a license.
         let tooltip = |row: &&v1::HistoryRow| match row.used {
             None => format!("{}: not known", format_time(row.from_unix_s)),
             Some(v1::HistoryUse { peak, without, .. }) => {
@@ -74,7 +76,8 @@ impl Chart {
     }
 }
 
-/// The path of a small chart of peaks. It is as high as the entitled units, or the highest peak.
+/// The path of a small chart of peaks. Its scale ends at `entitled` or at the highest peak,
+/// whichever is larger.
 pub(crate) fn sparkline(rows: &[&v1::HistoryRow], entitled: u64) -> String {
     let peaks = || rows.iter().map(|row| row.used.map(|used| used.peak));
     let top = peaks().flatten().fold(entitled.max(1), u64::max);
@@ -90,25 +93,25 @@ fn y_coordinate(value: u64, top: u64) -> u64 {
 /// A filled path with one column for each step, from the bottom up to its y coordinate. `None`
 /// leaves a step empty.
 ///
-/// Adjacent columns share one outline, and equal ones share one segment. For example,
+/// Adjacent columns share one outline, and equal neighbors share one top edge. For example,
 /// `[50, 50, None, 75]` gives `M0 100V50h2V100z` and then `M3 100V75h1V100z`.
-fn columns_path(heights: impl Iterator<Item = Option<u64>>) -> String {
-    let heights: Vec<Option<u64>> = heights.collect();
+fn columns_path(column_tops: impl Iterator<Item = Option<u64>>) -> String {
+    let column_tops: Vec<Option<u64>> = column_tops.collect();
     let mut path = String::new();
     let mut x = 0;
-    let mut is_open = false;
-    for run in heights.chunk_by(|height, next| height == next) {
+    let mut is_outline_open = false;
+    for run in column_tops.chunk_by(|top, next| top == next) {
         // Writing to a string does not fail.
-        let _ = match (run[0], is_open) {
+        let _ = match (run[0], is_outline_open) {
             (Some(y), false) => write!(path, "M{x} {PLOT_HEIGHT}V{y}h{}", run.len()),
             (Some(y), true) => write!(path, "V{y}h{}", run.len()),
             (None, true) => write!(path, "V{PLOT_HEIGHT}z"),
             (None, false) => Ok(()),
         };
         x += run.len();
-        is_open = run[0].is_some();
+        is_outline_open = run[0].is_some();
     }
-    if is_open { format!("{path}V{PLOT_HEIGHT}z") } else { path }
+    if is_outline_open { format!("{path}V{PLOT_HEIGHT}z") } else { path }
 }
 
 #[cfg(test)]

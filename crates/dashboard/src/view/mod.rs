@@ -21,7 +21,8 @@ pub(crate) struct Page {
 #[derive(Debug)]
 pub(crate) struct Section {
     heading: String,
-    /// A line that says how old the numbers are. If it is `None`, the headline's age applies.
+    /// A note that says how old the section's data is. With `None`, the data is as old as the
+    /// page's [`Headline`] says.
     age: Option<String>,
     blocks: Vec<Block>,
 }
@@ -51,7 +52,7 @@ pub(crate) struct Concern {
     pub(crate) buttons: Vec<Button>,
 }
 
-/// How good a state is. Each tone has a color and a shape, and is always shown with a text.
+/// The severity of a state. Each tone has a color and a shape, and is always shown with a text.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tone {
     #[default]
@@ -88,8 +89,8 @@ pub(crate) struct Cell {
 #[derive(Debug, Default)]
 pub(crate) struct Form {
     pub(crate) action: String,
-    /// The secret of a POST form: the session's CSRF token, or that of the sign-in link. `None`
-    /// makes it a GET form.
+    /// The secret that a POST form sends: the session's CSRF token, or the secret of a sign-in
+    /// link. `None` makes it a GET form.
     pub(crate) token: Option<String>,
     /// The names and values of hidden fields.
     pub(crate) hidden: Vec<(String, String)>,
@@ -118,11 +119,12 @@ pub(crate) enum Input {
 #[derive(Template)]
 #[template(path = "live.html")]
 pub(crate) struct LiveFragment<'a> {
-    /// Whether calls get licenses, and how old the data is. `None` before the sign-in.
+    /// `None` if the user is not signed in.
     pub(crate) headline: Option<Headline>,
     pub(crate) page: &'a Page,
 }
 
+/// The top of a page: whether phone calls get licenses, and how old the data is.
 pub(crate) struct Headline {
     pub(crate) tone: Tone,
     pub(crate) sentence: String,
@@ -142,8 +144,10 @@ pub(crate) struct HtmlDocument<'a> {
 
 /// The header and the menu around the pages of a signed-in user.
 pub(crate) struct PageFrame<'a> {
+    /// The user's name and role.
     pub(crate) who: String,
     pub(crate) csrf_token: &'a str,
+    /// A flash message with the result of the user's last action.
     pub(crate) notice: Option<String>,
     /// The path and title of each page in the menu.
     pub(crate) menu: &'a [(&'a str, &'a str)],

@@ -17,7 +17,7 @@ const MIN_ROWS_FOR_FILTER: usize = 12;
 
 #[derive(Debug)]
 pub(crate) struct Table {
-    /// Names the table for screen readers, and its fields in the URL.
+    /// The table's name for screen readers. It is also the prefix of its fields in the URL.
     pub(super) name: &'static str,
     pub(super) headers: Vec<ColumnHeader>,
     pub(crate) rows: Vec<Vec<Cell>>,
@@ -60,7 +60,7 @@ impl Table {
         Self { empty, ..self }
     }
 
-    /// Filters and sorts the rows as the URL says, and keeps those of one page.
+    /// Filters and sorts the rows as the URL says, and keeps only the rows of the requested page.
     pub(crate) fn apply_query(mut self, query: &PageQuery) -> Self {
         self.filter(query);
         self.sort(query);
@@ -141,10 +141,11 @@ impl Table {
             .map_or((requested_order, false), |label| (label, true));
         for (column, header) in self.headers.iter_mut().enumerate() {
             let is_sorted = header.label == label;
-            // A click reverses the current order. Other numeric columns start with the largest.
+            // A click on the sorted column reverses its order. A click on another column sorts
+            // numbers in descending order, and text in ascending order.
             let descends_next = if is_sorted { !is_descending } else { header.is_numeric };
             let next_order = format!("{}{}", if descends_next { "-" } else { "" }, header.label);
-            // A column with equal texts, such as one of buttons, has nothing to sort by.
+            // A column gets no sort link if all its cells have the same text, as with buttons.
             let has_distinct_values =
                 self.rows.windows(2).any(|rows| rows[0][column].text != rows[1][column].text);
             header.href = has_distinct_values

@@ -1,8 +1,9 @@
 //! The command line's gRPC client for a node's admin API. All operator commands use it.
 //!
-//! [`AdminOptions`] are the connection flags, which a profile can supply. They give an
-//! [`AdminTarget`]: a lazy channel to the first node that accepts a connection. The target puts a
-//! deadline on each request, and turns gRPC errors into messages and exit codes.
+//! [`AdminOptions`] are the connection flags. Their values can also come from a *profile*, a named
+//! section of `profiles.toml`. From them, a command builds an [`AdminTarget`]: a lazy channel to
+//! the first node that accepts a connection. The target puts a timeout on each request, and turns
+//! gRPC errors into messages and exit codes.
 
 use std::error::Error;
 use std::future::Future;
@@ -62,8 +63,8 @@ pub(super) struct AdminOptions {
     plain_text: bool,
 }
 
-/// The heading of the connection options in help texts. Each option names it, because a heading for
-/// the whole struct would also apply to the command's options that follow.
+/// The heading of the connection options in help texts. It is set on each option. If it were set on
+/// the struct, clap would also apply it to a command's options after the flattened struct.
 pub(super) const CONNECTION_HEADING: &str = "Connection";
 const DEFAULT_ADMIN_ADDRESS: &str = "127.0.0.1:7401";
 
@@ -72,25 +73,26 @@ const DEFAULT_ADMIN_ADDRESS: &str = "127.0.0.1:7401";
 pub(super) struct AdminTarget {
     address: LastTriedAddress,
     channel: Channel,
+    /// Why the node rejected this client's certificate on the newest connection, if it did.
     last_rejection: LastCertificateRejection,
     is_encrypted: bool,
-    /// Extra time on each deadline, for resolving names and for trying other addresses first.
+    /// Extra time on each timeout, for resolving names and for trying other addresses first.
     connect_allowance: Duration,
 }
 
 /// How long a command waits for an answer. The node answers a read from memory. A change needs a
 /// commit, which may have to wait for elections.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a new node may take until it accepts operators. Until then, the program tries again
-/// after each `NODE_START_RETRY_INTERVAL`.
+/// How long a starting node may take to open its admin port. Until then, the program retries every
+/// `NODE_START_RETRY_INTERVAL`.
 const NODE_START_TIMEOUT: Duration = Duration::from_secs(5);
 const NODE_START_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Fits the largest number of history rows that a node sends, with a margin.
 const MAX_HISTORY_BYTES: usize = 32 << 20;
 /// Fits a run of diagnostics in a cluster of 100 nodes with the longest addresses, with a margin.
 const MAX_DIAGNOSTICS_BYTES: usize = 16 << 20;
-/// The deadline to bootstrap a cluster, whose first node waits up to 15 s for an election. Joining
-/// may take as long.
+/// The timeout for bootstrapping a cluster. Its first node waits up to 15 s for an election.
+/// Joining a cluster may take as long.
 pub(super) const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl AdminOptions {
@@ -166,6 +168,7 @@ impl AdminTarget {
         // In the worst case, the attempt at each address before the last one times out.
         let mut connect_allowance =
             CONNECT_ATTEMPT_TIMEOUT * u32::try_from(addresses.len() - 1).unwrap_or(0);
+        // A name that is not in the resolver's cache needs a DNS lookup first.
         if addresses.iter().any(|address| resolver.cached_addresses(address).is_empty()) {
             connect_allowance += RESOLVER_TIMEOUT;
         }
@@ -180,7 +183,7 @@ impl AdminTarget {
         AdminClient::new(self.channel.clone())
     }
 
-    /// Like [`AdminTarget::client`], for sites and backup sets.
+    /// Like [`AdminTarget::client`], for draining sites and activating spare licenses.
     #[must_use]
     pub(super) fn failover(&self) -> FailoverClient<Channel> {
         FailoverClient::new(self.channel.clone())
@@ -192,7 +195,7 @@ impl AdminTarget {
         UsageClient::new(self.channel.clone())
     }
 
-    /// Like [`AdminTarget::client`], for the checkouts and denials of engines.
+    /// Like [`AdminTarget::client`], for who holds licenses and whose requests were denied.
     #[must_use]
     pub(super) fn engines(&self) -> EnginesClient<Channel> {
         EnginesClient::new(self.channel.clone())
@@ -264,22 +267,22 @@ impl AdminTarget {
         self.call(optional_call).await
     }
 
-    /// Like [`AdminTarget::call`], with the given deadline.
+    /// Like [`AdminTarget::call`], with the given timeout.
     ///
     /// # Errors
     /// Like [`AdminTarget::call`].
     pub(super) async fn call_with_timeout<T>(
         &self,
-        deadline: Duration,
+        timeout: Duration,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, Failure> {
-        let deadline = deadline + self.connect_allowance;
-        match tokio::time::timeout(deadline, call).await {
+        let timeout = timeout + self.connect_allowance;
+        match tokio::time::timeout(timeout, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(self.status_to_failure(&status)),
             Err(_) => {
                 let address = self.address.get();
-                let seconds = deadline.as_secs();
+                let seconds = timeout.as_secs();
                 Err(Failure::unreachable(format!("{address} gave no answer in {seconds} s")))
             }
         }
@@ -293,7 +296,7 @@ impl AdminTarget {
     /// Like [`AdminTarget::call`].
     pub(super) async fn call_starting_node<T>(
         &self,
-        deadline: Duration,
+        timeout: Duration,
         call: impl AsyncFn(AdminClient<Channel>) -> Result<Response<T>, Status>,
     ) -> Result<T, Failure> {
         let started_at = Instant::now();
@@ -310,7 +313,7 @@ impl AdminTarget {
                 }
             }
         };
-        self.call_with_timeout(deadline, call).await
+        self.call_with_timeout(timeout, call).await
     }
 
     /// Turns a gRPC error into a message and an exit code. The code tells scripts whether the node
@@ -325,7 +328,8 @@ impl AdminTarget {
             return Failure::failed(format!("{address} refuses your certificate: {rejection}"));
         }
         let root_cause = std::iter::successors(status.source(), |cause| (*cause).source()).last();
-        // A status from the node has no cause. If there is a cause, the connection has failed.
+        // A status that the node has sent has no source error. So a source error means that the
+        // connection has failed.
         match (status.code(), root_cause) {
             (Code::Unimplemented, _) => Failure::failed(format!(
                 "{address} does not know this request: is it the node's admin port, and its \

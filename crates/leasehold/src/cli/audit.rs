@@ -42,7 +42,7 @@ struct AuditRow {
     at: Option<String>,
     /// The node that got the request.
     node: u64,
-    /// The name in the client's certificate. `null`: it has none, or there is no certificate.
+    /// The name in the client's certificate. `null` without a certificate or without a name.
     who: Option<String>,
     role: Option<String>,
     address: String,
@@ -51,7 +51,7 @@ struct AuditRow {
     reason: Option<String>,
     result: String,
     detail: Option<String>,
-    /// How many equal attempts this entry stands for.
+    /// How many identical attempts were merged into this entry.
     times: u32,
     /// The texts for the table.
     #[serde(skip)]
@@ -65,6 +65,7 @@ struct AuditRow {
 pub(super) async fn run(options: &AuditOptions, output: Output) -> Result<(), Failure> {
     let AuditOptions { limit, refused, connection } = options;
     let target = connection.target()?;
+    // `without_done` omits the actions that succeeded.
     let request = v1::ListAuditRequest { limit: *limit, without_done: *refused };
     let response = target.call(target.audit().list_audit(request)).await?;
     let v1::ListAuditResponse { entries, silent_nodes } = response;

@@ -1,5 +1,6 @@
-//! `leasehold bench`: a load generator that measures how fast a node grants checkouts. This file
-//! turns the options into a plan and shows the progress. [`crate::bench`] does the measuring.
+//! `leasehold bench`: a load generator that measures how fast a node grants checkouts (requests for
+//! license units). This file turns the options into a plan and shows the progress.
+//! [`leasehold_demo::bench`] does the measuring.
 
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
@@ -69,7 +70,7 @@ fn range_parser(range: std::ops::RangeInclusive<u64>) -> clap::builder::RangedU6
 }
 
 pub(super) async fn run(options: &BenchOptions, output: Output) -> Result<(), Failure> {
-    // The function returns the new limit, which does not matter here.
+    // Each connection is an open file. The function returns the new limit, which is not needed.
     let _ = raise_open_files_limit();
     let mut progress = ProgressLine::on_stderr();
     if let Some(max_outstanding) = options.outstanding {
@@ -82,6 +83,7 @@ pub(super) async fn run(options: &BenchOptions, output: Output) -> Result<(), Fa
     let report = bench::run(&options.plan()?, |stage| progress.show(stage)).await?;
     progress.clear();
     output.print(&report, BenchReport::text)?;
+    // `targets` are the performance goals. They are unrelated to `BenchTarget`, the measured node.
     fail_unless(report.targets.iter().all(|target| target.met))
 }
 

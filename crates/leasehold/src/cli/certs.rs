@@ -1,5 +1,6 @@
 //! `leasehold certs dev`: creates a throwaway CA, and TLS certificates for nodes, operators and
-//! engines. They are for tests and demos. The crate `leasehold-local-cluster` writes the files.
+//! speech engines (the cluster's clients). They are for tests and demos. The crate
+//! `leasehold-local-cluster` writes the files.
 
 use std::path::PathBuf;
 

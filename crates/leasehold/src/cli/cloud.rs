@@ -1,9 +1,12 @@
 //! `leasehold cloud`: the cluster's link to the software vendor.
 //!
 //! A cluster *enrolls* once, with an activation code. After that, its leader sends a usage *report*
-//! each day to a License Node (the vendor's server), and the reply may contain a new entitlement
-//! (the signed list of licenses). One such attempt is an *exchange*. An air-gapped site carries
-//! reports and replies as files. Without a reply for too long, the cluster grants nothing new.
+//! each day to a License Node (the vendor's server). The reply has the vendor's *verdict* on the
+//! report, and may contain a new entitlement (the signed list of licenses). One attempt to send a
+//! report is an *exchange*. At an air-gapped site, operators carry reports and replies as files.
+//!
+//! If the vendor does not reply for too long, the contact has *lapsed*, and the cluster grants no
+//! new licenses.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -55,6 +58,7 @@ pub(super) struct EnrollOptions {
     /// you carry reports and replies as files.
     #[arg(long, value_name = "URL")]
     url: Vec<String>,
+    // `order` holds the operator's reason for the command, and the connection options.
     #[command(flatten)]
     order: CloudActionOptions,
 }
@@ -189,8 +193,9 @@ async fn wait_for_vendor_reply(
             if !is_accepted(&last.verdict) {
                 return Err(Failure::failed(failure_text(&ExchangeOutput::from(last.clone()))));
             }
-            // Another report may have been in progress when the operator asked for one. Then the
-            // loop continues until the vendor has also answered the requested one.
+            // This reply may belong to a report that was already in flight when the operator asked
+            // for a new one. So keep polling while the requested report has not been created yet
+            // (`is_asked`), or any report is in flight (`report_under_way` is its number).
             if !status.is_asked && status.report_under_way == 0 {
                 return Ok(());
             }
@@ -205,8 +210,8 @@ async fn wait_for_vendor_reply(
     }
 }
 
-/// Whether the vendor has accepted a report. The verdict `fork` means that two clusters continue
-/// from the same state, but the vendor has still accepted the report.
+/// Whether the vendor has accepted a report. The verdict `fork` means that the vendor has seen two
+/// clusters continue from the same state, as after a copy. It has still accepted the report.
 fn is_accepted(verdict: &str) -> bool {
     matches!(verdict, "accepted" | "fork")
 }
@@ -301,7 +306,8 @@ impl FileOptions {
     fn read(&self) -> anyhow::Result<Vec<u8>> {
         let unreadable = || format!("{} can't be read", self.file.display());
         let length = std::fs::metadata(&self.file).with_context(unreadable)?.len();
-        // Replies and key sets are read here, and a key set is smaller than the largest reply.
+        // The file is an encrypted (sealed) reply, or a set of the vendor's public keys. One limit
+        // fits both, because a key set is smaller than the largest reply.
         let max_bytes = SEALED_REPLY_BYTES_MAX as u64;
         anyhow::ensure!(
             length <= max_bytes,
@@ -315,14 +321,14 @@ impl FileOptions {
 /// The output of `cloud status`.
 #[derive(Debug, Serialize)]
 struct VendorStatus {
-    /// `not enrolled`, `enrolling`, `enrolled` or `retired`.
+    /// `not enrolled`, `enrolling`, `enrolled`, or `retired` (replaced by another cluster).
     enrolment: &'static str,
     endpoints: Vec<String>,
     /// The name of the key that signs reports.
     identity: Option<String>,
     /// The version of the vendor's key set.
     vendor_keys: u64,
-    /// `not counted`, `current`, `overdue` or `lapsed`.
+    /// `not counted` (no entitlement is installed yet), `current`, `overdue` or `lapsed`.
     contact: &'static str,
     /// The days since the vendor last answered, and the days left until the cluster stops granting.
     contact_age_days: f64,
@@ -333,7 +339,7 @@ struct VendorStatus {
     #[serde(rename = "report_under_way")]
     report_in_flight: Option<u64>,
     is_test_cluster: bool,
-    /// Whether this is a restored copy for an exercise, which never reports to the vendor.
+    /// Whether this cluster is a copy made to rehearse a restore. It never reports to the vendor.
     is_rehearsal: bool,
     /// The last attempt to send a report, if there was one.
     last: Option<ExchangeOutput>,
@@ -369,6 +375,7 @@ fn vendor_status(status: v1::CloudStatusResponse, sets: Vec<v1::LicenseSet>) -> 
     let days = |ms: u64| (ms as f64 / day_ms as f64 * 10.0).round() / 10.0;
     let identity = <[u8; 32]>::try_from(&status.identity[..]).ok();
     VendorStatus {
+        // `is_new` means that the vendor has not answered the activation code yet.
         enrolment: match (status.is_enrolled, status.is_new, status.is_retired) {
             (false, ..) => "not enrolled",
             (true, true, _) => "enrolling",

@@ -1,8 +1,9 @@
 //! `leasehold cluster`: bootstraps a Raft cluster (`init`), joins a node to one (`join`), and
 //! shows or changes two cluster-wide settings.
 //!
-//! The *timings* are the durations of node leases, heartbeats and checkouts. The *format level* is
-//! the cluster version: what all nodes can read. It rises after a rolling upgrade, and never falls.
+//! The *timings* include the duration of a node's lease, the heartbeat interval, and the TTL of a
+//! checkout (a grant of license units to a client). The *format level* is the version of the data
+//! formats that all nodes can read. It rises after a rolling upgrade, and never falls.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -156,7 +157,8 @@ async fn show_or_set_timings(options: &SetTimingsOptions, output: Output) -> Res
     let mut current = target.call(target.client().show_timings(v1::ShowTimingsRequest {})).await?;
     if let timings @ Some(_) = options.timings.to_wire() {
         // A compare-and-set: the cluster rejects this request if another operator has changed the
-        // timings since they were read above.
+        // timings since they were read above. `current.change` is the revision that was read, and
+        // `after` is the expected revision.
         let request = v1::SetTimingsRequest {
             timings,
             after: current.change,
@@ -248,9 +250,10 @@ impl TimingsOptions {
 #[derive(Debug, Serialize)]
 struct ClusterTimings {
     in_force: TimingsOutput,
-    /// After a change of the timings, leases and checkouts from before the change may still run.
-    /// Until they have ended, the cluster waits for the durations in this field before it grants
-    /// the units of a dead node again. After that, the field is `null`.
+    /// The timings that decide how long the cluster waits before it grants a dead node's units
+    /// again. Suppose the checkout TTL is lowered from 60 s to 30 s. Older checkouts may still last
+    /// 60 s, so the cluster keeps waiting that long. The field is `null` once all leases and
+    /// checkouts from before the change have ended. The API calls it `promised`.
     waited_for: Option<TimingsOutput>,
 }
 
@@ -319,7 +322,7 @@ pub(super) struct LevelOptions {
     connection: AdminOptions,
 }
 
-/// The format level is what all nodes can read. After it has risen, a node can't go back to a
+/// The cluster's format level. After the level has risen, a node can't be downgraded to a software
 /// version that does not support it.
 #[derive(Debug, Serialize)]
 struct ClusterLevel {
@@ -371,11 +374,11 @@ fn level_text(cluster: &ClusterLevel) -> String {
 
 /// Returns a sentence about whether the level rises, and when.
 fn level_forecast_text(cluster: &ClusterLevel) -> String {
-    let can_rise = |node: &&NodeLevel| node.highest > cluster.level;
-    if !cluster.nodes.iter().any(|node| can_rise(&node)) {
+    let supports_higher_level = |node: &&NodeLevel| node.highest > cluster.level;
+    if !cluster.nodes.iter().any(|node| supports_higher_level(&node)) {
         return "No node supports a higher one.".to_owned();
     }
-    if let Some(outdated) = cluster.nodes.iter().find(|node| !can_rise(node)) {
+    if let Some(outdated) = cluster.nodes.iter().find(|node| !supports_higher_level(node)) {
         return format!("It can't rise before node {} is upgraded, or removed.", outdated.node);
     }
     let when = cluster.rises_in_ms.map_or_else(

@@ -67,7 +67,7 @@ pub(super) fn run(command: &ConfigCommand, output: Output) -> Result<(), Failure
     warn_of_unusable_addresses(&config);
     warn_of_unwritable_data_dir(&config.node.data_dir);
     let settings = config.settings().into_iter().map(SettingRow::from).collect();
-    output.print(&ConfigCheckOutput { file: file.display().to_string(), settings }, text)
+    output.print(&ConfigCheckOutput { file: file.display().to_string(), settings }, settings_text)
 }
 
 /// Warns of advertised addresses that don't resolve, or that resolve to a wildcard like `0.0.0.0`.
@@ -107,7 +107,7 @@ impl From<Setting> for SettingRow {
     }
 }
 
-fn text(checked: &ConfigCheckOutput) -> String {
+fn settings_text(checked: &ConfigCheckOutput) -> String {
     let mut text =
         format!("{} is valid. Settings marked with * differ from the default.\n", checked.file);
     let mut section = "";

@@ -44,8 +44,9 @@ pub(super) async fn run(options: &DashboardOptions, output: Output) -> Result<()
     output.print(&link, |link| format!("{}\n", link.link))
 }
 
-/// The origin at which a browser reaches the dashboard. With TLS, its host is the one at which this
-/// command has reached the node, because the node's certificate is valid for it.
+/// The origin at which a browser reaches the dashboard. With TLS, the host must match the node's
+/// certificate, so it is taken from `admin_address`, where this command has just reached the node.
+/// Without TLS, or if the dashboard listens only on loopback, the listen address is used.
 fn dashboard_origin(response: &v1::CreateSignInLinkResponse, admin_address: &str) -> String {
     let host = admin_address.rsplit_once(':').map_or(admin_address, |(host, _)| host);
     match response.listen.parse::<SocketAddr>() {

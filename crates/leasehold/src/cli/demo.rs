@@ -1,6 +1,9 @@
-//! `leasehold demo`: runs a three-node cluster with simulated engines on this machine, and kills
-//! nodes to show the failover. This file has the options, the signal handling and the exit code.
-//! [`crate::demo`] runs the scenario.
+//! `leasehold demo`: runs a three-node cluster with simulated speech engines (its clients) on this
+//! machine, and kills nodes to show the failover. The units of a killed node are *frozen* until its
+//! clients must have stopped using them.
+//!
+//! This file has the options, the signal handling and the exit code. [`leasehold_demo::demo`] runs
+//! the scenario.
 
 use std::time::Duration;
 
@@ -67,7 +70,8 @@ pub(super) async fn run(options: &DemoOptions, output: Output) -> Result<(), Fai
     if summary.is_good { Ok(()) } else { Err(Failure::silent(Exit::Failed)) }
 }
 
-/// The longest round trip that works with the default timings of a cluster. See `election_max_ms`.
+/// The longest round trip that works with the default timings of a cluster. The leader waits this
+/// long for the answer to a heartbeat, which is a fifth of the timing `election_max_ms`.
 const MAX_ROUND_TRIP_MS: u64 = 200;
 
 /// Parses a round trip such as `80ms`.

@@ -1,5 +1,6 @@
 //! `leasehold denials`: lists the last checkouts (requests for license units) that the nodes have
-//! denied, with the reason and whether the caller got a license soon afterwards.
+//! denied. Each row has the reason, and says whether the phone call that needed the license (the
+//! *caller*) got one soon afterwards.
 
 use clap::Args;
 use leasehold_display::{
@@ -36,7 +37,7 @@ struct DenialsOutput {
 #[derive(Debug, Serialize)]
 struct DenialRow {
     at: Option<String>,
-    /// `null`: the node has forgotten the name.
+    /// The client's name or address. `null` if the node no longer stores it.
     client: Option<String>,
     site: String,
     node: u64,
@@ -46,6 +47,7 @@ struct DenialRow {
     /// The feature that the reason is about, with its units at that moment.
     feature: Option<String>,
     units_in_use: u64,
+    /// Units that belonged to a failed node, and were not free yet.
     units_frozen: u64,
     units_entitled: u64,
     /// How often this request was denied.
@@ -93,7 +95,7 @@ impl From<v1::DeniedCheckout> for DenialRow {
             requested: denied
                 .wanted
                 .into_iter()
-                .map(|line| RequestedFeature { feature: line.feature, units: line.units })
+                .map(|item| RequestedFeature { feature: item.feature, units: item.units })
                 .collect(),
             feature: non_empty(denied.feature),
             units_in_use: denied.units_in_use,
@@ -128,9 +130,9 @@ impl DenialsOutput {
 
 impl DenialRow {
     fn cells(&self) -> [String; COLUMNS.len()] {
-        let requested = self.requested.iter().map(|line| match line.units {
-            1 => line.feature.clone(),
-            units => format!("{}={units}", line.feature),
+        let requested = self.requested.iter().map(|item| match item.units {
+            1 => item.feature.clone(),
+            units => format!("{}={units}", item.feature),
         });
 
         let in_use = match self.units_entitled {

@@ -42,7 +42,7 @@ pub(super) struct DoctorOptions {
 
 /// A node ends a run within 15 s, and then writes it to its disk.
 const DIAGNOSTICS_TIMEOUT: Duration = Duration::from_secs(20);
-/// With more paths, the table has only those that have not passed, so that they fit on a screen.
+/// If a run has more paths than this, the table omits those that passed, to fit on a screen.
 const MAX_ROWS: usize = 40;
 
 #[derive(Debug, Serialize)]
@@ -111,7 +111,7 @@ struct StepResultRow {
 struct PathChangeRow {
     #[serde(flatten)]
     ends: PathEndpoints,
-    /// `null`: that run does not have the path.
+    /// The path's result in the compared run, and in this run. `null` if a run lacks the path.
     before: Option<String>,
     now: Option<String>,
     text: String,
@@ -127,7 +127,8 @@ pub(super) async fn run(options: &DoctorOptions, output: Output) -> Result<(), F
         return output.print(&DoctorRunList { runs }, DoctorRunList::text);
     }
     if let Some(number) = show {
-        // For the API, 0 means the newest run, and the run before it.
+        // In this request, `number: 0` selects the newest run, and `compare_with: 0` selects the
+        // run before the shown one. `passed_only_from: 0` asks for the paths of all nodes.
         let number = number.unwrap_or(0);
         let compare_with = compare.unwrap_or(0);
         let request = v1::ShowDiagnosticsRequest { number, compare_with, passed_only_from: 0 };
@@ -234,8 +235,8 @@ impl Diagnosis {
     }
 
     fn paths_table(&self) -> String {
-        let is_short = self.paths.len() <= MAX_ROWS;
-        let shown = self.paths.iter().filter(|path| is_short || path.result != "passed");
+        let fits_on_screen = self.paths.len() <= MAX_ROWS;
+        let shown = self.paths.iter().filter(|path| fits_on_screen || path.result != "passed");
         let rows: Vec<Vec<String>> = shown.map(PathResultRow::cells).collect();
         if rows.is_empty() {
             return String::new();
@@ -249,8 +250,8 @@ impl Diagnosis {
         render_table(&table)
     }
 
-    /// What was seen and what repairs it, for the steps that have failed or have a warning. Steps
-    /// with the same texts share them.
+    /// For each step that failed or has a warning, says what it observed and how to repair it. If
+    /// several steps have the same texts, they are listed together and the texts appear once.
     fn problem_texts(&self) -> Vec<String> {
         // Each group has the heading lines of its steps, and the texts that they share.
         let mut groups: Vec<(String, String)> = Vec::new();
@@ -420,6 +421,7 @@ fn wrap_with_label(label: &str, text: &str) -> String {
     for (index, word) in words.enumerate() {
         if index > 0 && line.chars().count() + 1 + word.chars().count() > WIDTH {
             wrapped += &(line + "\n");
+            // Indents by the width of the label: 2 spaces and 7 characters.
             line = " ".repeat(9);
         }
         line += &format!(" {word}");

@@ -1,8 +1,8 @@
-//! `leasehold checkout | renew | checkin | health`: sends by hand the requests that a speech engine
-//! sends, to test a cluster. These commands use the node's port for engines, not its admin API.
+//! `leasehold checkout | renew | checkin | health`: tests a cluster with the same requests that its
+//! clients, the speech engines, send. These commands use a node's engine port, not its admin API.
 //!
 //! A *checkout* grants license units until a deadline, and returns a *receipt*: an opaque token,
-//! printed in Base64. The holder shows the receipt to renew the checkout, or to check it in.
+//! printed in Base64. The client presents it to renew the checkout, or to end it (*check in*).
 
 use std::io::{IsTerminal, Read, stdin};
 use std::path::PathBuf;
@@ -130,6 +130,7 @@ struct DenialOutput {
     feature: Option<String>,
     retry_after_ms: u64,
     units_in_use: u64,
+    /// Units that belonged to a failed node, and are not free yet.
     units_frozen: u64,
     units_entitled: u64,
     /// For `bad_request`: the field that is outside its limits.
@@ -143,6 +144,7 @@ struct EngineRequestOutput {
 
 pub(super) async fn checkout(arguments: CheckoutArguments, output: Output) -> Result<(), Failure> {
     let connection = arguments.connection.connect().await?;
+    // The API takes a batch of checkouts (items). Each has one *line* per requested feature.
     let lines = arguments.lines.into_iter();
     let item = v1::CheckoutItem {
         request_id: new_request_id().map_err(anyhow::Error::from)?.to_vec().into(),
@@ -202,8 +204,8 @@ pub(super) async fn checkin(arguments: CheckinArguments, output: Output) -> Resu
     print_outcome(answer, output)
 }
 
-/// Prints an answer. A denial is also returned as an error, so that the command fails. As text,
-/// only the error is printed.
+/// Prints an answer. A denial is returned as an error, so that the command fails. With JSON output,
+/// the denial is also printed as a result.
 fn print_outcome(answer: EngineRequestOutcome, output: Output) -> Result<(), Failure> {
     let denied = match &answer {
         EngineRequestOutcome::Denied(denied) => {
@@ -272,6 +274,7 @@ impl EngineOptions {
         let endpoint = |address: String| Endpoint { address, site: String::new() };
         let config = ClientConfig {
             endpoints: engines.into_iter().map(endpoint).collect(),
+            // No node discovery: use only the given addresses.
             learns_nodes: false,
             site: String::new(),
             security,
@@ -280,7 +283,7 @@ impl EngineOptions {
         let mut connections = Connection::to_all(&config).map_err(anyhow::Error::from)?;
         let resolver_deadline = tokio::time::Instant::now() + RESOLVER_TIMEOUT;
         while let Some(connection) = connections.first() {
-            // After the deadline, the request reports the slow resolver.
+            // Wait for the DNS lookup. A timeout is ignored, because the next request reports it.
             let _ =
                 tokio::time::timeout_at(resolver_deadline, connection.wait_for_resolver()).await;
             // The last address needs no probe: the request itself reports a failure.
@@ -299,7 +302,8 @@ impl EngineOptions {
     }
 
     /// Returns the addresses, the TLS files, and whether to connect without encryption. If a
-    /// profile is named, it supplies each option that is not on the command line.
+    /// profile (a section of `profiles.toml`) is named, it supplies each option that is not on the
+    /// command line.
     fn with_profile(&self) -> Result<(Vec<String>, EngineTlsOptions, bool), Failure> {
         let Some((name, profile)) = self.profile.load()? else {
             return Ok((self.engines.clone(), self.files.clone(), self.plain_text));
@@ -380,8 +384,8 @@ pub(super) struct ReceiptArgument {
     receipt: Option<String>,
 }
 
-/// The limit for the input. A receipt is shorter, and so is the output of `checkout` or
-/// `renew`.
+/// How much of a file or of standard input is read. This fits the whole output of `checkout` or
+/// `renew`, which ends with the receipt.
 const MAX_RECEIPT_INPUT_BYTES: u64 = 64 << 10;
 
 impl ReceiptArgument {

@@ -1,6 +1,6 @@
-//! `leasehold entitlement`: installs or shows the entitlement, which is the document, signed by the
-//! vendor, that lists the license sets that the customer has bought. `install` also prints a diff
-//! against the entitlement in force.
+//! `leasehold entitlement`: installs or shows the *entitlement*, a document that the vendor signs.
+//! It lists the customer's *license sets*: bundles with a number of units for each feature.
+//! `install` also prints a diff against the entitlement that is installed.
 
 use std::path::{Path, PathBuf};
 
@@ -61,6 +61,7 @@ struct EntitlementOutput {
     cluster: String,
     customer: String,
     issued: String,
+    /// The cluster grants nothing new after this many days without a reply from the vendor.
     contact_days: u32,
     /// The name of the key with which the vendor signed the entitlement.
     signed_by: String,
@@ -76,7 +77,7 @@ pub(super) async fn run(command: EntitlementCommand, output: Output) -> Result<(
     }
 }
 
-/// Shows on standard error what an operator should know, and then installs the entitlement. With
+/// Prints the node's warnings about the entitlement to standard error, and then installs it. With
 /// `--dry-run`, installs nothing.
 ///
 /// # Errors
@@ -89,8 +90,8 @@ async fn install(options: InstallOptions) -> Result<InstallOutput, Failure> {
     let preview = if dry_run {
         Some(target.call(target.client().preview_entitlement(request)).await?)
     } else {
-        // Errors are ignored here. An older node has no previews, and after any other error the
-        // installation fails too, and says why.
+        // Ignore a failed preview, because an older node does not support previews. Any other
+        // problem also makes the installation below fail, which then reports it.
         target.client().preview_entitlement(request).await.ok().map(Response::into_inner)
     };
     let mut serial = 0;
@@ -202,7 +203,8 @@ fn diff_sets(old_sets: Vec<v1::LicenseSet>, new_sets: Vec<v1::LicenseSet>) -> Ve
     changes.collect()
 }
 
-/// Keeps the fields of a set that the vendor decides. Clears its state and the operators' settings.
+/// Prepares a set for the comparison of two entitlements. Clears its runtime state, the operators'
+/// override of which sites may use it (`placement`), and the author of that override (`placed`).
 fn entitled_fields_only(set: &v1::LicenseSet) -> v1::LicenseSet {
     v1::LicenseSet {
         state: v1::SetState::Unspecified.into(),
@@ -234,15 +236,17 @@ impl SetChange {
 }
 
 fn describe_set(set: &LicenseSetOutput) -> String {
-    let features = set.features.iter().map(|line| format!(" {}={}", line.feature, line.units));
+    let features = set.features.iter().map(|entry| format!(" {}={}", entry.feature, entry.units));
     let features: String = features.collect();
     format!("{}, contract {} to {},{features}", set.kind, set.contract_start, set.contract_end)
 }
 
 /// One text for each property or feature that differs, such as `cpa 200 → 500 units`.
 fn describe_changes(before: &LicenseSetOutput, after: &LicenseSetOutput) -> Vec<String> {
+    // The home is the site that a set is meant for. A set without one is "floating". `covers` lists
+    // the sites whose outage activates a backup set.
     let site = |home: &Option<String>| home.clone().unwrap_or_else(|| "floating".to_owned());
-    let facts = |set: &LicenseSetOutput| {
+    let properties = |set: &LicenseSetOutput| {
         [
             ("kind", set.kind.to_owned()),
             ("contract", format!("{} to {}", set.contract_start, set.contract_end)),
@@ -251,19 +255,20 @@ fn describe_changes(before: &LicenseSetOutput, after: &LicenseSetOutput) -> Vec<
             ("covers", set.covers.join(", ")),
         ]
     };
-    let facts = facts(before).into_iter().zip(facts(after)).filter(|(old, new)| old != new);
-    let facts = facts.map(|((name, old), (_, new))| format!("{name} {old} → {new}"));
+    let properties =
+        properties(before).into_iter().zip(properties(after)).filter(|(old, new)| old != new);
+    let properties = properties.map(|((name, old), (_, new))| format!("{name} {old} → {new}"));
     let units = |set: &LicenseSetOutput, feature: &str| {
-        set.features.iter().find(|line| line.feature == feature).map_or(0, |line| line.units)
+        set.features.iter().find(|entry| entry.feature == feature).map_or(0, |entry| entry.units)
     };
-    let added = after.features.iter().filter(|line| units(before, &line.feature) == 0);
-    let features = before.features.iter().chain(added).map(|line| &line.feature);
+    let added = after.features.iter().filter(|entry| units(before, &entry.feature) == 0);
+    let features = before.features.iter().chain(added).map(|entry| &entry.feature);
     let features = features.filter_map(|feature| {
         let old = units(before, feature);
         let new = units(after, feature);
         (old != new).then(|| format!("{feature} {old} → {new} units"))
     });
-    facts.chain(features).collect()
+    properties.chain(features).collect()
 }
 
 #[cfg(test)]

@@ -54,6 +54,7 @@ struct EventRow {
     text: String,
     node: Option<u64>,
     site: Option<String>,
+    /// The license set (a bundle of licenses) that the event is about.
     set: Option<String>,
     /// The operator who caused the event, if there was one.
     by: Option<String>,
@@ -66,6 +67,8 @@ const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(options: &EventsOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target()?;
+    // Without a leader, the events may be stale. This warns of that, and `require_leader` below
+    // turns it into an exit code.
     let leader_check = LeaderCheck::fetch(&target).await?;
     let EventsOptions { since, follow, .. } = *options;
     let (last_event_number, from_unix_ms) = match since {
@@ -102,7 +105,8 @@ pub(super) async fn run(options: &EventsOptions, output: Output) -> Result<(), F
 
 struct EventReader {
     target: AdminTarget,
-    /// The number of the newest event that was received.
+    /// The number of the newest event that was received. It starts at the number in `--since`, or
+    /// at 0, which asks for all events.
     last_event_number: u64,
     /// Events before this Unix time are not shown.
     from_unix_ms: i64,
@@ -144,7 +148,7 @@ impl EventReader {
         }
     }
 
-    /// Tells the user once per outage, and not at each failed attempt to reconnect.
+    /// Prints `message` once per lost connection, and not at each failed attempt to reconnect.
     fn on_disconnect(&mut self, message: &str) {
         if self.stream_state == EventStreamState::Connected {
             self.print_notice(message);
@@ -152,7 +156,7 @@ impl EventReader {
         self.stream_state = EventStreamState::Disconnected;
     }
 
-    /// Writes a message to standard error, apart from the events.
+    /// Writes a message to standard error, so that it does not mix with the events.
     fn print_notice(&self, message: &str) {
         print_notice(&format!("{message}; the last event was {}", self.last_event_number));
     }

@@ -1,6 +1,7 @@
 //! `leasehold explain`: a dry run of a checkout (an engine's request for license units). For each
-//! site, it prints whether a node would grant the request now, and if not, why each license set
-//! can't serve it and when a unit is expected to be free.
+//! site, it prints whether a node would grant the request now. If not, it says when a unit is
+//! expected to be free. A table shows each license set (a bundle of licenses) with the feature, and
+//! whether the engine may use it.
 
 use clap::Args;
 use leasehold_display::{
@@ -37,6 +38,7 @@ pub(super) struct ExplainOptions {
 #[derive(Debug, Serialize)]
 struct ExplainOutput {
     sites: Vec<SiteExplanation>,
+    /// Nodes that did not answer.
     silent_nodes: Vec<u64>,
 }
 
@@ -51,10 +53,12 @@ struct SiteExplanation {
     /// What the reason means.
     meaning: Option<String>,
     sets: Vec<SetExplanation>,
+    /// Units that queued requests wait for, at all nodes.
     units_waiting: u64,
     /// When a unit is expected to be free. `null`: not known.
     expected_in_ms: Option<u64>,
-    /// Why a unit becomes free: `calls_end`, `units_released` or `backup_activated`.
+    /// Why a unit will become free: a phone call ends (`calls_end`), the units of a failed node are
+    /// released (`units_released`), or spare licenses become active (`backup_activated`).
     expectation: Option<String>,
     /// The same as a text for people.
     #[serde(skip)]
@@ -68,8 +72,9 @@ struct SetExplanation {
     units_entitled: u64,
     units_in_use: u64,
     units_free: u64,
+    /// Units that belonged to a failed node, and are not free yet.
     units_frozen: u64,
-    /// Why the set does not serve the engine, such as `standby`. `null`: it does.
+    /// Why the engine may not use the set, such as `standby`. `null` if it may.
     obstacle: Option<String>,
     /// The same as a text for people.
     #[serde(skip)]
@@ -93,6 +98,7 @@ pub(super) async fn run(options: &ExplainOptions, output: Output) -> Result<(), 
     leader_check.print(output, &ExplainOutput { sites, silent_nodes }, ExplainOutput::text)
 }
 
+// The API calls the result of a dry run an *outlook*.
 impl From<v1::SiteOutlook> for SiteExplanation {
     fn from(dry_run: v1::SiteOutlook) -> Self {
         let reason = Some(dry_run.reason()).filter(|reason| *reason != v1::Reason::Unspecified);
@@ -165,7 +171,8 @@ impl SiteExplanation {
         if self.sets.is_empty() {
             return text;
         }
-        let mut table = new_table(&COLUMNS, &COLUMNS[1..5]);
+        let numeric_columns = &COLUMNS[1..5];
+        let mut table = new_table(&COLUMNS, numeric_columns);
         table.add_rows(self.sets.iter().map(SetExplanation::cells));
         text + &render_table(&table)
     }

@@ -2,8 +2,11 @@
 //! returns them to standby, and simulates the loss of a site or a node (`what-if`).
 //!
 //! A *backup set* is a set of licenses that stays on standby until a site that it covers has an
-//! outage, or an operator activates it. The commands `site`, `node` and `set` reuse the dry-run
-//! output and the loss warnings of this file.
+//! outage, or an operator activates it. An *outage* also includes the time in which an operator has
+//! *drained* the site, so that it grants nothing new. A *checkout* is a grant of license units for
+//! one phone call.
+//!
+//! The commands `site`, `node` and `set` reuse this file's dry-run output and loss warnings.
 
 use std::time::Duration;
 
@@ -87,7 +90,8 @@ pub(super) struct WhatIfOptions {
 const CLEAR_SCREEN: &str = "\x1b[2J\x1b[H";
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An override, which is an operator's order that stays in force until it is taken back.
+/// Who made an override, when and why. An override is an operator's lasting decision, such as
+/// draining a site or activating a backup set. The API's fields for it are named `word`.
 #[derive(Debug, Serialize)]
 pub(super) struct OverrideOutput {
     by: String,
@@ -108,9 +112,10 @@ pub(super) struct FailoverStatus {
 struct FailoverSiteRow {
     name: String,
     /// `up`, `down` or `drained`. `recovering`: the site is healthy again, but its outage is not
-    /// over yet. `withholding`: a node that was fenced or replaced may still grant units there.
+    /// over yet. `withholding`: a node there was fenced (shut out by an operator) or replaced. It
+    /// may keep granting until its lease has ended, so other nodes can't use its units yet.
     state: &'static str,
-    /// For how long the site has been healthy, or for how long it has not been.
+    /// The time since the site last changed between healthy and unhealthy.
     for_ms: u64,
     /// The number of the outage in progress, if there is one.
     outage: Option<u64>,
@@ -151,6 +156,7 @@ pub(super) async fn run(command: FailoverCommand, output: Output) -> Result<(), 
         FailoverCommand::Status(options) => show(&options, output).await,
         FailoverCommand::Activate(ActivateOptions { set, reason, for_ms, drill, connection }) => {
             let target = connection.target()?;
+            // 0 means no time limit.
             let for_ms = for_ms.unwrap_or(0);
             let request = v1::ActivateSetRequest { set: set.clone(), for_ms, reason, drill };
             target.call(target.failover().activate_set(request)).await?;
@@ -165,7 +171,6 @@ pub(super) async fn run(command: FailoverCommand, output: Output) -> Result<(), 
             if was_unchanged {
                 return print_change(output, set, unchanged, unchanged);
             }
-            // The first text is a released JSON value that scripts read, so it must not change.
             print_change(output, set, "lends nothing new", "grants nothing new")
         }
         FailoverCommand::WhatIf(options) => show_what_if(options, output).await,
@@ -204,6 +209,8 @@ async fn show_what_if(options: WhatIfOptions, output: Output) -> Result<(), Fail
         Some(node) => node.resolve_id(&target).await?,
         None => 0,
     };
+    // The request names a site or a node, and leaves the other empty or 0. An unspecified
+    // `departure` simulates an ordinary failure, and not a removal or a fence.
     let request = v1::WhatIfRequest {
         site: site.unwrap_or_default(),
         node_id,
@@ -213,7 +220,8 @@ async fn show_what_if(options: WhatIfOptions, output: Output) -> Result<(), Fail
     leader_check.print(output, &WhatIfOutput::from_response(request, response), WhatIfOutput::text)
 }
 
-/// Prints what a command has changed: `change` in JSON, and `text` for people.
+/// Prints what a command has changed: `change` in JSON, and `text` for people. Scripts match on the
+/// values of `change`, so they must stay the same. In them, "lends" means "grants".
 fn print_change(
     output: Output,
     set: String,
@@ -273,8 +281,8 @@ impl From<v1::SiteRecord> for FailoverSiteRow {
 }
 
 impl FailoverStatus {
-    /// Corrects what the answering node can't know without a leader: a site none of whose nodes
-    /// answers is down.
+    /// Without a leader, the replicated state of the sites is stale. This corrects it by which
+    /// voters answer now: if no voter of a site answers, the site is shown as down.
     pub(super) fn correct_without_leader(&mut self, leaderless: &LeaderlessStatus) {
         for site in &mut self.sites {
             match leaderless.is_site_reachable(&site.name) {
@@ -290,14 +298,15 @@ impl FailoverStatus {
 
 fn drain_text(drain: v1::SiteDrain) -> String {
     let operator_override = drain.word.map(OverrideOutput::from);
-    let ordered_by = operator_override.as_ref().map(OverrideOutput::text).unwrap_or_default();
+    let override_text = operator_override.as_ref().map(OverrideOutput::text).unwrap_or_default();
     let end = drain
         .ends_in_ms
         .map(|ms| format!(", for {} more", format_duration(ms)))
         .unwrap_or_default();
+    // A drain is suspended while no other site is up.
     let suspended =
         if drain.suspended { "; still grants units, because no other site is up" } else { "" };
-    format!("{ordered_by}{end}{suspended}")
+    format!("{override_text}{end}{suspended}")
 }
 
 impl From<v1::BackupSet> for BackupSetRow {
@@ -308,6 +317,8 @@ impl From<v1::BackupSet> for BackupSetRow {
             let delay = format_duration(in_ms);
             remarks.push(format!("becomes active for {site} in {delay} unless {site} recovers"));
         }
+        // `silenced` lists the sites whose current outage does not activate the set, because an
+        // operator has returned the set to standby.
         if !set.silenced.is_empty() {
             remarks.push(format!("ignores the outage of {}", set.silenced.join(", ")));
         }
@@ -324,7 +335,8 @@ impl From<v1::BackupSet> for BackupSetRow {
     }
 }
 
-/// Why a backup set is active: a site's outage, or an operator's order if the cause has no site.
+/// Says why a backup set is active. A cause with a site is that site's outage. A cause without a
+/// site is a manual activation.
 fn cause_text(cause: &v1::Cause) -> String {
     if !cause.site.is_empty() {
         return format!("active for {}, outage {}", cause.site, cause.outage);
@@ -339,7 +351,7 @@ fn cause_text(cause: &v1::Cause) -> String {
 impl From<v1::Episode> for EpisodeRow {
     fn from(episode: v1::Episode) -> Self {
         let v1::Episode { number, set, began_ms_ago, for_ms, ended, peak, drill } = episode;
-        let peak = peak.into_iter().map(|line| format!("{}={}", line.feature, line.units));
+        let peak = peak.into_iter().map(|entry| format!("{}={}", entry.feature, entry.units));
         Self { number, set, began_ms_ago, for_ms, ended, drill, peak: peak.collect() }
     }
 }
@@ -389,13 +401,14 @@ pub(super) fn text(status: &FailoverStatus) -> String {
 /// The result of `--dry-run`: which sites would gain or lose the use of which license sets.
 #[derive(Debug, Serialize)]
 pub(super) struct DryRunOutput {
-    changes: Vec<DrawChange>,
+    changes: Vec<SetAccessChange>,
 }
 
 #[derive(Debug, Serialize)]
-struct DrawChange {
+struct SetAccessChange {
     site: String,
     set: String,
+    /// Whether the site could use the set's units after the change.
     may_draw: bool,
 }
 
@@ -403,13 +416,13 @@ impl DryRunOutput {
     pub(super) fn from_changes(changes: Vec<v1::DrawChange>) -> Self {
         let changes = changes.into_iter().map(|change| {
             let v1::DrawChange { site, set, may_draw } = change;
-            DrawChange { site, set, may_draw }
+            SetAccessChange { site, set, may_draw }
         });
         Self { changes: changes.collect() }
     }
 
     pub(super) fn text(&self) -> String {
-        let rows = self.changes.iter().map(|DrawChange { site, set, may_draw }| {
+        let rows = self.changes.iter().map(|SetAccessChange { site, set, may_draw }| {
             if *may_draw {
                 format!("site {site} could use units of set {set}\n")
             } else {
@@ -423,26 +436,28 @@ impl DryRunOutput {
     }
 }
 
-/// What would remain without a site or a node. Both times count from the moment when it stops.
+/// What would remain if a site or a node stopped. `backup_in_ms` and `frozen_for_ms` are measured
+/// from that moment.
 #[derive(Debug, Serialize)]
 pub(super) struct WhatIfOutput {
     /// `null` if one node would stop.
     site: Option<String>,
     /// `null` if a whole site would stop.
     node: Option<u64>,
-    /// What an operator should know first, the worst first.
+    /// The most severe warning first.
     warnings: Vec<String>,
     /// How many voters would answer, and how many are needed. `null` from an older node.
     votes_left: Option<u32>,
     votes_needed: Option<u32>,
-    /// Connections of engines that would move to other nodes, and what those can still accept.
+    /// How many client connections would move to other nodes.
     connections_moving: u64,
+    /// How many more connections the other nodes can accept.
     connections_free: Option<u64>,
     /// Whether all nodes that may grant licenses have reported their use.
     complete: bool,
-    /// The latest time at which backup sets become active.
+    /// The longest delay until backup sets become active.
     backup_in_ms: u64,
-    /// The time from which other nodes can use the units that the site or the node held.
+    /// The delay until other nodes can use the units that the site or the node held.
     frozen_for_ms: u64,
     features: Vec<FeatureLossRow>,
 }
@@ -459,7 +474,7 @@ struct FeatureLossRow {
     backup: u64,
     /// Held by the site or the node. Others could use them after `frozen_for_ms`.
     frozen: u64,
-    /// In running checkouts for which neither `free` nor `backup` has enough.
+    /// The part of `running` that `free` and `backup` can't replace.
     uncovered: u64,
 }
 
@@ -486,7 +501,7 @@ impl WhatIfOutput {
             let v1::Loss { feature, running, free, backup, frozen, uncovered } = loss;
             FeatureLossRow { feature, running, free, backup, frozen, uncovered }
         });
-        // Nodes with an older version leave all votes at 0.
+        // A node with an older software version sends 0 in both vote fields.
         let has_votes = response.votes_needed > 0;
         Self {
             site: Some(request.site).filter(|site| !site.is_empty()),
@@ -514,7 +529,7 @@ impl WhatIfOutput {
         text
     }
 
-    /// The warnings, also about features for which units would be missing.
+    /// Returns the node's warnings, and one more for each feature that would lack units.
     pub(super) fn all_warnings(&self) -> Vec<String> {
         let uncovered = self.relevant_losses().iter().filter(|loss| loss.uncovered > 0);
         let uncovered = uncovered.map(|loss| self.describe_loss(loss));

@@ -20,8 +20,8 @@ use super::print::print_notice;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shorter time to open a connection while there are other addresses to try.
 pub(super) const CONNECT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a command waits for the resolver, in addition to its own deadline. The resolver asks
-/// its second name server after 5 s, and the third after 8 s or more.
+/// How long a command waits for DNS lookups, in addition to its own timeout. This is long enough to
+/// try three name servers: the resolver asks the second after 5 s, and the third after 8 s or more.
 pub(super) const RESOLVER_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Tries one address after the other. A request is sent only after a connection was made, so no
@@ -34,12 +34,12 @@ pub(super) struct FallbackConnector {
     last_tried: LastTriedAddress,
 }
 
-/// The address that was tried last: the one that answers, if any does.
+/// The address of the latest connection attempt. After a success, this is the connected node.
 #[derive(Clone, Debug)]
 pub(super) struct LastTriedAddress(Arc<Mutex<String>>);
 
 impl FallbackConnector {
-    /// `resolver` is that of the connector. `addresses` must not be empty.
+    /// `resolver` must be the resolver that `connector` uses. `addresses` must not be empty.
     pub(super) fn new(
         connector: WatchedConnector,
         resolver: Resolver,

@@ -3,8 +3,8 @@
 
 use super::print::print_notice;
 
-/// Names the silent nodes on standard error. `missing` says what their answers would have added,
-/// with its verb, such as `their entries are`.
+/// Names the silent nodes on standard error. `missing` completes the sentence "So ... missing", for
+/// example with `their entries are`.
 pub(super) fn warn_of_silent_nodes(silent_nodes: &[u64], missing: &str) {
     if silent_nodes.is_empty() {
         return;

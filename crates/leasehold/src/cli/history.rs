@@ -1,7 +1,7 @@
 //! `leasehold history`: queries the time series of license units in use, for the last 400 days, and
 //! prints it as a table, as CSV or as JSON.
 //!
-//! The series has gaps while a node is silent or isolated, or there is no leader. So each row says
+//! The series has gaps while a node is down or isolated, or there is no leader. So each row says
 //! for how many of its seconds the use is *known*. Unknown values are never printed as zero.
 
 use clap::{Args, ValueEnum};
@@ -73,14 +73,14 @@ struct HistoryOutputRow {
     site: Option<String>,
     /// For how many seconds of this time the use is known. If it is 0, the next fields are `null`.
     known_s: u64,
-    /// Units in use, multiplied by the known seconds in which they were in use.
+    /// The sum of the units in use over all known seconds. Two units for 30 s give 60.
     unit_seconds: Option<u64>,
     /// The most units that were in use at the same time, and when.
     peak: Option<u64>,
     peak_at: Option<String>,
     /// The most units that requests waited for at the same time.
     waiting: Option<u64>,
-    /// Callers that went without a license.
+    /// How many phone calls got no license.
     went_without: Option<u64>,
     #[serde(skip)]
     duration_s: u64,
@@ -177,10 +177,10 @@ impl HistoryOutput {
         // A step is one time interval. It has a row for each feature and site.
         let steps = self.rows.chunk_by(|row, next| row.from == next.from);
         let is_unknown = |step: &[HistoryOutputRow]| step.iter().all(|row| row.known_s == 0);
-        let mut was_unknown = false;
+        let mut previous_was_unknown = false;
         let shown = steps.filter(move |step| {
-            let is_repeated = was_unknown && is_unknown(step);
-            was_unknown = is_unknown(step);
+            let is_repeated = previous_was_unknown && is_unknown(step);
+            previous_was_unknown = is_unknown(step);
             !is_repeated
         });
         shown.flatten()
@@ -188,7 +188,8 @@ impl HistoryOutput {
 
     /// A warning about the longest gap in any row, unless it is short enough to be normal.
     fn gaps_warning(&self) -> Option<String> {
-        // Samples are taken every two seconds, and the newest minute is not over.
+        // Short gaps are normal: samples are taken only every two seconds, and the newest minute is
+        // still incomplete.
         const TOLERATED_S: u64 = 120;
         let missing_s = |row: &HistoryOutputRow| row.duration_s.saturating_sub(row.known_s);
         let max_missing_s =
@@ -244,7 +245,7 @@ impl HistoryOutputRow {
     }
 }
 
-/// Escapes a name so that a spreadsheet leaves it is. Names have only lower-case letters,
+/// Escapes a name so that a spreadsheet leaves it unchanged. Names have only lower-case letters,
 /// digits and `-_.`, so CSV needs no quotes. But spreadsheets take `-a` for a formula, `007` and
 /// `1e5` for numbers, and `mar1` for a date. A leading apostrophe keeps such a name as text.
 fn escape_for_spreadsheet(name: &str) -> String {

@@ -1,8 +1,8 @@
 //! Stale-read warnings for commands that show the cluster's replicated state.
 //!
-//! Without a Raft leader, the answering node only knows the state from when there last was one.
-//! Such a command first fetches a [`LeaderCheck`], which warns on standard error. It then prints
-//! the stale result anyway, and exits with code 3 so that scripts notice.
+//! Without a Raft leader, the answering node gets no updates, so its state may be stale. Each such
+//! command first fetches a [`LeaderCheck`], which warns on standard error if there is no leader.
+//! The command then prints the stale result anyway, and exits with code 3 so that scripts notice.
 
 use leasehold_display::format_duration;
 use leasehold_proto::v1;

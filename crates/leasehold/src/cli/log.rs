@@ -7,7 +7,8 @@ use leasehold_server::config::{LogConfig, LogFormat, LogLevel};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
 
-/// Sends the log to `writer`. It must lead to standard error, which decides about colors.
+/// Sends the log to `writer`. The writer must forward to standard error, because the log uses
+/// colors if standard error is a terminal.
 pub(super) fn start_log<W>(config: LogConfig, writer: W)
 where
     W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
@@ -40,8 +41,10 @@ where
     }
 }
 
-/// The log levels of libraries. Openraft may log only errors, because it warns of each message that
-/// a dead node does not answer, some ten per second. `leasehold_consensus` logs once that the node
-/// is silent. `openraft::progress` may log warnings, because it has only one: a follower has lost
-/// data that it had.
+/// The log levels of libraries.
+///
+/// Openraft is limited to errors, because it logs about ten warnings per second while a node is
+/// dead: one for each unanswered message. `leasehold_consensus` logs a dead node once instead.
+///
+/// `openraft::progress` is the exception. Its only warning is that a follower has lost data.
 const LIBRARY_LOG_FILTER: &str = "warn,openraft=error,openraft::progress=warn,rustls=error";

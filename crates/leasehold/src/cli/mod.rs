@@ -4,8 +4,8 @@
 //! node's admin API through `admin`, convert the response to a serializable struct, and print it.
 //!
 //! Results go to standard output, as tables for people or as JSON for scripts. Errors go to
-//! standard error, in one line. In JSON every object has `"schema": 1`. While this number stays the
-//! same, fields are only added.
+//! standard error, in one line. Every JSON document has `"schema": 1`. While this number stays the
+//! same, fields may be added, but none is removed or changed.
 
 mod admin;
 mod audit;

@@ -1,7 +1,8 @@
 //! `leasehold node`: Raft membership changes (add, promote, remove, step down) and fencing.
 //!
 //! A node grants licenses only while it has a lease. *Fencing* ends that lease and keeps the node
-//! from getting another one. Before a fence or a removal, the command warns of what would be lost.
+//! from getting another one. Before a fence or a removal, the command warns if the remaining nodes
+//! would lack a quorum or enough license units.
 
 use std::str::FromStr;
 
@@ -63,6 +64,7 @@ pub(super) struct FenceOptions {
     /// at once. If the machine runs after all, units may be used twice.
     #[arg(long)]
     powered_off: bool,
+    // `order` holds the options that most node commands share: the node, and the operator's reason.
     #[command(flatten)]
     order: NodeActionOptions,
 }
@@ -113,6 +115,7 @@ pub(super) async fn run(command: NodeCommand, output: Output) -> Result<(), Fail
         NodeCommand::Promote(NodeActionOptions { member, reason }) => {
             let (node, target) = member.resolve().await?;
             let request = v1::PromoteNodeRequest { node_id: node, reason };
+            // `was_so` means that the node was already in the requested state.
             let was_unchanged = target.call(target.client().promote_node(request)).await?.was_so;
             print_change(
                 output,
@@ -212,7 +215,8 @@ fn find_node_id(name: &str, nodes: &[v1::NodeStatus]) -> Result<u64, String> {
     }
 }
 
-/// Warns of what the cluster would lose without the node. The command proceeds in any case.
+/// Warns of what the cluster would lose without the node. `departure` says whether the node is
+/// removed, or is fenced and keeps its vote. The command proceeds in any case.
 async fn warn_of_loss(target: &AdminTarget, node_id: u64, departure: v1::Departure) {
     let request = v1::WhatIfRequest { site: String::new(), node_id, departure: departure.into() };
     failover::warn_of_loss(target, request).await;

@@ -65,8 +65,7 @@ pub(super) fn to_pretty_json<T: Serialize>(content: &T) -> Result<String, Failur
     Ok(serde_json::to_string_pretty(&document).context("can't be written as JSON")?)
 }
 
-/// Writes to standard output. It is no error if the program that reads the output has ended, as in
-/// `| head`.
+/// Writes to standard output. Ignores a broken pipe, as with `| head`.
 pub(super) fn write_stdout(text: &str) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
@@ -77,13 +76,13 @@ pub(super) fn write_stdout(text: &str) -> Result<(), Failure> {
     }
 }
 
-/// Writes a message for the user to standard error, apart from the result.
+/// Writes a message for the user to standard error, so that it does not mix with the result.
 pub(super) fn print_notice(message: &str) {
     // If standard error is closed, the message can't be shown.
     let _ = writeln!(io::stderr(), "leasehold: {message}");
 }
 
-/// Turns an empty string, which is how protobuf sends a missing one, into `None` (`null` in JSON).
+/// Turns an empty string into `None` (`null` in JSON). Protobuf sends a missing string as empty.
 pub(super) fn non_empty(text: String) -> Option<String> {
     if text.is_empty() { None } else { Some(text) }
 }

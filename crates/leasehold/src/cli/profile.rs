@@ -28,9 +28,10 @@ pub(super) struct ProfileOption {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct Profile {
-    /// Addresses at which nodes serve operators, and at which they serve engines.
+    /// The addresses of the nodes' admin API.
     #[serde(deserialize_with = "one_or_several")]
     pub(super) admin: Vec<String>,
+    /// The addresses at which nodes grant licenses to their clients, the speech engines.
     #[serde(deserialize_with = "one_or_several")]
     pub(super) engines: Vec<String>,
     pub(super) ca: Option<PathBuf>,
@@ -125,13 +126,14 @@ fn profile_paths() -> Vec<PathBuf> {
     folders.map(|folder| folder.join("leasehold/profiles.toml")).collect()
 }
 
-/// Returns the value of an option that is on the command line, and otherwise that of the profile.
+/// Returns `value` if `option` is on the command line, and otherwise the profile's value.
 pub(super) fn flag_or_profile<Value: Clone>(option: &str, value: &Value, profile: Value) -> Value {
     if is_on_command_line(option) { value.clone() } else { profile }
 }
 
-/// Whether an option is on the command line. If it only has a value from the environment, the
-/// profile comes first: the variables may be those of another cluster.
+/// Whether an option is on the command line. The parsed value can't tell, because clap also takes
+/// values from environment variables. Those must not override the profile, because they may have
+/// been set for another cluster.
 fn is_on_command_line(option: &str) -> bool {
     let mut arguments =
         std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned());

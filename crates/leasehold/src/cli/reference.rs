@@ -85,7 +85,8 @@ fn append_commands(page: &mut String, command: &Command, path: &str) {
     }
 }
 
-/// Appends a table of arguments: the connection options if that flag is set, or else all others.
+/// Appends a table of a command's arguments. If `connection_options` is true, the table has only
+/// the connection options. Otherwise it has all other arguments.
 fn append_arguments(page: &mut String, command: &Command, connection_options: bool) {
     let is_shown = |argument: &&Arg| {
         let is_common = matches!(argument.get_id().as_str(), "help" | "version" | "output");

@@ -60,12 +60,13 @@ pub(super) async fn run(options: &ServeOptions) -> Result<(), Failure> {
     leasehold_server::create_files_for_owner_only();
     let config = NodeConfig::load(&options.config).map_err(anyhow::Error::from)?;
     let mut log = LogQueue::start().context("the log can't be started")?;
+    // A background thread writes the log. On return, this guard waits for the queued lines.
     let _drain = log.drain_on_drop();
     let writer = log.clone();
     start_log(config.log, move || writer.clone());
     Box::pin(serve(options, config, log.clone())).await.map_err(|failure| {
-        // The final error also goes through the log queue. A direct write would block if the reader
-        // of standard error has stalled, and keep a failed node from exiting.
+        // The final error also goes through the log queue. If standard error is a pipe that is no
+        // longer read, a direct write would block, and the failed node would never exit.
         let _ = log.write_all(format!("leasehold: {failure}\n").as_bytes());
         Failure::silent(failure.exit())
     })
@@ -117,15 +118,18 @@ async fn serve(options: &ServeOptions, config: NodeConfig, log: LogQueue) -> Res
     Ok(())
 }
 
-/// The limit for `--longest-checkout`. No checkout lasts longer than a day. The rest is room for
-/// the drift and the margin, which `cluster timings` adds to its advice. The limit catches a wrong
-/// unit, because no restart could shorten the wait afterwards.
+/// The limit for `--longest-checkout`. A restored node grants nothing for that time, so that all
+/// checkouts (grants of license units) from before the restore expire first. A restart can't
+/// shorten this wait, so the limit catches typos such as `5d` for `5m`.
+///
+/// The TTL of a checkout is at most a day. The limit is higher because `cluster timings` recommends
+/// a value that also includes clock drift and a safety margin.
 const MAX_CHECKOUT_LIFETIME_MS: u64 = 48 * 3_600_000;
 
 fn parse_checkout_lifetime(text: &str) -> Result<u64, String> {
     let lifetime_ms = super::timespan::parse(text)?;
-    let is_possible = lifetime_ms <= MAX_CHECKOUT_LIFETIME_MS;
-    is_possible.then_some(lifetime_ms).ok_or_else(|| "expected at most 48h".to_owned())
+    let is_within_limit = lifetime_ms <= MAX_CHECKOUT_LIFETIME_MS;
+    is_within_limit.then_some(lifetime_ms).ok_or_else(|| "expected at most 48h".to_owned())
 }
 
 /// Logs the settings that differ from the defaults, so that a mistake in the file can be seen.

@@ -1,8 +1,11 @@
 //! `leasehold set`: lists license sets, and changes their placement.
 //!
 //! A license set is a bundle of licenses that the customer has bought. Its *placement* says which
-//! sites may use it: a production set may have a home site, and a backup set covers the outages of
-//! some sites. The vendor's entitlement gives the defaults, and `set place` overrides them.
+//! sites (data centers) may use it. A *production set* is for normal operation, and may be meant
+//! for one site, its *home*. A *backup set* is on standby until a site that it *covers* fails.
+//!
+//! The entitlement (the vendor's signed list of sets) gives the default placement, and `set place`
+//! overrides it.
 
 use clap::{Args, Subcommand, ValueEnum};
 use leasehold_display::{format_duration, new_table, render_table, set_kind_name, set_state_name};
@@ -129,15 +132,15 @@ pub(super) struct LicenseSetOutput {
     pub(super) state: &'static str,
     /// `null` if the set is for all sites alike.
     pub(super) home: Option<String>,
-    /// When other sites may use the set: `never`, `home-down` or `idle`. `null` if the set has no
-    /// home.
+    /// When sites other than the home may use the set: `never`, `home-down` (while the home is down
+    /// or drained) or `idle` (at any time). `null` if the set has no home.
     pub(super) away: Option<&'static str>,
-    /// Units of each feature that other sites leave to the home site, if `away` is `idle`.
+    /// If `away` is `idle`: how many units of each feature are reserved for the home site.
     pub(super) keep: u64,
     /// How long the home site may keep granting while it is cut off. 0: until the leases of its
     /// nodes end.
     pub(super) autonomy_ms: u64,
-    /// The sites for which a backup set becomes active.
+    /// The sites whose outage activates a backup set.
     pub(super) covers: Vec<String>,
     /// The sites that may use a backup set while it is active. Empty if all sites may.
     pub(super) serve_at: Vec<String>,
@@ -160,7 +163,7 @@ struct SetListOutput {
     sets: Vec<LicenseSetOutput>,
 }
 
-/// One set with its pools from the status.
+/// One set, and the current use of its units. A *pool* is the set's units of one feature.
 #[derive(Debug, Serialize)]
 struct SetShowOutput {
     set: LicenseSetOutput,
@@ -215,25 +218,28 @@ async fn place(options: PlaceOptions, output: Output) -> Result<(), Failure> {
     let (last_override, current_placement) =
         set.map(|set| (set.placed, set.placement)).unwrap_or_default();
     // An empty placement leaves everything to the entitlement.
-    let before = if options.as_entitled {
+    let base_placement = if options.as_entitled {
         v1::Placement::default()
     } else {
         current_placement.unwrap_or_default()
     };
-    let placement = options.applied_to(before.clone());
+    let placement = options.applied_to(base_placement.clone());
     let replaces_placement = options.as_entitled || options.like.is_some();
-    let sets_any_field = options.applied_to(v1::Placement::default()) != v1::Placement::default();
-    if !replaces_placement && !sets_any_field {
+    // The options change an empty placement only if at least one of them was given.
+    let has_placement_option =
+        options.applied_to(v1::Placement::default()) != v1::Placement::default();
+    if !replaces_placement && !has_placement_option {
         return Err(Failure::usage("no option changes the set: see `leasehold set place --help`"));
     }
-    if placement == before && !replaces_placement && !options.dry_run {
-        // This placement is in force already. Send nothing, so it keeps its first reason and date.
+    if placement == base_placement && !replaces_placement && !options.dry_run {
+        // The set already has this placement. Send nothing, to keep the recorded reason and date.
         return show(&target, &options.set, output).await;
     }
     let request = v1::PlaceSetRequest {
         set: options.set.clone(),
         placement: Some(placement),
-        // A compare-and-set: this fails if another operator has changed the placement meanwhile.
+        // A compare-and-set: `after` is the number of the override that was read above, or 0 if
+        // there was none. The request fails if another operator has changed the placement since.
         after: last_override.map_or(0, |last_override| last_override.number),
         reason: options.reason,
         dry_run: options.dry_run,
@@ -287,7 +293,7 @@ impl PlaceOptions {
 impl From<v1::LicenseSet> for LicenseSetOutput {
     fn from(set: v1::LicenseSet) -> Self {
         let feature =
-            |line: v1::SetFeature| SetFeatureRow { feature: line.feature, units: line.units };
+            |entry: v1::SetFeature| SetFeatureRow { feature: entry.feature, units: entry.units };
         Self {
             kind: set_kind_name(set.kind()),
             state: set_state_name(set.state()),
@@ -325,6 +331,7 @@ pub(super) fn text(sets: &[LicenseSetOutput]) -> String {
         "STATE",
         "HOME",
         "AWAY",
+        // How long the home site may keep granting while it is isolated: `autonomy_ms`.
         "ALONE FOR",
         "COVERS",
         "CONTRACT",
@@ -356,9 +363,9 @@ pub(super) fn text(sets: &[LicenseSetOutput]) -> String {
             format!("{} to {}", set.contract_start, set.contract_end),
             set.maintenance_until.clone(),
         ];
-        for line in &set.features {
+        for entry in &set.features {
             let row =
-                [set_cells.clone(), vec![line.feature.clone(), line.units.to_string()]].concat();
+                [set_cells.clone(), vec![entry.feature.clone(), entry.units.to_string()]].concat();
             table.add_row(row);
             // Further rows of the same set leave these cells empty.
             set_cells.iter_mut().for_each(String::clear);

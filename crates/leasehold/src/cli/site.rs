@@ -1,6 +1,6 @@
 //! `leasehold site`: drains a site (a data center) before maintenance, and resumes it afterwards.
-//! A drained site grants no new licenses, but its running checkouts continue. So you can stop it
-//! without losing a phone call, once it is empty.
+//! A drained site grants no new licenses, but its running *checkouts* (the licenses of phone calls
+//! in progress) continue. Once they have all ended, you can stop the site without losing a call.
 
 use std::time::Duration;
 
@@ -63,11 +63,13 @@ struct SiteChangeOutput {
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(command: SiteCommand, output: Output) -> Result<(), Failure> {
-    // `change` is a released JSON value that scripts read, so it is fixed. `text` is for people.
+    // `text` is for people. `change` goes into the JSON output. Scripts match on it, so its values
+    // must stay the same. In them, "lends" means "grants".
     let (site, change, text) = match command {
         SiteCommand::Drain(options) => {
             let DrainOptions { site, reason, for_ms, wait, dry_run, connection } = options;
             let target = connection.target()?;
+            // 0 means no time limit.
             let for_ms = for_ms.unwrap_or(0);
             // Operators drain a site in order to stop it, so warn of what stopping it would cost.
             let what_if = v1::WhatIfRequest { site: site.clone(), ..v1::WhatIfRequest::default() };
@@ -82,7 +84,8 @@ pub(super) async fn run(command: SiteCommand, output: Output) -> Result<(), Fail
                 wait_until_empty(&target, &site).await?;
             }
             let unchanged = "unchanged: it is drained already";
-            if response.was_so {
+            let was_unchanged = response.was_so;
+            if was_unchanged {
                 (site, unchanged, unchanged)
             } else {
                 (site, "lends nothing new", "grants nothing new")

@@ -2,8 +2,11 @@
 //! converted to the structs below, which are the JSON output, and the tables are made from those.
 //!
 //! A node may grant licenses while it has a *lease*, and its *epoch* rises with each new lease. A
-//! *pool* is the units of one feature in one license set. They are in the pool's *reserve*,
-//! allocated to a node, or *frozen* for a while after that node's lease has ended.
+//! *checkout* is one grant of license units to a client (a speech *engine*).
+//!
+//! A *pool* is the units of one feature in one license set (a bundle of licenses). Each unit is
+//! unallocated (in the *reserve*), allocated to a node (*lent*), or *frozen*. A node's units are
+//! frozen for a while after its lease has ended, because clients may still use them.
 
 use std::collections::BTreeSet;
 
@@ -26,23 +29,25 @@ pub(super) struct ClusterStatus {
     /// `null` if the node is in no cluster.
     cluster: Option<String>,
     answering_node: u64,
-    /// The answering node's own state: `fresh`, `founding`, `joining` or `member`.
+    /// The answering node's own state: `fresh` (in no cluster), `founding` (bootstrapping one),
+    /// `joining` or `member`.
     #[serde(rename = "standing")]
     membership_state: &'static str,
     /// The cluster that the answering node is bootstrapping, joining or a member of.
     #[serde(rename = "standing_cluster")]
     membership_cluster: Option<String>,
-    /// A cluster that counts the answering node as a member, although its data directory is empty.
+    /// Set if the answering node has lost its data: its data directory is empty, but the cluster
+    /// with this id still lists it as a member.
     counted_by_cluster: Option<String>,
     software_version: String,
     leader: Option<u64>,
     term: u64,
     applied_index: u64,
-    /// `null` if no entitlement is installed.
+    /// The serial number of the vendor's signed list of licenses. `null` if none is installed.
     entitlement_serial: Option<u64>,
-    /// The cluster's format level. This is what all nodes can read. `null` if it is not known.
+    /// The version of the data formats that all nodes can read. `null` if it is not known.
     format_level: Option<u32>,
-    /// The nodes that support no higher level, if other nodes do: they keep the level from rising.
+    /// The nodes that need an upgrade before the level can rise. Empty if no node is upgraded yet.
     level_held_back_by: Vec<u64>,
     /// Whether the figures for units in use, free, waiting and denied cover the whole cluster.
     /// Otherwise they cover only the nodes whose `checkouts` are known.
@@ -94,7 +99,7 @@ struct NodeStatusRow {
     units_allocated: u64,
     /// Running checkouts at the node. `null` if the answering node does not know the number.
     checkouts: Option<u64>,
-    /// As the node reported at its last start. `null` if it has reported none.
+    /// The version that the node reported at its last start. `null` if it has reported none.
     software_version: Option<String>,
     /// The highest format level that the node supports. `null` if it has reported none.
     highest_level: Option<u32>,
@@ -111,13 +116,14 @@ pub(super) struct PoolStatusRow {
     entitled: u64,
     in_use: u64,
     free_at_nodes: u64,
+    /// Negative if the vendor has reduced the units, and nodes have not returned enough yet.
     reserve: i64,
     frozen: u64,
     waiting: u64,
     denied: u64,
-    /// The time for which engines continued their calls after their checkouts had expired.
+    /// The total time for which engines continued phone calls after their checkouts had expired.
     overrun_ms: u64,
-    /// Why the pool grants nothing although units are free.
+    /// Why the pool grants nothing although units are free, such as `CONTRACT_ENDED`.
     withheld: Option<String>,
 }
 
@@ -160,7 +166,7 @@ pub(super) async fn fetch(target: &AdminTarget) -> Result<v1::StatusResponse, Fa
 }
 
 impl ClusterStatus {
-    /// Adds to the status which nodes answer, if there is no leader.
+    /// Converts the response. If there is no leader, also records which nodes and sites answer.
     pub(super) fn from_response(status: v1::StatusResponse, leader_check: &LeaderCheck) -> Self {
         let mut status = Self::from(status);
         if let Some(leaderless) = &leader_check.leaderless {
@@ -243,8 +249,8 @@ impl From<v1::NodeStatus> for NodeStatusRow {
     }
 }
 
-/// The members that keep the format level from rising, although another member supports a higher
-/// one.
+/// The members that support no higher format level than the current one. Returns no member if none
+/// supports a higher level, or if the level is unknown (0).
 fn nodes_holding_level_back(status: &v1::StatusResponse) -> Vec<u64> {
     let members = status.nodes.iter().filter(|node| node.lease() != v1::LeaseState::Removed);
     let (newer, older): (Vec<_>, Vec<_>) =
@@ -409,8 +415,8 @@ fn level_text(level: Option<u32>, held_back_by: &[u64]) -> Option<String> {
     })
 }
 
-/// The state of a node's lease, or of a site. Without a leader, no heartbeat is applied, so all
-/// nodes seem to be silent. Those that answer only wait for a leader.
+/// The state of a node's lease, or of a site. Without a leader, no heartbeat is committed, so all
+/// nodes appear `silent`. A node that answers is alive, so it is shown as `no leader` instead.
 fn displayed_state(state: &'static str, answers: Option<bool>) -> &'static str {
     if state == "silent" && answers == Some(true) { "no leader" } else { state }
 }
@@ -481,7 +487,7 @@ pub(super) fn pools_table(pools: &[PoolStatusRow]) -> String {
     let mut table = new_table(&headers, &numeric_columns);
     let mut seen_features = BTreeSet::new();
     for pool in pools {
-        // `waiting` and `denied` count the whole feature, not the pool. They are printed only in
+        // `waiting` and `denied` are totals of the feature, not the pool. They are printed only in
         // the feature's first row, so that the column can be added up.
         let is_first = seen_features.insert(&pool.feature);
         let once_per_feature =

@@ -23,7 +23,7 @@ fn invalid_duration_text() -> String {
 }
 
 /// Parses a moment in the past, such as `2h`, `yesterday`, `14:30` or `2026-12-24 14:30`. Times
-/// without a time zone are those of `now`.
+/// without a time zone are interpreted in the time zone of `now`.
 pub(super) fn parse_past(text: &str, now: &ZonedDateTime) -> Result<Timestamp, String> {
     let text = text.trim();
     let to_timestamp = |local: DateTime| now.time_zone().to_timestamp(local).ok();
@@ -61,7 +61,7 @@ pub(super) fn parse_past(text: &str, now: &ZonedDateTime) -> Result<Timestamp, S
     Ok(past)
 }
 
-/// Parses a day. `today` and `yesterday` are those of this machine.
+/// Parses a day. `today` and `yesterday` use this machine's clock and time zone.
 pub(super) fn parse_day(text: &str) -> Result<String, String> {
     let today = ZonedDateTime::now().date();
     let day = match text {
@@ -75,12 +75,12 @@ pub(super) fn parse_day(text: &str) -> Result<String, String> {
 }
 
 /// Parses a year, a month or a day. Returns its first day and the day after its last, in the form
-/// that the API expects: `2026-11` gives `2026-11-01` and `2026-12-01`. `today` and `yesterday` are
-/// those of this machine.
+/// that the API expects: `2026-11` gives `2026-11-01` and `2026-12-01`. `today` and `yesterday` use
+/// this machine's clock and time zone.
 pub(super) fn parse_period(text: &str) -> Result<(String, String), String> {
-    let to_range = |first: Date, next: Result<Date, jiff::Error>| {
-        let next = next.map_err(|_| "this time is too far away".to_owned())?;
-        Ok((first.to_string(), next.to_string()))
+    let to_range = |first: Date, day_after_last: Result<Date, jiff::Error>| {
+        let day_after_last = day_after_last.map_err(|_| "this time is too far away".to_owned())?;
+        Ok((first.to_string(), day_after_last.to_string()))
     };
     let parts: Vec<&str> = text.split('-').collect();
     if let [year, rest @ ..] = parts.as_slice()

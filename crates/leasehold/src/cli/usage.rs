@@ -1,8 +1,11 @@
 //! `leasehold usage`: the exact usage counters that the vendor bills, in total or by day.
 //!
-//! Each node counts usage in a *journal* on its disk, in numbered *segments*. The cluster
-//! aggregates each segment into its replicated totals exactly once, and reports the totals to the
-//! vendor. `usage salvage` submits the journal of a lost node.
+//! Clients report their usage, such as the number of speech recognitions, to a node. The node
+//! records it in a *journal* on its disk, in numbered batches (*segments*). The cluster aggregates
+//! each segment into its replicated totals exactly once, and reports the totals to the vendor. The
+//! API and the output say *folded* for aggregated.
+//!
+//! `usage salvage` submits the journal of a lost node.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
@@ -65,9 +68,9 @@ pub(super) struct SalvageOptions {
 /// The totals from which an invoice can be recomputed.
 #[derive(Debug, Serialize)]
 struct UsageTotalsOutput {
-    /// The series of the current totals. Another series begins when a cluster's only node is
-    /// restored to an earlier state, or when the vendor finds that two clusters continue from the
-    /// same state.
+    /// The id of the current totals. The cluster starts new totals with a new id when its only node
+    /// is restored from a backup, or when the vendor detects two copies of the cluster. Rows of
+    /// earlier totals keep their old id.
     series: String,
     /// Nodes that did not answer. The usage in their journals is missing in `waiting`.
     silent_nodes: Vec<u64>,
@@ -77,6 +80,7 @@ struct UsageTotalsOutput {
 #[derive(Debug, Serialize)]
 struct UsageTotalsRow {
     feature: String,
+    /// The kind of license set that the usage came from: `production` or `backup`.
     set_kind: &'static str,
     /// What was counted, such as `recognitions`.
     counter: String,
@@ -87,8 +91,8 @@ struct UsageTotalsRow {
     aggregated: u64,
     /// The part that is still in the journals of nodes.
     waiting: u64,
-    /// The part that was reported to the vendor. `null` for counters that are not reported. Only
-    /// work that engines have done is reported.
+    /// The part that was reported to the vendor. `null` for counters that are not reported. The
+    /// vendor gets only recognitions, syntheses and results of call progress analysis.
     reported: Option<u64>,
     /// How much of `reported` the vendor has acknowledged.
     acknowledged: Option<u64>,
@@ -287,13 +291,15 @@ impl DailyUsageOutput {
         }
         let headers = DAILY_COLUMNS.map(|header| header.to_uppercase().replace('_', " "));
         let headers = headers.each_ref().map(String::as_str);
-        let mut table = new_table(&headers, &headers[4..]);
+        let numeric_columns = &headers[4..];
+        let mut table = new_table(&headers, numeric_columns);
         table.add_rows(self.rows.iter().map(|row| row.cells("unknown")));
         render_table(&table)
     }
 }
 
 impl DailyUsageRow {
+    /// `unknown_day` is the text for the first cell if the day is not known.
     fn cells(&self, unknown_day: &str) -> [String; DAILY_COLUMNS.len()] {
         [
             self.day.clone().unwrap_or_else(|| unknown_day.to_owned()),
@@ -324,7 +330,8 @@ impl UsageTotalsRow {
 fn rows_text(rows: &[&UsageTotalsRow]) -> String {
     let headers = TOTALS_COLUMNS.map(|header| header.to_uppercase().replace('_', " "));
     let headers = headers.each_ref().map(String::as_str);
-    let mut table = new_table(&headers, &headers[3..]);
+    let numeric_columns = &headers[3..];
+    let mut table = new_table(&headers, numeric_columns);
     table.add_rows(rows.iter().map(|row| row.cells()));
     render_table(&table)
 }

@@ -1,5 +1,6 @@
 //! `leasehold who`: lists the clients that hold license units now, or their sums by site or by
-//! feature. The answering node collects the checkouts of all nodes, and returns one page of them.
+//! feature. The answering node collects the checkouts (grants of units) from all nodes. It groups
+//! them into *holders*, one per client, feature and node, and returns one page of holders.
 
 use std::collections::BTreeMap;
 
@@ -61,7 +62,7 @@ struct HoldersOutput {
 /// What a client holds of one feature at one node.
 #[derive(Debug, Serialize)]
 struct HolderRow {
-    /// `null`: the node has forgotten the name.
+    /// The client's name or address. `null` if the node no longer stores it.
     client: Option<String>,
     feature: String,
     site: String,
@@ -141,7 +142,8 @@ impl HoldersOutput {
                 count => format!("there are only {count} rows\n"),
             };
         }
-        let mut table = new_table(&COLUMNS, &COLUMNS[3..6]);
+        let numeric_columns = &COLUMNS[3..6];
+        let mut table = new_table(&COLUMNS, numeric_columns);
         table.add_rows(self.holders.iter().map(HolderRow::cells));
         let units = self.features.iter().map(|row| row.units).fold(0, u64::saturating_add);
         let mut text = render_table(&table) + &format!("\nunits in use: {units}");
