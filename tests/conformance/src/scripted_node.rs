@@ -6,7 +6,8 @@
 //! blocked). The checkouts themselves are in the [`ScriptedClusterState`], which all nodes share.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{Shutdown, SocketAddr};
+use std::os::fd::AsFd;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -30,6 +31,9 @@ pub(crate) struct ScriptedNode {
     service: ScriptedService,
     /// `None` while the node is dead.
     runtime: Option<Runtime>,
+    /// A second descriptor of the listening socket. It is a stream, because only streams have
+    /// `shutdown`. `None` while the node is dead.
+    listening_socket: Option<std::net::TcpStream>,
     /// The node is frozen until this is dropped.
     freeze_guard: Option<mpsc::Sender<()>>,
 }
@@ -68,6 +72,7 @@ impl ScriptedNode {
             address,
             service: ScriptedService { name, script, cluster_state },
             runtime: None,
+            listening_socket: None,
             freeze_guard: None,
         };
         node.listen()?;
@@ -83,11 +88,7 @@ impl ScriptedNode {
     pub(crate) fn run_step(&mut self, tokens: &[&str]) -> Result<String> {
         let script = self.service.script.clone();
         match *tokens {
-            ["dies"] => {
-                // Unfreeze first, because dropping the runtime waits for its thread.
-                self.freeze_guard = None;
-                self.runtime = None;
-            }
+            ["dies"] => self.die()?,
             ["starts"] => self.listen()?,
             ["freezes"] => self.freeze()?,
             ["grants", "for", ms, "ms"] => {
@@ -124,6 +125,7 @@ impl ScriptedNode {
         let listener = runtime.block_on(TcpListener::bind(self.address))?;
         // Keep the port, so that a restarted node has the same address.
         self.address = listener.local_addr()?;
+        self.listening_socket = Some(listener.as_fd().try_clone_to_owned()?.into());
         let service = self.service.clone();
         runtime.spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
@@ -131,6 +133,18 @@ impl ScriptedNode {
             }
         });
         self.runtime = Some(runtime);
+        Ok(())
+    }
+
+    fn die(&mut self) -> Result<()> {
+        // Unfreeze first, because dropping the runtime waits for its thread.
+        self.freeze_guard = None;
+        self.runtime = None;
+        // Closing the socket would not always free the port. Other threads start runners, and each
+        // new process has a copy of all descriptors until it calls `exec`.
+        if let Some(socket) = self.listening_socket.take() {
+            socket.shutdown(Shutdown::Read)?;
+        }
         Ok(())
     }
 
@@ -285,5 +299,19 @@ impl Licensing for ScriptedService {
         _: Request<v1::ListNodesRequest>,
     ) -> ScriptedResponse<v1::ListNodesResponse> {
         Ok(Response::new(v1::ListNodesResponse::default()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_restarts_on_its_port_while_a_child_process_has_a_copy_of_the_socket() {
+        let address = SocketAddr::from(([127, 0, 0, 2], 0));
+        let mut node = ScriptedNode::start("a", address, watch::Sender::default()).unwrap();
+        let _inherited = node.listening_socket.as_ref().unwrap().try_clone().unwrap();
+        node.run_step(&["dies"]).unwrap();
+        node.run_step(&["starts"]).unwrap();
     }
 }
