@@ -18,14 +18,17 @@ use crate::{ProcessLocal, SdkError};
 #[derive(Debug)]
 pub struct License {
     number: u64,
-    probe: Arc<GuardProbe>,
+    /// Reads whether the license is valid, without a lock.
+    validity: Arc<GuardProbe>,
     /// The client keeps the guard, so that it can check all licenses in when it is closed.
+    /// `ProcessLocal::get` fails in a forked child, which lacks the threads that renew the license.
+    /// `with_open` takes the client's lock, and fails if the client is closed.
     client: ProcessLocal<Arc<EmbeddedClientState>>,
 }
 
 impl License {
     pub(crate) fn new(guard: &Guard, client: Arc<EmbeddedClientState>) -> Self {
-        Self { number: guard.number(), probe: guard.probe(), client: ProcessLocal::new(client) }
+        Self { number: guard.number(), validity: guard.probe(), client: ProcessLocal::new(client) }
     }
 
     /// The license's number within its client. Events and log lines have the same number.
@@ -37,13 +40,13 @@ impl License {
     /// Whether the program may start work with this license. This neither locks nor allocates.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        self.client.get().is_ok() && self.probe.is_valid()
+        self.client.get().is_ok() && self.validity.is_valid()
     }
 
     /// How long the license stays valid without a renewal, or 0 if it is not valid.
     #[must_use]
     pub fn left_ms(&self) -> u64 {
-        self.client.get().map_or(0, |_| self.probe.left_ms())
+        self.client.get().map_or(0, |_| self.validity.left_ms())
     }
 
     /// Records usage for the vendor's bill.
@@ -52,6 +55,7 @@ impl License {
     /// The usage is not counted: the license does not have the feature or is checked in, or a count
     /// is too large.
     pub fn report(&self, feature: &str, usage: Usage) -> Result<(), SdkError> {
+        // CPA is call progress analysis, such as detecting an answering machine.
         let max_count = usage.recognitions.max(usage.syntheses).max(usage.cpa_results);
         if max_count > COUNT_PER_REPORT_MAX {
             let text = format!(
@@ -69,13 +73,13 @@ impl License {
     /// The license is checked in.
     pub fn watch(&self) -> Result<(), SdkError> {
         let events = &self.client.get()?.events;
-        self.with_guard(|_| events.watch(self.number, &self.probe))
+        self.with_guard(|_| events.watch(self.number, &self.validity))
     }
 
     /// Checks the license in, in the background. A second call does nothing.
     pub fn checkin(&self) {
         if let Ok(client) = self.client.get() {
-            let _ = client.with_open(|open| drop(open.guards.remove(&self.number)));
+            let _ = client.with_open(|open_client| drop(open_client.guards.remove(&self.number)));
         }
     }
 
@@ -85,17 +89,19 @@ impl License {
     /// # Errors
     /// The license is checked in already.
     pub fn confirmed_checkin(&self, timeout: Duration) -> Result<PendingResult<()>, SdkError> {
-        self.client.get()?.with_open(|open| {
-            let guard = open.guards.remove(&self.number).ok_or_else(already_checked_in_error)?;
+        self.client.get()?.with_open(|open_client| {
+            let guard =
+                open_client.guards.remove(&self.number).ok_or_else(already_checked_in_error)?;
             let confirmed = guard.start_checkin();
-            Ok(open.spawn_with_timeout(timeout, "the check-in", async { Ok(confirmed.await?) }))
+            Ok(open_client
+                .spawn_with_timeout(timeout, "the check-in", async { Ok(confirmed.await?) }))
         })?
     }
 
     fn with_guard<T>(&self, work: impl FnOnce(&Guard) -> T) -> Result<T, SdkError> {
         let client = self.client.get()?;
         client
-            .with_open(|open| open.guards.get(&self.number).map(work))?
+            .with_open(|open_client| open_client.guards.get(&self.number).map(work))?
             .ok_or_else(already_checked_in_error)
     }
 }

@@ -1,20 +1,24 @@
 //! A `reqwest` client for the vendor's server, the License Node. A cluster uses it for two
 //! requests: to fetch the vendor's key set (its signed public keys), and to exchange a sealed
-//! (encrypted) usage report for a sealed reply.
+//! (encrypted) usage report for a sealed reply. A *response* is any HTTP response, an *answer* is
+//! its content, and a *reply* is the answer to a report.
 //!
 //! Customers' networks often have proxies, filters and captive portals that respond in the server's
 //! place. The second half of this file recognizes such responses, and turns each into an error that
-//! tells the operator what to fix.
+//! tells the operator what to fix. Its `message` includes that advice. Its `observation` states
+//! only what was seen, for use in other texts.
 
 use std::fs;
 use std::time::Duration;
 
-use leasehold_types::exchange::{CONTENT_TYPE, EXCHANGE_PATH, ExchangeStep, KEYS_PATH};
+use leasehold_types::exchange::{
+    CONTENT_TYPE as SEALED_MEDIA_TYPE, EXCHANGE_PATH, ExchangeStep, KEYS_PATH,
+};
 use leasehold_types::limits::{KEY_SET_BYTES_MAX, SEALED_REPLY_BYTES_MAX};
 use leasehold_types::names::{ShortText, Url};
 use reqwest::header::{
-    ACCEPT_ENCODING, AGE, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE as TYPE, HeaderMap,
-    HeaderValue, LOCATION, RETRY_AFTER, SERVER, VIA,
+    ACCEPT_ENCODING, AGE, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderValue,
+    LOCATION, RETRY_AFTER, SERVER, VIA,
 };
 use reqwest::{
     Certificate, ClientBuilder, Proxy, RequestBuilder, Response, StatusCode, redirect, retry,
@@ -183,9 +187,9 @@ impl VendorClient {
         let request = self
             .http
             .post(endpoint_url(url, EXCHANGE_PATH))
-            .header(TYPE, CONTENT_TYPE)
+            .header(CONTENT_TYPE, SEALED_MEDIA_TYPE)
             .body(sealed_report);
-        self.send_and_read(request, CONTENT_TYPE, SEALED_REPLY_BYTES_MAX).await
+        self.send_and_read(request, SEALED_MEDIA_TYPE, SEALED_REPLY_BYTES_MAX).await
     }
 
     async fn send_and_read(
@@ -235,9 +239,9 @@ pub(crate) async fn parse_response(
 ) -> Result<VendorAnswer, VendorRequestError> {
     // A cached key set is as good as a fresh one, but a cached reply belongs to another report.
     // `Age` is above 0 only if a cache has responded without asking the server. Replies have the
-    // type `CONTENT_TYPE`, whereas key sets are JSON.
+    // type `SEALED_MEDIA_TYPE`, whereas key sets are JSON.
     let age = response.headers().get(AGE).and_then(|age| age.to_str().ok()?.parse::<u64>().ok());
-    let expects_reply = expected_type == CONTENT_TYPE;
+    let expects_reply = expected_type == SEALED_MEDIA_TYPE;
     if expects_reply && age.is_some_and(|age| age > 0) {
         let server_suffix = server_name_suffix(response.headers());
         let message = format!(
@@ -247,7 +251,7 @@ pub(crate) async fn parse_response(
     }
     let has_expected_type = response
         .headers()
-        .get(TYPE)
+        .get(CONTENT_TYPE)
         .is_some_and(|actual_type| actual_type.as_bytes() == expected_type.as_bytes());
     let encoding = response.headers().get(CONTENT_ENCODING);
     if encoding.is_some_and(|encoding| encoding != "identity") {

@@ -25,6 +25,7 @@ fn dependencies() {
         "1 while something fails that granting does not need, such as the resolver or the log."
     );
     describe_counter!(
+        // An output was blocked for too long, so entries for it were dropped.
         "leasehold_audit_entries_dropped_total",
         "Entries of the audit trail that an output lost, because it took none for too long."
     );
@@ -180,6 +181,8 @@ fn leases_and_pools() {
         "Unix time at which a license set's contract, or its maintenance, ends."
     );
     describe_gauge!(
+        // Two values: `state="missing"` is the units that are lost when a contract or maintenance
+        // ends. `state="before"` is the total on the last day before that loss.
         "leasehold_shortfall_units",
         "Units that are missing after the end of a contract or of maintenance, and units before."
     );
@@ -188,14 +191,18 @@ fn leases_and_pools() {
         "Unix time from which units are missing, because a contract or maintenance ends."
     );
     describe_gauge!(
+        // Autonomy lets a node keep granting its site's licenses while it can't reach the leader.
         "leasehold_autonomy_left_seconds",
         "How long this node may grant units of its own site's sets if it is isolated."
     );
     describe_gauge!(
+        // The node may still be granting these units, so other nodes can't have them yet.
         "leasehold_member_units_withheld",
         "Units that only this node may grant, although it is isolated, fenced or replaced."
     );
     describe_gauge!(
+        // A backup set is standby licenses for the outage of the sites that it "covers". This is
+        // how many units would still be missing in such an outage.
         "leasehold_site_loss_uncovered_units",
         "Units in use at a site that the other sites could not provide if the site failed, \
          although a backup set covers it."
@@ -226,6 +233,7 @@ fn contact_and_sites() {
     );
     describe_gauge!("leasehold_site_up", "1 if a node of the site may grant licenses.");
     describe_gauge!(
+        // "Well" means fully healthy.
         "leasehold_site_well",
         "1 if the site is up, is not drained, and all of its units are available."
     );
@@ -263,6 +271,7 @@ fn engines() {
     describe_counter!("leasehold_checkouts_expired_total", "Checkouts that ended unrenewed.");
     describe_counter!("leasehold_checkouts_reclaimed_total", "Checkouts moved to this node.");
     describe_counter!(
+        // Here, "covered" means given substitute units. It is unrelated to backup sets.
         "leasehold_checkouts_covered_total",
         "Running checkouts that got free units of this node, because the node that granted them \
          could not be reached."
@@ -280,6 +289,7 @@ fn engines() {
     describe_counter!("leasehold_syntheses_total", "Speech syntheses reported.");
     describe_counter!("leasehold_cpa_results_total", "Results of call progress analysis reported.");
     describe_gauge!(
+        // "Unfolded" usage has not been added to the cluster's totals yet.
         "leasehold_usage_unfolded_seconds",
         "How long this node has had usage that the cluster's totals lack."
     );

@@ -2,7 +2,8 @@
 //!
 //! Each node records usage in a local *journal*, in numbered batches called *segments*. Each
 //! segment is aggregated exactly once into the totals in the ledger (the replicated state), and the
-//! totals are reported to the vendor. The API calls aggregated usage `folded`.
+//! totals are reported to the vendor. Aggregated usage is called `folded` in the API and `counted`
+//! in the ledger. The API calls the rest `waiting`.
 //!
 //! After a restore from a backup, the cluster starts new totals. A *series* identifies one such
 //! generation of totals.
@@ -42,12 +43,12 @@ impl Usage for UsageService {
         // both, and `unaggregated_usage` skips it. In the opposite order, it would be in neither.
         let (series, rows) = self.context.consensus.read(|replica| {
             let usage = replica.ledger.usage();
-            let pending_report =
+            let pending_vendor_report =
                 replica.ledger.cloud().pending_report().and_then(|pending| pending.parse());
             let rows = usage.all_totals().flat_map(|totals| {
                 let unaggregated = usage.unaggregated_usage(totals.series, &journals);
                 let mut rows = usage_rows(totals, &unaggregated);
-                add_reported(&mut rows, totals, pending_report.as_ref());
+                add_reported(&mut rows, totals, pending_vendor_report.as_ref());
                 rows
             });
             (usage.totals.series.0, rows.collect())
@@ -127,10 +128,11 @@ impl Usage for UsageService {
                 Err(CommandRefusal::AlreadyAggregated { number, digest }) => {
                     // `number` and `digest` identify the node's last segment in the totals. If the
                     // journal has that segment, `on_refused` removes all segments up to it, and
-                    // they are reported as aggregated. Otherwise the journal has diverged from the
-                    // totals: all remaining segments are dropped, and reported as refused.
+                    // they count as aggregated. Otherwise the journal has diverged from the totals:
+                    // all remaining segments are dropped, and count as refused.
                     let segments_left = journal.sealed().count();
-                    refused += journal.on_refused(number, digest).map_or(0, |_| segments_left);
+                    let has_diverged = journal.on_refused(number, digest).is_some();
+                    refused += if has_diverged { segments_left } else { 0 };
                 }
                 Err(refusal) => return Err(refusal_status(&refusal)),
                 Ok(_) => return Err(Status::internal("the ledger gave another answer")),
@@ -139,8 +141,8 @@ impl Usage for UsageService {
         // The journal also holds usage that engines (the licensed programs) have sent in numbered
         // reports. An engine may retry a report at several nodes, so these are kept outside the
         // segments, and the ledger deduplicates them.
-        let reports: Vec<EngineReport> = journal.reports().cloned().collect();
-        for batch in reports.chunks(REPORTS_PER_COMMAND_MAX) {
+        let engine_reports: Vec<EngineReport> = journal.reports().cloned().collect();
+        for batch in engine_reports.chunks(REPORTS_PER_COMMAND_MAX) {
             let count_reports = Command::CountReports { node, reports: batch.to_vec() };
             commit_with_retry(&self.context, count_reports)
                 .await?
@@ -182,14 +184,14 @@ fn usage_rows(totals: &SeriesUsageTotals, unaggregated: &UsageCounts) -> Vec<v1:
 }
 
 /// Adds the counts that were reported to the vendor, and those that the vendor has acknowledged.
-/// `pending_report` is the report that has no reply yet. Without one, everything that was reported
-/// is acknowledged.
+/// `pending_vendor_report` is the report that has no reply yet. Without one, everything that was
+/// reported is acknowledged.
 fn add_reported(
     rows: &mut [v1::UsageRow],
     totals: &SeriesUsageTotals,
-    pending_report: Option<&Report>,
+    pending_vendor_report: Option<&Report>,
 ) {
-    let all_series = pending_report.into_iter().flat_map(Report::usage_by_series);
+    let all_series = pending_vendor_report.into_iter().flat_map(Report::usage_by_series);
     let this_series = all_series.filter(|(series, _)| *series == totals.series);
     let reported: Vec<&ReportedUse> = this_series.flat_map(|(_, rows)| rows).collect();
     for row in rows {
@@ -200,9 +202,9 @@ fn add_reported(
             SetKind::Production
         };
         row.acknowledged = by_counter_name(&totals.acknowledged.get(&feature, kind));
-        let reported =
+        let reported_entry =
             reported.iter().find(|entry| (&entry.feature, entry.kind) == (&feature, kind));
-        row.reported = reported.map_or_else(
+        row.reported = reported_entry.map_or_else(
             || row.acknowledged.clone(),
             |entry| by_counter_name(&CounterValues::from(*entry)),
         );

@@ -219,7 +219,7 @@ impl ClientMachine {
         // Record how long the application ran without a valid license (the overrun). If the guard
         // was dropped, that time was recorded at the drop.
         if let SessionStage::Lapsed(lapsed) = &session.stage
-            && !session.is_guard_dropped
+            && !session.is_checkin_deferred
         {
             session.overrun_ms += now_ms.saturating_sub(lapsed.since_ms);
         }
@@ -233,7 +233,7 @@ impl ClientMachine {
             planned_move: None,
         });
         session.denied_until.clear();
-        if !session.is_guard_dropped {
+        if !session.is_checkin_deferred {
             self.notices.push(ClientNotice::Granted { key, sent_ms, valid_until_ms });
         }
         self.reschedule(key);
@@ -276,12 +276,12 @@ impl ClientMachine {
         let Some(session) = self.sessions.get_mut(&key) else {
             return self.check_in_orphan_if_any(now_ms, rpc, renewed.receipt.into());
         };
-        let is_guard_dropped = session.is_guard_dropped;
+        let is_checkin_deferred = session.is_checkin_deferred;
         match &mut session.stage {
             // Accept a renewal if its answer arrived before the deadline. If the guard is gone, the
             // deadline does not matter: the receipt is needed only for the check-in.
             SessionStage::Held(held)
-                if is_awaited && (now_ms < held.valid_until_ms || is_guard_dropped) =>
+                if is_awaited && (now_ms < held.valid_until_ms || is_checkin_deferred) =>
             {
                 if has_new_receipt {
                     held.receipt = renewed.receipt.into();
@@ -296,7 +296,7 @@ impl ClientMachine {
                 held.next_try_ms = renewal_time_ms(rpc.sent_ms, held.valid_until_ms);
                 session.denied_until.clear();
                 let valid_until_ms = held.valid_until_ms;
-                if !is_guard_dropped {
+                if !is_checkin_deferred {
                     self.notices.push(ClientNotice::Extended { key, valid_until_ms });
                 }
                 self.reschedule(key);
@@ -342,7 +342,7 @@ impl ClientMachine {
         let Some(session) = self.sessions.get_mut(&key) else { return };
         // A node that denies a renewal has not counted the usage in it.
         session.restore_in_flight_usage();
-        let is_guard_dropped = session.is_guard_dropped;
+        let is_checkin_deferred = session.is_checkin_deferred;
         let SessionStage::Held(held) = &mut session.stage else { return };
         // This renewal was an attempt to move the checkout to a better node (failback). That node
         // has denied it, but the checkout is still valid at its current node.
@@ -353,7 +353,7 @@ impl ClientMachine {
         }
         match verdict::for_renewal(denial.reason) {
             // The guard is gone, so `on_renew_answer` starts the check-in next.
-            RenewVerdict::CheckoutEnded if is_guard_dropped => {}
+            RenewVerdict::CheckoutEnded if is_checkin_deferred => {}
             RenewVerdict::CheckoutEnded => {
                 let since_ms = held.valid_until_ms.min(now_ms);
                 self.become_lapsed(now_ms, key, since_ms);
@@ -433,8 +433,9 @@ impl ClientMachine {
 
     /// Starts the check-in if the guard is gone and no RPC is in flight.
     fn check_in_if_guard_dropped(&mut self, now_ms: u64, key: CheckoutKey) {
-        let can_end =
-            |session: &super::Session| session.is_guard_dropped && session.in_flight_rpc.is_none();
+        let can_end = |session: &super::Session| {
+            session.is_checkin_deferred && session.in_flight_rpc.is_none()
+        };
         if self.sessions.get(&key).is_some_and(can_end) {
             self.become_ending(now_ms, key);
             self.reschedule(key);

@@ -207,6 +207,7 @@ impl ClientMachine {
         let asking = AskingStage {
             request_id: self.new_request_id(),
             started_ms: now_ms,
+            // A point in time, unlike `OutgoingRpc::deadline_ms`.
             deadline_ms: now_ms + terms.wait_ms + self.timeouts.checkout_ms,
             next_try_ms: now_ms,
             last_denial: None,
@@ -217,7 +218,8 @@ impl ClientMachine {
         Some(key)
     }
 
-    /// Returns the counters to which the guard adds the usage of its checkout.
+    /// Returns the counters to which the guard adds the usage of its checkout. They hold the usage
+    /// that is not reported to a node yet.
     pub fn unreported(&self, key: CheckoutKey) -> Option<Arc<Unreported>> {
         self.sessions.get(&key).map(|session| Arc::clone(&session.unreported))
     }
@@ -226,7 +228,7 @@ impl ClientMachine {
     /// starts its check-in as soon as it has no RPC in flight.
     pub fn depart(&mut self, now_ms: u64, key: CheckoutKey) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
-        if session.is_guard_dropped {
+        if session.is_checkin_deferred {
             return;
         }
         // Record how long the engine ran without a valid license (the overrun). This can also apply
@@ -239,7 +241,7 @@ impl ClientMachine {
         if let SessionStage::Lapsed(lapsed) = &session.stage {
             session.overrun_ms += now_ms.saturating_sub(lapsed.since_ms);
         }
-        session.is_guard_dropped = true;
+        session.is_checkin_deferred = true;
         self.notices.push(ClientNotice::Ended { key });
         // If an RPC is in flight, the check-in waits for it, because it may bring a new receipt.
         if session.in_flight_rpc.is_none() {
@@ -276,6 +278,7 @@ impl ClientMachine {
                 SessionStage::Ending(_) => self.batch_checkin(now_ms, key, &mut checkins),
             }
         }
+        // Renewals that are due soon join those that are sent anyway, which saves RPCs.
         if !renewals.is_empty() {
             self.batch_early_renewals(now_ms, &mut route_cache, &mut renewals);
         }
@@ -307,11 +310,11 @@ impl ClientMachine {
         self.sessions.is_empty()
     }
 
-    /// Whether there are check-ins that no node has acknowledged yet.
+    /// Whether any session is ending, that is, has a check-in that no node has acknowledged yet.
     pub fn has_endings(&self) -> bool {
         let mut sessions = self.sessions.values();
         sessions.any(|session| {
-            session.is_guard_dropped || matches!(session.stage, SessionStage::Ending(_))
+            session.is_checkin_deferred || matches!(session.stage, SessionStage::Ending(_))
         })
     }
 
@@ -336,6 +339,7 @@ impl ClientMachine {
         let SessionStage::Held(held) = &mut session.stage else { return };
         let receipt = std::mem::take(&mut held.receipt);
         let node = held.node;
+        // If usage travels in separate `Report` RPCs, queue what was used under this receipt.
         if session.has_numbered_reports {
             self.reports.add_session_usage(&receipt, session);
         }
@@ -346,6 +350,7 @@ impl ClientMachine {
             request_id,
             next_try_ms: now_ms,
         });
+        // A new request begins, so stop avoiding the nodes that denied the previous one.
         session.denied_until.clear();
         // Stop waiting for a renewal in flight, because its answer can't extend this license any
         // more.
@@ -362,10 +367,11 @@ impl ClientMachine {
             SessionStage::Lapsed(lapsed) => (std::mem::take(&mut lapsed.receipt), lapsed.node),
             SessionStage::Asking(_) | SessionStage::Ending(_) => return,
         };
-        // The flag only covers the wait for this transition. `Ending` implies that the guard is
-        // gone.
-        session.is_guard_dropped = false;
+        // The check-in starts now.
+        session.is_checkin_deferred = false;
+        // A new request begins, so stop avoiding the nodes that denied the previous one.
         session.denied_until.clear();
+        // If usage travels in separate `Report` RPCs, queue what was used under this receipt.
         if session.has_numbered_reports {
             self.reports.add_session_usage(&receipt, session);
         }

@@ -45,7 +45,7 @@ pub(super) struct Session {
     /// The time of this session's entry in `ClientMachine::schedule`, if it has one.
     pub(super) due_ms: Option<u64>,
     /// The guard is gone. The check-in starts as soon as no RPC is in flight.
-    pub(super) is_guard_dropped: bool,
+    pub(super) is_checkin_deferred: bool,
     /// The session waits because all nodes are backed off. It is retried as soon as a node
     /// recovers.
     pub(super) is_deferred: bool,
@@ -146,7 +146,7 @@ impl Session {
             in_flight_rpc: None,
             denied_until: BTreeMap::new(),
             due_ms: None,
-            is_guard_dropped: false,
+            is_checkin_deferred: false,
             is_deferred: false,
             unreported: Arc::default(),
             overrun_ms: 0,
@@ -199,7 +199,7 @@ impl Session {
             }
             // A renewal is in flight, but the license can expire before the answer arrives. That
             // matters only if the engine still holds the guard.
-            SessionStage::Held(held) => (!self.is_guard_dropped).then_some(held.valid_until_ms),
+            SessionStage::Held(held) => (!self.is_checkin_deferred).then_some(held.valid_until_ms),
             SessionStage::Lapsed(lapsed) => is_idle.then_some(lapsed.next_try_ms),
             SessionStage::Ending(ending) => {
                 is_idle.then(|| ending.next_try_ms.min(ending.deadline_ms))

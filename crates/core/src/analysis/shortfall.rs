@@ -1,9 +1,9 @@
 //! Finds gaps in license coverage, for expiry warnings: the units that go missing when a license
 //! set expires and no other set replaces them.
 //!
-//! A license set has two *terms*. After the end of its contract, it grants nothing. After the end
-//! of its maintenance, it grants nothing to an engine (a client program) that was built after that
-//! day.
+//! A license set has two *terms* (periods of validity), and `ExpiryKind` says which one is meant.
+//! After the end of its contract, it grants nothing. After the end of its maintenance, it grants
+//! nothing to an engine (a client program) that was built after that day.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,8 @@ pub struct Shortfall {
     pub missing: BTreeMap<KindAndFeature, (u64, u64)>,
 }
 
-/// The key by which units are summed: a feature, over all production sets or all backup sets.
+/// The key by which units are summed: a feature, over all production sets or all backup sets
+/// (standby licenses for outages).
 pub type KindAndFeature = (SetKind, FeatureId);
 
 /// The units that all sets have together on a day. With [`ExpiryKind::Maintenance`], these are the
@@ -57,26 +58,30 @@ pub fn units_on(sets: &[LicenseSet], day: Date, term: ExpiryKind) -> BTreeMap<Ki
 pub fn shortfalls(sets: &[LicenseSet], today: Date, days: u64) -> Vec<Shortfall> {
     let mut ends: Vec<(Date, ExpiryKind)> =
         sets.iter().flat_map(ExpiryKind::end_dates).map(|(term, end)| (end, term)).collect();
-    // Contracts come before maintenance that ends on the same day, and the newest past end before
-    // older ones.
+    // A missing unit is attributed to the first end that explains it, so the order matters. On the
+    // same day, contracts come before maintenance, because they affect all engines.
     ends.sort_unstable_by_key(|(end, term)| (*end, *term == ExpiryKind::Maintenance));
     ends.dedup();
     let (mut past, future): (Vec<_>, Vec<_>) = ends.into_iter().partition(|(end, _)| *end < today);
+    // Among past ends, the most recent one comes first.
     past.sort_by_key(|(end, _)| std::cmp::Reverse(*end));
 
     // The units on a term's last day are compared with those on a later day: today if the term has
     // ended, and otherwise the day after its end.
-    let past = past.into_iter().map(|(end, term)| (end, term, today));
+    let past_comparisons = past.into_iter().map(|(end, term)| (end, term, today));
     let is_near_today =
         |end: Date| today.days_since_epoch().abs_diff(end.days_since_epoch()) <= days;
-    let future = future.into_iter().filter(|(end, _)| is_near_today(*end));
-    let future = future.filter_map(|(end, term)| Some((end, term, next_day(end)?)));
+    let near_future = future.into_iter().filter(|(end, _)| is_near_today(*end));
+    let future_comparisons =
+        near_future.filter_map(|(end, term)| Some((end, term, next_day(end)?)));
 
-    // The units that earlier shortfalls already report as missing on `reported_day`.
+    // The units that earlier shortfalls already report as missing on `reported_day`. Comparisons
+    // with the same `later_day` are adjacent, and could find the same missing units. So the tally
+    // is kept until `later_day` changes.
     let mut reported_day = today;
     let mut reported_units: BTreeMap<KindAndFeature, u64> = BTreeMap::new();
     let mut shortfalls = Vec::new();
-    for (last_day, term, later_day) in past.chain(future) {
+    for (last_day, term, later_day) in past_comparisons.chain(future_comparisons) {
         let units_before = units_on(sets, last_day, term);
         let units_after = units_on(sets, later_day, term);
         if reported_day != later_day {

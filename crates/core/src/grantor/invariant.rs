@@ -49,8 +49,9 @@ pub enum GrantorInvariantError {
 
 impl Grantor {
     /// Checks each component by itself, and compares the components that count the same units. The
-    /// cost grows with the number of allocations, moving checkouts and distinct queued requests. It
-    /// does not depend on the number of running checkouts.
+    /// running time is proportional to the number of allocations, moving checkouts and distinct
+    /// queued requests. It does not depend on the number of running checkouts, which may be a
+    /// million. That matters because the grantor serves no request meanwhile.
     ///
     /// # Errors
     /// The first broken invariant.

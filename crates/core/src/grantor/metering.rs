@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use crate::entitlement::SetKind;
 use crate::grantor::Grantor;
 use crate::grantor::lease::catalog::CatalogCache;
-use crate::grantor::message::{AssignedWork, Denial, DenialKind, EngineUsage, FeatureUnits};
+use crate::grantor::message::{AttributedUsage, Denial, DenialKind, EngineUsage, FeatureUnits};
 use crate::id::{CheckoutId, ClientId, FeatureId, PoolId};
 use crate::ledger::Catalog;
 use crate::limits::OVERRUN_MS_PER_REPORT_MAX;
@@ -183,23 +183,23 @@ impl Grantor {
     /// # Errors
     /// The receipt is invalid, or this node may lack the key that verifies it: see
     /// [`DenialKind::is_node_specific`].
-    pub fn assign_work(
+    pub fn attribute_usage(
         &mut self,
         now: Now,
         client: ClientId,
         receipt_bytes: &[u8],
         usage: &EngineUsage,
-    ) -> Result<AssignedWork, DenialKind> {
+    ) -> Result<AttributedUsage, DenialKind> {
         let receipt = self.open_receipt(now, client, receipt_bytes)?;
         let overrun_ms = usage.overrun_ms.min(OVERRUN_MS_PER_REPORT_MAX);
         self.add_overrun_to_status(&receipt.lines, overrun_ms);
         // A key is `None` if the line's pool is not in the catalog.
         let billing_keys: Vec<Option<(&FeatureId, SetKind)>> =
             receipt.lines.iter().map(|line| self.catalog.billing_key(line.pool)).collect();
-        let mut assigned = AssignedWork::default();
+        let mut attributed = AttributedUsage::default();
         for (feature, kind) in billing_keys.iter().flatten() {
             let overrun = CounterValues::single(UsageCounter::OverrunMilliseconds, overrun_ms);
-            assigned.counted.add(feature, *kind, &overrun);
+            attributed.counted.add(feature, *kind, &overrun);
         }
         for work in &usage.work {
             let billing_key =
@@ -211,16 +211,16 @@ impl Grantor {
                 // the work if the cluster ever had that feature.
                 None if billing_keys.contains(&None) => SetKind::Production,
                 None => {
-                    assigned.unknown_features.push(work.feature.clone());
+                    attributed.unknown_features.push(work.feature.clone());
                     continue;
                 }
             };
             let counts = CounterValues::single(UsageCounter::Recognitions, work.recognitions)
                 .plus(&CounterValues::single(UsageCounter::Syntheses, work.syntheses))
                 .plus(&CounterValues::single(UsageCounter::CpaResults, work.cpa_results));
-            assigned.counted.add(&work.feature, kind, &counts);
+            attributed.counted.add(&work.feature, kind, &counts);
         }
-        Ok(assigned)
+        Ok(attributed)
     }
 
     /// Counts a denial. Usage is kept separately for production and backup sets, but a request

@@ -115,7 +115,7 @@ impl Grantor {
             clients: self.checkouts.client_count(),
             waiting: self.queue.len(),
             moves: self.moves.len(),
-            replaced_lines: self.checkouts.replaced_lines(),
+            replaced_lines: self.checkouts.replaced_line_count(),
             is_blocked_by_other_process: self.lease.is_blocked_by_other_process(),
             restore_wait_until: self.lease.restore_wait_until(&self.catalog.promised()),
             is_fenced: self.lease.is_fenced,

@@ -10,7 +10,8 @@
 //! them.
 //!
 //! Commands are stored, and sent between nodes of different versions: add variants and fields,
-//! but never change existing ones.
+//! but never change existing ones. For that reason, `serde(rename)` gives some items a stored name
+//! that differs from their name in the code.
 
 use leasehold_types::exchange::ReportedHost;
 use serde::{Deserialize, Serialize};
@@ -52,8 +53,8 @@ pub enum Command {
     ///   `process` has seen (0 for none). If the ledger has a newer one, the command is refused. So
     ///   a late duplicate opens and ends nothing.
     /// * `dead_processes` lists earlier processes of the node that have certainly ended, because
-    ///   the lock of the data directory proves it. The first one in the list is the last that is
-    ///   known to have opened a lease.
+    ///   the lock of the data directory proves it. The list starts with the most recent known lease
+    /// holder.
     /// * `takeover_seq` is set if the leader has received no heartbeat from the holder of the live
     ///   lease for longer than an election takes. It is the number of the newest heartbeat
     ///   received. If the ledger has no newer one, the lease is opened although the holder may
@@ -84,10 +85,10 @@ pub enum Command {
     /// Changes a node's allocations at its request. Such a batch of actions is an *operation*.
     /// `operation` is its sequence number: one more than that of the last operation applied.
     Operate { node: NodeId, epoch: Epoch, operation: u64, actions: Vec<AllocationAction> },
-    /// Ends a lease, unless a heartbeat later than `seq` was applied. At least `silent_ms` have
-    /// passed since that heartbeat, even on the node's clock. Some license sets let a node keep
-    /// granting for longer than a lease while it is cut off. If the node has units for which that
-    /// time is not over, it keeps these units and its epoch.
+    /// Ends a lease, unless a heartbeat later than `seq` was applied. `silent_ms` is a lower bound
+    /// for the time since that heartbeat, which allows for clock drift. Some license sets give a
+    /// cut-off node a grace period that is longer than a lease. If a set's grace period has not
+    /// passed after `silent_ms`, the node keeps that set's units and its epoch.
     Freeze { node: NodeId, epoch: Epoch, seq: u64, silent_ms: u64 },
     /// Moves units from the reserve to a node in advance, before engines ask for them there.
     #[serde(rename = "Allot")]
@@ -97,8 +98,8 @@ pub enum Command {
     /// Otherwise they may do so when the lease would have ended. `epoch` is the newest epoch of the
     /// node (0 for none), even if it has ended.
     Fence { node: NodeId, epoch: Epoch, powered_off: bool },
-    /// Reports that the leases of these frozen allocations have certainly ended. They might still
-    /// have been running when the allocations froze.
+    /// Reports that the leases of these frozen allocations have certainly ended. An allocation can
+    /// freeze before its lease has expired, for example after a `Fence`.
     #[serde(rename = "Lapse")]
     ConfirmLeaseEnd {
         #[serde(rename = "allotments")]
@@ -137,7 +138,8 @@ pub enum Command {
     /// Records a change of a member in the event log. It has no other effect.
     #[serde(rename = "Note")]
     RecordMemberChange { node: NodeId, change: MemberChange },
-    /// An operator's command. Its events name the operator and the reason.
+    /// Wraps a command that an operator has ordered (requested). Its events name the operator and
+    /// the reason.
     Ordered { order: OperatorOrder, command: Box<Command> },
     /// Raises the ledger's format level: the cluster-wide version that decides which commands and
     /// stored fields may be used. Refused unless the level is still `from`, and every member can
@@ -159,8 +161,8 @@ pub enum Command {
     /// lasts for `for_ms` on the ledger's clock, or until the operator ends it. `is_drill` marks an
     /// exercise.
     Activate { set: SetName, for_ms: Option<u64>, is_drill: bool },
-    /// Ends the activation of a backup set by an operator's order. Outages that are in progress
-    /// don't activate the set again.
+    /// Ends the activation of a backup set by an operator's order. A site's outage normally
+    /// activates the set automatically. After this command, only a new outage does.
     StandDown { set: SetName },
     /// Drains a site by an operator's order: it grants nothing new, and running checkouts continue.
     /// The drain lasts for `for_ms` on the ledger's clock, or until the operator ends it.
@@ -213,6 +215,7 @@ impl Command {
     #[must_use]
     pub fn rules(&self) -> CommandRules {
         use Proposer::{AnyNode, Leader, Node};
+        // Each arm is (lowest format level, who may propose, whether an operator may order it).
         let (level, proposer, allows_order) = match self {
             Self::Bootstrap(_)
             | Self::Admit { .. }
@@ -290,7 +293,8 @@ pub enum MemberChange {
     BecameLeader { term: u64 },
     /// Usage segments of the member were dropped, for one of three reasons. The totals already
     /// contain later segments. Or they contain different segments with the same numbers. Or the
-    /// segments belong to a series of totals that the ledger doesn't have.
+    /// segments belong to totals that the ledger doesn't have (a restore from a backup starts new
+    /// totals).
     UsageDropped(DroppedSegments),
     /// The member's usage journal was damaged. The member set it aside and began another.
     JournalSetAside,
@@ -383,9 +387,9 @@ pub struct Heartbeat {
 pub enum AllocationAction {
     /// Moves up to `units` from the reserve to the node's allocation.
     Draw { pool: PoolId, units: Units },
-    /// Gives units back to the reserve. The exception is units that came with a checkout from
-    /// another node: if the allocation that they were first taken from is still frozen, they go
-    /// back there.
+    /// Gives units back to the reserve. There is one exception. Suppose this node took a checkout's
+    /// units from a failed node's frozen allocation (`Reclaim`). If that allocation is still
+    /// frozen, the units go back to it.
     Return {
         #[serde(rename = "allotment")]
         allocation: AllocationId,
@@ -399,10 +403,11 @@ pub enum AllocationAction {
     /// a record leads from the allocation that an old receipt names to the one that has the units
     /// now. The node sends this once the old receipts must have expired.
     Forget { checkouts: Vec<CheckoutId> },
-    /// A checkout that was taken over from another node has allocations of its own. This adds their
-    /// units to those that the node drew itself: all of them, or none. It is possible only when no
-    /// valid receipt names an earlier allocation of the checkout. A forwarding record leads from
-    /// each merged allocation to the one that has its units afterwards.
+    /// `Reclaim` and `HandOver` put the units of a checkout into separate allocations at its new
+    /// node. `Merge` adds their units to those that the node drew itself: all of them, or none. It
+    /// is possible only when no valid receipt names an earlier allocation of the checkout. A
+    /// forwarding record leads from each merged allocation to the one that has its units
+    /// afterwards.
     Merge {
         checkout: CheckoutId,
         #[serde(rename = "allotments")]

@@ -3,7 +3,8 @@
 //! Simulated speech engines make phone calls, and check out *units* (licenses) for each. Meanwhile,
 //! the timeline orders more units, kills and restarts a follower, and then kills and restarts the
 //! leader. Twice a second it polls the nodes and updates the screen. It also starts probes that
-//! time a *draw*, in which a node gets units from the leader.
+//! time a *draw*, in which a node gets units from the leader. Each site has one node, so a node and
+//! its site have the same index.
 //!
 //! Afterwards it waits until no unit is *frozen*: when a node's lease ends, its units are held back
 //! until every checkout that might use them has expired.
@@ -59,11 +60,12 @@ impl NodeOutage {
 pub(super) struct DemoTimeline<'a> {
     pub(super) cluster: &'a mut Cluster,
     pub(super) engines: &'a Engines,
-    pub(super) draws: &'a mut DrawProbes,
+    pub(super) draw_probes: &'a mut DrawProbes,
     pub(super) screen: &'a mut Screen,
     pub(super) entitled: BTreeMap<String, u64>,
     observer: ClusterObserver,
     outages: Vec<NodeOutage>,
+    /// When the backup set was active. The type `Relief` records that.
     backup_activity: Relief,
     later_order_at_ms: u64,
     started_at: Instant,
@@ -77,6 +79,7 @@ pub(super) struct DemoTimeline<'a> {
 #[derive(Debug)]
 pub(super) struct TimelineResults {
     pub(super) outages: Vec<NodeOutage>,
+    /// How many running phone calls moved their checkout to another node.
     pub(super) moved: MovedCalls,
     pub(super) backup_activity: Relief,
     pub(super) later_order_at_ms: u64,
@@ -107,28 +110,32 @@ const LEADER_DOWNTIME: Duration = Duration::from_secs(4);
 
 /// Returns the times at which the follower and the leader are killed. The follower runs again
 /// before the leader is killed.
-pub(super) fn kill_times(traffic: Duration) -> [Duration; 2] {
-    [traffic / 4, traffic * 3 / 4]
+pub(super) fn kill_times(traffic_duration: Duration) -> [Duration; 2] {
+    [traffic_duration / 4, traffic_duration * 3 / 4]
 }
 
 /// Returns the actions in their order. In a short demo, the killed nodes stay down for a shorter
 /// time, so that each runs again before the next action.
-fn schedule_actions(traffic: Duration) -> Vec<ScheduledTimelineAction> {
-    let [follower_kill_at, leader_kill_at] = kill_times(traffic);
+fn schedule_actions(traffic_duration: Duration) -> Vec<ScheduledTimelineAction> {
+    let [follower_kill_at, leader_kill_at] = kill_times(traffic_duration);
     let follower_downtime = FOLLOWER_DOWNTIME.min((leader_kill_at - follower_kill_at) * 4 / 5);
     vec![
         (follower_kill_at / 2, TimelineAction::PlaceLaterOrder),
         (follower_kill_at, TimelineAction::KillFollower),
         (follower_kill_at + follower_downtime, TimelineAction::RestartKilledNode),
         (leader_kill_at, TimelineAction::KillLeader),
-        (leader_kill_at + LEADER_DOWNTIME.min(traffic / 8), TimelineAction::RestartKilledNode),
+        (
+            leader_kill_at + LEADER_DOWNTIME.min(traffic_duration / 8),
+            TimelineAction::RestartKilledNode,
+        ),
     ]
 }
 
 /// Returns about how long the phone calls and the end of the demo take.
-pub(super) fn estimated_duration(traffic: Duration) -> Duration {
-    let last_start = schedule_actions(traffic).last().map_or(traffic, |(at, _)| *at);
-    traffic.max(last_start + UNFREEZE_DELAY)
+pub(super) fn estimated_duration(traffic_duration: Duration) -> Duration {
+    let last_start =
+        schedule_actions(traffic_duration).last().map_or(traffic_duration, |(at, _)| *at);
+    traffic_duration.max(last_start + UNFREEZE_DELAY)
 }
 
 /// Time from the restart of a killed node until it has a new lease and the units under its old
@@ -143,14 +150,14 @@ impl<'a> DemoTimeline<'a> {
     pub(super) fn new(
         cluster: &'a mut Cluster,
         engines: &'a Engines,
-        draws: &'a mut DrawProbes,
+        draw_probes: &'a mut DrawProbes,
         screen: &'a mut Screen,
         entitled: BTreeMap<String, u64>,
     ) -> Self {
         Self {
             cluster,
             engines,
-            draws,
+            draw_probes,
             screen,
             entitled,
             observer: ClusterObserver::default(),
@@ -172,11 +179,11 @@ impl<'a> DemoTimeline<'a> {
     }
 
     /// Performs the timeline while the engines make their calls.
-    pub(super) async fn run_timeline(&mut self, traffic: Duration) -> anyhow::Result<()> {
-        let mut schedule = schedule_actions(traffic).into_iter().peekable();
+    pub(super) async fn run_timeline(&mut self, traffic_duration: Duration) -> anyhow::Result<()> {
+        let mut schedule = schedule_actions(traffic_duration).into_iter().peekable();
         let mut ticks = tokio::time::interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        while self.started_at.elapsed() < traffic {
+        while self.started_at.elapsed() < traffic_duration {
             ticks.tick().await;
             let observation = self.observe().await?;
             // Only the restart of a killed node may happen while a node is not healthy.
@@ -236,6 +243,8 @@ impl<'a> DemoTimeline<'a> {
                 self.kill(self.pick_follower(observation), observation).await
             }
             TimelineAction::KillLeader => {
+                // Also stop the vendor's server (the License Node), to show that a failover works
+                // without it.
                 self.cluster.vendor.kill();
                 self.print_message("the License Node is stopped: running nodes don't need it")?;
                 self.kill(observation.leader().unwrap_or(0), observation).await
@@ -249,7 +258,9 @@ impl<'a> DemoTimeline<'a> {
         let (feature, units) = LATER_ORDER;
         self.later_order_at_ms = self.engines.clock.now();
         self.cluster.vendor.order_units("a later order", &later_order_argument())?;
-        self.cluster.command(1, &["cloud", "sync"]).await?;
+        // Any node accepts this command.
+        let node_index = 1;
+        self.cluster.command(node_index, &["cloud", "sync"]).await?;
         self.print_message(&format!(
             "leasehold cloud sync: the cluster gets {units} more units of {feature} from the vendor"
         ))
@@ -274,7 +285,7 @@ impl<'a> DemoTimeline<'a> {
         // that takes.
         let survivor = (index + 1) % self.cluster.nodes().len();
         let at_a_kill = true;
-        self.draws.start_probe(survivor, at_a_kill);
+        self.draw_probes.start_probe(survivor, at_a_kill);
         let node = self.cluster.nodes()[index].name.clone();
         let was_leader = observation.leader() == Some(index);
         let role_text = if was_leader { "the leader" } else { "a follower" };
@@ -375,7 +386,8 @@ impl<'a> DemoTimeline<'a> {
         let follower_sites =
             (0..sites).filter(|site| observation.leader() != Some(*site)).collect::<Vec<_>>();
         let at_a_kill = false;
-        self.draws.start_probe(follower_sites[probe_number % follower_sites.len()], at_a_kill);
+        self.draw_probes
+            .start_probe(follower_sites[probe_number % follower_sites.len()], at_a_kill);
         self.next_draw += draws::PROBE_INTERVAL;
     }
 
@@ -392,6 +404,7 @@ impl<'a> DemoTimeline<'a> {
             lost: counts.lost,
             sites,
             entitled: &self.entitled,
+            // `record` is the engines' own log of the units that they hold.
             in_use: &self.engines.record.units_in_use(self.engines.clock.now()),
             denied_by_feature: &counts.denied_by_feature,
             status: observation.newest_status(),
@@ -421,6 +434,7 @@ impl<'a> DemoTimeline<'a> {
             role,
             calls: self.engines.running_at(index),
             checkouts: own_status.and_then(|node| node.checkouts),
+            // "Lent" units are allocated to the node, whether or not they are in use.
             lent: cluster_view.map_or(0, |node| node.units_lent),
             in_use: own_status.and_then(|node| node.units_in_use),
             frozen: cluster_view.map_or(0, |node| node.units_frozen),
@@ -435,11 +449,11 @@ mod tests {
     #[test]
     fn a_killed_node_is_started_again_before_the_next_one_is_killed() {
         for seconds in [30, 50, 75, 600] {
-            let traffic = Duration::from_secs(seconds);
-            let schedule = schedule_actions(traffic);
+            let traffic_duration = Duration::from_secs(seconds);
+            let schedule = schedule_actions(traffic_duration);
             let times: Vec<Duration> = schedule.iter().map(|(at, _)| *at).collect();
             // The last action, the leader's restart, happens while engines still make calls.
-            assert!(times.is_sorted() && times[4] < traffic, "{times:?}");
+            assert!(times.is_sorted() && times[4] < traffic_duration, "{times:?}");
             // From the follower's restart until the leader is killed.
             assert!(times[3] - times[2] >= Duration::from_secs(2), "{times:?}");
         }

@@ -168,7 +168,7 @@ impl JournalTask {
     /// Loads the journal that an earlier process has left.
     async fn load(&mut self) -> Result<(), BoxError> {
         let checked_in = self.with_store(|store| store.checked_in()).await?;
-        self.context.grantor.remember_checked_in(checked_in.into_iter().map(CheckoutId).collect());
+        self.context.grantor.restore_checked_in(checked_in.into_iter().map(CheckoutId).collect());
         let journal_on_disk = match self.with_store(UsageStore::load).await? {
             StoredJournal::Empty => return Ok(()),
             StoredJournal::Value(bytes) => Journal::from_bytes(&bytes),

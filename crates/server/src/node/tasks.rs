@@ -52,6 +52,7 @@ impl ShutdownStages {
             edge: system.add_stage("edge"),
             services: system.add_stage("services"),
             journal: system.add_stage("journal"),
+            // "desk" is the grantor's name in logs and metrics.
             grantor: system.add_stage("desk"),
             log: system.add_stage("log"),
             watchdog: Watchdog::default(),
@@ -96,12 +97,14 @@ impl ShutdownStages {
         self.log.spawn("proposals", |stop| {
             proposals_watchdog.watch("proposals", tasks.proposals.run(stop))
         });
+        // "steward" is the allocator's name in logs and metrics.
         self.log.spawn("steward", |stop| {
             allocator_watchdog.watch("steward", tasks.allocator.run(stop))
         });
         // The grantor also renews the node's lease, which is its right to grant licenses. On its
         // own thread, a renewal waits for at most one batch of client requests.
         let peers = context.peers;
+        // "desk" is the grantor's name in logs and metrics.
         self.grantor.spawn("desk", |stop| {
             run_on_dedicated_thread("desk", async {
                 // This task ends with the grantor's runtime.
@@ -134,6 +137,7 @@ impl ShutdownStages {
             health: context.observations.dependencies.track(Dependency::ServiceManager),
         };
         self.edge.spawn("service manager", |stop| service_manager.run(stop));
+        // "courier" is the name in logs of the task that syncs with the vendor.
         self.edge.spawn_restartable("courier", backoff, move |stop| {
             VendorSyncTask::new(clock.clone(), context.clone(), cloud.clone()).run(stop)
         });

@@ -26,7 +26,7 @@ use crate::error::StorageError;
 
 /// A write that waits for the disk.
 pub(super) struct PendingSync {
-    /// The high-water mark that the log reaches when this write is synced.
+    /// How far the log is durable once this write is synced.
     pub(super) tail: DurableTail,
     pub(super) on_durable: OnDurable,
 }
@@ -35,6 +35,7 @@ pub(super) struct Flusher {
     pub(super) db: Arc<DB>,
     /// The data directory.
     pub(super) directory: PathBuf,
+    /// The file that is overwritten after each fsync.
     pub(super) mark: DurableMark,
     pub(super) file_checker: FileChecker,
     pub(super) requests: Receiver<PendingSync>,
@@ -44,7 +45,8 @@ pub(super) struct Flusher {
 impl Flusher {
     /// Runs until every sender is dropped. By then, every write that waits is on disk.
     pub(super) fn run(mut self) {
-        let mut saved = DurableTail::default();
+        // `durable` is how far the log is synced. The tail file lags behind it by up to a second.
+        let mut in_tail_file = DurableTail::default();
         let mut durable = DurableTail::default();
         let mut next_save = Instant::now() + tail::SAVE_INTERVAL;
         let mut next_check = Instant::now();
@@ -59,7 +61,7 @@ impl Flusher {
             // hang, the disk counts as stalled.
             self.health.start_stall_timer();
             if Instant::now() >= next_save {
-                saved = self.save_tail(saved, durable);
+                in_tail_file = self.save_tail(in_tail_file, durable);
                 next_save = Instant::now() + tail::SAVE_INTERVAL;
             }
             if Instant::now() >= next_check {
@@ -68,9 +70,10 @@ impl Flusher {
             }
             self.health.stop_stall_timer();
         }
-        self.save_tail(saved, durable);
+        self.save_tail(in_tail_file, durable);
     }
 
+    /// Checks whether someone has deleted or truncated RocksDB's files, and repairs what it can.
     fn check_files(&mut self) {
         if let Err(error) = self.file_checker.check() {
             tracing::warn!(%error, "this node can't check the files of its log: check the disk");
@@ -83,17 +86,17 @@ impl Flusher {
         let batch: Vec<PendingSync> =
             std::iter::once(first).chain(self.requests.try_iter()).collect();
         // Writes are numbered in the order of the queue, so the last one has the highest number.
-        let new_tail = batch.last().map_or(durable, |pending| pending.tail);
-        let result = self.sync(new_tail);
+        let batch_end = batch.last().map_or(durable, |pending| pending.tail);
+        let result = self.sync(batch_end);
         for pending in batch {
             (pending.on_durable)(result.clone());
         }
-        if result.is_ok() { new_tail } else { durable }
+        if result.is_ok() { batch_end } else { durable }
     }
 
     /// Fsyncs the log. After the first failure, this function always returns an error: the kernel
     /// may have dropped the pages that it could not write, so a later success would prove nothing.
-    fn sync(&self, new_tail: DurableTail) -> Result<(), StorageError> {
+    fn sync(&self, batch_end: DurableTail) -> Result<(), StorageError> {
         self.health.check()?;
         self.health.start_stall_timer();
         let started_at = Instant::now();
@@ -105,28 +108,28 @@ impl Flusher {
             synced.map_err(|error| StorageError::rocksdb(&log_path, "syncing the log", error));
         // The mark is written before the callbacks are called. So if an acknowledged write is lost,
         // the next start notices it.
-        let marked = synced.and_then(|()| self.mark.set(new_tail));
+        let marked = synced.and_then(|()| self.mark.set(batch_end));
         if marked.is_ok() {
-            self.health.record_synced(new_tail.write);
+            self.health.record_synced(batch_end.write);
         }
         self.health.end_sync();
         marked.map_err(|error| self.health.record_failure(error))
     }
 
-    /// Writes `durable` to the file `durable-tail`, unless it is there already: `saved` is what the
-    /// file holds. Returns what the file holds after this call.
-    fn save_tail(&self, saved: DurableTail, durable: DurableTail) -> DurableTail {
-        if saved == durable || self.health.check().is_err() {
-            return saved;
+    /// Writes `durable` to the file `durable-tail`, unless it is there already: `in_tail_file` is
+    /// what the file holds. Returns what the file holds after this call.
+    fn save_tail(&self, in_tail_file: DurableTail, durable: DurableTail) -> DurableTail {
+        if in_tail_file == durable || self.health.check().is_err() {
+            return in_tail_file;
         }
         match durable.save(&self.directory) {
             Ok(()) => durable,
             // Out of file descriptors, which is no disk failure. The older tail is still a valid
             // lower bound, and the mark, whose file is open, has the newest value.
-            Err(error) if error.is_out_of_files() => saved,
+            Err(error) if error.is_out_of_files() => in_tail_file,
             Err(error) => {
                 self.health.record_failure(error);
-                saved
+                in_tail_file
             }
         }
     }
@@ -141,7 +144,7 @@ const SYNC_LATENCY_SAMPLES: usize = 50;
 #[derive(Debug)]
 pub(super) struct DiskHealth {
     failure: watch::Sender<Option<StorageError>>,
-    sync_started_at: Mutex<Option<Instant>>,
+    stall_timer_started_at: Mutex<Option<Instant>>,
     /// How long the last syncs took, the newest last.
     recent_sync_latencies: Mutex<VecDeque<Duration>>,
     /// The number of the last write that is on disk.
@@ -152,7 +155,7 @@ impl DiskHealth {
     pub(super) fn new() -> Self {
         Self {
             failure: watch::Sender::new(None),
-            sync_started_at: Mutex::new(None),
+            stall_timer_started_at: Mutex::new(None),
             recent_sync_latencies: Mutex::default(),
             last_synced_write: AtomicU64::new(0),
         }
@@ -182,12 +185,13 @@ impl DiskHealth {
 
     /// Starts the stall timer that [`DiskHealth::current_sync_duration`] reads.
     pub(super) fn start_stall_timer(&self) {
-        *self.sync_started_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.stall_timer_started_at.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some(Instant::now());
     }
 
     /// Stops the stall timer, and returns when it was started. It records no latency sample.
     pub(super) fn stop_stall_timer(&self) -> Option<Instant> {
-        self.sync_started_at.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.stall_timer_started_at.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
     /// Stops the stall timer after an fsync, and records the fsync's latency.
@@ -218,8 +222,10 @@ impl DiskHealth {
         self.last_synced_write.load(Ordering::Relaxed)
     }
 
+    /// How long the stall timer has been running, or zero if it is stopped.
     pub(super) fn current_sync_duration(&self) -> Duration {
-        let started_at = *self.sync_started_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let started_at =
+            *self.stall_timer_started_at.lock().unwrap_or_else(PoisonError::into_inner);
         started_at.map_or(Duration::ZERO, |started_at| started_at.elapsed())
     }
 }

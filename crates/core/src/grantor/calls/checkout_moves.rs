@@ -172,7 +172,8 @@ impl CheckoutMoves {
     }
 
     /// Checks that every move has a deadline, and that the wait queue has an entry for all awaited
-    /// substitute units. The cost grows with the number of these entries.
+    /// substitute units. The running time is proportional to the number of these entries. That
+    /// matters because the grantor serves no request meanwhile.
     pub(crate) fn check_invariants(&self, queue: &WaitQueue) -> Result<(), GrantorInvariantError> {
         if self.index.deadlines.len() != self.by_checkout.len() {
             return Err(GrantorInvariantError::MoveWithoutDeadline {
@@ -337,7 +338,8 @@ impl CheckoutMoves {
     }
 
     /// Retries the reclaim of each move that waits on a source node, if `is_source` matches that
-    /// node. The cost grows with the number of moves.
+    /// node. The running time is proportional to the number of moves. That matters because the
+    /// grantor serves no request meanwhile.
     fn retry_reclaims(&mut self, is_source: impl Fn(&SourceNode) -> bool) {
         let is_affected = |checkout_move: &CheckoutMove| match &checkout_move.phase {
             MovePhase::HandingOver(from)

@@ -37,7 +37,8 @@ const _: () = assert!(size_of::<Checkout>() <= 104, "a million checkouts must fi
 /// The request that was granted, and its client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CheckoutOrigin {
-    /// The granted request. Zero for a checkout that moved here.
+    /// The granted request. Zero if another node granted the checkout, and later transferred it to
+    /// this node.
     pub request: RequestId,
     /// A hash of the request, to notice if its id is reused for another request.
     pub content_hash: u64,
@@ -57,8 +58,9 @@ pub(crate) struct Checkout {
     pub ttl_ms: u32,
     pub lines: ReceiptLines,
     pub state: CheckoutState,
-    /// How many clients may have received this grant: the answers sent, minus those that are known
-    /// not to have arrived.
+    /// How many responses with this grant may have reached the engine. Each retry of the request
+    /// adds one, and each response that could not be delivered subtracts one. The grant may be
+    /// taken back only if none has arrived.
     pub receivers: u16,
 }
 
@@ -87,17 +89,18 @@ pub(crate) struct CheckoutTable {
     /// Which checkouts to check at which time, in steps of `EXPIRY_BUCKET_MS`. Each checkout has at
     /// least one entry, whether it runs or has ended.
     expiry_buckets: BTreeMap<u64, VecDeque<CheckoutId>>,
-    /// How many checkouts were granted under the current lease. The newest one has this number in
-    /// its id.
+    /// How many checkouts were granted under this node's current lease (its time-limited right to
+    /// grant units). The newest one has this number in its id.
     granted_count: u64,
     running_count: usize,
     /// What each client holds. Clients without a running checkout have no entry.
     by_client: BTreeMap<ClientId, ClientHoldings>,
-    /// Units in running checkouts and in `replaced_lines`, by allocation. `PoolBalances` counts the
-    /// same units.
+    /// Units in running checkouts and in `replaced_lines`, by allocation. The grantor's accounts of
+    /// free and used units (`PoolBalances`) must agree with it.
     units_in_use: BTreeMap<AllocationId, Units>,
-    /// The former lines of checkouts that have switched to units of another license set. Each comes
-    /// with the time at which the last receipt that names it expires.
+    /// A running checkout may switch to units of another license set (`replace_lines`). The
+    /// engine's old receipt still names the old line, so that line's units must stay in use until
+    /// the receipt expires. `record_replaced_line` stores the line here, with that time.
     replaced_lines: VecDeque<(Moment, ReceiptLine)>,
 }
 
@@ -253,7 +256,7 @@ impl CheckoutTable {
     }
 
     /// How many lines were replaced and may still be named by a valid receipt.
-    pub(crate) fn replaced_lines(&self) -> usize {
+    pub(crate) fn replaced_line_count(&self) -> usize {
         self.replaced_lines.len()
     }
 

@@ -7,8 +7,9 @@
 //!
 //! A grant comes with a *receipt*, an authenticated token that the engine presents to renew, at any
 //! node. If the checkout does not run here, the renewal starts a *move*, which transfers it to this
-//! node (see `incoming_moves.rs`). A request has one *line* for each feature, and a receipt has one
-//! for each block of units.
+//! node (see `incoming_moves.rs`). A *request line* asks for units of one feature. A *receipt line*
+//! names a block of units that was granted. The *catalog* is this node's cached copy of the
+//! cluster-wide configuration.
 //!
 //! The handlers don't return responses. They queue them for the caller to send, each with the
 //! `ticket` (correlation id) of its request.
@@ -34,8 +35,8 @@ use crate::limits::{
 use crate::receipt::{Receipt, ReceiptError};
 use crate::time::Now;
 
-/// A request without a waiting time gets its answer within this time, even if it is still uncertain
-/// whether units will come. Phone callers notice a pause of more than half a second.
+/// The longest time that a request with `wait_ms` = 0 stays queued while the node asks the leader
+/// for units. Phone callers notice a pause of more than half a second.
 const NO_WAIT_TIMEOUT_MS: u64 = 450;
 
 /// A receipt that an engine presents, and what the engine reports with it.
@@ -56,6 +57,7 @@ impl Grantor {
             self.deny(ticket, denial.clone());
             self.record_denial(now.steady, (item.client, item.request), item.lines, denial);
         }
+        // Ask the leader for more units, if any are needed.
         self.send_next_operation(now);
     }
 
@@ -73,8 +75,9 @@ impl Grantor {
         validate_item(item)?;
         let right = self.granting_right(now);
         // If the steady (monotonic) clock stood still, as in a paused VM, the grantor can't tell
-        // how much of a checkout's lifetime is left. So it can't even repeat an earlier grant. It
-        // denies new requests here only if it has no right to grant any units.
+        // how much of a checkout's lifetime is left. So it can't even repeat an earlier grant. So
+        // after such a pause, two cases get `CutOff`: a retry of a granted request, and any request
+        // while the grantor has no right to grant. Other requests continue below.
         let was_granted = self.checkouts.by_request(item.request).is_some();
         if self.has_unconfirmed_pause(now)
             && (was_granted || matches!(right, GrantingRight::Denied(_)))
@@ -124,6 +127,7 @@ impl Grantor {
             return Some(reason.into());
         }
         if let Some(denial) = self.catalog.directory.request_denial(lines, engine_build) {
+            // A stale catalog may be wrong, so the denial may become one that the engine retries.
             return Some(self.soften_catalog_denial(now, denial));
         }
         if self.checkouts.len() >= CHECKOUTS_MAX {
@@ -166,6 +170,7 @@ impl Grantor {
                 if checkout.state == CheckoutState::Ended { 0 } else { checkout.ttl_ms.into() };
             let lifetime =
                 CheckoutLifetime { ttl_ms, ..self.catalog.lifetime_from(checkout.renewed_at) };
+            // One more response carries this grant.
             self.checkouts.add_receivers(request, 1);
             self.answer(ticket, GrantorResponse::Granted { receipt, lifetime });
             return Ok(true);
@@ -179,6 +184,7 @@ impl Grantor {
                 waiter.tickets.push(ticket);
                 Ok(true)
             }
+            // A `Substitute` waits for units for checkouts that came from another node.
             WaiterKind::NewCheckout(_) | WaiterKind::Substitute => {
                 Err(DenialKind::RequestReused.into())
             }
@@ -206,14 +212,16 @@ impl Grantor {
             waiting_since: now.steady,
             deadline: now.steady + wait_ms,
             is_no_wait: item.wait_ms == 0,
+            // The leader has not been told of this request yet.
             reported_in: None,
         });
+        // Units may be reserved for older requests for a short time. Try again after that.
         self.queue.wake_after_priority_window(now.steady);
         Ok(())
     }
 
-    /// Removes waiting requests whose clients are gone. The cost grows with the number of waiting
-    /// requests.
+    /// Removes waiting requests whose clients are gone. The running time is proportional to the
+    /// number of waiting requests. That matters because the grantor serves no request meanwhile.
     pub fn remove_disconnected_waiters(
         &mut self,
         now: Now,
@@ -268,8 +276,9 @@ impl Grantor {
         ticket: ResponseTicket,
     ) -> Result<Option<GrantorResponse>, DenialKind> {
         let receipt = self.open_receipt(now, client, renewal.bytes)?;
-        // `promised` has the longest TTL that may still apply. If this node's configuration may be
-        // stale, the TTL may have grown, so the engine is told to try another node.
+        // The TTL may have been changed. `promised` has the longest one that an engine may rely on.
+        // If this node's configuration may be stale, the TTL may have grown, so the engine is told
+        // to try another node.
         if renewal.age_ms > self.catalog.promised().checkout_ttl_ms {
             return Err(self.stale_catalog_reason(now).unwrap_or(DenialKind::ReceiptExpired));
         }
@@ -304,6 +313,8 @@ impl Grantor {
             return Err(DenialKind::ReceiptExpired);
         }
         // Switch to units of another license set if this node must give up the current ones.
+        // `old_lines` is `Some` after a switch. `missing_lines` then finds receipt lines whose
+        // units this node does not hold, or may not grant now.
         let old_lines = self.switch_pool(now, right, receipt.checkout);
         if let Some(lines) = self.missing_lines(right, receipt.checkout) {
             if right != GrantingRight::Leased {
@@ -327,8 +338,8 @@ impl Grantor {
 
     /// Verifies and decodes a receipt that `client` presents. If the receipt was issued to a
     /// *named* client (one with a certificate), it is valid for that client only, because others
-    /// may have seen it in a log. Administrators and other nodes (`ClientId::ANYONE`) may present
-    /// any receipt.
+    /// may have seen it in a log. Administrators and other nodes (which use the wildcard id
+    /// `ClientId::ANYONE`) may present any receipt.
     pub(crate) fn open_receipt(
         &mut self,
         now: Now,

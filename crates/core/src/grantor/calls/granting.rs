@@ -232,8 +232,9 @@ impl Grantor {
         }
     }
 
-    /// Serves waiting requests as far as free units last. The cost grows with the number of groups
-    /// of identical requests.
+    /// Serves waiting requests as far as free units last. The running time is proportional to the
+    /// number of groups of identical requests. That matters because the grantor serves no request
+    /// meanwhile.
     pub(crate) fn serve_queue(&mut self, now: Now) {
         self.remove_abandoned_substitutes();
         self.queue.begin_serving(now.steady);

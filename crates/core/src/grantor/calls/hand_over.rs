@@ -45,7 +45,8 @@ struct PendingHandOver {
 
 impl OutgoingMoves {
     /// Checks that every checkout which the ledger was asked to move is marked as departing. The
-    /// cost grows with these checkouts.
+    /// running time is proportional to the number of departing checkouts. That matters because the
+    /// grantor serves no request meanwhile.
     pub(crate) fn check_invariants(
         &self,
         checkouts: &CheckoutTable,
@@ -98,6 +99,8 @@ impl Grantor {
         ticket: ResponseTicket,
     ) -> Option<HandOverOutcome> {
         let id = receipt.checkout;
+        // A checkout that is not in the table has certainly ended only if this node granted it
+        // under the current lease and has not handed it over (`has_ended_here`).
         if self.checkouts.get(id).is_none() && !self.has_ended_here(&receipt) {
             // The checkout may have run under an earlier lease (epoch) of this node. Don't report
             // it as ended. Once the ledger has recorded the end of that lease, the other node can
@@ -105,6 +108,7 @@ impl Grantor {
             return Some(HandOverOutcome::NotNow);
         }
         let Some(checkout) = self.checkouts.get_mut(id) else {
+            // Not in the table, and `has_ended_here` is true.
             return Some(HandOverOutcome::Ended);
         };
         match checkout.state {
@@ -152,8 +156,8 @@ impl Grantor {
             self.answer(ticket, GrantorResponse::HandOver(answer));
         }
         let Some(checkout) = self.checkouts.get_mut(id) else { return };
-        // If the ledger refused the move, the checkout keeps running here. Otherwise it is removed
-        // below.
+        // In both cases, the checkout is no longer departing. If the ledger refused the move, it
+        // keeps running here. Otherwise it is ended and removed below.
         checkout.state = CheckoutState::Running;
         if !has_moved {
             return;
@@ -168,9 +172,10 @@ impl Grantor {
         self.counters.handed_over += 1;
         let forget_at = self.catalog.old_receipts_expired_at(now.steady);
         // The ledger keeps a *forwarding record* whenever a checkout's units move, so that old
-        // receipts still lead to them. This checkout may have one from a recent merge (see
-        // `merging.rs`), with a deletion already scheduled. That deletion would remove the new
-        // record of this hand-over, too. So cancel it: both records are deleted at `forget_at`.
+        // receipts still lead to them. Suppose this checkout came from another node, and its units
+        // were then merged into this node's own. That left a record, whose deletion is already
+        // scheduled. Records are deleted by checkout id, so the new record of this hand-over would
+        // be deleted too early. So cancel that deletion. Both records are deleted at `forget_at`.
         self.merges.merged.remove(id);
         if let Some(lines) = self.checkouts.end(id, now.steady) {
             lines.iter().for_each(|line| self.balances.remove_moved(line));
@@ -193,7 +198,7 @@ impl Grantor {
 }
 
 /// Converts the lines of a receipt (one for each block of units) to the form that ledger actions
-/// use, which omits the pool id.
+/// use, which has only the allocation and the number of units.
 pub(crate) fn to_allocation_lines(lines: &[ReceiptLine]) -> Vec<AllocationLine> {
     lines
         .iter()

@@ -65,8 +65,9 @@ impl Grantor {
         self.merges.due.push_back((at, id));
     }
 
-    /// Builds the ledger actions for up to `limit` merges that are due. The cost grows with the
-    /// number of checkouts that are due.
+    /// Builds the ledger actions for up to `limit` merges that are due. The running time is
+    /// proportional to the number of checkouts that are due. That matters because the grantor
+    /// serves no request meanwhile.
     pub(crate) fn take_merge_actions(&mut self, now: Now, limit: usize) -> Vec<AllocationAction> {
         let mut merges = Vec::new();
         while merges.len() < limit.min(MAX_MERGES_PER_OPERATION)

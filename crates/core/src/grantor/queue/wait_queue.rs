@@ -194,8 +194,9 @@ impl WaitQueue {
         self.waiters.len()
     }
 
-    /// Checks that every waiting request has one position and one deadline. The cost grows with the
-    /// number of groups.
+    /// Checks that every waiting request has one position and one deadline. The running time is
+    /// proportional to the number of groups. That matters because the grantor serves no request
+    /// meanwhile.
     pub(crate) fn check_invariants(&self) -> Result<(), GrantorInvariantError> {
         let waiting = self.waiters.len();
         let deadlines = self.deadlines.len();

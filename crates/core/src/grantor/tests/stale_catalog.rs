@@ -27,8 +27,12 @@ fn a_receipt_under_an_unknown_key_is_invalid_only_at_a_grantor_that_is_current()
             assert_eq!(fixture.expect_denial(ticket), plain_denial(expected), "{case}");
         }
         let now = fixture.now();
-        let work =
-            fixture.grantor.assign_work(now, ClientId::ANYONE, &receipt, &EngineUsage::default());
+        let work = fixture.grantor.attribute_usage(
+            now,
+            ClientId::ANYONE,
+            &receipt,
+            &EngineUsage::default(),
+        );
         assert_eq!(work.err(), Some(expected), "{case}");
     }
 }

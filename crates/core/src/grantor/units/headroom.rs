@@ -202,8 +202,9 @@ impl Grantor {
         by_feature
     }
 
-    /// The balance of one feature. `None`: the grantor has no pool balance for it. The cost grows
-    /// with the number of pools of the feature.
+    /// The balance of one feature. `None`: the grantor has no pool balance for it. The running time
+    /// is proportional to the number of pools of the feature. That matters because the grantor
+    /// serves no request meanwhile.
     pub(crate) fn feature_balance(
         &self,
         now: Moment,

@@ -60,6 +60,7 @@ impl Grantor {
     /// Free units of the pool, except those that have just arrived for requests waiting here.
     fn recallable_units(&self, now: Moment, pool: PoolId) -> u64 {
         let Some(balance) = self.balances.get(pool) else { return 0 };
+        // `open_feature_of` is `None` if this site may not use the pool now.
         let reserved = match self.catalog.directory.open_feature_of(pool) {
             Some(feature) if balance.has_grown_recently(now) => {
                 self.waiting_units_by_feature().remove(feature).unwrap_or(0)
@@ -87,9 +88,10 @@ impl Grantor {
         if self.queue.has_freed_units() {
             return;
         }
-        let since = self.lease.synced_version;
+        // The response will contain only the changes after this ledger version.
+        let synced_version = self.lease.synced_version;
         if !self.operations.is_idle() {
-            if let Some(operation) = self.operations.resend_if_due(now.steady, since) {
+            if let Some(operation) = self.operations.resend_if_due(now.steady, synced_version) {
                 self.send_peer_request(PeerRequest::Operate(operation));
             }
             return;
@@ -103,8 +105,10 @@ impl Grantor {
         if requests.is_empty() && actions.is_empty() {
             return;
         }
-        // `begin` assigns the number.
-        let operation = LedgerOperation { epoch, number: 0, since, actions, requests };
+        // `begin` replaces the 0 with the operation's number in the ledger. It also returns `seq`,
+        // which identifies the message, so that waiting requests can be matched to its response.
+        let operation =
+            LedgerOperation { epoch, number: 0, since: synced_version, actions, requests };
         let (operation, seq) = self.operations.begin(now.steady, operation);
         for id in reported_waiters {
             self.queue.mark_reported(id, seq);
@@ -113,7 +117,8 @@ impl Grantor {
     }
 
     /// The actions of the next operation. Actions that engines or other nodes wait for come before
-    /// merges, which can wait. The cost grows with the size of one operation.
+    /// merges, which can wait. The running time is proportional to the number of actions, which is
+    /// limited. That matters because the grantor serves no request meanwhile.
     fn collect_actions(&mut self, now: Now) -> Vec<AllocationAction> {
         let mut actions = Vec::new();
         // `Forget` deletes a checkout's forwarding records, the ledger's pointers to where its
@@ -221,9 +226,9 @@ impl Grantor {
                 });
                 request.needed_units =
                     request.needed_units.saturating_add(units.saturating_mul(checkout_count));
-                // Checkouts that have failed over to this node wait "since time 0", to get the
-                // highest priority. Time 0 differs between nodes, so the cap gives them the same
-                // wait everywhere.
+                // The longest wait has the highest priority. So checkouts that have failed over to
+                // this node get a `waiting_since` of 0. Their wait would then depend on when this
+                // node's clock started. The cap makes it the same at all nodes.
                 let waited_ms = now.since(demand.waiting_since).min(WAIT_MS_MAX);
                 request.waited_ms = request.waited_ms.max(waited_ms);
             }
@@ -267,14 +272,17 @@ impl Grantor {
                 let reclaims = self.apply_outcomes(now, &operation.actions, &outcomes);
                 self.operations.record_results(now.steady, &operation.requests, &results);
                 self.on_view(now, &view);
+                // A takeover fails if its units did not arrive with this view.
                 self.end_moves_without_units(now, &reclaims);
                 self.deny_no_wait_requests(now.steady);
             }
+            // An *inquiry* only asks whether units are available, and changes nothing in the
+            // ledger.
             Some(OperationResponse::InquiryAnswered { results, view }) => {
                 let Some(operation) = self.operations.take_answered() else { return };
                 self.operations.record_results(now.steady, &operation.requests, &results);
                 if results.contains(&AllocationResult::Fulfilled) {
-                    // Units are available again, so draw them with a real operation at once.
+                    // Units are available again, so draw them with an operation at once.
                     self.operations.poll_now(now.steady);
                 }
                 self.on_view(now, &view);
@@ -317,10 +325,13 @@ impl Grantor {
         let denied = self.counters.features.iter().filter(|(_, counters)| counters.denied > 0);
         let mut report = GrantorReport {
             waiting: self.waiting_units_by_feature(),
+            // The number of the newest change of the timings that this node knows.
             timings_change: self.catalog.timings_change(),
             running: self.checkouts.running_count() as u64,
             denied: denied.map(|(feature, counters)| (feature.clone(), counters.denied)).collect(),
+            // Phone calls that went without a license.
             unserved_callers: self.unserved_callers(),
+            // How long engines worked without a valid checkout.
             overrun_ms: self.counters.pool_overrun_ms.clone(),
             clock: self.wall_clock.reading(),
             ..GrantorReport::default()
@@ -335,7 +346,8 @@ impl Grantor {
         }
         report.pools = pools.into();
         let mut peaks = self.peaks.by_pool();
-        // Report only peaks above the current use.
+        // Report only peaks above the current use. `report` has no peaks yet, so `report.peak`
+        // returns the current use.
         peaks.retain(|pool, peak| *peak > report.peak(*pool));
         GrantorReport { peaks, ..report }
     }

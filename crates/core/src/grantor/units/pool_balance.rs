@@ -387,7 +387,8 @@ impl PoolBalances {
 
     /// Checks that no pool has more units in use than allocated, and that the checkout table counts
     /// the same units in use. `units_in_checkouts` returns the table's count for an allocation. The
-    /// cost grows with the number of pools and of checkouts that moved here.
+    /// running time is proportional to the number of pools and of checkouts that moved here. That
+    /// matters because the grantor serves no request meanwhile.
     pub(crate) fn check_invariants(
         &self,
         units_in_checkouts: impl Fn(AllocationId) -> Units,

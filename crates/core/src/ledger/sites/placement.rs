@@ -21,7 +21,7 @@ use crate::ledger::{Ledger, SetRecord};
 use crate::limits::AUTONOMY_S_MAX;
 use crate::units::Units;
 
-/// The placement of each set, with the operator's order.
+/// The placement of each set, with a record of the operator command that set it.
 pub(crate) type Placements = BTreeMap<SetName, (OperatorOverride, Placement)>;
 
 /// An operator's settings for one set. A field that is `None` follows the entitlement, or has its
@@ -39,12 +39,14 @@ pub struct Placement {
     pub autonomy_ms: Option<u64>,
     /// The sites whose outage activates a backup set.
     pub covers: Option<Vec<SiteName>>,
-    /// The sites that may draw from the backup set while it is active.
+    /// The sites that may draw from the backup set while it is active. Operators know this setting
+    /// as `serve_at`.
     #[serde(rename = "serves")]
     pub serves_sites: Option<Vec<SiteName>>,
     /// Whether an outage activates the backup set, or only operators do.
     pub activation: Option<FailoverMode>,
-    /// Whether the activation ends by itself after an outage, or only by an order.
+    /// Whether the activation ends by itself after an outage, or only by an operator's command.
+    /// Operators know this setting as `stand_down`.
     #[serde(rename = "standing_down")]
     pub deactivation: Option<FailoverMode>,
     /// How long an outage must last before it activates the backup set.
@@ -69,7 +71,7 @@ pub enum AwayPolicy {
     Idle,
 }
 
-/// Whether the ledger takes a step by itself, or only operators order it.
+/// Whether the ledger takes a step by itself, or only on an operator's command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailoverMode {
     #[default]
@@ -83,6 +85,7 @@ pub enum PlacementError {
     #[error("{field} applies only to {kind} sets")]
     #[serde(rename = "OfOtherKind")]
     WrongSetKind { field: String, kind: SetKind },
+    /// The setting `covers` lists a site that the entitlement does not allow.
     #[error("covers names {site}, but can only name sites that the entitlement covers")]
     CoversMore { site: SiteName },
     #[error("covers names no site: use activate = manual if no outage is to activate the set")]
@@ -100,6 +103,7 @@ pub enum PlacementError {
     ServesNobody,
     #[error("keep applies only to sets with away = idle")]
     KeepWithoutIdle,
+    /// The setting `keep` exceeds the units of the set.
     #[error("keep = {keep} is more than the {entitled} units that the set has of a feature")]
     KeepsMore { keep: u64, entitled: u64 },
     #[error("activate_after = {ms} ms is out of range: expected at most a day")]
@@ -120,8 +124,9 @@ const MAX_SITES_PER_LIST: usize = 256;
 /// One day, the longest that any timing of a cluster may be.
 const MAX_ACTIVATE_AFTER_MS: u64 = 86_400_000;
 const MAX_AUTONOMY_MS: u64 = AUTONOMY_S_MAX * 1_000;
-/// The default autonomy of a set that is granted only at its home: 15 minutes. An autonomy keeps
-/// the units of a cut-off node from other sites, but these can't use such a set anyway.
+/// The default autonomy of a set that is granted only at its home: 15 minutes. Autonomy normally
+/// has a price: while it lasts, other sites can't get the units of the cut-off node. Here it costs
+/// nothing, because other sites may never use this set.
 const DEFAULT_HOME_ONLY_AUTONOMY_MS: u64 = 900_000;
 
 impl Placement {
@@ -206,8 +211,8 @@ impl Placement {
     }
 }
 
-/// Whether a backup set could be granted only at sites that it covers by name. These are down when
-/// the set is active, so no engine could use it.
+/// Whether a backup set could be granted only at sites that are listed in `covers`. Those sites are
+/// down when the set is active, so no engine could use it.
 fn serves_only_covered_sites(serves: &[SiteName], covers: &[SiteName]) -> bool {
     serves.iter().all(|site| covers.contains(site))
 }
@@ -251,7 +256,7 @@ impl SetRecord {
 }
 
 impl Ledger {
-    /// An operator's placement of a set, with the order that made it.
+    /// An operator's placement of a set, with a record of the command that set it.
     #[must_use]
     pub fn placement(&self, set: &SetName) -> Option<&(OperatorOverride, Placement)> {
         self.placements.get(set)
@@ -319,6 +324,7 @@ impl Ledger {
         }
         self.rebuild_set_record(&license_set);
         self.update_autonomies();
+        // Makes the nodes refresh their cached copy of the cluster-wide settings.
         self.catalog_version += 1;
         self.record_event(EventKind::SetPlaced { set: set.clone() });
         self.update_sites();
@@ -345,6 +351,7 @@ impl Ledger {
         self.nodes
             .iter()
             .filter(|(_, node)| node.site == *site)
+            // Leave out allocations that came with a checkout from another node.
             .flat_map(|(node, _)| self.allocations.unbound_of(*node, pool))
             .filter_map(|id| self.allocations.get(id))
             .map(|allocation| allocation.units.get())

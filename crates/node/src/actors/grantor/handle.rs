@@ -20,7 +20,7 @@ use bytes::Bytes;
 use leasehold_actor::{AskError, CombiningLock, Inbox, Mailbox, ReplyTo, mailbox};
 use leasehold_core::entitlement::Date;
 use leasehold_core::grantor::message::{
-    AssignedWork, CheckoutItem, Denial, DenialKind, EngineUsage, FeatureUnits, GrantorResponse,
+    AttributedUsage, CheckoutItem, Denial, DenialKind, EngineUsage, FeatureUnits, GrantorResponse,
     HandOverOutcome, Recall,
 };
 use leasehold_core::grantor::{CheckoutPage, DeniedCheckout, DryRun, GrantorStatus};
@@ -34,7 +34,7 @@ use tokio::sync::watch;
 use super::client_names::ClientName;
 use super::state::GrantorState;
 
-/// The grantor's name in metrics and error messages.
+/// Metric labels and error messages call the grantor "desk".
 const ACTOR_NAME: &str = "desk";
 /// The maximum number of requests in the mailbox. The grantor moves them to its scheduler before
 /// each batch of work.
@@ -66,21 +66,25 @@ pub(crate) enum GrantorRequest {
         permit: Option<FairPermit>,
         reply: ReplyTo<Vec<GrantorResponse>>,
     },
+    /// The leader wants idle units back, for other nodes.
     Recall {
         recalls: Vec<Recall>,
         reply: ReplyTo<Vec<(PoolId, u64)>>,
     },
+    /// The node is stopping, and gives up its lease.
     Retire {
         reply: ReplyTo<Option<Command>>,
     },
     TakeUsage {
         reply: ReplyTo<(UsageCounts, Vec<CheckoutId>)>,
     },
-    RememberCheckedIn(BTreeSet<CheckoutId>),
+    /// Restores the list of checkouts that were checked in before this node restarted.
+    RestoreCheckedIn(BTreeSet<CheckoutId>),
+    /// Splits reported usage by the features in each receipt.
     AttributeUsage {
         reports: Vec<ReceiptUsage>,
         permit: FairPermit,
-        reply: ReplyTo<Vec<Result<AssignedWork, DenialKind>>>,
+        reply: ReplyTo<Vec<Result<AttributedUsage, DenialKind>>>,
     },
     Status {
         reply: ReplyTo<GrantorStatus>,
@@ -217,6 +221,7 @@ impl GrantorHandle {
         receipts: Vec<Bytes>,
     ) -> Result<Vec<bool>, AskError> {
         let receipts = receipts.into_iter();
+        // The sender is a node and not a client, so it gets the placeholder id `ANYONE`.
         let items = receipts.map(|receipt| GrantorItem::ForwardedCheckin { receipt });
         let answers = self.submit_items(ClientId::ANYONE.into(), items, None, REQUEST_TIMEOUT);
         Ok(answers.await?.into_iter().map(|answer| answer == GrantorResponse::Accepted).collect())
@@ -233,6 +238,7 @@ impl GrantorHandle {
         to: NodeId,
     ) -> Result<Vec<HandOverOutcome>, AskError> {
         let receipts = receipts.into_iter();
+        // The sender is a node and not a client, so it gets the placeholder id `ANYONE`.
         let items = receipts.map(|receipt| GrantorItem::HandOver { receipt, to });
         let answers = self.submit_items(ClientId::ANYONE.into(), items, None, REQUEST_TIMEOUT);
         let into_outcome = |answer| match answer {
@@ -275,9 +281,9 @@ impl GrantorHandle {
 
     /// Tells the grantor which checkouts were checked in before this node restarted. Their receipts
     /// still look valid, so the grantor needs this list to deny a late renewal.
-    pub fn remember_checked_in(&self, checkouts: BTreeSet<CheckoutId>) {
+    pub fn restore_checked_in(&self, checkouts: BTreeSet<CheckoutId>) {
         // The error is ignored: if the grantor has stopped, it gets no renewals to deny.
-        let _ = self.mailbox.try_send(GrantorRequest::RememberCheckedIn(checkouts));
+        let _ = self.mailbox.try_send(GrantorRequest::RestoreCheckedIn(checkouts));
         self.combining_lock.wake();
     }
 
@@ -291,7 +297,7 @@ impl GrantorHandle {
         &self,
         client: ClientId,
         reports: Vec<ReceiptUsage>,
-    ) -> Result<Vec<Result<AssignedWork, DenialKind>>, AskError> {
+    ) -> Result<Vec<Result<AttributedUsage, DenialKind>>, AskError> {
         let permit = self.reserve_items(client, reports.len())?;
         self.ask_actor_thread(REQUEST_TIMEOUT, |reply| GrantorRequest::AttributeUsage {
             reports,
@@ -331,7 +337,7 @@ impl GrantorHandle {
     ) -> Result<Vec<GrantorResponse>, AskError> {
         // Only engines' requests have a permit. Requests of other nodes arrive on the threads that
         // also replicate the Raft log. Those threads must not run the grantor, because a batch may
-        // include the items of engines.
+        // include the items of engines. A flood of engines' requests would then delay replication.
         let may_run_inline = permit.is_some();
         let items = items.collect();
         let request = |reply| GrantorRequest::Items { client, name, items, permit, reply };
@@ -453,6 +459,7 @@ pub struct GrantorInbox {
 pub fn grantor_mailbox() -> (GrantorHandle, GrantorInbox) {
     let (mailbox, inbox) = mailbox(ACTOR_NAME, MAILBOX_CAPACITY);
     let (status, status_receiver) = watch::channel(GrantorStatus::default());
+    // The two strings label the metric that counts rejections: the listener and the limit.
     let item_budget = FairSemaphore::new(ITEMS_IN_FLIGHT_MAX, "engines", "items");
     let combining_lock = Arc::default();
     let inbox = GrantorInbox {

@@ -7,7 +7,8 @@
 //! thread.
 //!
 //! A *receipt* is an engine's proof of a checkout. For the scheduler, a checkout belongs to a *new
-//! call* (a phone call that begins), and renewals and check-ins belong to *running calls*.
+//! call*, and renewals and check-ins belong to *running calls*. These are the phone calls that
+//! engines handle. A *caller*, in contrast, is a task that sends a request to the grantor.
 
 use leasehold_actor::Inbox;
 use leasehold_clock::Clock;
@@ -48,7 +49,8 @@ pub(crate) struct GrantorState {
     pending_responses: PendingResponses,
     scheduler: RequestScheduler<ScheduledWork>,
     abandoned_check_due: Moment,
-    /// Requests that a caller's thread has left to the actor's thread, because they may take long.
+    /// Requests that a caller's thread has left to the actor's thread, which are all requests but
+    /// `Items`. Some are slow, and would delay the caller's own response.
     deferred: Vec<GrantorRequest>,
 }
 
@@ -84,9 +86,9 @@ impl GrantorState {
     /// Processes one batch on a caller's thread. Returns whether the actor's thread must be woken.
     pub(super) fn run_on_caller_thread(&mut self) -> bool {
         // Leave the work to the actor's thread if the ledger has changed, because an engine must
-        // not get an outdated answer. Also leave it if there is a backlog. The listener shares CPU
-        // time fairly among clients, and would charge the whole backlog to the one client that this
-        // thread is serving.
+        // not get an outdated answer. Also leave it if there is a backlog. The gRPC server measures
+        // the CPU time of each client's requests, to share it fairly. If this thread worked off the
+        // backlog, its client would be charged for the requests of others.
         if self.applied.has_changed().unwrap_or(true) || self.has_work() {
             return true;
         }
@@ -101,6 +103,8 @@ impl GrantorState {
         !self.scheduler.is_empty() || !self.deferred.is_empty()
     }
 
+    /// Queues another node's response. It belongs to no client, so it is scheduled under the
+    /// placeholder id `ClientId::ANYONE`.
     pub(super) fn push_peer_response(&mut self, key: PeerRequestKey, response: PeerResponse) {
         self.scheduler
             .push_running_call(ClientId::ANYONE, ScheduledWork::PeerResponse(key, response));
@@ -140,6 +144,7 @@ impl GrantorState {
 
     /// Removes checkouts from the grantor's wait queue if their callers have stopped waiting.
     fn prune_abandoned_if_due(&mut self, now: Now) {
+        // `steady` is the monotonic clock.
         if self.abandoned_check_due <= now.steady {
             self.abandoned_check_due = now.steady + ABANDONED_CHECK_INTERVAL_MS;
             if self.pending_responses.has_abandoned() {
@@ -153,6 +158,7 @@ impl GrantorState {
     /// Puts the items of a request into the scheduler. Other requests are answered at once.
     fn handle(&mut self, request: GrantorRequest) {
         match request {
+            // `permit` counts the items against the client's limit until all are answered.
             GrantorRequest::Items { client, name, items, permit, reply } => {
                 if let Some(name) = name {
                     self.client_names.record(client, name);
@@ -169,9 +175,11 @@ impl GrantorState {
                     }
                 }
             }
+            // The leader wants idle units back, for other nodes.
             GrantorRequest::Recall { recalls, reply } => {
                 reply.send(self.grantor.handle_recall(now(&self.clock), &recalls));
             }
+            // The node is stopping, and gives up its lease.
             GrantorRequest::Retire { reply } => reply.send(self.grantor.retire(now(&self.clock))),
             GrantorRequest::Status { reply } => reply.send(self.grantor.status()),
             GrantorRequest::ReadCheckouts { from, reply } => {
@@ -188,21 +196,24 @@ impl GrantorState {
             }
             GrantorRequest::AttributeUsage { reports, permit, reply } => {
                 let now = now(&self.clock);
-                let assigned =
+                // `bearer` is the client that presents the receipt.
+                let attributed =
                     reports.into_iter().map(|ReceiptUsage { bearer, receipt, usage }| {
-                        self.grantor.assign_work(now, bearer, &receipt, &usage)
+                        self.grantor.attribute_usage(now, bearer, &receipt, &usage)
                     });
-                reply.send(assigned.collect());
+                reply.send(attributed.collect());
                 drop(permit);
             }
             GrantorRequest::TakeUsage { reply } => {
                 let taken = (self.grantor.take_usage(), self.grantor.take_checked_in());
-                // If the caller has stopped waiting, keep the usage for the next request.
+                // If the caller has stopped waiting, keep the usage for the next request, because
+                // it is billed. The list of check-ins is dropped. It is only used to deny late
+                // renewals after a restart.
                 if let Err((usage, _)) = reply.try_send(taken) {
                     self.grantor.put_back_usage(&usage);
                 }
             }
-            GrantorRequest::RememberCheckedIn(checkouts) => {
+            GrantorRequest::RestoreCheckedIn(checkouts) => {
                 self.grantor.restore_checked_in(now(&self.clock), checkouts);
             }
         }

@@ -128,7 +128,7 @@ async fn heartbeats_are_not_starved_by_requests_that_arrive_during_every_batch()
             if let Some(grantor) = flood_target.get()
                 && SENT.fetch_add(1, Ordering::Relaxed) < REQUESTS
             {
-                grantor.remember_checked_in([].into());
+                grantor.restore_checked_in([].into());
             }
         }
     };

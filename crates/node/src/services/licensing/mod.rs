@@ -5,6 +5,15 @@
 //! units), and converts the answers. A checkout comes with a *receipt*, which the engine presents
 //! to renew or end it. The remaining lifetime of each checkout is computed last, when the response
 //! is written.
+//!
+//! The handlers identify the sender in three ways:
+//! * `client_of` is its id, for quotas and fair scheduling.
+//! * `named_client_of` adds its name, which operators see next to its checkouts.
+//! * `bearer_of` is the id that its receipts are checked against. This is the client's id, except
+//!   for an administrator, who may present any client's receipt.
+//!
+//! Renewals and check-ins may carry usage. Some of it may be *uncounted* (not billed), for example
+//! because it names a feature that the checkout lacks. The response tells the engine about that.
 
 mod parse;
 mod reports;
@@ -39,7 +48,9 @@ use crate::observations::Observations;
 #[derive(Clone)]
 pub struct LicensingService {
     grantor: GrantorHandle,
+    /// Stores usage on this node's disk until it is added to the cluster's totals.
     journal: JournalHandle,
+    /// Gives access to the *ledger*, the cluster's replicated state.
     consensus: Consensus,
     clock: Clock,
     observations: Observations,
@@ -47,6 +58,7 @@ pub struct LicensingService {
     /// Caches whether all nodes support the `Report` RPC. Until they do, engines report their usage
     /// in renewals and check-ins. Once true, it stays true.
     supports_report_rpc: Arc<AtomicBool>,
+    /// Logs uncounted usage, once per feature name.
     uncounted_log: Arc<UncountedWorkLog>,
     checkout_duration: Histogram,
     renew_duration: Histogram,
