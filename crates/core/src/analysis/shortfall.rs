@@ -76,7 +76,7 @@ pub fn shortfalls(sets: &[LicenseSet], today: Date, days: u64) -> Vec<Shortfall>
         near_future.filter_map(|(end, term)| Some((end, term, next_day(end)?)));
 
     // The units that earlier shortfalls already report as missing on `reported_day`. Comparisons
-    // with the same `later_day` are adjacent, and could find the same missing units. So the tally
+    // with the same `later_day` are adjacent, and could find the same missing units. So the sum
     // is kept until `later_day` changes.
     let mut reported_day = today;
     let mut reported_units: BTreeMap<KindAndFeature, u64> = BTreeMap::new();

@@ -54,7 +54,7 @@ pub enum Command {
     ///   a late duplicate opens and ends nothing.
     /// * `dead_processes` lists earlier processes of the node that have certainly ended, because
     ///   the lock of the data directory proves it. The list starts with the most recent known lease
-    /// holder.
+    ///   holder.
     /// * `takeover_seq` is set if the leader has received no heartbeat from the holder of the live
     ///   lease for longer than an election takes. It is the number of the newest heartbeat
     ///   received. If the ledger has no newer one, the lease is opened although the holder may
