@@ -2,7 +2,7 @@
 //! elected.
 //!
 //! An order that is not idempotent may be retried only if it was certainly *not executed*. A node
-//! marks such errors in the gRPC metadata ([`not_executed`]), and the caller checks for the mark
+//! marks such errors in the gRPC metadata (`not_executed`), and the caller checks for the mark
 //! ([`was_not_executed`]).
 
 use std::time::Duration;
@@ -43,7 +43,7 @@ pub(crate) fn is_unavailable(status: &Status) -> bool {
 }
 
 /// Sends a request, and retries it after each error that `should_retry` accepts, for at most
-/// [`RETRY_WINDOW`]. After `timeout`, it stops waiting for a response.
+/// `RETRY_WINDOW`. After `timeout`, it stops waiting for a response.
 ///
 /// # Errors
 /// The last error. `DEADLINE_EXCEEDED` means that it is not known whether the order was executed.

@@ -24,8 +24,8 @@ fn dependencies() {
         "leasehold_dependency_failing",
         "1 while something fails that granting does not need, such as the resolver or the log."
     );
+    // An output was blocked for too long, so entries for it were dropped.
     describe_counter!(
-        // An output was blocked for too long, so entries for it were dropped.
         "leasehold_audit_entries_dropped_total",
         "Entries of the audit trail that an output lost, because it took none for too long."
     );
@@ -180,9 +180,9 @@ fn leases_and_pools() {
         "leasehold_set_ends_seconds",
         "Unix time at which a license set's contract, or its maintenance, ends."
     );
+    // Two values: `state="missing"` is the units that are lost when a contract or maintenance
+    // ends. `state="before"` is the total on the last day before that loss.
     describe_gauge!(
-        // Two values: `state="missing"` is the units that are lost when a contract or maintenance
-        // ends. `state="before"` is the total on the last day before that loss.
         "leasehold_shortfall_units",
         "Units that are missing after the end of a contract or of maintenance, and units before."
     );
@@ -190,19 +190,19 @@ fn leases_and_pools() {
         "leasehold_shortfall_begins_seconds",
         "Unix time from which units are missing, because a contract or maintenance ends."
     );
+    // Autonomy lets a node keep granting its site's licenses while it can't reach the leader.
     describe_gauge!(
-        // Autonomy lets a node keep granting its site's licenses while it can't reach the leader.
         "leasehold_autonomy_left_seconds",
         "How long this node may grant units of its own site's sets if it is isolated."
     );
+    // The node may still be granting these units, so other nodes can't have them yet.
     describe_gauge!(
-        // The node may still be granting these units, so other nodes can't have them yet.
         "leasehold_member_units_withheld",
         "Units that only this node may grant, although it is isolated, fenced or replaced."
     );
+    // A backup set is standby licenses for the outage of the sites that it "covers". This is
+    // how many units would still be missing in such an outage.
     describe_gauge!(
-        // A backup set is standby licenses for the outage of the sites that it "covers". This is
-        // how many units would still be missing in such an outage.
         "leasehold_site_loss_uncovered_units",
         "Units in use at a site that the other sites could not provide if the site failed, \
          although a backup set covers it."
@@ -226,14 +226,14 @@ fn contact_and_sites() {
         "leasehold_contact_lapsed",
         "1 if nodes grant no new licenses until the vendor answers."
     );
+    // A License Node is the vendor's server.
     describe_counter!(
-        // A License Node is the vendor's server.
         "leasehold_cloud_attempts_total",
         "Reports that this node has sent to a License Node, by result."
     );
     describe_gauge!("leasehold_site_up", "1 if a node of the site may grant licenses.");
+    // "Well" means fully healthy.
     describe_gauge!(
-        // "Well" means fully healthy.
         "leasehold_site_well",
         "1 if the site is up, is not drained, and all of its units are available."
     );
@@ -247,8 +247,8 @@ fn contact_and_sites() {
         "leasehold_backup_set_episodes",
         "How often the backup set was active, among the newest 1000 activations of all backup sets."
     );
+    // "desk" is the name in metrics for the grantor, the actor that serves checkouts.
     describe_counter!(
-        // "desk" is the name in metrics for the grantor, the actor that serves checkouts.
         "leasehold_invariant_violations_total",
         "1 if an invariant of the node's ledger or desk is broken."
     );
@@ -270,8 +270,8 @@ fn engines() {
     describe_counter!("leasehold_checkouts_returned_total", "Checkouts given back by engines.");
     describe_counter!("leasehold_checkouts_expired_total", "Checkouts that ended unrenewed.");
     describe_counter!("leasehold_checkouts_reclaimed_total", "Checkouts moved to this node.");
+    // Here, "covered" means given substitute units. It is unrelated to backup sets.
     describe_counter!(
-        // Here, "covered" means given substitute units. It is unrelated to backup sets.
         "leasehold_checkouts_covered_total",
         "Running checkouts that got free units of this node, because the node that granted them \
          could not be reached."
@@ -280,16 +280,16 @@ fn engines() {
     describe_counter!("leasehold_denials_total", "Denials, by reason.");
     describe_counter!("leasehold_feature_checkouts_total", "Checkout requests, by feature.");
     describe_counter!("leasehold_feature_denials_total", "Denials, by feature.");
+    // Work is the usage that engines report, such as recognitions and syntheses.
     describe_counter!(
-        // Work is the usage that engines report, such as recognitions and syntheses.
         "leasehold_uncounted_work_total",
         "Reports of work under features that the checkout does not have."
     );
     describe_counter!("leasehold_recognitions_total", "Speech recognitions reported.");
     describe_counter!("leasehold_syntheses_total", "Speech syntheses reported.");
     describe_counter!("leasehold_cpa_results_total", "Results of call progress analysis reported.");
+    // "Unfolded" usage has not been added to the cluster's totals yet.
     describe_gauge!(
-        // "Unfolded" usage has not been added to the cluster's totals yet.
         "leasehold_usage_unfolded_seconds",
         "How long this node has had usage that the cluster's totals lack."
     );

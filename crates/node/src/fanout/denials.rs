@@ -1,6 +1,6 @@
 //! A scatter-gather query for operators: the most recent license checkouts that were denied.
 //!
-//! Each node reads them from its grantor (the actor that grants licenses) in [`local_response`].
+//! Each node reads them from its grantor (the actor that grants licenses) in `local_response`.
 //! The node that the operator asked sorts them by time in [`merge_responses`], and keeps the
 //! newest.
 

@@ -32,7 +32,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(2);
 impl Peers {
     /// Keeps the connections for leases open. This must run on the dedicated thread of the actor
     /// that renews the lease, because a connection runs on the thread that first uses it. See
-    /// [`PeerLane::Lease`].
+    /// `PeerLane::Lease`.
     pub async fn maintain_lease_connections(self) -> Infallible {
         self.keep_open(|node| self.channel(node, PeerLane::Lease).ok()).await
     }

@@ -23,7 +23,7 @@ use crate::PeerInfo;
 use crate::listener::connection_state::{InFlightRequest, MIN_BYTES_PER_SECOND};
 use crate::listener::framing::GrpcFrameTracker;
 
-/// Wraps the gRPC services of a server in a [`MeteredService`].
+/// Wraps the gRPC services of a server in a `MeteredService`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MeteringLayer;
 
