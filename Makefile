@@ -91,7 +91,7 @@ chaos: test-programs ## Faults on real processes under load, as root on disks an
 	$(STAGE) "chaos, $(MINUTES) minutes" target/debug/leasehold-chaos --minutes $(MINUTES) --seed $(SEED) \
 		--results docs/testing/results/chaos.json
 
-bench: build ## Measure the release build, and write docs/performance.md
+bench: build ## Measure the release build, and note the results
 	$(STAGE) "measurements" scripts/bench
 
 record: programs ## Record a commit as a release whose data and programs every later version must serve (COMMIT=HEAD)

@@ -32,8 +32,8 @@ endurance: test-programs ## Long partitions, failing sites, dying leaders and re
 		--filterset 'test(/^(autonomy|single_node|sites|three_nodes|usage)::/)'
 	$(STAGE) "distant sites" $(MEASURED_TESTS) --test real wan::
 
-exchange: test-programs ## The leader dies 20 times at each moment of an exchange; note the results
-	$(STAGE) "exchanges" scripts/exchange
+exchange: test-programs ## The leader dies 20 times at each moment of an exchange with the vendor
+	$(STAGE) "exchanges" $(SLOW_PROFILE) --run-ignored only --no-capture --test real at_each_moment
 
 homecoming: test-programs ## A site of 100 running calls dies and returns, and the calls go home
 	$(STAGE) "a site returns" $(MEASURED_TESTS) --test real returning_site::

@@ -1,4 +1,4 @@
-# Three nodes in three "sites" on one machine, for testing a cluster. deploy/README.md has the
+# Three nodes in three "sites" on one machine, for testing a cluster. docs/install.md has the
 # commands. In production each site has its own machines, keys and authority.
 name: leasehold
 

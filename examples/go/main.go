@@ -7,7 +7,7 @@ import (
 )
 
 func main() {
-	client, err := Open(Settings{Nodes: map[string]string{"127.0.0.1:7400": "east"}})
+	client, err := Open(Settings{Nodes: map[string]string{"127.0.0.1:7400": "dev"}})
 	check(err)
 	license, err := client.Checkout(map[string]uint64{"asr.tier1": 1, "tts.chris": 1}, 0)
 	check(err)

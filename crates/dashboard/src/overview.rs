@@ -120,7 +120,7 @@ impl ClusterOverview {
             format_time(Timestamp::now().as_millisecond()),
             format_rough_duration(age_ms.saturating_add(cached_for_ms)),
         );
-        Headline { tone, sentence, source }
+        Headline { tone, sentence, source, is_development: self.status.is_development }
     }
 
     /// Says in one sentence whether calls get licenses, and where they don't.

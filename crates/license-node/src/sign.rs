@@ -36,7 +36,17 @@ pub(crate) fn sign(
     file::replace_envelope(envelope_path, &envelope)?;
 
     writeln!(out, "signed {} with key {}", envelope_path.display(), key_id(&public_key))?;
-    write_summary(&entitlement, out)
+    write_summary(&entitlement, out)?;
+    writeln!(
+        std::io::stderr(),
+        "\nA cluster without contact with a License Node stops granting after {} days, even if its \
+         contract runs longer.\nThe days count from its last contact, or else from its first \
+         entitlement. A new entitlement does not restart them.\nFor a cluster that never reports, \
+         raise `contact_days` in {}.",
+        entitlement.contact_days,
+        input.display()
+    )?;
+    Ok(())
 }
 
 /// Prints an entitlement, even if its signature is wrong. Then verifies the signature, if there is

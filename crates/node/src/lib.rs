@@ -18,6 +18,7 @@
 //! | [`address_check`] | checks that a node's advertised addresses are reachable |
 //! | [`certificates`] | the node's TLS certificates, with hot reload |
 //! | [`retry`] | retries operators' commands until an election is over |
+//! | [`purpose`] | whether a node is for production, a rehearsal or development |
 //! | [`config`] | the configuration file |
 
 pub mod actors;
@@ -34,6 +35,7 @@ pub mod member;
 pub mod membership;
 pub mod observations;
 pub mod peers;
+pub mod purpose;
 pub mod random;
 pub mod removal_signal;
 pub mod retry;

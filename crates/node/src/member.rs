@@ -38,6 +38,7 @@ use crate::calendar::Calendar;
 use crate::membership::Membership;
 use crate::observations::Observations;
 use crate::peers::{Dialer, Peers};
+use crate::purpose::Purpose;
 use crate::removal_signal::RemovalSignal;
 use crate::services::members::MembershipService;
 use crate::services::peers::PeerService;
@@ -46,8 +47,7 @@ use crate::services::peers::PeerService;
 pub struct MemberParts {
     pub peer: Peer,
     pub identity: GrantorIdentity,
-    /// Whether this node is a restored copy that never reports to the vendor.
-    pub is_rehearsal: bool,
+    pub purpose: Purpose,
     pub clock: Clock,
     pub calendar: Calendar,
     pub consensus: Consensus,
@@ -82,16 +82,8 @@ impl Member {
     /// Creates all handles first, then the actors that use them.
     #[must_use]
     pub fn new(parts: MemberParts) -> (Self, MemberTasks) {
-        let MemberParts {
-            peer,
-            identity,
-            is_rehearsal,
-            clock,
-            calendar,
-            consensus,
-            dialer,
-            directory,
-        } = parts;
+        let MemberParts { peer, identity, purpose, clock, calendar, consensus, dialer, directory } =
+            parts;
         let node = identity.config.node;
         // `lost_checkout_ttl_ms` is set only if this node was restored from a backup.
         let restored_process = identity.lost_checkout_ttl_ms.map(|_| identity.process);
@@ -104,7 +96,7 @@ impl Member {
         let context = NodeContext {
             node,
             clock: clock.clone(),
-            is_rehearsal,
+            purpose,
             rejected_proxy_credentials: RejectedProxyCredentials::default(),
             consensus: consensus.clone(),
             proposals,

@@ -130,6 +130,44 @@ impl DataDirectory {
         Ok(Self { path, metadata, lock, restore_is_unrecorded, is_rehearsal, ignored_flag })
     }
 
+    /// Opens the directory of a development node, or creates it with the id `incarnation`. A copy
+    /// needs no flag, because its trial licenses are worth nothing.
+    ///
+    /// # Errors
+    /// Another process uses the directory, it has other contents, or it can't be used.
+    pub fn open_for_development(
+        path: &Path,
+        node: NodeId,
+        incarnation: Incarnation,
+    ) -> Result<Self, OpenError> {
+        create(path)?;
+        // This comes before the lock file is made, so a directory named by mistake stays as it is.
+        let stored = DirectoryMetadata::read(path)?;
+        if !stored.map_or_else(|| is_unused(path), |stored| stored.metadata.is_development) {
+            return Err(OpenError::NotDevelopment { path: path.to_owned() });
+        }
+        let lock = Arc::new(DirectoryLock::acquire(path)?);
+        restrict_to_owner(path);
+        // Read again, because another process may have written before this one got the lock.
+        let metadata = match DirectoryMetadata::read(path)? {
+            Some(stored) if stored.metadata.is_development => stored.metadata,
+            Some(_) => return Err(OpenError::NotDevelopment { path: path.to_owned() }),
+            None => {
+                let membership_state = MembershipState::Fresh;
+                DirectoryMetadata { node, incarnation, membership_state, is_development: true }
+            }
+        };
+        metadata.write(path)?;
+        Ok(Self {
+            path: path.to_owned(),
+            metadata,
+            lock,
+            restore_is_unrecorded: false,
+            is_rehearsal: false,
+            ignored_flag: None,
+        })
+    }
+
     /// A flag that this start ignores, because an earlier start already had it.
     #[must_use]
     pub fn ignored_flag(&self) -> Option<RecoveryFlag> {
@@ -293,6 +331,15 @@ fn create(path: &Path) -> Result<(), OpenError> {
     }
 }
 
+/// Whether no node has stored anything in the directory. A start that was killed may have left its
+/// lock file, and a file system of its own has `lost+found`.
+fn is_unused(path: &Path) -> bool {
+    let is_leftover = |entry: io::Result<fs::DirEntry>| {
+        entry.is_ok_and(|entry| entry.file_name() == "lock" || entry.file_name() == "lost+found")
+    };
+    fs::read_dir(path).is_ok_and(|mut entries| entries.all(is_leftover))
+}
+
 /// Only the owner may read the directory, because it holds the key that authenticates receipts, the
 /// clients' proofs of their licenses.
 const OWNER_ONLY_MODE: u32 = 0o700;
@@ -304,6 +351,9 @@ fn check_metadata(
     options: DirectoryOpenOptions,
 ) -> Result<DirectoryMetadata, OpenError> {
     let LoadedMetadata { metadata, is_original } = stored;
+    if metadata.is_development {
+        return Err(OpenError::Development { path: path.to_owned() });
+    }
     if metadata.node != options.node {
         return Err(OpenError::OtherNode {
             path: path.to_owned(),
@@ -331,7 +381,8 @@ fn new_metadata(
         return Err(OpenError::MissingMetadata { path: path.to_owned() });
     }
     let DirectoryOpenOptions { node, incarnation, .. } = options;
-    Ok(DirectoryMetadata { node, incarnation, membership_state: MembershipState::Fresh })
+    let membership_state = MembershipState::Fresh;
+    Ok(DirectoryMetadata { node, incarnation, membership_state, is_development: false })
 }
 
 #[cfg(test)]
@@ -399,6 +450,32 @@ mod tests {
             was_restored: false,
             is_rehearsal: false,
         }
+    }
+
+    #[test]
+    fn development_and_production_nodes_never_open_each_others_directories() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let [development, production, other] =
+            ["development", "production", "other"].map(|name| temp_dir.path().join(name));
+        let open =
+            |path| DataDirectory::open_for_development(path, NodeId(1), Incarnation([7; 16]));
+        drop(open(&development).unwrap());
+        let restored = DirectoryOpenOptions { was_restored: true, ..options_for_node(1) };
+        for options in [options_for_node(1), restored] {
+            let error = DataDirectory::open(&development, options).unwrap_err();
+            assert!(matches!(error, OpenError::Development { .. }), "{error}");
+        }
+        assert_eq!(open(&development).unwrap().incarnation(), Incarnation([7; 16]));
+
+        drop(DataDirectory::open(&production, options_for_node(1)).unwrap());
+        fs::create_dir(&other).unwrap();
+        fs::write(other.join("notes.txt"), "").unwrap();
+        for path in [&production, &other] {
+            let error = open(path).unwrap_err();
+            assert!(matches!(error, OpenError::NotDevelopment { .. }), "{error}");
+        }
+        assert_eq!(other.read_dir().unwrap().count(), 1, "the directory stays as it is");
+        DataDirectory::open(&production, options_for_node(1)).unwrap();
     }
 
     #[test]

@@ -48,6 +48,16 @@ pub enum OpenError {
          with `serve --restored --rehearsal`"
     )]
     RehearsalNotAllowed { path: PathBuf },
+    #[error(
+        "data directory {path} belongs to a development node, which never becomes a production \
+         node: start it with `serve --dev --data-dir`, or give this node an empty directory"
+    )]
+    Development { path: PathBuf },
+    #[error(
+        "{path} is neither empty nor the data directory of a development node: name a new or empty \
+         directory"
+    )]
+    NotDevelopment { path: PathBuf },
     #[error("node {node} {transition}")]
     WrongState { node: NodeId, transition: InvalidMembershipTransition },
     #[error(

@@ -21,6 +21,9 @@
 //!
 //! The format comes first, so that a later version may change everything after it. `cluster` and
 //! `generation` are `none` if the node doesn't have them yet.
+//!
+//! The directory of a development node has another first line. So no version of the software,
+//! however old, opens it for a production node.
 
 use std::fmt;
 use std::fs::File;
@@ -38,6 +41,7 @@ use crate::files;
 pub(crate) const FORMAT: u32 = 9;
 const FILE_NAME: &str = "stamp";
 const TITLE: &str = "leasehold data directory";
+const DEVELOPMENT_TITLE: &str = "leasehold development directory";
 
 /// A node's membership state: its cluster, if any, and whether its membership is settled.
 ///
@@ -311,6 +315,7 @@ pub(crate) struct DirectoryMetadata {
     pub(crate) node: NodeId,
     pub(crate) incarnation: Incarnation,
     pub(crate) membership_state: MembershipState,
+    pub(crate) is_development: bool,
 }
 
 /// Metadata that was read from disk.
@@ -362,13 +367,14 @@ impl DirectoryMetadata {
     }
 
     fn to_text(&self, file_identity: &str) -> String {
-        let Self { node, incarnation, membership_state } = self;
+        let Self { node, incarnation, membership_state, is_development } = self;
+        let title = if *is_development { DEVELOPMENT_TITLE } else { TITLE };
         let cluster = format_optional_id(membership_state.cluster());
         let generation =
             format_optional_id(membership_state.generation().map(|(_, generation)| generation));
         let state_name = membership_state.name();
         let body = format!(
-            "{TITLE}\nformat {FORMAT}\nnode {node}\nincarnation {incarnation}\nfile {file_identity}\n\
+            "{title}\nformat {FORMAT}\nnode {node}\nincarnation {incarnation}\nfile {file_identity}\n\
              standing {state_name}\ncluster {cluster}\ngeneration {generation}\n"
         );
         let checksum = crc32c::crc32c(body.as_bytes());
@@ -392,9 +398,11 @@ fn parse(bytes: &[u8]) -> Result<(DirectoryMetadata, String), MetadataParseError
     let text =
         std::str::from_utf8(bytes).map_err(|_| MetadataParseError::Damaged("it is not text"))?;
     let mut lines = text.lines();
-    if lines.next() != Some(TITLE) {
-        return Err(MetadataParseError::Damaged("its first line is unknown"));
-    }
+    let is_development = match lines.next() {
+        Some(TITLE) => false,
+        Some(DEVELOPMENT_TITLE) => true,
+        _ => return Err(MetadataParseError::Damaged("its first line is unknown")),
+    };
     let format = field(lines.next(), "format ").and_then(|number| number.parse().ok());
     match format {
         None => return Err(MetadataParseError::Damaged("its format can't be read")),
@@ -418,7 +426,7 @@ fn parse(bytes: &[u8]) -> Result<(DirectoryMetadata, String), MetadataParseError
         .ok_or(MetadataParseError::Damaged("its generation can't be read"))?;
     let membership_state = MembershipState::from_parts(state_name, cluster, generation)
         .ok_or(MetadataParseError::Damaged("its standing does not go with its cluster"))?;
-    let metadata = DirectoryMetadata { node, incarnation, membership_state };
+    let metadata = DirectoryMetadata { node, incarnation, membership_state, is_development };
     // Formatting the metadata again must give the same text, and with it the same checksum.
     if metadata.to_text(&file_identity) != text {
         return Err(MetadataParseError::Damaged("its checksum does not match"));
@@ -448,7 +456,7 @@ mod tests {
 
     fn sample_metadata(membership_state: MembershipState) -> DirectoryMetadata {
         let incarnation = Incarnation([0xF0; 16]);
-        DirectoryMetadata { node: NodeId(3), incarnation, membership_state }
+        DirectoryMetadata { node: NodeId(3), incarnation, membership_state, is_development: false }
     }
 
     fn text(membership_state: MembershipState) -> String {

@@ -20,6 +20,7 @@ use leasehold_node::actors::grantor::GrantorIdentity;
 use leasehold_node::calendar::Calendar;
 use leasehold_node::member::{Member, MemberParts};
 use leasehold_node::peers::Dialer;
+use leasehold_node::purpose::Purpose;
 use leasehold_storage::{InvalidMembershipTransition, MembershipState, MembershipStore, OpenError};
 use tokio::time::Instant;
 use tonic::body::Body;
@@ -304,7 +305,7 @@ impl MemberProcess {
             network: network.clone(),
         };
         let parts = MemberParts {
-            is_rehearsal: false,
+            purpose: Purpose::Production,
             peer,
             identity,
             clock: clock.clone(),

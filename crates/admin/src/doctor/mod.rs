@@ -248,11 +248,10 @@ impl DoctorInner {
         others.filter_map(|node| Some((node, self.context.consensus.address(node)?))).collect()
     }
 
-    /// The vendor's URLs. Empty in a rehearsal, which is a copy of a cluster that was restored from
-    /// a backup as a test. Such a copy never contacts the vendor.
+    /// The vendor's URLs. Empty unless this node is for production.
     fn vendor_urls(&self) -> Vec<Url> {
         self.context.consensus.read(|replica| {
-            if self.context.is_rehearsal {
+            if self.context.purpose.require_production().is_err() {
                 return Vec::new();
             }
             let enrollment = replica.ledger.cloud().enrollment();

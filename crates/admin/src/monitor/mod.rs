@@ -192,7 +192,7 @@ impl Monitor {
                 pools.publish(&grantor.report, &mut peaks, now);
                 self.context.consensus.read(|replica| {
                     let ledger = &replica.ledger;
-                    publish::node_info(self.context.node, ledger);
+                    publish::node_info(self.context.node, self.context.purpose, ledger);
                     publish::nodes(replica, now);
                     publish::ledger(ledger, ledger_check.has_failed, time.wall_ms);
                     shortfalls.publish(ledger);

@@ -19,12 +19,14 @@ use leasehold_core::ledger::{
 use leasehold_core::time::Moment;
 use leasehold_core::usage::peaks::PeakTracker;
 use leasehold_node::peers::NodeReports;
+use leasehold_node::purpose::Purpose;
 use metrics::{counter, gauge};
 
 use crate::service::status::LiveReports;
 
 /// Publishes which node this is. Prometheus has only its address.
-pub(super) fn node_info(node: NodeId, ledger: &Ledger) {
+pub(super) fn node_info(node: NodeId, purpose: Purpose, ledger: &Ledger) {
+    gauge!("leasehold_node_is_development").set(bool_to_gauge(purpose == Purpose::Development));
     gauge!("leasehold_server_version", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
     if let Some(site) = ledger.site_of(node) {
         gauge!("leasehold_node_info", &member_labels(node, site)).set(1.0);

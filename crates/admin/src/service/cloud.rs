@@ -20,6 +20,7 @@ use leasehold_core::time::Moment;
 use leasehold_core::usage::Series;
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::actors::now;
+use leasehold_node::purpose::Purpose;
 use leasehold_node::random::random;
 use leasehold_proto::v1;
 use leasehold_proto::v1::cloud_server::Cloud;
@@ -42,7 +43,7 @@ impl Cloud for CloudService {
         &self,
         request: Request<v1::EnrolRequest>,
     ) -> Result<Response<v1::EnrolResponse>, Status> {
-        self.refuse_in_rehearsal()?;
+        self.require_production()?;
         let v1::EnrolRequest { urls, activation_code, reason } = request.get_ref();
         let code: ActivationCode = activation_code
             .parse()
@@ -68,7 +69,7 @@ impl Cloud for CloudService {
                 .map(|_| build_status(replica, now))
                 .ok_or_else(not_bootstrapped)
         });
-        let is_rehearsal = self.context.is_rehearsal;
+        let is_rehearsal = self.context.purpose == Purpose::Rehearsal;
         Ok(Response::new(v1::CloudStatusResponse { is_rehearsal, ..status? }))
     }
 
@@ -76,7 +77,7 @@ impl Cloud for CloudService {
         &self,
         request: Request<v1::AskVendorRequest>,
     ) -> Result<Response<v1::AskVendorResponse>, Status> {
-        self.refuse_in_rehearsal()?;
+        self.require_production()?;
         self.commit_cloud_order(&request, &request.get_ref().reason, CloudCommand::RequestExchange)
             .await?;
         Ok(Response::new(v1::AskVendorResponse {}))
@@ -144,7 +145,7 @@ impl Cloud for CloudService {
         &self,
         _request: Request<v1::ExportReportRequest>,
     ) -> Result<Response<v1::ExportReportResponse>, Status> {
-        self.refuse_in_rehearsal()?;
+        self.require_production()?;
         let consensus = &self.context.consensus;
         let seed = random_seed()?;
         // If no report is pending, commit the content of the next one first.
@@ -192,15 +193,12 @@ impl Cloud for CloudService {
 }
 
 impl CloudService {
-    /// Fails in a rehearsal, which is a copy of a cluster that was restored from a backup as a
-    /// test. Such a copy must produce no report for the vendor.
-    fn refuse_in_rehearsal(&self) -> Result<(), Status> {
-        if !self.context.is_rehearsal {
-            return Ok(());
-        }
-        Err(Status::failed_precondition(
-            "this cluster is a rehearsal of a restore: it never reports to the vendor",
-        ))
+    /// Fails at a node that must produce no report for the vendor.
+    fn require_production(&self) -> Result<(), Status> {
+        self.context.purpose.require_production().map_err(|purpose| {
+            let reason = format!("this cluster is {purpose}: it never reports to the vendor");
+            Status::failed_precondition(reason)
+        })
     }
 
     /// Commits `command` together with the operator's name and reason.

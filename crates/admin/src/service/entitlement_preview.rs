@@ -2,15 +2,16 @@
 //! cluster's license sets.
 //!
 //! The `PreviewEntitlement` handler installs it in a copy of the ledger (the replicated state).
-//! This module compares the two ledgers. It warns of lost license units, of unknown sites, and of
-//! *placements* that stop applying. A placement is the operators' setting for where a set is
-//! granted.
+//! This module compares the two ledgers. It warns of lost license units, of unknown sites, of the
+//! day on which a cluster without contact with its vendor stops granting, and of *placements* that
+//! stop applying. A placement is the operators' setting for where a set is granted.
 
 use std::collections::BTreeSet;
 
 use leasehold_core::analysis::shortfall::units_on;
 use leasehold_core::entitlement::{ANY_SITE, Date, LicenseSet, SetKind};
 use leasehold_core::id::{SetName, SiteName};
+use leasehold_core::ledger::cloud::ContactState;
 use leasehold_core::ledger::{ExpiryKind, Ledger};
 use leasehold_proto::v1;
 
@@ -29,6 +30,7 @@ pub(crate) fn build_preview(before: &Ledger, after: &Ledger) -> v1::PreviewEntit
     }
     warnings.extend(dropped_placement_warnings(before, new));
     warnings.extend(unknown_site_warnings(after));
+    warnings.extend(no_contact_warning(after));
     v1::PreviewEntitlementResponse {
         serial: after.entitlement_serial().unwrap_or(0),
         before: status::wire_sets(before),
@@ -91,6 +93,38 @@ fn unknown_site_warnings(after: &Ledger) -> Vec<String> {
     warnings.collect()
 }
 
+/// Says when the cluster stops granting, unless the vendor has answered it recently. The contract's
+/// dates don't show that day.
+fn no_contact_warning(ledger: &Ledger) -> Option<String> {
+    let contact = ledger.contact_age(ledger.clock_ms());
+    if contact.state == ContactState::Current && ledger.cloud().last_reply_ms().is_some() {
+        return None;
+    }
+    let left_ms = contact.limit_ms.saturating_sub(contact.age_ms);
+    let consequence = if contact.state == ContactState::Lapsed {
+        "grants no new licenses, even with this entitlement".to_owned()
+    } else {
+        let days = format_days(left_ms.div_ceil(ledger.day_ms()));
+        let last_day = ledger.today().and_then(|today| {
+            Date::from_unix_ms(today.start_ms().saturating_add(left_ms).try_into().ok()?)
+        });
+        let date = last_day.map(|day| format!(", around {day}")).unwrap_or_default();
+        format!("stops granting licenses in {days}{date}")
+    };
+    let remedy = match ledger.cloud().enrollment() {
+        Some(_) => "see `leasehold cloud status`",
+        None => "run `leasehold cloud enroll`",
+    };
+    Some(format!(
+        "without contact with its vendor, this cluster {consequence}: {remedy}, or ask the vendor \
+         for an entitlement with more `contact_days`"
+    ))
+}
+
+fn format_days(days: u64) -> String {
+    if days == 1 { "1 day".to_owned() } else { format!("{days} days") }
+}
+
 #[cfg(test)]
 mod tests {
     use leasehold_core::ledger::command::Command;
@@ -117,6 +151,12 @@ mod tests {
     }
 
     #[test]
+    fn a_cluster_without_contact_learns_when_it_stops_granting() {
+        let text = warnings(vec![production_set("main-2026", "2026-01-01", "2099-12-31", 200)]);
+        assert!(text.contains("stops granting licenses in 60 days, around 2027-02-18"), "{text}");
+    }
+
+    #[test]
     fn a_renewal_shows_what_would_be_missing_and_what_no_longer_applies() {
         let old = || production_set("main-2026", "2026-01-01", "2026-12-31", 200);
         let new = || production_set("main-2027", "2027-01-01", "2027-12-31", 150);
@@ -139,7 +179,7 @@ mod tests {
             misspelled,
         ]);
         assert_eq!(
-            text,
+            text.lines().next().unwrap(),
             "set spare names site esat, which has no nodes. The sites with nodes are: east"
         );
     }

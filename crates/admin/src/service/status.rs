@@ -31,6 +31,7 @@ use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::certificates::Certificates;
 use leasehold_node::dependencies::{self, DependencyFailures};
 use leasehold_node::peers::{AgedReport, NodeReports};
+use leasehold_node::purpose::Purpose;
 use leasehold_proto::v1;
 use leasehold_storage::MembershipState;
 
@@ -43,7 +44,7 @@ const MAX_COMMIT_MS: u64 = 500;
 /// The data from which the status is made, in addition to the ledger.
 pub(crate) struct StatusSources {
     node: NodeId,
-    is_rehearsal: bool,
+    purpose: Purpose,
     now: Moment,
     leader: Option<NodeId>,
     raft: ConsensusStatus,
@@ -73,11 +74,11 @@ impl StatusSources {
         reports.extend(epoch.map(|epoch| (context.node, AgedReport { epoch, age_ms: 0, report })));
         let leader = context.leader_id().await;
         let raft = context.consensus.status();
-        let NodeContext { node, is_rehearsal, .. } = *context;
+        let NodeContext { node, purpose, .. } = *context;
         let failing_dependencies = context.observations.dependencies.report();
         Self {
             node,
-            is_rehearsal,
+            purpose,
             now,
             leader,
             raft,
@@ -98,7 +99,7 @@ impl StatusSources {
         let entries_behind = BTreeMap::new();
         Self {
             node,
-            is_rehearsal: false,
+            purpose: Purpose::Production,
             now,
             leader,
             raft,
@@ -134,6 +135,7 @@ pub(crate) fn status_from_replica(
 ) -> v1::StatusResponse {
     let ledger = &replica.ledger;
     let live = LiveReports::new(ledger, &sources.reports);
+    let is_rehearsal = sources.purpose == Purpose::Rehearsal;
     let nodes: Vec<v1::NodeStatus> = ledger
         .nodes()
         .map(|(id, node)| {
@@ -166,7 +168,7 @@ pub(crate) fn status_from_replica(
         pools: pool_statuses(ledger, &sources.reports, &live),
         warnings: warnings::collect(ledger, certificates)
             .into_iter()
-            .chain(sources.is_rehearsal.then(|| warnings::REHEARSAL_WARNING.to_owned()))
+            .chain(is_rehearsal.then(|| warnings::REHEARSAL_WARNING.to_owned()))
             .chain(clocks::warnings(replica, sources.now, &sources.reports))
             .chain(warnings::certificates_of_others(ledger, sources.node, &sources.reports))
             .chain(dependencies::warnings(sources.node, &sources.failing_dependencies))
@@ -174,6 +176,7 @@ pub(crate) fn status_from_replica(
             .chain(warnings::wrong_addresses(&live.reports))
             .chain(warnings::sites_served_elsewhere(ledger, &live.reports))
             .collect(),
+        is_development: sources.purpose == Purpose::Development,
         counted_by_cluster_id: bytes::Bytes::new(),
         standing: wire_membership_state(membership_state).into(),
         standing_cluster_id: membership_state

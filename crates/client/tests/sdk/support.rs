@@ -179,7 +179,7 @@ impl Licensing for FakeNode {
     ) -> Result<Response<ListNodesResponse>, Status> {
         let nodes = self.script_if_up()?.listed_nodes.into_iter();
         let nodes = nodes.map(|address| EngineNode { address, site: String::new() }).collect();
-        Ok(Response::new(ListNodesResponse { nodes }))
+        Ok(Response::new(ListNodesResponse { nodes, ..ListNodesResponse::default() }))
     }
 }
 

@@ -1,5 +1,5 @@
 //! Microbenchmarks: the CPU time of the state machines at several sizes. `make bench` runs the
-//! ignored tests in a release build, and copies their tables into `docs/performance.md`. A test
+//! ignored tests in a release build, and copies their tables into `docs/testing/results/bench.txt`. A test
 //! fails if a cost is above its limit.
 //!
 //! A node's *grantor* grants license units to engines. It *draws* them from the reserve of the
@@ -457,7 +457,7 @@ impl MeasuredLeader<'_> {
     }
 }
 
-/// A table of `docs/performance.md`: a row for each cost, and a column for each size.
+/// A table of `docs/testing/results/bench.txt`: a row for each cost, and a column for each size.
 struct CostTable {
     /// The prefix of each printed line, by which `scripts/bench` finds the table.
     name: &'static str,

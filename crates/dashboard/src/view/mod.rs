@@ -130,6 +130,8 @@ pub(crate) struct Headline {
     pub(crate) sentence: String,
     /// Which node answered, and how old its numbers are.
     pub(crate) source: String,
+    /// Whether the node was started with `serve --dev`.
+    pub(crate) is_development: bool,
 }
 
 /// A whole document.

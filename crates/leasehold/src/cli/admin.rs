@@ -28,6 +28,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 
 use super::Failure;
+use super::development_probe::{Api, require_development_node};
 use super::fallback_connector::{
     CONNECT_ATTEMPT_TIMEOUT, FallbackConnector, LastTriedAddress, RESOLVER_TIMEOUT,
 };
@@ -58,7 +59,8 @@ pub(super) struct AdminOptions {
     /// The certificate's key (PEM).
     #[arg(long, help_heading = CONNECTION_HEADING, env = "LEASEHOLD_KEY", value_name = "FILE")]
     key: Option<PathBuf>,
-    /// Connects without encryption. Only for a node on this machine whose configuration allows it.
+    /// Connects without encryption, to a node on this machine whose configuration allows that. A
+    /// development node (`serve --dev`) needs neither this option nor certificates.
     #[arg(long, help_heading = CONNECTION_HEADING, env = "LEASEHOLD_PLAIN_TEXT", value_parser = BoolishValueParser::new())]
     plain_text: bool,
 }
@@ -96,17 +98,18 @@ const MAX_DIAGNOSTICS_BYTES: usize = 16 << 20;
 pub(super) const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl AdminOptions {
-    pub(super) fn target(&self) -> Result<AdminTarget, Failure> {
+    pub(super) async fn target(&self) -> Result<AdminTarget, Failure> {
         let options = self.with_profile()?;
         let Self { admin, ca, cert, key, plain_text, .. } = &options;
         if *plain_text {
             return AdminTarget::new(admin, Connector::plain_text());
         }
+        if ca.is_none() && cert.is_none() && key.is_none() {
+            require_development_node(admin, Api::Admin).await?;
+            return AdminTarget::new(admin, Connector::plain_text());
+        }
         let (Some(ca), Some(certificate), Some(key)) = (ca, cert, key) else {
-            return Err(Failure::usage(
-                "give --ca, --cert and --key (or LEASEHOLD_CA, LEASEHOLD_CERT and LEASEHOLD_KEY); \
-                 for a node on this machine without certificates give --plain-text",
-            ));
+            return Err(Failure::usage(Api::Admin.missing_options()));
         };
         let files = TlsFiles {
             ca: ca.clone(),
@@ -119,9 +122,9 @@ impl AdminOptions {
     }
 
     /// Like [`AdminOptions::target`], for commands that are meant for one specific node.
-    pub(super) fn single_target(&self) -> Result<AdminTarget, Failure> {
+    pub(super) async fn single_target(&self) -> Result<AdminTarget, Failure> {
         match self.with_profile()?.admin.as_slice() {
-            [_] => self.target(),
+            [_] => self.target().await,
             several => Err(Failure::usage(format!(
                 "this command is for one node: name it with --admin, such as --admin {}",
                 several.first().map_or(DEFAULT_ADMIN_ADDRESS, String::as_str)

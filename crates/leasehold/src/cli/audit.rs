@@ -64,7 +64,7 @@ struct AuditRow {
 
 pub(super) async fn run(options: &AuditOptions, output: Output) -> Result<(), Failure> {
     let AuditOptions { limit, refused, connection } = options;
-    let target = connection.target()?;
+    let target = connection.target().await?;
     // `without_done` omits the actions that succeeded.
     let request = v1::ListAuditRequest { limit: *limit, without_done: *refused };
     let response = target.call(target.audit().list_audit(request)).await?;

@@ -117,10 +117,10 @@ pub(super) async fn run(command: CloudCommand, output: Output) -> Result<(), Fai
     match command {
         CloudCommand::Enroll(options) => enroll(options, output).await,
         CloudCommand::Status(connection) => {
-            print_vendor_status(&connection.target()?, output).await
+            print_vendor_status(&connection.target().await?, output).await
         }
         CloudCommand::Sync(CloudActionOptions { reason, connection }) => {
-            let target = connection.target()?;
+            let target = connection.target().await?;
             let previous_exchange = last_exchange_number(&fetch_status(&target).await?);
             target.call(target.cloud().ask_vendor(v1::AskVendorRequest { reason })).await?;
             wait_for_vendor_reply(&target, previous_exchange).await?;
@@ -128,7 +128,7 @@ pub(super) async fn run(command: CloudCommand, output: Output) -> Result<(), Fai
         }
         CloudCommand::Sample(options) => print_sample_report(&options, output).await,
         CloudCommand::History(connection) => {
-            let target = connection.target()?;
+            let target = connection.target().await?;
             let leader_check = LeaderCheck::fetch(&target).await?;
             let exchanges = fetch_status(&target).await?.exchanges;
             let exchanges = exchanges.into_iter().map(ExchangeOutput::from).collect();
@@ -137,20 +137,20 @@ pub(super) async fn run(command: CloudCommand, output: Output) -> Result<(), Fai
         CloudCommand::Export(options) => export(&options, output).await,
         CloudCommand::Import(options) => import(&options, output).await,
         CloudCommand::Endpoints(EndpointsOptions { urls, order, by_file: _ }) => {
-            let target = order.connection.target()?;
+            let target = order.connection.target().await?;
             let request = v1::SetCloudUrlsRequest { urls, reason: order.reason };
             target.call(target.cloud().set_cloud_urls(request)).await?;
             print_done(output, "the URLs of the vendor's License Nodes are changed")
         }
         CloudCommand::Keys(options) => {
-            let target = options.connection.target()?;
+            let target = options.connection.target().await?;
             let keys = options.read()?.into();
             let request = v1::InstallVendorKeysRequest { keys, reason: String::new() };
             let installed = target.call(target.cloud().install_vendor_keys(request)).await?;
             print_done(output, &format!("the vendor's key set {} is in force", installed.version))
         }
         CloudCommand::Rekey(CloudActionOptions { reason, connection }) => {
-            let target = connection.target()?;
+            let target = connection.target().await?;
             let request = v1::RenewIdentityRequest { reason };
             target.call(target.cloud().renew_identity(request)).await?;
             print_done(
@@ -164,7 +164,7 @@ pub(super) async fn run(command: CloudCommand, output: Output) -> Result<(), Fai
 async fn enroll(options: EnrollOptions, output: Output) -> Result<(), Failure> {
     let EnrollOptions { code, url: urls, order: CloudActionOptions { reason, connection } } =
         options;
-    let target = connection.target()?;
+    let target = connection.target().await?;
     let previous_exchange = last_exchange_number(&fetch_status(&target).await?);
     let is_by_file = urls.is_empty();
     let request = v1::EnrolRequest { urls, activation_code: code, reason };
@@ -232,7 +232,7 @@ fn last_exchange_number(status: &v1::CloudStatusResponse) -> u64 {
 }
 
 async fn print_sample_report(options: &SampleOptions, output: Output) -> Result<(), Failure> {
-    let target = options.connection.target()?;
+    let target = options.connection.target().await?;
     let sample = target.call(target.cloud().sample_report(v1::SampleReportRequest {})).await?;
     let report = String::from_utf8(sample.report.to_vec()).context("the report is no text")?;
     if options.raw {
@@ -272,7 +272,7 @@ didn't write.
 ";
 
 async fn export(options: &FileOptions, output: Output) -> Result<(), Failure> {
-    let target = options.connection.target()?;
+    let target = options.connection.target().await?;
     let report = target.call(target.cloud().export_report(v1::ExportReportRequest {})).await?;
     let path = options.file.display();
     std::fs::write(&options.file, &report.sealed)
@@ -288,7 +288,7 @@ async fn export(options: &FileOptions, output: Output) -> Result<(), Failure> {
 }
 
 async fn import(options: &FileOptions, output: Output) -> Result<(), Failure> {
-    let target = options.connection.target()?;
+    let target = options.connection.target().await?;
     let request = v1::ImportReplyRequest { sealed: options.read()?.into() };
     let verdict = target.call(target.cloud().import_reply(request)).await?.verdict;
     if is_accepted(&verdict) {

@@ -125,7 +125,7 @@ pub(super) async fn run(command: ClusterCommand, output: Output) -> Result<(), F
     match command {
         ClusterCommand::Init(options) => init(&options, output).await,
         ClusterCommand::Join(options) => {
-            let target = options.connection.single_target()?;
+            let target = options.connection.single_target().await?;
             let response = join(&target, &options.via, &options.reason).await?;
             response.warnings.iter().for_each(|warning| print_notice(warning));
             let joined = JoinOutput { cluster: hex(&response.cluster_id) };
@@ -152,7 +152,7 @@ async fn join(
 }
 
 async fn show_or_set_timings(options: &SetTimingsOptions, output: Output) -> Result<(), Failure> {
-    let target = options.connection.target()?;
+    let target = options.connection.target().await?;
     let leader_check = LeaderCheck::fetch(&target).await?;
     let mut current = target.call(target.client().show_timings(v1::ShowTimingsRequest {})).await?;
     if let timings @ Some(_) = options.timings.to_wire() {
@@ -174,7 +174,7 @@ async fn show_or_set_timings(options: &SetTimingsOptions, output: Output) -> Res
 async fn init(options: &InitOptions, output: Output) -> Result<(), Failure> {
     let keys = options.trust.iter().map(|path| read_key(path));
     let keys = keys.collect::<anyhow::Result<Vec<_>>>()?;
-    let target = options.connection.single_target()?;
+    let target = options.connection.single_target().await?;
     let cluster_id = bootstrap(&target, options, &keys).await?;
     let bootstrapped = BootstrapOutput {
         cluster: hex(&cluster_id),
@@ -341,7 +341,7 @@ struct NodeLevel {
 }
 
 async fn show_or_raise_level(options: &LevelOptions, output: Output) -> Result<(), Failure> {
-    let target = options.connection.target()?;
+    let target = options.connection.target().await?;
     let leader_check = LeaderCheck::fetch(&target).await?;
     if options.raise {
         target.call(target.client().raise_level(v1::RaiseLevelRequest {})).await?;

@@ -30,7 +30,7 @@ struct SignInLinkOutput {
 }
 
 pub(super) async fn run(options: &DashboardOptions, output: Output) -> Result<(), Failure> {
-    let target = options.connection.target()?;
+    let target = options.connection.target().await?;
     let request = v1::CreateSignInLinkRequest {};
     let response = target.call(target.dashboard().create_sign_in_link(request)).await?;
     let origin =

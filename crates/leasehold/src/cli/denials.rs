@@ -70,7 +70,7 @@ struct RequestedFeature {
 
 pub(super) async fn run(options: &DenialsOptions, output: Output) -> Result<(), Failure> {
     let DenialsOptions { feature, limit, connection } = options;
-    let target = connection.target()?;
+    let target = connection.target().await?;
     let feature = feature.clone().unwrap_or_default();
     let request = v1::ListDenialsRequest { feature, limit: *limit };
     let response = target.call(target.engines().list_denials(request)).await?;

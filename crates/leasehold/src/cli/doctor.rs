@@ -119,7 +119,7 @@ struct PathChangeRow {
 
 pub(super) async fn run(options: &DoctorOptions, output: Output) -> Result<(), Failure> {
     let DoctorOptions { all, steps, list, show, compare, connection } = options;
-    let target = connection.target()?;
+    let target = connection.target().await?;
     let mut client = target.diagnostics();
     if *list {
         let response = target.call(client.list_diagnostics(v1::ListDiagnosticsRequest {})).await?;

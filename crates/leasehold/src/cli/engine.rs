@@ -26,6 +26,7 @@ use serde::Serialize;
 use tonic::Code;
 
 use super::admin::check_address;
+use super::development_probe::{Api, require_development_node};
 use super::fallback_connector::RESOLVER_TIMEOUT;
 use super::print::print_notice;
 use super::profile::{Profile, ProfileOption, flag_or_profile, missing_key_failure};
@@ -49,12 +50,13 @@ pub(super) struct EngineOptions {
     profile: ProfileOption,
     #[command(flatten)]
     files: EngineTlsOptions,
-    /// Connects without encryption. Only for a node on this machine whose configuration allows it.
+    /// Connects without encryption, to a node on this machine whose configuration allows that. A
+    /// development node (`serve --dev`) needs neither this option nor certificates.
     #[arg(long, env = "LEASEHOLD_PLAIN_TEXT", value_parser = BoolishValueParser::new())]
     plain_text: bool,
 }
 
-const DEFAULT_ENGINES_ADDRESS: &str = "127.0.0.1:7400";
+pub(super) const DEFAULT_ENGINES_ADDRESS: &str = "127.0.0.1:7400";
 
 // The certificate that an engine presents, and the CA that it trusts.
 #[derive(Clone, Debug, Args)]
@@ -108,9 +110,9 @@ pub(super) struct CheckinArguments {
 
 /// A feature with its units, such as `asr.tier1=2`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct FeatureArgument {
-    feature: String,
-    units: u64,
+pub(super) struct FeatureArgument {
+    pub(super) feature: String,
+    pub(super) units: u64,
 }
 
 /// A node's answer.
@@ -270,7 +272,13 @@ impl EngineOptions {
     async fn connect(&self) -> Result<Connection, Failure> {
         let (engines, files, plain_text) = self.with_profile()?;
         engines.iter().try_for_each(|address| check_address("engines", address))?;
-        let security = files.security(plain_text, "give --ca (or LEASEHOLD_CA)")?;
+        let has_no_setting = !plain_text && files.ca.is_none() && files.cert.is_none();
+        let security = if has_no_setting && !self.profile.is_named() {
+            require_development_node(&engines, Api::Engines).await?;
+            Security::Plain
+        } else {
+            files.security(plain_text, "give --ca (or LEASEHOLD_CA)")?
+        };
         let endpoint = |address: String| Endpoint { address, site: String::new() };
         let config = ClientConfig {
             endpoints: engines.into_iter().map(endpoint).collect(),

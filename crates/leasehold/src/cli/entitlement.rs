@@ -11,7 +11,6 @@ use leasehold_types::entitlement::key_id;
 use leasehold_types::file_text;
 use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
 use serde::Serialize;
-use tonic::Response;
 
 use super::admin::AdminOptions;
 use super::leaderless::LeaderCheck;
@@ -73,7 +72,7 @@ pub(super) async fn run(command: EntitlementCommand, output: Output) -> Result<(
         EntitlementCommand::Install(options) => {
             output.print(&install(options).await?, InstallOutput::text)
         }
-        EntitlementCommand::Show(connection) => show(&connection.target()?, output).await,
+        EntitlementCommand::Show(connection) => show(&connection.target().await?, output).await,
     }
 }
 
@@ -85,14 +84,14 @@ pub(super) async fn run(command: EntitlementCommand, output: Output) -> Result<(
 async fn install(options: InstallOptions) -> Result<InstallOutput, Failure> {
     let InstallOptions { file, reason, force, dry_run, connection } = options;
     let entitlement = read_entitlement_file(&file)?;
-    let target = connection.target()?;
+    let target = connection.target().await?;
     let request = v1::PreviewEntitlementRequest { entitlement: entitlement.clone().into() };
     let preview = if dry_run {
         Some(target.call(target.client().preview_entitlement(request)).await?)
     } else {
         // Ignore a failed preview, because an older node does not support previews. Any other
         // problem also makes the installation below fail, which then reports it.
-        target.client().preview_entitlement(request).await.ok().map(Response::into_inner)
+        target.call(target.client().preview_entitlement(request)).await.ok()
     };
     let mut serial = 0;
     let mut changes = None;

@@ -66,7 +66,7 @@ struct EventRow {
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(options: &EventsOptions, output: Output) -> Result<(), Failure> {
-    let target = options.connection.target()?;
+    let target = options.connection.target().await?;
     // Without a leader, the events may be stale. This warns of that, and `require_leader` below
     // turns it into an exit code.
     let leader_check = LeaderCheck::fetch(&target).await?;

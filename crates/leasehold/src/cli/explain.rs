@@ -83,7 +83,7 @@ struct SetExplanation {
 
 pub(super) async fn run(options: &ExplainOptions, output: Output) -> Result<(), Failure> {
     let ExplainOptions { feature, site, units, build_date, connection } = options;
-    let target = connection.target()?;
+    let target = connection.target().await?;
     let leader_check = LeaderCheck::fetch(&target).await?;
     let request = v1::ExplainRequest {
         feature: feature.clone(),

@@ -155,7 +155,7 @@ pub(super) async fn run(command: FailoverCommand, output: Output) -> Result<(), 
     match command {
         FailoverCommand::Status(options) => show(&options, output).await,
         FailoverCommand::Activate(ActivateOptions { set, reason, for_ms, drill, connection }) => {
-            let target = connection.target()?;
+            let target = connection.target().await?;
             // 0 means no time limit.
             let for_ms = for_ms.unwrap_or(0);
             let request = v1::ActivateSetRequest { set: set.clone(), for_ms, reason, drill };
@@ -163,7 +163,7 @@ pub(super) async fn run(command: FailoverCommand, output: Output) -> Result<(), 
             print_change(output, set, "lends", "is active")
         }
         FailoverCommand::StandDown(StandDownOptions { set, reason, connection }) => {
-            let target = connection.target()?;
+            let target = connection.target().await?;
             let request = v1::StandDownSetRequest { set: set.clone(), reason };
             let was_unchanged =
                 target.call(target.failover().stand_down_set(request)).await?.was_so;
@@ -178,7 +178,7 @@ pub(super) async fn run(command: FailoverCommand, output: Output) -> Result<(), 
 }
 
 async fn show(options: &StatusOptions, output: Output) -> Result<(), Failure> {
-    let target = options.connection.target()?;
+    let target = options.connection.target().await?;
     loop {
         if options.watch && output == Output::Table {
             write_stdout(CLEAR_SCREEN)?;
@@ -203,7 +203,7 @@ async fn show(options: &StatusOptions, output: Output) -> Result<(), Failure> {
 
 async fn show_what_if(options: WhatIfOptions, output: Output) -> Result<(), Failure> {
     let WhatIfOptions { site, node, connection } = options;
-    let target = connection.target()?;
+    let target = connection.target().await?;
     let leader_check = LeaderCheck::fetch(&target).await?;
     let node_id = match node {
         Some(node) => node.resolve_id(&target).await?,

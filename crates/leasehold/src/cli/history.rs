@@ -108,7 +108,7 @@ pub(super) async fn run(options: &HistoryOptions, output: Output) -> Result<(), 
         by_site: *sites,
         ..v1::ShowHistoryRequest::default()
     };
-    let target = connection.target()?;
+    let target = connection.target().await?;
     let history = HistoryOutput::from(target.call(target.history().show_history(request)).await?);
     if *csv {
         if let Some(gaps) = history.gaps_warning() {

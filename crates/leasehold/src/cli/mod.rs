@@ -17,6 +17,7 @@ mod config;
 mod dashboard;
 mod demo;
 mod denials;
+mod development_probe;
 mod doctor;
 mod engine;
 mod entitlement;
@@ -34,6 +35,7 @@ mod profile;
 #[cfg(test)]
 mod reference;
 mod serve;
+mod serve_dev;
 mod set;
 mod shell;
 mod site;
@@ -80,7 +82,7 @@ Exit codes:
 
 #[derive(Debug, Subcommand)]
 enum CliCommand {
-    /// Runs a node until Ctrl-C or SIGTERM stops it.
+    /// Runs a node until Ctrl-C or SIGTERM stops it. To try Leasehold, run `leasehold serve --dev`.
     Serve(serve::ServeOptions),
     /// Checks a node's configuration without starting the node.
     #[command(subcommand)]
@@ -171,7 +173,7 @@ fn run(arguments: CliArguments) -> Result<(), Failure> {
 
 async fn run_command(CliArguments { output, command }: CliArguments) -> Result<(), Failure> {
     match command {
-        CliCommand::Serve(options) => Box::pin(serve::run(&options)).await,
+        CliCommand::Serve(options) => Box::pin(serve::run(&options, output)).await,
         CliCommand::Config(command) => config::run(&command, output),
         CliCommand::Demo(options) => Box::pin(demo::run(&options, output)).await,
         CliCommand::Bench(options) => Box::pin(bench::run(&options, output)).await,

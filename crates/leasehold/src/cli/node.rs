@@ -102,9 +102,11 @@ struct NodeChangeOutput {
 
 pub(super) async fn run(command: NodeCommand, output: Output) -> Result<(), Failure> {
     match command {
-        NodeCommand::List(connection) => status::show_nodes(&connection.target()?, output).await,
+        NodeCommand::List(connection) => {
+            status::show_nodes(&connection.target().await?, output).await
+        }
         NodeCommand::Add(AddOptions { address, reason, connection }) => {
-            let target = connection.target()?;
+            let target = connection.target().await?;
             let request = v1::AddNodeRequest { peer_address: address, reason };
             let added = target
                 .call_with_timeout(BOOTSTRAP_TIMEOUT, target.client().add_node(request))
@@ -170,7 +172,7 @@ pub(super) async fn run(command: NodeCommand, output: Output) -> Result<(), Fail
 impl MemberOptions {
     /// Returns the id of the node to change, and the connection to the node that gets the command.
     async fn resolve(&self) -> Result<(u64, AdminTarget), Failure> {
-        let target = self.connection.target()?;
+        let target = self.connection.target().await?;
         Ok((self.node.resolve_id(&target).await?, target))
     }
 }

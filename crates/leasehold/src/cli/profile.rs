@@ -61,6 +61,10 @@ fn one_or_several<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Stri
 type Profiles = BTreeMap<String, Profile>;
 
 impl ProfileOption {
+    pub(super) fn is_named(&self) -> bool {
+        self.profile.as_ref().is_some_and(|name| !name.is_empty())
+    }
+
     /// Reads the profile, if one is named. Returns its name, too.
     pub(super) fn load(&self) -> Result<Option<(&str, Profile)>, Failure> {
         let name = self.profile.as_deref().filter(|name| !name.is_empty());

@@ -7,7 +7,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use clap::Args;
+use clap::{ArgGroup, Args};
 use leasehold_host::LogQueue;
 use leasehold_server::config::{NodeConfig, Setting};
 use leasehold_server::{
@@ -15,15 +15,17 @@ use leasehold_server::{
 };
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::Failure;
 use super::log::start_log;
+use super::serve_dev::{DevelopmentOptions, DevelopmentSetup};
+use super::{Failure, Output};
 
 /// SIGTERM and SIGINT stop the node in order. SIGHUP makes the node read its certificates again.
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("kind").args(["config", "dev"]).required(true))]
 pub(super) struct ServeOptions {
     /// The node's configuration (TOML); deploy/node.example.toml explains every key.
     #[arg(long, value_name = "FILE")]
-    config: PathBuf,
+    config: Option<PathBuf>,
     /// Confirms that the data directory was moved here for good: the node that used it before never
     /// runs again, and no file was set back to an earlier state. If a copy and its original run at
     /// the same time, both grant the same units.
@@ -54,17 +56,25 @@ pub(super) struct ServeOptions {
     /// end. Without this option, the process ends with exit code 4.
     #[arg(long, env = "LEASEHOLD_STAY_IF_REMOVED")]
     stay_if_removed: bool,
+    #[command(flatten)]
+    development: DevelopmentOptions,
 }
 
-pub(super) async fn run(options: &ServeOptions) -> Result<(), Failure> {
+pub(super) async fn run(options: &ServeOptions, output: Output) -> Result<(), Failure> {
     leasehold_server::create_files_for_owner_only();
-    let config = NodeConfig::load(&options.config).map_err(anyhow::Error::from)?;
+    let (config, development) = match &options.config {
+        Some(file) => (NodeConfig::load(file).map_err(anyhow::Error::from)?, None),
+        None => {
+            let setup = DevelopmentSetup::new(&options.development, output)?;
+            (setup.config.clone(), Some(setup))
+        }
+    };
     let mut log = LogQueue::start().context("the log can't be started")?;
     // A background thread writes the log. On return, this guard waits for the queued lines.
     let _drain = log.drain_on_drop();
     let writer = log.clone();
     start_log(config.log, move || writer.clone());
-    Box::pin(serve(options, config, log.clone())).await.map_err(|failure| {
+    Box::pin(serve(options, config, development.as_ref(), log.clone())).await.map_err(|failure| {
         // The final error also goes through the log queue. If standard error is a pipe that is no
         // longer read, a direct write would block, and the failed node would never exit.
         let _ = log.write_all(format!("leasehold: {failure}\n").as_bytes());
@@ -72,8 +82,15 @@ pub(super) async fn run(options: &ServeOptions) -> Result<(), Failure> {
     })
 }
 
-async fn serve(options: &ServeOptions, config: NodeConfig, log: LogQueue) -> Result<(), Failure> {
-    log_non_default_settings(&options.config, &config);
+async fn serve(
+    options: &ServeOptions,
+    config: NodeConfig,
+    development: Option<&DevelopmentSetup>,
+    log: LogQueue,
+) -> Result<(), Failure> {
+    if let Some(file) = &options.config {
+        log_non_default_settings(file, &config);
+    }
     // Signal handlers are installed before the node starts. So a signal that arrives during the
     // start is not lost, and stops the node cleanly right after the start.
     let stop =
@@ -91,9 +108,12 @@ async fn serve(options: &ServeOptions, config: NodeConfig, log: LogQueue) -> Res
         skip: skip_entry,
     };
     let telemetry = Telemetry::install().map_err(anyhow::Error::from)?.with_log(log);
-    let node = Box::pin(Node::start(config.clone(), start_options, telemetry))
-        .await
-        .context("the node can't start")?;
+    let node = match development {
+        Some(setup) => setup.start(telemetry).await?,
+        None => Node::start(config.clone(), start_options, telemetry)
+            .await
+            .context("the node can't start")?,
+    };
     tokio::spawn(reload_on_sighup(hang_up, node.certificates()));
     tracing::info!(version = env!("CARGO_PKG_VERSION"), "the node runs");
     match Box::pin(node.run(wait_for_shutdown_signal(stop))).await {

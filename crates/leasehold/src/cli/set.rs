@@ -173,7 +173,7 @@ struct SetShowOutput {
 pub(super) async fn run(command: SetCommand, output: Output) -> Result<(), Failure> {
     match command {
         SetCommand::List(connection) => {
-            let target = connection.target()?;
+            let target = connection.target().await?;
             let leader_check = LeaderCheck::fetch(&target).await?;
             let sets = fetch_sets(&target).await?;
             let sets =
@@ -181,7 +181,7 @@ pub(super) async fn run(command: SetCommand, output: Output) -> Result<(), Failu
             leader_check.print(output, &sets, |sets| text(&sets.sets))
         }
         SetCommand::Show(options) => {
-            show(&options.connection.target()?, &options.set, output).await
+            show(&options.connection.target().await?, &options.set, output).await
         }
         SetCommand::Place(options) => place(options, output).await,
     }
@@ -213,7 +213,7 @@ async fn show(target: &AdminTarget, name: &str, output: Output) -> Result<(), Fa
 /// A read-modify-write of a set's placement: the API replaces the whole placement, so the options
 /// are applied to the current one.
 async fn place(options: PlaceOptions, output: Output) -> Result<(), Failure> {
-    let target = options.connection.target()?;
+    let target = options.connection.target().await?;
     let set = fetch_sets(&target).await?.into_iter().find(|set| set.name == options.set);
     let (last_override, current_placement) =
         set.map(|set| (set.placed, set.placement)).unwrap_or_default();

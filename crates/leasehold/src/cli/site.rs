@@ -68,7 +68,7 @@ pub(super) async fn run(command: SiteCommand, output: Output) -> Result<(), Fail
     let (site, change, text) = match command {
         SiteCommand::Drain(options) => {
             let DrainOptions { site, reason, for_ms, wait, dry_run, connection } = options;
-            let target = connection.target()?;
+            let target = connection.target().await?;
             // 0 means no time limit.
             let for_ms = for_ms.unwrap_or(0);
             // Operators drain a site in order to stop it, so warn of what stopping it would cost.
@@ -92,7 +92,7 @@ pub(super) async fn run(command: SiteCommand, output: Output) -> Result<(), Fail
             }
         }
         SiteCommand::Resume(ResumeOptions { site, reason, connection }) => {
-            let target = connection.target()?;
+            let target = connection.target().await?;
             let request = v1::ResumeSiteRequest { site: site.clone(), reason };
             let was_unchanged = target.call(target.failover().resume_site(request)).await?.was_so;
             let unchanged = "unchanged: it is not drained";

@@ -40,6 +40,8 @@ pub(super) struct ClusterStatus {
     /// with this id still lists it as a member.
     counted_by_cluster: Option<String>,
     software_version: String,
+    /// Whether the node was started with `serve --dev`.
+    development: bool,
     leader: Option<u64>,
     term: u64,
     applied_index: u64,
@@ -128,7 +130,7 @@ pub(super) struct PoolStatusRow {
 }
 
 pub(super) async fn run(connection: &AdminOptions, output: Output) -> Result<(), Failure> {
-    let target = connection.target()?;
+    let target = connection.target().await?;
     let leader_check = LeaderCheck::fetch(&target).await?;
     let status = ClusterStatus::from_response(fetch(&target).await?, &leader_check);
     leader_check.print(output, &status, text)?;
@@ -199,6 +201,7 @@ impl From<v1::StatusResponse> for ClusterStatus {
             membership_cluster: Some(hex(&status.standing_cluster_id)),
             counted_by_cluster: hex_if_present(&status.counted_by_cluster_id),
             software_version: status.software_version,
+            development: status.is_development,
             leader: status.leader,
             term: status.term,
             applied_index: status.applied_index,
@@ -314,8 +317,9 @@ pub(super) fn text(status: &ClusterStatus) -> String {
         Some(serial) => format!("serial {serial}"),
         None => "none: install one with `leasehold entitlement install FILE`".to_owned(),
     };
+    let purpose = if status.development { ", for development only" } else { "" };
     format!(
-        "cluster      {cluster}\n\
+        "cluster      {cluster}{purpose}\n\
          leader       {leader}\n\
          entitlement  {entitlement}\n\
          {level}answer of    node {node} (version {version}), applied index {}\n\

@@ -92,6 +92,11 @@ fn the_error_for_a_wrong_command_line_says_what_was_expected() {
         ("serve --config n --restored --longest-checkout 60000", "such as 30s"),
         ("serve --config n --restored --longest-checkout 60h", "at most 48h"),
         ("cluster init", "--trust <FILE>"),
+        ("serve --dev --config node.toml", "cannot be used with"),
+        ("serve --dev --restored", "cannot be used with"),
+        ("serve --config node.toml --free-ports", "cannot be used with"),
+        ("serve --dev --listen 0.0.0.0:7400", "loopback only"),
+        ("serve --dev --listen 127.0.0.1:65533", "four ports"),
         ("checkout", "FEATURE[=UNITS]"),
         ("checkout cpa=0", "units from 1"),
         ("checkout cpa=", "units from 1"),
@@ -133,7 +138,10 @@ fn the_help_lists_the_exit_codes() {
 
 #[test]
 fn a_command_without_certificates_fails_and_names_the_option_plain_text() {
-    let CliCommand::Status(options) = parse("status").unwrap().command else { panic!("status") };
+    let CliCommand::Status(options) = parse("status --admin east.example:7401").unwrap().command
+    else {
+        panic!("status")
+    };
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let failure = runtime.block_on(status::run(&options, super::Output::Json)).unwrap_err();
     assert_eq!(failure.exit(), super::Exit::Usage);

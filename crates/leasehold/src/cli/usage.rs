@@ -135,7 +135,7 @@ pub(super) async fn run(command: UsageCommand, output: Output) -> Result<(), Fai
 }
 
 async fn show_totals(options: TotalsOptions, output: Output) -> Result<(), Failure> {
-    let target = options.connection.target()?;
+    let target = options.connection.target().await?;
     let leader_check = LeaderCheck::fetch(&target).await?;
     let response = target.call(target.usage().usage_totals(v1::UsageTotalsRequest {})).await?;
     let totals = UsageTotalsOutput::from_response(response);
@@ -152,7 +152,7 @@ async fn show_totals(options: TotalsOptions, output: Output) -> Result<(), Failu
 
 async fn show_days(options: DaysOptions, output: Output) -> Result<(), Failure> {
     let DaysOptions { from, to, csv, connection } = options;
-    let target = connection.target()?;
+    let target = connection.target().await?;
     let leader_check = LeaderCheck::fetch(&target).await?;
     let request =
         v1::UsageByDayRequest { from: from.unwrap_or_default(), to: to.unwrap_or_default() };
@@ -182,7 +182,7 @@ async fn salvage(options: SalvageOptions, output: Output) -> Result<(), Failure>
             )));
         }
     };
-    let target = connection.target()?;
+    let target = connection.target().await?;
     let request = v1::SalvageUsageRequest { journal: journal.into() };
     let response = target.call(target.usage().salvage_usage(request)).await?;
     let salvaged = SalvageOutput {

@@ -85,7 +85,7 @@ struct HeldFeatureRow {
 
 pub(super) async fn run(options: &WhoOptions, output: Output) -> Result<(), Failure> {
     let WhoOptions { feature, client, site, by, oldest, limit, skip, connection } = options;
-    let target = connection.target()?;
+    let target = connection.target().await?;
     let request = v1::ListHoldersRequest {
         feature: feature.clone().unwrap_or_default(),
         client: client.clone().unwrap_or_default(),

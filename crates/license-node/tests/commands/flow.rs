@@ -54,6 +54,7 @@ fn keygen_sign_and_show_work_together() {
     cpa              60
 ";
     assert_eq!(text(&signed.stdout), format!("signed out.json with key {key_id}\n{summary}"));
+    assert!(text(&signed.stderr).contains("stops granting after 60 days"), "{signed:?}");
 
     let shown = work_dir.run(&["show", "out.json", "--trust", "keys/vendor.public.pem"]);
     let first_line = format!("out.json names key {key_id}\n");

@@ -43,6 +43,7 @@ use crate::calendar::Calendar;
 use crate::fanout::{denials, dry_run, holders};
 use crate::observations::Observations;
 use crate::peers::{NodeReports, PeerError, Peers};
+use crate::purpose::Purpose;
 use crate::removal_signal::RemovalSignal;
 use crate::retry::not_executed;
 
@@ -59,9 +60,7 @@ pub enum LeaderLocation {
 pub struct NodeContext {
     pub node: NodeId,
     pub clock: Clock,
-    /// This node is a restored copy, started to rehearse a restore while the original still runs.
-    /// It never reports to the vendor, and no other node can join it.
-    pub is_rehearsal: bool,
+    pub purpose: Purpose,
     /// The credentials that the HTTP proxy on the way to the vendor has rejected. Usage reporting
     /// and diagnostics share this record and don't send them again, because repeated failed logins
     /// may lock the account.

@@ -106,9 +106,9 @@ pub(crate) async fn single_member_with_idle_grantor(
     };
     let directory = Arc::new(Mutex::new(InMemoryMetadata(MembershipState::Fresh)));
     let calendar = Calendar::default();
-    let is_rehearsal = false;
+    let purpose = crate::purpose::Purpose::Production;
     let parts =
-        MemberParts { peer, identity, is_rehearsal, clock, calendar, consensus, dialer, directory };
+        MemberParts { peer, identity, purpose, clock, calendar, consensus, dialer, directory };
     let (member, tasks) = Member::new(parts);
     tokio::spawn(tasks.proposals.run(CancellationToken::new()));
     tokio::spawn(tasks.allocator.run(CancellationToken::new()));

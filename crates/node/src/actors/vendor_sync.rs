@@ -92,9 +92,9 @@ impl VendorSyncTask {
     }
 
     fn on_leadership(&mut self, leadership: &Leadership) {
-        // A rehearsal node is a copy that was restored from a backup as a test. It must not report,
-        // because the original cluster still runs.
-        let is_leading = leadership.is_leader && leadership.is_ready && !self.context.is_rehearsal;
+        // A rehearsal of a restore must not report, because the original cluster still runs.
+        let may_report = self.context.purpose.require_production().is_ok();
+        let is_leading = leadership.is_leader && leadership.is_ready && may_report;
         if !is_leading {
             self.leading = None;
         } else if self.leading.as_ref().is_none_or(|(term, _)| *term != leadership.term) {

@@ -52,8 +52,8 @@ impl Membership {
         let _change_guard = self.change_lock.lock().await;
         self.require_ready_leader()?;
         self.require_restore_wait_over()?;
-        if self.context.is_rehearsal {
-            return Err(refused("this node is a rehearsal of a restore, so no node can join it"));
+        if let Err(purpose) = self.context.purpose.require_production() {
+            return Err(refused(format!("this node is {purpose}, so no node can join it")));
         }
         let Some((cluster, generation)) = self.consensus.membership_state().generation() else {
             return Err(refused("this node belongs to no cluster yet"));

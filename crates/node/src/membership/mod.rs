@@ -45,6 +45,7 @@ use tonic::Status;
 use crate::actors::node_context::NodeContext;
 pub use crate::peers::MembershipChange;
 use crate::peers::{DialError, Dialer};
+use crate::purpose::Purpose;
 use crate::retry::{not_executed, was_not_executed};
 
 /// How long another node may take to answer. The answer to a request to join takes longest, because
@@ -125,6 +126,7 @@ impl Membership {
         order: &OperatorOrder,
     ) -> Result<ClusterId, MembershipError> {
         let mut directory = self.directory.lock().await;
+        self.refuse_in_development()?;
         if self.peer.address.is_empty() {
             return Err(refused("this node has no section [peers]: the others could not reach it"));
         }
@@ -295,6 +297,7 @@ impl Membership {
         address: &str,
         order: &OperatorOrder,
     ) -> Result<NodeId, MembershipError> {
+        self.refuse_in_development()?;
         if self.peer.address.is_empty() {
             return Err(refused("this node has no section [peers]: ask a node that has one"));
         }
@@ -311,6 +314,13 @@ impl Membership {
         let mut client = self.connect(address, None, JOIN_TIMEOUT).await?;
         let joined = client.invite(request).await.map_err(|error| error_from_status(&error))?;
         Ok(NodeId(joined.into_inner().node_id))
+    }
+
+    fn refuse_in_development(&self) -> Result<(), MembershipError> {
+        if self.context.purpose == Purpose::Development {
+            return Err(refused("this node is for development only, and always runs alone"));
+        }
+        Ok(())
     }
 
     /// Asks the node at an address which cluster it belongs to, and who leads there.

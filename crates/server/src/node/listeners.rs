@@ -47,8 +47,11 @@ pub(super) struct Listeners {
 }
 
 impl Listeners {
-    /// Binds the listeners, and makes the connector to other nodes.
-    pub(super) fn bind(config: &NodeConfig) -> Result<(Self, Certificates, Connector), StartError> {
+    /// Binds the listeners, and makes the connector to other nodes. Replaces each port 0 in
+    /// `config` with the port that the listener got, so that the node announces that one.
+    pub(super) fn bind(
+        config: &mut NodeConfig,
+    ) -> Result<(Self, Certificates, Connector), StartError> {
         let mut certificates = Certificates::new(config.node.data_dir.clone());
         // Build the connector before the listeners. It loads the node's certificate, and checks
         // that other nodes would accept it. A listener that is configured with the same files then
@@ -57,22 +60,23 @@ impl Listeners {
         let configured_limits =
             config.listeners().into_iter().map(|(kind, listener)| listener.limits(kind));
         let open_files = OpenFileBudget::divide(configured_limits, RESERVED_FILE_DESCRIPTORS);
-        let mut bind = |kind, listener: &ListenerConfig| {
+        let mut bind = |kind, listener: &mut ListenerConfig| {
             let transport =
                 listener.transport(kind, |files| certificates.open_for_listener(kind, files))?;
             let limits = open_files.scale_limits(listener.limits(kind));
             let bound = Listener::bind(kind, listener.listen, transport, limits)?;
             tracing::info!(listener = kind.as_str(), address = %bound.address(), "this node is listening");
+            listener.listen = bound.address();
             Ok::<_, StartError>(bound)
         };
-        let engines = bind(ListenerKind::Engines, &config.engines)?;
-        let admin = bind(ListenerKind::Admin, &config.admin)?;
+        let engines = bind(ListenerKind::Engines, &mut config.engines)?;
+        let admin = bind(ListenerKind::Admin, &mut config.admin)?;
         let peers =
-            config.peers.as_ref().map(|peers| bind(ListenerKind::Peers, peers)).transpose()?;
-        let http = bind(ListenerKind::Http, &config.http)?;
+            config.peers.as_mut().map(|peers| bind(ListenerKind::Peers, peers)).transpose()?;
+        let http = bind(ListenerKind::Http, &mut config.http)?;
         let dashboard = config
             .dashboard
-            .as_ref()
+            .as_mut()
             .map(|dashboard| bind(ListenerKind::Dashboard, dashboard))
             .transpose()?;
         let doctor = DoctorSettings::from_config(config, connector.clone());

@@ -11,6 +11,7 @@
 //! A [`Member`] is what a node needs to belong to a cluster: Raft, and the actors that grant
 //! licenses. This module adds the disk, the listeners and the monitoring around it.
 
+mod development;
 mod listeners;
 mod shutdown;
 mod state;
@@ -23,6 +24,7 @@ use leasehold_actor::ActorSystem;
 use leasehold_admin::http::{HttpState, Readiness, Telemetry};
 use leasehold_admin::monitor::{DependencyMonitor, Monitor, READINESS_CHECKS, publish_not_serving};
 use leasehold_consensus::EntrySkip;
+use leasehold_core::entitlement::Entitlement;
 use leasehold_host::Watchdog;
 use leasehold_node::address_check::AddressChecker;
 use leasehold_node::certificates::Certificates;
@@ -63,6 +65,8 @@ pub enum StartError {
     Random(#[from] getrandom::Error),
     #[error("the node has too few threads: raise their limit (TasksMax=, ulimit -u)")]
     Threads(#[source] std::io::Error),
+    #[error("the trial licenses can't be installed: {reason}")]
+    Trial { reason: String },
 }
 
 /// The flags that the operator gives for this one start.
@@ -84,8 +88,16 @@ pub struct StartOptions {
     pub skip: Option<EntrySkip>,
 }
 
+/// How a node is started.
+enum StartMode {
+    Production(StartOptions),
+    /// With these trial licenses.
+    Development(Entitlement),
+}
+
 /// A started node.
 pub struct Node {
+    config: NodeConfig,
     system: ActorSystem,
     watchdog: Watchdog,
     member: Member,
@@ -107,18 +119,31 @@ impl Node {
     ) -> BoxFuture<'static, Result<Self, StartError>> {
         // Boxed, because otherwise each crate that starts a node would compile this
         // whole future again.
-        Box::pin(Self::start_inner(config, options, telemetry))
+        Box::pin(Self::start_inner(config, StartMode::Production(options), telemetry))
+    }
+
+    /// Starts a development node, and returns when it grants the licenses of `trial`. The node
+    /// replaces the cluster id and the serial in `trial`, and signs it.
+    ///
+    /// # Errors
+    /// As [`Node::start`]. The data directory must be empty, or that of a development node.
+    pub fn start_for_development(
+        config: NodeConfig,
+        trial: Entitlement,
+        telemetry: Telemetry,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::start_inner(config, StartMode::Development(trial), telemetry))
     }
 
     async fn start_inner(
-        config: NodeConfig,
-        options: StartOptions,
+        mut config: NodeConfig,
+        mode: StartMode,
         telemetry: Telemetry,
     ) -> Result<Self, StartError> {
         // Binding comes before anything is written: if a port is in use, the disk stays as it is.
-        let (listeners, certificates, connector) = Listeners::bind(&config)?;
+        let (listeners, certificates, connector) = Listeners::bind(&mut config)?;
         let dialer = Dialer::Network(connector.clone());
-        let opened = open_state(&config, options, dialer).await?;
+        let opened = open_state(&config, &mode, dialer).await?;
         let OpenedState { member_parts, directory, announcement } = opened;
         let clock = member_parts.clock.clone();
         let (member, mut tasks) = Member::new(member_parts);
@@ -160,6 +185,11 @@ impl Node {
             rejected_engines: listeners.rejected_engines(),
             data_dir: config.node.data_dir.clone(),
         };
+        let bootstrapper = member.bootstrapper(config.timings);
+        if let StartMode::Development(trial) = &mode {
+            development::install_trial(&member.context, &bootstrapper, trial.clone()).await?;
+        }
+        let process = announcement.process;
         let announcer = member.announcer(announcement);
         let cloud = config.cloud.clone();
         let engine_connector = certificates.engine_connector(&config.engines);
@@ -174,9 +204,18 @@ impl Node {
             cloud,
             address_checker,
         );
-        let bootstrapper = member.bootstrapper(config.timings);
+        if let StartMode::Development(_) = mode {
+            development::wait_until_ready(&member.context, &http_state.readiness, process).await;
+        }
         listeners.serve(&stages, &member, bootstrapper, clock, http_state, health_service);
-        Ok(Self { system, watchdog: stages.watchdog, member, certificates, directory })
+        Ok(Self { config, system, watchdog: stages.watchdog, member, certificates, directory })
+    }
+
+    /// The configuration in use. Where it asked for any free port, it has the port that the node
+    /// got.
+    #[must_use]
+    pub fn config(&self) -> &NodeConfig {
+        &self.config
     }
 
     /// The certificates in use.

@@ -119,7 +119,7 @@ pub async fn serve_as_removed(
     reason: &str,
     signal: impl Future<Output = ()>,
 ) -> Result<(), StartError> {
-    let (listeners, ..) = Listeners::bind(config)?;
+    let (listeners, ..) = Listeners::bind(&mut config.clone())?;
     let status = Status::unavailable(reason);
     let service = service_fn(move |_: http::Request<Body>| {
         let response = status.clone().into_http::<Body>();

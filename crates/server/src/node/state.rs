@@ -20,12 +20,13 @@ use leasehold_node::actors::grantor::{GrantorIdentity, RecordLeaseOpened};
 use leasehold_node::config::NodeConfig;
 use leasehold_node::member::MemberParts;
 use leasehold_node::peers::Dialer;
+use leasehold_node::purpose::Purpose;
 use leasehold_node::random::random;
 use leasehold_storage::{DataDirectory, DirectoryOpenOptions, MembershipStore, RecoveryFlag};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
-use super::{StartError, StartOptions};
+use super::{StartError, StartMode, StartOptions};
 
 pub(super) struct OpenedState {
     pub(super) member_parts: MemberParts,
@@ -37,12 +38,16 @@ pub(super) struct OpenedState {
 /// Opens the data directory, records in it that this process uses it, and starts the consensus.
 pub(super) async fn open_state(
     config: &NodeConfig,
-    options: StartOptions,
+    mode: &StartMode,
     dialer: Dialer,
 ) -> Result<OpenedState, StartError> {
     let node = config.node.id();
     let process = ProcessId(random()?);
-    let mut directory = open_directory(config, options)?;
+    let (mut directory, options) = match *mode {
+        StartMode::Production(options) => (open_directory(config, options)?, options),
+        StartMode::Development(_) => (open_development_directory(config)?, StartOptions::default()),
+    };
+    let purpose = purpose_of(mode, &directory);
     let former_processes = directory.record_process(process)?;
     let clock = Clock::Steady;
     let consensus = Consensus::start(
@@ -60,13 +65,6 @@ pub(super) async fn open_state(
     }
     let lost_checkout_ttl_ms =
         was_restored.then(|| confirm_restored(&mut directory, options)).transpose()?;
-    let is_rehearsal = directory.is_rehearsal();
-    if is_rehearsal {
-        tracing::warn!(
-            "this node is a rehearsal of a restore: it never reports to the vendor. To use its data in \
-             production, restore the backup again without `--rehearsal`"
-        );
-    }
     let ignored_flag = directory.ignored_flag();
     // A flag that an earlier start has already applied is ignored.
     let was_moved = options.was_moved && ignored_flag != Some(RecoveryFlag::Moved);
@@ -89,7 +87,7 @@ pub(super) async fn open_state(
     let member_parts = MemberParts {
         peer,
         identity,
-        is_rehearsal,
+        purpose,
         clock,
         calendar,
         consensus,
@@ -101,6 +99,24 @@ pub(super) async fn open_state(
         ..config.announcement(process, provenance)
     };
     Ok(OpenedState { member_parts, directory, announcement })
+}
+
+/// Returns what the node is for, and logs that unless it is production.
+fn purpose_of(mode: &StartMode, directory: &DataDirectory) -> Purpose {
+    match mode {
+        StartMode::Development(_) => {
+            tracing::warn!("this node is for development only: its licenses are trial licenses");
+            Purpose::Development
+        }
+        StartMode::Production(_) if directory.is_rehearsal() => {
+            tracing::warn!(
+                "this node is a rehearsal of a restore: it never reports to the vendor. To use its \
+                 data in production, restore the backup again without `--rehearsal`"
+            );
+            Purpose::Rehearsal
+        }
+        StartMode::Production(_) => Purpose::Production,
+    }
 }
 
 /// Where the data directory comes from. A restore takes precedence over a move.
@@ -136,6 +152,11 @@ fn open_directory(config: &NodeConfig, options: StartOptions) -> Result<DataDire
         );
     }
     Ok(directory)
+}
+
+fn open_development_directory(config: &NodeConfig) -> Result<DataDirectory, StartError> {
+    let incarnation = Incarnation(random()?);
+    Ok(DataDirectory::open_for_development(&config.node.data_dir, config.node.id(), incarnation)?)
 }
 
 /// Records the restore. Returns how long a checkout that was granted after the backup may last.

@@ -23,17 +23,19 @@ const SKIPPED_PAGES: [(&str, &str); 2] = [
     ("writing.md", "has no commands"),
 ];
 /// Pages whose commands begin in an empty folder.
-const STANDALONE_PAGES: [&str; 3] = ["configuration.md", "install.md", "license-node.md"];
-/// Pages whose commands continue with the three nodes of the README.
-const PAGES_AFTER_README: [&[&str]; 2] =
+const STANDALONE_PAGES: [&str; 4] =
+    ["configuration.md", "development.md", "install.md", "license-node.md"];
+const TUTORIAL: &str = "tutorial.md";
+/// Pages whose commands continue with the three nodes of the tutorial.
+const PAGES_AFTER_TUTORIAL: [&[&str]; 2] =
     [&["membership.md", "upgrade.md", "security.md"], &["sites.md"]];
 /// How the addresses on the pages begin. The test uses others, because this machine may use these
 /// ports for something else.
 const ADDRESS_PREFIXES: [&str; 2] = ["127.0.0.1:74", "127.0.0.1:75"];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_commands_of_the_readme_lead_to_licenses_and_three_nodes() {
-    let (stdout, prefixes) = run_pages(&["../README.md"]).await;
+async fn the_commands_of_the_readme_lead_to_a_license() {
+    let (stdout, _) = run_pages(&["../README.md"]).await;
     // Finds the feature's row in the printed table, and returns its units in use.
     let in_use = |feature: &str| {
         let mut rows = stdout.lines().map(|row| row.split_whitespace().collect::<Vec<_>>());
@@ -42,6 +44,13 @@ async fn the_commands_of_the_readme_lead_to_licenses_and_three_nodes() {
     assert_eq!(in_use("asr.tier1").as_deref(), Some("1"), "{stdout}");
     assert_eq!(in_use("tts.chris").as_deref(), Some("2"), "{stdout}");
     assert!(stdout.contains("checked in\n"), "{stdout}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_tutorial_leads_to_three_nodes_and_warns_of_day_60() {
+    let (stdout, prefixes) = run_pages(&[TUTORIAL]).await;
+    assert!(stdout.contains("stops granting after 60 days"), "`sign` says nothing: {stdout}");
+    assert!(stdout.contains("stops granting licenses in 60 days"), "nor `install`: {stdout}");
     for (node, site) in [(1, "site-1"), (2, "site-2"), (3, "site-3")] {
         let endpoint_line = format!("  {}1{node} ({site})\n", prefixes[0]);
         assert!(stdout.contains(&endpoint_line), "engines don't learn node {node}: {stdout}");
@@ -49,14 +58,14 @@ async fn the_commands_of_the_readme_lead_to_licenses_and_three_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_commands_about_members_and_security_work_after_those_of_the_readme() {
-    let (stdout, _) = run_pages(&[&["../README.md"], PAGES_AFTER_README[0]].concat()).await;
+async fn the_commands_about_members_and_security_work_after_the_tutorial() {
+    let (stdout, _) = run_pages(&[&[TUTORIAL], PAGES_AFTER_TUTORIAL[0]].concat()).await;
     assert!(stdout.contains("node 4 removed\n"), "{stdout}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_commands_about_sites_work_after_those_of_the_readme() {
-    let (stdout, _) = run_pages(&[&["../README.md"], PAGES_AFTER_README[1]].concat()).await;
+async fn the_commands_about_sites_work_after_the_tutorial() {
+    let (stdout, _) = run_pages(&[&[TUTORIAL], PAGES_AFTER_TUTORIAL[1]].concat()).await;
     assert!(stdout.contains("set spare is active\n"), "{stdout}");
 }
 
@@ -74,21 +83,24 @@ fn every_page_with_commands_is_run_or_left_out_for_a_reason() {
         if !page.is_file() || command_blocks(&std::fs::read_to_string(&page).unwrap()).is_empty() {
             continue;
         }
-        let is_known = STANDALONE_PAGES.contains(&name)
-            || PAGES_AFTER_README.iter().any(|pages| pages.contains(&name))
+        let is_known = name == TUTORIAL
+            || STANDALONE_PAGES.contains(&name)
+            || PAGES_AFTER_TUTORIAL.iter().any(|pages| pages.contains(&name))
             || SKIPPED_PAGES.iter().any(|(page, _)| *page == name);
         assert!(is_known, "no test runs the commands of {name}");
     }
 }
 
-/// Runs the commands of these pages in one shell, block after block. Returns their output, and the
-/// address prefixes that replaced [`ADDRESS_PREFIXES`].
+/// Runs the commands of these pages in one shell, block after block. Returns their standard output
+/// followed by their standard error, and the address prefixes that replaced [`ADDRESS_PREFIXES`].
 async fn run_pages(pages: &[&str]) -> (String, [String; 2]) {
     let home = tempfile::tempdir().unwrap();
     let programs = leasehold_program().parent().unwrap().display().to_string();
     let path = std::env::var("PATH").unwrap();
     let texts = pages.iter().map(|page| std::fs::read_to_string(docs_dir().join(page)).unwrap());
     let commands: String = texts.flat_map(|text| command_blocks(&text)).collect();
+    // The development node's ports are not on the pages, because they are its default.
+    let commands = commands.replace("serve --dev &", "serve --dev --listen 127.0.0.1:7400 &");
     let mut script = format!("trap 'jobs -p | xargs -r kill' EXIT\n{commands}");
     let prefixes = ADDRESS_PREFIXES.map(|address| {
         let free_prefix = format!("127.0.0.1:{}", reserve_port_block().unwrap() / 100);
@@ -106,7 +118,7 @@ async fn run_pages(pages: &[&str]) -> (String, [String; 2]) {
     let [stdout, stderr] =
         [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
     assert!(output.status.success(), "{script}\n{stdout}\n{stderr}");
-    (stdout, prefixes)
+    (stdout + &stderr, prefixes)
 }
 
 fn docs_dir() -> &'static Path {

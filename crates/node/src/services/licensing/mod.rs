@@ -44,6 +44,7 @@ use crate::actors::journal::JournalHandle;
 use crate::actors::node_context::NodeContext;
 use crate::calendar::Calendar;
 use crate::observations::Observations;
+use crate::purpose::Purpose;
 
 #[derive(Clone)]
 pub struct LicensingService {
@@ -55,6 +56,7 @@ pub struct LicensingService {
     clock: Clock,
     observations: Observations,
     calendar: Calendar,
+    purpose: Purpose,
     /// Caches whether all nodes support the `Report` RPC. Until they do, engines report their usage
     /// in renewals and check-ins. Once true, it stays true.
     supports_report_rpc: Arc<AtomicBool>,
@@ -68,7 +70,8 @@ pub struct LicensingService {
 impl LicensingService {
     #[must_use]
     pub fn new(context: NodeContext, clock: Clock) -> Self {
-        let NodeContext { grantor, journal, consensus, observations, calendar, .. } = context;
+        let NodeContext { grantor, journal, consensus, observations, calendar, purpose, .. } =
+            context;
         let duration =
             |call| metrics::histogram!("leasehold_call_duration_seconds", "call" => call);
         Self {
@@ -78,6 +81,7 @@ impl LicensingService {
             clock,
             observations,
             calendar,
+            purpose,
             supports_report_rpc: Arc::default(),
             uncounted_log: Arc::default(),
             checkout_duration: duration("checkout"),
@@ -197,7 +201,8 @@ impl Licensing for LicensingService {
             });
             serving.collect()
         });
-        Ok(Response::new(v1::ListNodesResponse { nodes }))
+        let is_development = self.purpose == Purpose::Development;
+        Ok(Response::new(v1::ListNodesResponse { nodes, is_development }))
     }
 }
 

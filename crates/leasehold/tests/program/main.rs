@@ -2,6 +2,8 @@
 //! its output, and the files and processes that it leaves behind.
 #![allow(clippy::unwrap_used)] // clippy.toml allows it in tests, but not in their helpers.
 
+mod development;
+
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
@@ -44,8 +46,9 @@ fn a_command_that_fails_has_the_right_exit_code_and_names_the_cause() {
         1,
         &["bad.toml", "sitee", "line 3"],
     );
-    assert_refused(&["status"], 2, &["--ca", "--plain-text"]);
-    assert_refused(&["checkout", "cpa"], 2, &["--ca", "--plain-text"]);
+    let options = ["--ca", "--plain-text"];
+    assert_refused(&["status", "--admin", "127.0.0.1:1"], 2, &["serve --dev", "--ca"]);
+    assert_refused(&["checkout", "cpa", "--engines", "east.example:7400"], 2, &options);
     let closed_port = ["status", "--plain-text", "--admin", "127.0.0.1:1"];
     assert_refused(&closed_port, 3, &["127.0.0.1:1", "does the node run"]);
     let closed_port = ["checkout", "cpa", "--plain-text", "--engines", "127.0.0.1:1"];
