@@ -13,10 +13,11 @@ use tokio::sync::{mpsc, oneshot};
 use crate::config::{ClientConfig, Deadlines, Endpoint, InvalidConfig};
 use crate::connection::random_bytes;
 use crate::error::CheckoutError;
-use crate::guard::Guard;
+use crate::guard::{Guard, Release};
 use crate::machine::{CheckoutTerms, ClientMachine, MachineTimeouts};
 use crate::nodes::NodeConnections;
 use crate::observer::Observer;
+use crate::pending::PendingCheckout;
 use crate::router::Router;
 use crate::task::{ClientRequest, ClientTask, MAILBOX_CAPACITY};
 
@@ -27,6 +28,7 @@ use crate::task::{ClientRequest, ClientTask, MAILBOX_CAPACITY};
 #[derive(Clone, Debug)]
 pub struct Client {
     requests: mpsc::Sender<ClientRequest>,
+    releases: mpsc::UnboundedSender<Release>,
 }
 
 /// Options of a checkout, in addition to its features.
@@ -88,12 +90,13 @@ impl Client {
         let machine = ClientMachine::new(timeouts, router, first_request_id);
         let (requests, mailbox) = mpsc::channel(MAILBOX_CAPACITY);
         let task = ClientTask::new(machine, nodes, clock, observer, mailbox);
+        let releases = task.release_sender();
         tokio::spawn(task.run());
-        Ok(Self { requests })
+        Ok(Self { requests, releases })
     }
 
     /// Checks out all of `features`, or none of them. Each entry is a feature's name and how many
-    /// units of it the engine needs.
+    /// units of it the engine needs. Dropping the future cancels the checkout.
     ///
     /// # Errors
     /// If a node denied the checkout, or no node answered in time.
@@ -119,10 +122,10 @@ impl Client {
             wait_ms: options.wait_ms,
             build_date: options.build_date.unwrap_or_default(),
         };
-        let (reply, reply_receiver) = oneshot::channel();
+        let (pending, reply) = PendingCheckout::new(&self.releases);
         // Backpressure: if the mailbox is full, the checkout fails at once instead of waiting.
         match self.requests.try_send(ClientRequest::Checkout { terms, reply }) {
-            Ok(()) => reply_receiver.await.unwrap_or(Err(CheckoutError::Stopped)),
+            Ok(()) => pending.wait().await,
             Err(TrySendError::Full(_)) => Err(CheckoutError::Overloaded { most: MAILBOX_CAPACITY }),
             Err(TrySendError::Closed(_)) => Err(CheckoutError::Stopped),
         }

@@ -218,6 +218,20 @@ impl Connection {
         }
     }
 
+    fn describe_failure(&self, status: &Status) -> String {
+        let detail = describe_status(status, self.last_rejection.reason_for(status));
+        // A TLS port answers plain text with an alert, which HTTP/2 reads as a far too large frame.
+        let has_met_tls = ["frame with invalid size", "FRAME_SIZE_ERROR"]
+            .iter()
+            .any(|symptom| detail.contains(symptom));
+        if has_met_tls && !self.connector.is_encrypted() {
+            return "the node seems to expect TLS, but this client uses plain text: give it the \
+                    certificate of the cluster's CA (`ca`)"
+                .to_owned();
+        }
+        detail
+    }
+
     /// Waits for the answer for at most `timeout_ms`. The node gets the same timeout with the
     /// request, but a node that hangs does not enforce it.
     async fn await_response<Answer>(
@@ -231,7 +245,7 @@ impl Connection {
                 address: self.address.clone(),
                 code: status.code(),
                 was_not_done: was_not_executed(&status),
-                detail: describe_status(&status, self.last_rejection.reason_for(&status)),
+                detail: self.describe_failure(&status),
             }),
             Err(_) => Err(CallError {
                 address: self.address.clone(),

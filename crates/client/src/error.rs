@@ -75,6 +75,8 @@ impl fmt::Display for Denial {
         }
         if self.retry_after_ms > 0 {
             write!(f, "; try again in {} ms", self.retry_after_ms)?;
+        } else if self.reason == Reason::NotEntitled && self.units_entitled == 0 {
+            f.write_str("; is its name misspelled? `leasehold set list` shows all features")?;
         }
         Ok(())
     }

@@ -46,7 +46,7 @@ pub struct Guard {
     /// The deadline, and whether the guard was released, for lock-free checks.
     probe: Arc<GuardProbe>,
     /// Tells the client's task that the guard was checked in or dropped.
-    releases: mpsc::UnboundedSender<GuardRelease>,
+    releases: mpsc::UnboundedSender<Release>,
     /// Usage counts, which the guard adds and the client's task reports.
     unreported: Arc<Unreported>,
     /// The features of the checkout.
@@ -66,6 +66,14 @@ pub struct GuardProbe {
 pub(crate) struct GuardStateSender {
     state: watch::Sender<GuardState>,
     probe: Arc<GuardProbe>,
+}
+
+/// Tells the client's task that the engine no longer wants a checkout.
+#[derive(Debug)]
+pub(crate) enum Release {
+    Guard(GuardRelease),
+    /// The caller of `Client::checkout` has stopped waiting.
+    Canceled(CheckoutKey),
 }
 
 /// The message that a guard sends when it is checked in or dropped.
@@ -115,7 +123,7 @@ impl Guard {
         key: CheckoutKey,
         clock: Clock,
         sender: &GuardStateSender,
-        releases: mpsc::UnboundedSender<GuardRelease>,
+        releases: mpsc::UnboundedSender<Release>,
         unreported: Arc<Unreported>,
         features: Vec<String>,
     ) -> Self {
@@ -251,7 +259,7 @@ impl Guard {
         }
         // An error means that the client's task has ended. The units then become free after the
         // checkout has expired.
-        let _ = self.releases.send(GuardRelease { key: self.key, reply });
+        let _ = self.releases.send(Release::Guard(GuardRelease { key: self.key, reply }));
     }
 }
 

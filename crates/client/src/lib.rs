@@ -26,12 +26,14 @@
 //! * The client reads its certificate files again for each new connection, and finds nodes that
 //!   join the cluster. So neither a renewed certificate nor a new node needs a restart of the
 //!   engine.
-//! * The client reports what the engine passed to [`Guard::usage`], and each count is billed at
-//!   most once. It sends numbered reports, which it retries and the cluster deduplicates. Older
-//!   nodes expect the counts in renewals and check-ins instead, without deduplication. So if such a
-//!   request fails after it may have reached a node, the client does not send its counts again.
+//! * The client reports what the engine passed to [`Guard::usage`] with the RPC `Report`: within a
+//!   second after a check-in, and every 10 s while a call runs. Reports are numbered. The client
+//!   retries each until a node has it, and the cluster counts each number once.
 //! * Every request has a deadline. If a checkout gets no answer, the client retries it with the
-//!   same request id, so that no node grants it twice.
+//!   same request id, so that no node grants it twice. If its node answers no ping either, the
+//!   client asks a second node within a few round trips, and keeps the first grant.
+//! * Equal checkouts that begin at the same moment share a request. Renewals never wait behind
+//!   checkouts.
 //!
 //! The client does not stop an engine whose license has expired. The engine may finish the running
 //! phone call, and must start nothing new with that license.
@@ -46,6 +48,7 @@ mod health;
 pub mod machine;
 mod nodes;
 mod observer;
+mod pending;
 mod router;
 mod task;
 mod usage;

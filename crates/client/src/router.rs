@@ -8,6 +8,8 @@
 //!   failure, up to 200 ms after the second, and so on, up to 2 s.
 //! * **Probe.** Then a single request goes to that node (the breaker is half open). If the node is
 //!   still down, only this probe has to wait for its deadline.
+//! * **Silence.** A node that has stopped answering gets no new checkouts, even before a request has
+//!   timed out. Its running checkouts still try it first, because the verdict may be wrong.
 //! * **Affinity.** A running checkout stays at its node, unless a node that comes earlier in the
 //!   order has been healthy for a while ([`Router::move_target`]).
 
@@ -53,6 +55,8 @@ struct NodeRoutingState {
     /// The node is considered slow until this time, because a request to it took long to fail. A
     /// slow node gets requests only if all nodes are slow.
     slow_until_ms: u64,
+    /// The node has not answered since it was declared silent.
+    is_silent: bool,
     health: NodeHealthTracker,
 }
 
@@ -120,7 +124,10 @@ impl Router {
             let denied_until_ms = denied_until.get(node).copied().unwrap_or(0);
             self.nodes[*node].avoid_until_ms.max(denied_until_ms)
         };
-        let is_slow = |node: &NodeIndex| now_ms < self.nodes[*node].slow_until_ms;
+        let is_slow = |node: &NodeIndex| {
+            let state = &self.nodes[*node];
+            now_ms < state.slow_until_ms || (state.is_silent && preferred != Some(*node))
+        };
         let are_all_slow = self.order.iter().all(is_slow);
         let is_eligible = |node: &&NodeIndex| are_all_slow || !is_slow(node);
         let mut candidates = preferred.iter().chain(&self.order).filter(is_eligible);
@@ -130,6 +137,46 @@ impl Router {
         }
         let soonest = self.order.iter().filter(is_eligible).map(ready_at).min();
         RouteDecision::WaitUntil(soonest.unwrap_or(now_ms + self.probe_timeout_ms))
+    }
+
+    /// Chooses the node for the second request of a checkout whose first one is at the `silent`
+    /// node. The neighbors of that node come last, because the whole site may be dark.
+    pub(crate) fn route_hedge(
+        &self,
+        now_ms: u64,
+        silent: NodeIndex,
+        denied_until: &BTreeMap<NodeIndex, u64>,
+    ) -> Option<NodeIndex> {
+        let is_available = |node: &NodeIndex| {
+            let state = &self.nodes[*node];
+            let denied_until_ms = denied_until.get(node).copied().unwrap_or(0);
+            let ready_at_ms = state.avoid_until_ms.max(state.slow_until_ms).max(denied_until_ms);
+            !state.is_silent && ready_at_ms <= now_ms
+        };
+        let available = self.order.iter().copied().filter(is_available);
+        // Nodes that have failed lately come after the others. Of equal nodes, the first one wins.
+        available.min_by_key(|node| {
+            (self.nodes[*node].failures > 0, self.neighbors_of(silent).any(|other| other == *node))
+        })
+    }
+
+    /// The nodes that are known to be in the site of `node`. Only those of the engine's site are.
+    pub(crate) fn neighbors_of(&self, node: NodeIndex) -> impl Iterator<Item = NodeIndex> {
+        let own_site = &self.order[..self.same_site_count];
+        let site = if own_site.contains(&node) { own_site } else { &[] };
+        site.iter().copied()
+    }
+
+    pub(crate) fn node_count(&self) -> usize {
+        self.nodes.len()
+    }
+
+    pub(crate) fn set_silent(&mut self, node: NodeIndex) {
+        self.nodes[node].is_silent = true;
+    }
+
+    pub(crate) fn is_silent(&self, node: NodeIndex) -> bool {
+        self.nodes[node].is_silent
     }
 
     /// The nodes of the engine's own site that come before `current` in this engine's order.
@@ -143,7 +190,7 @@ impl Router {
     pub(crate) fn move_target(&self, now_ms: u64, current: NodeIndex) -> Option<NodeIndex> {
         self.better_than(current).find(|node| {
             let node = &self.nodes[*node];
-            node.avoid_until_ms <= now_ms && node.health.is_stable(now_ms)
+            !node.is_silent && node.avoid_until_ms <= now_ms && node.health.is_stable(now_ms)
         })
     }
 
@@ -198,16 +245,17 @@ impl Router {
         }
     }
 
-    /// Records that the node answered. Returns true if the node had failed before, and so has
-    /// recovered.
+    /// Records that the node answered. Returns true if the node had failed or was silent, and so
+    /// has recovered.
     pub(crate) fn on_success(&mut self, node: NodeIndex) -> bool {
         let node = &mut self.nodes[node];
-        let has_recovered = node.failures > 0;
-        if has_recovered {
+        let was_silent = std::mem::take(&mut node.is_silent);
+        let has_failed = node.failures > 0;
+        if has_failed {
             // Reset the backoff, but keep the history of flaps.
             *node = NodeRoutingState { health: node.health.clone(), ..NodeRoutingState::default() };
         }
-        has_recovered
+        has_failed || was_silent
     }
 
     /// Keeps requests away from a node, because the node has reported that it can't serve.

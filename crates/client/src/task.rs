@@ -1,14 +1,16 @@
 //! The client's background task: an actor that does the I/O for the [`ClientMachine`].
 //!
 //! The state machine makes all decisions about checkouts, and performs no I/O. This event loop
-//! feeds it one input at a time: a request from a [`crate::Client`] handle, a released [`Guard`], a
-//! completed RPC, or a timer. After each input, the task applies the machine's effects: it updates
-//! guards, wakes waiting callers, notifies the observer, and spawns RPCs.
+//! feeds it all inputs that are ready: requests from a [`crate::Client`] handle, released
+//! [`Guard`]s, completed RPCs, or a timer. Then the task applies the machine's effects: it updates
+//! guards, wakes waiting callers, notifies the observer, and spawns RPCs. So a busy client sends
+//! batches, and an idle one sends at once.
 //!
 //! A guard is the RAII handle that the engine (the program that needs licenses) holds for one
 //! checkout. In the machine's method names, a *call* is an RPC.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,13 +23,14 @@ use tonic::Code;
 use crate::client::ClientStatus;
 use crate::connection::{CallError, Connection};
 use crate::error::{CheckinError, CheckoutError};
-use crate::guard::{Guard, GuardRelease, GuardState, GuardStateSender};
+use crate::guard::{Guard, GuardRelease, GuardState, GuardStateSender, Release};
 use crate::machine::{
     CheckoutKey, CheckoutTerms, ClientMachine, ClientNotice, MAX_PENDING_CHECKOUTS, OutgoingRpc,
     ReportAnswer, RpcAnswers, RpcFailure, RpcId, RpcItems,
 };
 use crate::nodes::NodeConnections;
 use crate::observer::{Observer, Use};
+use crate::pending::CheckoutReply;
 
 /// The capacity of the task's mailbox. The task needs microseconds for each request, so a full
 /// mailbox means that the engine's runtime is stalled.
@@ -35,11 +38,14 @@ pub(crate) const MAILBOX_CAPACITY: usize = 4_096;
 /// The longest sleep. Tokio's timers stop while the host is suspended, but licenses keep expiring.
 /// With short sleeps, the task notices that soon after the host resumes.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
+/// How many inputs the task handles before it applies their effects. This bounds the delay of the
+/// first one to about a millisecond.
+const INPUTS_PER_TURN_MAX: usize = 512;
 
 /// A message from a `Client` handle, with the channel for its reply.
 #[derive(Debug)]
 pub(crate) enum ClientRequest {
-    Checkout { terms: CheckoutTerms, reply: oneshot::Sender<Result<Guard, CheckoutError>> },
+    Checkout { terms: CheckoutTerms, reply: CheckoutReply },
     Flush { reply: oneshot::Sender<bool> },
     Status { reply: oneshot::Sender<ClientStatus> },
 }
@@ -54,10 +60,12 @@ pub(crate) struct ClientTask {
     observer: Option<Arc<dyn Observer>>,
     requests: mpsc::Receiver<ClientRequest>,
     /// Unbounded, because a guard sends from `drop`, which can't wait. Each guard sends only once.
-    releases: mpsc::UnboundedReceiver<GuardRelease>,
+    releases: mpsc::UnboundedReceiver<Release>,
     /// Each guard gets a clone of this sender.
-    release_sender: mpsc::UnboundedSender<GuardRelease>,
+    release_sender: mpsc::UnboundedSender<Release>,
     in_flight_rpcs: JoinSet<RpcCompletion>,
+    /// For each RPC that may wait in a node's queue. Dropping the sender aborts the RPC.
+    abort_handles: HashMap<RpcId, oneshot::Sender<Infallible>>,
     guards: HashMap<CheckoutKey, GuardEntry>,
     /// The callers of `Client::flush` that wait for an answer.
     flush_waiters: Vec<oneshot::Sender<bool>>,
@@ -70,7 +78,7 @@ struct GuardEntry {
     /// The features of the checkout, each with its number of units.
     lines: Vec<CheckoutLine>,
     /// The caller of `Client::checkout`. `None` after it got its guard.
-    checkout_waiter: Option<oneshot::Sender<Result<Guard, CheckoutError>>>,
+    checkout_waiter: Option<CheckoutReply>,
     /// Updates the state of the guard. `None` before there is a guard.
     state: Option<GuardStateSender>,
     /// The caller of `Guard::checkin`, if there is one.
@@ -80,7 +88,7 @@ struct GuardEntry {
 enum ClientTaskInput {
     /// `None` if all clones of the client are gone.
     Request(Option<ClientRequest>),
-    Release(GuardRelease),
+    Release(Release),
     Completion(RpcCompletion),
     /// A timer of the state machine may be due.
     Wake,
@@ -104,10 +112,15 @@ impl ClientTask {
             releases,
             release_sender,
             in_flight_rpcs: JoinSet::new(),
+            abort_handles: HashMap::new(),
             guards: HashMap::new(),
             flush_waiters: Vec::new(),
             has_uncounted_usage: false,
         }
+    }
+
+    pub(crate) fn release_sender(&self) -> mpsc::UnboundedSender<Release> {
+        self.release_sender.clone()
     }
 
     /// Runs until every client handle and guard is gone, and all check-ins and usage reports have
@@ -116,14 +129,12 @@ impl ClientTask {
         let mut has_handles = true;
         while has_handles || !self.machine.is_empty() || self.machine.is_reporting(self.clock.now())
         {
-            match self.next_input(has_handles).await {
-                ClientTaskInput::Request(None) => has_handles = false,
-                ClientTaskInput::Request(Some(request)) => self.handle_request(request),
-                ClientTaskInput::Release(release) => self.handle_release(release),
-                ClientTaskInput::Completion((rpc_id, result)) => {
-                    self.machine.on_call_ended(self.clock.now(), rpc_id, result);
-                }
-                ClientTaskInput::Wake => self.machine.tick(self.clock.now()),
+            let first_input = self.next_input(has_handles).await;
+            has_handles &= !matches!(first_input, ClientTaskInput::Request(None));
+            self.handle(first_input);
+            for _ in 1..INPUTS_PER_TURN_MAX {
+                let Some(input) = self.ready_input() else { break };
+                self.handle(input);
             }
             // Forget the callers of `flush` that have stopped waiting.
             self.flush_waiters.retain(|caller| !caller.is_closed());
@@ -156,27 +167,62 @@ impl ClientTask {
         }
     }
 
+    fn ready_input(&mut self) -> Option<ClientTaskInput> {
+        if let Ok(release) = self.releases.try_recv() {
+            return Some(ClientTaskInput::Release(release));
+        }
+        if let Some(Ok(completion)) = self.in_flight_rpcs.try_join_next() {
+            return Some(ClientTaskInput::Completion(completion));
+        }
+        self.requests.try_recv().ok().map(|request| ClientTaskInput::Request(Some(request)))
+    }
+
+    fn handle(&mut self, input: ClientTaskInput) {
+        match input {
+            ClientTaskInput::Request(None) => {}
+            ClientTaskInput::Request(Some(request)) => self.handle_request(request),
+            ClientTaskInput::Release(Release::Guard(release)) => self.handle_release(release),
+            ClientTaskInput::Release(Release::Canceled(key)) => self.cancel(key),
+            ClientTaskInput::Completion((rpc_id, result)) => {
+                self.abort_handles.remove(&rpc_id);
+                self.machine.on_call_ended(self.clock.now(), rpc_id, result);
+            }
+            ClientTaskInput::Wake => self.machine.tick(self.clock.now()),
+        }
+        // Notices go out after each input, so the next one finds the guards up to date. And they go
+        // out before any RPC: the observer must learn that a license is no longer in use before a
+        // node can receive the check-in and grant the same units again.
+        self.dispatch_notices();
+    }
+
+    fn start_checkout(&mut self, terms: CheckoutTerms, reply: CheckoutReply) {
+        if reply.is_abandoned() {
+            return;
+        }
+        let lines = terms.lines.clone();
+        let Some(key) = self.machine.checkout(self.clock.now(), terms) else {
+            return reply.send(Err(CheckoutError::Overloaded { most: MAX_PENDING_CHECKOUTS }));
+        };
+        if reply.set_key(key) {
+            let checkout_waiter = Some(reply);
+            let entry = GuardEntry { lines, checkout_waiter, state: None, checkin_waiter: None };
+            self.guards.insert(key, entry);
+        } else {
+            self.machine.cancel(key);
+        }
+    }
+
+    /// Cancels a checkout, unless it was granted meanwhile. Then its guard is dropped instead.
+    fn cancel(&mut self, key: CheckoutKey) {
+        if self.guards.get(&key).is_some_and(|entry| entry.checkout_waiter.is_some()) {
+            self.guards.remove(&key);
+            self.machine.cancel(key);
+        }
+    }
+
     fn handle_request(&mut self, request: ClientRequest) {
         match request {
-            ClientRequest::Checkout { terms, reply } => {
-                let lines = terms.lines.clone();
-                match self.machine.checkout(self.clock.now(), terms) {
-                    Some(key) => {
-                        let entry = GuardEntry {
-                            lines,
-                            checkout_waiter: Some(reply),
-                            state: None,
-                            checkin_waiter: None,
-                        };
-                        self.guards.insert(key, entry);
-                    }
-                    None => {
-                        let error = CheckoutError::Overloaded { most: MAX_PENDING_CHECKOUTS };
-                        // An error means that the caller no longer waits.
-                        let _ = reply.send(Err(error));
-                    }
-                }
-            }
+            ClientRequest::Checkout { terms, reply } => self.start_checkout(terms, reply),
             ClientRequest::Flush { reply } => self.flush_waiters.push(reply),
             ClientRequest::Status { reply } => {
                 let [asking, active, lapsed, ending] = self.machine.counts();
@@ -192,21 +238,31 @@ impl ClientTask {
         self.machine.depart(self.clock.now(), release.key);
     }
 
-    /// Dispatches the state machine's notices, and sends its RPCs.
-    fn apply_effects(&mut self) {
-        // Dispatch notices before sending RPCs. The observer must learn that a license is no longer
-        // in use before a node can receive the check-in and grant the same units again.
+    fn dispatch_notices(&mut self) {
         for notice in self.machine.take_notices() {
             self.dispatch_notice(notice);
         }
+    }
+
+    /// Dispatches the state machine's notices, and sends and aborts its RPCs.
+    fn apply_effects(&mut self) {
+        self.dispatch_notices();
         let now_ms = self.clock.now();
         for node in self.nodes.take_discovered(now_ms) {
             self.machine.add_node(node.is_same_site);
         }
         for rpc in self.machine.take_calls() {
-            if let Some(connection) = self.nodes.connection(now_ms, rpc.node) {
+            let Some(connection) = self.nodes.connection(now_ms, rpc.node) else { continue };
+            if may_wait(&rpc) {
+                let (handle, aborted) = oneshot::channel();
+                self.abort_handles.insert(rpc.id, handle);
+                self.in_flight_rpcs.spawn(send_abortable_rpc(connection, rpc, aborted));
+            } else {
                 self.in_flight_rpcs.spawn(send_rpc(connection, rpc));
             }
+        }
+        for rpc_id in self.machine.take_calls_to_abort() {
+            self.abort_handles.remove(&rpc_id);
         }
         self.complete_flushes(now_ms);
     }
@@ -253,7 +309,7 @@ impl ClientTask {
                 if let Some(reply) =
                     self.guards.remove(&key).and_then(|entry| entry.checkout_waiter)
                 {
-                    let _ = reply.send(Err(error));
+                    reply.send(Err(error));
                 }
             }
             ClientNotice::Ended { key } => self.notify_observer(&Use::Ended { guard: key, at_ms }),
@@ -285,9 +341,7 @@ impl ClientTask {
             let unreported = self.machine.unreported(key).unwrap_or_default();
             let guard = Guard::new(key, clock, sender, releases, unreported, features);
             self.notify_observer(&began);
-            // If the caller no longer waits, `send` returns the guard. Dropping it here checks it
-            // in.
-            let _ = waiter.send(Ok(guard));
+            waiter.send(Ok(guard));
         } else {
             self.notify_observer(&began);
         }
@@ -318,6 +372,26 @@ impl ClientTask {
         if let Some(observer) = &self.observer {
             observer.on_use(event);
         }
+    }
+}
+
+fn may_wait(rpc: &OutgoingRpc) -> bool {
+    matches!(&rpc.items, RpcItems::Checkout(items) if items.iter().any(|item| item.wait_ms > 0))
+}
+
+/// Like [`send_rpc`], but gives up when the sender of `aborted` is dropped. That resets the HTTP/2
+/// stream, and the node removes the checkout from its queue.
+async fn send_abortable_rpc(
+    connection: Connection,
+    rpc: OutgoingRpc,
+    aborted: oneshot::Receiver<Infallible>,
+) -> RpcCompletion {
+    let id = rpc.id;
+    tokio::select! {
+        // An answer that has arrived may hold a license to check in.
+        biased;
+        completion = send_rpc(connection, rpc) => completion,
+        _ = aborted => (id, Err(RpcFailure { was_not_done: false, detail: "canceled".to_owned() })),
     }
 }
 

@@ -38,7 +38,7 @@ pub(crate) fn sign(
     writeln!(out, "signed {} with key {}", envelope_path.display(), key_id(&public_key))?;
     write_summary(&entitlement, out)?;
     writeln!(
-        std::io::stderr(),
+        out,
         "\nA cluster without contact with a License Node stops granting after {} days, even if its \
          contract runs longer.\nThe days count from its last contact, or else from its first \
          entitlement. A new entitlement does not restart them.\nFor a cluster that never reports, \

@@ -82,7 +82,7 @@ pub enum OpenError {
          id and an empty directory"
     )]
     MissingMetadata { path: PathBuf },
-    #[error("data directory {path} is not a directory: name a directory in the configuration")]
+    #[error("data directory {path} is not a directory: name a directory")]
     NotADirectory { path: PathBuf },
     #[error(
         "data directory {path} can't be written or read: make it readable and writable for this \

@@ -26,6 +26,8 @@ use crate::router::NodeIndex;
 const RETRY_MS_MIN: u64 = 250;
 const RETRY_MS_MAX: u64 = 5_000;
 const RETRY_MS_DEFAULT: u64 = 1_000;
+/// If less of a caller's wait is left, the node has waited for all of it, on a faster clock.
+const WAIT_LEFT_MS_MIN: u64 = 100;
 
 /// The RPC that an answer belongs to.
 #[derive(Clone, Copy)]
@@ -43,18 +45,31 @@ impl ClientMachine {
         rpc_id: RpcId,
         result: Result<RpcAnswers, RpcFailure>,
     ) {
-        let Some(InFlightRpc { node, sent_ms, keys }) = self.in_flight.remove(&rpc_id) else {
+        let Some(InFlightRpc { node, sent_ms, keys, is_waiting, is_aborted }) =
+            self.in_flight.remove(&rpc_id)
+        else {
             return;
         };
+        self.canceled_rpcs.remove(&rpc_id);
+        self.rpcs_to_abort.remove(&rpc_id);
+        let link = &mut self.links[node];
+        link.waiting_count -= usize::from(is_waiting);
         let rpc = CompletedRpc { id: rpc_id, node, sent_ms };
         match result {
             Ok(answers) => {
+                let is_ping = link.detector.on_answer(now_ms, rpc_id, sent_ms);
                 if self.router.on_success(node) {
                     self.retry_deferred_sessions(now_ms);
                 }
-                self.on_answers(now_ms, rpc, &keys, answers);
+                // A ping is no health check for failback. It would begin a healthy period, and the
+                // node's next outage would then count as a flap.
+                if !is_ping {
+                    self.on_answers(now_ms, rpc, &keys, answers);
+                }
             }
+            Err(_) if is_aborted => link.detector.on_failure(now_ms, rpc_id),
             Err(failure) => {
+                link.detector.on_failure(now_ms, rpc_id);
                 self.router.on_failure(now_ms, node, sent_ms);
                 self.on_report_ended(now_ms, rpc_id, None);
                 for key in keys {
@@ -107,31 +122,48 @@ impl ClientMachine {
         key: CheckoutKey,
         answer: v1::CheckoutAnswer,
     ) {
-        let is_awaited = self.clear_in_flight_rpc(key, rpc.id);
-        match answer.answer {
+        let denial = match answer.answer {
             Some(checkout_answer::Answer::Granted(granted)) => {
-                let valid_until_ms = verdict::valid_until(rpc.sent_ms, granted.valid_for_ms);
-                if is_awaited && now_ms < valid_until_ms {
-                    // Whether the cluster accepts usage in `Report` RPCs. Older nodes don't.
-                    let accepts_reports = granted.takes_reports;
-                    self.become_held(now_ms, rpc, key, granted.receipt.into(), valid_until_ms);
-                    if accepts_reports && let Some(session) = self.sessions.get_mut(&key) {
-                        session.has_numbered_reports = true;
-                        self.reports.expect_usage();
-                    }
-                } else {
-                    self.check_in_orphan(now_ms, granted.receipt.into(), rpc.node);
-                    self.on_late_grant(now_ms, key, is_awaited);
-                }
+                return self.on_granted(now_ms, rpc, key, granted);
             }
-            Some(checkout_answer::Answer::Denied(denied)) if is_awaited => {
-                self.on_checkout_denied(now_ms, rpc, key, denied.into());
-            }
+            Some(checkout_answer::Answer::Denied(denied)) => denied.into(),
             // A newer node has sent a kind of answer that this client can't decode.
-            None if is_awaited => {
-                self.on_checkout_denied(now_ms, rpc, key, Denial::unspecified());
+            None => Denial::unspecified(),
+        };
+        let has_won = false;
+        self.end_race(key, rpc.id, has_won);
+        if self.clear_in_flight_rpc(key, rpc.id) {
+            self.on_checkout_denied(now_ms, rpc, key, denial);
+        }
+        self.check_in_if_guard_dropped(now_ms, key);
+    }
+
+    fn on_granted(
+        &mut self,
+        now_ms: u64,
+        rpc: CompletedRpc,
+        key: CheckoutKey,
+        granted: v1::Granted,
+    ) {
+        let valid_until_ms = verdict::valid_until(rpc.sent_ms, granted.valid_for_ms);
+        let is_usable = now_ms < valid_until_ms;
+        if self.end_race(key, rpc.id, is_usable) && !is_usable {
+            // The other request may bring the same checkout, so this one is left to expire.
+            return;
+        }
+        let is_awaited = self.clear_in_flight_rpc(key, rpc.id);
+        if is_awaited && is_usable {
+            self.become_held(now_ms, rpc, key, granted.receipt.into(), valid_until_ms);
+            // Older nodes don't accept usage in `Report` RPCs.
+            if granted.takes_reports
+                && let Some(session) = self.sessions.get_mut(&key)
+            {
+                session.has_numbered_reports = true;
+                self.reports.expect_usage();
             }
-            Some(checkout_answer::Answer::Denied(_)) | None => {}
+        } else if !self.may_be_held_license(key, &granted.receipt) {
+            self.check_in_orphan(now_ms, granted.receipt.into(), rpc.node);
+            self.on_late_grant(now_ms, key, is_awaited);
         }
         self.check_in_if_guard_dropped(now_ms, key);
     }
@@ -149,7 +181,7 @@ impl ClientMachine {
         match &mut session.stage {
             SessionStage::Asking(asking) => {
                 asking.request_id = request_id;
-                asking.last_failure = "the license expired before the answer arrived".to_owned();
+                asking.last_failure = "the license expired before the answer arrived".into();
             }
             SessionStage::Lapsed(lapsed) => lapsed.request_id = request_id,
             SessionStage::Held(_) | SessionStage::Ending(_) => {}
@@ -184,6 +216,17 @@ impl ClientMachine {
         }
         session.set_next_attempt(now_ms + pause_ms);
         match &mut session.stage {
+            // The caller is willing to wait longer than the node has let it. The id stays, so that
+            // nodes see one caller.
+            SessionStage::Asking(asking)
+                if denial.reason == v1::Reason::Exhausted
+                    && asking.wait_left_ms(now_ms, &session.terms) >= WAIT_LEFT_MS_MIN =>
+            {
+                // After a wait in the node's queue, the pause has passed already.
+                let wait_ends_ms = now_ms + asking.wait_left_ms(now_ms, &session.terms);
+                asking.next_try_ms = (rpc.sent_ms + pause_ms).clamp(now_ms, wait_ends_ms);
+                asking.last_denial = Some(denial);
+            }
             SessionStage::Asking(_) if verdict == CheckoutVerdict::DeniedEverywhere => {
                 self.fail_checkout(key, CheckoutError::Denied(denial));
             }
@@ -223,6 +266,9 @@ impl ClientMachine {
         {
             session.overrun_ms += now_ms.saturating_sub(lapsed.since_ms);
         }
+        if let SessionStage::Asking(_) = session.stage {
+            self.asking_count -= 1;
+        }
         let sent_ms = rpc.sent_ms;
         session.stage = SessionStage::Held(HeldStage {
             receipt,
@@ -231,6 +277,7 @@ impl ClientMachine {
             valid_until_ms,
             next_try_ms: renewal_time_ms(sent_ms, valid_until_ms),
             planned_move: None,
+            has_sent_renewal: false,
         });
         session.denied_until.clear();
         if !session.is_checkin_deferred {
@@ -387,7 +434,7 @@ impl ClientMachine {
             session.denied_until.retain(|_, until_ms| *until_ms > now_ms);
             session.denied_until.insert(rpc.node, now_ms + retry_delay_ms(&denial));
             ending.next_try_ms = now_ms;
-            ending.last_failure = denial.to_string();
+            ending.last_failure = denial.to_string().into();
         }
         self.reschedule(key);
     }
@@ -399,6 +446,8 @@ impl ClientMachine {
         key: CheckoutKey,
         failure: &RpcFailure,
     ) {
+        let has_won = false;
+        self.end_race(key, rpc.id, has_won);
         if !self.clear_in_flight_rpc(key, rpc.id) {
             return;
         }
@@ -406,8 +455,8 @@ impl ClientMachine {
         // The retry is due at once. The router decides whether it has to wait for a node.
         session.set_next_attempt(now_ms);
         match &mut session.stage {
-            SessionStage::Asking(asking) => asking.last_failure.clone_from(&failure.detail),
-            SessionStage::Ending(ending) => ending.last_failure.clone_from(&failure.detail),
+            SessionStage::Asking(asking) => asking.last_failure = failure.detail.clone().into(),
+            SessionStage::Ending(ending) => ending.last_failure = failure.detail.clone().into(),
             SessionStage::Held(held) => held.cancel_due_move(now_ms),
             SessionStage::Lapsed(_) => {}
         }

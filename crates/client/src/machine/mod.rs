@@ -12,8 +12,8 @@
 //!  (error)              └─────▶ Ending ◀─────────────────── ┘ guard dropped
 //! ```
 //!
-//! The driver passes events in (`checkout`, `depart`, `on_call_ended`, `tick`), drains the effects
-//! (`take_calls`, `take_notices`), and sleeps until `next_wake`. The task of [`crate::Client`] is
+//! The driver passes events in (`checkout`, `cancel`, `depart`, `on_call_ended`, `tick`), drains the effects
+//! (`take_calls`, `take_calls_to_abort`, `take_notices`), and sleeps until `next_wake`. The task of [`crate::Client`] is
 //! one driver. The simulator, which has its own clock and network, is another. In the names of this
 //! API, a *call* is an RPC. A *receipt* is the opaque token that a node returns with a grant. The
 //! client presents it to renew or check in.
@@ -21,8 +21,10 @@
 //! | file | job |
 //! |---|---|
 //! | `session.rs` | the state of one checkout |
-//! | `sending.rs` | builds and batches RPCs |
-//! | `answers.rs` | handles their results |
+//! | `checkouts.rs` | builds, batches and cancels the requests for new licenses |
+//! | `sending.rs` | builds and batches renewals and check-ins |
+//! | `answers.rs` | handles the results of RPCs |
+//! | `silence.rs`, `hedging.rs` | notice a node that has gone dark, and ask another one |
 //! | `verdict.rs` | the retry policy for each denial reason |
 //! | `moves.rs` | failback of running checkouts to a better node |
 //! | `reports.rs` | usage reports for billing |
@@ -31,13 +33,16 @@
 //! * A license is valid only in `Held` and before its `valid_until_ms`.
 //! * An answer that arrives after that deadline extends nothing. If a node grants or renews a
 //!   checkout with such an answer, the machine checks it in.
-//! * A session waits for at most one RPC at a time.
+//! * A session waits for at most one RPC at a time, or two while its checkout is hedged.
 
 mod answers;
+mod checkouts;
+mod hedging;
 mod moves;
 mod reports;
 mod sending;
 mod session;
+mod silence;
 #[cfg(test)]
 mod tests;
 mod verdict;
@@ -48,9 +53,10 @@ use std::sync::Arc;
 use leasehold_proto::v1;
 pub use reports::ReportAnswer;
 use reports::ReportOutbox;
-use sending::Batches;
+use sending::RenewalBatches;
 pub use session::CheckoutTerms;
-use session::{AskingStage, EndingStage, LapsedStage, Session, SessionStage};
+use session::{AskingStage, EndingStage, Hedge, LapsedStage, Session, SessionStage};
+use silence::SilenceDetector;
 
 use crate::error::{CheckinError, CheckoutError, Denial};
 pub use crate::router::{NodeIndex, Router};
@@ -139,10 +145,18 @@ pub struct MachineTimeouts {
 pub struct ClientMachine {
     timeouts: MachineTimeouts,
     router: Router,
+    /// One for each node, with the router's indexes.
+    links: Vec<NodeLink>,
     sessions: BTreeMap<CheckoutKey, Session>,
+    /// How many sessions are `Asking`.
+    asking_count: usize,
     /// The timer queue: when each session is due, earliest first.
     schedule: BTreeSet<(u64, CheckoutKey)>,
     in_flight: BTreeMap<RpcId, InFlightRpc>,
+    /// The RPCs in flight that carry a canceled checkout. They may bring a license to check in.
+    canceled_rpcs: BTreeSet<RpcId>,
+    /// The RPCs that the driver has yet to abort.
+    rpcs_to_abort: BTreeSet<RpcId>,
     next_key: CheckoutKey,
     next_rpc_id: RpcId,
     /// When to check next whether running checkouts can move to a better node.
@@ -156,13 +170,25 @@ pub struct ClientMachine {
     notices: Vec<ClientNotice>,
 }
 
+/// The checkouts in flight at one node.
+#[derive(Debug, Default)]
+struct NodeLink {
+    detector: SilenceDetector,
+    /// How many of them may wait in the node's queue.
+    waiting_count: usize,
+}
+
 /// An RPC that has not completed yet.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct InFlightRpc {
     node: NodeIndex,
     sent_ms: u64,
     /// The sessions that the request is for, in the order of its items.
     keys: Vec<CheckoutKey>,
+    /// The request is a checkout that may wait in the node's queue.
+    is_waiting: bool,
+    /// The driver was asked to abort the request, so its failure says nothing about the node.
+    is_aborted: bool,
 }
 
 /// The maximum number of checkouts that wait for a grant. A node's queue has the same limit.
@@ -176,10 +202,14 @@ impl ClientMachine {
     pub fn new(timeouts: MachineTimeouts, router: Router, first_request_id: u128) -> Self {
         Self {
             timeouts,
+            links: (0..router.node_count()).map(|_| NodeLink::default()).collect(),
             router,
             sessions: BTreeMap::new(),
+            asking_count: 0,
             schedule: BTreeSet::new(),
             in_flight: BTreeMap::new(),
+            canceled_rpcs: BTreeSet::new(),
+            rpcs_to_abort: BTreeSet::new(),
             next_key: 1,
             next_rpc_id: 1,
             next_health_check_ms: 0,
@@ -192,18 +222,16 @@ impl ClientMachine {
 
     /// Adds a node and returns its index. `is_same_site` says whether it is in the engine's site.
     pub fn add_node(&mut self, is_same_site: bool) -> NodeIndex {
+        self.links.push(NodeLink::default());
         self.router.add(is_same_site)
     }
 
     /// Starts a checkout. Returns `None` if too many are already waiting.
     pub fn checkout(&mut self, now_ms: u64, terms: CheckoutTerms) -> Option<CheckoutKey> {
-        let is_asking = |session: &&Session| matches!(session.stage, SessionStage::Asking(_));
-        // Counting scans all sessions, so the cheap check of their total number comes first.
-        if self.sessions.len() >= MAX_PENDING_CHECKOUTS
-            && self.sessions.values().filter(is_asking).count() >= MAX_PENDING_CHECKOUTS
-        {
+        if self.asking_count >= MAX_PENDING_CHECKOUTS {
             return None;
         }
+        self.asking_count += 1;
         let asking = AskingStage {
             request_id: self.new_request_id(),
             started_ms: now_ms,
@@ -211,7 +239,8 @@ impl ClientMachine {
             deadline_ms: now_ms + terms.wait_ms + self.timeouts.checkout_ms,
             next_try_ms: now_ms,
             last_denial: None,
-            last_failure: "all license servers failed lately, and none may be asked yet".to_owned(),
+            last_failure: "all license servers failed lately, and none may be asked yet".into(),
+            hedge: Hedge::NotSent,
         };
         let key = self.add_session(Session::new(terms, SessionStage::Asking(asking)));
         self.tick(now_ms);
@@ -254,8 +283,8 @@ impl ClientMachine {
     /// Does everything that is due. Call it at [`ClientMachine::next_wake`] at the latest.
     pub fn tick(&mut self, now_ms: u64) {
         self.check_better_nodes(now_ms);
-        let mut renewals = Batches::new();
-        let mut checkins = Batches::new();
+        self.detect_silence(now_ms);
+        let mut renewals = RenewalBatches::new();
         let mut route_cache = BTreeMap::new();
         while let Some((due_ms, key)) = self.schedule.first().copied()
             && due_ms <= now_ms
@@ -275,15 +304,14 @@ impl ClientMachine {
                 SessionStage::Held(_) => {
                     self.batch_renewal(now_ms, key, &mut route_cache, &mut renewals)
                 }
-                SessionStage::Ending(_) => self.batch_checkin(now_ms, key, &mut checkins),
+                SessionStage::Ending(_) => self.send_checkin(now_ms, key),
             }
         }
         // Renewals that are due soon join those that are sent anyway, which saves RPCs.
         if !renewals.is_empty() {
             self.batch_early_renewals(now_ms, &mut route_cache, &mut renewals);
         }
-        self.send_batches(now_ms, renewals, RpcItems::Renew);
-        self.send_batches(now_ms, checkins, RpcItems::Checkin);
+        self.send_renewals(now_ms, renewals);
         self.send_reports(now_ms);
     }
 
@@ -291,11 +319,13 @@ impl ClientMachine {
     /// pending.
     pub fn next_wake(&self) -> Option<u64> {
         let next_session_ms = self.schedule.first().map(|(due_ms, _)| *due_ms);
-        next_session_ms.into_iter().chain(self.next_report_ms()).min()
+        let detectors_ms = self.links.iter().filter_map(|link| link.detector.next_wake());
+        detectors_ms.chain(next_session_ms).chain(self.next_report_ms()).min()
     }
 
-    /// Takes the requests to send. Send them at once: each renewal states how long ago its license
-    /// was last extended, and a delay would make that value too low.
+    /// Takes the requests to send. Until then, further checkouts and check-ins join them. So pass
+    /// in all events that are ready, and then send at once: each renewal states how long ago its
+    /// license was last extended, and a delay would make that value too low.
     pub fn take_calls(&mut self) -> Vec<OutgoingRpc> {
         std::mem::take(&mut self.outgoing_rpcs)
     }
@@ -305,9 +335,10 @@ impl ClientMachine {
         std::mem::take(&mut self.notices)
     }
 
-    /// Whether there are no sessions. A usage report may still be pending.
+    /// Whether there are no sessions, and no canceled checkouts that may still be granted. A usage
+    /// report may still be pending.
     pub fn is_empty(&self) -> bool {
-        self.sessions.is_empty()
+        self.sessions.is_empty() && self.canceled_rpcs.is_empty()
     }
 
     /// Whether any session is ending, that is, has a check-in that no node has acknowledged yet.
@@ -318,9 +349,10 @@ impl ClientMachine {
         })
     }
 
-    /// Returns how many sessions are asking, held, lapsed and ending.
+    /// Returns how many sessions are asking, held, lapsed and ending. A request with canceled
+    /// checkouts counts as asking until it ends.
     pub fn counts(&self) -> [usize; 4] {
-        let mut counts = [0; 4];
+        let mut counts = [self.canceled_rpcs.len(), 0, 0, 0];
         for session in self.sessions.values() {
             counts[match session.stage {
                 SessionStage::Asking(_) => 0,
@@ -406,7 +438,11 @@ impl ClientMachine {
     }
 
     fn remove_session(&mut self, key: CheckoutKey) {
-        if let Some(Session { due_ms: Some(due_ms), .. }) = self.sessions.remove(&key) {
+        let Some(session) = self.sessions.remove(&key) else { return };
+        if let SessionStage::Asking(_) = session.stage {
+            self.asking_count -= 1;
+        }
+        if let Some(due_ms) = session.due_ms {
             self.schedule.remove(&(due_ms, key));
         }
     }
@@ -441,7 +477,7 @@ impl EndingStage {
             node,
             deadline_ms: now_ms + CHECKIN_TIMEOUT_MS,
             next_try_ms: now_ms,
-            last_failure: "all license servers failed lately".to_owned(),
+            last_failure: "all license servers failed lately".into(),
         }
     }
 }

@@ -63,8 +63,7 @@ impl ClientMachine {
             better_nodes.chain(self.router.untried().to_vec()).collect();
         let timeout_ms = self.timeouts.call_ms.min(HEALTH_CHECK_INTERVAL_MS);
         for node in nodes_to_check {
-            let waiting_sessions = Vec::new();
-            self.send(now_ms, node, timeout_ms, waiting_sessions, RpcItems::Health);
+            self.queue_rpc(now_ms, node, timeout_ms, RpcItems::Health);
         }
         for node in current_nodes {
             if self.router.move_target(now_ms, node).is_some() {

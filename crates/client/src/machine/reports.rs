@@ -3,7 +3,8 @@
 //! Delivery is at least once, with deduplication. The client retries a report, at any node, until a
 //! node has acknowledged it, and the cluster counts each report number once. Only one report is
 //! unacknowledged at a time. `ClientMachine::tick` calls `send_reports`, which starts a new report
-//! about every 10 s.
+//! about every 10 s. The usage of a call that has ended goes out *early*, within a second, so that
+//! a process that is killed loses little of it.
 //!
 //! ```text
 //!  counters of each session ─▶ pending_items ─▶ unacknowledged: one numbered report ─▶ counted
@@ -44,7 +45,11 @@ pub(super) struct ReportOutbox {
     /// waits for a report happened later. The next report's age is computed from this time.
     oldest_usage_ms: u64,
     unacknowledged: Option<UnacknowledgedReport>,
+    /// When the usage of running checkouts was last collected.
+    collected_ms: u64,
     last_number: u64,
+    /// The earliest time for an early report. It is far away while nodes ask for fewer reports.
+    early_from_ms: u64,
     /// When to collect the usage of running checkouts, and to start the next report.
     next_report_ms: u64,
     /// Whether there may be something to report. If not, no timer is set for `next_report_ms`.
@@ -60,10 +65,15 @@ struct UnacknowledgedReport {
     created_ms: u64,
     next_try_ms: u64,
     in_flight_rpc: Option<RpcId>,
+    /// The report has only the usage of ended calls.
+    is_early: bool,
 }
 
 /// The default time between two reports. A node's answer sets the time until the next one.
 const REPORT_INTERVAL_MS: u64 = 10_000;
+/// The least time from the start of one report to that of an early one. Each report takes space in
+/// the Raft log.
+const EARLY_REPORT_INTERVAL_MS: u64 = 1_000;
 /// The delay before a failed report is retried. The retry may go to the same node, which may be
 /// overloaded.
 const REPORT_RETRY_DELAY_MS: u64 = 500;
@@ -78,10 +88,10 @@ impl ClientMachine {
             let has_reporting_sessions = self.collect_usage();
             self.reports.may_have_usage = has_reporting_sessions;
             self.reports.next_report_ms = now_ms + REPORT_INTERVAL_MS;
-            self.reports.start_next_report(now_ms);
-            if self.reports.pending_items.is_empty() {
-                self.reports.oldest_usage_ms = now_ms;
-            }
+            self.reports.collected_ms = now_ms;
+            self.reports.start_next_report(now_ms, false);
+        } else if self.reports.early_from_ms <= now_ms {
+            self.reports.start_next_report(now_ms, true);
         }
         let Some(report) = &mut self.reports.unacknowledged else { return };
         if report.in_flight_rpc.is_some() || report.next_try_ms > now_ms {
@@ -94,15 +104,14 @@ impl ClientMachine {
             // The retry must be in the future, or the timer would fire again at once.
             RouteDecision::WaitUntil(until_ms) => report.next_try_ms = until_ms.max(now_ms + 1),
             RouteDecision::Node(node) => {
-                // `send` gives this id to the RPC.
+                // `queue_rpc` gives this id to the RPC.
                 report.in_flight_rpc = Some(self.next_rpc_id);
                 let items = RpcItems::Report {
                     number: report.number,
                     items: report.items.clone(),
                     age_ms: now_ms - report.oldest_usage_ms,
                 };
-                let waiting_sessions = Vec::new();
-                self.send(now_ms, node, self.timeouts.call_ms, waiting_sessions, items);
+                self.queue_rpc(now_ms, node, self.timeouts.call_ms, items);
             }
         }
     }
@@ -140,24 +149,34 @@ impl ClientMachine {
         report.in_flight_rpc = None;
         report.next_try_ms = now_ms + REPORT_RETRY_DELAY_MS;
         let Some(answer) = answer else { return true };
-        let next_ms = match answer {
+        let is_early = report.is_early;
+        let interval_ms = match answer {
             ReportAnswer::Counted(ReportResponse { uncounted, next_after_ms }) => {
                 for UncountedWork { feature, reason, .. } in uncounted {
                     self.notices.push(ClientNotice::Uncounted { feature, reason });
                 }
-                now_ms + next_after_ms
+                next_after_ms
             }
             ReportAnswer::Refused { detail } => {
                 // An empty feature name stands for the whole report.
                 let feature = String::new();
                 self.notices.push(ClientNotice::Uncounted { feature, reason: detail });
-                now_ms + REPORT_INTERVAL_MS
+                REPORT_INTERVAL_MS
             }
         };
         self.reports.unacknowledged = None;
-        // If the pending items already fill another report, send it at once.
-        let is_full = self.reports.pending_items.len() >= ITEMS_PER_REQUEST_MAX;
-        self.reports.next_report_ms = if is_full { now_ms } else { next_ms };
+        // A longer interval is backpressure, which early reports must respect, too.
+        let is_throttled = interval_ms > REPORT_INTERVAL_MS;
+        if is_throttled {
+            self.reports.early_from_ms = now_ms + interval_ms;
+        }
+        if self.reports.pending_items.len() >= ITEMS_PER_REQUEST_MAX {
+            // The pending items already fill another report.
+            self.reports.next_report_ms = now_ms;
+        } else if is_throttled || !is_early {
+            // An early report must not postpone the usage of running calls again and again.
+            self.reports.next_report_ms = now_ms + interval_ms;
+        }
         true
     }
 
@@ -191,6 +210,9 @@ impl ClientMachine {
     pub(super) fn next_report_ms(&self) -> Option<u64> {
         match &self.reports.unacknowledged {
             Some(report) => report.in_flight_rpc.is_none().then_some(report.next_try_ms),
+            None if !self.reports.pending_items.is_empty() => {
+                Some(self.reports.next_report_ms.min(self.reports.early_from_ms))
+            }
             None => self.reports.may_have_usage.then_some(self.reports.next_report_ms),
         }
     }
@@ -223,21 +245,24 @@ impl ReportOutbox {
     }
 
     /// Puts as many pending items as fit into a new report, unless a report is unacknowledged.
-    fn start_next_report(&mut self, now_ms: u64) {
-        if self.unacknowledged.is_some() || self.pending_items.is_empty() {
-            return;
+    fn start_next_report(&mut self, now_ms: u64, is_early: bool) {
+        if self.unacknowledged.is_none() && !self.pending_items.is_empty() {
+            let rest =
+                self.pending_items.split_off(self.pending_items.len().min(ITEMS_PER_REQUEST_MAX));
+            self.last_number += 1;
+            self.early_from_ms = now_ms + EARLY_REPORT_INTERVAL_MS;
+            self.unacknowledged = Some(UnacknowledgedReport {
+                number: self.last_number,
+                items: std::mem::replace(&mut self.pending_items, rest),
+                oldest_usage_ms: self.oldest_usage_ms,
+                created_ms: now_ms,
+                next_try_ms: now_ms,
+                in_flight_rpc: None,
+                is_early,
+            });
         }
-        let rest =
-            self.pending_items.split_off(self.pending_items.len().min(ITEMS_PER_REQUEST_MAX));
-        let items = std::mem::replace(&mut self.pending_items, rest);
-        self.last_number += 1;
-        self.unacknowledged = Some(UnacknowledgedReport {
-            number: self.last_number,
-            items,
-            oldest_usage_ms: self.oldest_usage_ms,
-            created_ms: now_ms,
-            next_try_ms: now_ms,
-            in_flight_rpc: None,
-        });
+        if self.pending_items.is_empty() {
+            self.oldest_usage_ms = self.collected_ms;
+        }
     }
 }

@@ -1,5 +1,5 @@
-//! Builds the RPCs of the client's state machine: one for each checkout, and one batch per node for
-//! renewals and for check-ins.
+//! Builds the RPCs of running checkouts: one batch per node for renewals, and one for check-ins.
+//! `checkouts.rs` builds the requests for new licenses.
 //!
 //! `ClientMachine::tick` calls these functions for each session (the state of one checkout) that is
 //! due. They ask the router for a node. If all nodes are backed off, the session is deferred.
@@ -14,77 +14,27 @@ use std::collections::BTreeMap;
 use leasehold_proto::v1;
 use leasehold_types::limits::ITEMS_PER_REQUEST_MAX;
 
-use super::session::{CheckoutTerms, HeldStage, SessionStage, SessionUsage};
-use super::{CheckoutKey, ClientMachine, InFlightRpc, OutgoingRpc, RpcItems};
-use crate::error::{CheckinError, CheckoutError};
+use super::session::{HeldStage, SessionStage, SessionUsage};
+use super::{CheckoutKey, ClientMachine, InFlightRpc, OutgoingRpc, RpcId, RpcItems};
+use crate::error::CheckinError;
 use crate::router::{NodeIndex, RouteDecision};
 
 /// How early a renewal may be sent, so that it shares a message with other renewals.
 const BATCH_WINDOW_MS: u64 = 1_000;
+/// How many of the newest RPCs an item may join. The bound keeps the search cheap when thousands of
+/// checkouts that go alone are queued at once.
+const JOINABLE_RPCS_MAX: usize = 32;
 
-/// The items to send to each node, each with the key of its session.
-pub(super) type Batches<Item> = BTreeMap<NodeIndex, Vec<(CheckoutKey, Item)>>;
+/// The renewals to send to each node, each with the key of its session.
+pub(super) type RenewalBatches = BTreeMap<NodeIndex, Vec<(CheckoutKey, v1::RenewItem)>>;
 
 impl ClientMachine {
-    /// Sends an attempt of a session's first checkout, or fails the checkout after its deadline.
-    pub(super) fn send_checkout(&mut self, now_ms: u64, key: CheckoutKey) {
-        let Some(session) = self.sessions.get_mut(&key) else { return };
-        let SessionStage::Asking(asking) = &mut session.stage else { return };
-        if asking.deadline_ms <= now_ms {
-            let error = match asking.last_denial.take() {
-                Some(denial) => CheckoutError::Denied(denial),
-                None => CheckoutError::Unavailable {
-                    tried_for_ms: now_ms - asking.started_ms,
-                    last: std::mem::take(&mut asking.last_failure),
-                },
-            };
-            self.fail_checkout(key, error);
-            return;
-        }
-        let preferred_node = None;
-        match self.router.route(now_ms, preferred_node, &session.denied_until) {
-            RouteDecision::WaitUntil(until_ms) => {
-                session.defer_until(until_ms);
-                self.reschedule(key);
-            }
-            RouteDecision::Node(node) => {
-                let request_id = asking.request_id;
-                let remaining_ms = asking.deadline_ms - now_ms;
-                let wait_ms = session.terms.wait_ms;
-                let timeout_ms = (self.timeouts.call_ms + wait_ms).min(remaining_ms);
-                let item = checkout_item(&session.terms, request_id, wait_ms);
-                self.send(now_ms, node, timeout_ms, vec![key], RpcItems::Checkout(vec![item]));
-            }
-        }
-    }
-
-    /// Sends a new checkout for a session whose license has expired while in use.
-    pub(super) fn send_checkout_after_lapse(&mut self, now_ms: u64, key: CheckoutKey) {
-        let Some(session) = self.sessions.get_mut(&key) else { return };
-        let SessionStage::Lapsed(lapsed) = &mut session.stage else { return };
-        let preferred_node = None;
-        match self.router.route(now_ms, preferred_node, &session.denied_until) {
-            RouteDecision::WaitUntil(until_ms) => {
-                session.defer_until(until_ms);
-                self.reschedule(key);
-            }
-            RouteDecision::Node(node) => {
-                // A node's wait queue is for work that can't start without a license. This
-                // session's work is already running, so it retries instead of queueing.
-                let wait_ms = 0;
-                let item = checkout_item(&session.terms, lapsed.request_id, wait_ms);
-                let timeout_ms = self.timeouts.call_ms;
-                self.send(now_ms, node, timeout_ms, vec![key], RpcItems::Checkout(vec![item]));
-            }
-        }
-    }
-
     /// Adds the renewals that are due soon, so that they share a message with those that are due.
     pub(super) fn batch_early_renewals(
         &mut self,
         now_ms: u64,
         route_cache: &mut BTreeMap<NodeIndex, RouteDecision>,
-        renewals: &mut Batches<v1::RenewItem>,
+        renewals: &mut RenewalBatches,
     ) {
         let window = (now_ms + 1, 0)..(now_ms + BATCH_WINDOW_MS, CheckoutKey::MAX);
         let keys: Vec<CheckoutKey> = self.schedule.range(window).map(|(_, key)| *key).collect();
@@ -107,13 +57,14 @@ impl ClientMachine {
         now_ms: u64,
         key: CheckoutKey,
         route_cache: &mut BTreeMap<NodeIndex, RouteDecision>,
-        renewals: &mut Batches<v1::RenewItem>,
+        renewals: &mut RenewalBatches,
     ) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
         let SessionStage::Held(held) = &mut session.stage else { return };
         if session.in_flight_rpc.is_some() {
             return;
         }
+        held.has_sent_renewal = true;
         // Failback: the client moves a checkout to a node that it prefers by renewing it there.
         if let Some(better_node) = held.due_move_target(now_ms, &self.router) {
             // This renewal carries no usage. If it timed out, its usage could not be sent again
@@ -152,17 +103,13 @@ impl ClientMachine {
         }
     }
 
-    /// Adds a session's check-in to a batch, or fails the check-in after its deadline.
-    pub(super) fn batch_checkin(
-        &mut self,
-        now_ms: u64,
-        key: CheckoutKey,
-        checkins: &mut Batches<v1::CheckinItem>,
-    ) {
+    /// Sends a session's check-in, together with others that the driver has not taken yet. After
+    /// its deadline, the check-in fails.
+    pub(super) fn send_checkin(&mut self, now_ms: u64, key: CheckoutKey) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
         let SessionStage::Ending(ending) = &mut session.stage else { return };
         if ending.deadline_ms <= now_ms {
-            let last = std::mem::take(&mut ending.last_failure);
+            let last = std::mem::take(&mut ending.last_failure).into_owned();
             self.finish_checkin(key, Err(CheckinError::Unavailable { last }));
             return;
         }
@@ -175,55 +122,79 @@ impl ClientMachine {
                 let receipt = ending.receipt.clone().into();
                 let SessionUsage { usage, overrun_ms } = session.take_usage_for_request();
                 let item = v1::CheckinItem { receipt, usage, overrun_ms };
-                checkins.entry(node).or_default().push((key, item));
+                let is_checkin = |rpc: &OutgoingRpc| matches!(rpc.items, RpcItems::Checkin(_));
+                let id = match self.joinable_rpc(node, is_checkin) {
+                    Some(OutgoingRpc { id, items: RpcItems::Checkin(items), .. }) => {
+                        items.push(item);
+                        *id
+                    }
+                    Some(_) | None => {
+                        let items = RpcItems::Checkin(vec![item]);
+                        self.queue_rpc(now_ms, node, self.timeouts.call_ms, items)
+                    }
+                };
+                self.add_to_rpc(key, id);
             }
         }
     }
 
     /// Queues each batch, split into RPCs of at most `ITEMS_PER_REQUEST_MAX` items.
-    pub(super) fn send_batches<Item>(
-        &mut self,
-        now_ms: u64,
-        batches: Batches<Item>,
-        to_rpc_items: fn(Vec<Item>) -> RpcItems,
-    ) {
-        for (node, mut batch) in batches {
+    pub(super) fn send_renewals(&mut self, now_ms: u64, renewals: RenewalBatches) {
+        for (node, mut batch) in renewals {
             while !batch.is_empty() {
                 let rest = batch.split_off(batch.len().min(ITEMS_PER_REQUEST_MAX));
-                let (keys, items) = batch.into_iter().unzip();
-                self.send(now_ms, node, self.timeouts.call_ms, keys, to_rpc_items(items));
+                let (keys, items): (Vec<_>, _) = batch.into_iter().unzip();
+                let id =
+                    self.queue_rpc(now_ms, node, self.timeouts.call_ms, RpcItems::Renew(items));
+                for key in keys {
+                    self.add_to_rpc(key, id);
+                }
                 batch = rest;
             }
         }
     }
 
-    /// Queues one RPC for sending, and marks the sessions in `keys` as waiting for it.
-    pub(super) fn send(
+    /// Queues one RPC for the driver.
+    pub(super) fn queue_rpc(
         &mut self,
         now_ms: u64,
         node: NodeIndex,
         timeout_ms: u64,
-        keys: Vec<CheckoutKey>,
         items: RpcItems,
-    ) {
+    ) -> RpcId {
         let id = self.next_rpc_id;
         self.next_rpc_id += 1;
-        // If an RPC fails without being executed, the session sends its `in_flight_usage` again. A
-        // checkout carries no usage, but that field may still hold the usage of an earlier renewal.
-        // Clear it, so that this usage can't be billed twice.
-        let is_checkout = matches!(items, RpcItems::Checkout(_));
-        for key in &keys {
-            if let Some(session) = self.sessions.get_mut(key) {
-                session.in_flight_rpc = Some(id);
-                if is_checkout {
-                    session.in_flight_usage = SessionUsage::default();
-                }
-                session.is_deferred = false;
-            }
-            self.reschedule(*key);
-        }
-        self.in_flight.insert(id, InFlightRpc { node, sent_ms: now_ms, keys });
+        self.in_flight.insert(id, InFlightRpc { node, sent_ms: now_ms, ..InFlightRpc::default() });
         self.outgoing_rpcs.push(OutgoingRpc { id, node, deadline_ms: timeout_ms, items });
+        id
+    }
+
+    /// Finds an RPC to `node` that the driver has not taken yet, has room for an item, and `fits`.
+    pub(super) fn joinable_rpc(
+        &mut self,
+        node: NodeIndex,
+        fits: impl Fn(&OutgoingRpc) -> bool,
+    ) -> Option<&mut OutgoingRpc> {
+        let has_room =
+            |id| self.in_flight.get(&id).is_some_and(|rpc| rpc.keys.len() < ITEMS_PER_REQUEST_MAX);
+        let mut newest = self.outgoing_rpcs.iter_mut().rev().take(JOINABLE_RPCS_MAX);
+        newest.find(|rpc| rpc.node == node && fits(rpc) && has_room(rpc.id))
+    }
+
+    /// Records that the next item of an RPC is that of this session, which then waits for it.
+    fn add_to_rpc(&mut self, key: CheckoutKey, id: RpcId) {
+        if let Some(rpc) = self.in_flight.get_mut(&id) {
+            rpc.keys.push(key);
+        }
+        self.await_rpc(key, id);
+    }
+
+    pub(super) fn await_rpc(&mut self, key: CheckoutKey, id: RpcId) {
+        if let Some(session) = self.sessions.get_mut(&key) {
+            session.in_flight_rpc = Some(id);
+            session.is_deferred = false;
+        }
+        self.reschedule(key);
     }
 }
 
@@ -239,14 +210,5 @@ impl HeldStage {
     fn is_renewal_due_soon(&self, now_ms: u64) -> bool {
         let lifetime_ms = self.valid_until_ms - self.last_success_sent_ms;
         self.next_try_ms <= now_ms + (lifetime_ms / 10).min(BATCH_WINDOW_MS)
-    }
-}
-
-fn checkout_item(terms: &CheckoutTerms, request_id: [u8; 16], wait_ms: u64) -> v1::CheckoutItem {
-    v1::CheckoutItem {
-        request_id: request_id.to_vec().into(),
-        lines: terms.lines.clone(),
-        wait_ms,
-        engine_build_date: terms.build_date.clone(),
     }
 }

@@ -9,6 +9,7 @@
 //! A *receipt* is the opaque token from a node with which the client renews and checks in.
 //! *Overrun* is the time for which the engine kept using an expired license.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -87,7 +88,17 @@ pub(super) struct AskingStage {
     /// The error to return at the deadline, if a node has denied the checkout.
     pub(super) last_denial: Option<Denial>,
     /// The error to return at the deadline otherwise.
-    pub(super) last_failure: String,
+    pub(super) last_failure: Cow<'static, str>,
+    pub(super) hedge: Hedge,
+}
+
+/// The second request of the current attempt, which goes to another node: see `hedging.rs`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Hedge {
+    NotSent,
+    InFlight(RpcId),
+    /// One of the two requests has ended.
+    Ended,
 }
 
 /// A license that is valid until `valid_until_ms`.
@@ -102,6 +113,7 @@ pub(super) struct HeldStage {
     pub(super) next_try_ms: u64,
     /// When to transfer the checkout to a node that the client prefers, if that is planned.
     pub(super) planned_move: Option<PlannedMove>,
+    pub(super) has_sent_renewal: bool,
 }
 
 /// The license has expired, and the guard still exists. The client tries to get a new license.
@@ -126,7 +138,14 @@ pub(super) struct EndingStage {
     /// When the client stops retrying the check-in.
     pub(super) deadline_ms: u64,
     pub(super) next_try_ms: u64,
-    pub(super) last_failure: String,
+    pub(super) last_failure: Cow<'static, str>,
+}
+
+impl AskingStage {
+    /// How much longer the caller is willing to wait for units that are in use.
+    pub(super) fn wait_left_ms(&self, now_ms: u64, terms: &CheckoutTerms) -> u64 {
+        (self.started_ms + terms.wait_ms).saturating_sub(now_ms)
+    }
 }
 
 impl SessionStage {

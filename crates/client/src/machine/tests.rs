@@ -14,7 +14,10 @@ use super::*;
 use crate::router::Router;
 use crate::usage::Usage;
 
+mod checkouts;
+mod hedging;
 mod moves;
+mod reports;
 
 /// The lifetime in all answers of nodes.
 const TTL_MS: u64 = 30_000;
@@ -633,7 +636,8 @@ fn when_the_only_node_recovers_all_waiting_requests_are_sent_at_once() {
         }
     };
     machine.on_call_ended(probe_ms + 20, probe.id, Ok(answer));
-    assert_eq!(machine.take_calls().len(), 3);
+    let item_count = |call: &OutgoingRpc| machine.in_flight[&call.id].keys.len();
+    assert_eq!(machine.outgoing_rpcs.iter().map(item_count).sum::<usize>(), 3);
 }
 
 #[test]
@@ -656,8 +660,7 @@ fn a_message_has_no_more_renewals_than_a_node_accepts() {
     let mut machine = machine_with_nodes(1);
     for _ in 0..RENEWAL_COUNT {
         machine.checkout(1_000, checkout_request()).unwrap();
-    }
-    for call in machine.take_calls() {
+        let call = only_call(&mut machine);
         machine.on_call_ended(1_000, call.id, Ok(granted("any")));
     }
     machine.tick(1_000 + RENEW_AFTER_MS);

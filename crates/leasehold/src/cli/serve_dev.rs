@@ -63,6 +63,8 @@ const PORT_OFFSETS: [(&str, u16); 4] =
     [("engines", 0), ("admin", 1), ("http", 3), ("dashboard", 4)];
 /// A single node has no rival in its election, so it need not wait long.
 const ELECTION_MAX_MS: u64 = 200;
+/// For each listener. The defaults need more open files than a developer's shell may allow.
+const CONNECTIONS_MAX: usize = 1_024;
 /// The node never has contact with a vendor. Ten years outlast the trial licenses.
 const CONTACT_DAYS: u32 = 3_650;
 
@@ -191,8 +193,10 @@ fn node_config(first_address: SocketAddr, data_dir: PathBuf) -> anyhow::Result<N
     for (section, offset) in PORT_OFFSETS {
         let port = if first_address.port() == 0 { 0 } else { first_address.port() + offset };
         let listen = SocketAddr::new(first_address.ip(), port);
-        text +=
-            &format!("{section} = {{ listen = '{listen}', plain_text = 'on loopback only' }}\n");
+        text += &format!(
+            "[{section}]\nlisten = '{listen}'\nplain_text = 'on loopback only'\n\
+             connections_max = {CONNECTIONS_MAX}\n"
+        );
     }
     let mut config = NodeConfig::parse(&text, Path::new(""))?;
     config.node.data_dir = data_dir;

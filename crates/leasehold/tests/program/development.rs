@@ -55,10 +55,15 @@ fn json_of(arguments: &[&str]) -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-fn http_get(address: &str, path: &str, cookie: &str) -> String {
+/// Sends a request, such as `GET /`, with a form as its body. Returns the whole response.
+fn http_request(address: &str, request: &str, cookie: &str, form: &str) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
-    let headers = format!("Host: {address}\r\nCookie: {cookie}\r\nConnection: close");
-    write!(stream, "GET {path} HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
+    let headers = format!(
+        "Host: {address}\r\nOrigin: http://{address}\r\nCookie: {cookie}\r\nConnection: close\r\n\
+         Content-Type: application/x-www-form-urlencoded\r\nContent-Length: {}",
+        form.len()
+    );
+    write!(stream, "{request} HTTP/1.1\r\n{headers}\r\n\r\n{form}").unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).unwrap();
     response
@@ -81,7 +86,7 @@ async fn a_development_node_grants_at_once_says_what_it_is_and_leaves_nothing_be
     let node = DevelopmentNode::start(temp_dir.path(), &["--features", "cpa=2,tts.emma"]);
     let [engines, admin, http, dashboard] =
         ["engines", "admin", "http", "dashboard"].map(|listener| node.address(listener));
-    assert!(http_get(http, "/readyz", "").starts_with("HTTP/1.1 200"));
+    assert!(http_request(http, "GET /readyz", "", "").starts_with("HTTP/1.1 200"));
     json_of(&["checkout", "cpa=2", "--engines", engines]);
     assert_refused(&["checkout", "cpa", "--engines", engines], 1, &["EXHAUSTED"]);
     assert_eq!(json_of(&["health", "--engines", engines])["nodes"][0]["address"], engines);
@@ -95,11 +100,12 @@ async fn a_development_node_grants_at_once_says_what_it_is_and_leaves_nothing_be
     client.unwrap().checkout(&[("tts.emma", 1)]).await.unwrap();
 
     assert_eq!(json_of(&["status", "--admin", admin])["development"], true);
-    assert!(http_get(http, "/metrics", "").contains("leasehold_node_is_development 1"));
+    assert!(http_request(http, "GET /metrics", "", "").contains("leasehold_node_is_development 1"));
     let link = json_of(&["dashboard", "--admin", admin])["link"].as_str().unwrap().to_owned();
-    let signed_in = http_get(dashboard, link.split_once(dashboard).unwrap().1, "");
+    let form = format!("token={}", link.split_once("link=").unwrap().1);
+    let signed_in = http_request(dashboard, "POST /sign-in", "", &form);
     let cookie = signed_in.split_once("set-cookie: ").unwrap().1.split(';').next().unwrap();
-    assert!(http_get(dashboard, "/nodes", cookie).contains("for development only"));
+    assert!(http_request(dashboard, "GET /nodes", cookie, "").contains("for development only"));
 
     let enroll = ["cloud", "enroll", "ANY-CODE"];
     let join = ["cluster", "join", "--via", "127.0.0.1:1"];
@@ -147,7 +153,7 @@ fn a_command_without_settings_changes_nothing_at_a_production_node() {
     let [engines, admin] = [port, port + 1].map(|port| format!("127.0.0.1:{port}"));
     let refusal = ["is no development node", "--plain-text"];
     assert_refused(&["checkout", "cpa", "--engines", &engines], 2, &refusal);
-    assert_refused(&["site", "drain", "dev", "--admin", &admin], 2, &refusal);
+    assert_refused(&["site", "drain", "dev", "--reason", "a test", "--admin", &admin], 2, &refusal);
     let audit = run(&["audit", "--admin", &admin, "--plain-text"]);
     let trail = String::from_utf8_lossy(&audit.stdout);
     assert!(audit.status.success() && !trail.contains("Drain"), "{audit:?}");

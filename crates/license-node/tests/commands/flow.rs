@@ -53,8 +53,9 @@ fn keygen_sign_and_show_work_together() {
     tts.lena         25
     cpa              60
 ";
-    assert_eq!(text(&signed.stdout), format!("signed out.json with key {key_id}\n{summary}"));
-    assert!(text(&signed.stderr).contains("stops granting after 60 days"), "{signed:?}");
+    let printed = text(&signed.stdout);
+    let notice = printed.strip_prefix(&format!("signed out.json with key {key_id}\n{summary}"));
+    assert!(notice.is_some_and(|text| text.contains("stops granting after 60 days")), "{printed}");
 
     let shown = work_dir.run(&["show", "out.json", "--trust", "keys/vendor.public.pem"]);
     let first_line = format!("out.json names key {key_id}\n");

@@ -12,6 +12,7 @@ mod bad_config;
 mod bad_directory;
 mod bad_entitlement;
 mod bad_request;
+mod callers;
 mod chaos;
 mod conformance;
 mod connections;

@@ -44,6 +44,9 @@ impl MoveScenario {
         };
         for _ in 0..calls {
             scenario.machine.checkout(scenario.now_ms, checkout_request()).unwrap();
+            let call = only_call(&mut scenario.machine);
+            let result = scenario.answer(&call);
+            scenario.machine.on_call_ended(scenario.now_ms, call.id, result);
         }
         scenario.advance(5_000);
         assert_eq!(scenario.arrival_times_at(0).len(), calls);

@@ -24,7 +24,11 @@ use super::{LicensingService, ask_error_to_status};
 use crate::actors::grantor::ReceiptUsage;
 
 /// How long an engine waits from one report to the next. Each report takes space in the Raft log.
+/// With this interval, an engine may report sooner when a call has ended.
 const REPORT_INTERVAL_MS: u64 = 10_000;
+/// The interval when the node's report queue is more than a fortieth full. It is hardly longer, but
+/// forbids the early reports, before these could cause a backlog.
+const BUSY_REPORT_INTERVAL_MS: u64 = 11_000;
 /// The interval under backpressure. It applies when the node's report queue is more than a tenth
 /// full, because the node can't pass reports on to the ledger. At this rate, the rest of the queue
 /// lasts for a day.
@@ -118,9 +122,13 @@ impl LicensingService {
                  it again later"
             ))
         })?;
-        let is_backed_up = waiting > REPORTS_WAITING_MAX / 10;
-        let next_after_ms =
-            if is_backed_up { BACKLOG_REPORT_INTERVAL_MS } else { REPORT_INTERVAL_MS };
+        let next_after_ms = if waiting > REPORTS_WAITING_MAX / 10 {
+            BACKLOG_REPORT_INTERVAL_MS
+        } else if waiting > REPORTS_WAITING_MAX / 40 {
+            BUSY_REPORT_INTERVAL_MS
+        } else {
+            REPORT_INTERVAL_MS
+        };
         Ok(v1::ReportResponse { uncounted, next_after_ms })
     }
 

@@ -1,0 +1,52 @@
+//! When the usage of ended and of running calls is reported.
+
+use leasehold_proto::v1::ReportResponse;
+
+use super::*;
+
+/// Begins a call whose usage goes into numbered reports, with one recognition.
+fn begin_call(machine: &mut ClientMachine, now_ms: u64, receipt: &str) -> CheckoutKey {
+    let key = machine.checkout(now_ms, checkout_request()).unwrap();
+    let receipt = receipt.to_owned().into();
+    let granted = Granted { receipt, valid_for_ms: 600_000, takes_reports: true };
+    let answer = CheckoutAnswer { answer: Some(checkout_answer::Answer::Granted(granted)) };
+    let is_checkout = |call: &OutgoingRpc| matches!(call.items, RpcItems::Checkout(_));
+    let call = machine.outgoing_rpcs.extract_if(.., |call| is_checkout(call)).next().unwrap();
+    machine.on_call_ended(now_ms, call.id, Ok(RpcAnswers::Checkout(vec![answer])));
+    add_recognitions(machine, key, 1);
+    key
+}
+
+/// For 12 s, a short call ends every 100 ms beside one long call. Returns when each report was
+/// sent, and whether it has the long call's usage.
+fn reports_of_a_busy_engine(next_after_ms: u64) -> Vec<(u64, bool)> {
+    let mut machine = machine_with_nodes(1);
+    begin_call(&mut machine, 0, "long");
+    let mut reports = Vec::new();
+    for now_ms in (0..12_000).step_by(100) {
+        let key = begin_call(&mut machine, now_ms, "short");
+        machine.depart(now_ms, key);
+        for call in take_calls(&mut machine) {
+            let answer = if let RpcItems::Report { items, .. } = &call.items {
+                reports.push((now_ms, items.iter().any(|item| item.receipt == "long")));
+                let response = ReportResponse { uncounted: Vec::new(), next_after_ms };
+                RpcAnswers::Report(ReportAnswer::Counted(response))
+            } else {
+                accepted()
+            };
+            machine.on_call_ended(now_ms, call.id, Ok(answer));
+        }
+    }
+    reports
+}
+
+#[test]
+fn ended_calls_are_reported_at_once_then_each_second_and_running_ones_every_10_s() {
+    let expected: Vec<_> = (0..12).map(|second| (second * 1_000, second == 10)).collect();
+    assert_eq!(reports_of_a_busy_engine(10_000), expected);
+}
+
+#[test]
+fn a_node_that_asks_for_a_longer_interval_gets_no_early_reports() {
+    assert_eq!(reports_of_a_busy_engine(11_000), [(0, false), (11_000, true)]);
+}
