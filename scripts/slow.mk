@@ -38,6 +38,10 @@ exchange: test-programs ## The leader dies 20 times at each moment of an exchang
 homecoming: test-programs ## A site of 100 running calls dies and returns, and the calls go home
 	$(STAGE) "a site returns" $(MEASURED_TESTS) --test real returning_site::
 
+hosts: packages programs ## The installed packages in real hosts, such as gunicorn, Jest and Tomcat
+	$(STAGE) "tools" scripts/setup hosts
+	$(STAGE) "hosts" tests/hosts/run
+
 killed-vendor: test-programs ## Kill license-node at each step of an exchange, an order, a backup and a restore
 	$(STAGE) "license-node is killed" $(SLOW_TESTS) --test real killed_vendor::
 
