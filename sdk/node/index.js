@@ -2,19 +2,20 @@
 // phone call. The client works on a thread of its own, so a blocked event loop loses no license.
 'use strict';
 
-const fs = require('node:fs');
-const { promisify } = require('node:util');
-const { koffi, lh } = require('./native');
+const { types } = require('node:util');
+const { addon } = require('./native');
+
+/** @typedef {string | Uint8Array} PathOrPem The path of a PEM file, or its content. */
 
 /**
  * @typedef {object} Settings
  * @property {string[] | Record<string, string>} nodes `host:port` of 1 to 64 nodes, or the site of
  *   each by its address. Name at least one node of each site.
  * @property {string} [site] The engine's own site, whose nodes the client prefers.
- * @property {string} [ca] The path of a PEM file. Without it, connections are not encrypted. The
- *   client reads this file and the next two again for each new connection.
- * @property {string} [certificate]
- * @property {string} [key]
+ * @property {PathOrPem} [ca] Without it, connections are not encrypted. Give this and the next two
+ *   all as paths, which the client reads again for each new connection, or all as contents.
+ * @property {PathOrPem} [certificate]
+ * @property {PathOrPem} [key]
  * @property {string} [serverName] The name in the nodes' certificates, if it is not their host.
  * @property {boolean} [learnsNodes] Whether to use the other nodes that these nodes name (true).
  * @property {string} [buildDate] `YYYY-MM-DD`. Licenses whose maintenance ended before it are not
@@ -30,7 +31,6 @@ const TIMEOUT_MS = 5000;
 /** How long `close` may block the event loop, for checkouts that are under way. */
 const LAST_ANSWERS_MS = 1000;
 const LEVELS = /** @type {const} */ (['error', 'warning', 'info']);
-const ERROR_BYTES = koffi.sizeof('lh_error');
 
 class LeaseholdError extends Error {
   /**
@@ -51,14 +51,12 @@ class LeaseholdError extends Error {
 }
 
 /**
- * The C library knows callbacks by their numbers.
+ * The addon knows callbacks by their ids.
  * @type {Map<number, (...values: any[]) => void>}
  */
 const callbacks = new Map();
-let lastCallback = 0;
-const onAnswer = koffi.register(callNow, 'lh_on_answer *');
-const onChange = koffi.register(callSoon, 'lh_on_change *');
-const onLog = koffi.register(callSoon, 'lh_on_log *');
+let lastId = 0;
+let openClients = 0;
 
 /** Units that the engine holds. They are renewed until the check-in, even without a reference. */
 class License {
@@ -83,12 +81,12 @@ class License {
    * @returns {boolean}
    */
   isValid() {
-    return lh.license_is_valid(this.#handle);
+    return addon.licenseIsValid(this.#handle);
   }
 
   /** For how long the license stays valid without a renewal. 0: it is not valid. */
   leftMs() {
-    return Number(lh.license_left_ms(this.#handle));
+    return addon.licenseLeftMs(this.#handle);
   }
 
   /**
@@ -97,8 +95,9 @@ class License {
    */
   watch(watcher) {
     const handle = this.#unlessCheckedIn();
-    callbacks.set((this.#watcher ||= ++lastCallback), watcher);
-    call(lh.license_watch, handle, onChange, this.#watcher);
+    this.#watcher ||= ++lastId;
+    subscribe(this.#watcher, watcher);
+    check(addon.licenseWatch(handle, this.#watcher));
   }
 
   /**
@@ -109,26 +108,30 @@ class License {
   report(feature, work) {
     const { recognitions = 0, syntheses = 0, cpaResults = 0, ...unknown } = object('work', work);
     refuse(unknown);
-    const counts = [recognitions, syntheses, cpaResults].map((count) => whole('count', count));
-    call(lh.license_report, this.#unlessCheckedIn(), text('feature', feature), ...counts);
+    check(
+      addon.licenseReport(
+        this.#unlessCheckedIn(),
+        text('feature', feature),
+        whole('count', recognitions),
+        whole('count', syntheses),
+        whole('count', cpaResults),
+      ),
+    );
   }
 
   /** Returns the units in the background. A second call does nothing. */
   checkin() {
-    lh.license_free(this.#release());
+    addon.licenseFree(this.#release());
   }
 
   /**
-   * Returns the units, and waits until a node has confirmed that. This takes a thread of Node's pool
-   * meanwhile, so use `checkin` for ordinary calls.
+   * Returns the units, and waits until a node has confirmed that. This takes a thread meanwhile,
+   * so use `checkin` for ordinary calls.
    */
   async checkinAndWait(timeoutMs = TIMEOUT_MS) {
     whole('timeoutMs', timeoutMs);
     this.#unlessCheckedIn();
-    const handle = this.#release();
-    await callOnPool(lh.license_checkin_wait, handle, timeoutMs).finally(() =>
-      lh.license_free(handle),
-    );
+    await request((id) => addon.licenseCheckinAndWait(this.#release(), timeoutMs, id));
   }
 
   #unlessCheckedIn() {
@@ -151,44 +154,20 @@ class Client {
   #handle;
   /** @type {Set<License>} */
   #held = new Set();
-  /** @type {Set<Promise<unknown>>} Checkouts and flushes. The process runs while there are any. */
-  #waiting = new Set();
   /** @type {Promise<void> | undefined} */
   #closed;
-  /** @type {ReturnType<typeof koffi.node.poll> | undefined} */
-  #events;
-  #log = ++lastCallback;
-  #closeAtExit = () => {
-    this.#closed ??= Promise.resolve();
-    try {
-      this.#closeNow(TIMEOUT_MS);
-    } catch (error) {
-      fs.writeSync(process.stderr.fd, `${error}\n`);
-    }
-  };
+  #log = ++lastId;
 
   /**
-   * Does not wait: the client connects with its first checkout. A client that is open when the
-   * process exits is closed then.
+   * Does not wait: the client connects with its first checkout. A client that is still open is
+   * closed when its worker or the process ends, also by an unhandled SIGTERM, SIGINT or SIGHUP.
    * @param {Settings} settings
    */
   constructor(settings) {
     const { log = warn, ...others } = object('settings', settings);
-    const [config, opened] = [lh.config_new(), [null]];
-    try {
-      configure(config, others);
-      lh.config_set_log(config, onLog, this.#log);
-      call(lh.client_open, config, opened);
-    } finally {
-      lh.config_free(config);
-    }
-    this.#handle = opened[0];
-    callbacks.set(this.#log, (level, line) => log(LEVELS[level - 1], line));
-    this.#events = koffi.node.poll(lh.client_event_fd(this.#handle), { readable: true }, () => {
-      if (lh.client_dispatch(this.#handle, 0, null) !== 0) this.#events?.stop();
-    });
-    this.#events.unref();
-    process.on('exit', this.#closeAtExit);
+    this.#handle = check(addon.clientOpen(parseSettings(others), dispatch, this.#log));
+    subscribe(this.#log, (level, line) => log(LEVELS[level - 1], line));
+    if (openClients++ === 0) process.on('removeListener', interceptSignalAgain);
   }
 
   /**
@@ -209,42 +188,35 @@ class Client {
       feature: text('feature', feature),
       units: whole('units', units),
     }));
-    const [handle, number, ticket] = [this.#unlessClosed(), ++lastCallback, [0]];
-    if (signal?.aborted) throw new LeaseholdError('CANCELED', 'the checkout was canceled');
-    call(
-      lh.checkout_start,
-      handle,
-      lines,
-      lines.length,
-      whole('waitMs', waitMs),
-      onAnswer,
-      number,
-      ticket,
-    );
-    const cancel = () => lh.checkout_cancel(handle, ticket[0]);
-    signal?.addEventListener('abort', cancel);
-    const answer = new Promise((resolve, reject) => {
-      callbacks.set(number, (license, error) => {
-        callbacks.delete(number);
+    const [handle, id] = [this.#unlessClosed(), ++lastId];
+    if (signal?.aborted) throw canceled();
+    const ticket = check(addon.clientCheckout(handle, lines, whole('waitMs', waitMs), id));
+    const cancel = () => addon.clientCancel(handle, ticket);
+    return new Promise((resolve, reject) => {
+      callbacks.set(id, (answer) => {
+        callbacks.delete(id);
         signal?.removeEventListener('abort', cancel);
-        if (error) reject(errorAt(error));
-        else resolve(new License(license, this.#held));
+        if (isFailure(answer)) return reject(toError(answer));
+        if (!signal?.aborted) return resolve(new License(answer, this.#held));
+        // The grant was queued before the abort, and the caller may have stopped listening.
+        addon.licenseFree(answer);
+        reject(canceled());
       });
+      signal?.addEventListener('abort', cancel);
     });
-    return this.#waitFor(answer);
   }
 
   /** How many checkouts the client has in each state. */
   counts() {
     const counts = { asking: 0, valid: 0, lapsed: 0, ending: 0 };
-    call(lh.client_counts, this.#unlessClosed(), counts);
+    check(addon.clientCounts(this.#unlessClosed(), counts));
     return counts;
   }
 
   /** Reports all work now, and waits until nodes have confirmed that and all check-ins. */
   async flush(timeoutMs = TIMEOUT_MS) {
-    await this.#waitFor(
-      callOnPool(lh.client_flush, this.#unlessClosed(), whole('timeoutMs', timeoutMs)),
+    await request((id) =>
+      addon.clientFlush(this.#unlessClosed(), whole('timeoutMs', timeoutMs), id),
     );
   }
 
@@ -256,135 +228,151 @@ class Client {
   /** @param {number} timeoutMs */
   async #close(timeoutMs) {
     this.#held.forEach((license) => license.checkin());
-    let lastMs = 0;
     try {
-      await this.#waitFor(callOnPool(lh.client_flush, this.#handle, timeoutMs));
-      lastMs = Math.min(timeoutMs, LAST_ANSWERS_MS);
+      await request((id) => addon.clientFlush(this.#handle, timeoutMs, id));
+      check(addon.clientClose(this.#handle, Math.min(timeoutMs, LAST_ANSWERS_MS)));
     } finally {
-      process.off('exit', this.#closeAtExit);
-      await this.#closeAndFree(lastMs);
-    }
-  }
-
-  /** @param {number} timeoutMs */
-  async #closeAndFree(timeoutMs) {
-    try {
-      this.#closeNow(timeoutMs);
-    } catch (error) {
-      // Without time to wait, this only repeats the failure of the flush.
-      if (timeoutMs > 0) throw error;
-    } finally {
-      await Promise.allSettled(this.#waiting);
+      // If the flush has failed, waiting again would not help.
+      addon.clientClose(this.#handle, 0);
       this.#held.forEach((license) => license.checkin());
-      lh.client_free(this.#handle);
-      callbacks.delete(this.#log);
+      addon.clientFree(this.#handle);
+      // The last log lines are queued before this.
+      queueMicrotask(() => callbacks.delete(this.#log));
+      if (--openClients === 0) process.off('removeListener', interceptSignalAgain);
     }
-  }
-
-  /**
-   * This runs the last callbacks, so it is not for the pool: a process that exits would wait for the
-   * pool, and the pool for this thread.
-   * @param {number} timeoutMs
-   */
-  #closeNow(timeoutMs) {
-    // Node.js would crash if the descriptor called back while it ends.
-    this.#events?.close();
-    this.#events = undefined;
-    call(lh.client_close, this.#handle, timeoutMs);
   }
 
   #unlessClosed() {
     if (this.#closed) throw new LeaseholdError('CLOSED', 'the client is closed');
     return this.#handle;
   }
-
-  /**
-   * @template T
-   * @param {Promise<T>} answer
-   */
-  async #waitFor(answer) {
-    this.#waiting.add(answer);
-    this.#events?.ref();
-    try {
-      return await answer;
-    } finally {
-      this.#waiting.delete(answer);
-      if (this.#waiting.size === 0) this.#events?.unref();
-    }
-  }
 }
 
-/**
- * @param {unknown} config
- * @param {Omit<Settings, 'log'>} settings
- */
-function configure(config, settings) {
+/** @param {Omit<Settings, 'log'>} settings */
+function parseSettings(settings) {
   const { nodes, site, ca, certificate, key, serverName, buildDate, ...others } = settings;
   const { learnsNodes = true, connectMs = 0, requestMs = 0, checkoutMs = 0, ...unknown } = others;
   refuse(unknown);
-  /** @param {Record<string, string | undefined>} named */
-  const texts = (named) =>
-    Object.entries(named).map(([name, it]) => (it === undefined ? null : text(name, it)));
-  for (const [address, itsSite] of entries(nodes ?? [], '')) {
-    lh.config_add_node(config, ...texts({ address, site: itsSite }));
+  if (typeof learnsNodes !== 'boolean') {
+    throw new LeaseholdError('INVALID', 'learnsNodes is not valid: expected true or false');
   }
-  lh.config_set_site(config, ...texts({ site }));
-  const tls = texts({ ca, certificate, key, serverName });
-  if (tls.some((it) => it !== null)) lh.config_set_tls(config, ...tls);
-  lh.config_set_build_date(config, ...texts({ buildDate }));
-  lh.config_set_learns_nodes(config, learnsNodes);
-  const deadlines = Object.entries({ connectMs, requestMs, checkoutMs });
-  lh.config_set_deadlines(config, ...deadlines.map(([name, ms]) => whole(name, ms)));
-  lh.config_use_event_loop(config);
+  return {
+    nodes: entries(nodes ?? [], '').map(([address, itsSite]) => ({
+      address: text('address', address),
+      site: optionalText('site', itsSite),
+    })),
+    site: optionalText('site', site),
+    tls: {
+      ...parseCredentials({ ca, certificate, key }),
+      serverName: optionalText('serverName', serverName),
+    },
+    buildDate: optionalText('buildDate', buildDate),
+    learnsNodes,
+    connectMs: whole('connectMs', connectMs),
+    requestMs: whole('requestMs', requestMs),
+    checkoutMs: whole('checkoutMs', checkoutMs),
+  };
+}
+
+/** @param {Pick<Settings, 'ca' | 'certificate' | 'key'>} credentials */
+function parseCredentials(credentials) {
+  const given = Object.entries(credentials)
+    .filter(([, value]) => value !== undefined)
+    .map(([name, value]) => [name, pathOrPem(name, value)]);
+  if (new Set(given.map(([, value]) => typeof value)).size > 1) {
+    throw new LeaseholdError(
+      'INVALID',
+      'ca, certificate and key mix paths and PEM: give all as paths, or all as PEM',
+    );
+  }
+  return Object.fromEntries(given);
 }
 
 /**
- * Calls a function whose last parameter is an `lh_error`, and throws that error.
- * @param {Function} native
- * @param {unknown[]} values
+ * Returns a path as a string, and PEM as bytes. PEM may come as a string, as it may for `node:tls`.
+ * @param {string} name
+ * @param {unknown} value
  */
-function call(native, ...values) {
-  const error = Buffer.alloc(ERROR_BYTES);
-  if (native(...values, error) !== 0) throw errorAt(error);
+function pathOrPem(name, value) {
+  if (types.isUint8Array(value) && value.length > 0) return value;
+  if (typeof value === 'string')
+    return value.includes('-----BEGIN ') ? Buffer.from(value) : text(name, value);
+  throw new LeaseholdError('INVALID', `${name} is not valid: expected a path, or PEM in a Buffer`);
 }
 
 /**
- * The same for a function that blocks.
- * @param {{ async: Function }} native
- * @param {unknown[]} values
+ * A signal's last listener leaves the system's default action behind. Libraries such as signal-exit
+ * count on that: they remove their listener, and send the signal again.
+ * @param {string | symbol} event
  */
-async function callOnPool(native, ...values) {
-  const error = Buffer.alloc(ERROR_BYTES);
-  if ((await promisify(native.async)(...values, error)) !== 0) throw errorAt(error);
+function interceptSignalAgain(event) {
+  if (String(event).startsWith('SIG')) addon.interceptSignals();
 }
 
-/** @param {unknown} pointer */
-function errorAt(pointer) {
-  const raw = koffi.decode(pointer, 'lh_error');
-  const error = new LeaseholdError(lh.status_name(raw.status), raw.text);
-  if (error.code === 'DENIED') {
-    const { retryAfterMs, feature, unitsInUse, unitsFrozen, unitsEntitled } = raw;
-    const reason = lh.reason_name(raw.reason);
-    error.denial = { reason, retryAfterMs, feature, unitsInUse, unitsFrozen, unitsEntitled };
-  }
+/**
+ * The listener of all clients. It runs inside the C library, so it must not throw.
+ * @param {number} id
+ * @param {unknown[]} values
+ */
+function dispatch(id, ...values) {
+  callbacks.get(id)?.(...values);
+}
+
+/**
+ * Registers one of the engine's own functions. It runs outside of the C library, so that its
+ * exceptions propagate normally, and only if it is still registered by then.
+ * @param {number} id
+ * @param {(...values: any[]) => void} callback
+ */
+function subscribe(id, callback) {
+  callbacks.set(id, (...values) => queueMicrotask(() => callbacks.has(id) && callback(...values)));
+}
+
+/**
+ * Starts an operation of the addon, and waits for its result.
+ * @param {(id: number) => import('./native').Failure | undefined} start
+ * @returns {Promise<void>}
+ */
+function request(start) {
+  const id = ++lastId;
+  check(start(id));
+  return new Promise((resolve, reject) => {
+    callbacks.set(id, (failure) => {
+      callbacks.delete(id);
+      if (failure) reject(toError(failure));
+      else resolve();
+    });
+  });
+}
+
+/**
+ * Throws the result of an addon's function if it is a failure, and returns it otherwise.
+ * @template T
+ * @param {T | import('./native').Failure} result
+ * @returns {T}
+ */
+function check(result) {
+  if (isFailure(result)) throw toError(result);
+  return result;
+}
+
+/**
+ * @param {unknown} result
+ * @returns {result is import('./native').Failure}
+ */
+function isFailure(result) {
+  return typeof result === 'object' && result !== null && Object.hasOwn(result, 'code');
+}
+
+/** @param {import('./native').Failure} failure */
+function toError({ code, text, ...denial }) {
+  const error = new LeaseholdError(code, text);
+  if (code === 'DENIED') error.denial = denial;
   return error;
 }
 
-/**
- * @param {number} number
- * @param {unknown[]} values
- */
-function callNow(number, ...values) {
-  callbacks.get(number)?.(...values);
-}
-
-/**
- * The engine's own functions run outside of the C library, so that their exceptions propagate normally.
- * @param {number} number
- * @param {unknown[]} values
- */
-function callSoon(number, ...values) {
-  queueMicrotask(() => callNow(number, ...values));
+function canceled() {
+  return new LeaseholdError('CANCELED', 'the checkout was canceled');
 }
 
 /** @type {NonNullable<Settings['log']>} */
@@ -410,6 +398,14 @@ function entries(names, usual) {
 function text(name, value) {
   if (typeof value === 'string' && !value.includes('\0')) return value;
   throw new LeaseholdError('INVALID', `${name} is not valid: expected a string`);
+}
+
+/**
+ * @param {string} name
+ * @param {unknown} value
+ */
+function optionalText(name, value) {
+  return value === undefined ? undefined : text(name, value);
 }
 
 /**
