@@ -126,11 +126,14 @@ describe('the SDK for Node.js', { timeout: 120000 }, () => {
   });
 
   it('can be loaded twice', async () => {
-    Object.keys(require.cache).forEach((file) => delete require.cache[file]);
-    const again = require('leasehold');
-    const second = new again.Client({ nodes: [address] });
-    await assert.rejects(second.checkout('unknown'), again.LeaseholdError);
-    await second.close();
+    // Jest reloads only JavaScript. Other tools empty the whole cache.
+    for (const reloaded of [/\.js$/, /./]) {
+      for (const file in require.cache) if (reloaded.test(file)) delete require.cache[file];
+      const again = require('leasehold');
+      const second = new again.Client({ nodes: [address] });
+      await assert.rejects(second.checkout('unknown'), again.LeaseholdError);
+      await second.close();
+    }
     await assertUnitIsFree();
   });
 
