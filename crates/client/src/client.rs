@@ -10,7 +10,7 @@ use leasehold_proto::v1::CheckoutLine;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::config::{ClientConfig, Deadlines, Endpoint, InvalidConfig};
+use crate::config::{ClientConfig, Deadlines, Endpoint, InvalidConfig, TlsSources};
 use crate::connection::random_bytes;
 use crate::error::CheckoutError;
 use crate::guard::Guard;
@@ -73,8 +73,22 @@ impl Client {
         clock: Clock,
         observer: Option<Arc<dyn Observer>>,
     ) -> Result<Self, InvalidConfig> {
+        Self::connect_with_tls(config, None, clock, observer)
+    }
+
+    /// Like [`Client::connect_with`], with certificates and keys that may be given as bytes. If
+    /// `tls` is given, it replaces `config.security`.
+    ///
+    /// # Errors
+    /// Like [`Client::connect`].
+    pub fn connect_with_tls(
+        config: &ClientConfig,
+        tls: Option<TlsSources>,
+        clock: Clock,
+        observer: Option<Arc<dyn Observer>>,
+    ) -> Result<Self, InvalidConfig> {
         config.validate()?;
-        let nodes = NodeConnections::new(config)?;
+        let nodes = NodeConnections::new(config, tls.or_else(|| config.security.tls_sources()))?;
         let is_own_site = |node: &Endpoint| !config.site.is_empty() && node.site == config.site;
         let is_same_site: Vec<bool> = config.endpoints.iter().map(is_own_site).collect();
         let Deadlines { call_ms, checkout_ms, .. } = config.deadlines;

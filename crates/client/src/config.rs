@@ -2,9 +2,10 @@
 //! and timeouts. An engine (a program that needs licenses) passes a [`ClientConfig`] to
 //! [`crate::Client::connect`].
 
+use std::fmt;
 use std::path::PathBuf;
 
-use leasehold_transport::TlsError;
+use leasehold_transport::{PemSource, TlsError, redacted};
 
 /// The configuration of a client.
 #[derive(Clone, Debug)]
@@ -41,7 +42,7 @@ pub enum Security {
 
 /// PEM files. The client reads them for each new connection, so a renewed certificate needs no
 /// restart.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct TlsFiles {
     /// The certificate authority that signed the nodes' certificates.
     pub ca: PathBuf,
@@ -50,6 +51,42 @@ pub struct TlsFiles {
     pub identity: Option<(PathBuf, PathBuf)>,
     /// The name expected in the nodes' certificates. By default, the host of the endpoint.
     pub server_name: Option<String>,
+}
+
+/// Like [`TlsFiles`], but each part may be given as bytes, such as a key from a secret store. See
+/// [`crate::Client::connect_with_tls`].
+#[derive(Clone, Debug)]
+pub struct TlsSources {
+    /// The certificate authority that signed the nodes' certificates.
+    pub ca: PemSource,
+    /// The engine's certificate and its key, in this order. `None` if the nodes require no client
+    /// certificates.
+    pub identity: Option<(PemSource, PemSource)>,
+    /// The name expected in the nodes' certificates. By default, the host of the endpoint.
+    pub server_name: Option<String>,
+}
+
+impl Security {
+    /// `None` for plain text.
+    pub(crate) fn tls_sources(&self) -> Option<TlsSources> {
+        let Self::Tls(TlsFiles { ca, identity, server_name }) = self.clone() else { return None };
+        let identity =
+            identity.map(|(certificate, key)| (PemSource::File(certificate), PemSource::File(key)));
+        Some(TlsSources { ca: PemSource::File(ca), identity, server_name })
+    }
+}
+
+/// Hides a key that was given in place of its path.
+impl fmt::Debug for TlsFiles {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let identity =
+            self.identity.as_ref().map(|(certificate, key)| (redacted(certificate), redacted(key)));
+        f.debug_struct("TlsFiles")
+            .field("ca", &redacted(&self.ca))
+            .field("identity", &identity)
+            .field("server_name", &self.server_name)
+            .finish()
+    }
 }
 
 /// The client's timeouts, in milliseconds.

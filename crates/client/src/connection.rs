@@ -15,8 +15,8 @@ use std::time::Duration;
 use leasehold_proto::v1;
 use leasehold_proto::v1::licensing_client::LicensingClient;
 use leasehold_transport::{
-    CertificateRejection, Connector, CredentialPaths, LastCertificateRejection,
-    is_connection_limit_error, was_never_connected,
+    CertificateRejection, Connector, Credentials, LastCertificateRejection,
+    is_connection_limit_error, redacted, was_never_connected,
 };
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
@@ -24,7 +24,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::config::{ClientConfig, Deadlines, InvalidConfig, Security, TlsFiles};
+use crate::config::{ClientConfig, Deadlines, InvalidConfig, TlsSources};
 
 /// A request that failed, so that none of its items has an answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -90,7 +90,7 @@ impl Connection {
     /// If a setting is wrong or a TLS file can't be used.
     pub fn to_all(config: &ClientConfig) -> Result<Vec<Self>, InvalidConfig> {
         config.validate()?;
-        let dialer = Dialer::new(config)?;
+        let dialer = Dialer::new(config, config.security.tls_sources())?;
         config.endpoints.iter().map(|endpoint| dialer.dial(&endpoint.address)).collect()
     }
 
@@ -244,13 +244,16 @@ impl Connection {
 }
 
 impl Dialer {
-    pub(crate) fn new(config: &ClientConfig) -> Result<Self, InvalidConfig> {
+    pub(crate) fn new(
+        config: &ClientConfig,
+        tls: Option<TlsSources>,
+    ) -> Result<Self, InvalidConfig> {
         let sender = SenderInfo {
             engine_instance: random_bytes::<16>()?.to_vec(),
             sdk_version: env!("CARGO_PKG_VERSION").to_owned(),
             site: config.site.clone(),
         };
-        let connector = build_connector(&config.security)?;
+        let connector = build_connector(tls)?;
         Ok(Self { connector, deadlines: config.deadlines, sender })
     }
 
@@ -278,22 +281,19 @@ impl Dialer {
     }
 }
 
-fn build_connector(security: &Security) -> Result<Connector, InvalidConfig> {
-    let Security::Tls(TlsFiles { ca, identity, server_name }) = security else {
+fn build_connector(tls: Option<TlsSources>) -> Result<Connector, InvalidConfig> {
+    let Some(TlsSources { ca, identity, server_name }) = tls else {
         return Ok(Connector::plain_text());
     };
     let metrics_label = "engine";
-    let connector = Connector::tls(
-        metrics_label,
-        CredentialPaths {
-            ca: ca.clone(),
-            certificate_and_key: identity.clone(),
-            revoked: None,
-            revoked_copy: None,
-        },
-    )?;
+    let credentials = Credentials::from_sources(ca, identity)?;
+    let connector = Connector::from_credentials(metrics_label, &credentials)?;
     let Some(name) = server_name else { return Ok(connector) };
-    connector.with_server_name(name).map_err(|_| InvalidConfig::ServerName { name: name.clone() })
+    connector.with_server_name(&name).map_err(|_| {
+        // The name follows the key in the arguments of some SDKs, so it may be the key.
+        let name = redacted(name.as_ref()).display().to_string();
+        InvalidConfig::ServerName { name }
+    })
 }
 
 /// Returns a new id for a checkout request: 16 random bytes.

@@ -51,11 +51,14 @@ mod task;
 mod usage;
 
 pub use client::{CheckoutOptions, Client, ClientStatus};
-pub use config::{ClientConfig, Deadlines, Endpoint, InvalidConfig, Security, TlsFiles};
+pub use config::{
+    ClientConfig, Deadlines, Endpoint, InvalidConfig, Security, TlsFiles, TlsSources,
+};
 pub use connection::{CallError, Connection, new_request_id};
 pub use error::{CheckinError, CheckoutError, Denial, UnknownFeature};
 pub use guard::{Guard, GuardProbe, GuardState};
 pub use leasehold_proto::v1::Reason;
+pub use leasehold_transport::PemSource;
 pub use observer::{Observer, Use};
 pub use usage::Usage;
 

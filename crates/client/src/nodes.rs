@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use leasehold_proto::v1::EngineNode;
 use tokio::task::JoinSet;
 
-use crate::config::{ClientConfig, ENDPOINTS_MAX, InvalidConfig};
+use crate::config::{ClientConfig, ENDPOINTS_MAX, InvalidConfig, TlsSources};
 use crate::connection::{CallError, Connection, Dialer};
 
 /// How often the client asks for the list of nodes. At this rate, engines (the programs that use
@@ -43,8 +43,11 @@ pub(crate) struct DiscoveredNode {
 }
 
 impl NodeConnections {
-    pub(crate) fn new(config: &ClientConfig) -> Result<Self, InvalidConfig> {
-        let dialer = Dialer::new(config)?;
+    pub(crate) fn new(
+        config: &ClientConfig,
+        tls: Option<TlsSources>,
+    ) -> Result<Self, InvalidConfig> {
+        let dialer = Dialer::new(config, tls)?;
         let addresses = config.endpoints.iter().map(|endpoint| endpoint.address.clone());
         let connections = config.endpoints.iter().map(|endpoint| dialer.dial(&endpoint.address));
         Ok(Self {

@@ -34,6 +34,7 @@ pub use certificates::credentials::{Credentials, ReloadableConfig};
 pub use certificates::files::{CredentialPaths, TlsError, TlsFiles};
 pub use certificates::identity::{Identity, MalformedCertificate, Role};
 pub use certificates::pem::parse_certificates;
+pub use certificates::source::{PemSource, redacted};
 pub use connection::{ClientCertificate, Connection, PeerInfo, Socket};
 pub use connector::diagnosis::{TlsFault, UnverifiedCertificate};
 pub use connector::peer::{PeerConnectError, PeerConnector, PeerMismatch};

@@ -17,8 +17,9 @@ use leasehold_types::names::NodeId;
 use tokio_util::sync::CancellationToken;
 use x509_parser::time::ASN1Time;
 
-use crate::certificates::files::{CredentialBytes, CredentialPaths, TlsError};
+use crate::certificates::files::{CredentialBytes, CredentialPaths, CredentialReader, TlsError};
 use crate::certificates::material::{TlsMaterial, format_utc};
+use crate::certificates::source::PemSource;
 
 /// This process's certificate and the CAs that it trusts, as last read from valid files. The
 /// settings of its listeners and connectors are built from them.
@@ -29,7 +30,7 @@ use crate::certificates::material::{TlsMaterial, format_utc};
 /// New connections use the current settings. Existing connections stay open, but a listener
 /// verifies each connected client's certificate again, against the new files.
 pub struct Credentials {
-    files: CredentialPaths,
+    reader: CredentialReader,
     /// If this is set, the certificate must be that of this node.
     node: Option<NodeId>,
     /// Unix time at which this process's own certificate expires.
@@ -80,7 +81,19 @@ impl Credentials {
     /// # Errors
     /// If the files can't be used now.
     pub fn open(files: impl Into<CredentialPaths>) -> Result<Arc<Self>, TlsError> {
-        Self::load(files.into(), None)
+        Self::load(CredentialReader::from_paths(files.into()), None)
+    }
+
+    /// Like [`Credentials::open`], but each part may be given as bytes. `identity` is the
+    /// certificate and its key, in this order.
+    ///
+    /// # Errors
+    /// If the files or bytes can't be used now.
+    pub fn from_sources(
+        ca: PemSource,
+        identity: Option<(PemSource, PemSource)>,
+    ) -> Result<Arc<Self>, TlsError> {
+        Self::load(CredentialReader::from_sources(ca, identity), None)
     }
 
     /// Opens the credentials with which this node identifies itself to other nodes.
@@ -91,21 +104,21 @@ impl Credentials {
         files: impl Into<CredentialPaths>,
         node: NodeId,
     ) -> Result<Arc<Self>, TlsError> {
-        Self::load(files.into(), Some(node))
+        Self::load(CredentialReader::from_paths(files.into()), Some(node))
     }
 
-    fn load(files: CredentialPaths, node: Option<NodeId>) -> Result<Arc<Self>, TlsError> {
-        let (contents, revocation_error) = files.read_at_start()?;
+    fn load(reader: CredentialReader, node: Option<NodeId>) -> Result<Arc<Self>, TlsError> {
+        let (contents, revocation_error) = reader.read_at_start()?;
         if let Some(error) = revocation_error {
             tracing::error!(target: crate::SDK_LOG_TARGET, "the old revocation lists stay in use: {error}");
         }
-        let material = TlsMaterial::parse(&files, &contents, node)?;
+        let material = TlsMaterial::parse(&reader.paths, &contents, node)?;
         material.warn_about_cas();
-        files.save_revocation_copy(&contents);
+        reader.save_revocation_copy(&contents);
         Ok(Arc::new(Self {
             not_after_unix_s: AtomicI64::new(own_not_after_unix_s(&material)),
             expiries: ArcSwap::from_pointee(material.expiries),
-            files,
+            reader,
             node,
             consumers: Mutex::default(),
             last_attempt: Mutex::new(ReloadAttempt {
@@ -119,7 +132,7 @@ impl Credentials {
 
     #[must_use]
     pub fn files(&self) -> &CredentialPaths {
-        &self.files
+        &self.reader.paths
     }
 
     /// The health of the files. It is bad while a read hangs or fails, or the files are rejected.
@@ -140,8 +153,8 @@ impl Credentials {
         label: &'static str,
         build: impl Fn(&TlsMaterial) -> Result<C, TlsError> + Send + Sync + 'static,
     ) -> Result<ReloadableConfig<C>, TlsError> {
-        let (contents, _revocation_error) = self.files.read_at_start()?;
-        let material = TlsMaterial::parse(&self.files, &contents, self.node)?;
+        let (contents, _revocation_error) = self.reader.read_at_start()?;
+        let material = TlsMaterial::parse(&self.reader.paths, &contents, self.node)?;
         let config = Arc::new(ArcSwap::from_pointee(build(&material)?));
         set_expiry_metrics(label, &material);
         let slot = Arc::clone(&config);
@@ -162,7 +175,7 @@ impl Credentials {
     /// try the same files again, but don't return the same error twice.
     pub fn reload(&self) -> Result<bool, TlsError> {
         let mut last_attempt = self.last_attempt.lock().unwrap_or_else(PoisonError::into_inner);
-        let (contents, result) = match self.files.read() {
+        let (contents, result) = match self.reader.read() {
             Ok(contents) if last_attempt.is_in_use(&contents) => return Ok(false),
             Ok(contents) => {
                 let result = self.rebuild_configs(&contents);
@@ -189,7 +202,7 @@ impl Credentials {
 
     /// Rebuilds all configurations from `contents`, and swaps in either all of them or none.
     fn rebuild_configs(&self, contents: &CredentialBytes) -> Result<(), TlsError> {
-        let material = TlsMaterial::parse(&self.files, contents, self.node)?;
+        let material = TlsMaterial::parse(&self.reader.paths, contents, self.node)?;
         let consumers = self.consumers.lock().unwrap_or_else(PoisonError::into_inner);
         // Build all configurations before any of them is swapped in.
         let swaps = consumers
@@ -205,7 +218,7 @@ impl Credentials {
         }
         self.not_after_unix_s.store(own_not_after_unix_s(&material), Ordering::Relaxed);
         self.expiries.store(Arc::new(material.expiries));
-        self.files.save_revocation_copy(contents);
+        self.reader.save_revocation_copy(contents);
         Ok(())
     }
 
@@ -216,7 +229,7 @@ impl Credentials {
         if let Some(contents) =
             &self.last_attempt.lock().unwrap_or_else(PoisonError::into_inner).contents
         {
-            self.files.save_revocation_copy(contents);
+            self.reader.save_revocation_copy(contents);
         }
         loop {
             tokio::select! {
@@ -255,7 +268,7 @@ impl Credentials {
             }
             Err(_) => tracing::error!(
                 target: crate::SDK_LOG_TARGET,
-                files = ?self.files,
+                files = ?self.reader.paths,
                 "the old certificates stay in use, because the disk with the files does not answer"
             ),
         }
@@ -265,7 +278,7 @@ impl Credentials {
     fn reload_and_log(&self) {
         match self.reload() {
             Ok(true) => {
-                tracing::info!(target: crate::SDK_LOG_TARGET, files = ?self.files, "new certificates are in use")
+                tracing::info!(target: crate::SDK_LOG_TARGET, files = ?self.reader.paths, "new certificates are in use")
             }
             Ok(false) => {}
             Err(error) => {
@@ -280,7 +293,7 @@ impl Credentials {
     pub fn expired_certificate(&self) -> Option<(PathBuf, String)> {
         let not_after =
             ASN1Time::from_timestamp(self.not_after_unix_s.load(Ordering::Relaxed)).ok()?;
-        let (certificate, _) = self.files.certificate_and_key.as_ref()?;
+        let (certificate, _) = self.reader.paths.certificate_and_key.as_ref()?;
         (not_after < ASN1Time::now()).then(|| (certificate.clone(), format_utc(not_after)))
     }
 }
@@ -306,7 +319,7 @@ impl ReloadAttempt {
 
 impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Credentials").field("files", &self.files).finish_non_exhaustive()
+        f.debug_struct("Credentials").field("files", &self.reader.paths).finish_non_exhaustive()
     }
 }
 

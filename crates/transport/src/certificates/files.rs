@@ -2,8 +2,9 @@
 //! and [`TlsError`], which tells an operator what is wrong with them. The *holder* is the process
 //! that owns the certificate and its key.
 
-use std::io;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::{fmt, io};
 
 use leasehold_types::names::NodeId;
 use rustls::client::verify_server_name;
@@ -13,10 +14,11 @@ use serde::Deserialize;
 
 use crate::certificates::pem::parse_certificates;
 use crate::certificates::revocation::RevocationSet;
+use crate::certificates::source::{PemSource, may_be_secret, redacted};
 
 /// PEM files of a certificate's holder. Anyone who can read `key` can impersonate the holder, and
 /// anyone who can write `ca` decides whom the holder trusts.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TlsFiles {
     /// The trusted CAs. The holder's certificate and the other side's certificate must both come
@@ -57,7 +59,7 @@ impl TlsFiles {
 
 /// The same files for a program that may have no certificate of its own, such as a license client.
 /// [`TlsFiles`] is for programs that must have one, and converts to this type.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct CredentialPaths {
     pub ca: PathBuf,
     /// The files with the certificate and with its key, in this order.
@@ -73,6 +75,11 @@ pub struct CredentialPaths {
 pub enum TlsError {
     #[error("{} can't be read: check the path, and that this user may read it", file.display())]
     Unreadable { file: PathBuf, source: io::Error },
+    #[error(
+        "the path of a certificate or key names no readable file, and is not shown because it looks \
+         like the file's contents: give the path, or use the setting that takes PEM as bytes"
+    )]
+    ContentsAsPath,
     #[error("{} holds no {expected}: expected a block `-----BEGIN …-----`, or DER", file.display())]
     NotPem { file: PathBuf, expected: &'static str },
     #[error("{} holds no {expected}, but {found}", file.display())]
@@ -158,20 +165,48 @@ pub(crate) struct CredentialBytes {
     pub(crate) revoked: Option<Vec<u8>>,
 }
 
-impl CredentialPaths {
+/// Reads the files of one holder.
+pub(crate) struct CredentialReader {
+    pub(crate) paths: CredentialPaths,
+    /// What the program gave as bytes. Each has a name in `paths`, which stands for it in messages.
+    in_memory: BTreeMap<PathBuf, Vec<u8>>,
+}
+
+impl CredentialReader {
+    pub(crate) fn from_paths(paths: CredentialPaths) -> Self {
+        Self { paths, in_memory: BTreeMap::new() }
+    }
+
+    pub(crate) fn from_sources(ca: PemSource, identity: Option<(PemSource, PemSource)>) -> Self {
+        let mut in_memory = BTreeMap::new();
+        let mut path_of = |source, subject: &str| match source {
+            PemSource::File(path) => path,
+            PemSource::Bytes(bytes) => {
+                let name = PathBuf::from(format!("<{subject} given as bytes>"));
+                in_memory.insert(name.clone(), bytes);
+                name
+            }
+        };
+        let ca = path_of(ca, "CA");
+        let certificate_and_key = identity
+            .map(|(certificate, key)| (path_of(certificate, "certificate"), path_of(key, "key")));
+        let paths = CredentialPaths { ca, certificate_and_key, revoked: None, revoked_copy: None };
+        Self { paths, in_memory }
+    }
+
     pub(crate) fn read(&self) -> Result<CredentialBytes, TlsError> {
-        let revoked = self.revoked.as_deref().map(read_file).transpose()?;
+        let revoked = self.paths.revoked.as_deref().map(read_file).transpose()?;
         Ok(CredentialBytes { revoked, ..self.read_without_revocations()? })
     }
 
     /// Reads the files at startup. If the revocation file is unusable, this returns the saved copy
     /// together with the error, because a mistake in a revocation list must not stop a node.
     pub(crate) fn read_at_start(&self) -> Result<(CredentialBytes, Option<TlsError>), TlsError> {
-        let Some(file) = &self.revoked else { return Ok((self.read()?, None)) };
+        let Some(file) = &self.paths.revoked else { return Ok((self.read()?, None)) };
         let current =
             read_file(file).and_then(|lists| RevocationSet::parse(file, &lists).map(|_| lists));
         let read_saved_copy = || {
-            let lists = read_file(self.revoked_copy.as_deref()?).ok()?;
+            let lists = read_file(self.paths.revoked_copy.as_deref()?).ok()?;
             RevocationSet::parse(file, &lists).is_ok().then_some(lists)
         };
         let (revoked, error) = match current {
@@ -185,16 +220,19 @@ impl CredentialPaths {
     }
 
     fn read_without_revocations(&self) -> Result<CredentialBytes, TlsError> {
-        let certificate_and_key = match &self.certificate_and_key {
-            Some((certificate, key)) => Some((read_file(certificate)?, read_file(key)?)),
+        let read = |path| self.in_memory.get(path).cloned().map_or_else(|| read_file(path), Ok);
+        let certificate_and_key = match &self.paths.certificate_and_key {
+            Some((certificate, key)) => Some((read(certificate)?, read(key)?)),
             None => None,
         };
-        Ok(CredentialBytes { ca: read_file(&self.ca)?, certificate_and_key, revoked: None })
+        Ok(CredentialBytes { ca: read(&self.paths.ca)?, certificate_and_key, revoked: None })
     }
 
     /// Saves the revocation lists that are in use, for [`Self::read_at_start`] to fall back to.
     pub(crate) fn save_revocation_copy(&self, contents: &CredentialBytes) {
-        let (Some(copy), Some(lists)) = (&self.revoked_copy, &contents.revoked) else { return };
+        let (Some(copy), Some(lists)) = (&self.paths.revoked_copy, &contents.revoked) else {
+            return;
+        };
         // A new node has no folder for the copy yet.
         let has_folder = copy.parent().is_some_and(Path::is_dir);
         if !has_folder || std::fs::read(copy).is_ok_and(|saved| saved == *lists) {
@@ -221,6 +259,36 @@ impl From<TlsFiles> for CredentialPaths {
     }
 }
 
+impl fmt::Debug for TlsFiles {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TlsFiles")
+            .field("ca", &redacted(&self.ca))
+            .field("certificate", &redacted(&self.certificate))
+            .field("key", &redacted(&self.key))
+            .field("revoked", &self.revoked.as_deref().map(redacted))
+            .finish()
+    }
+}
+
+impl fmt::Debug for CredentialPaths {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let pair = self.certificate_and_key.as_ref();
+        let pair = pair.map(|(certificate, key)| (redacted(certificate), redacted(key)));
+        f.debug_struct("CredentialPaths")
+            .field("ca", &redacted(&self.ca))
+            .field("certificate_and_key", &pair)
+            .field("revoked", &self.revoked.as_deref().map(redacted))
+            .field("revoked_copy", &self.revoked_copy)
+            .finish()
+    }
+}
+
 fn read_file(file: &Path) -> Result<Vec<u8>, TlsError> {
-    std::fs::read(file).map_err(|source| TlsError::Unreadable { file: file.to_owned(), source })
+    std::fs::read(file).map_err(|source| {
+        if may_be_secret(file) {
+            TlsError::ContentsAsPath
+        } else {
+            TlsError::Unreadable { file: file.to_owned(), source }
+        }
+    })
 }

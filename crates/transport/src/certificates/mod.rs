@@ -10,3 +10,4 @@ pub(crate) mod identity;
 pub(crate) mod material;
 pub(crate) mod pem;
 pub(crate) mod revocation;
+pub(crate) mod source;
