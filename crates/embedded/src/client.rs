@@ -1,75 +1,79 @@
 //! A blocking, thread-safe facade over the async `leasehold_client::Client`. The C and Python SDKs
 //! are built on it.
 //!
-//! [`EmbeddedClient::open`] starts the I/O thread `lh-io`, which runs a single-threaded tokio
-//! runtime. Each operation spawns a future there. Its result comes back through a
-//! [`PendingResult`], on which the caller blocks, or as an event in the client's [`EventQueue`].
+//! The first checkout starts the I/O thread `lh-io`, which runs a single-threaded tokio runtime.
+//! Each operation is a future there. Its result comes back through a [`PendingResult`], on which
+//! the caller blocks, or as an event in the client's [`EventQueue`]. Until then the client has no
+//! thread and no connection, so a server can open it before it forks its workers.
 //!
 //! The client owns the guards (the RAII handles that keep licenses checked out), and a [`License`]
 //! only refers to its guard by number. So `close` can check in every license.
 
 use std::collections::HashMap;
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SendError, SyncSender};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use leasehold_client::{CheckoutOptions, Client, ClientStatus, Guard};
+use leasehold_client::{Client, ClientStatus, Guard};
 use leasehold_clock::Clock;
-use leasehold_types::limits::{FEATURES_PER_CHECKOUT_MAX, WAIT_MS_MAX};
-use leasehold_types::names::FeatureId;
-use tokio::runtime::{Builder, Handle};
-use tokio::sync::oneshot;
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::checkouts::{self, CheckoutRequest, Checkouts, Recipient};
+use crate::pending::stuck_thread_error;
+use crate::process::PerProcess;
 use crate::{
-    ClientEvent, ClientSettings, EventQueue, License, ProcessLocal, SdkError, Severity, locked,
+    CheckoutTicket, ClientSettings, EventQueue, License, PendingResult, SdkError, Severity, locked,
     log, spawn_without_signals,
 };
 
 /// How long a client that is dropped without `close` waits for the nodes.
 const DROP_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The status needs no node, so the I/O thread answers at once.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long `close` waits for checkouts in flight, so that it can check them in. A node answers
 /// within this time, unless the checkout waits in its queue.
 const CHECKOUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 const CHECKOUT_DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Identifies a checkout that was started. It is never 0.
-pub type CheckoutTicket = u64;
-
 /// A client with its own I/O thread. Any thread may call it.
+///
+/// In a forked child, each method fails with [`SdkError::Forked`] if the parent has started or
+/// closed the client. Otherwise the child gets a client with the same settings, and with its own
+/// thread, connections, engine instance and event queue.
 #[derive(Debug)]
-pub struct EmbeddedClient(ProcessLocal<Arc<EmbeddedClientState>>);
+pub struct EmbeddedClient {
+    settings: ClientSettings,
+    state: PerProcess<Arc<EmbeddedClientState>>,
+}
 
-/// A blocking future: a result that the I/O thread will deliver.
-#[derive(Debug)]
-#[must_use]
-pub struct PendingResult<T>(Receiver<Result<T, SdkError>>);
-
-/// The state that a client shares with its licenses.
+/// The state that a client shares with its licenses and its I/O thread.
 #[derive(Debug)]
 pub(crate) struct EmbeddedClientState {
     /// `None` when the client is closed.
     open: Mutex<Option<OpenClient>>,
     /// Held while the client is being closed, so that a second `close` waits for the first one.
-    thread: Mutex<Option<IoThread>>,
+    closing: Mutex<()>,
+    /// Whether the client was started or closed. A forked child reads this, so it has no lock.
+    is_used: AtomicBool,
+    /// Tells the I/O thread that there are new checkouts.
+    pub(crate) submitted: Notify,
     pub(crate) events: Arc<EventQueue>,
-    build_date: Option<String>,
 }
 
 /// The part of the state that exists only until `close`.
 #[derive(Debug)]
 pub(crate) struct OpenClient {
-    client: Client,
-    runtime: Handle,
+    pub(crate) client: Client,
+    runtime: Arc<Runtime>,
+    /// `None` until the client is started.
+    thread: Option<IoThread>,
     /// The guard of each license, by its number. Removing a guard checks the license in.
     pub(crate) guards: HashMap<u64, Guard>,
-    /// Where to deliver the result of each checkout in flight. `None` means the event queue.
-    pending_checkouts: HashMap<CheckoutTicket, Option<CheckoutResultSender>>,
-    last_ticket: CheckoutTicket,
+    pub(crate) checkouts: Checkouts,
 }
-
-type CheckoutResultSender = SyncSender<Result<License, SdkError>>;
 
 #[derive(Debug)]
 struct IoThread {
@@ -79,50 +83,36 @@ struct IoThread {
 }
 
 impl EmbeddedClient {
-    /// Starts the client's thread. The client connects to a node with its first checkout.
+    /// Checks the settings. The client starts its thread and connects with its first checkout.
     ///
     /// # Errors
-    /// A setting is wrong, or a TLS file can't be used.
+    /// A setting is wrong, or a certificate or key can't be used.
     pub fn open(settings: &ClientSettings) -> Result<Self, SdkError> {
-        let config = settings.config()?;
-        let events = Arc::new(EventQueue::new()?);
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        let client = {
-            let _entered = runtime.enter();
-            Client::connect_with(&config, Clock::Steady, Some(Arc::clone(&events) as _))
-                .map_err(|error| SdkError::Invalid(error.to_string()))?
-        };
-        let open = OpenClient {
-            client,
-            runtime: runtime.handle().clone(),
-            guards: HashMap::new(),
-            pending_checkouts: HashMap::new(),
-            last_ticket: 0,
-        };
-        let (stop, stopped) = oneshot::channel();
-        let log_queue = Arc::clone(&events);
-        let handle = spawn_without_signals("lh-io", move || {
-            log::redirect_to(log_queue);
-            // This drives all spawned tasks until `stop` is dropped.
-            let _ = runtime.block_on(stopped);
-        })?;
-        Ok(Self(ProcessLocal::new(Arc::new(EmbeddedClientState {
-            open: Mutex::new(Some(open)),
-            thread: Mutex::new(Some(IoThread { handle, stop })),
-            events,
-            build_date: settings.build_date.clone(),
-        }))))
+        let state = PerProcess::new(EmbeddedClientState::new(settings)?);
+        Ok(Self { settings: settings.clone(), state })
     }
 
+    /// Starts the I/O thread, as the first checkout does. Afterwards, a forked child can't use the
+    /// client.
+    ///
     /// # Errors
-    /// The process was forked.
+    /// The client is closed, or no thread can be created.
+    pub fn start(&self) -> Result<(), SdkError> {
+        let state = self.state()?;
+        state.with_open(|open| open.start(state))?
+    }
+
+    /// The queue of this process. A forked child must ask again for it and for its descriptor.
+    ///
+    /// # Errors
+    /// The process was forked after the client was used.
     pub fn events(&self) -> Result<&EventQueue, SdkError> {
-        Ok(&self.0.get()?.events)
+        Ok(&self.state()?.events)
     }
 
     /// Checks out all of `features`, or none. Each entry is a feature's name and a number of units.
     /// The request may wait up to `wait_ms` for units to become free. If the caller drops the
-    /// result, the license is checked in.
+    /// result, the checkout is canceled, or its license is checked in.
     ///
     /// # Errors
     /// The request is outside its limits, or the client is closed.
@@ -131,12 +121,13 @@ impl EmbeddedClient {
         features: &[(&str, u64)],
         wait_ms: u64,
     ) -> Result<PendingResult<License>, SdkError> {
-        let (sender, receiver) = mpsc::sync_channel(1);
-        self.submit_checkout(features, wait_ms, Some(sender))?;
-        Ok(PendingResult(receiver))
+        let limit_ms = self.settings.deadlines.checkout_ms.saturating_add(wait_ms);
+        let (sender, pending) = PendingResult::channel(Duration::from_millis(limit_ms));
+        let ticket = self.submit_checkout(features, wait_ms, Recipient::Caller(sender))?;
+        Ok(pending.canceling_on_drop(Arc::clone(self.state()?), ticket))
     }
 
-    /// Like [`Self::checkout`], but the result arrives as a [`ClientEvent::Answered`].
+    /// Like [`Self::checkout`], but the result arrives as a [`crate::ClientEvent::Answered`].
     ///
     /// # Errors
     /// Like [`Self::checkout`]. Then no event follows.
@@ -145,25 +136,23 @@ impl EmbeddedClient {
         features: &[(&str, u64)],
         wait_ms: u64,
     ) -> Result<CheckoutTicket, SdkError> {
-        self.submit_checkout(features, wait_ms, None)
+        self.submit_checkout(features, wait_ms, Recipient::EventQueue)
     }
 
     /// Completes a started checkout with [`SdkError::Canceled`], unless it has completed already.
-    /// If a node still grants it, the client checks it in at once.
+    /// The checkout leaves the node's queue. If a node has granted it, the client checks it in.
     pub fn cancel(&self, ticket: CheckoutTicket) {
-        if let Ok(state) = self.0.get() {
-            state.complete_checkout(ticket, Err(SdkError::Canceled));
+        if let Some(state) = self.state.get() {
+            checkouts::cancel(state, ticket);
         }
     }
 
     /// # Errors
     /// The client is closed.
     pub fn status(&self) -> Result<ClientStatus, SdkError> {
-        let pending = self.0.get()?.with_open(|open| {
+        let pending = self.state()?.with_open(|open| {
             let client = open.client.clone();
-            open.spawn_with_timeout(Duration::MAX, "the status", async move {
-                Ok(client.status().await)
-            })
+            open.ask(STATUS_TIMEOUT, "the status", async move { Ok(client.status().await) })
         });
         pending?.wait()
     }
@@ -174,33 +163,24 @@ impl EmbeddedClient {
     /// # Errors
     /// The client is closed.
     pub fn flush(&self, timeout: Duration) -> Result<PendingResult<()>, SdkError> {
-        self.0.get()?.with_open(|open| {
-            open.spawn_with_timeout(timeout, FLUSH_DESCRIPTION, flush(open.client.clone()))
-        })
+        self.state()?
+            .with_open(|open| open.ask(timeout, FLUSH_DESCRIPTION, flush(open.client.clone())))
     }
 
-    /// Checks all licenses in, reports all usage, and stops the I/O thread. A second call does
-    /// nothing.
+    /// Cancels all checkouts, checks all licenses in, reports all usage, and stops the I/O thread.
+    /// A second call does nothing.
     ///
     /// # Errors
     /// Nodes have not confirmed all of that within `timeout`. The client is closed anyway.
     pub fn close(&self, timeout: Duration) -> Result<(), SdkError> {
-        let state = self.0.get()?;
-        let mut thread = locked(&state.thread);
-        let open = locked(&state.open).take();
-        let Some((mut open, IoThread { handle, stop })) = open.zip(thread.take()) else {
-            return Ok(());
-        };
+        let state = self.state()?;
+        state.is_used.store(true, Ordering::Relaxed);
+        let _closing = locked(&state.closing);
+        let Some(mut open) = locked(&state.open).take() else { return Ok(()) };
         // Dropping the guards starts their check-ins.
         open.guards.clear();
-        for (ticket, recipient) in open.pending_checkouts.drain() {
-            state.deliver(ticket, recipient, Err(SdkError::Closed));
-        }
-        let flushed = open
-            .spawn_with_timeout(timeout, FLUSH_DESCRIPTION, drain_and_flush(open.client.clone()))
-            .wait();
-        drop(stop);
-        let _ = handle.join();
+        open.checkouts.close(&state.events);
+        let flushed = open.stop(timeout);
         if let Err(error) = &flushed {
             state.events.log(Severity::Error, format!("the client is closed, but {error}"));
         }
@@ -212,61 +192,64 @@ impl EmbeddedClient {
         &self,
         features: &[(&str, u64)],
         wait_ms: u64,
-        recipient: Option<CheckoutResultSender>,
+        recipient: Recipient,
     ) -> Result<CheckoutTicket, SdkError> {
-        let state = self.0.get()?;
-        check_limits(features, wait_ms)?;
-        let owned_features: Vec<(String, u64)> =
-            features.iter().map(|(feature, units)| ((*feature).to_owned(), *units)).collect();
-        let options = CheckoutOptions { wait_ms, build_date: state.build_date.clone() };
-        state.with_open(|open| {
-            open.last_ticket += 1;
-            let ticket = open.last_ticket;
-            let client = open.client.clone();
-            let state = Arc::clone(state);
-            open.pending_checkouts.insert(ticket, recipient);
-            open.runtime.spawn(async move {
-                let features: Vec<_> = owned_features
-                    .iter()
-                    .map(|(feature, units)| (feature.as_str(), *units))
-                    .collect();
-                let result = client.checkout_with(&features, options).await.map_err(SdkError::from);
-                state.complete_checkout(ticket, result);
-            });
-            ticket
+        let state = self.state()?;
+        let request = CheckoutRequest::new(features, wait_ms, self.settings.build_date.clone())?;
+        let ticket = state.with_open(|open| {
+            open.start(state).map(|()| open.checkouts.submit(request, recipient))
+        })??;
+        state.submitted.notify_one();
+        Ok(ticket)
+    }
+
+    fn state(&self) -> Result<&Arc<EmbeddedClientState>, SdkError> {
+        self.state.get_or_replace(|inherited| {
+            if inherited.is_used.load(Ordering::Relaxed) {
+                return Err(SdkError::Forked);
+            }
+            EmbeddedClientState::new(&self.settings)
         })
     }
 }
 
 impl Drop for EmbeddedClient {
     fn drop(&mut self) {
+        let Some(state) = self.state.get() else { return };
         let _ = self.close(DROP_CLOSE_TIMEOUT);
         // Drain the queue to break a reference cycle: a license in a queued event keeps the queue
         // alive, and the queue keeps the license alive.
-        while let Ok(Ok(Some(_))) = self.events().map(|events| events.next(Duration::ZERO)) {}
-    }
-}
-
-impl<T> PendingResult<T> {
-    /// Blocks until the operation has completed.
-    ///
-    /// # Errors
-    /// The operation's own error, or [`SdkError::Closed`] if the I/O thread has stopped.
-    pub fn wait(self) -> Result<T, SdkError> {
-        self.0.recv().unwrap_or(Err(SdkError::Closed))
-    }
-
-    /// Like [`Self::wait`], but returns `None` if there is no result within `timeout`.
-    pub fn wait_for(&mut self, timeout: Duration) -> Option<Result<T, SdkError>> {
-        match self.0.recv_timeout(timeout) {
-            Ok(result) => Some(result),
-            Err(RecvTimeoutError::Timeout) => None,
-            Err(RecvTimeoutError::Disconnected) => Some(Err(SdkError::Closed)),
-        }
+        while let Ok(Some(_)) = state.events.next(Duration::ZERO) {}
     }
 }
 
 impl EmbeddedClientState {
+    fn new(settings: &ClientSettings) -> Result<Arc<Self>, SdkError> {
+        let config = settings.config()?;
+        let tls = settings.tls()?;
+        let events = Arc::new(EventQueue::new()?);
+        let runtime = Arc::new(Builder::new_current_thread().enable_all().build()?);
+        let client = {
+            let _entered = runtime.enter();
+            Client::connect_with_tls(&config, tls, Clock::Steady, Some(Arc::clone(&events) as _))
+                .map_err(|error| SdkError::Invalid(error.to_string()))?
+        };
+        let open = OpenClient {
+            client,
+            runtime,
+            thread: None,
+            guards: HashMap::new(),
+            checkouts: Checkouts::default(),
+        };
+        Ok(Arc::new(Self {
+            open: Mutex::new(Some(open)),
+            closing: Mutex::default(),
+            is_used: AtomicBool::new(false),
+            submitted: Notify::new(),
+            events,
+        }))
+    }
+
     /// Runs `work` under the client's lock, or fails if the client is closed. `work` must not drop
     /// a [`License`], because that takes the same lock.
     pub(crate) fn with_open<T>(
@@ -274,47 +257,6 @@ impl EmbeddedClientState {
         work: impl FnOnce(&mut OpenClient) -> T,
     ) -> Result<T, SdkError> {
         locked(&self.open).as_mut().map(work).ok_or(SdkError::Closed)
-    }
-
-    /// Delivers the result of a checkout. If the checkout has completed already, because it was
-    /// canceled or the client was closed, the guard is dropped, which checks it in.
-    fn complete_checkout(
-        self: &Arc<Self>,
-        ticket: CheckoutTicket,
-        result: Result<Guard, SdkError>,
-    ) {
-        // Deliver under the lock, so that `close` can't close the event queue first.
-        let undelivered = self.with_open(|open| {
-            let recipient = open.pending_checkouts.remove(&ticket)?;
-            let result = result.map(|guard| {
-                let license = License::new(&guard, Arc::clone(self));
-                open.guards.insert(guard.number(), guard);
-                license
-            });
-            self.deliver(ticket, recipient, result)
-        });
-        // Dropping a license takes the lock, so this must happen outside of it.
-        drop(undelivered);
-    }
-
-    /// Sends a result to its blocked caller, or else to the event queue. Returns the license if the
-    /// caller has stopped waiting.
-    fn deliver(
-        &self,
-        ticket: CheckoutTicket,
-        recipient: Option<CheckoutResultSender>,
-        answer: Result<License, SdkError>,
-    ) -> Option<License> {
-        match recipient {
-            Some(caller) => match caller.send(answer) {
-                Ok(()) => None,
-                Err(SendError(undelivered)) => undelivered.ok(),
-            },
-            None => {
-                self.events.push(ClientEvent::Answered { ticket, answer });
-                None
-            }
-        }
     }
 }
 
@@ -327,7 +269,7 @@ impl OpenClient {
         description: &'static str,
         work: impl Future<Output = Result<T, SdkError>> + Send + 'static,
     ) -> PendingResult<T> {
-        let (sender, receiver) = mpsc::sync_channel(1);
+        let (sender, pending) = PendingResult::channel(limit);
         self.runtime.spawn(async move {
             let result = timeout(limit, work).await.unwrap_or_else(|_| {
                 let text =
@@ -336,7 +278,55 @@ impl OpenClient {
             });
             let _ = sender.send(result);
         });
-        PendingResult(receiver)
+        pending
+    }
+
+    /// Like [`Self::spawn_with_timeout`], but a client that was never started stays so. It has
+    /// nothing to count or to flush, so its answer is the default.
+    fn ask<T: Default + Send + 'static>(
+        &self,
+        limit: Duration,
+        description: &'static str,
+        work: impl Future<Output = Result<T, SdkError>> + Send + 'static,
+    ) -> PendingResult<T> {
+        if self.thread.is_none() {
+            return PendingResult::ready(T::default());
+        }
+        self.spawn_with_timeout(limit, description, work)
+    }
+
+    /// Starts the I/O thread, unless it runs already.
+    fn start(&mut self, state: &Arc<EmbeddedClientState>) -> Result<(), SdkError> {
+        if self.thread.is_some() {
+            return Ok(());
+        }
+        state.is_used.store(true, Ordering::Relaxed);
+        let (stop, stopped) = oneshot::channel();
+        let runtime = Arc::clone(&self.runtime);
+        let state = Arc::clone(state);
+        let handle = spawn_without_signals("lh-io", move || {
+            log::redirect_to(Arc::clone(&state.events));
+            runtime.spawn(checkouts::run(state));
+            // This drives all spawned tasks until `stop` is dropped.
+            let _ = runtime.block_on(stopped);
+        })?;
+        self.thread = Some(IoThread { handle, stop });
+        Ok(())
+    }
+
+    /// Flushes for at most `timeout`, and ends the I/O thread.
+    fn stop(mut self, timeout: Duration) -> Result<(), SdkError> {
+        let Some(IoThread { handle, stop }) = self.thread.take() else { return Ok(()) };
+        let work = drain_and_flush(self.client.clone());
+        let flushed = self.spawn_with_timeout(timeout, FLUSH_DESCRIPTION, work).wait();
+        // This leaves the runtime to the thread, which closes the connections when it ends.
+        drop(self);
+        drop(stop);
+        // A thread that is stuck ends by itself later, and must not block the caller until then.
+        if flushed != Err(stuck_thread_error()) {
+            let _ = handle.join();
+        }
+        flushed
     }
 }
 
@@ -360,23 +350,4 @@ async fn drain_and_flush(client: Client) -> Result<(), SdkError> {
         }
         sleep(CHECKOUT_DRAIN_POLL_INTERVAL).await;
     }
-}
-
-/// Validates a checkout before it is sent. Nodes check the same limits, but they return no clear
-/// error for a request that is far too large.
-fn check_limits(features: &[(&str, u64)], wait_ms: u64) -> Result<(), SdkError> {
-    let malformed = features.iter().find_map(|(feature, _)| feature.parse::<FeatureId>().err());
-    let text = if !(1..=FEATURES_PER_CHECKOUT_MAX).contains(&features.len()) {
-        format!(
-            "the checkout has {} features: expected 1 to {FEATURES_PER_CHECKOUT_MAX}",
-            features.len()
-        )
-    } else if wait_ms > WAIT_MS_MAX {
-        format!("a wait of {wait_ms} ms is out of range: expected 0 to {WAIT_MS_MAX}")
-    } else if let Some(error) = malformed {
-        error.to_string()
-    } else {
-        return Ok(());
-    };
-    Err(SdkError::Invalid(text))
 }

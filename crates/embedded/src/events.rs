@@ -3,11 +3,12 @@
 //!
 //! The I/O thread only enqueues, so it never runs the engine's code. The engine either blocks in
 //! [`EventQueue::next`], or polls a file descriptor in its own event loop (the self-pipe trick).
+//! Waking it costs a system call, so the I/O thread does that once for a batch of results.
 
 use std::collections::{HashMap, VecDeque};
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
 use std::os::fd::{AsRawFd, RawFd};
-use std::sync::{Condvar, Mutex, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use leasehold_client::{GuardProbe, Observer, Use};
@@ -42,7 +43,7 @@ pub enum Severity {
 pub struct EventQueue {
     state: Mutex<EventQueueState>,
     arrived: Condvar,
-    /// The pipe holds a byte while events are queued, and after the queue is closed.
+    /// The pipe is not empty while events are queued, and after the queue is closed.
     pipe_reader: PipeReader,
     pipe_writer: PipeWriter,
 }
@@ -53,6 +54,20 @@ struct EventQueueState {
     /// The watched licenses by number, each with the validity that was last reported to the engine.
     watched: HashMap<u64, bool>,
     is_closed: bool,
+    /// Whether the engine has been woken since the queue was last empty.
+    is_announced: bool,
+    /// How many threads are blocked in `next`.
+    blocked_threads: usize,
+    /// Whether the engine has asked for the descriptor. Until then, the pipe is not used.
+    is_polled: bool,
+    /// The bytes that are in the pipe, or that a thread is about to write.
+    pipe_bytes: usize,
+}
+
+impl EventQueueState {
+    fn is_idle(&self) -> bool {
+        self.events.is_empty() && !self.is_closed
+    }
 }
 
 impl EventQueue {
@@ -65,6 +80,13 @@ impl EventQueue {
     /// A file descriptor that is readable while events are queued, and once the client is closed.
     #[must_use]
     pub fn descriptor(&self) -> RawFd {
+        let mut state = locked(&self.state);
+        if !state.is_polled {
+            state.is_polled = true;
+            // The pipe does not show the events that are queued already.
+            state.is_announced = false;
+            self.unlock_and_wake(state);
+        }
         self.pipe_reader.as_raw_fd()
     }
 
@@ -73,26 +95,39 @@ impl EventQueue {
     /// # Errors
     /// [`SdkError::Closed`] if the client is closed and all events are taken.
     pub fn next(&self, wait: Duration) -> Result<Option<ClientEvent>, SdkError> {
-        let is_idle = |state: &mut EventQueueState| state.events.is_empty() && !state.is_closed;
-        let waited = self.arrived.wait_timeout_while(locked(&self.state), wait, is_idle);
-        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let mut state = locked(&self.state);
+        if state.is_idle() && !wait.is_zero() {
+            state.blocked_threads += 1;
+            let waited = self.arrived.wait_timeout_while(state, wait, |state| state.is_idle());
+            (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+            state.blocked_threads -= 1;
+        }
         let event = state.events.pop_front();
-        if is_idle(&mut state) {
-            // Drain the pipe, so that it stops being readable. An error means that it is empty
-            // already.
-            let _ = (&self.pipe_reader).read(&mut [0]);
+        if state.is_idle() {
+            state.is_announced = false;
+            if state.pipe_bytes > 0 {
+                // A byte that is not written yet wakes the engine once more, and is read then.
+                state.pipe_bytes -= (&self.pipe_reader).read(&mut [0; 16]).unwrap_or(0);
+            }
         }
         if event.is_none() && state.is_closed { Err(SdkError::Closed) } else { Ok(event) }
     }
 
+    /// Queues an event. Call [`Self::wake`] after the last one of a batch.
     pub(crate) fn push(&self, event: ClientEvent) {
-        self.push_locked(&mut locked(&self.state), event);
+        locked(&self.state).events.push_back(event);
+    }
+
+    /// Wakes blocked threads and event loops, if there are new events.
+    pub(crate) fn wake(&self) {
+        self.unlock_and_wake(locked(&self.state));
     }
 
     pub(crate) fn log(&self, level: Severity, text: String) {
         let mut state = locked(&self.state);
         if state.events.len() < LOG_DROP_THRESHOLD && !state.is_closed {
-            self.push_locked(&mut state, ClientEvent::Logged { level, text });
+            state.events.push_back(ClientEvent::Logged { level, text });
+            self.unlock_and_wake(state);
         }
     }
 
@@ -101,38 +136,49 @@ impl EventQueue {
     pub(crate) fn watch(&self, license: u64, probe: &GuardProbe) {
         let mut state = locked(&self.state);
         state.watched.insert(license, true);
-        self.notify_validity_change(&mut state, license, probe.is_valid());
+        self.notify_validity_change(state, license, probe.is_valid());
     }
 
     /// Closes the queue. The engine can still take the events that are queued.
     pub(crate) fn close(&self) {
         let mut state = locked(&self.state);
-        self.wake(&state);
         state.is_closed = true;
         state.watched.clear();
+        self.unlock_and_wake(state);
     }
 
     /// Queues an event if the license is watched and its validity differs from the last report.
-    fn notify_validity_change(&self, state: &mut EventQueueState, license: u64, is_valid: bool) {
+    fn notify_validity_change(
+        &self,
+        mut state: MutexGuard<'_, EventQueueState>,
+        license: u64,
+        is_valid: bool,
+    ) {
         if let Some(was_valid) = state.watched.get_mut(&license)
             && *was_valid != is_valid
         {
             *was_valid = is_valid;
-            self.push_locked(state, ClientEvent::Changed { license, is_valid });
+            state.events.push_back(ClientEvent::Changed { license, is_valid });
+            self.unlock_and_wake(state);
         }
     }
 
-    fn push_locked(&self, state: &mut EventQueueState, event: ClientEvent) {
-        self.wake(state);
-        state.events.push_back(event);
-    }
-
-    /// Wakes blocked threads and event loops. Call it before adding an event: if the queue is not
-    /// empty, they have been woken already.
-    fn wake(&self, state: &EventQueueState) {
-        if state.events.is_empty() {
+    /// Unlocks first, because the kernel may switch to the woken thread at once, and that thread
+    /// needs the lock.
+    fn unlock_and_wake(&self, mut state: MutexGuard<'_, EventQueueState>) {
+        if state.is_idle() || state.is_announced {
+            return;
+        }
+        state.is_announced = true;
+        let is_polled = state.is_polled;
+        let has_blocked_threads = state.blocked_threads > 0;
+        state.pipe_bytes += usize::from(is_polled);
+        drop(state);
+        if is_polled {
             // This can't fail or block: the pipe is nearly empty, and its other end is open.
             let _ = (&self.pipe_writer).write(&[1]);
+        }
+        if has_blocked_threads {
             self.arrived.notify_all();
         }
     }
@@ -143,10 +189,10 @@ impl Observer for EventQueue {
         // `guard` is the number of the license.
         match *event {
             Use::Began { guard, .. } | Use::Extended { guard, .. } => {
-                self.notify_validity_change(&mut locked(&self.state), guard, true)
+                self.notify_validity_change(locked(&self.state), guard, true)
             }
             Use::Lapsed { guard, .. } => {
-                self.notify_validity_change(&mut locked(&self.state), guard, false)
+                self.notify_validity_change(locked(&self.state), guard, false)
             }
             Use::Ended { guard, .. } => drop(locked(&self.state).watched.remove(&guard)),
         }
@@ -158,6 +204,7 @@ mod tests {
     use super::*;
 
     fn is_readable(queue: &EventQueue) -> bool {
+        assert_eq!(queue.descriptor(), queue.pipe_reader.as_raw_fd());
         rustix::io::ioctl_fionread(&queue.pipe_reader).unwrap() > 0
     }
 

@@ -12,21 +12,26 @@
 //!
 //! * The thread `lh-io` never runs code of the engine, so a slow engine delays no renewal.
 //! * That thread blocks all signals, and the SDK installs no signal handler.
-//! * After `fork`, the child can't use or check in the parent's licenses. It opens its own client.
+//! * After `fork`, the child can't use or check in the parent's licenses. It opens its own client,
+//!   unless the parent never used this one. Then the client starts anew in the child.
 
+mod checkouts;
 mod client;
 mod error;
 mod events;
 mod license;
 mod log;
+mod pending;
 mod process;
 mod settings;
 
-pub use client::{CheckoutTicket, EmbeddedClient, PendingResult};
+pub use checkouts::CheckoutTicket;
+pub use client::EmbeddedClient;
 pub use error::SdkError;
 pub use events::{ClientEvent, EventQueue, Severity};
 pub use leasehold_client::{ClientStatus, Deadlines, Denial, Endpoint, Reason, Usage};
 pub use license::License;
+pub use pending::PendingResult;
 pub use process::{ProcessLocal, locked, spawn_without_signals};
 pub use settings::ClientSettings;
 

@@ -10,8 +10,8 @@ use std::time::Duration;
 use leasehold_client::{Guard, GuardProbe, Usage};
 use leasehold_types::limits::COUNT_PER_REPORT_MAX;
 
-use crate::client::{EmbeddedClientState, PendingResult};
-use crate::{ProcessLocal, SdkError};
+use crate::client::EmbeddedClientState;
+use crate::{PendingResult, ProcessLocal, SdkError};
 
 /// A checked-out license. The client renews it until it is checked in or dropped, or until the
 /// client is closed.

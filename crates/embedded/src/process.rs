@@ -2,15 +2,17 @@
 //!
 //! [`ProcessLocal`] keeps a forked child from using or dropping its parent's client and licenses.
 //! It detects a fork by a counter that a `pthread_atfork` handler increments.
+//! [`PerProcess`] lets the child replace such a value with one of its own.
 //! [`spawn_without_signals`] starts the SDK's threads with all signals blocked.
 
 #![allow(unsafe_code, reason = "only the C library knows about `fork` and signal masks")]
 
+use std::marker::PhantomData;
 use std::mem::MaybeUninit;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{Builder, JoinHandle};
-use std::{io, ptr};
+use std::{fmt, io, ptr};
 
 use crate::SdkError;
 
@@ -56,6 +58,70 @@ impl<T> Drop for ProcessLocal<T> {
         if self.get().is_err() {
             std::mem::forget(self.value.take());
         }
+    }
+}
+
+/// A [`ProcessLocal`] that a forked child can replace. It takes no lock, because a thread of the
+/// parent could have held that during the `fork`.
+pub(crate) struct PerProcess<T> {
+    /// From `Box::into_raw`. A value that is replaced is leaked, so references to it stay valid.
+    current: AtomicPtr<ProcessLocal<T>>,
+    /// Makes this type `Send` and `Sync` only if threads may share `T` and pass it on.
+    owns: PhantomData<Arc<T>>,
+}
+
+impl<T> PerProcess<T> {
+    pub(crate) fn new(value: T) -> Self {
+        let current = AtomicPtr::new(Box::into_raw(Box::new(ProcessLocal::new(value))));
+        Self { current, owns: PhantomData }
+    }
+
+    /// Returns this process's value, if it has one.
+    pub(crate) fn get(&self) -> Option<&T> {
+        self.load().get().ok()
+    }
+
+    /// Returns this process's value. In a child that has none yet, `replace` makes it from the
+    /// parent's value, of which it may only read atomics and constants. Several threads may run
+    /// `replace` at once, and all get the first result.
+    pub(crate) fn get_or_replace(
+        &self,
+        replace: impl FnOnce(&T) -> Result<T, SdkError>,
+    ) -> Result<&T, SdkError> {
+        let current = self.load();
+        if let Ok(value) = current.get() {
+            return Ok(value);
+        }
+        let inherited = current.value.as_ref().ok_or(SdkError::Forked)?;
+        let own = Box::into_raw(Box::new(ProcessLocal::new(replace(inherited)?)));
+        let expected = ptr::from_ref(current).cast_mut();
+        if self
+            .current
+            .compare_exchange(expected, own, Ordering::AcqRel, Ordering::Acquire)
+            .is_err()
+        {
+            // SAFETY: `own` is from `Box::into_raw`, and no other thread has seen it.
+            drop(unsafe { Box::from_raw(own) });
+        }
+        self.load().get()
+    }
+
+    fn load(&self) -> &ProcessLocal<T> {
+        // SAFETY: the pointer is from `Box::into_raw`, and only `drop` frees it.
+        unsafe { &*self.current.load(Ordering::Acquire) }
+    }
+}
+
+impl<T> Drop for PerProcess<T> {
+    fn drop(&mut self) {
+        // SAFETY: the pointer is from `Box::into_raw`, and `&mut self` proves that it is unused.
+        drop(unsafe { Box::from_raw(*self.current.get_mut()) });
+    }
+}
+
+impl<T: fmt::Debug> fmt::Debug for PerProcess<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.get().fmt(f)
     }
 }
 

@@ -1,22 +1,27 @@
 //! The client's settings as flat, mostly optional fields, which the C and Python wrappers fill in.
 //! `EmbeddedClient::open` validates them and converts them to a [`ClientConfig`].
 
+use std::fmt;
 use std::path::PathBuf;
 
-use leasehold_client::{ClientConfig, Deadlines, Endpoint, Security, TlsFiles};
+use leasehold_client::{ClientConfig, Deadlines, Endpoint, PemSource, Security, TlsSources};
 
 use crate::SdkError;
 
 /// See [`ClientConfig`] for the meaning of the fields.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct ClientSettings {
     pub nodes: Vec<Endpoint>,
     pub learns_nodes: bool,
     pub site: String,
-    /// The CA certificate file. Without it, connections are not encrypted.
+    /// The CA certificate file. Without it or `ca_pem`, connections are not encrypted.
     pub ca: Option<PathBuf>,
     pub certificate: Option<PathBuf>,
     pub key: Option<PathBuf>,
+    /// The contents of the file `ca`, in place of its path. Files and contents may be mixed.
+    pub ca_pem: Option<Vec<u8>>,
+    pub certificate_pem: Option<Vec<u8>>,
+    pub key_pem: Option<Vec<u8>>,
     pub server_name: Option<String>,
     pub deadlines: Deadlines,
     /// The day on which the engine was built, `YYYY-MM-DD`.
@@ -32,6 +37,9 @@ impl Default for ClientSettings {
             ca: None,
             certificate: None,
             key: None,
+            ca_pem: None,
+            certificate_pem: None,
+            key_pem: None,
             server_name: None,
             deadlines: Deadlines::default(),
             build_date: None,
@@ -39,7 +47,22 @@ impl Default for ClientSettings {
     }
 }
 
+/// Shows no key, even if one was given in place of a path.
+impl fmt::Debug for ClientSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClientSettings")
+            .field("nodes", &self.nodes)
+            .field("learns_nodes", &self.learns_nodes)
+            .field("site", &self.site)
+            .field("tls", &self.tls())
+            .field("deadlines", &self.deadlines)
+            .field("build_date", &self.build_date)
+            .finish()
+    }
+}
+
 impl ClientSettings {
+    /// All settings except those of [`Self::tls`].
     pub(crate) fn config(&self) -> Result<ClientConfig, SdkError> {
         if self.nodes.is_empty() {
             return Err(invalid_settings_error(
@@ -57,27 +80,46 @@ impl ClientSettings {
             endpoints: self.nodes.clone(),
             learns_nodes: self.learns_nodes,
             site: self.site.clone(),
-            security: self.security()?,
+            security: Security::Plain,
             deadlines: self.deadlines,
         })
     }
 
-    /// Incomplete TLS settings are an error, so that they never fall back to plain text.
-    fn security(&self) -> Result<Security, SdkError> {
-        if self.certificate.is_some() != self.key.is_some() {
+    /// `None` means plain text. Incomplete TLS settings are an error, so that they never fall back
+    /// to that.
+    pub(crate) fn tls(&self) -> Result<Option<TlsSources>, SdkError> {
+        let ca = pem_source("ca", &self.ca, &self.ca_pem)?;
+        let certificate = pem_source("certificate", &self.certificate, &self.certificate_pem)?;
+        let key = pem_source("key", &self.key, &self.key_pem)?;
+        if certificate.is_some() != key.is_some() {
             return Err(invalid_settings_error(
                 "give both the engine's certificate and its key, or neither",
             ));
         }
-        let identity = self.certificate.clone().zip(self.key.clone());
+        let identity = certificate.zip(key);
         let server_name = self.server_name.clone();
-        match self.ca.clone() {
-            Some(ca) => Ok(Security::Tls(TlsFiles { ca, identity, server_name })),
-            None if identity.is_none() && server_name.is_none() => Ok(Security::Plain),
+        match ca {
+            Some(ca) => Ok(Some(TlsSources { ca, identity, server_name })),
+            None if identity.is_none() && server_name.is_none() => Ok(None),
             None => Err(invalid_settings_error(
                 "TLS needs the file of the authority that signed the nodes' certificates (ca)",
             )),
         }
+    }
+}
+
+fn pem_source(
+    name: &str,
+    path: &Option<PathBuf>,
+    bytes: &Option<Vec<u8>>,
+) -> Result<Option<PemSource>, SdkError> {
+    match (path, bytes) {
+        (None, None) => Ok(None),
+        (Some(path), None) => Ok(Some(PemSource::File(path.clone()))),
+        (None, Some(bytes)) => Ok(Some(PemSource::Bytes(bytes.clone()))),
+        (Some(_), Some(_)) => Err(invalid_settings_error(&format!(
+            "`{name}` is given as a file and as bytes: give only one of them"
+        ))),
     }
 }
 
@@ -99,14 +141,33 @@ mod tests {
     fn incomplete_tls_settings_never_give_plain_text() {
         let nodes = vec![Endpoint { address: "a:1".to_owned(), site: String::new() }];
         let plain = ClientSettings { nodes, ..ClientSettings::default() };
-        assert!(matches!(plain.config().unwrap().security, Security::Plain));
+        assert!(plain.tls().unwrap().is_none());
         let file = || Some(PathBuf::from("file"));
         for settings in [
             ClientSettings { certificate: file(), key: file(), ..plain.clone() },
             ClientSettings { ca: file(), certificate: file(), ..plain.clone() },
+            ClientSettings { key_pem: Some(Vec::new()), ..plain.clone() },
+            ClientSettings { ca: file(), ca_pem: Some(Vec::new()), ..plain.clone() },
             ClientSettings { server_name: Some("a".to_owned()), ..plain },
         ] {
-            assert!(matches!(settings.config(), Err(SdkError::Invalid(_))), "{settings:?}");
+            assert!(matches!(settings.tls(), Err(SdkError::Invalid(_))), "{settings:?}");
+        }
+    }
+
+    #[test]
+    fn no_error_or_debug_text_shows_a_key() {
+        let key = "-----BEGIN PRIVATE KEY-----\nc2VjcmV0\n-----END PRIVATE KEY-----\n";
+        let nodes = vec![Endpoint { address: "a:1".to_owned(), site: String::new() }];
+        let plain = ClientSettings { nodes, ..ClientSettings::default() };
+        let path = || Some(PathBuf::from(key));
+        let bytes = || Some(key.as_bytes().to_vec());
+        for settings in [
+            ClientSettings { ca: path(), certificate: path(), key: path(), ..plain.clone() },
+            ClientSettings { ca_pem: bytes(), certificate_pem: bytes(), key_pem: bytes(), ..plain },
+        ] {
+            let error = crate::EmbeddedClient::open(&settings).unwrap_err();
+            let text = format!("{settings:?} {error} {error:?}");
+            assert!(!text.contains("c2VjcmV0") && !text.contains("45, 45"), "{text}");
         }
     }
 }

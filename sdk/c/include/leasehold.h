@@ -13,7 +13,11 @@
  *           may call any function. It must not throw an exception or call longjmp.
  * fork      In a child, the parent's licenses are not valid, and functions on the parent's client
  *           return LH_FORKED. Nothing that the child does ends a license of the parent. The child
- *           can open a client of its own.
+ *           can open a client of its own. If the parent has neither started a checkout nor closed
+ *           the client, the client works in the child, with connections of its own.
+ * Plug-ins  A constructor or destructor that runs in dlopen or dlclose may call any function. Free
+ *           the client before your callbacks are unloaded. The library itself stays loaded. Closing
+ *           waits for a running callback, which must then not need the loader, as dlsym does.
  * Process   The library installs no signal handler, takes no signal, and prints nothing.
  * Texts     are UTF-8 and end with a zero byte. The library copies what it keeps.
  */
@@ -126,6 +130,11 @@ void lh_config_set_site(lh_config *config, const char *site);
  * `server_name` is NULL if the nodes' certificates name the hosts of their addresses. */
 void lh_config_set_tls(lh_config *config, const char *ca, const char *certificate, const char *key,
                        const char *server_name);
+/* The same with the contents of the three files, which the library copies. To use a renewed
+ * certificate, open a new client. Of this function and lh_config_set_tls, the last call counts. */
+void lh_config_set_tls_pem(lh_config *config, const void *ca, size_t ca_size,
+                           const void *certificate, size_t certificate_size, const void *key,
+                           size_t key_size, const char *server_name);
 /* The time to connect (1000), for one request (2000), and for all attempts of a checkout (5000).
  * 0 leaves a value as it is. */
 void lh_config_set_deadlines(lh_config *config, uint32_t connect_ms, uint32_t request_ms,
@@ -155,7 +164,8 @@ void lh_client_free(lh_client *client);
 lh_status lh_client_counts(lh_client *client, lh_counts *counts, lh_error *error);
 
 /* For lh_config_use_event_loop: a file descriptor that is readable while callbacks are due, and
- * after lh_client_close. Don't read or close it. -1 if the client is NULL or the parent's. */
+ * after lh_client_close. Don't read or close it. -1 if the client is NULL or the parent's. A forked
+ * child must ask for it again. */
 int lh_client_event_fd(const lh_client *client);
 /* For lh_config_use_event_loop: waits up to `wait_ms` until a callback is due, and runs all that
  * are due. Returns LH_CLOSED if the client is closed, so that none will follow. */

@@ -2,17 +2,19 @@
 //!
 //! An `lh_client` is an opaque pointer to a [`CClient`]: an `EmbeddedClient`, which does the work,
 //! and the callbacks that the engine (the calling program) has registered. Callbacks run on the
-//! thread `lh-call`, which this file starts, unless the engine dispatches them from its own event
-//! loop. A callback may call any function, even close or free the client.
+//! thread `lh-call`, which the first checkout starts, unless the engine dispatches them from its
+//! own event loop. A callback may call any function, even close or free the client.
+//!
+//! Before the first checkout, no thread changes the state in this file. So it is intact in a forked
+//! child whenever the `EmbeddedClient` works there.
 
 use std::ffi::{c_char, c_int};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{self, JoinHandle, ThreadId};
 use std::time::Duration;
 
-use leasehold_embedded::{
-    ClientStatus, EmbeddedClient, ProcessLocal, SdkError, locked, spawn_without_signals,
-};
+use leasehold_embedded::{ClientStatus, EmbeddedClient, SdkError, locked, spawn_without_signals};
 
 use crate::callbacks::{Callback, Callbacks, OnAnswer, UserData};
 use crate::config::Config;
@@ -28,12 +30,14 @@ const LINES_READ_MAX: usize = 1_000;
 
 /// `lh_client`. A function clones the `Arc` before it runs callbacks, because a callback may free
 /// the client.
-type CClient = ProcessLocal<Arc<ClientState>>;
+type CClient = Arc<ClientState>;
 
 struct ClientState {
     client: EmbeddedClient,
     callbacks: Arc<Callbacks>,
     uses_event_loop: bool,
+    /// Whether the client's threads were started.
+    is_started: AtomicBool,
     /// The thread `lh-call`, until the client is closed. `None` with an event loop.
     callback_thread: Mutex<Option<JoinHandle<()>>>,
     callback_thread_id: OnceLock<ThreadId>,
@@ -65,7 +69,7 @@ extern "C" fn lh_client_open(
         // Write NULL first, so that the out parameter is defined if opening fails.
         let client = non_null("client", client)?.write(None);
         let state = ClientState::open(non_null("config", config)?)?;
-        *client = Some(Box::new(CClient::new(state)));
+        *client = Some(Box::new(state));
         Ok(())
     })
 }
@@ -97,8 +101,11 @@ unsafe extern "C" fn lh_client_free(client: *mut CClient) {
     // SAFETY: the client is NULL or from `lh_client_open`. It is freed after its last callback,
     // which may still use it.
     unsafe {
-        ffi_call(None, || client_state(client.as_ref()).cloned()?.close(FREE_CLOSE_TIMEOUT));
-        if !client.is_null() {
+        let status =
+            ffi_call(None, || client_state(client.as_ref()).cloned()?.close(FREE_CLOSE_TIMEOUT));
+        // A forked child leaks its parent's client, because another thread may have been changing
+        // it during the `fork`.
+        if !client.is_null() && !matches!(status, Status::Forked) {
             drop(Box::from_raw(client));
         }
     }
@@ -159,6 +166,7 @@ unsafe extern "C" fn lh_checkout(
         let state = client_state(client)?;
         // SAFETY: the header requires that `lines` has `count` elements.
         let lines = unsafe { read_lines(lines, count) }?;
+        state.start()?;
         let granted = state.client.checkout(&lines, wait_ms.into())?.wait()?;
         *license = Some(CLicense::new(granted, &state.callbacks));
         Ok(())
@@ -181,6 +189,7 @@ unsafe extern "C" fn lh_checkout_start(
         // SAFETY: the header requires that `lines` has `count` elements.
         let lines = unsafe { read_lines(lines, count) }?;
         let callback = Callback { function: non_null("on_answer", on_answer)?, user };
+        state.start()?;
         state.callbacks.register_checkout(callback, || {
             let new_ticket = state.client.start_checkout(&lines, wait_ms.into())?;
             if !ticket.is_null() {
@@ -202,23 +211,35 @@ impl ClientState {
         if let Some(error) = &config.first_error {
             return Err(error.clone());
         }
-        let state = Arc::new(Self {
+        Ok(Arc::new(Self {
             client: EmbeddedClient::open(&config.settings)?,
             callbacks: Arc::new(Callbacks::new(config.log)),
             uses_event_loop: config.uses_event_loop,
+            is_started: AtomicBool::new(false),
             callback_thread: Mutex::default(),
             callback_thread_id: OnceLock::new(),
-        });
-        if !config.uses_event_loop {
-            let thread_state = Arc::clone(&state);
-            let run_callbacks = move || {
-                thread_state.callback_thread_id.get_or_init(|| thread::current().id());
-                while thread_state.dispatch(Duration::MAX).is_ok() {}
-            };
-            *locked(&state.callback_thread) =
-                Some(spawn_without_signals("lh-call", run_callbacks)?);
+        }))
+    }
+
+    /// Starts the client's threads, unless that was done.
+    fn start(self: &Arc<Self>) -> Result<(), SdkError> {
+        // A callback must get past this without the lock, because `close` holds it while it waits
+        // for the callback.
+        if self.is_started.load(Ordering::Acquire) {
+            return Ok(());
         }
-        Ok(state)
+        self.client.start()?;
+        let mut callback_thread = locked(&self.callback_thread);
+        if !self.uses_event_loop && !self.is_started.load(Ordering::Acquire) {
+            let state = Arc::clone(self);
+            *callback_thread = Some(spawn_without_signals("lh-call", move || {
+                state.is_started.store(true, Ordering::Release);
+                state.callback_thread_id.get_or_init(|| thread::current().id());
+                while state.dispatch(Duration::MAX).is_ok() {}
+            })?);
+        }
+        self.is_started.store(true, Ordering::Release);
+        Ok(())
     }
 
     fn dispatch(&self, wait: Duration) -> Result<(), SdkError> {
@@ -241,7 +262,8 @@ impl ClientState {
 
 /// Fails if the pointer is NULL, or if the client belongs to the parent of this forked process.
 fn client_state(client: Option<&CClient>) -> Result<&Arc<ClientState>, SdkError> {
-    non_null("client", client)?.get()
+    let state = non_null("client", client)?;
+    state.client.events().map(|_| state)
 }
 
 /// Borrows a C array of `lh_line` as pairs of feature and units.

@@ -74,7 +74,33 @@ unsafe extern "C" fn lh_config_set_tls(
         settings.ca = Some(path(non_null("ca", ca)?));
         settings.certificate = certificate.map(path);
         settings.key = key.map(path);
+        [settings.ca_pem, settings.certificate_pem, settings.key_pem] = [None, None, None];
         settings.server_name = optional_string("server_name", name)?;
+        Ok(())
+    });
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn lh_config_set_tls_pem(
+    config: Option<&mut Config>,
+    ca: *const u8,
+    ca_size: usize,
+    certificate: *const u8,
+    certificate_size: usize,
+    key: *const u8,
+    key_size: usize,
+    server_name: *const c_char,
+) {
+    apply_setter(config, |Config { settings, .. }| {
+        // SAFETY: the header requires NULL or so many bytes, and NULL or a zero-terminated string.
+        unsafe {
+            settings.ca_pem = Some(non_null("ca", optional_bytes("ca", ca, ca_size)?)?);
+            settings.certificate_pem =
+                optional_bytes("certificate", certificate, certificate_size)?;
+            settings.key_pem = optional_bytes("key", key, key_size)?;
+            settings.server_name = optional_string("server_name", c_str(server_name))?;
+        }
+        [settings.ca, settings.certificate, settings.key] = [None, None, None];
         Ok(())
     });
 }
@@ -144,6 +170,28 @@ fn apply_setter(
     {
         config.first_error.get_or_insert(error);
     }
+}
+
+/// Copies the array argument `name`, which may be NULL.
+///
+/// # Safety
+/// `bytes` is NULL or has `size` bytes.
+unsafe fn optional_bytes(
+    name: &str,
+    bytes: *const u8,
+    size: usize,
+) -> Result<Option<Vec<u8>>, SdkError> {
+    /// A larger size is probably not that of the array. All public CAs together have 0.2 MB.
+    const SIZE_MAX: usize = 16 << 20;
+    if bytes.is_null() {
+        return Ok(None);
+    }
+    if size > SIZE_MAX {
+        let text = format!("`{name}_size` is {size}: expected the number of bytes");
+        return Err(SdkError::Invalid(text));
+    }
+    // SAFETY: the pointer is not NULL, and the caller guarantees the rest.
+    Ok(Some(unsafe { std::slice::from_raw_parts(bytes, size) }.to_vec()))
 }
 
 /// Copies the string argument `name`, which may be NULL, but must otherwise be UTF-8.

@@ -14,6 +14,13 @@ use std::ffi::{CStr, c_char};
 
 use leasehold_embedded::SdkError;
 
+// Rust registers the destructors of thread-local values with this function of glibc, which takes the
+// dynamic loader's lock. `dlopen` and `dlclose` hold that lock while they run a plug-in's
+// constructors and destructors, so the client's threads would stand still while these wait for them.
+// A hidden weak symbol is never bound to another library. So Rust finds it missing, and uses
+// `pthread_key_create` instead. That is safe because this library is never unloaded (`build.rs`).
+std::arch::global_asm!(".weak __cxa_thread_atexit_impl", ".hidden __cxa_thread_atexit_impl");
+
 #[unsafe(no_mangle)]
 extern "C" fn lh_version() -> *const c_char {
     concat!(env!("CARGO_PKG_VERSION"), "\0").as_ptr().cast()
