@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from . import _native
-from ._base import TIMEOUT, BaseClient, BaseLicense, Features, lines, milliseconds
-from ._errors import Invalid, LeaseholdError
+from ._base import TIMEOUT, Answer, BaseClient, BaseLicense, Features, abandon, lines, milliseconds
+from ._errors import Invalid, unwrap
 
 
 class AsyncLicense(BaseLicense):
@@ -32,23 +31,24 @@ class AsyncClient(BaseClient):
     that loop is blocked."""
 
     async def checkout(self, features: Features, *, wait: float = 0) -> AsyncLicense:
-        """Like `Client.checkout`. If the task is canceled, no unit stays checked out."""
+        """Like `Client.checkout`. If the task is canceled, the checkout is, too."""
         loop = self._own_loop()
-        ticket = self._native.start_checkout(lines(features), milliseconds(wait))
+        self._early_flush.before_checkout()
+        ticket = unwrap(self._native.start_checkout(lines(features), milliseconds(wait)))
         answer = self._answers[ticket] = loop.create_future()
         try:
-            return AsyncLicense(await answer, self._held)
+            return AsyncLicense(unwrap(await answer), self)
         except asyncio.CancelledError:
             self._native.cancel(ticket)
-            if answer.done() and not answer.cancelled() and not answer.exception():
-                answer.result().checkin()
+            if answer.done() and not answer.cancelled():
+                abandon(answer.result())
             raise
         finally:
             del self._answers[ticket]
 
     async def flush(self, timeout: float = TIMEOUT) -> None:
         """Like `Client.flush`."""
-        await asyncio.to_thread(self._native.flush, milliseconds(timeout))
+        await asyncio.to_thread(self._flush, timeout)
 
     async def close(self, timeout: float = TIMEOUT) -> None:
         """Like `Client.close`."""
@@ -62,10 +62,10 @@ class AsyncClient(BaseClient):
 
     def _begin(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._answers: dict[int, asyncio.Future[_native.License]] = {}
+        self._answers: dict[int, asyncio.Future[Answer]] = {}
 
     def _own_loop(self) -> asyncio.AbstractEventLoop:
-        loop, descriptor = asyncio.get_running_loop(), self._native.event_fd()
+        loop, descriptor = asyncio.get_running_loop(), unwrap(self._native.event_fd())
         if self._loop is None or self._loop.is_closed():
             self._loop = loop
             loop.add_reader(descriptor, lambda: self._dispatch() or loop.remove_reader(descriptor))
@@ -73,12 +73,9 @@ class AsyncClient(BaseClient):
             raise Invalid("this client belongs to another event loop: open one for each loop")
         return loop
 
-    def _on_answer(self, ticket: int, answer: _native.License | LeaseholdError) -> None:
+    def _on_answer(self, ticket: int, answer: Answer) -> None:
         waiting = self._answers.get(ticket)
         if waiting is None or waiting.done():
-            if not isinstance(answer, LeaseholdError):
-                answer.checkin()
-        elif isinstance(answer, LeaseholdError):
-            waiting.set_exception(answer)
+            abandon(answer)
         else:
             waiting.set_result(answer)

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import inspect
 import logging
-import multiprocessing.util
 import os
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
-from typing import Any, Callable, NamedTuple, TypeVar, Union
+from typing import Callable, NamedTuple, TypeVar, Union
 
-from . import _native
-from ._errors import Closed, Forked, Invalid, LeaseholdError
+from . import _exit, _native
+from ._errors import Closed, Forked, Invalid, LeaseholdError, unwrap
+from ._operations import wait_for
 
 Features = Union[str, Iterable[str], Mapping[str, int]]
 """A feature or several, for one unit of each, or the units by feature."""
-File = Union[str, "os.PathLike[str]", None]
+File = Union[str, "os.PathLike[str]", bytes, None]
+"""The path of a PEM file, or its contents as bytes."""
+Answer = Union[_native.License, _native.Failure]
 SomeLicense = TypeVar("SomeLicense", bound="BaseLicense")
 
 TIMEOUT = 5.0
@@ -41,12 +42,12 @@ class BaseLicense:
     """Whether the engine may start work with the license. If it has lapsed, the engine may finish
     the running phone call, and the client tries to get a new one."""
 
-    def __init__(self, native: _native.License, held: dict[int, BaseLicense]) -> None:
-        self._native, self._held = native, held
+    def __init__(self, native: _native.License, client: BaseClient) -> None:
+        self._native, self._client = native, client
         self._watcher: Callable[[bool], object] | None = None
         # A method in Python would take longer than the check itself.
         self.is_valid = native.is_valid
-        held[native.number()] = self
+        client._held[native.number()] = self
 
     def time_left(self) -> float:
         """For how long the license stays valid without a renewal. 0: it is not valid."""
@@ -57,7 +58,7 @@ class BaseLicense:
     ) -> None:
         """Counts work for the vendor's bill. This does not wait for a node."""
         counts = (whole("count", it) for it in (recognitions, syntheses, cpa_results))
-        self._native.report(feature, *counts)
+        unwrap(self._native.report(feature, *counts))
 
     def watch(self, on_change: Callable[[bool], object]) -> None:
         """Calls `on_change(False)` when the license lapses, and `on_change(True)` when it is valid
@@ -65,17 +66,22 @@ class BaseLicense:
         if inspect.iscoroutinefunction(on_change):
             raise Invalid("a watcher must be a plain function: let it start a task")
         self._watcher = on_change
-        self._native.watch()
+        unwrap(self._native.watch())
 
     def checkin(self) -> None:
-        """Returns the units in the background. A second call does nothing."""
+        """Returns the units in the background. A second call does nothing.
+
+        In a worker of `multiprocessing.Pool`, and while uvicorn shuts down, this waits up to 1 s
+        until a node has the work, because these processes end without running exit handlers."""
         self._native.checkin()
-        self._held.pop(self._native.number(), None)
+        if self._client._held.pop(self._native.number(), None):
+            self._client._early_flush.after_checkin()
 
     def _checkin_and_wait(self, timeout: float) -> None:
         timeout_ms = milliseconds(timeout)
-        self._held.pop(self._native.number(), None)
-        self._native.checkin_and_wait(timeout_ms)
+        self._client._held.pop(self._native.number(), None)
+        wait_for(unwrap(self._native.start_checkin(timeout_ms)))
+        self._client._early_flush.after_checkin()
 
     def __enter__(self: SomeLicense) -> SomeLicense:  # noqa: PYI019 (Python 3.9 has no `Self`)
         return self
@@ -105,74 +111,97 @@ class BaseClient:
         nodes: `host:port` of 1 to 64 nodes, or the site of each by its address. Name at least one
             node of each site.
         site: the engine's own site, whose nodes the client prefers.
-        ca, certificate, key: PEM files, which the client reads again for each new connection.
-            Without `ca`, connections are not encrypted.
+        ca, certificate, key: paths of PEM files, which the client reads again for each new
+            connection, or their contents as `bytes`. Without `ca`, connections are not encrypted.
         server_name: the name in the nodes' certificates, if it is not the host of their addresses.
         learns_nodes: whether the client also uses the other nodes that these nodes name.
         build_date: `YYYY-MM-DD`. Licenses whose maintenance ended before it are not granted.
-        connect_timeout, request_timeout, checkout_timeout: the time to connect, for one request, and
-            for all attempts of a checkout.
+        connect_timeout, request_timeout, checkout_timeout: the time to connect, for one request,
+            and for all attempts of a checkout.
         """
         addresses = [nodes] if isinstance(nodes, str) else nodes
         sites = nodes if isinstance(nodes, Mapping) else {}
-        self._native = _native.Client(
+        opened = _native.Client.open(
             [(address, sites.get(address, "")) for address in addresses],
             site,
             learns_nodes,
-            (ca, certificate, key),
+            (path_or_pem(ca), path_or_pem(certificate), path_or_pem(key)),
             server_name,
-            [milliseconds(it) for it in (connect_timeout, request_timeout, checkout_timeout)],
+            tuple(milliseconds(it) for it in (connect_timeout, request_timeout, checkout_timeout)),
             build_date,
         )
+        self._native = unwrap(opened)
+        self._checkout_timeout = checkout_timeout
         self._held: dict[int, BaseLicense] = {}
-        # This runs at the exit of the program, and also of a worker of `multiprocessing`, which
-        # skips `atexit`. A forked child does not run it.
-        self._at_exit = multiprocessing.util.Finalize(None, self._close_at_exit, exitpriority=0)
+        self._early_flush = _exit.EarlyFlush(self._native)
         self._begin()
+        _exit.handlers.add(self._close_at_exit)
 
     def counts(self) -> Counts:
         """How many checkouts the client has in each state."""
-        return Counts(*self._native.counts())
+        counts = unwrap(self._native.counts())
+        return Counts(counts.asking, counts.active, counts.lapsed, counts.ending)
 
     def _begin(self) -> None:
-        """Arranges that `_dispatch` is called when events wait."""
+        """Sets up the state of a subclass."""
 
-    def _on_answer(self, ticket: int, answer: _native.License | LeaseholdError) -> None:
+    def _on_answer(self, ticket: int, answer: Answer) -> None:
         """Takes the answer of a started checkout."""
+
+    def _on_notice(self, event: _native.Event) -> None:
+        """Takes a log line or a change of a license, and runs the engine's code for it."""
+        if event.kind == "logged":
+            log.log(LEVELS[event.number], "%s", event.value)
+        elif (license := self._held.get(event.number)) and license._watcher:
+            try:
+                license._watcher(event.value)
+            except Exception:
+                log.exception("the function that watches a license has failed")
 
     def _dispatch(self) -> bool:
         """Handles the events that wait. Returns whether more may follow."""
         try:
-            while event := self._native.next_event():
-                self._handle(*event)
+            while event := unwrap(self._native.next_event()):
+                if event.kind == "answered":
+                    self._on_answer(event.number, event.value)
+                else:
+                    self._on_notice(event)
         except (Closed, Forked):
             return False
         return True
 
-    def _handle(self, kind: str, number: int, value: Any) -> None:
-        if kind == "logged":
-            log.log(LEVELS[number], "%s", value)
-        elif kind != "changed":
-            self._on_answer(number, value)
-        elif (license := self._held.get(number)) and license._watcher:
-            try:
-                license._watcher(value)
-            except Exception:
-                log.exception("the function that watches a license has failed")
+    def _flush(self, timeout: float) -> None:
+        wait_for(unwrap(self._native.start_flush(milliseconds(timeout))))
 
     def _close(self, timeout: float) -> None:
-        timeout_ms = milliseconds(timeout)
-        self._at_exit.cancel()
-        # A child has nothing to close.
-        with suppress(Forked):
-            self._native.close(timeout_ms)
+        closing = self._native.start_close(milliseconds(timeout))
         self._held.clear()
+        self._early_flush.stop()
+        # If KeyboardInterrupt or the like ends this wait, the exit handler stays, and waits again.
+        try:
+            wait_for(closing)
+        except LeaseholdError as error:
+            _exit.handlers.discard(self._close_at_exit)
+            # A forked child has nothing to close.
+            if not isinstance(error, Forked):
+                raise
+        _exit.handlers.discard(self._close_at_exit)
 
     def _close_at_exit(self) -> None:
         try:
             self._close(TIMEOUT)
         except LeaseholdError as error:
             log.error("%s", error)
+
+
+def abandon(answer: Answer | None) -> None:
+    """Returns the units of a checkout whose caller has stopped waiting."""
+    if isinstance(answer, _native.License):
+        answer.checkin()
+
+
+def path_or_pem(file: File) -> str | bytes | None:
+    return file if file is None or isinstance(file, bytes) else os.fsdecode(file)
 
 
 def lines(features: Features) -> list[tuple[str, int]]:

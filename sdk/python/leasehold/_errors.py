@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+from typing import TypeVar
+
+from ._native import Failure
+
+T = TypeVar("T")
+
 
 class LeaseholdError(Exception):
     """The base of all exceptions of this package."""
@@ -55,3 +61,16 @@ class Closed(LeaseholdError):
 
 class Forked(LeaseholdError):
     """The client belongs to the parent of this process. Open a new one."""
+
+
+CLASSES = {it.__name__: it for it in (Unavailable, Overloaded, Invalid, Closed, Forked)}
+
+
+def unwrap(outcome: T | Failure) -> T:
+    """Returns the result of a native function, or raises its failure."""
+    if not isinstance(outcome, Failure):
+        return outcome
+    if outcome.kind == "Denied":
+        units = (outcome.units_in_use, outcome.units_frozen, outcome.units_entitled)
+        raise Denied(outcome.text, outcome.reason, outcome.retry_after_ms, outcome.feature, units)
+    raise CLASSES.get(outcome.kind, LeaseholdError)(outcome.text)

@@ -1,11 +1,32 @@
-"""The client whose functions block."""
+"""The client whose functions block.
+
+It waits only in `threading`, `select` and `time`. gevent patches these modules, so a waiting
+greenlet lets the others run. The first checkout starts two threads:
+
+* `leasehold` reads the native client's events, and wakes the callers whose answers have arrived.
+* `leasehold-notices` runs watchers and log handlers, so these may block or check out.
+"""
 
 from __future__ import annotations
 
 import select
 import threading
+import time
+from collections import deque
 
-from ._base import TIMEOUT, BaseClient, BaseLicense, Features, lines, milliseconds
+from . import _native
+from ._base import TIMEOUT, Answer, BaseClient, BaseLicense, Features, abandon, lines, milliseconds
+from ._errors import Unavailable, unwrap
+from ._operations import start_daemon
+
+ANSWER_GRACE = 5.0
+"""The native client answers by the checkout's deadline. If it is this late, it is stuck."""
+DISPATCH_INTERVAL = 0.1
+"""How often a waiting caller reads the events itself, in case the client's thread can't run."""
+DISPATCH_INTERVAL_WITHOUT_THREADS = 0.002
+"""The same if the client could not start its threads."""
+LOG_DROP_THRESHOLD = 1000
+"""While this many notices wait for a slow handler, further log lines are dropped."""
 
 
 class License(BaseLicense):
@@ -16,17 +37,47 @@ class License(BaseLicense):
         self._checkin_and_wait(timeout)
 
 
+class Waiter:
+    """A caller that waits for the answer to its checkout."""
+
+    def __init__(self) -> None:
+        self.answer: Answer | None = None
+        # This is released when the answer is there. It is several times faster than an `Event`.
+        self.answered = threading.Lock()
+        self.answered.acquire()
+
+
 class Client(BaseClient):
-    """Any thread may use a client. After `os.fork`, the child must open its own."""
+    """Any thread or greenlet may use a client. A forked child may use it only if the parent has
+    not done so before the fork."""
 
     def checkout(self, features: Features, *, wait: float = 0) -> License:
         """Checks out all of the units, or none. If they are in use, this waits up to `wait`
-        seconds (at most 60) for them. Raises `Denied` or `Unavailable`."""
-        return License(self._native.checkout(lines(features), milliseconds(wait)), self._held)
+        seconds (at most 60) for them. Raises `Denied` or `Unavailable`. An exception that ends the
+        wait, such as `KeyboardInterrupt`, cancels the checkout."""
+        wanted, wait_ms = lines(features), milliseconds(wait)
+        # In a forked child, this raises `Forked` before it takes a lock of the parent's threads.
+        descriptor = unwrap(self._native.event_fd())
+        if not self._is_started:
+            self._start_threads(descriptor)
+        self._early_flush.before_checkout()
+        waiter, ticket = Waiter(), 0
+        try:
+            with self._lock:
+                ticket = unwrap(self._native.start_checkout(wanted, wait_ms))
+                self._waiters[ticket] = waiter
+            answer = self._wait_for_answer(waiter, self._checkout_timeout + wait + ANSWER_GRACE)
+            return License(unwrap(answer), self)
+        except BaseException:
+            self._native.cancel(ticket)
+            with self._lock:
+                self._waiters.pop(ticket, None)
+            abandon(waiter.answer)
+            raise
 
     def flush(self, timeout: float = TIMEOUT) -> None:
         """Reports all work now, and waits until nodes have confirmed that and all check-ins."""
-        self._native.flush(milliseconds(timeout))
+        self._flush(timeout)
 
     def close(self, timeout: float = TIMEOUT) -> None:
         """Checks all licenses in, and waits as `flush` does. The client is closed even if this
@@ -40,10 +91,67 @@ class Client(BaseClient):
         self.close()
 
     def _begin(self) -> None:
-        threading.Thread(target=self._follow_events, name="leasehold", daemon=True).start()
+        # Events are dispatched under this lock, so no answer arrives before its waiter is known.
+        # It is reentrant, because a signal handler may check out.
+        self._lock = threading.RLock()
+        self._waiters: dict[int, Waiter] = {}
+        # `None` marks the end.
+        self._notices: deque[_native.Event | None] = deque()
+        self._is_started = False
+        self._dispatch_interval = DISPATCH_INTERVAL
 
-    def _follow_events(self) -> None:
+    def _wait_for_answer(self, waiter: Waiter, timeout: float) -> Answer:
+        deadline = time.monotonic() + timeout
+        while waiter.answer is None:
+            if time.monotonic() > deadline:
+                raise Unavailable(f"the client's I/O thread has not answered in {timeout:g} s")
+            if not waiter.answered.acquire(timeout=self._dispatch_interval):
+                # A greenlet that waits during a fork goes on in the child, too.
+                unwrap(self._native.event_fd())
+                self._dispatch()
+        return waiter.answer
+
+    def _start_threads(self, descriptor: int) -> None:
+        """This waits for the first checkout, because a server may fork and apply gevent's patches
+        after it has imported the module that opens the client."""
+        with self._lock:
+            if self._is_started:
+                return
+            self._notice_count = threading.Semaphore(0)
+            self._is_started = True
+        try:
+            start_daemon("leasehold", lambda: self._follow_events(descriptor))
+            start_daemon("leasehold-notices", self._follow_notices)
+        except RuntimeError:
+            # Python 3.12 and later start no thread while the program exits.
+            self._dispatch_interval = DISPATCH_INTERVAL_WITHOUT_THREADS
+
+    def _follow_events(self, descriptor: int) -> None:
         events = select.poll()
-        events.register(self._native.event_fd(), select.POLLIN)
+        events.register(descriptor, select.POLLIN)
         while self._dispatch():
             events.poll()
+        self._queue_notice(None)
+
+    def _follow_notices(self) -> None:
+        while self._notice_count.acquire() and (event := self._notices.popleft()):
+            super()._on_notice(event)
+
+    def _dispatch(self) -> bool:
+        with self._lock:
+            return super()._dispatch()
+
+    def _on_answer(self, ticket: int, answer: Answer) -> None:
+        if waiter := self._waiters.pop(ticket, None):
+            waiter.answer = answer
+            waiter.answered.release()
+        else:
+            abandon(answer)
+
+    def _on_notice(self, event: _native.Event) -> None:
+        if event.kind != "logged" or len(self._notices) < LOG_DROP_THRESHOLD:
+            self._queue_notice(event)
+
+    def _queue_notice(self, event: _native.Event | None) -> None:
+        self._notices.append(event)
+        self._notice_count.release()

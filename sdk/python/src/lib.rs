@@ -2,60 +2,113 @@
 //! blocking license client. The package's Python files build the public API on it, and
 //! `leasehold/_native.pyi` has its type stubs.
 //!
-//! No function holds the GIL while it waits, and none calls back into Python. Python polls a file
-//! descriptor (`event_fd`) and takes the events itself (`next_event`).
+//! **No function here gives up the GIL.** If a daemon thread takes the GIL back while the program
+//! exits, CPython before 3.14 ends it with `pthread_exit`. That unwinds the thread's stack, and can
+//! crash the process at a Rust frame. So a function here must not:
+//!
+//! * wait for a node. Python waits, for `event_fd` or for an [`Operation`]. That also lets signal
+//!   handlers and gevent's other greenlets run.
+//! * run Python code, such as the constructor of an exception. It returns a [`Failure`] instead.
+//! * create a tuple, a list or an iterator, because that can start the garbage collector, which
+//!   runs Python code.
 
 use std::path::PathBuf;
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use leasehold_embedded::{
     ClientEvent, ClientSettings, ClientStatus, Deadlines, EmbeddedClient, Endpoint, License,
-    PendingResult, SdkError, Usage, reason_name,
+    PendingResult, ProcessLocal, SdkError, Usage, locked, reason_name, spawn_without_signals,
 };
+use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
-use pyo3::{IntoPyObjectExt, import_exception};
-
-import_exception!(leasehold._errors, Denied);
-import_exception!(leasehold._errors, Unavailable);
-import_exception!(leasehold._errors, Overloaded);
-import_exception!(leasehold._errors, Invalid);
-import_exception!(leasehold._errors, Closed);
-import_exception!(leasehold._errors, Forked);
-import_exception!(leasehold._errors, LeaseholdError);
-
-/// How often a blocking function lets Python handle signals, such as Ctrl-C.
-const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
+use pyo3::types::{PyBytes, PyList};
 
 #[pymodule]
 fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("version", env!("CARGO_PKG_VERSION"))?;
+    // PyO3 would create a missing class at its first use, and give up the GIL for that.
     module.add_class::<NativeClient>()?;
-    module.add_class::<NativeLicense>()
+    module.add_class::<NativeLicense>()?;
+    module.add_class::<Operation>()?;
+    module.add_class::<Event>()?;
+    module.add_class::<Counts>()?;
+    module.add_class::<Failure>()
 }
 
 #[pyclass(frozen, name = "Client")]
-struct NativeClient(EmbeddedClient);
+struct NativeClient(Arc<EmbeddedClient>);
 
 #[pyclass(frozen, name = "License")]
 struct NativeLicense(License);
 
+/// A flush, a check-in or a close that runs in the background.
+#[pyclass(frozen)]
+struct Operation(ProcessLocal<Mutex<PollResult>>);
+
+/// Takes the result of an operation, if it has one.
+type PollResult = Box<dyn FnMut() -> Option<Result<(), SdkError>> + Send>;
+
+/// A [`ClientEvent`]. `number` is its ticket, its license or its log level.
+#[pyclass(frozen, get_all)]
+struct Event {
+    kind: &'static str,
+    number: u64,
+    value: Py<PyAny>,
+}
+
+#[pyclass(frozen, get_all)]
+struct Counts {
+    asking: usize,
+    active: usize,
+    lapsed: usize,
+    ending: usize,
+}
+
+/// An error as a value. `leasehold._errors` turns it into an exception.
+#[pyclass(frozen, get_all)]
+#[derive(Default)]
+struct Failure {
+    /// The name of the exception's class.
+    kind: &'static str,
+    text: String,
+    /// This field and the following ones are set only for a denial.
+    reason: &'static str,
+    retry_after_ms: u64,
+    feature: Option<String>,
+    units_in_use: u64,
+    units_frozen: u64,
+    units_entitled: u64,
+}
+
+/// A `Result` that reaches Python as one of its two values, and never as an exception.
+#[derive(IntoPyObject)]
+enum Outcome<T> {
+    Done(T),
+    Failed(Failure),
+}
+
 #[pymethods]
 impl NativeClient {
-    /// `tls` has the authority, the certificate and the key.
-    #[new]
-    fn new(
-        nodes: Vec<(String, String)>,
+    /// `tls` has the authority, the certificate and the key: each as a path, as PEM or as `None`.
+    #[staticmethod]
+    fn open(
+        nodes: &Bound<'_, PyList>,
         site: String,
         learns_nodes: bool,
-        tls: [Option<PathBuf>; 3],
+        tls: (Bound<'_, PyAny>, Bound<'_, PyAny>, Bound<'_, PyAny>),
         server_name: Option<String>,
-        deadlines_ms: [u64; 3],
+        deadlines_ms: (u64, u64, u64),
         build_date: Option<String>,
-    ) -> PyResult<Self> {
-        let nodes = nodes.into_iter().map(|(address, site)| Endpoint { address, site }).collect();
-        let [ca, certificate, key] = tls;
-        let [connect_ms, call_ms, checkout_ms] = deadlines_ms;
-        let deadlines = Deadlines { connect_ms, call_ms, checkout_ms };
+    ) -> PyResult<Outcome<Self>> {
+        let nodes = nodes
+            .iter()
+            .map(|node| node.extract().map(|(address, site)| Endpoint { address, site }))
+            .collect::<PyResult<_>>()?;
+        let (ca, ca_pem) = path_or_pem(&tls.0)?;
+        let (certificate, certificate_pem) = path_or_pem(&tls.1)?;
+        let (key, key_pem) = path_or_pem(&tls.2)?;
+        let (connect_ms, call_ms, checkout_ms) = deadlines_ms;
         let settings = ClientSettings {
             nodes,
             learns_nodes,
@@ -63,64 +116,72 @@ impl NativeClient {
             ca,
             certificate,
             key,
+            ca_pem,
+            certificate_pem,
+            key_pem,
             server_name,
-            deadlines,
+            deadlines: Deadlines { connect_ms, call_ms, checkout_ms },
             build_date,
         };
-        EmbeddedClient::open(&settings).map(Self).map_err(to_exception)
+        Ok(EmbeddedClient::open(&settings).map(|client| Self(Arc::new(client))).into())
     }
 
-    fn checkout(
-        &self,
-        py: Python<'_>,
-        lines: Vec<(String, u64)>,
-        wait_ms: u64,
-    ) -> PyResult<NativeLicense> {
-        wait(py, self.0.checkout(&borrow_lines(&lines), wait_ms)).map(NativeLicense)
-    }
-
-    fn start_checkout(&self, lines: Vec<(String, u64)>, wait_ms: u64) -> PyResult<u64> {
-        self.0.start_checkout(&borrow_lines(&lines), wait_ms).map_err(to_exception)
+    fn start_checkout(&self, lines: &Bound<'_, PyList>, wait_ms: u64) -> PyResult<Outcome<u64>> {
+        let lines: Vec<(String, u64)> =
+            lines.iter().map(|line| line.extract()).collect::<PyResult<_>>()?;
+        let lines: Vec<_> =
+            lines.iter().map(|(feature, units)| (feature.as_str(), *units)).collect();
+        Ok(self.0.start_checkout(&lines, wait_ms).into())
     }
 
     fn cancel(&self, ticket: u64) {
         self.0.cancel(ticket);
     }
 
-    fn event_fd(&self) -> PyResult<i32> {
-        Ok(self.0.events().map_err(to_exception)?.descriptor())
+    fn event_fd(&self) -> Outcome<i32> {
+        self.0.events().map(|events| events.descriptor()).into()
     }
 
-    /// The next event as its kind, a number and a value. This does not wait.
-    fn next_event(&self, py: Python<'_>) -> PyResult<Option<(&'static str, u64, Py<PyAny>)>> {
-        let event = self.0.events().and_then(|events| events.next(Duration::ZERO));
-        let Some(event) = event.map_err(to_exception)? else { return Ok(None) };
-        Ok(Some(match event {
-            ClientEvent::Answered { ticket, answer: Ok(license) } => {
-                ("granted", ticket, NativeLicense(license).into_py_any(py)?)
-            }
-            ClientEvent::Answered { ticket, answer: Err(error) } => {
-                ("failed", ticket, to_exception(error).into_py_any(py)?)
-            }
-            ClientEvent::Changed { license, is_valid } => {
-                ("changed", license, is_valid.into_py_any(py)?)
-            }
-            ClientEvent::Logged { level, text } => ("logged", level as u64, text.into_py_any(py)?),
-        }))
+    fn next_event(&self, py: Python<'_>) -> PyResult<Outcome<Option<Event>>> {
+        Ok(match self.0.events().and_then(|events| events.next(Duration::ZERO)) {
+            Ok(event) => Outcome::Done(event.map(|event| Event::new(py, event)).transpose()?),
+            Err(error) => Outcome::Failed(error.into()),
+        })
     }
 
-    fn counts(&self, py: Python<'_>) -> PyResult<(usize, usize, usize, usize)> {
-        let ClientStatus { asking, active, lapsed, ending } =
-            py.detach(|| self.0.status()).map_err(to_exception)?;
-        Ok((asking, active, lapsed, ending))
+    /// This waits only for the client's I/O thread, which never needs the GIL.
+    fn counts(&self) -> Outcome<Counts> {
+        let status = self.0.status();
+        status
+            .map(|ClientStatus { asking, active, lapsed, ending }| Counts {
+                asking,
+                active,
+                lapsed,
+                ending,
+            })
+            .into()
     }
 
-    fn flush(&self, py: Python<'_>, timeout_ms: u64) -> PyResult<()> {
-        wait(py, self.0.flush(Duration::from_millis(timeout_ms)))
+    fn start_flush(&self, timeout_ms: u64) -> Outcome<Operation> {
+        self.0.flush(Duration::from_millis(timeout_ms)).map(Operation::from).into()
     }
 
-    fn close(&self, py: Python<'_>, timeout_ms: u64) -> PyResult<()> {
-        py.detach(|| self.0.close(Duration::from_millis(timeout_ms))).map_err(to_exception)
+    /// [`EmbeddedClient::close`] blocks, so it gets a thread.
+    fn start_close(&self, timeout_ms: u64) -> Operation {
+        let client = Arc::clone(&self.0);
+        let timeout = Duration::from_millis(timeout_ms);
+        let (sender, receiver) = mpsc::channel();
+        let close = move || drop(sender.send(client.close(timeout)));
+        if spawn_without_signals("lh-close", close).is_err() {
+            // Stalling other threads until the timeout is better than losing billed work.
+            let mut result = Some(self.0.close(timeout));
+            return Operation::new(move || result.take());
+        }
+        Operation::new(move || match receiver.try_recv() {
+            Ok(result) => Some(result),
+            Err(mpsc::TryRecvError::Empty) => None,
+            Err(mpsc::TryRecvError::Disconnected) => Some(Err(SdkError::Closed)),
+        })
     }
 }
 
@@ -144,61 +205,97 @@ impl NativeLicense {
         recognitions: u64,
         syntheses: u64,
         cpa_results: u64,
-    ) -> PyResult<()> {
-        self.0
-            .report(&feature, Usage { recognitions, syntheses, cpa_results })
-            .map_err(to_exception)
+    ) -> Option<Failure> {
+        let usage = Usage { recognitions, syntheses, cpa_results };
+        self.0.report(&feature, usage).err().map(Failure::from)
     }
 
-    fn watch(&self) -> PyResult<()> {
-        self.0.watch().map_err(to_exception)
+    fn watch(&self) -> Option<Failure> {
+        self.0.watch().err().map(Failure::from)
     }
 
     fn checkin(&self) {
         self.0.checkin();
     }
 
-    fn checkin_and_wait(&self, py: Python<'_>, timeout_ms: u64) -> PyResult<()> {
-        wait(py, self.0.confirmed_checkin(Duration::from_millis(timeout_ms)))
+    fn start_checkin(&self, timeout_ms: u64) -> Outcome<Operation> {
+        self.0.confirmed_checkin(Duration::from_millis(timeout_ms)).map(Operation::from).into()
     }
 }
 
-fn borrow_lines(lines: &[(String, u64)]) -> Vec<(&str, u64)> {
-    lines.iter().map(|(feature, units)| (feature.as_str(), *units)).collect()
-}
-
-/// Blocks until the result arrives, with the GIL released. A signal handler's exception, such as
-/// `KeyboardInterrupt`, ends the wait.
-fn wait<T: Send>(py: Python<'_>, pending: Result<PendingResult<T>, SdkError>) -> PyResult<T> {
-    let mut pending = pending.map_err(to_exception)?;
-    loop {
-        match py.detach(|| pending.wait_for(SIGNAL_POLL_INTERVAL)) {
-            Some(answer) => return answer.map_err(to_exception),
-            None => py.check_signals()?,
-        }
+#[pymethods]
+impl Operation {
+    /// Whether the operation has succeeded. After `True` or a failure, don't ask again.
+    fn poll(&self) -> Outcome<bool> {
+        let result = self.0.get().and_then(|poll| locked(poll)().transpose());
+        result.map(|done| done.is_some()).into()
     }
 }
 
-/// Converts an error to the matching exception of `leasehold._errors`.
-fn to_exception(error: SdkError) -> PyErr {
-    let text = error.to_string();
-    match error {
-        SdkError::Denied(denial) => {
-            let units = (denial.units_in_use, denial.units_frozen, denial.units_entitled);
-            Denied::new_err((
-                text,
-                reason_name(denial.reason),
-                denial.retry_after_ms,
-                denial.feature,
-                units,
-            ))
-        }
-        SdkError::Unavailable(_) => Unavailable::new_err(text),
-        SdkError::Overloaded(_) => Overloaded::new_err(text),
-        SdkError::Invalid(_) => Invalid::new_err(text),
-        SdkError::Closed => Closed::new_err(text),
-        SdkError::Forked => Forked::new_err(text),
-        // The asyncio task of a canceled checkout has its own exception already.
-        SdkError::Canceled | SdkError::Internal(_) => LeaseholdError::new_err(text),
+impl Operation {
+    fn new(poll: impl FnMut() -> Option<Result<(), SdkError>> + Send + 'static) -> Self {
+        Self(ProcessLocal::new(Mutex::new(Box::new(poll))))
+    }
+}
+
+impl From<PendingResult<()>> for Operation {
+    fn from(mut pending: PendingResult<()>) -> Self {
+        Self::new(move || pending.wait_for(Duration::ZERO))
+    }
+}
+
+impl Event {
+    fn new(py: Python<'_>, event: ClientEvent) -> PyResult<Self> {
+        let (kind, number, value) = match event {
+            ClientEvent::Answered { ticket, answer } => {
+                ("answered", ticket, Outcome::from(answer.map(NativeLicense)).into_py_any(py)?)
+            }
+            ClientEvent::Changed { license, is_valid } => {
+                ("changed", license, is_valid.into_py_any(py)?)
+            }
+            ClientEvent::Logged { level, text } => ("logged", level as u64, text.into_py_any(py)?),
+        };
+        Ok(Self { kind, number, value })
+    }
+}
+
+impl<T> From<Result<T, SdkError>> for Outcome<T> {
+    fn from(result: Result<T, SdkError>) -> Self {
+        result.map_or_else(|error| Self::Failed(error.into()), Self::Done)
+    }
+}
+
+impl From<SdkError> for Failure {
+    fn from(error: SdkError) -> Self {
+        let text = error.to_string();
+        let kind = match error {
+            SdkError::Denied(denial) => {
+                return Self {
+                    kind: "Denied",
+                    text,
+                    reason: reason_name(denial.reason),
+                    retry_after_ms: denial.retry_after_ms,
+                    feature: denial.feature,
+                    units_in_use: denial.units_in_use,
+                    units_frozen: denial.units_frozen,
+                    units_entitled: denial.units_entitled,
+                };
+            }
+            SdkError::Unavailable(_) => "Unavailable",
+            SdkError::Overloaded(_) => "Overloaded",
+            SdkError::Invalid(_) => "Invalid",
+            SdkError::Closed => "Closed",
+            SdkError::Forked => "Forked",
+            // The caller of a canceled checkout has its own exception already.
+            SdkError::Canceled | SdkError::Internal(_) => "LeaseholdError",
+        };
+        Self { kind, text, ..Self::default() }
+    }
+}
+
+fn path_or_pem(value: &Bound<'_, PyAny>) -> PyResult<(Option<PathBuf>, Option<Vec<u8>>)> {
+    match value.cast::<PyBytes>() {
+        Ok(pem) => Ok((None, Some(pem.as_bytes().to_vec()))),
+        Err(_) => Ok((value.extract()?, None)),
     }
 }
