@@ -196,3 +196,80 @@ fn deliver(state: &Arc<EmbeddedClientState>, outcomes: &mut Vec<CheckoutOutcome>
         let _ = caller.send(answer);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+    use std::time::{Duration, Instant};
+
+    use super::*;
+    use crate::{ClientSettings, Deadlines, EmbeddedClient, Endpoint};
+
+    const FEATURES: &[(&str, u64)] = &[("asr.tier1", 1)];
+
+    #[test]
+    fn canceling_drops_the_future_of_a_checkout() {
+        let (_node, client) = client_of_silent_node();
+        let ticket = client.start_checkout(FEATURES, 60_000).unwrap();
+        let task = running_task(&client);
+        client.cancel(ticket);
+        wait_for("the end of the task", || task.is_finished().then_some(()));
+        let event = client.events().unwrap().next(Duration::ZERO).unwrap();
+        assert!(matches!(
+            event,
+            Some(ClientEvent::Answered { answer: Err(SdkError::Canceled), .. })
+        ));
+        let _ = client.close(Duration::ZERO);
+    }
+
+    #[test]
+    fn dropping_a_pending_result_drops_the_future_of_its_checkout() {
+        let (_node, client) = client_of_silent_node();
+        let pending = client.checkout(FEATURES, 60_000).unwrap();
+        let task = running_task(&client);
+        drop(pending);
+        wait_for("the end of the task", || task.is_finished().then_some(()));
+        let _ = client.close(Duration::ZERO);
+    }
+
+    #[test]
+    fn closing_drops_the_future_of_a_checkout_before_it_flushes() {
+        let (_node, client) = client_of_silent_node();
+        let pending = client.checkout(FEATURES, 60_000).unwrap();
+        let task = running_task(&client);
+        let state = client.state().unwrap();
+        state.with_open(|open| open.checkouts.close(&state.events)).unwrap();
+        wait_for("the end of the task", || task.is_finished().then_some(()));
+        assert_eq!(pending.wait().unwrap_err(), SdkError::Closed);
+        let _ = client.close(Duration::ZERO);
+    }
+
+    fn client_of_silent_node() -> (TcpListener, EmbeddedClient) {
+        let node = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = node.local_addr().unwrap().to_string();
+        let settings = ClientSettings {
+            nodes: vec![Endpoint { address, site: String::new() }],
+            deadlines: Deadlines { checkout_ms: 60_000, ..Deadlines::default() },
+            ..ClientSettings::default()
+        };
+        (node, EmbeddedClient::open(&settings).unwrap())
+    }
+
+    fn running_task(client: &EmbeddedClient) -> AbortHandle {
+        let state = client.state().unwrap();
+        wait_for("the start of the task", || {
+            state.with_open(|open| open.checkouts.pending.values().next()?.task.clone()).unwrap()
+        })
+    }
+
+    fn wait_for<T>(description: &str, condition: impl Fn() -> Option<T>) -> T {
+        let deadline = Instant::now() + Duration::from_secs(20);
+        loop {
+            if let Some(value) = condition() {
+                return value;
+            }
+            assert!(Instant::now() < deadline, "timed out waiting for {description}");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+}

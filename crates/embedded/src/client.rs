@@ -203,7 +203,7 @@ impl EmbeddedClient {
         Ok(ticket)
     }
 
-    fn state(&self) -> Result<&Arc<EmbeddedClientState>, SdkError> {
+    pub(crate) fn state(&self) -> Result<&Arc<EmbeddedClientState>, SdkError> {
         self.state.get_or_replace(|inherited| {
             if inherited.is_used.load(Ordering::Relaxed) {
                 return Err(SdkError::Forked);
@@ -227,6 +227,9 @@ impl EmbeddedClientState {
     fn new(settings: &ClientSettings) -> Result<Arc<Self>, SdkError> {
         let config = settings.config()?;
         let tls = settings.tls()?;
+        // The first reading calls `dlsym`, which takes the dynamic loader's lock. In a plug-in's
+        // constructor this thread has that lock, and the I/O thread would wait for it.
+        let _ = Clock::Steady.now();
         let events = Arc::new(EventQueue::new()?);
         let runtime = Arc::new(Builder::new_current_thread().enable_all().build()?);
         let client = {
