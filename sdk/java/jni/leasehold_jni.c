@@ -1,5 +1,13 @@
-/* The native methods of leasehold.sdk.Native. Texts are arrays of UTF-8 with a zero at the end. */
+/* The native methods of leasehold.sdk.Native. Texts are arrays of UTF-8 with a zero at the end.
+ *
+ * Each class loader has its own copy of this library, which the JVM unloads with the class loader.
+ */
+#define _GNU_SOURCE
+#include <dlfcn.h>
 #include <jni.h>
+#include <link.h>
+#include <pthread.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -8,11 +16,68 @@
 #define NATIVE(type, name) JNIEXPORT type JNICALL Java_leasehold_sdk_Native_##name
 /* The parameter `owner` keeps the Java object reachable, so that its handle is not freed. */
 #define WITH_HANDLE JNIEnv *env, jclass class, jobject owner, jlong handle
-#define HANDLE(type) ((type *)(intptr_t)handle)
+#define HANDLE(field) (((struct handle *)(intptr_t)handle)->field)
+
+/* The functions of the C library. The linker would bind them to the first library with its soname
+ * that the process has loaded, which may be that of another jar. So `bind` looks them up. */
+/* clang-format off */
+#define FOR_EACH_FUNCTION(X) \
+    X(abi_version) X(version) X(reason_name) \
+    X(config_new) X(config_free) X(config_add_node) X(config_set_site) X(config_set_tls) \
+    X(config_set_tls_pem) X(config_set_deadlines) X(config_set_learns_nodes) \
+    X(config_set_build_date) X(config_set_log) X(config_use_event_loop) \
+    X(client_open) X(client_flush) X(client_close) X(client_free) X(client_counts) \
+    X(client_dispatch) X(checkout) X(checkout_start) X(checkout_cancel) \
+    X(license_is_valid) X(license_left_ms) X(license_watch) X(license_report) \
+    X(license_checkin) X(license_checkin_wait) X(license_free)
+#define DECLARE(name) __typeof__(lh_##name) *name;
+static struct { FOR_EACH_FUNCTION(DECLARE) } lh;
+/* clang-format on */
 
 static JavaVM *vm;
-static jclass native_class;
+/* A strong reference would keep the class loader alive for ever. The class can't be collected while
+ * this is used, because one of its native methods runs then. */
+static jweak native_class;
 static jmethodID failure_method, answer_method, change_method, log_method;
+
+/* ---- Handles ---- */
+
+/* A client or a license that Java holds. All are in a circular list, because the Java code that
+ * frees them can't run when its class loader is collected. */
+struct handle {
+    lh_client *client;
+    lh_license *license;
+    struct handle *previous, *next;
+};
+
+static struct handle handles = {NULL, NULL, &handles, &handles};
+static pthread_mutex_t handles_lock = PTHREAD_MUTEX_INITIALIZER;
+
+/* 0 if both are NULL. */
+static jlong new_handle(lh_client *client, lh_license *license) {
+    if (client == NULL && license == NULL) return 0;
+    struct handle *handle = malloc(sizeof *handle);
+    /* Without memory, the C library ends the process, too. */
+    if (handle == NULL) abort();
+    pthread_mutex_lock(&handles_lock);
+    *handle = (struct handle){client, license, &handles, handles.next};
+    handles.next->previous = handle;
+    handles.next = handle;
+    pthread_mutex_unlock(&handles_lock);
+    return (jlong)(intptr_t)handle;
+}
+
+static void free_handle(struct handle *handle) {
+    pthread_mutex_lock(&handles_lock);
+    handle->previous->next = handle->next;
+    handle->next->previous = handle->previous;
+    pthread_mutex_unlock(&handles_lock);
+    if (handle->license != NULL) lh.license_free(handle->license);
+    if (handle->client != NULL) lh.client_free(handle->client);
+    free(handle);
+}
+
+/* ---- Loading and unloading ---- */
 
 JNIEXPORT jint JNICALL JNI_OnLoad(JavaVM *loading, void *reserved) {
     JNIEnv *env;
@@ -20,7 +85,8 @@ JNIEXPORT jint JNICALL JNI_OnLoad(JavaVM *loading, void *reserved) {
     if ((*vm)->GetEnv(vm, (void **)&env, JNI_VERSION_1_8) != JNI_OK) return JNI_ERR;
     jclass class = (*env)->FindClass(env, "leasehold/sdk/Native");
     if (class == NULL) return JNI_ERR;
-    native_class = (*env)->NewGlobalRef(env, class);
+    native_class = (*env)->NewWeakGlobalRef(env, class);
+    if (native_class == NULL) return JNI_ERR;
     struct {
         jmethodID *id;
         const char *name, *type;
@@ -37,6 +103,35 @@ JNIEXPORT jint JNICALL JNI_OnLoad(JavaVM *loading, void *reserved) {
     return JNI_VERSION_1_8;
 }
 
+/* All clients are closed by now, because the thread of an open one keeps the class loader alive. */
+JNIEXPORT void JNICALL JNI_OnUnload(JavaVM *unloading, void *reserved) {
+    while (handles.next != &handles) free_handle(handles.next);
+    JNIEnv *env;
+    if ((*vm)->GetEnv(vm, (void **)&env, JNI_VERSION_1_8) != JNI_OK) return;
+    (*env)->DeleteWeakGlobalRef(env, native_class);
+}
+
+/* For dl_iterate_phdr: replaces `*path` by that of a loaded library with the same file name. */
+static int find_loaded(struct dl_phdr_info *library, size_t size, void *data) {
+    const char **path = data;
+    const char *name = strrchr(library->dlpi_name, '/');
+    if (name == NULL || strcmp(name, strrchr(*path, '/')) != 0) return 0;
+    *path = library->dlpi_name;
+    return 1;
+}
+
+/* Fills `lh` from the library at an absolute path. Returns NULL, or what has failed. The C library
+ * is never unloaded, so this uses the copy of an earlier class loader if there is one. */
+static const char *load_functions(const char *path) {
+    dl_iterate_phdr(find_loaded, &path);
+    void *library = dlopen(path, RTLD_NOW | RTLD_LOCAL);
+    if (library == NULL) return dlerror();
+#define LOOK_UP(name)                                                                              \
+    if ((*(void **)&lh.name = dlsym(library, "lh_" #name)) == NULL) return dlerror();
+    FOR_EACH_FUNCTION(LOOK_UP)
+    return NULL;
+}
+
 /* ---- From C to Java ---- */
 
 static jbyteArray bytes_of(JNIEnv *env, const char *text) {
@@ -50,7 +145,7 @@ static jbyteArray bytes_of(JNIEnv *env, const char *text) {
 /* NULL if Java has no memory for it. Then an exception is pending. */
 static jthrowable exception_of(JNIEnv *env, const lh_error *error) {
     jbyteArray text = bytes_of(env, error->text);
-    jbyteArray reason = bytes_of(env, lh_reason_name(error->reason));
+    jbyteArray reason = bytes_of(env, lh.reason_name(error->reason));
     jbyteArray feature = bytes_of(env, error->feature);
     if ((*env)->ExceptionCheck(env)) return NULL;
     jthrowable exception = (*env)->CallStaticObjectMethod(
@@ -83,13 +178,13 @@ static void leave(JNIEnv *env) {
 static void on_answer(void *user, lh_license *license, const lh_error *error) {
     JNIEnv *env = enter();
     if (env == NULL) {
-        lh_license_free(license);
+        lh.license_free(license);
         return;
     }
     jthrowable exception = error == NULL ? NULL : exception_of(env, error);
     if (!(*env)->ExceptionCheck(env)) {
         (*env)->CallStaticVoidMethod(env, native_class, answer_method, (jlong)(intptr_t)user,
-                                     (jlong)(intptr_t)license, exception);
+                                     new_handle(NULL, license), exception);
     }
     leave(env);
 }
@@ -116,8 +211,7 @@ static void on_log(void *user, lh_level level, const char *text) {
 static char *copy_of(JNIEnv *env, jbyteArray bytes) {
     if (bytes == NULL) return NULL;
     jsize length = (*env)->GetArrayLength(env, bytes);
-    char *copy = malloc((size_t)length);
-    /* Without memory, the C library ends the process, too. */
+    char *copy = malloc((size_t)length + 1);
     if (copy == NULL) abort();
     (*env)->GetByteArrayRegion(env, bytes, 0, length, (jbyte *)copy);
     return copy;
@@ -130,36 +224,70 @@ static char *copy_at(JNIEnv *env, jobjectArray texts, jsize at) {
     return copy;
 }
 
-/* `nodes` has an address and a site for each node. */
+NATIVE(void, bind)(JNIEnv *env, jclass class, jbyteArray file) {
+    char *path = copy_of(env, file);
+    const char *failure = load_functions(path);
+    char text[512] = "";
+    if (failure != NULL) {
+        snprintf(text, sizeof text, "%s", failure);
+    } else if (lh.abi_version() != LH_ABI_VERSION) {
+        snprintf(text, sizeof text, "the C library %s has ABI version %u: expected %d",
+                 lh.version(), lh.abi_version(), LH_ABI_VERSION);
+    }
+    free(path);
+    if (text[0] == '\0') return;
+    jclass error = (*env)->FindClass(env, "java/lang/UnsatisfiedLinkError");
+    if (error != NULL) (*env)->ThrowNew(env, error, text);
+}
+
+/* `pems` has the contents of the files with the CA, the certificate and the key. */
+static void set_tls_pem(JNIEnv *env, lh_config *config, jobjectArray pems,
+                        const char *server_name) {
+    enum { CA, CERTIFICATE, KEY, PEMS };
+    char *pem[PEMS];
+    size_t size[PEMS];
+    for (jsize at = 0; at < PEMS; at++) {
+        jbyteArray bytes = (*env)->GetObjectArrayElement(env, pems, at);
+        pem[at] = copy_of(env, bytes);
+        size[at] = bytes == NULL ? 0 : (size_t)(*env)->GetArrayLength(env, bytes);
+    }
+    lh.config_set_tls_pem(config, pem[CA], size[CA], pem[CERTIFICATE], size[CERTIFICATE], pem[KEY],
+                          size[KEY], server_name);
+    for (jsize at = 0; at < PEMS; at++) free(pem[at]);
+}
+
+/* `nodes` has an address and a site for each node. `pems` may be null. */
 NATIVE(jlong, open)
-(JNIEnv *env, jclass class, jobjectArray nodes, jobjectArray texts, jboolean learns_nodes,
- jint connect_ms, jint request_ms, jint checkout_ms) {
+(JNIEnv *env, jclass class, jobjectArray nodes, jobjectArray texts, jobjectArray pems,
+ jboolean learns_nodes, jint connect_ms, jint request_ms, jint checkout_ms) {
     enum { SITE, CA, CERTIFICATE, KEY, SERVER_NAME, BUILD_DATE, TEXTS };
-    lh_config *config = lh_config_new();
+    lh_config *config = lh.config_new();
     for (jsize at = 0; at + 1 < (*env)->GetArrayLength(env, nodes); at += 2) {
         char *address = copy_at(env, nodes, at), *site = copy_at(env, nodes, at + 1);
-        lh_config_add_node(config, address, site);
+        lh.config_add_node(config, address, site);
         free(address);
         free(site);
     }
     char *text[TEXTS];
     for (jsize at = 0; at < TEXTS; at++) text[at] = copy_at(env, texts, at);
-    lh_config_set_site(config, text[SITE]);
-    if (text[CA] || text[CERTIFICATE] || text[KEY] || text[SERVER_NAME]) {
-        lh_config_set_tls(config, text[CA], text[CERTIFICATE], text[KEY], text[SERVER_NAME]);
+    lh.config_set_site(config, text[SITE]);
+    if (pems != NULL) {
+        set_tls_pem(env, config, pems, text[SERVER_NAME]);
+    } else if (text[CA] || text[CERTIFICATE] || text[KEY] || text[SERVER_NAME]) {
+        lh.config_set_tls(config, text[CA], text[CERTIFICATE], text[KEY], text[SERVER_NAME]);
     }
-    lh_config_set_build_date(config, text[BUILD_DATE]);
+    lh.config_set_build_date(config, text[BUILD_DATE]);
     for (jsize at = 0; at < TEXTS; at++) free(text[at]);
-    lh_config_set_learns_nodes(config, learns_nodes);
-    lh_config_set_deadlines(config, (uint32_t)connect_ms, (uint32_t)request_ms,
+    lh.config_set_learns_nodes(config, learns_nodes);
+    lh.config_set_deadlines(config, (uint32_t)connect_ms, (uint32_t)request_ms,
                             (uint32_t)checkout_ms);
-    lh_config_set_log(config, on_log, NULL);
-    lh_config_use_event_loop(config);
+    lh.config_set_log(config, on_log, NULL);
+    lh.config_use_event_loop(config);
     lh_client *client;
     lh_error error;
-    throw_if(env, lh_client_open(config, &client, &error), &error);
-    lh_config_free(config);
-    return (jlong)(intptr_t)client;
+    throw_if(env, lh.client_open(config, &client, &error), &error);
+    lh.config_free(config);
+    return new_handle(client, NULL);
 }
 
 /* With `callback` 0, this waits and returns a license. Otherwise it returns a ticket. */
@@ -175,30 +303,30 @@ NATIVE(jlong, checkout)
     lh_license *license = NULL;
     uint64_t ticket = 0;
     lh_error error;
-    lh_client *client = HANDLE(lh_client);
+    lh_client *client = HANDLE(client);
     lh_status status =
         callback == 0
-            ? lh_checkout(client, lines, (size_t)count, (uint32_t)wait_ms, &license, &error)
-            : lh_checkout_start(client, lines, (size_t)count, (uint32_t)wait_ms, on_answer,
+            ? lh.checkout(client, lines, (size_t)count, (uint32_t)wait_ms, &license, &error)
+            : lh.checkout_start(client, lines, (size_t)count, (uint32_t)wait_ms, on_answer,
                                 (void *)(intptr_t)callback, &ticket, &error);
     for (jsize at = 0; at < count; at++) free((char *)lines[at].feature);
     free(lines);
     throw_if(env, status, &error);
-    return callback == 0 ? (jlong)(intptr_t)license : (jlong)ticket;
+    return callback == 0 ? new_handle(NULL, license) : (jlong)ticket;
 }
 
 NATIVE(void, cancel)(WITH_HANDLE, jlong ticket) {
-    lh_checkout_cancel(HANDLE(lh_client), (uint64_t)ticket);
+    lh.checkout_cancel(HANDLE(client), (uint64_t)ticket);
 }
 
 NATIVE(jboolean, dispatch)(WITH_HANDLE) {
-    return lh_client_dispatch(HANDLE(lh_client), UINT32_MAX, NULL) == LH_OK;
+    return lh.client_dispatch(HANDLE(client), UINT32_MAX, NULL) == LH_OK;
 }
 
 NATIVE(void, counts)(WITH_HANDLE, jlongArray out) {
     lh_counts counts = {0, 0, 0, 0};
     lh_error error;
-    lh_status status = lh_client_counts(HANDLE(lh_client), &counts, &error);
+    lh_status status = lh.client_counts(HANDLE(client), &counts, &error);
     uint64_t numbers[] = {counts.asking, counts.valid, counts.lapsed, counts.ending};
     (*env)->SetLongArrayRegion(env, out, 0, 4, (const jlong *)numbers);
     throw_if(env, status, &error);
@@ -206,52 +334,47 @@ NATIVE(void, counts)(WITH_HANDLE, jlongArray out) {
 
 NATIVE(void, flush)(WITH_HANDLE, jint timeout_ms) {
     lh_error error;
-    throw_if(env, lh_client_flush(HANDLE(lh_client), (uint32_t)timeout_ms, &error), &error);
+    throw_if(env, lh.client_flush(HANDLE(client), (uint32_t)timeout_ms, &error), &error);
 }
 
 NATIVE(void, close)(WITH_HANDLE, jint timeout_ms) {
     lh_error error;
-    throw_if(env, lh_client_close(HANDLE(lh_client), (uint32_t)timeout_ms, &error), &error);
-}
-
-NATIVE(void, freeClient)(JNIEnv *env, jclass class, jlong handle) {
-    lh_client_free(HANDLE(lh_client));
+    throw_if(env, lh.client_close(HANDLE(client), (uint32_t)timeout_ms, &error), &error);
 }
 
 NATIVE(jboolean, isValid)(WITH_HANDLE) {
-    return lh_license_is_valid(HANDLE(lh_license));
+    return lh.license_is_valid(HANDLE(license));
 }
 
 NATIVE(jlong, leftMs)(WITH_HANDLE) {
-    return (jlong)lh_license_left_ms(HANDLE(lh_license));
+    return (jlong)lh.license_left_ms(HANDLE(license));
 }
 
 NATIVE(void, watch)(WITH_HANDLE, jlong callback) {
     lh_error error;
     void *user = (void *)(intptr_t)callback;
-    throw_if(env, lh_license_watch(HANDLE(lh_license), on_change, user, &error), &error);
+    throw_if(env, lh.license_watch(HANDLE(license), on_change, user, &error), &error);
 }
 
 NATIVE(void, report)
 (WITH_HANDLE, jbyteArray feature, jlong recognitions, jlong syntheses, jlong cpa_results) {
     char *name = copy_of(env, feature);
     lh_error error;
-    lh_status status = lh_license_report(HANDLE(lh_license), name, (uint64_t)recognitions,
+    lh_status status = lh.license_report(HANDLE(license), name, (uint64_t)recognitions,
                                          (uint64_t)syntheses, (uint64_t)cpa_results, &error);
     free(name);
     throw_if(env, status, &error);
 }
 
 NATIVE(void, checkin)(WITH_HANDLE) {
-    lh_license_checkin(HANDLE(lh_license));
+    lh.license_checkin(HANDLE(license));
 }
 
 NATIVE(void, checkinAndWait)(WITH_HANDLE, jint timeout_ms) {
     lh_error error;
-    throw_if(env, lh_license_checkin_wait(HANDLE(lh_license), (uint32_t)timeout_ms, &error),
-             &error);
+    throw_if(env, lh.license_checkin_wait(HANDLE(license), (uint32_t)timeout_ms, &error), &error);
 }
 
-NATIVE(void, freeLicense)(JNIEnv *env, jclass class, jlong handle) {
-    lh_license_free(HANDLE(lh_license));
+NATIVE(void, free)(JNIEnv *env, jclass class, jlong handle) {
+    free_handle((struct handle *)(intptr_t)handle);
 }

@@ -19,13 +19,19 @@ import java.util.concurrent.ConcurrentHashMap;
  * <p>If the JVM ends while a client is open, the client reports its work. It checks no license in
  * then, because other shutdown hooks may still finish calls. A hook that does so must close the
  * client afterwards, or the bill lacks that work.
+ *
+ * <p>In an application server, close the client when the application is undeployed. An open client
+ * has a thread, which keeps the application's class loader from being collected.
  */
 public final class Client implements AutoCloseable {
     private static final Duration TIMEOUT = Duration.ofSeconds(5);
+    /** The client's thread ends at once after a close, unless a callback blocks it. */
+    private static final long THREAD_END_TIMEOUT_MS = 1000;
 
     private final long handle;
     private final Set<License> held = ConcurrentHashMap.newKeySet();
     private final Thread atExit = new Thread(this::flushAtExit, "leasehold-exit");
+    private final Thread callbacks = new Thread(this::runCallbacks, "leasehold");
 
     private Client(long handle) {
         this.handle = handle;
@@ -104,6 +110,19 @@ public final class Client implements AutoCloseable {
             Native.close(this, handle, timeoutMs);
         } finally {
             held.forEach(License::forget);
+            awaitThreadEnd();
+        }
+    }
+
+    /** Application servers report a leak if a thread outlives its application. */
+    private void awaitThreadEnd() {
+        if (Thread.currentThread() == callbacks) {
+            return;
+        }
+        try {
+            callbacks.join(THREAD_END_TIMEOUT_MS);
+        } catch (InterruptedException interrupted) {
+            Thread.currentThread().interrupt();
         }
     }
 
@@ -150,6 +169,7 @@ public final class Client implements AutoCloseable {
         private final List<String> nodes = new ArrayList<>();
         private String site;
         private Path ca, certificate, key;
+        private byte[][] pems;
         private String serverName;
         private LocalDate buildDate;
         private boolean learnsNodes = true;
@@ -181,6 +201,19 @@ public final class Client implements AutoCloseable {
             this.ca = ca;
             this.certificate = certificate;
             this.key = key;
+            pems = null;
+            return this;
+        }
+
+        /**
+         * Like {@link #tls}, with the contents of the files. To use a renewed certificate, open a
+         * new client. Of the two methods, the last call counts.
+         */
+        public Builder tlsPem(byte[] ca, byte[] certificate, byte[] key) {
+            if (ca == null) {
+                throw new IllegalArgumentException("TLS needs the certificate of the CA (ca)");
+            }
+            pems = new byte[][] {ca.clone(), copyOf(certificate), copyOf(key)};
             return this;
         }
 
@@ -217,15 +250,18 @@ public final class Client implements AutoCloseable {
         public Client open() {
             byte[][] texts = Native.allBytes(site, ca, certificate, key, serverName, buildDate);
             byte[][] addresses = Native.allBytes(nodes.toArray());
-            long handle =
-                    Native.open(addresses, texts, learnsNodes, connectMs, requestMs, checkoutMs);
+            long handle = Native.open(
+                    addresses, texts, pems, learnsNodes, connectMs, requestMs, checkoutMs);
             Client client = new Client(handle);
-            Handles.register(client, handle, Native::freeClient);
+            Handles.register(client, handle);
             Runtime.getRuntime().addShutdownHook(client.atExit);
-            Thread callbacks = new Thread(client::runCallbacks, "leasehold");
-            callbacks.setDaemon(true);
-            callbacks.start();
+            client.callbacks.setDaemon(true);
+            client.callbacks.start();
             return client;
+        }
+
+        private static byte[] copyOf(byte[] bytes) {
+            return bytes == null ? null : bytes.clone();
         }
     }
 }

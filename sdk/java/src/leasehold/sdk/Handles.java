@@ -5,7 +5,6 @@ import java.lang.ref.Reference;
 import java.lang.ref.ReferenceQueue;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
-import java.util.function.LongConsumer;
 
 /**
  * Frees the memory of a client or license when no thread can reach its object. So one thread may
@@ -13,15 +12,15 @@ import java.util.function.LongConsumer;
  */
 final class Handles {
     private static final ReferenceQueue<Object> UNREACHABLE = new ReferenceQueue<>();
-    private static final Map<Reference<?>, Runnable> FREES = new ConcurrentHashMap<>();
+    private static final Map<Reference<?>, Long> HANDLES = new ConcurrentHashMap<>();
 
     private Handles() {}
 
     /** Also frees the handles that have become unreachable, so that this needs no thread. */
-    static void register(Object owner, long handle, LongConsumer free) {
-        FREES.put(new PhantomReference<>(owner, UNREACHABLE), () -> free.accept(handle));
+    static void register(Object owner, long handle) {
+        HANDLES.put(new PhantomReference<>(owner, UNREACHABLE), handle);
         for (Reference<?> gone = UNREACHABLE.poll(); gone != null; gone = UNREACHABLE.poll()) {
-            FREES.remove(gone).run();
+            Native.free(HANDLES.remove(gone));
         }
     }
 }

@@ -2,11 +2,17 @@ package leasehold.sdk;
 
 import java.io.IOException;
 import java.io.InputStream;
+import java.nio.file.DirectoryStream;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.nio.file.Paths;
+import java.util.zip.CRC32;
+import java.util.zip.CheckedInputStream;
 
-/** Loads the native libraries from the jar. */
+/**
+ * Loads the native libraries from the jar. A JVM may have several versions of the jar, at once or
+ * one after the other, and each must run its own C library.
+ */
 final class Libraries {
     /** Names a folder for the files, for machines whose temporary folder is mounted with noexec. */
     private static final String FOLDER = "leasehold.tmpdir";
@@ -18,10 +24,10 @@ final class Libraries {
         try {
             Path folder = Files.createTempDirectory(Paths.get(parent), "leasehold");
             try {
-                load(folder, "libleasehold.so.0");
-                load(folder, "libleasehold_jni.so");
+                System.load(extract("libleasehold_jni.so", folder).toString());
+                Native.bind(Native.bytes(extract("libleasehold.so.0", folder)));
             } finally {
-                Files.delete(folder);
+                delete(folder);
             }
         } catch (IOException | UnsatisfiedLinkError error) {
             throw new UnsatisfiedLinkError("Leasehold's native libraries can't be loaded in " +
@@ -30,17 +36,30 @@ final class Libraries {
         }
     }
 
-    private static void load(Path folder, String name) throws IOException {
+    /**
+     * Copies a library into the folder. The file's name has its size and checksum, by which
+     * {@link Native#bind} recognizes a library that an earlier deployment has loaded.
+     */
+    private static Path extract(String name, Path folder) throws IOException {
         String machine = System.getProperty("os.name") + "-" + System.getProperty("os.arch");
         Path file = folder.resolve(name).toAbsolutePath();
         try (InputStream bytes = Libraries.class.getResourceAsStream(machine + "/" + name)) {
             if (bytes == null) {
                 throw new IOException("this jar was not built for " + machine);
             }
-            Files.copy(bytes, file);
-            System.load(file.toString());
-        } finally {
-            Files.deleteIfExists(file);
+            CRC32 checksum = new CRC32();
+            long size = Files.copy(new CheckedInputStream(bytes, checksum), file);
+            String unique = size + "-" + Long.toHexString(checksum.getValue()) + "-" + name;
+            return Files.move(file, file.resolveSibling(unique));
         }
+    }
+
+    private static void delete(Path folder)throws IOException {
+        try (DirectoryStream<Path> files = Files.newDirectoryStream(folder)) {
+            for (Path file : files) {
+                Files.delete(file);
+            }
+        }
+        Files.delete(folder);
     }
 }

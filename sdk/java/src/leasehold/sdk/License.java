@@ -23,7 +23,7 @@ public final class License implements AutoCloseable {
     static License of(long handle, Set<License> held) {
         License license = new License(handle, held);
         held.add(license);
-        Handles.register(license, handle, Native::freeLicense);
+        Handles.register(license, handle);
         return license;
     }
 

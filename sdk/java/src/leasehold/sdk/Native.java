@@ -34,8 +34,11 @@ final class Native {
 
     private Native() {}
 
-    static native long open(byte[][] nodes, byte[][] texts, boolean learnsNodes, int connectMs,
-            int requestMs, int checkoutMs);
+    static native void bind(byte[] file);
+    static native void free(long handle);
+
+    static native long open(byte[][] nodes, byte[][] texts, byte[][] pems, boolean learnsNodes,
+            int connectMs, int requestMs, int checkoutMs);
     static native long checkout(Client owner, long handle, byte[][] features, long[] units,
             int waitMs, long callback) throws LeaseholdException;
     static native void cancel(Client owner, long handle, long ticket);
@@ -43,7 +46,6 @@ final class Native {
     static native void counts(Client owner, long handle, long[] numbers);
     static native void flush(Client owner, long handle, int timeoutMs) throws LeaseholdException;
     static native void close(Client owner, long handle, int timeoutMs) throws LeaseholdException;
-    static native void freeClient(long handle);
 
     static native boolean isValid(License owner, long handle);
     static native long leftMs(License owner, long handle);
@@ -53,7 +55,6 @@ final class Native {
     static native void checkin(License owner, long handle);
     static native void checkinAndWait(License owner, long handle, int timeoutMs)
             throws LeaseholdException;
-    static native void freeLicense(long handle);
 
     static byte[] bytes(Object text) {
         if (text != null && text.toString().indexOf('\0') >= 0) {
