@@ -9,6 +9,8 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/wait.h>
+#include <unistd.h>
 
 #include "leasehold.h"
 
@@ -24,6 +26,13 @@ void *malloc(size_t size) {
     return __libc_malloc(size);
 }
 #endif
+
+/* The function of glibc takes the loader's lock, which is held while a plug-in's constructor or
+ * destructor waits for the library. So the library must never call it. */
+int __cxa_thread_atexit_impl(void (*destructor)(void *), void *value, void *library) {
+    fputs("the library has registered a thread-local destructor with the loader\n", stderr);
+    abort();
+}
 
 static lh_client *open_client(const char *node, bool uses_event_loop) {
     lh_config *config = lh_config_new();
@@ -82,6 +91,22 @@ static void a_mistake_is_an_error_that_names_it(void) {
     assert(!lh_license_is_valid(license));
     assert(lh_license_report(license, "asr.tier1", 1, 0, 0, NULL) == LH_CLOSED);
     lh_license_free(license);
+}
+
+static void no_error_shows_a_key(void) {
+    const char key[] = "-----BEGIN PRIVATE KEY-----\nc2VjcmV0\n-----END PRIVATE KEY-----\n";
+    lh_config *config = lh_config_new();
+    lh_client *client;
+    lh_config_add_node(config, address, NULL);
+    lh_config_set_tls(config, key, key, key, NULL);
+    REFUSES(lh_client_open(config, &client, &error), "looks like the file's contents");
+    assert(strstr(error.text, "c2VjcmV0") == NULL);
+    lh_config_set_tls_pem(config, key, strlen(key), NULL, 0, NULL, 0, NULL);
+    REFUSES(lh_client_open(config, &client, &error), "<CA given as bytes>");
+    assert(strstr(error.text, "c2VjcmV0") == NULL);
+    lh_config_set_tls_pem(config, key, (size_t)-1, NULL, 0, NULL, 0, NULL);
+    REFUSES(lh_client_open(config, &client, &error), "`ca_size`");
+    lh_config_free(config);
 }
 
 static void names_fit_the_header(void) {
@@ -163,16 +188,60 @@ static void each_started_checkout_is_answered_once_before_close_returns(bool use
     lh_client_free(client);
 }
 
+static void post_answer(void *answered, lh_license *license, const lh_error *failure) {
+    assert(failure == NULL);
+    lh_license_free(license);
+    sem_post(answered);
+}
+
+/* Returns the status of a checkout in a child process, which then frees the client. */
+static lh_status check_out_in_child(lh_client *client, bool uses_event_loop) {
+    if (fork() != 0) {
+        int status;
+        assert(wait(&status) > 0 && WIFEXITED(status));
+        return (lh_status)WEXITSTATUS(status);
+    }
+    sem_t answered;
+    sem_init(&answered, 0, 0);
+    lh_status status = lh_checkout_start(client, &LINE, 1, 0, post_answer, &answered, NULL, NULL);
+    if (status == LH_OK) {
+        if (uses_event_loop) {
+            while (sem_trywait(&answered) != 0) assert(!lh_client_dispatch(client, 60000, NULL));
+        } else {
+            sem_wait(&answered);
+        }
+        assert(lh_client_close(client, 60000, NULL) == LH_OK);
+    }
+    lh_client_free(client);
+    /* The child can't free what is the parent's, so it must end without a check for leaks. */
+    char command[16];
+    snprintf(command, sizeof command, "exit %d", status);
+    execlp("sh", "sh", "-c", command, (char *)NULL);
+    abort();
+}
+
+static void a_child_may_use_a_client_until_the_parent_does(bool uses_event_loop) {
+    lh_client *client = open_client(address, uses_event_loop);
+    lh_counts counts;
+    assert(!lh_client_counts(client, &counts, NULL) && !lh_client_flush(client, 0, NULL));
+    assert(check_out_in_child(client, uses_event_loop) == LH_OK);
+    lh_license_free(check_out(client));
+    assert(check_out_in_child(client, uses_event_loop) == LH_FORKED);
+    lh_client_free(client);
+}
+
 int main(int count, char **arguments) {
     assert(count == 2);
     address = arguments[1];
     names_fit_the_header();
     a_mistake_is_an_error_that_names_it();
+    no_error_shows_a_key();
     asking_whether_a_license_is_valid_does_not_allocate();
     the_threads_of_the_library_take_no_signal();
     for (int uses_event_loop = 0; uses_event_loop < 2; uses_event_loop++) {
         a_callback_may_call_any_function(uses_event_loop);
         each_started_checkout_is_answered_once_before_close_returns(uses_event_loop);
+        a_child_may_use_a_client_until_the_parent_does(uses_event_loop);
     }
     return 0;
 }
