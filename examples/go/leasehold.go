@@ -8,6 +8,7 @@ package main
 import "C"
 
 import (
+	"fmt"
 	"runtime"
 	"sync"
 	"time"
@@ -30,7 +31,17 @@ type Settings struct {
 	Site  string            // The engine's own site.
 	// PEM files. Without them, connections are not encrypted.
 	CA, Certificate, Key string
+	// The contents of these three files, in place of their paths.
+	CAPEM, CertificatePEM, KeyPEM []byte
 }
+
+// Format prints the settings without the key, so that they are safe to log.
+func (s Settings) Format(to fmt.State, _ rune) {
+	fmt.Fprintf(to, "{Nodes:%v Site:%s TLS:%t}", s.Nodes, s.Site, s.hasFiles() || s.hasPEM())
+}
+
+func (s Settings) hasFiles() bool { return s.CA+s.Certificate+s.Key != "" }
+func (s Settings) hasPEM() bool   { return s.CAPEM != nil || s.CertificatePEM != nil || s.KeyPEM != nil }
 
 // Client is for the whole process. Any goroutine may use it, also after Close.
 type Client struct {
@@ -46,6 +57,9 @@ type License struct {
 
 // Open does not wait: the client connects with its first checkout.
 func Open(settings Settings) (*Client, error) {
+	if settings.hasFiles() && settings.hasPEM() {
+		return nil, &Error{Status: "INVALID", Reason: "UNSPECIFIED", Text: "give the certificates and the key either as files or as PEM"}
+	}
 	var texts cTexts
 	defer texts.free()
 	config := C.lh_config_new()
@@ -54,8 +68,14 @@ func Open(settings Settings) (*Client, error) {
 		C.lh_config_add_node(config, texts.of(address), texts.of(site))
 	}
 	C.lh_config_set_site(config, texts.of(settings.Site))
-	if settings.CA+settings.Certificate+settings.Key != "" {
+	if settings.hasFiles() {
 		C.lh_config_set_tls(config, texts.of(settings.CA), texts.of(settings.Certificate), texts.of(settings.Key), nil)
+	}
+	if settings.hasPEM() {
+		ca, caSize := cBytes(settings.CAPEM)
+		certificate, certificateSize := cBytes(settings.CertificatePEM)
+		key, keySize := cBytes(settings.KeyPEM)
+		C.lh_config_set_tls_pem(config, ca, caSize, certificate, certificateSize, key, keySize, nil)
 	}
 	var client Client
 	var failure C.lh_error
@@ -128,6 +148,14 @@ func errorOf(failure *C.lh_error) error {
 		RetryAfter: time.Duration(failure.retry_after_ms) * time.Millisecond,
 		Text:       C.GoString(&failure.text[0]),
 	}
+}
+
+// cBytes lends bytes to the C library for one call. It returns NULL if there are none.
+func cBytes(bytes []byte) (unsafe.Pointer, C.size_t) {
+	if len(bytes) == 0 {
+		return nil, 0
+	}
+	return unsafe.Pointer(&bytes[0]), C.size_t(len(bytes))
 }
 
 // cTexts are copies of strings for the C library.
