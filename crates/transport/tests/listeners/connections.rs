@@ -14,9 +14,9 @@ use std::time::{Duration, SystemTime};
 use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
 use leasehold_transport::{
     CertificateRejection, ConnectionTimeouts, Connector, CredentialPaths, Credentials, Identity,
-    Listener, ListenerKind, ListenerLimits, NO_FREE_CONNECTIONS, PeerConnector, PeerInfo, Role,
-    ServerTls, Socket, TlsFiles, Transport, is_connection_limit_error, raise_open_files_limit,
-    serve_grpc,
+    Listener, ListenerKind, ListenerLimits, NO_FREE_CONNECTIONS, PeerConnector, PeerInfo,
+    PemSource, Role, ServerTls, Socket, TlsFiles, Transport, is_connection_limit_error,
+    raise_open_files_limit, serve_grpc,
 };
 use leasehold_types::certificate::ExpectedPeer;
 use leasehold_types::names::{ClusterId, NodeId};
@@ -170,6 +170,36 @@ async fn each_listener_accepts_only_its_own_roles() {
         rejection_count("admin", "wrong_role") >= 2
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_client_may_have_some_credentials_as_bytes_and_others_in_files() {
+    let issuer = CertificateIssuer::new();
+    let server = GreetingServer::tls(ListenerKind::Engines, issuer.issue_node("east-1"), limits());
+    let engine = issuer.issue_client(Role::Engine);
+    let expected = fetch_greeting(server.address, &engine).await.unwrap();
+    let take = |file: &Path| {
+        let bytes = std::fs::read(file).unwrap();
+        std::fs::remove_file(file).unwrap();
+        PemSource::Bytes(bytes)
+    };
+    let identity = (take(&engine.certificate), take(&engine.key));
+    let credentials = Credentials::from_sources(PemSource::File(engine.ca), Some(identity));
+    let connector = Connector::from_credentials("test", &credentials.unwrap()).unwrap();
+    assert_eq!(read_greeting(connect(server.address, connector).await).await, Ok(expected));
+}
+
+#[test]
+fn a_key_in_place_of_its_path_is_in_no_error_or_debug_text() {
+    let issuer = CertificateIssuer::new();
+    let engine = issuer.issue_client(Role::Engine);
+    let key = std::fs::read_to_string(&engine.key).unwrap();
+    let files = TlsFiles { key: key.clone().into(), ..engine };
+    let paths = CredentialPaths::from(files.clone());
+    let error = Credentials::open(files.clone()).unwrap_err();
+    let text = format!("{error} {error:?} {files:?} {paths:?}");
+    assert!(text.contains("looks like the file's contents"), "{text}");
+    assert!(key.lines().all(|line| !text.contains(line)), "{text}");
 }
 
 /// The node keeps reading what a rejected client still sends. Otherwise the client's writes would
