@@ -91,7 +91,8 @@ chaos: test-programs ## Faults on real processes under load, as root on disks an
 	$(STAGE) "chaos, $(MINUTES) minutes" target/debug/leasehold-chaos --minutes $(MINUTES) --seed $(SEED) \
 		--results docs/testing/results/chaos.json
 
-bench: build ## Measure the release build, and note the results
+bench: build packages ## Measure the release build and the SDK, also beside Redis and PostgreSQL; note the results
+	$(STAGE) "tools" scripts/setup bench
 	$(STAGE) "measurements" scripts/bench
 
 record: programs ## Record a commit as a release whose data and programs every later version must serve (COMMIT=HEAD)

@@ -145,8 +145,8 @@ impl Client {
         }
     }
 
-    /// Waits until every check-in was acknowledged, was denied or has timed out, and until the
-    /// usage is reported. Call this before the engine's process exits. Guards that still exist are
+    /// Waits until every earlier check-in was acknowledged, was denied or has timed out, and until
+    /// the usage so far is reported. Call this before the engine's process exits. Guards that still exist are
     /// not checked in.
     pub async fn flush(&self) {
         let _ = self.try_flush().await;

@@ -25,8 +25,8 @@ use crate::connection::{CallError, Connection};
 use crate::error::{CheckinError, CheckoutError};
 use crate::guard::{Guard, GuardRelease, GuardState, GuardStateSender, Release};
 use crate::machine::{
-    CheckoutKey, CheckoutTerms, ClientMachine, ClientNotice, MAX_PENDING_CHECKOUTS, OutgoingRpc,
-    ReportAnswer, RpcAnswers, RpcFailure, RpcId, RpcItems,
+    CheckoutKey, CheckoutTerms, ClientMachine, ClientNotice, FlushBarrier, MAX_PENDING_CHECKOUTS,
+    OutgoingRpc, ReportAnswer, RpcAnswers, RpcFailure, RpcId, RpcItems,
 };
 use crate::nodes::NodeConnections;
 use crate::observer::{Observer, Use};
@@ -68,7 +68,7 @@ pub(crate) struct ClientTask {
     abort_handles: HashMap<RpcId, oneshot::Sender<Infallible>>,
     guards: HashMap<CheckoutKey, GuardEntry>,
     /// The callers of `Client::flush` that wait for an answer.
-    flush_waiters: Vec<oneshot::Sender<bool>>,
+    flush_waiters: Vec<(FlushBarrier, oneshot::Sender<bool>)>,
     /// Whether a node has rejected some usage since the last flush.
     has_uncounted_usage: bool,
 }
@@ -136,11 +136,8 @@ impl ClientTask {
                 let Some(input) = self.ready_input() else { break };
                 self.handle(input);
             }
-            // Forget the callers of `flush` that have stopped waiting.
-            self.flush_waiters.retain(|caller| !caller.is_closed());
-            // Shutdown and `Client::flush` wait for the last usage reports. So when all check-ins
-            // are done, send these reports without waiting for the next interval.
-            if (!has_handles || !self.flush_waiters.is_empty()) && !self.machine.has_endings() {
+            // When all check-ins are done, the last reports don't wait for the next interval.
+            if !has_handles && !self.machine.has_endings() {
                 self.machine.hurry_reports(self.clock.now());
             }
             self.apply_effects();
@@ -223,7 +220,14 @@ impl ClientTask {
     fn handle_request(&mut self, request: ClientRequest) {
         match request {
             ClientRequest::Checkout { terms, reply } => self.start_checkout(terms, reply),
-            ClientRequest::Flush { reply } => self.flush_waiters.push(reply),
+            ClientRequest::Flush { reply } => {
+                // Guards that were released before the flush may still be in their own channel.
+                for _ in 0..self.releases.len() {
+                    let Ok(release) = self.releases.try_recv() else { break };
+                    self.handle(ClientTaskInput::Release(release));
+                }
+                self.flush_waiters.push((self.machine.begin_flush(self.clock.now()), reply));
+            }
             ClientRequest::Status { reply } => {
                 let [asking, active, lapsed, ending] = self.machine.counts();
                 let _ = reply.send(ClientStatus { asking, active, lapsed, ending });
@@ -267,18 +271,18 @@ impl ClientTask {
         self.complete_flushes(now_ms);
     }
 
-    /// Replies to the callers of `Client::flush`, once no check-in or usage report is pending.
+    /// Replies to each caller of `Client::flush` whose check-ins and usage reports have ended.
     fn complete_flushes(&mut self, now_ms: u64) {
-        if self.flush_waiters.is_empty()
-            || self.machine.has_endings()
-            || self.machine.is_reporting(now_ms)
-        {
-            return;
-        }
-        let has_uncounted_usage = std::mem::take(&mut self.has_uncounted_usage);
-        let is_all_billed = !has_uncounted_usage && !self.machine.has_unacknowledged_report();
-        for waiter in self.flush_waiters.drain(..) {
-            let _ = waiter.send(is_all_billed);
+        let has_uncounted_usage = self.has_uncounted_usage;
+        for (mut barrier, reply) in std::mem::take(&mut self.flush_waiters) {
+            match self.machine.poll_flush(now_ms, &mut barrier) {
+                _ if reply.is_closed() => {}
+                None => self.flush_waiters.push((barrier, reply)),
+                Some(is_answered) => {
+                    self.has_uncounted_usage = false;
+                    let _ = reply.send(is_answered && !has_uncounted_usage);
+                }
+            }
         }
     }
 

@@ -27,7 +27,7 @@
 //! | `silence.rs`, `hedging.rs` | notice a node that has gone dark, and ask another one |
 //! | `verdict.rs` | the retry policy for each denial reason |
 //! | `moves.rs` | failback of running checkouts to a better node |
-//! | `reports.rs` | usage reports for billing |
+//! | `reports.rs`, `flush.rs` | usage reports for billing, and the wait for them |
 //!
 //! Invariants:
 //! * A license is valid only in `Held` and before its `valid_until_ms`.
@@ -37,6 +37,7 @@
 
 mod answers;
 mod checkouts;
+mod flush;
 mod hedging;
 mod moves;
 mod reports;
@@ -50,6 +51,7 @@ mod verdict;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+pub(crate) use flush::FlushBarrier;
 use leasehold_proto::v1;
 pub use reports::ReportAnswer;
 use reports::ReportOutbox;

@@ -48,6 +48,10 @@ pub(super) struct ReportOutbox {
     /// When the usage of running checkouts was last collected.
     collected_ms: u64,
     last_number: u64,
+    /// How many items nodes have answered. Items are sent in their order.
+    answered_items: u64,
+    /// A flush waits until this many are answered, so these go out without a pause.
+    urgent_items: u64,
     /// The earliest time for an early report. It is far away while nodes ask for fewer reports.
     early_from_ms: u64,
     /// When to collect the usage of running checkouts, and to start the next report.
@@ -65,7 +69,7 @@ struct UnacknowledgedReport {
     created_ms: u64,
     next_try_ms: u64,
     in_flight_rpc: Option<RpcId>,
-    /// The report has only the usage of ended calls.
+    /// The report is not the periodic one.
     is_early: bool,
 }
 
@@ -90,7 +94,9 @@ impl ClientMachine {
             self.reports.next_report_ms = now_ms + REPORT_INTERVAL_MS;
             self.reports.collected_ms = now_ms;
             self.reports.start_next_report(now_ms, false);
-        } else if self.reports.early_from_ms <= now_ms {
+        } else if self.reports.early_from_ms <= now_ms
+            || self.reports.answered_items < self.reports.urgent_items
+        {
             self.reports.start_next_report(now_ms, true);
         }
         let Some(report) = &mut self.reports.unacknowledged else { return };
@@ -150,6 +156,7 @@ impl ClientMachine {
         report.next_try_ms = now_ms + REPORT_RETRY_DELAY_MS;
         let Some(answer) = answer else { return true };
         let is_early = report.is_early;
+        self.reports.answered_items += report.items.len() as u64;
         let interval_ms = match answer {
             ReportAnswer::Counted(ReportResponse { uncounted, next_after_ms }) => {
                 for UncountedWork { feature, reason, .. } in uncounted {
@@ -186,6 +193,23 @@ impl ClientMachine {
             self.reports.next_report_ms = now_ms;
             self.tick(now_ms);
         }
+    }
+
+    /// Reports the usage of all sessions now. Returns the value of [`Self::answered_usage_items`] at
+    /// which nodes have all of it.
+    pub(super) fn report_all_usage(&mut self, now_ms: u64) -> u64 {
+        self.collect_usage();
+        let reports = &mut self.reports;
+        reports.collected_ms = now_ms;
+        let in_report = reports.unacknowledged.as_ref().map_or(0, |report| report.items.len());
+        reports.urgent_items =
+            reports.answered_items + (in_report + reports.pending_items.len()) as u64;
+        self.tick(now_ms);
+        self.reports.urgent_items
+    }
+
+    pub(super) fn answered_usage_items(&self) -> u64 {
+        self.reports.answered_items
     }
 
     fn has_unreported_usage(&self) -> bool {

@@ -7,7 +7,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use clap::{ArgGroup, Args};
+use clap::Args;
 use leasehold_host::LogQueue;
 use leasehold_server::config::{NodeConfig, Setting};
 use leasehold_server::{
@@ -21,10 +21,10 @@ use super::{Failure, Output};
 
 /// SIGTERM and SIGINT stop the node in order. SIGHUP makes the node read its certificates again.
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("kind").args(["config", "dev"]).required(true))]
 pub(super) struct ServeOptions {
-    /// The node's configuration (TOML); deploy/node.example.toml explains every key.
-    #[arg(long, value_name = "FILE")]
+    /// The node's configuration (TOML); deploy/node.example.toml explains every key. It is required
+    /// unless you give `--dev`.
+    #[arg(long, value_name = "FILE", conflicts_with = "dev")]
     config: Option<PathBuf>,
     /// Confirms that the data directory was moved here for good: the node that used it before never
     /// runs again, and no file was set back to an earlier state. If a copy and its original run at
@@ -64,10 +64,11 @@ pub(super) async fn run(options: &ServeOptions, output: Output) -> Result<(), Fa
     leasehold_server::create_files_for_owner_only();
     let (config, development) = match &options.config {
         Some(file) => (NodeConfig::load(file).map_err(anyhow::Error::from)?, None),
-        None => {
+        None if options.development.dev => {
             let setup = DevelopmentSetup::new(&options.development, output)?;
             (setup.config.clone(), Some(setup))
         }
+        None => return Err(Failure::usage("give --config <FILE>, or --dev to try Leasehold")),
     };
     let mut log = LogQueue::start().context("the log can't be started")?;
     // A background thread writes the log. On return, this guard waits for the queued lines.

@@ -25,7 +25,7 @@ pub(super) struct DevelopmentOptions {
     /// Runs one node for development: on loopback, without certificates, and with trial licenses.
     /// It needs no file, and never becomes a production node.
     #[arg(long, conflicts_with_all = ["moved", "restored", "skip_entry"])]
-    dev: bool,
+    pub(super) dev: bool,
     /// With `--dev`: the features of the trial licenses, each with its units (1 if left out).
     #[arg(
         long,

@@ -46,6 +46,7 @@ fn a_command_that_fails_has_the_right_exit_code_and_names_the_cause() {
         1,
         &["bad.toml", "sitee", "line 3"],
     );
+    assert_refused(&["serve"], 2, &["--config", "--dev"]);
     let options = ["--ca", "--plain-text"];
     assert_refused(&["status", "--admin", "127.0.0.1:1"], 2, &["serve --dev", "--ca"]);
     assert_refused(&["checkout", "cpa", "--engines", "east.example:7400"], 2, &options);

@@ -162,11 +162,7 @@ impl Node {
             .map_err(StartError::Threads)?;
         let dependencies = member.context.observations.dependencies.clone();
         certificates.spawn_watchers(&stages.edge, &dependencies);
-        let log = telemetry.log().cloned();
-        log.iter().for_each(|log| dependencies.add(Dependency::Log, log.health()));
-        let readiness = Readiness::requiring(&READINESS_CHECKS);
-        liveness::start(&stages.watchdog, member.consensus.clone(), readiness.clone(), log)
-            .map_err(StartError::Threads)?;
+        let readiness = watch_liveness(&stages, &member, &telemetry)?;
         let http_state = HttpState { telemetry: telemetry.clone(), readiness: readiness.clone() };
         let (health, health_service) = health_reporter();
         // The gRPC health must say "not serving" before the listeners accept the first probe.
@@ -191,17 +187,15 @@ impl Node {
         }
         let process = announcement.process;
         let announcer = member.announcer(announcement);
-        let cloud = config.cloud.clone();
         let engine_connector = certificates.engine_connector(&config.engines);
         let address_checker =
             AddressChecker::new(&config, member.context.observations.clone(), engine_connector);
-        let membership = member.membership.clone();
         stages.spawn_background_tasks(
             monitor,
             health,
             announcer,
-            membership,
-            cloud,
+            member.membership.clone(),
+            config.cloud.clone(),
             address_checker,
         );
         if let StartMode::Development(_) = mode {
@@ -223,4 +217,21 @@ impl Node {
     pub fn certificates(&self) -> Certificates {
         self.certificates.clone()
     }
+}
+
+/// Starts to watch the node's event loops and its log. Returns the readiness checks, which fail
+/// while a loop hangs.
+fn watch_liveness(
+    stages: &ShutdownStages,
+    member: &Member,
+    telemetry: &Telemetry,
+) -> Result<Readiness, StartError> {
+    let log = telemetry.log().cloned();
+    if let Some(log) = &log {
+        member.context.observations.dependencies.add(Dependency::Log, log.health());
+    }
+    let readiness = Readiness::requiring(&READINESS_CHECKS);
+    liveness::start(&stages.watchdog, member.consensus.clone(), readiness.clone(), log)
+        .map_err(StartError::Threads)?;
+    Ok(readiness)
 }

@@ -39,6 +39,11 @@ fn the_python_sdk_passes_all_scenarios_with_asyncio() {
 }
 
 #[test]
+fn the_python_sdk_passes_its_own_tests() {
+    assert_succeeds("sdk/python/tests/run", &[]);
+}
+
+#[test]
 fn the_java_sdk_passes_all_scenarios() {
     run_scenarios("java");
 }

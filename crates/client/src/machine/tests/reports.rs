@@ -50,3 +50,16 @@ fn ended_calls_are_reported_at_once_then_each_second_and_running_ones_every_10_s
 fn a_node_that_asks_for_a_longer_interval_gets_no_early_reports() {
     assert_eq!(reports_of_a_busy_engine(11_000), [(0, false), (11_000, true)]);
 }
+
+#[test]
+fn a_flush_completes_although_new_usage_keeps_coming() {
+    let mut machine = machine_with_nodes(1);
+    let key = begin_call(&mut machine, 0, "long");
+    let mut barrier = machine.begin_flush(1);
+    let report = only_call(&mut machine);
+    add_recognitions(&machine, key, 1);
+    assert_eq!(machine.poll_flush(2, &mut barrier), None);
+    let answer = RpcAnswers::Report(ReportAnswer::Counted(ReportResponse::default()));
+    machine.on_call_ended(3, report.id, Ok(answer));
+    assert_eq!(machine.poll_flush(3, &mut barrier), Some(true));
+}
