@@ -156,7 +156,9 @@ impl Router {
         let available = self.order.iter().copied().filter(is_available);
         // Nodes that have failed lately come after the others. Of equal nodes, the first one wins.
         available.min_by_key(|node| {
-            (self.nodes[*node].failures > 0, self.neighbors_of(silent).any(|other| other == *node))
+            let NodeRoutingState { failures, failed_at_ms, .. } = self.nodes[*node];
+            let has_failed_lately = failures > 0 && now_ms < failed_at_ms + SLOW_PENALTY_MS;
+            (has_failed_lately, self.neighbors_of(silent).any(|other| other == *node))
         })
     }
 

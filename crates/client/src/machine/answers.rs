@@ -58,7 +58,8 @@ impl ClientMachine {
         match result {
             Ok(answers) => {
                 let is_ping = link.detector.on_answer(now_ms, rpc_id, sent_ms);
-                if self.router.on_success(node) {
+                // A node that fails requests may still answer pings, so these only end a silence.
+                if (!is_ping || self.router.is_silent(node)) && self.router.on_success(node) {
                     self.retry_deferred_sessions(now_ms);
                 }
                 // A ping is no health check for failback. It would begin a healthy period, and the

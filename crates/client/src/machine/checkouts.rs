@@ -64,7 +64,6 @@ impl ClientMachine {
 
     /// Chooses the node for a checkout. If there is none, it schedules the session's next attempt.
     fn route_checkout(&mut self, now_ms: u64, key: CheckoutKey) -> Option<NodeIndex> {
-        self.ping_silent_nodes(now_ms);
         let session = self.sessions.get_mut(&key)?;
         let preferred_node = None;
         match self.router.route(now_ms, preferred_node, &session.denied_until) {

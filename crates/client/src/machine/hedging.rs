@@ -32,8 +32,8 @@ impl ClientMachine {
         }
     }
 
-    /// Pings the nodes that are silent, so that checkouts return to them when they are back. Each
-    /// checkout calls this, so an idle client sends no pings.
+    /// Pings the nodes that are silent, so that they get requests again when they are back. This
+    /// runs only before other requests, so an idle client sends no pings.
     pub(super) fn ping_silent_nodes(&mut self, now_ms: u64) {
         for node in 0..self.links.len() {
             if self.router.is_silent(node)

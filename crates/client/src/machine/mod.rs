@@ -286,6 +286,9 @@ impl ClientMachine {
     pub fn tick(&mut self, now_ms: u64) {
         self.check_better_nodes(now_ms);
         self.detect_silence(now_ms);
+        if self.schedule.first().is_some_and(|(due_ms, _)| *due_ms <= now_ms) {
+            self.ping_silent_nodes(now_ms);
+        }
         let mut renewals = RenewalBatches::new();
         let mut route_cache = BTreeMap::new();
         while let Some((due_ms, key)) = self.schedule.first().copied()

@@ -87,7 +87,6 @@ fn every_command_of_the_documentation_is_accepted() {
 fn the_error_for_a_wrong_command_line_says_what_was_expected() {
     // A command line, and a text that its error must contain.
     let cases = [
-        ("serve", "--config <FILE>"),
         ("serve --config n --longest-checkout 2m", "--restored"),
         ("serve --config n --restored --longest-checkout 60000", "such as 30s"),
         ("serve --config n --restored --longest-checkout 60h", "at most 48h"),

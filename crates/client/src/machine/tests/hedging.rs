@@ -148,3 +148,41 @@ fn the_request_that_loses_leaves_its_queue() {
     machine.on_call_ended(hedged_ms + 1, second.id, Ok(granted("second")));
     assert_eq!(machine.take_calls_to_abort().collect::<Vec<_>>(), [first.id]);
 }
+
+#[test]
+fn a_renewal_finds_a_node_that_was_silent_when_its_own_node_dies() {
+    let Race { mut machine, first, second, hedged_ms, .. } =
+        race_at(&[false, false], checkout_request());
+    machine.on_call_ended(hedged_ms, second.id, Ok(granted("second")));
+    for unanswered in machine.in_flight.keys().copied().collect::<Vec<_>>() {
+        machine.on_call_ended(START_MS + 2_100, unanswered, no_answer());
+    }
+    loop {
+        let now_ms = machine.next_wake().unwrap();
+        assert!(now_ms < hedged_ms + 15_000, "the renewal never reaches the node that is back");
+        machine.tick(now_ms);
+        while let Some(call) = machine.outgoing_rpcs.pop() {
+            if call.node == first.node && call.items != RpcItems::Health {
+                return assert_eq!(&renewals(&call)[0].receipt[..], b"second");
+            }
+            let result = if call.node == first.node { serving() } else { not_sent() };
+            machine.on_call_ended(now_ms, call.id, result);
+        }
+    }
+}
+
+#[test]
+fn a_node_that_answers_only_pings_stays_avoided_after_a_timeout() {
+    let (mut machine, stalled) = warm_machine(&[true, false], 1);
+    machine.checkout(START_MS, checkout_request());
+    let timed_out = only_call(&mut machine);
+    machine.checkout(START_MS, CheckoutTerms { wait_ms: 10_000, ..checkout_request() });
+    only_call(&mut machine);
+    answer_pings(&mut machine, 1, START_MS + 2_000);
+    machine.on_call_ended(START_MS + 2_000, timed_out.id, no_answer());
+    let retry = only_call(&mut machine);
+    machine.on_call_ended(START_MS + 2_000, retry.id, Ok(granted("elsewhere")));
+    assert!(answer_pings(&mut machine, 1, START_MS + 4_000) > 0);
+    machine.checkout(START_MS + 4_000, checkout_request());
+    assert_ne!(only_call(&mut machine).node, stalled);
+}
