@@ -105,10 +105,11 @@ impl Checkouts {
         self.last_ticket
     }
 
-    /// Completes all checkouts with [`SdkError::Closed`].
+    /// Completes all checkouts with [`SdkError::Closed`]. Their requests go on, so that a license
+    /// that is granted during the close is checked in: the close itself may have freed its units.
     pub(crate) fn close(&mut self, events: &EventQueue) {
         for (ticket, checkout) in self.pending.drain() {
-            checkout.abort(ticket, SdkError::Closed, events);
+            checkout.fail(ticket, SdkError::Closed, events);
         }
         events.wake();
     }
@@ -124,10 +125,7 @@ impl Checkouts {
 }
 
 impl PendingCheckout {
-    fn abort(self, ticket: CheckoutTicket, error: SdkError, events: &EventQueue) {
-        if let Some(task) = self.task {
-            task.abort();
-        }
+    fn fail(self, ticket: CheckoutTicket, error: SdkError, events: &EventQueue) {
         match self.recipient {
             Recipient::Caller(caller) => drop(caller.send(Err(error))),
             Recipient::EventQueue => {
@@ -141,7 +139,8 @@ impl PendingCheckout {
 pub(crate) fn cancel(state: &EmbeddedClientState, ticket: CheckoutTicket) {
     let _ = state.with_open(|open| {
         if let Some(checkout) = open.checkouts.pending.remove(&ticket) {
-            checkout.abort(ticket, SdkError::Canceled, &state.events);
+            checkout.task.iter().for_each(AbortHandle::abort);
+            checkout.fail(ticket, SdkError::Canceled, &state.events);
         }
     });
     state.events.wake();

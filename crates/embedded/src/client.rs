@@ -89,7 +89,7 @@ impl EmbeddedClient {
     /// A setting is wrong, or a certificate or key can't be used.
     pub fn open(settings: &ClientSettings) -> Result<Self, SdkError> {
         let state = PerProcess::new(EmbeddedClientState::new(settings)?);
-        Ok(Self { settings: settings.clone(), state })
+        Ok(Self { settings: settings.with_absolute_paths(), state })
     }
 
     /// Starts the I/O thread, as the first checkout does. Afterwards, a forked child can't use the
@@ -140,7 +140,8 @@ impl EmbeddedClient {
     }
 
     /// Completes a started checkout with [`SdkError::Canceled`], unless it has completed already.
-    /// The checkout leaves the node's queue. If a node has granted it, the client checks it in.
+    /// The checkout leaves the node's queue. If a node has granted it, the client checks it in,
+    /// or it expires if its grant crosses the cancellation.
     pub fn cancel(&self, ticket: CheckoutTicket) {
         if let Some(state) = self.state.get() {
             checkouts::cancel(state, ticket);
@@ -173,7 +174,11 @@ impl EmbeddedClient {
     /// # Errors
     /// Nodes have not confirmed all of that within `timeout`. The client is closed anyway.
     pub fn close(&self, timeout: Duration) -> Result<(), SdkError> {
-        let state = self.state()?;
+        let state = match self.state() {
+            // A forked child that can't read the certificates has never used the client.
+            Err(SdkError::Invalid(_)) => return Ok(()),
+            state => state?,
+        };
         state.is_used.store(true, Ordering::Relaxed);
         let _closing = locked(&state.closing);
         let Some(mut open) = locked(&state.open).take() else { return Ok(()) };

@@ -85,6 +85,15 @@ impl ClientSettings {
         })
     }
 
+    /// The same settings for a forked child, which may change its working directory.
+    pub(crate) fn with_absolute_paths(&self) -> Self {
+        let mut settings = self.clone();
+        for path in [&mut settings.ca, &mut settings.certificate, &mut settings.key] {
+            *path = path.take().map(|path| std::path::absolute(&path).unwrap_or(path));
+        }
+        settings
+    }
+
     /// `None` means plain text. Incomplete TLS settings are an error, so that they never fall back
     /// to that.
     pub(crate) fn tls(&self) -> Result<Option<TlsSources>, SdkError> {

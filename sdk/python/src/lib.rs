@@ -139,6 +139,9 @@ impl NativeClient {
     }
 
     fn event_fd(&self) -> Outcome<i32> {
+        // Python's threads now follow this descriptor, and a forked child would lack them. So the
+        // client counts as used. The checkout that follows reports a failure to start.
+        let _ = self.0.start();
         self.0.events().map(|events| events.descriptor()).into()
     }
 

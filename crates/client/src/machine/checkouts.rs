@@ -22,6 +22,9 @@ pub(super) const WAITING_STREAMS_MAX: usize = 512;
 const PROMPT_STREAMS_MAX: usize = 256;
 /// How long a checkout waits if these are taken. A node frees each within 500 ms.
 const STREAM_RETRY_DELAY_MS: u64 = 10;
+/// An RPC is aborted no sooner than this after it was sent. A node grants free units within this
+/// time, and a grant that crosses an abort is lost: its units stay in use until they expire.
+const ABORT_AGE_MS_MIN: u64 = 500;
 
 impl ClientMachine {
     /// Sends an attempt of a session's first checkout, or fails the checkout after its deadline.
@@ -148,14 +151,25 @@ impl ClientMachine {
         }
     }
 
-    /// Asks the driver to abort an RPC that waits in a node's queue, so that it leaves the queue.
-    /// Other RPCs end soon, and their answers say whether there is a license to check in.
+    /// Plans to abort an RPC that waits in a node's queue, so that it leaves the queue. Other RPCs
+    /// end soon, and their answers say whether there is a license to check in.
     pub(super) fn abort_if_waiting(&mut self, rpc: RpcId) {
         if let Some(in_flight) = self.in_flight.get_mut(&rpc)
             && in_flight.is_waiting
         {
             in_flight.is_aborted = true;
-            self.rpcs_to_abort.insert(rpc);
+            self.planned_aborts.insert((in_flight.sent_ms + ABORT_AGE_MS_MIN, rpc));
+        }
+    }
+
+    pub(super) fn abort_due_rpcs(&mut self, now_ms: u64) {
+        while let Some((due_ms, rpc)) = self.planned_aborts.first().copied()
+            && due_ms <= now_ms
+        {
+            self.planned_aborts.pop_first();
+            if self.in_flight.contains_key(&rpc) {
+                self.rpcs_to_abort.insert(rpc);
+            }
         }
     }
 

@@ -157,6 +157,8 @@ pub struct ClientMachine {
     in_flight: BTreeMap<RpcId, InFlightRpc>,
     /// The RPCs in flight that carry a canceled checkout. They may bring a license to check in.
     canceled_rpcs: BTreeSet<RpcId>,
+    /// When to abort which RPC.
+    planned_aborts: BTreeSet<(u64, RpcId)>,
     /// The RPCs that the driver has yet to abort.
     rpcs_to_abort: BTreeSet<RpcId>,
     next_key: CheckoutKey,
@@ -189,7 +191,7 @@ struct InFlightRpc {
     keys: Vec<CheckoutKey>,
     /// The request is a checkout that may wait in the node's queue.
     is_waiting: bool,
-    /// The driver was asked to abort the request, so its failure says nothing about the node.
+    /// The request is aborted, now or soon, so its failure says nothing about the node.
     is_aborted: bool,
 }
 
@@ -211,6 +213,7 @@ impl ClientMachine {
             schedule: BTreeSet::new(),
             in_flight: BTreeMap::new(),
             canceled_rpcs: BTreeSet::new(),
+            planned_aborts: BTreeSet::new(),
             rpcs_to_abort: BTreeSet::new(),
             next_key: 1,
             next_rpc_id: 1,
@@ -285,6 +288,7 @@ impl ClientMachine {
     /// Does everything that is due. Call it at [`ClientMachine::next_wake`] at the latest.
     pub fn tick(&mut self, now_ms: u64) {
         self.check_better_nodes(now_ms);
+        self.abort_due_rpcs(now_ms);
         self.detect_silence(now_ms);
         if self.schedule.first().is_some_and(|(due_ms, _)| *due_ms <= now_ms) {
             self.ping_silent_nodes(now_ms);
@@ -325,7 +329,8 @@ impl ClientMachine {
     pub fn next_wake(&self) -> Option<u64> {
         let next_session_ms = self.schedule.first().map(|(due_ms, _)| *due_ms);
         let detectors_ms = self.links.iter().filter_map(|link| link.detector.next_wake());
-        detectors_ms.chain(next_session_ms).chain(self.next_report_ms()).min()
+        let next_abort_ms = self.planned_aborts.first().map(|(due_ms, _)| *due_ms);
+        detectors_ms.chain(next_session_ms).chain(next_abort_ms).chain(self.next_report_ms()).min()
     }
 
     /// Takes the requests to send. Until then, further checkouts and check-ins join them. So pass

@@ -57,11 +57,14 @@ fn a_canceled_wait_is_aborted_and_its_node_is_not_blamed() {
     let key = machine.checkout(0, waiting_request(60_000)).unwrap();
     let call = only_call(&mut machine);
     machine.cancel(key);
+    machine.tick(499);
+    assert_eq!(machine.take_calls_to_abort().count(), 0, "a grant may be on its way");
+    machine.tick(500);
     assert_eq!(machine.take_calls_to_abort().collect::<Vec<_>>(), [call.id]);
-    machine.on_call_ended(1, call.id, no_answer());
+    machine.on_call_ended(500, call.id, no_answer());
     assert!(machine.is_empty());
     assert_eq!(machine.take_notices(), []);
-    machine.checkout(1, checkout_request());
+    machine.checkout(500, checkout_request());
     assert_eq!(only_call(&mut machine).node, call.node);
 }
 

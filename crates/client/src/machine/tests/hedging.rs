@@ -146,6 +146,7 @@ fn the_request_that_loses_leaves_its_queue() {
     let terms = CheckoutTerms { wait_ms: 10_000, ..checkout_request() };
     let Race { mut machine, first, second, hedged_ms, .. } = race_at(&[true, false], terms);
     machine.on_call_ended(hedged_ms + 1, second.id, Ok(granted("second")));
+    machine.tick(START_MS + 500);
     assert_eq!(machine.take_calls_to_abort().collect::<Vec<_>>(), [first.id]);
 }
 

@@ -61,7 +61,7 @@ public final class Client implements AutoCloseable {
 
     /**
      * The same without blocking. The client's thread completes the future, so don't block in what
-     * depends on it. If you cancel the future, no unit stays checked out.
+     * depends on it. Canceling the future cancels the checkout.
      */
     public CompletableFuture<License> checkoutAsync(Map<String, Integer> units, Duration wait) {
         CompletableFuture<License> answer = new CompletableFuture<>();
