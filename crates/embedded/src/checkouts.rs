@@ -232,14 +232,16 @@ mod tests {
     }
 
     #[test]
-    fn closing_drops_the_future_of_a_checkout_before_it_flushes() {
+    fn closing_answers_the_caller_and_lets_the_request_go_on() {
         let (_node, client) = client_of_silent_node();
         let pending = client.checkout(FEATURES, 60_000).unwrap();
         let task = running_task(&client);
         let state = client.state().unwrap();
         state.with_open(|open| open.checkouts.close(&state.events)).unwrap();
-        wait_for("the end of the task", || task.is_finished().then_some(()));
         assert_eq!(pending.wait().unwrap_err(), SdkError::Closed);
+        // The I/O thread runs its tasks in order, so it would have handled an abort before this.
+        client.status().unwrap();
+        assert!(!task.is_finished());
         let _ = client.close(Duration::ZERO);
     }
 

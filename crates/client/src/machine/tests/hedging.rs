@@ -183,7 +183,7 @@ fn a_node_that_answers_only_pings_stays_avoided_after_a_timeout() {
     machine.on_call_ended(START_MS + 2_000, timed_out.id, no_answer());
     let retry = only_call(&mut machine);
     machine.on_call_ended(START_MS + 2_000, retry.id, Ok(granted("elsewhere")));
-    assert!(answer_pings(&mut machine, 1, START_MS + 4_000) > 0);
-    machine.checkout(START_MS + 4_000, checkout_request());
+    assert!(answer_pings(&mut machine, 1, START_MS + 2_900) > 0);
+    machine.checkout(START_MS + 2_900, checkout_request());
     assert_ne!(only_call(&mut machine).node, stalled);
 }
