@@ -6,9 +6,9 @@
 //! exits, CPython before 3.14 ends it with `pthread_exit`. That unwinds the thread's stack, and can
 //! crash the process at a Rust frame. So a function here must not:
 //!
-//! * wait for a node. Python waits, for `event_fd` or for an [`Operation`]. That also lets signal
+//! * wait for a node. Python waits, for `event_fd` or for an `Operation`. That also lets signal
 //!   handlers and gevent's other greenlets run.
-//! * run Python code, such as the constructor of an exception. It returns a [`Failure`] instead.
+//! * run Python code, such as the constructor of an exception. It returns a `Failure` instead.
 //! * create a tuple, a list or an iterator, because that can start the garbage collector, which
 //!   runs Python code.
 
