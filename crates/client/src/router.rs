@@ -9,7 +9,7 @@
 //! * **Probe.** Then a single request goes to that node (the breaker is half open). If the node is
 //!   still down, only this probe has to wait for its deadline.
 //! * **Silence.** A node that has stopped answering gets no new checkouts, even before a request has
-//!   timed out. Its running checkouts still try it first, because the verdict may be wrong.
+//!   timed out. Running checkouts ignore this, because the verdict may be wrong.
 //! * **Affinity.** A running checkout stays at its node, unless a node that comes earlier in the
 //!   order has been healthy for a while ([`Router::move_target`]).
 
@@ -126,7 +126,7 @@ impl Router {
         };
         let is_slow = |node: &NodeIndex| {
             let state = &self.nodes[*node];
-            now_ms < state.slow_until_ms || (state.is_silent && preferred != Some(*node))
+            now_ms < state.slow_until_ms || (state.is_silent && preferred.is_none())
         };
         let are_all_slow = self.order.iter().all(is_slow);
         let is_eligible = |node: &&NodeIndex| are_all_slow || !is_slow(node);

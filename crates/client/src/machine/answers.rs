@@ -68,7 +68,10 @@ impl ClientMachine {
                     self.on_answers(now_ms, rpc, &keys, answers);
                 }
             }
-            Err(_) if is_aborted => link.detector.on_failure(now_ms, rpc_id),
+            // A failed ping must not lengthen the backoff, which also delays renewals.
+            Err(_) if is_aborted || link.detector.is_ping(rpc_id) => {
+                link.detector.on_failure(now_ms, rpc_id)
+            }
             Err(failure) => {
                 link.detector.on_failure(now_ms, rpc_id);
                 self.router.on_failure(now_ms, node, sent_ms);

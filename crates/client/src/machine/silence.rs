@@ -26,8 +26,9 @@ const PING_DELAY_MS_MIN: u64 = 50;
 const PING_TIMEOUT_MS_MIN: u64 = 150;
 /// While checkouts wait in a node's queue, the time between pings doubles up to this.
 const PING_DELAY_MS_MAX: u64 = 1_000;
-/// The round trip to a node that has not answered yet: that to another continent.
-const UNKNOWN_ROUND_TRIP_MS: u64 = 100;
+/// The round trip to a node that has not answered yet. Both steps then outlast the default timeout
+/// for connecting, so a slow first handshake sends no call to another site.
+const UNKNOWN_ROUND_TRIP_MS: u64 = 200;
 /// The least time between two pings to a silent node.
 const SILENT_PING_INTERVAL_MS: u64 = 500;
 
@@ -108,6 +109,10 @@ impl SilenceDetector {
 
     pub(super) fn next_wake(&self) -> Option<u64> {
         self.timer.map(|(due_ms, _)| due_ms)
+    }
+
+    pub(super) fn is_ping(&self, rpc: RpcId) -> bool {
+        self.ping_in_flight == Some(rpc)
     }
 
     pub(super) fn has_ping_in_flight(&self) -> bool {
