@@ -185,7 +185,7 @@ impl ClientMachine {
         match &mut session.stage {
             SessionStage::Asking(asking) => {
                 asking.request_id = request_id;
-                asking.last_failure = "the license expired before the answer arrived".into();
+                asking.last_failure = Some("the license expired before the answer arrived".into());
             }
             SessionStage::Lapsed(lapsed) => lapsed.request_id = request_id,
             SessionStage::Held(_) | SessionStage::Ending(_) => {}
@@ -459,7 +459,10 @@ impl ClientMachine {
         // The retry is due at once. The router decides whether it has to wait for a node.
         session.set_next_attempt(now_ms);
         match &mut session.stage {
-            SessionStage::Asking(asking) => asking.last_failure = failure.detail.clone().into(),
+            // An attempt that the deadline has cut short says less than the failure before it.
+            SessionStage::Asking(asking)
+                if asking.deadline_ms <= now_ms && asking.last_failure.is_some() => {}
+            SessionStage::Asking(asking) => asking.last_failure = Some(failure.detail.clone()),
             SessionStage::Ending(ending) => ending.last_failure = failure.detail.clone().into(),
             SessionStage::Held(held) => held.cancel_due_move(now_ms),
             SessionStage::Lapsed(_) => {}

@@ -35,7 +35,9 @@ impl ClientMachine {
                 Some(denial) => CheckoutError::Denied(denial),
                 None => CheckoutError::Unavailable {
                     tried_for_ms: now_ms - asking.started_ms,
-                    last: std::mem::take(&mut asking.last_failure).into_owned(),
+                    last: asking.last_failure.take().unwrap_or_else(|| {
+                        "all license servers failed lately, and none may be asked yet".to_owned()
+                    }),
                 },
             };
             return self.fail_checkout(key, error);

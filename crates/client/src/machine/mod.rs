@@ -244,7 +244,7 @@ impl ClientMachine {
             deadline_ms: now_ms + terms.wait_ms + self.timeouts.checkout_ms,
             next_try_ms: now_ms,
             last_denial: None,
-            last_failure: "all license servers failed lately, and none may be asked yet".into(),
+            last_failure: None,
             hedge: Hedge::NotSent,
         };
         let key = self.add_session(Session::new(terms, SessionStage::Asking(asking)));

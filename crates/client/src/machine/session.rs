@@ -87,8 +87,8 @@ pub(super) struct AskingStage {
     pub(super) next_try_ms: u64,
     /// The error to return at the deadline, if a node has denied the checkout.
     pub(super) last_denial: Option<Denial>,
-    /// The error to return at the deadline otherwise.
-    pub(super) last_failure: Cow<'static, str>,
+    /// The error to return at the deadline otherwise. `None` until an attempt has failed.
+    pub(super) last_failure: Option<String>,
     pub(super) hedge: Hedge,
 }
 

@@ -509,6 +509,21 @@ fn a_checkout_that_no_node_answers_ends_at_its_deadline_and_names_the_last_error
 }
 
 #[test]
+fn an_attempt_that_the_deadline_cuts_short_does_not_hide_the_error_before_it() {
+    let mut machine = machine_with_nodes(1);
+    machine.checkout(1_000, checkout_request()).unwrap();
+    let first = only_call(&mut machine);
+    machine.on_call_ended(1_000, first.id, not_sent());
+    let (_, last) = next_call(&mut machine);
+    let timeout = RpcFailure { was_not_done: false, detail: "Timeout expired".to_owned() };
+    machine.on_call_ended(6_000, last.id, Err(timeout));
+    machine.tick(6_000);
+    let notices = machine.take_notices();
+    let [ClientNotice::Refused { error, .. }] = &notices[..] else { panic!("{notices:?}") };
+    assert!(error.to_string().ends_with("the last error: connection refused"), "{error}");
+}
+
+#[test]
 fn the_deadline_of_a_request_includes_the_wait_for_units() {
     let mut machine = machine_with_nodes(1);
     machine.checkout(1_000, CheckoutTerms { wait_ms: 60_000, ..checkout_request() }).unwrap();
