@@ -9,6 +9,7 @@ use leasehold_core::id::NodeId;
 use leasehold_core::ledger::SupportedLevels;
 use openraft::SnapshotPolicy;
 
+use crate::recovery::Participation;
 use crate::skip::EntrySkip;
 
 /// Settings of one node's consensus.
@@ -38,6 +39,7 @@ pub struct ConsensusConfig {
     /// The format versions of the replicated state that this build can apply. Simulations change
     /// them to run a cluster of mixed versions.
     pub levels: SupportedLevels,
+    pub participation: Participation,
 }
 
 impl ConsensusConfig {
@@ -54,6 +56,7 @@ impl ConsensusConfig {
             disk_stall_timeout: Duration::from_secs(10),
             skip: None,
             levels: SupportedLevels::THIS_BUILD,
+            participation: Participation::Full,
         }
     }
 
@@ -79,6 +82,8 @@ impl ConsensusConfig {
             heartbeat_interval: self.heartbeat_ms,
             election_timeout_min: self.election_min_ms,
             election_timeout_max: self.election_max_ms,
+            // After a recovery, the watchdog turns elections on.
+            enable_elect: self.participation == Participation::Full,
             // With pre-vote, a node that returns after a partition can't depose a leader that still
             // has its quorum.
             enable_pre_vote: Some(true),

@@ -35,6 +35,7 @@ use crate::peers::{
     PeerCertificate, PeerCertificateExtractor, PeerChannelFactory, PeerGrpcChannel, PeerNetwork,
     QuorumMonitor, RaftService, new_raft_server,
 };
+use crate::recovery::Participation;
 use crate::state_machine::{LedgerStateMachine, StateMachineAdapter};
 use crate::status::ConsensusStatus;
 use crate::types::{Peer, Raft};
@@ -49,6 +50,7 @@ pub struct Consensus {
 pub(crate) struct ConsensusInner {
     pub(crate) node: NodeId,
     pub(crate) raft: Raft,
+    pub(crate) participation: Participation,
     pub(crate) machine: Arc<LedgerStateMachine>,
     membership_state: watch::Sender<MembershipState>,
     authenticator: PeerAuthenticator,
@@ -98,10 +100,7 @@ impl Consensus {
                 stored: directory.node(),
             });
         }
-        let stores = RaftStores {
-            log: Arc::new(directory.open_log()?),
-            snapshots: Arc::new(directory.open_snapshots()?),
-        };
+        let stores = RaftStores::open(directory)?;
         let identity = DirectoryIdentity {
             incarnation: directory.incarnation(),
             membership_state: directory.membership_state(),
@@ -142,7 +141,8 @@ impl Consensus {
         let membership_state = watch::Sender::new(identity.membership_state);
         let local = LocalNodeIdentity { node: config.node, incarnation: identity.incarnation };
         let authenticator =
-            PeerAuthenticator::new(local, membership_state.subscribe(), Arc::clone(&machine));
+            PeerAuthenticator::new(local, membership_state.subscribe(), Arc::clone(&machine))
+                .sealed_if(config.participation == Participation::Sealed);
         let log_adapter = LogAdapter::new(Arc::clone(&log), store_users.token());
         let machine_adapter = StateMachineAdapter::new(
             Arc::clone(&machine),
@@ -169,11 +169,13 @@ impl Consensus {
             metrics: raft.metrics(),
             channels: network.channels(),
             members: BTreeSet::new(),
+            participation: config.participation,
             leadership,
             fatal,
         };
         let inner = ConsensusInner {
             node: config.node,
+            participation: config.participation,
             metrics: raft.metrics(),
             log: Arc::downgrade(&log),
             network,
@@ -288,6 +290,8 @@ impl Consensus {
         };
         match leader {
             None => false,
+            // After a start, the stored vote looks as if its leader had just been heard.
+            Some(_) if self.is_sealed() => false,
             Some(leader) if leader == self.inner.node.0 => {
                 is_leader
                     && self.inner.quorum.time_since_quorum_ack() <= self.inner.unreachable_timeout

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use leasehold_storage::LogStorage;
-use leasehold_storage::{OnDurable, Snapshot, SnapshotStore, StorageError};
+use leasehold_storage::{DataDirectory, OnDurable, Snapshot, SnapshotStore, StorageError};
 
 /// Stores snapshots of the whole state. Only the newest ones are needed.
 pub trait SnapshotStorage: Debug + Send + Sync + 'static {
@@ -36,6 +36,19 @@ pub trait SnapshotStorage: Debug + Send + Sync + 'static {
 pub struct RaftStores {
     pub log: Arc<dyn LogStorage>,
     pub snapshots: Arc<dyn SnapshotStorage>,
+}
+
+impl RaftStores {
+    /// Opens the stores of a data directory. Call this at most once per process.
+    ///
+    /// # Errors
+    /// The log is damaged, or the directory can't be used.
+    pub fn open(directory: &DataDirectory) -> Result<Self, StorageError> {
+        Ok(Self {
+            log: Arc::new(directory.open_log()?),
+            snapshots: Arc::new(directory.open_snapshots()?),
+        })
+    }
 }
 
 /// The delay before a snapshot write is retried, while the process is out of file descriptors.

@@ -22,6 +22,7 @@
 // `tonic::Status` is large, and it is the error type of every function that responds to a peer.
 #![allow(clippy::result_large_err)]
 
+mod backup;
 mod codec;
 mod config;
 mod consensus;
@@ -31,6 +32,7 @@ mod log;
 mod membership;
 mod peers;
 mod proposal;
+mod recovery;
 mod runtime;
 mod skip;
 mod state_machine;
@@ -42,6 +44,7 @@ mod watchdog;
 #[cfg(test)]
 mod conformance;
 
+pub use backup::{Backup, BackupHeader, InvalidBackup};
 pub use config::{ConsensusConfig, InvalidConsensusConfig};
 pub use consensus::{Consensus, DirectoryIdentity};
 pub use disk::{LogStorage, RaftStores, SnapshotStorage};
@@ -55,6 +58,7 @@ pub use peers::{
     WrongCertificate, box_channel, connect_plaintext, is_node_removed_status, node_removed_status,
 };
 pub use proposal::encoded_len;
+pub use recovery::{LogEnd, Participation};
 pub use skip::{EntrySkip, InvalidEntrySkip};
 pub use status::ConsensusStatus;
 pub use types::Peer;

@@ -126,9 +126,11 @@ impl LedgerStateMachine {
     /// A node measures its lease from the moment when it sent a heartbeat. The leader measures the
     /// same lease from the moment when it applied that heartbeat. The leader must never consider
     /// the lease expired before the node does, so `now` must not be earlier than the send time.
-    /// That holds, because `now` is read after the entry has arrived. That holds, because the entry
-    /// arrived here only after they were sent.
-    fn apply(&self, entry: Entry) -> Vec<leasehold_core::ledger::command::CommandOutcome> {
+    /// That holds, because `now` is read after the entry has arrived.
+    pub(crate) fn apply(
+        &self,
+        entry: Entry,
+    ) -> Vec<leasehold_core::ledger::command::CommandOutcome> {
         let now = self.now();
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         let outcomes = match entry.payload {
@@ -163,7 +165,7 @@ impl LedgerStateMachine {
         skip.is_some_and(|skip| skip == EntrySkip::for_entry(index, commands))
     }
 
-    fn install(&self, meta: &SnapshotMeta, ledger: Ledger) {
+    pub(crate) fn install(&self, meta: &SnapshotMeta, ledger: Ledger) {
         let now = self.now();
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         state.replica.install(ledger, now);
@@ -175,11 +177,26 @@ impl LedgerStateMachine {
 
     /// Copies the state for a snapshot. If the ledger has 100,000 allocations (records of units
     /// that a node may grant), this blocks `apply` for 17 ms.
-    fn capture_snapshot(&self) -> (SnapshotMeta, Ledger) {
+    pub(crate) fn capture_snapshot(&self) -> (SnapshotMeta, Ledger) {
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
         let meta =
             SnapshotMeta { last_log_id: state.applied, last_membership: state.membership.clone() };
         (meta, state.replica.ledger.clone())
+    }
+
+    /// The last applied entry, and the ledger as a backup has it.
+    pub(crate) fn capture_without_allocations(&self) -> (Option<LogId>, Ledger) {
+        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        (state.applied, state.replica.ledger.without_allocations())
+    }
+
+    /// A copy to which entries can be applied without an effect on this one.
+    pub(crate) fn fork(&self) -> Self {
+        let levels = self.read(|replica| replica.supported_levels);
+        let fork = Self::new(self.clock.clone(), self.skip, levels);
+        let (meta, ledger) = self.capture_snapshot();
+        fork.install(&meta, ledger);
+        fork
     }
 }
 
@@ -300,7 +317,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 ///
 /// When openraft stops, it doesn't wait for a snapshot that is being written. So this function
 /// holds `shutdown_token` until the file is written, and `Consensus::shutdown` waits for the token.
-async fn save_snapshot(
+pub(crate) async fn save_snapshot(
     snapshots: &dyn SnapshotStorage,
     shutdown_token: TaskTrackerToken,
     meta: &SnapshotMeta,
@@ -328,7 +345,7 @@ fn pack_snapshot(meta: &SnapshotMeta, data: &[u8]) -> io::Result<Vec<u8>> {
     Ok([&[codec::VERSION][..], &length.to_le_bytes(), &meta, data].concat())
 }
 
-fn unpack_snapshot(mut content: Vec<u8>) -> io::Result<(SnapshotMeta, SnapshotData)> {
+pub(crate) fn unpack_snapshot(mut content: Vec<u8>) -> io::Result<(SnapshotMeta, SnapshotData)> {
     let truncated = || codec::invalid_data("a snapshot is cut short".to_owned());
     let (header, body) =
         content.split_first_chunk::<SNAPSHOT_HEADER_BYTES>().ok_or_else(truncated)?;

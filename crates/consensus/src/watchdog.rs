@@ -23,6 +23,7 @@ use crate::consensus::Consensus;
 use crate::disk::{LogStorage, SnapshotStorage};
 use crate::error::FatalError;
 use crate::peers::PeerChannelCache;
+use crate::recovery::Participation;
 use crate::state_machine::LedgerStateMachine;
 use crate::types::{Peer, Raft, TypeConfig};
 
@@ -58,6 +59,7 @@ pub(crate) struct RaftWatchdog {
     pub(crate) channels: PeerChannelCache,
     /// The members of the cluster at the last check.
     pub(crate) members: BTreeSet<u64>,
+    pub(crate) participation: Participation,
     pub(crate) leadership: watch::Sender<Leadership>,
     pub(crate) fatal: watch::Sender<Option<FatalError>>,
 }
@@ -132,6 +134,12 @@ impl RaftWatchdog {
         let leadership = leadership_from_metrics(self.node, &metrics);
         let membership = metrics.membership_config.membership();
         let members: BTreeSet<u64> = membership.nodes().map(|(id, _)| *id).collect();
+        if let Participation::FromTerm(term) = self.participation
+            && metrics.last_applied.is_some_and(|id| id.committed_leader_id().term >= term)
+        {
+            self.raft.runtime_config().elect(true);
+            self.participation = Participation::Full;
+        }
         drop(metrics);
         let previous_members = std::mem::replace(&mut self.members, members);
         previous_members.difference(&self.members).for_each(|peer| self.channels.remove(*peer));

@@ -12,6 +12,7 @@
 //! | [`grantor`] | at each node: serves checkouts, renewals and check-ins from the node's units |
 //! | [`allocator`] | at the leader: allocates units to nodes, and ends the leases of silent ones |
 //! | [`vendor_sync`] | at the leader: decides when to send a report to the vendor, and what |
+//! | [`recovery`] | at the operator: how the survivors of a lost quorum continue |
 //! | [`usage`] | billed usage, each node's journal of it, and the history of units in use |
 //! | [`analysis`] | read-only queries for operators: why was that denied, what if a site fails |
 //! | [`receipt`] | the authenticated token that an engine holds as proof of its checkout |
@@ -27,6 +28,7 @@ pub mod grantor;
 pub mod id;
 pub mod ledger;
 pub mod receipt;
+pub mod recovery;
 pub mod time;
 pub mod units;
 pub mod usage;

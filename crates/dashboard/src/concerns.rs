@@ -94,7 +94,7 @@ fn no_leader_concern(context: &PageContext, leaderless: &v1::Leaderless) -> Conc
     let what = format!(
         "There is no leader: this node reaches {answering} of {voter_count} voters, and needs {quorum}."
     );
-    let advice = match silent.as_str() {
+    let mut advice = match silent.as_str() {
         "" => "All voters answer, so an election is in progress. If it lasts, run the diagnostics."
             .to_owned(),
         silent => format!(
@@ -102,6 +102,11 @@ fn no_leader_concern(context: &PageContext, leaderless: &v1::Leaderless) -> Conc
              diagnostics, and repair the network. Don't restart this node."
         ),
     };
+    if answering < quorum as usize {
+        let lost =
+            leaderless.voters.iter().filter(|voter| !voter.answers).map(|voter| voter.node_id);
+        advice += &format!(" {}.", leasehold_display::recovery_advice(&lost.collect::<Vec<_>>()));
+    }
     Concern::new(Tone::Bad, what, advice).with_buttons([diagnostics_button()])
 }
 

@@ -28,7 +28,7 @@ pub use format::{
 };
 pub use states::{
     SiteState, contact_state_label, contact_state_name, lease_state_label, lease_state_name,
-    node_role_label, node_role_name, set_kind_label, set_kind_name, set_state_label,
-    set_state_name,
+    node_role_label, node_role_name, recovery_advice, set_kind_label, set_kind_name,
+    set_state_label, set_state_name,
 };
 pub use table::{new_table, render_table};

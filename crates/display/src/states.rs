@@ -160,3 +160,11 @@ pub fn contact_state_label(contact: ContactState) -> &'static str {
         ContactState::Overdue | ContactState::Lapsed => contact_state_name(contact),
     }
 }
+
+/// Points an operator to `leasehold recover`, if these voters don't answer and the others are no
+/// quorum.
+#[must_use]
+pub fn recovery_advice(silent_voters: &[u64]) -> String {
+    let lost: Vec<String> = silent_voters.iter().map(u64::to_string).collect();
+    format!("If they stay away, see `leasehold recover --lost {} --dry-run`", lost.join(","))
+}

@@ -9,6 +9,7 @@
 //! | [`services`] | gRPC services in front of the actors |
 //! | [`bootstrap`] | starting a new cluster |
 //! | [`membership`] | joining a cluster, and changing its members |
+//! | [`recovery`] | continuing after a lost quorum, or from a backup |
 //! | [`announcer`] | what a node reports about itself to the cluster at each start |
 //! | [`actors`] | grantor, allocator and others; [`actors::node_context`] routes their requests |
 //! | [`fanout`] | queries to all nodes: who holds licenses, and who was denied |
@@ -37,6 +38,7 @@ pub mod observations;
 pub mod peers;
 pub mod purpose;
 pub mod random;
+pub mod recovery;
 pub mod removal_signal;
 pub mod retry;
 pub mod services;

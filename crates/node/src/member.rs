@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use leasehold_actor::CancellationToken;
 use leasehold_clock::Clock;
 use leasehold_consensus::{Consensus, Peer, PeerCertificateExtractor};
 use leasehold_core::ledger::cloud::DAY_MS;
@@ -128,6 +129,7 @@ impl Member {
             restored_process,
             change_lock: Arc::default(),
             is_stopping: Arc::default(),
+            restart: CancellationToken::new(),
         };
         (Self { consensus, grantor, membership, context }, tasks)
     }
@@ -172,6 +174,11 @@ impl Member {
             proposals: self.context.proposals.clone(),
             directory: Arc::clone(&self.membership.directory),
         }
+    }
+
+    /// Waits until a recovery needs this node to start anew.
+    pub async fn wait_until_restart(&self) {
+        self.membership.restart.cancelled().await;
     }
 
     /// Waits until the cluster removes this node, and returns the reason.

@@ -13,9 +13,22 @@ mod node;
 mod routes;
 mod service_manager;
 
+/// What `leasehold recover` needs to coordinate a recovery.
+pub mod recovery {
+    pub use leasehold_admin::service::recovery::wire;
+    pub use leasehold_core::ledger::RecoveryMode;
+    pub use leasehold_core::recovery::{
+        RecoveryChoice, RecoveryId, RecoveryPlan, RecoveryRequest, RecoveryStep, SurvivorState,
+    };
+    pub use leasehold_core::time::LOST_CHECKOUT_TTL_MS;
+    pub use leasehold_node::recovery::{CoordinatorError, SurvivorLink, inspect_and_plan, recover};
+}
+
 pub use leasehold_admin::http::Telemetry;
-pub use leasehold_consensus::EntrySkip;
+pub use leasehold_consensus::{Backup, EntrySkip};
 pub use leasehold_node::certificates::Certificates;
 pub use leasehold_node::config;
 pub use leasehold_storage::{StoredJournal, create_files_for_owner_only, read_usage};
-pub use node::{Node, RunError, StartError, StartOptions, check_files, serve_as_removed};
+pub use node::{
+    Node, RunError, StartError, StartOptions, check_files, restore_backup, serve_as_removed,
+};

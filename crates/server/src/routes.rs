@@ -19,6 +19,7 @@ use leasehold_admin::service::dashboard::DashboardService;
 use leasehold_admin::service::engines::EnginesService;
 use leasehold_admin::service::failover::FailoverService;
 use leasehold_admin::service::history::HistoryService;
+use leasehold_admin::service::recovery::RecoveryService;
 use leasehold_admin::service::usage::UsageService;
 use leasehold_core::limits::ENGINE_REQUEST_BYTES_MAX;
 use leasehold_dashboard::{AdminServices, DashboardBackend, SessionStore};
@@ -33,6 +34,7 @@ use leasehold_proto::v1::engines_server::EnginesServer;
 use leasehold_proto::v1::failover_server::FailoverServer;
 use leasehold_proto::v1::history_server::HistoryServer;
 use leasehold_proto::v1::licensing_server::LicensingServer;
+use leasehold_proto::v1::recovery_server::RecoveryServer;
 use leasehold_proto::v1::usage_server::UsageServer;
 use leasehold_transport::{Listener, MeteringLayer, serve_grpc, serve_http};
 use tonic::body::Body;
@@ -94,7 +96,9 @@ impl OperatorsApi {
             AccessLayer { node: context.node, clock: clock.clone(), audit: context.audit.clone() };
         let sessions = dashboard.sessions.clone();
         let failover = FailoverService { clock: clock.clone(), context: context.clone() };
+        let recovery = RecoveryService::new(context.clone(), admin.membership.clone());
         let routes = Routes::new(AdminServer::new(admin))
+            .add_service(RecoveryServer::new(recovery))
             .add_service(FailoverServer::new(failover))
             .add_service(UsageServer::new(UsageService { context: context.clone() }))
             .add_service(AuditServer::new(AuditService { context: context.clone() }))

@@ -52,6 +52,8 @@ pub struct DirectoryOpenOptions {
 
 /// This file exists in a copy that was restored as a rehearsal.
 const REHEARSAL_FILE: &str = "rehearsal";
+/// This file has the node's newest recovery from a lost quorum.
+const SEAL_FILE: &str = "recovery";
 
 /// A data directory that this process has locked, and that belongs to its node.
 #[derive(Debug)]
@@ -192,8 +194,7 @@ impl DataDirectory {
             return Ok(None);
         }
         if self.restore_is_unrecorded && self.is_rehearsal {
-            files::replace(&self.path.join(REHEARSAL_FILE), &[b"never reports to the vendor\n"])
-                .map_err(|source| OpenError::io(&self.path, "recording the rehearsal", source))?;
+            self.set_rehearsal(true)?;
         }
         // The file `restored` must be on disk before the new metadata. Once the metadata is
         // rewritten, the next start needs no flag, and only this file shows that the directory was
@@ -294,6 +295,28 @@ impl MembershipStore for DataDirectory {
         let metadata = DirectoryMetadata { membership_state, ..self.metadata.clone() };
         metadata.write(&self.path)?;
         self.metadata = metadata;
+        Ok(())
+    }
+
+    fn read_seal(&self) -> Result<Option<Vec<u8>>, OpenError> {
+        files::read_if_exists(&self.path.join(SEAL_FILE))
+            .map_err(|source| OpenError::io(&self.path, "reading the file `recovery`", source))
+    }
+
+    fn write_seal(&mut self, seal: &[u8]) -> Result<(), OpenError> {
+        files::replace(&self.path.join(SEAL_FILE), &[seal])
+            .map_err(|source| OpenError::io(&self.path, "writing the file `recovery`", source))
+    }
+
+    fn set_rehearsal(&mut self, is_rehearsal: bool) -> Result<(), OpenError> {
+        let path = self.path.join(REHEARSAL_FILE);
+        let written = if is_rehearsal {
+            files::replace(&path, &[b"never reports to the vendor\n"])
+        } else {
+            files::remove_if_exists(&path)
+        };
+        written.map_err(|source| OpenError::io(&self.path, "recording the rehearsal", source))?;
+        self.is_rehearsal = is_rehearsal;
         Ok(())
     }
 

@@ -12,6 +12,7 @@
 //!                  usage/         license usage that is not yet in the cluster's totals
 //!                  history/       RocksDB: how many units were in use, minute by minute
 //!                  restored       exists from a restore until the node has opened a lease
+//!                  recovery       the newest recovery from a lost quorum
 //!                  said-*         exists if the last start had the flag `--moved` or `--restored`
 //! ```
 //!

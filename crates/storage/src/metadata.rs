@@ -96,6 +96,24 @@ pub trait MembershipStore: Send + Sync + 'static {
     /// The state can't be written.
     fn set_membership_state(&mut self, membership_state: MembershipState) -> Result<(), OpenError>;
 
+    /// The record of the node's newest recovery. `None` if it had none.
+    ///
+    /// # Errors
+    /// The record can't be read.
+    fn read_seal(&self) -> Result<Option<Vec<u8>>, OpenError>;
+
+    /// Replaces the record of the node's newest recovery. On return, it is on disk.
+    ///
+    /// # Errors
+    /// The record can't be written.
+    fn write_seal(&mut self, seal: &[u8]) -> Result<(), OpenError>;
+
+    /// Records whether the directory is restored only as a rehearsal.
+    ///
+    /// # Errors
+    /// The record can't be written.
+    fn set_rehearsal(&mut self, is_rehearsal: bool) -> Result<(), OpenError>;
+
     /// Writes the record again if someone has emptied or deleted it. The next start needs it.
     ///
     /// # Errors

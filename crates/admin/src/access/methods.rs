@@ -56,6 +56,10 @@ const REQUIRED_ROLES: &[(&str, Role)] = &[
     ("/leasehold.v1.Failover/DrainSite", Operator),
     ("/leasehold.v1.Failover/ResumeSite", Operator),
     ("/leasehold.v1.History/ShowHistory", Viewer),
+    ("/leasehold.v1.Recovery/SaveBackup", Admin),
+    ("/leasehold.v1.Recovery/InspectSurvivor", Viewer),
+    ("/leasehold.v1.Recovery/SealSurvivor", Admin),
+    ("/leasehold.v1.Recovery/ResumeSurvivor", Admin),
     ("/leasehold.v1.Usage/UsageTotals", Viewer),
     ("/leasehold.v1.Usage/UsageByDay", Viewer),
     ("/leasehold.v1.Usage/SalvageUsage", Operator),
@@ -64,7 +68,7 @@ const REQUIRED_ROLES: &[(&str, Role)] = &[
 ];
 
 /// The gRPC services of the operators' API.
-pub const ADMIN_SERVICES: [&str; 9] = [
+pub const ADMIN_SERVICES: [&str; 10] = [
     "leasehold.v1.Admin",
     "leasehold.v1.Audit",
     "leasehold.v1.Cloud",
@@ -73,6 +77,7 @@ pub const ADMIN_SERVICES: [&str; 9] = [
     "leasehold.v1.Engines",
     "leasehold.v1.Failover",
     "leasehold.v1.History",
+    "leasehold.v1.Recovery",
     "leasehold.v1.Usage",
 ];
 

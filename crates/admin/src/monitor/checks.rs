@@ -23,6 +23,7 @@ use tonic_health::server::HealthReporter;
 
 use super::Monitor;
 use crate::http::{NEW_CHECKOUTS_CHECK, Readiness, SITE_OPEN_CHECK};
+use crate::service::recovery::SEALED_WARNING;
 
 /// The names of the checks, as `/readyz` prints them. `founded` means that the cluster is
 /// bootstrapped, `entitled` that the vendor's license document (the entitlement) is installed, and
@@ -74,7 +75,15 @@ impl Monitor {
             is_entitled,
             "no entitlement: run `leasehold entitlement install FILE`",
         );
-        set_check("lending", can_grant, not_granting_reason(grantor, now));
+        let consensus = &self.context.consensus;
+        let why_not_granting = if consensus.is_sealed() {
+            SEALED_WARNING
+        } else if consensus.read(|replica| replica.ledger.closure().is_some()) {
+            "the cluster was rebuilt, and waits until older checkouts have ended: see `leasehold status`"
+        } else {
+            not_granting_reason(grantor, now)
+        };
+        set_check("lending", can_grant, why_not_granting);
         let expiry_detail = self.certificates.expired_for_engines().map(|(file, at)| {
             let file = file.display();
             format!("engines can't connect, because {file} has expired on {at}: renew it")

@@ -9,7 +9,7 @@
 //! A *sealed* report or reply is an encrypted one. The cluster's *identity* is the key with which
 //! it signs its reports. An *order* is a command together with the operator's name and reason.
 
-use leasehold_core::exchange::ActivationCode;
+use leasehold_core::exchange::{ActivationCode, Report};
 use leasehold_core::id::{Secret, Url};
 use leasehold_core::ledger::cloud::command::{CloudCommand, FailedAttempt};
 use leasehold_core::ledger::cloud::{ContactState, ExchangeOutcome, ExchangeRecord, ReportSeed};
@@ -30,6 +30,7 @@ use crate::service::not_bootstrapped;
 use crate::service::orders::{
     commit_order, commit_with_retry, parse_order, refusal_status, wait_until_applied,
 };
+use crate::service::usage::ledger_with_journals;
 
 #[derive(Clone)]
 pub struct CloudService {
@@ -148,6 +149,16 @@ impl Cloud for CloudService {
         self.require_production()?;
         let consensus = &self.context.consensus;
         let seed = random_seed()?;
+        if self.context.leader().await.is_none() && !self.context.poll_voters().await.has_quorum() {
+            let ledger = ledger_with_journals(&self.context).await;
+            let sealed = ledger.unnumbered_report(seed);
+            let sealed = sealed.map_err(|error| Status::failed_precondition(error.to_string()))?;
+            let sealed = sealed.bytes.into();
+            return Ok(Response::new(v1::ExportReportResponse {
+                sealed,
+                report: Report::UNNUMBERED,
+            }));
+        }
         // If no report is pending, commit the content of the next one first.
         let prepare_report = consensus.read(|replica| {
             let cloud = replica.ledger.cloud();

@@ -15,7 +15,7 @@ use leasehold_core::ledger::cloud::command::CloudEvent;
 use leasehold_core::ledger::command::{MemberChange, Provenance};
 use leasehold_core::ledger::event::{EventKind, LedgerEvent, OperatorOverride};
 use leasehold_core::ledger::{
-    ActivationCause, ExpiryKind, Level, NotServedReason, OverrideTarget, SetState,
+    ActivationCause, ExpiryKind, Level, NotServedReason, OverrideTarget, RecoveryMode, SetState,
 };
 use leasehold_core::time::Timings;
 use leasehold_core::usage::journal::DroppedSegments;
@@ -109,6 +109,8 @@ fn kind_and_text(kind: &EventKind) -> KindAndText {
         }
         EventKind::Cloud(event) => cloud_event(event),
         EventKind::Leaderless { for_ms } => leaderless(*for_ms),
+        EventKind::Recovered { mode, lost } => recovered(*mode, lost),
+        EventKind::Reopened => ("cluster.reopened", "nodes may grant licenses again".to_owned()),
         EventKind::UsageFull => ("usage.full", "a usage total has reached its limit".to_owned()),
         EventKind::EntrySkipped { index } => {
             ("log.skipped", format!("ALARM: operators made the nodes skip log entry {index}"))
@@ -147,6 +149,18 @@ fn entitlement_installed(serial: u64) -> KindAndText {
 fn level_raised(to: Level) -> KindAndText {
     let text = format!("every node supports format level {to}: the cluster uses it from now on");
     ("cluster.level", text)
+}
+
+fn recovered(mode: RecoveryMode, lost: &[NodeId]) -> (&'static str, String) {
+    let how = match mode {
+        RecoveryMode::Takeover => "was taken over by half of its voters",
+        RecoveryMode::Rebuild { .. } => {
+            "was rebuilt, and grants nothing until older checkouts have ended"
+        }
+    };
+    let lost: Vec<String> = lost.iter().map(NodeId::to_string).collect();
+    let lost = if lost.is_empty() { "none".to_owned() } else { lost.join(", ") };
+    ("cluster.recovered", format!("the cluster {how}; lost nodes: {lost}"))
 }
 
 fn leaderless(for_ms: u64) -> KindAndText {

@@ -22,6 +22,7 @@ mod leader;
 mod level;
 mod orders;
 mod placement;
+pub mod recovery;
 pub(crate) mod status;
 mod timings;
 pub mod usage;
@@ -305,11 +306,7 @@ impl Admin for AdminService {
         commit_order(&self.context, order, Command::SetTimings { after: *after, timings }).await?;
         let is_applied = |ledger: &Ledger| ledger.timings() == Some(timings);
         wait_until_applied(&self.context.consensus, is_applied).await;
-        let member_count = self
-            .context
-            .consensus
-            .read(|replica| replica.ledger.nodes().filter(|(_, node)| !node.removed).count());
-        let warnings = timings::restore_warning(timings, member_count).into_iter().collect();
+        let warnings = timings::restore_warning(timings).into_iter().collect();
         Ok(Response::new(v1::SetTimingsResponse { warnings }))
     }
 

@@ -36,7 +36,7 @@ use leasehold_proto::v1;
 use leasehold_storage::MembershipState;
 
 use crate::service::timings::wire_timings;
-use crate::service::{clocks, placement, warnings};
+use crate::service::{clocks, placement, recovery, warnings};
 
 /// How long it may take until a heartbeat is applied, on a busy machine.
 const MAX_COMMIT_MS: u64 = 500;
@@ -124,6 +124,9 @@ pub(crate) fn build_status(
         status.counted_by_cluster_id = lost.cluster.0.to_vec().into();
         status.warnings.push(lost.to_string());
     }
+    if consensus.is_sealed() {
+        status.warnings.insert(0, recovery::SEALED_WARNING.to_owned());
+    }
     status
 }
 
@@ -136,6 +139,7 @@ pub(crate) fn status_from_replica(
     let ledger = &replica.ledger;
     let live = LiveReports::new(ledger, &sources.reports);
     let is_rehearsal = sources.purpose == Purpose::Rehearsal;
+    let removed_units_free_at = replica.releases_of_removed_nodes().into_values().max();
     let nodes: Vec<v1::NodeStatus> = ledger
         .nodes()
         .map(|(id, node)| {
@@ -166,8 +170,11 @@ pub(crate) fn status_from_replica(
         sites: site_statuses(ledger, &nodes),
         nodes,
         pools: pool_statuses(ledger, &sources.reports, &live),
-        warnings: warnings::collect(ledger, certificates)
+        closed_for_ms: replica.reopens_at().map(|at| at.since(sources.now)),
+        removed_units_free_in_ms: removed_units_free_at.map(|at| at.since(sources.now)),
+        warnings: recovery::warnings(replica, sources.now)
             .into_iter()
+            .chain(warnings::collect(ledger, certificates))
             .chain(is_rehearsal.then(|| warnings::REHEARSAL_WARNING.to_owned()))
             .chain(clocks::warnings(replica, sources.now, &sources.reports))
             .chain(warnings::certificates_of_others(ledger, sources.node, &sources.reports))

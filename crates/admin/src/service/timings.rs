@@ -83,16 +83,16 @@ pub(crate) fn parse_requested(
 ///
 /// The warning advises 122 s in this example: the TTL plus the new allowance for clock drift and
 /// the new safety margin. A restored node adds only the backup's values, which may be smaller.
-pub(crate) fn restore_warning(timings: Timings, member_count: usize) -> Option<String> {
+pub(crate) fn restore_warning(timings: Timings) -> Option<String> {
     // The longest time that a checkout can stay in use: its TTL, plus drift and margin.
     let needed_wait_ms = timings.unfreeze_after_ms();
     // By default, a restored node assumes that its lost checkouts have `LOST_CHECKOUT_TTL_MS`.
     let default_wait_ms = Timings::default().wait_after_restore_ms(LOST_CHECKOUT_TTL_MS);
-    (member_count == 1 && needed_wait_ms > default_wait_ms).then(|| {
+    (needed_wait_ms > default_wait_ms).then(|| {
         format!(
             "earlier backups don't contain these timings, so make a new backup. To restore an \
-             earlier one, use `leasehold serve --restored --longest-checkout {}s`. Otherwise the \
-             node may grant units that are still in use",
+             earlier one or to recover from a lost quorum, add `--longest-checkout {}s`. Otherwise \
+             nodes may grant units that are still in use",
             needed_wait_ms.div_ceil(1_000)
         )
     })
@@ -104,13 +104,12 @@ mod tests {
 
     #[test]
     fn timings_that_outlast_the_default_wait_after_a_restore_cause_a_warning() {
-        let warning = |checkout_ttl_ms, clock_drift_ppm, members| {
+        let warning = |checkout_ttl_ms, clock_drift_ppm| {
             let timings = Timings { checkout_ttl_ms, clock_drift_ppm, ..Timings::default() };
-            restore_warning(timings, members)
+            restore_warning(timings)
         };
-        assert_eq!(warning(60_000, 10_000, 1), None);
-        assert_eq!(warning(120_000, 10_000, 3), None);
-        assert!(warning(120_000, 10_000, 1).unwrap().contains("--longest-checkout 122s`"));
-        assert!(warning(60_000, 100_000, 1).unwrap().contains("--longest-checkout 67s`"));
+        assert_eq!(warning(60_000, 10_000), None);
+        assert!(warning(120_000, 10_000).unwrap().contains("--longest-checkout 122s`"));
+        assert!(warning(60_000, 100_000).unwrap().contains("--longest-checkout 67s`"));
     }
 }

@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, HashMap};
 use leasehold_core::entitlement::{Date, SetKind};
 use leasehold_core::exchange::{Report, ReportedUse};
 use leasehold_core::id::FeatureId;
-use leasehold_core::ledger::SeriesUsageTotals;
 use leasehold_core::ledger::command::{Command, CommandOutcome, CommandRefusal};
+use leasehold_core::ledger::{Ledger, SeriesUsageTotals};
 use leasehold_core::limits::REPORTS_PER_COMMAND_MAX;
 use leasehold_core::usage::journal::Journal;
 use leasehold_core::usage::{CounterValues, EngineReport, UsageCounter, UsageCounts};
@@ -164,6 +164,24 @@ impl UsageService {
         let silent = silent.map(|(node, _)| node.0).collect();
         (responses.into_values().flatten().collect(), silent)
     }
+}
+
+/// A copy of this node's ledger, whose totals include the journals of all nodes that answer. It is
+/// for a report without a quorum. The vendor keeps the higher of two totals, so this usage is billed
+/// once, even if the cluster aggregates and reports it later.
+pub(super) async fn ledger_with_journals(context: &NodeContext) -> Ledger {
+    let journals = context.fan_out(|node| context.fetch_journal(node)).await;
+    let mut ledger = context.consensus.read(|replica| replica.ledger.without_allocations());
+    for journal in journals.into_values().flatten().map(Journal::with_open_segment_sealed) {
+        let node = journal.node();
+        // The ledger refuses what its totals have already.
+        for segment in journal.sealed().cloned() {
+            ledger.apply(&Command::AggregateUsage { node, segment });
+        }
+        ledger
+            .apply(&Command::CountReports { node, reports: journal.reports().cloned().collect() });
+    }
+    ledger
 }
 
 /// The rows of one series: its aggregated totals, and the usage that still waits in journals.

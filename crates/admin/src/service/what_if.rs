@@ -11,13 +11,14 @@
 use leasehold_core::analysis::loss::{
     self, DisplacedConnections, FailureDomain, LossImpact, VoterHealth,
 };
-use leasehold_core::id::NodeId;
+use leasehold_core::id::{NodeId, SiteName};
 use leasehold_core::ledger::Ledger;
 use leasehold_node::peers::NodeReports;
 use leasehold_proto::v1;
 use tonic::Status;
 
 use crate::service::not_bootstrapped;
+use crate::service::recovery::format_wait;
 use crate::service::status::LiveReports;
 
 /// Answers what would be left without `lost`. `voters` says which voters are reachable now,
@@ -51,7 +52,12 @@ pub(crate) fn what_if(
     // grant them, until all of their checkouts must have expired.
     let lease_end_ms = timings.end_lease_after_ms();
     let mut warnings = Vec::new();
-    warnings.extend(quorum_warning(lost, departure, voters, &remaining));
+    if remaining.has_quorum() {
+        warnings.extend(fault_tolerance_warning(lost, departure, voters, &remaining));
+    } else {
+        warnings.push(no_quorum_warning(ledger, lost));
+        warnings.extend(recovery_advice(&remaining));
+    }
     warnings.extend(connections_warning(lost, &displaced));
     warnings.extend(vendor_contact_warning(ledger, lost, departure));
     Ok(v1::WhatIfResponse {
@@ -72,7 +78,8 @@ pub(crate) fn half_of_votes_warning(ledger: &Ledger, new_node: NodeId) -> Option
     let (site, site_votes, total_votes) = loss::site_with_half_of_votes(ledger, new_node)?;
     Some(format!(
         "with node {new_node}, site {site} has {site_votes} of {total_votes} votes: if that site fails, no majority is left, and \
-         nodes grant no licenses. Add a node in another site, too"
+         nodes grant no licenses. Add a node in another site, too. With only two sites, give each a set with an autonomy \
+         instead, and take over with `leasehold recover`: see docs/two-data-centers.md"
     ))
 }
 
@@ -92,15 +99,42 @@ fn votes_left(
     }
 }
 
-fn quorum_warning(
+/// Without a quorum, only sets with an autonomy are granted, at their home sites.
+fn no_quorum_warning(ledger: &Ledger, lost: &FailureDomain) -> String {
+    let is_left = |home: &SiteName| {
+        let mut members = ledger.nodes().filter(|(_, node)| !node.removed && node.site == *home);
+        members.any(|(id, _)| !lost.contains(ledger, id))
+    };
+    let autonomous = ledger.sets().iter().filter_map(|(name, set)| {
+        let home = set.home.as_ref().filter(|home| set.autonomy_ms > 0 && is_left(home))?;
+        Some(format!("set {name} at {home} for {}", format_wait(set.autonomy_ms)))
+    });
+    let autonomous: Vec<String> = autonomous.collect();
+    if autonomous.is_empty() {
+        return format!("Without {lost} no majority is left: nodes grant no licenses.");
+    }
+    format!("Without {lost} no majority is left: nodes grant only {}.", autonomous.join(", and "))
+}
+
+fn recovery_advice(remaining: &VoterHealth) -> Option<String> {
+    let advice = match remaining.reachable_count() {
+        0 => return None,
+        survivors if 2 * survivors == remaining.0.len() => {
+            "Half of the voters are left, so `leasehold recover` can take over, and running calls continue."
+        }
+        _ => {
+            "Fewer than half of the voters are left, so `leasehold recover` has to rebuild the cluster, which ends all running calls."
+        }
+    };
+    Some(advice.to_owned())
+}
+
+fn fault_tolerance_warning(
     lost: &FailureDomain,
     departure: v1::Departure,
     before: &VoterHealth,
     remaining: &VoterHealth,
 ) -> Option<String> {
-    if !remaining.has_quorum() {
-        return Some(format!("Without {lost} no majority is left: nodes grant no licenses."));
-    }
     let tolerates_failure = |voters: &VoterHealth| voters.reachable_count() > voters.quorum_size();
     let loses_fault_tolerance = tolerates_failure(before) && !tolerates_failure(remaining);
     (departure == v1::Departure::Removed && loses_fault_tolerance).then(|| {

@@ -34,6 +34,8 @@ pub(crate) struct PeerAuthenticator {
     logged_rejections: Arc<Mutex<BTreeSet<RejectionKey>>>,
     /// The first cluster that addressed this node as a member while the node belonged to none.
     contacted_by: Arc<OnceLock<ClusterId>>,
+    /// A node that is sealed for a recovery neither sends nor accepts messages with a header.
+    is_sealed: bool,
 }
 
 /// A node has lost its data: a cluster counts it as a member, but its data directory names no
@@ -109,7 +111,12 @@ impl PeerAuthenticator {
             machine,
             logged_rejections: Arc::default(),
             contacted_by: Arc::default(),
+            is_sealed: false,
         }
+    }
+
+    pub(crate) fn sealed_if(self, is_sealed: bool) -> Self {
+        Self { is_sealed, ..self }
     }
 
     pub(crate) fn membership_state(&self) -> MembershipState {
@@ -133,9 +140,10 @@ impl PeerAuthenticator {
     }
 
     /// The header of a message to node `to` with the data directory `incarnation`. `None` while
-    /// this node belongs to no cluster, or is still joining one.
+    /// this node belongs to no cluster, is still joining one, or is sealed.
     pub(crate) fn header_for(&self, to: NodeId, incarnation: Incarnation) -> Option<Header> {
-        let (cluster, generation) = self.membership_state().generation()?;
+        let (cluster, generation) =
+            self.membership_state().generation().filter(|_| !self.is_sealed)?;
         Some(Header {
             cluster_id: cluster.0.to_vec().into(),
             from_node: self.local.node.0,
@@ -242,6 +250,10 @@ impl PeerAuthenticator {
             let message =
                 format!("format {} is unknown, this node knows {MESSAGE_FORMAT}", header.format);
             return Err(("format", Status::invalid_argument(message)));
+        }
+        if self.is_sealed {
+            let message = format!("node {} is sealed for a recovery", self.local.node);
+            return Err(("sealed", Status::unavailable(message)));
         }
         let role = self.validate_cluster(header, certificate)?;
         self.validate_receiver(header)?;

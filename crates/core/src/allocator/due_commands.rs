@@ -100,6 +100,12 @@ fn frozen_with_maybe_live_lease(replica: &Replica) -> impl Iterator<Item = Alloc
     replica.applied_times.frozen_at_or_before(FrozenLease::MaybeLive, Moment(u64::MAX))
 }
 
+/// Reopens the ledger after a rebuild, once every checkout that it has forgotten must have ended.
+pub(super) fn reopen_if_due(now: Now, replica: &Replica) -> Option<Command> {
+    let closure = replica.ledger.closure()?.number;
+    (replica.reopens_at()? <= now.steady).then_some(Command::Reopen { closure })
+}
+
 /// Raises the format level once every member has supported a higher one for long enough.
 pub(super) fn raise_level_if_due(now: Now, replica: &Replica) -> Option<Command> {
     let (next_level, supported_since) = replica.applied_times.next_level()?;
@@ -143,7 +149,11 @@ impl Allocator {
             let report = self.report_in_epoch(node, lease.epoch);
             report.is_some_and(|report| report.applied_version >= newest_key)
         });
-        if !every_node_has_key || !replica.ledger.has_old_receipt_keys() {
+        // A removed node may grant under its autonomy for hours, and has only the old keys.
+        if !every_node_has_key
+            || !replica.ledger.has_old_receipt_keys()
+            || !replica.releases_of_removed_nodes().is_empty()
+        {
             self.key_rollout = None;
             return None;
         }

@@ -38,7 +38,7 @@ use allocation::{RecentAllocationRequests, RecentRecalls, drawn_units_by_request
 pub use due_commands::RAISE_LEVEL_AFTER_MS;
 use due_commands::{
     CompletedRollout, change_day_if_due, confirm_end_of_dropped_lease, confirm_lease_end_if_due,
-    freeze_expired_leases, raise_level_if_due, unfreeze_if_due,
+    freeze_expired_leases, raise_level_if_due, reopen_if_due, unfreeze_if_due,
 };
 use message::{AllocatorEffect, HeartbeatRequest, OpenLeaseRequest};
 use time_of_day::ClusterWallClock;
@@ -50,7 +50,7 @@ use crate::grantor::message::{
 };
 use crate::id::{Epoch, NodeId, PoolId};
 use crate::ledger::Replica;
-use crate::ledger::command::{Command, CommandOutcome, Heartbeat};
+use crate::ledger::command::{Command, CommandOutcome, CommandRefusal, Heartbeat};
 use crate::limits::ACTIONS_PER_OPERATION_MAX;
 use crate::time::{Moment, Now};
 
@@ -194,6 +194,12 @@ impl Allocator {
         request: OpenLeaseRequest,
         ticket: ResponseTicket,
     ) {
+        if replica.ledger.closure().is_some() {
+            // The ledger would refuse the command, so the node's retries need not grow the log.
+            let refused = CommandOutcome::Refused(CommandRefusal::Closed);
+            return self
+                .respond(ticket, open_lease_response(replica, request.node, Some(&refused)));
+        }
         let confirm_lease_end = confirm_end_of_dropped_lease(replica, &request);
         let OpenLeaseRequest { node, process, after, ended_processes } = request;
         // Another process with the same node id may still hold a lease.
@@ -461,6 +467,7 @@ impl Allocator {
         let mut commands = freeze_expired_leases(now, replica);
         commands.extend(confirm_lease_end_if_due(now, replica));
         commands.extend(unfreeze_if_due(now, replica));
+        commands.extend(reopen_if_due(now, replica));
         commands.extend(self.retire_keys_if_due(now, replica));
         commands.extend(self.finish_timings_change_if_due(now, replica));
         commands.extend(self.preallocate(now, replica));

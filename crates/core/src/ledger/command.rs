@@ -179,6 +179,9 @@ pub enum Command {
     /// Adds usage reports that `node` has received from engines to the totals. A report that the
     /// totals already contain is ignored.
     CountReports { node: NodeId, reports: Vec<EngineReport> },
+    /// Lets nodes open leases again after a rebuild, because every checkout from before it must
+    /// have ended. `closure` is the number of the [`Closure`](super::Closure).
+    Reopen { closure: u64 },
 }
 
 /// Who may ask the leader to commit a command.
@@ -241,6 +244,7 @@ impl Command {
             | Self::StandDown { .. }
             | Self::DrainSite { .. }
             | Self::ResumeSite { .. } => (1, AnyNode, true),
+            Self::Reopen { .. } => (3, Leader, false),
             Self::RaiseLevel { .. } => (1, AnyNode, false),
             Self::CloseLease { node, .. } => (1, Node(*node), false),
             Self::AggregateUsage { node, segment } => {

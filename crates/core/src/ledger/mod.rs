@@ -47,12 +47,15 @@ use command::{
 pub use invariant::{InvariantViolation, check_transition};
 use leases::autonomy::PendingAutonomyReductions;
 use leases::receipt_keys::StoredReceiptKeys;
+use leases::recovery::RecoveryState;
+pub use leases::recovery::{ClosedLease, Closure, RECOVERY_LEVEL, RecoveryEdit, RecoveryMode};
 pub use leases::timings_change::TimingsChange;
 pub use record::days::UsageByDay;
 pub use record::digest::Checkpoint;
 pub use record::divergence::{Divergence, DivergenceDetector};
 pub use record::event;
 use record::event::{EventKind, EventLog, OperatorOverride};
+use record::level::is_default;
 pub use record::level::{Level, SupportedLevels, UnsupportedLevel};
 pub use record::report_dedup::ReportDeduplicator;
 pub use record::usage::{AggregatedUsage, SeriesUsageTotals};
@@ -134,6 +137,8 @@ pub struct Ledger {
     /// Enrollment at the vendor, and the usage reports to it.
     cloud: VendorState,
     events: EventLog,
+    #[serde(default, skip_serializing_if = "is_default")]
+    recovery: RecoveryState,
 }
 
 /// A node that was admitted to the cluster. A removed node stays in the ledger, so that its id is
@@ -335,6 +340,7 @@ impl Ledger {
             Command::AggregateUsage { node, segment } => self.aggregate_segment(*node, segment)?,
             Command::CountReports { node, reports } => self.count_reports(*node, reports)?,
             Command::Cloud(command) => self.apply_cloud(command).map_err(CommandRefusal::Cloud)?,
+            Command::Reopen { closure } => self.reopen(*closure),
         }
         Ok(CommandOutcome::Done)
     }

@@ -218,4 +218,6 @@ pub enum CommandRefusal {
     LastSite { site: SiteName },
     #[error(transparent)]
     Cloud(CloudRefusal),
+    #[error("the cluster was rebuilt, and no node gets a lease until older checkouts have ended")]
+    Closed,
 }

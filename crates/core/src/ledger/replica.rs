@@ -48,6 +48,8 @@ pub struct AppliedTimes {
     /// The format level (the version of commands and stored data) that all members support, if it
     /// is above the ledger's. With it, the time since which they all support it.
     next_level: Option<(Level, Moment)>,
+    /// When this process last loaded the ledger from a snapshot. A rebuilt ledger always comes so.
+    installed_at: Moment,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,6 +93,29 @@ impl Replica {
     pub fn clock_ms(&self, now: Moment) -> u64 {
         let unreported_ms = now.since(self.applied_times.clock_advanced_at).min(ELAPSED_MS_MAX);
         self.ledger.clock_ms().saturating_add(unreported_ms)
+    }
+
+    /// When this process, as the leader, would reopen the ledger after a rebuild. `None` if the
+    /// ledger is open.
+    #[must_use]
+    pub fn reopens_at(&self) -> Option<Moment> {
+        Some(self.applied_times.installed_at + self.ledger.closure()?.wait_ms)
+    }
+
+    /// For each removed node that has frozen units: when this process, as the leader, would release
+    /// the last of them.
+    #[must_use]
+    pub fn releases_of_removed_nodes(&self) -> BTreeMap<NodeId, Moment> {
+        let wait_ms = self.ledger.wait_timings().map_or(0, |timings| timings.unfreeze_after_ms());
+        let mut releases = BTreeMap::new();
+        for (id, (_, since)) in &self.applied_times.frozen_since {
+            let Some(allocation) = self.ledger.allocation(*id) else { continue };
+            if self.ledger.node(allocation.node).is_some_and(|node| node.removed) {
+                let release: &mut Moment = releases.entry(allocation.node).or_default();
+                *release = (*release).max(*since + wait_ms);
+            }
+        }
+        releases
     }
 
     /// Replaces the ledger, after a restart or by a snapshot. All heartbeats and freezes get the
@@ -149,6 +174,7 @@ impl AppliedTimes {
 
     /// Records times for the whole ledger, as if all of it had been applied at `now`.
     fn record_all(&mut self, ledger: &Ledger, now: Moment) {
+        self.installed_at = now;
         self.clock_advanced_at = now;
         self.record_next_level(ledger, now);
         self.record_receipt_key(ledger, now);
@@ -208,6 +234,7 @@ impl AppliedTimes {
             | Command::ResumeSite { .. }
             | Command::AggregateUsage { .. }
             | Command::CountReports { .. }
+            | Command::Reopen { .. }
             | Command::Cloud(_) => {}
         }
     }

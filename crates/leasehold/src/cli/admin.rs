@@ -22,12 +22,14 @@ use leasehold_proto::v1::diagnostics_client::DiagnosticsClient;
 use leasehold_proto::v1::engines_client::EnginesClient;
 use leasehold_proto::v1::failover_client::FailoverClient;
 use leasehold_proto::v1::history_client::HistoryClient;
+use leasehold_proto::v1::recovery_client::RecoveryClient;
 use leasehold_proto::v1::usage_client::UsageClient;
 use leasehold_transport::{Connector, ConnectorError, LastCertificateRejection, TlsFiles};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 
 use super::Failure;
+use super::backup::MAX_BACKUP_BYTES;
 use super::development_probe::{Api, require_development_node};
 use super::fallback_connector::{
     CONNECT_ATTEMPT_TIMEOUT, FallbackConnector, LastTriedAddress, RESOLVER_TIMEOUT,
@@ -99,8 +101,21 @@ pub(super) const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl AdminOptions {
     pub(super) async fn target(&self) -> Result<AdminTarget, Failure> {
-        let options = self.with_profile()?;
-        let Self { admin, ca, cert, key, plain_text, .. } = &options;
+        self.with_profile()?.connect().await
+    }
+
+    /// The addresses in `--admin`, or in the profile.
+    pub(super) fn addresses(&self) -> Result<Vec<String>, Failure> {
+        Ok(self.with_profile()?.admin)
+    }
+
+    /// Like [`AdminOptions::target`], for the node at `address`.
+    pub(super) async fn target_at(&self, address: &str) -> Result<AdminTarget, Failure> {
+        Self { admin: vec![address.to_owned()], ..self.with_profile()? }.connect().await
+    }
+
+    async fn connect(&self) -> Result<AdminTarget, Failure> {
+        let Self { admin, ca, cert, key, plain_text, .. } = self;
         if *plain_text {
             return AdminTarget::new(admin, Connector::plain_text());
         }
@@ -214,6 +229,12 @@ impl AdminTarget {
     #[must_use]
     pub(super) fn dashboard(&self) -> DashboardClient<Channel> {
         DashboardClient::new(self.channel.clone())
+    }
+
+    /// Like [`AdminTarget::client`], for backups and recoveries.
+    #[must_use]
+    pub(super) fn recovery(&self) -> RecoveryClient<Channel> {
+        RecoveryClient::new(self.channel.clone()).max_decoding_message_size(MAX_BACKUP_BYTES)
     }
 
     /// The address of the node that was tried last.

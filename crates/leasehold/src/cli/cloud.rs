@@ -277,6 +277,13 @@ async fn export(options: &FileOptions, output: Output) -> Result<(), Failure> {
     let path = options.file.display();
     std::fs::write(&options.file, &report.sealed)
         .with_context(|| format!("{path} can't be written"))?;
+    if report.report == 0 {
+        let message = format!(
+            "there is no quorum, so {path} has the usage that this node knows, and needs no reply: \
+             bring it to the vendor"
+        );
+        return print_done(output, &message);
+    }
     print_done(
         output,
         &format!(

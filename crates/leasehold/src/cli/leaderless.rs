@@ -4,7 +4,7 @@
 //! command first fetches a [`LeaderCheck`], which warns on standard error if there is no leader.
 //! The command then prints the stale result anyway, and exits with code 3 so that scripts notice.
 
-use leasehold_display::format_duration;
+use leasehold_display::{format_duration, recovery_advice};
 use leasehold_proto::v1;
 use serde::Serialize;
 
@@ -103,9 +103,12 @@ impl LeaderlessStatus {
             _ => format!(" {} do not answer.", format_node_ids(&self.silent)),
         };
         let verb = if self.answering.len() == 1 { "answers" } else { "answer" };
+        let has_quorum = self.answering.len() >= self.quorum as usize;
+        let recovery =
+            if has_quorum { String::new() } else { format!(". {}", recovery_advice(&self.silent)) };
         format!(
             "THERE IS NO LEADER. The state shown here is {age} old. {} {verb}.{silent} A new leader needs {} of the {voter_count} \
-             voters: start the nodes that do not answer, or repair the network between the nodes",
+             voters: start the nodes that do not answer, or repair the network between the nodes{recovery}",
             format_node_ids(&self.answering),
             self.quorum
         )

@@ -9,6 +9,7 @@
 
 mod admin;
 mod audit;
+mod backup;
 mod bench;
 mod certs;
 mod cloud;
@@ -32,6 +33,7 @@ mod log;
 mod node;
 mod print;
 mod profile;
+mod recover;
 #[cfg(test)]
 mod reference;
 mod serve;
@@ -97,6 +99,11 @@ enum CliCommand {
     /// Lists, adds, promotes, removes or fences nodes.
     #[command(subcommand)]
     Node(node::NodeCommand),
+    /// Saves, checks and restores backups of the cluster.
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
+    /// Lets the survivors continue after half of the voters or more are lost. Begin with `--dry-run`.
+    Recover(recover::RecoverOptions),
     /// Shows nodes, leases and pools.
     Status(admin::AdminOptions),
     /// Lists license sets, and changes which sites may use them.
@@ -179,6 +186,8 @@ async fn run_command(CliArguments { output, command }: CliArguments) -> Result<(
         CliCommand::Bench(options) => Box::pin(bench::run(&options, output)).await,
         CliCommand::Cluster(command) => cluster::run(command, output).await,
         CliCommand::Node(command) => node::run(command, output).await,
+        CliCommand::Backup(command) => Box::pin(backup::run(command, output)).await,
+        CliCommand::Recover(options) => Box::pin(recover::run(options, output)).await,
         CliCommand::Status(connection) => status::run(&connection, output).await,
         CliCommand::Set(command) => set::run(command, output).await,
         CliCommand::Failover(command) => failover::run(command, output).await,

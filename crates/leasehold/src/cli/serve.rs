@@ -4,7 +4,9 @@
 //! The recovery flags (`--moved`, `--restored`, `--skip-entry`) are passed on to [`Node::start`].
 
 use std::io::Write;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::Context;
 use clap::Args;
@@ -108,7 +110,7 @@ async fn serve(
         is_rehearsal: rehearsal,
         skip: skip_entry,
     };
-    let telemetry = Telemetry::install().map_err(anyhow::Error::from)?.with_log(log);
+    let telemetry = Telemetry::install().map_err(anyhow::Error::from)?.with_log(log.clone());
     let node = match development {
         Some(setup) => setup.start(telemetry).await?,
         None => Node::start(config.clone(), start_options, telemetry)
@@ -131,12 +133,30 @@ async fn serve(
             serving.await.context("the node was removed, and can't report that")?;
         }
         Err(removed @ RunError::Removed { .. }) => return Err(Failure::expelled(&removed)),
+        Err(RunError::Restart) => {
+            tracing::info!("the node starts again, for a recovery");
+            log.drain();
+            let error = anyhow::Error::from(execute_anew());
+            return Err(error.context("the node can't start itself again: start it").into());
+        }
         Err(error) => {
             return Err(anyhow::Error::from(error).context("the node has failed").into());
         }
     }
     tracing::info!("the node has stopped in order");
     Ok(())
+}
+
+/// Replaces this process by a new run of the same command. It keeps its id, so a service manager or
+/// a container notices nothing. Returns only if that fails.
+fn execute_anew() -> std::io::Error {
+    // After an upgrade of the package, the path may name a file that is gone.
+    let path = std::env::current_exe().ok().filter(|path| path.exists());
+    let mut arguments = std::env::args_os();
+    Command::new(path.unwrap_or_else(|| "/proc/self/exe".into()))
+        .arg0(arguments.next().unwrap_or_default())
+        .args(arguments)
+        .exec()
 }
 
 /// The limit for `--longest-checkout`. A restored node grants nothing for that time, so that all
@@ -147,7 +167,7 @@ async fn serve(
 /// a value that also includes clock drift and a safety margin.
 const MAX_CHECKOUT_LIFETIME_MS: u64 = 48 * 3_600_000;
 
-fn parse_checkout_lifetime(text: &str) -> Result<u64, String> {
+pub(super) fn parse_checkout_lifetime(text: &str) -> Result<u64, String> {
     let lifetime_ms = super::timespan::parse(text)?;
     let is_within_limit = lifetime_ms <= MAX_CHECKOUT_LIFETIME_MS;
     is_within_limit.then_some(lifetime_ms).ok_or_else(|| "expected at most 48h".to_owned())

@@ -56,6 +56,10 @@ pub(super) struct ClusterStatus {
     cluster_wide: bool,
     /// The age of the oldest of these figures. `null` if no node has reported any.
     figures_age_ms: Option<u64>,
+    /// After a rebuild or a restore: the time until nodes grant licenses again. Otherwise `null`.
+    closed_for_ms: Option<u64>,
+    /// The time until the units that removed nodes held are free. `null` if there are none.
+    removed_units_free_in_ms: Option<u64>,
     /// Problems that an operator should fix.
     warnings: Vec<String>,
     sites: Vec<SiteStatusRow>,
@@ -208,6 +212,8 @@ impl From<v1::StatusResponse> for ClusterStatus {
             entitlement_serial: Some(status.entitlement_serial).filter(|serial| *serial > 0),
             cluster_wide: status.cluster_wide,
             figures_age_ms: status.figures_age_ms,
+            closed_for_ms: status.closed_for_ms,
+            removed_units_free_in_ms: status.removed_units_free_in_ms,
             warnings: status.warnings,
             sites: status.sites.into_iter().map(SiteStatusRow::from).collect(),
             nodes: status.nodes.into_iter().map(NodeStatusRow::from).collect(),

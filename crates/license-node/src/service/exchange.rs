@@ -94,6 +94,13 @@ impl ReportHandler {
         }
         let stored_reply = clusters::stored_reply(&mut transaction, report, digest).await?;
         let (outcome, signed_reply) = match stored_reply {
+            // A node that has lost its quorum can't commit a number. Its report only adds usage.
+            _ if report.seq == Report::UNNUMBERED && report.code.is_none() => {
+                clusters::continue_series(&mut transaction, report).await?;
+                clusters::merge_usage(&mut transaction, report).await?;
+                let verdict = ReportVerdict::Accepted;
+                (verdict.as_str(), self.vault.sign_reply(&self.new_reply(&verified, verdict)))
+            }
             // The stored reply is signed again, because the vendor may have rotated the signing key
             // since then.
             Some(reply) => {
@@ -326,7 +333,15 @@ fn verify_report(
             Err(error) => last_error = Some(error),
         }
     }
-    Err(last_error.map_or_else(|| anyhow::anyhow!("it has no signature"), Into::into))
+    let error = last_error.map_or_else(|| anyhow!("it has no signature"), Into::into);
+    if unverified.code.is_some() {
+        return Err(error);
+    }
+    Err(error.context(format!(
+        "the report is not signed with a key of cluster {}. If the customer has restored a backup \
+         from before a change of that key, give them a new activation code",
+        unverified.cluster
+    )))
 }
 
 /// Enrolls a cluster if its activation code is valid, and returns whether it did.

@@ -45,6 +45,18 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 struct InMemoryMetadata(MembershipState);
 
 impl MembershipStore for InMemoryMetadata {
+    fn read_seal(&self) -> Result<Option<Vec<u8>>, OpenError> {
+        Ok(None)
+    }
+
+    fn write_seal(&mut self, _seal: &[u8]) -> Result<(), OpenError> {
+        unreachable!("these tests recover nothing")
+    }
+
+    fn set_rehearsal(&mut self, _is_rehearsal: bool) -> Result<(), OpenError> {
+        unreachable!("these tests restore nothing")
+    }
+
     fn node(&self) -> NodeId {
         NODE
     }

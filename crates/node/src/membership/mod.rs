@@ -1,6 +1,6 @@
 //! Cluster membership. This file has the join protocol. The submodules have the leader's side of
-//! all changes (`change`), their routing (`forward`), background repair (`reconcile`) and
-//! leadership transfer (`succession`).
+//! all changes (`change`), their routing (`forward`), background repair (`reconcile`),
+//! leadership transfer (`succession`) and how a node learns of its removal (`removal_check`).
 //!
 //! ```text
 //!  operator ─ join via M ─▶ new node ── Describe ──▶ M            which cluster, who leads
@@ -24,6 +24,7 @@
 mod change;
 mod forward;
 mod reconcile;
+mod removal_check;
 mod succession;
 
 use std::collections::BTreeMap;
@@ -31,6 +32,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use leasehold_actor::CancellationToken;
 use leasehold_consensus::{Consensus, Peer, PeerGrpcChannel, node_removed_status};
 use leasehold_core::id::{ClusterId, Generation, NodeId, ProcessId};
 use leasehold_core::ledger::command::{Command, OperatorOrder};
@@ -72,6 +74,8 @@ pub struct Membership {
     pub(crate) change_lock: Arc<Mutex<()>>,
     /// Set when this node is being stopped, so that it is not made the leader.
     pub(crate) is_stopping: Arc<AtomicBool>,
+    /// Cancelled when a step of a recovery is on the disk, and needs a new process.
+    pub(crate) restart: CancellationToken,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -360,7 +364,9 @@ impl Membership {
     /// node is not known. If `caller` was removed from the cluster, the response says so, and does
     /// not name the leader.
     pub async fn describe_cluster(&self, caller: Option<NodeId>) -> wire::DescribeResponse {
-        let is_removed = caller.is_some_and(|caller| self.consensus.has_left(caller));
+        // A rehearsal has removed all nodes of the real cluster, and must not make them end.
+        let is_removed = caller.is_some_and(|caller| self.consensus.has_left(caller))
+            && self.context.purpose != Purpose::Rehearsal;
         let leader = if is_removed { None } else { self.context.leader_id().await };
         let leader_address = leader.and_then(|leader| self.consensus.address(leader));
         // A node that is still joining names no cluster, because it doesn't know yet whether it was

@@ -2,8 +2,7 @@
 //!
 //! The leader promotes learners that have caught up, and completes changes that an earlier leader
 //! left half done. It hands over leadership if its ledger (the Raft state machine) has diverged, or
-//! if it can't reach the vendor's server. A node that finds no leader asks the others whether it
-//! was removed.
+//! if it can't reach the vendor's server.
 
 use std::time::Duration;
 
@@ -11,7 +10,6 @@ use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_consensus::{Leadership, Peer};
 use leasehold_core::id::NodeId;
 use leasehold_core::ledger::command::{Command, MemberChange};
-use tokio::time::Instant;
 
 use super::change::{has_caught_up, with_change_timeout};
 use super::{Membership, MembershipError, unavailable};
@@ -22,10 +20,6 @@ const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 /// How often to check that the data directory still has its metadata file, named `stamp`, and
 /// to write it again if it is missing.
 const METADATA_REPAIR_INTERVAL: Duration = Duration::from_secs(30);
-/// How long a node looks for a leader before it asks whether it was removed: the time of a few
-/// elections. A node that was removed while it was down never finds a leader again, because no
-/// leader sends it anything, and no node votes for it.
-const REMOVAL_CHECK_AFTER: Duration = Duration::from_secs(5);
 
 impl Membership {
     /// Reconciles the membership until `stop`.
@@ -33,9 +27,16 @@ impl Membership {
     /// # Errors
     /// None.
     pub async fn run(self, stop: CancellationToken) -> Result<(), BoxError> {
+        tokio::select! {
+            biased;
+            ended = self.reconcile(stop) => ended,
+            never = self.watch_for_removal() => match never {},
+        }
+    }
+
+    async fn reconcile(&self, stop: CancellationToken) -> Result<(), BoxError> {
         let mut ticks = tokio::time::interval(RECONCILE_INTERVAL);
         let mut metadata_repairs = tokio::time::interval(METADATA_REPAIR_INTERVAL);
-        let mut leader_seen_at = Instant::now();
         let mut recorded_term = 0;
         let mut last_seen_exchange = 0;
         loop {
@@ -53,18 +54,12 @@ impl Membership {
                 }
                 _ = ticks.tick() => {}
             }
-            if self.context.leader().await.is_some() {
-                leader_seen_at = Instant::now();
-            }
             let Leadership { is_ready, term, .. } = *self.consensus.leadership().borrow();
             if is_ready {
                 if recorded_term < term && self.record_leadership(term).await {
                     recorded_term = term;
                 }
                 self.reconcile_members(&mut last_seen_exchange).await;
-            } else if leader_seen_at.elapsed() > REMOVAL_CHECK_AFTER {
-                self.check_if_removed().await;
-                leader_seen_at = Instant::now();
             }
         }
     }
@@ -227,22 +222,6 @@ impl Membership {
                 }
                 // The leader may have changed. The node is promoted at one of the next checks.
                 Err(error) => tracing::debug!(%node, %error, "not promoted"),
-            }
-        }
-    }
-
-    /// Asks the other members that this node knows, until one says that this node was removed.
-    async fn check_if_removed(&self) {
-        let status = self.consensus.status();
-        let members = status.voters.iter().chain(&status.learners);
-        let Some((own_cluster, _)) = self.consensus.membership_state().generation() else { return };
-        for (_, peer) in members.filter(|(node, _)| **node != self.node) {
-            let Ok(description) = self.fetch_description(&peer.address).await else { continue };
-            if description.is_removed && description.cluster_id == own_cluster.0[..] {
-                self.context
-                    .removal_signal
-                    .notify("this node was removed from the cluster while it was away");
-                return;
             }
         }
     }

@@ -13,6 +13,7 @@
 
 mod development;
 mod listeners;
+mod restore;
 mod shutdown;
 mod state;
 mod tasks;
@@ -39,6 +40,7 @@ use tonic_health::server::health_reporter;
 
 use self::listeners::Listeners;
 pub use self::listeners::check_files;
+pub use self::restore::restore_backup;
 pub use self::shutdown::{RunError, serve_as_removed};
 use self::state::{OpenedState, open_state};
 use self::tasks::ShutdownStages;
@@ -51,6 +53,8 @@ pub enum StartError {
     Directory(#[from] OpenError),
     #[error(transparent)]
     Consensus(#[from] leasehold_consensus::ConsensusStartError),
+    #[error(transparent)]
+    Recovery(#[from] leasehold_node::recovery::RecoveryError),
     #[error(transparent)]
     Tls(#[from] TlsError),
     #[error(transparent)]

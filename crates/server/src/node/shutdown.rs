@@ -37,6 +37,9 @@ pub enum RunError {
     Actor(#[from] ActorFailure),
     #[error("{reason}")]
     Removed { reason: String },
+    /// This is no failure. The caller starts the node again, in a new process.
+    #[error("a recovery needs the node to start again")]
+    Restart,
 }
 
 impl Node {
@@ -46,7 +49,7 @@ impl Node {
     /// disk.
     ///
     /// # Errors
-    /// A vital part has failed, or the node was removed from the cluster.
+    /// A vital part has failed, the node was removed from the cluster, or it has to start again.
     pub async fn run(self, signal: impl Future<Output = ()>) -> Result<(), RunError> {
         let mut failure = None;
         let actors_result = {
@@ -57,6 +60,8 @@ impl Node {
                     biased;
                     cause = member.consensus.wait_for_failure() => *failure = Some(cause.into()),
                     reason = member.wait_until_removed() => *failure = Some(RunError::Removed { reason }),
+                    // There is no quorum, so nothing in `prepare_to_stop` could succeed.
+                    () = member.wait_until_restart() => *failure = Some(RunError::Restart),
                     () = signal => {
                         prepare_to_stop(member).await;
                     }

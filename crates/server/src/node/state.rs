@@ -11,7 +11,10 @@
 use std::sync::Arc;
 
 use leasehold_clock::Clock;
-use leasehold_consensus::{Consensus, ConsensusConfig, ConsensusStatus, Peer};
+use leasehold_consensus::{
+    Consensus, ConsensusConfig, ConsensusStartError, ConsensusStatus, DirectoryIdentity, Peer,
+    RaftStores,
+};
 use leasehold_core::grantor::GrantorConfig;
 use leasehold_core::id::{Incarnation, NodeId, ProcessId};
 use leasehold_core::ledger::command::{Announcement, Provenance};
@@ -22,6 +25,7 @@ use leasehold_node::member::MemberParts;
 use leasehold_node::peers::Dialer;
 use leasehold_node::purpose::Purpose;
 use leasehold_node::random::random;
+use leasehold_node::recovery::prepare_start;
 use leasehold_storage::{DataDirectory, DirectoryOpenOptions, MembershipStore, RecoveryFlag};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
@@ -50,13 +54,8 @@ pub(super) async fn open_state(
     let purpose = purpose_of(mode, &directory);
     let former_processes = directory.record_process(process)?;
     let clock = Clock::Steady;
-    let consensus = Consensus::start(
-        ConsensusConfig { skip: options.skip, ..consensus_config(config) },
-        &directory,
-        clock.clone(),
-        dialer.clone().transport(),
-    )
-    .await?;
+    let consensus_config = ConsensusConfig { skip: options.skip, ..consensus_config(config) };
+    let consensus = start_consensus(consensus_config, &mut directory, &clock, &dialer).await?;
     // True if the operator gave `--restored` at this start. It stays true across restarts until the
     // node has opened a lease (the right to grant licenses), so a restart can't skip the wait.
     let was_restored = directory.is_restored();
@@ -101,6 +100,24 @@ pub(super) async fn open_state(
     Ok(OpenedState { member_parts, directory, announcement })
 }
 
+/// Completes a recovery that the directory has recorded, and starts Raft.
+async fn start_consensus(
+    config: ConsensusConfig,
+    directory: &mut DataDirectory,
+    clock: &Clock,
+    dialer: &Dialer,
+) -> Result<Consensus, StartError> {
+    let stores = RaftStores::open(directory).map_err(ConsensusStartError::from)?;
+    let participation = prepare_start(directory, &stores, &config, clock).await?;
+    let identity = DirectoryIdentity {
+        incarnation: directory.incarnation(),
+        membership_state: directory.membership_state(),
+    };
+    let config = ConsensusConfig { participation, ..config };
+    let transport = dialer.clone().transport();
+    Ok(Consensus::start_with_stores(config, identity, stores, clock.clone(), transport).await?)
+}
+
 /// Returns what the node is for, and logs that unless it is production.
 fn purpose_of(mode: &StartMode, directory: &DataDirectory) -> Purpose {
     match mode {
@@ -128,7 +145,10 @@ fn provenance_of(was_restored: bool, was_moved: bool) -> Provenance {
     }
 }
 
-fn open_directory(config: &NodeConfig, options: StartOptions) -> Result<DataDirectory, StartError> {
+pub(super) fn open_directory(
+    config: &NodeConfig,
+    options: StartOptions,
+) -> Result<DataDirectory, StartError> {
     let StartOptions { was_moved, was_restored, is_rehearsal, .. } = options;
     let incarnation = Incarnation(random()?);
     let open_options = DirectoryOpenOptions {
@@ -227,7 +247,7 @@ fn consensus_config(config: &NodeConfig) -> ConsensusConfig {
     }
 }
 
-fn local_peer(config: &NodeConfig, incarnation: Incarnation) -> Peer {
+pub(super) fn local_peer(config: &NodeConfig, incarnation: Incarnation) -> Peer {
     let address = config.peer_address();
     Peer { address, site: config.node.site.clone(), name: config.node.name(), incarnation }
 }

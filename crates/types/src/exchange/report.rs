@@ -157,6 +157,8 @@ fn is_zero(number: &u64) -> bool {
 
 impl Report {
     pub const FORMAT: u32 = FORMAT;
+    /// The `seq` of a report from a node without a quorum. Numbered reports begin at 1.
+    pub const UNNUMBERED: u64 = 0;
 
     /// The bytes that are signed. The reply names the report by their digest.
     #[must_use]

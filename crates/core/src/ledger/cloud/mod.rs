@@ -93,6 +93,12 @@ impl Enrollment {
         self.code.is_some()
     }
 
+    /// Whether the vendor has yet to accept a new key.
+    #[must_use]
+    pub fn is_rekey_pending(&self) -> bool {
+        self.next_identity.is_some()
+    }
+
     #[must_use]
     pub fn is_retired(&self) -> bool {
         self.is_retired
@@ -228,13 +234,7 @@ impl Ledger {
                 self.enrollment_mut()?.next_identity = Some(*identity);
                 Ok(())
             }
-            CloudCommand::RequestExchange => {
-                if self.enrollment_mut()?.urls.is_empty() {
-                    return Err(CloudRefusal::NoUrl);
-                }
-                self.cloud.reports.exchange_requested_at = Some(self.version());
-                Ok(())
-            }
+            CloudCommand::RequestExchange => self.request_exchange(),
             CloudCommand::InstallKeys { envelope, parser } => self.install_keys(envelope, *parser),
             CloudCommand::PrepareReport { seq, body, reply_seed } => {
                 self.prepare_report(*seq, body, *reply_seed)
@@ -253,6 +253,15 @@ impl Ledger {
                 Ok(())
             }
         }
+    }
+
+    /// Makes the leader report to the vendor at once.
+    pub(super) fn request_exchange(&mut self) -> Result<(), CloudRefusal> {
+        if self.enrollment_mut()?.urls.is_empty() {
+            return Err(CloudRefusal::NoUrl);
+        }
+        self.cloud.reports.exchange_requested_at = Some(self.version());
+        Ok(())
     }
 
     /// Replaces the enrollment by a new one, which the vendor has yet to accept.

@@ -416,13 +416,36 @@ impl Ledger {
     ///
     /// # Errors
     /// The cluster is not enrolled, no report is pending, or the vendor's key is not known.
-    pub fn sealed_report(
+    pub fn sealed_report(&self, seed: ReportSeed) -> Result<SealedReport, CloudRefusal> {
+        self.cloud.enrollment().ok_or(CloudRefusal::NotEnrolled)?;
+        let PendingReport { seq, body, .. } =
+            self.cloud.pending_report().ok_or(CloudRefusal::NoPendingReport)?;
+        self.seal_report(*seq, body, seed)
+    }
+
+    /// A report that needs no commit, for a node that has lost its quorum. It has no number, so it
+    /// can't conflict with one that the cluster makes later. Its reply is of no use.
+    ///
+    /// # Errors
+    /// The cluster is not enrolled yet, or the vendor's key is not known.
+    pub fn unnumbered_report(&self, seed: ReportSeed) -> Result<SealedReport, CloudRefusal> {
+        if self.cloud.enrollment().is_none_or(Enrollment::is_pending) {
+            return Err(CloudRefusal::NotEnrolled);
+        }
+        let seq = Report::UNNUMBERED;
+        // The seed of the content must not be the one that encrypts it.
+        let content_seed = ReportSeed(Sha256::digest(seed.0).into());
+        let report = Report { seq, ..self.build_report(content_seed, None, REPORT_ROWS_MAX) };
+        self.seal_report(seq, &report.payload(), seed)
+    }
+
+    fn seal_report(
         &self,
+        seq: u64,
+        body: &[u8],
         ReportSeed(random): ReportSeed,
     ) -> Result<SealedReport, CloudRefusal> {
         let enrollment = self.cloud.enrollment().ok_or(CloudRefusal::NotEnrolled)?;
-        let PendingReport { seq, body, .. } =
-            self.cloud.pending_report().ok_or(CloudRefusal::NoPendingReport)?;
         let vendor_key = self.cloud.keys().and_then(|keys| keys.exchange_key());
         let vendor_key = vendor_key.ok_or_else(|| CloudRefusal::Keys {
             reason:
@@ -433,7 +456,7 @@ impl Ledger {
         let envelope = Report::sign(body, &enrollment.signing_keys());
         let sealed = seal(SealedMessageKind::Report, &envelope, &vendor_key, random);
         let bytes = sealed.map_err(|error| CloudRefusal::Keys { reason: error.to_string() })?;
-        Ok(SealedReport { seq: *seq, bytes })
+        Ok(SealedReport { seq, bytes })
     }
 
     /// The command that applies `sealed`, the vendor's encrypted reply to the pending report.

@@ -73,6 +73,7 @@ impl Ledger {
         if dead_processes.len() > PREDECESSORS_MAX {
             return Err(CommandRefusal::TooManyDeadProcesses { max: PREDECESSORS_MAX });
         }
+        self.require_open()?;
         let member = self.member_mut(node)?;
         if member.fence.is_some() {
             return Err(CommandRefusal::Fenced { node });
@@ -257,6 +258,14 @@ impl Ledger {
         epoch: Epoch,
         powered_off: bool,
     ) -> Result<(), CommandRefusal> {
+        // The units of a removed node wait for its autonomy, too, unless its machine is off.
+        let is_removed = self.node(node).is_some_and(|member| member.removed);
+        if is_removed && powered_off && self.level >= Level(3) {
+            if self.confirm_all_leases_ended(node) {
+                self.record_event(EventKind::Fenced { node, epoch, units: 0, powered_off });
+            }
+            return Ok(());
+        }
         let fence = self.current_override();
         let member = self.member_mut(node)?;
         let (newest_epoch, process) = member

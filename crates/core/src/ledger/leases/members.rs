@@ -23,6 +23,7 @@ impl Ledger {
             return Err(CommandRefusal::NodeExists { node, site: existing.site.clone() });
         }
         self.nodes.insert(node, NodeRecord::new(site.clone(), name.clone()));
+        self.forget_lost_nodes_of(site);
         self.record_event(EventKind::Admitted { node, site: site.clone() });
         Ok(())
     }
@@ -67,7 +68,12 @@ impl Ledger {
     ///
     /// The removed node also knows the key that signs receipts (the engines' proofs of their
     /// checkouts), so that key has to be rotated.
+    ///
+    /// For a node that a recovery has removed, this says that no other node will replace it.
     pub(crate) fn remove_member(&mut self, node: NodeId) -> Result<(), CommandRefusal> {
+        if self.forget_lost_node(node) {
+            return Ok(());
+        }
         self.member_mut(node)?.removed = true;
         self.receipt_keys.request_rotation();
         self.end_lease(node, FrozenLease::MaybeLive);

@@ -6,4 +6,5 @@ pub(super) mod autonomy;
 pub(super) mod lease;
 pub(super) mod members;
 pub(super) mod receipt_keys;
+pub(super) mod recovery;
 pub(super) mod timings_change;

@@ -21,7 +21,7 @@ use crate::ledger::cloud::command::CloudEvent;
 use crate::ledger::command::{MemberChange, OperatorOrder, Provenance};
 use crate::ledger::record::level::is_default;
 use crate::ledger::{
-    ActivationCause, ExpiryKind, Level, NotServedReason, OverrideTarget, SetState,
+    ActivationCause, ExpiryKind, Level, NotServedReason, OverrideTarget, RecoveryMode, SetState,
 };
 use crate::limits::{EVENTS_MAX, OPERATOR_EVENTS_MAX};
 use crate::time::Timings;
@@ -215,6 +215,14 @@ pub enum EventKind {
     Leaderless {
         for_ms: u64,
     },
+    /// The cluster continues without these nodes, after a lost quorum or from a backup. Needs
+    /// format level 3.
+    Recovered {
+        mode: RecoveryMode,
+        lost: Vec<NodeId>,
+    },
+    /// The wait after a rebuild is over. Needs format level 3.
+    Reopened,
 }
 
 /// The group that an event belongs to. A full log evicts events by group.
@@ -265,6 +273,8 @@ impl EventKind {
             | Self::UsageFull
             | Self::Cloud(_)
             | Self::Leaderless { .. }
+            | Self::Recovered { .. }
+            | Self::Reopened
             | Self::EntrySkipped { .. } => None,
         }
     }
@@ -299,6 +309,8 @@ impl EventKind {
             | Self::SiteDrained { .. }
             | Self::SiteResumed { .. }
             | Self::SetPlaced { .. }
+            | Self::Recovered { .. }
+            | Self::Reopened
             | Self::EntrySkipped { .. } => EventGroup::Operators,
             Self::SetChanged { .. }
             | Self::SetEnds { .. }

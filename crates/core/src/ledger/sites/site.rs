@@ -184,7 +184,10 @@ impl Ledger {
                 }
             }
         }
-        // A site without members can't be down.
+        // A site without members can't be down, unless a recovery has taken them.
+        for site in self.unreplaced_nodes().filter_map(|node| self.site_of(node)) {
+            live_by_site.entry(site.clone()).or_default();
+        }
         self.sites.retain(|name, _| live_by_site.contains_key(name));
         let withholding = self.withholding_sites();
         for (name, has_live_node) in live_by_site {

@@ -1,0 +1,148 @@
+//! The `Recovery` gRPC service, for `leasehold backup save` and `leasehold recover`, and what the
+//! status says about a recovery. `leasehold_core::recovery` explains the protocol.
+
+pub mod wire;
+
+use leasehold_consensus::Backup;
+use leasehold_core::ledger::Replica;
+use leasehold_core::ledger::cloud::Enrollment;
+use leasehold_core::time::Moment;
+use leasehold_node::actors::node_context::NodeContext;
+use leasehold_node::membership::Membership;
+use leasehold_node::recovery::Survivor;
+use leasehold_proto::v1;
+use leasehold_proto::v1::recovery_server::Recovery;
+use tonic::{Request, Response, Status};
+
+use crate::service::not_bootstrapped;
+use crate::service::orders::parse_order;
+
+pub(crate) const SEALED_WARNING: &str = "this node is sealed for a recovery, and grants nothing: \
+     run the same `leasehold recover` again, to finish it";
+
+#[derive(Clone)]
+pub struct RecoveryService {
+    context: NodeContext,
+    survivor: Survivor,
+}
+
+impl RecoveryService {
+    #[must_use]
+    pub fn new(context: NodeContext, membership: Membership) -> Self {
+        Self { context, survivor: Survivor { membership } }
+    }
+
+    fn require_production(&self) -> Result<(), Status> {
+        self.context.purpose.require_production().map_err(|purpose| {
+            Status::failed_precondition(format!("this node is {purpose}, so it has no backups"))
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl Recovery for RecoveryService {
+    async fn save_backup(
+        &self,
+        _request: Request<v1::SaveBackupRequest>,
+    ) -> Result<Response<v1::SaveBackupResponse>, Status> {
+        self.require_production()?;
+        let NodeContext { node, consensus, clock, .. } = self.context.clone();
+        if consensus.read(|replica| replica.divergence_detector.is_diverged(node)) {
+            return Err(Status::failed_precondition(format!(
+                "the ledger of node {node} differs from the others': save the backup at another node"
+            )));
+        }
+        let has_leader = self.context.leader().await.is_some();
+        // Encoding a large ledger takes too long for a thread that runs Raft.
+        let saved = tokio::task::spawn_blocking(move || {
+            let backup = consensus.capture_backup(clock.wall_ms()).ok_or_else(not_bootstrapped)?;
+            let warnings = backup_warnings(&backup, has_leader);
+            Ok(v1::SaveBackupResponse { backup: backup.to_bytes()?.into(), warnings })
+        });
+        saved.await.map_err(|error| Status::internal(error.to_string()))?.map(Response::new)
+    }
+
+    async fn inspect_survivor(
+        &self,
+        request: Request<v1::InspectSurvivorRequest>,
+    ) -> Result<Response<v1::InspectSurvivorResponse>, Status> {
+        let state = self.survivor.inspect(&wire::parse_request(request.into_inner())).await?;
+        Ok(Response::new(wire::wire_state(self.context.node, state)))
+    }
+
+    async fn seal_survivor(
+        &self,
+        request: Request<v1::SealSurvivorRequest>,
+    ) -> Result<Response<v1::SealSurvivorResponse>, Status> {
+        let order = parse_order(&request, &request.get_ref().reason)?;
+        self.survivor.seal(wire::parse_recovery(request.into_inner().recovery)?, order).await?;
+        Ok(Response::new(v1::SealSurvivorResponse {}))
+    }
+
+    async fn resume_survivor(
+        &self,
+        request: Request<v1::ResumeSurvivorRequest>,
+    ) -> Result<Response<v1::ResumeSurvivorResponse>, Status> {
+        let order = parse_order(&request, &request.get_ref().reason)?;
+        let v1::ResumeSurvivorRequest { recovery, choice, .. } = request.into_inner();
+        let choice = choice.ok_or_else(|| Status::invalid_argument("choice must be given"))?;
+        self.survivor
+            .resume(wire::parse_recovery(recovery)?, wire::parse_choice(choice)?, order)
+            .await?;
+        Ok(Response::new(v1::ResumeSurvivorResponse {}))
+    }
+}
+
+fn backup_warnings(backup: &Backup, has_leader: bool) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if !has_leader {
+        let node = backup.header.node;
+        warnings.push(format!("node {node} has no leader, so the backup may lack later changes"));
+    }
+    let is_key_changing =
+        |enrollment: &Enrollment| enrollment.is_pending() || enrollment.is_rekey_pending();
+    if backup.ledger.cloud().enrollment().is_some_and(is_key_changing) {
+        warnings.push(
+            "the vendor has yet to accept the cluster's new key: save another backup after the next \
+             report, or a restore will need a new activation code"
+                .to_owned(),
+        );
+    }
+    warnings
+}
+
+/// The countdowns after a recovery or a removal, and the sites that a recovery has left empty.
+pub(crate) fn warnings(replica: &Replica, now: Moment) -> Vec<String> {
+    let ledger = &replica.ledger;
+    let mut warnings = Vec::new();
+    if let Some(reopens_at) = replica.reopens_at() {
+        warnings.push(format!(
+            "the cluster was rebuilt: nodes grant licenses again in {}, when all older checkouts \
+             have ended",
+            format_wait(reopens_at.since(now))
+        ));
+    }
+    for (node, released_at) in replica.releases_of_removed_nodes() {
+        if ledger.units_withheld(node) > 0 {
+            warnings.push(format!(
+                "node {node} was removed, and may still grant its units, so they are free only in {}. \
+                 If its machine is off, run `leasehold node fence {node} --powered-off`",
+                format_wait(released_at.since(now))
+            ));
+        }
+    }
+    for node in ledger.unreplaced_nodes() {
+        let site = ledger.site_of(node).map(ToString::to_string).unwrap_or_default();
+        warnings.push(format!(
+            "site {site} has lost node {node}, and has no node left: let a new one join, or give \
+             the site up with `leasehold node remove {node}`"
+        ));
+    }
+    warnings
+}
+
+/// A wait, rounded up to the second, such as `4h 2m 30s`.
+pub(crate) fn format_wait(ms: u64) -> String {
+    let seconds = i64::try_from(ms.div_ceil(1_000)).unwrap_or(i64::MAX);
+    format!("{:#}", jiff::SignedDuration::from_secs(seconds))
+}

@@ -1,0 +1,271 @@
+//! Decides the next step of a recovery from what the survivors report.
+//!
+//! A survivor can't tell a dead quorum from one that is cut off, so the mode follows from counting
+//! votes. With voters 1 to 4, every quorum has three nodes, and so includes node 1 or 2. If these
+//! two survive, the newer of their logs has every commit, and nodes 3 and 4 can commit nothing
+//! more: that is a takeover. If only node 1 survives, the others may still be a cluster. Only the
+//! operator can rule that out, and that is a rebuild.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{RecoveryChoice, RecoveryId, Seal, SurvivorState};
+use crate::id::{ClusterId, NodeId};
+use crate::ledger::RecoveryMode;
+
+/// What the operator asks for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecoveryRequest {
+    pub lost: BTreeSet<NodeId>,
+    /// The longest lifetime that checkouts have had, for a rebuild.
+    pub longest_checkout_ms: u64,
+    /// Rebuild, even if the votes allow a takeover.
+    pub wants_rebuild: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecoveryPlan {
+    pub cluster: ClusterId,
+    pub mode: RecoveryMode,
+    /// The survivor with the newest log.
+    pub chosen: NodeId,
+    /// In a takeover, how long the lost nodes' units are unavailable. In a rebuild, all units.
+    pub wait_ms: u64,
+    /// The time of the last heartbeat in the newest log. A rebuild forgets what came later.
+    pub state_unix_ms: i64,
+    pub step: RecoveryStep,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RecoveryStep {
+    Seal {
+        nodes: Vec<NodeId>,
+        recovery: RecoveryId,
+    },
+    Resume {
+        nodes: Vec<NodeId>,
+        recovery: RecoveryId,
+        choice: RecoveryChoice,
+    },
+    /// These nodes don't have the recovered ledger, or a leader, yet.
+    Wait {
+        nodes: Vec<NodeId>,
+    },
+    Done,
+}
+
+/// Why these nodes must not be recovered.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RecoveryRefusal {
+    #[error("no node is left: restore a backup with `leasehold backup restore`")]
+    NoSurvivors,
+    #[error(
+        "nodes {one} and {other} belong to different clusters, or were recovered separately: stop \
+         one of them, and name it in --lost"
+    )]
+    Strangers { one: NodeId, other: NodeId },
+    #[error("node {node} is in --lost, but was never a member: see `leasehold node list`")]
+    UnknownNode { node: NodeId },
+    #[error(
+        "node {node} is a member, and does not answer. If it runs, add its address to --admin. \
+         Otherwise add it to --lost"
+    )]
+    Forgotten { node: NodeId },
+    #[error("node {node} is no member by the log of node {by}: stop it, and add it to --lost")]
+    NotAMember { node: NodeId, by: NodeId },
+    #[error(
+        "node {node} is in contact with a leader, so the cluster has a quorum: remove the nodes that \
+         are lost with `leasehold node remove`"
+    )]
+    HasLeader { node: NodeId },
+    #[error(
+        "node {lost} is in --lost, but answers node {node}: leave it out of --lost, or stop it"
+    )]
+    LostNodeAnswers { lost: NodeId, node: NodeId },
+    #[error(
+        "the survivors are a quorum, so they need no recovery: `leasehold doctor` shows why they \
+         don't reach each other"
+    )]
+    SurvivorsAreQuorum,
+}
+
+type Survivors = BTreeMap<NodeId, SurvivorState>;
+
+/// The mode of the recovery, and its next step.
+///
+/// # Errors
+/// The recovery is not needed, or not safe.
+pub fn plan(
+    request: &RecoveryRequest,
+    survivors: &Survivors,
+) -> Result<RecoveryPlan, RecoveryRefusal> {
+    let newest = survivors.iter().max_by_key(|(node, state)| (state.last_entry, Reverse(**node)));
+    let (&chosen, newest) = newest.ok_or(RecoveryRefusal::NoSurvivors)?;
+    if let Some((other, _)) = survivors.iter().find(|(_, state)| state.cluster != newest.cluster) {
+        return Err(RecoveryRefusal::Strangers { one: chosen, other: *other });
+    }
+    check_members(request, survivors, chosen)?;
+    let begun = begun_recovery(request, survivors);
+    let seals = survivors.values().filter_map(|state| state.seal_of(begun?));
+    let recorded_choice = seals.clone().find_map(|seal| seal.choice.clone());
+    let choice = match recorded_choice {
+        Some(choice) => choice,
+        None => {
+            let choice = RecoveryChoice {
+                chosen,
+                term: survivors.values().map(|state| state.term).max().unwrap_or(0) + 1,
+                mode: choose_mode(request, survivors, newest, begun),
+                closed_leases: seals.filter_map(|seal| seal.closed_lease.clone()).collect(),
+            };
+            check_quorum_is_lost(survivors, newest, begun, choice.mode)?;
+            choice
+        }
+    };
+    Ok(RecoveryPlan {
+        cluster: newest.cluster,
+        mode: choice.mode,
+        chosen: choice.chosen,
+        wait_ms: match choice.mode {
+            RecoveryMode::Takeover => newest.takeover_wait_ms,
+            RecoveryMode::Rebuild { .. } => newest.rebuild_wait_ms,
+        },
+        state_unix_ms: newest.state_unix_ms,
+        step: next_step(survivors, begun, choice)?,
+    })
+}
+
+/// Checks that the operator has accounted for every node. A forgotten node could go on granting
+/// units under its autonomy.
+fn check_members(
+    request: &RecoveryRequest,
+    survivors: &Survivors,
+    chosen: NodeId,
+) -> Result<(), RecoveryRefusal> {
+    let mut known = BTreeSet::new();
+    let mut removed = BTreeSet::new();
+    for (&by, state) in survivors {
+        let is_no_member = |node: &&NodeId| {
+            state.removed.contains(node) || (by == chosen && !state.raft_members.contains(node))
+        };
+        if let Some(&node) = survivors.keys().find(is_no_member) {
+            return Err(RecoveryRefusal::NotAMember { node, by });
+        }
+        known.extend(state.raft_members.iter().chain(state.members.keys()));
+        removed.extend(&state.removed);
+    }
+    let is_unknown = |node: &&NodeId| !known.contains(*node) && !removed.contains(*node);
+    if let Some(&node) = request.lost.iter().find(is_unknown) {
+        return Err(RecoveryRefusal::UnknownNode { node });
+    }
+    let is_forgotten =
+        |node: &&NodeId| !survivors.contains_key(node) && !request.lost.contains(node);
+    match known.difference(&removed).find(is_forgotten) {
+        Some(&node) => Err(RecoveryRefusal::Forgotten { node }),
+        None => Ok(()),
+    }
+}
+
+/// The recovery that an earlier or a concurrent command has begun for these survivors. A finished
+/// one counts only if it has removed the lost nodes. Otherwise the same nodes have survived again.
+fn begun_recovery<'a>(
+    request: &RecoveryRequest,
+    survivors: &'a Survivors,
+) -> Option<&'a RecoveryId> {
+    let is_for_survivors = |seal: &&Seal| seal.recovery.survivors.iter().eq(survivors.keys());
+    let unfinished = survivors.values().filter_map(SurvivorState::unfinished_seal);
+    let has_removed_lost = |state: &&SurvivorState| request.lost.is_subset(&state.removed);
+    let finished = survivors.values().filter(has_removed_lost).flat_map(|state| &state.seal);
+    unfinished.chain(finished).find(is_for_survivors).map(|seal| &seal.recovery)
+}
+
+fn choose_mode(
+    request: &RecoveryRequest,
+    survivors: &Survivors,
+    newest: &SurvivorState,
+    begun: Option<&RecoveryId>,
+) -> RecoveryMode {
+    let mut unfinished = survivors.values().filter_map(SurvivorState::unfinished_seal);
+    let follows_unfinished =
+        unfinished.any(|seal| seal.needs_rebuild || Some(&seal.recovery) != begun);
+    let has_half =
+        |voters: &BTreeSet<NodeId>| 2 * count_survivors(voters, survivors) >= voters.len();
+    if newest.voter_sets.iter().all(has_half) && !follows_unfinished && !request.wants_rebuild {
+        RecoveryMode::Takeover
+    } else {
+        RecoveryMode::Rebuild { longest_checkout_ms: request.longest_checkout_ms }
+    }
+}
+
+fn check_quorum_is_lost(
+    survivors: &Survivors,
+    newest: &SurvivorState,
+    begun: Option<&RecoveryId>,
+    mode: RecoveryMode,
+) -> Result<(), RecoveryRefusal> {
+    // A takeover is safe while lost nodes run. So their return does not stop one that has begun.
+    let may_lost_run = begun.is_some() && mode == RecoveryMode::Takeover;
+    for (&node, state) in survivors {
+        if state.has_leader {
+            return Err(RecoveryRefusal::HasLeader { node });
+        }
+        if let Some(&lost) = state.lost_that_answer.first().filter(|_| !may_lost_run) {
+            return Err(RecoveryRefusal::LostNodeAnswers { lost, node });
+        }
+    }
+    let is_quorum =
+        |voters: &BTreeSet<NodeId>| 2 * count_survivors(voters, survivors) > voters.len();
+    let is_any_sealed = survivors.values().any(|state| state.unfinished_seal().is_some());
+    if newest.voter_sets.iter().all(is_quorum) && !is_any_sealed {
+        return Err(RecoveryRefusal::SurvivorsAreQuorum);
+    }
+    Ok(())
+}
+
+fn count_survivors(voters: &BTreeSet<NodeId>, survivors: &Survivors) -> usize {
+    voters.iter().filter(|voter| survivors.contains_key(voter)).count()
+}
+
+fn next_step(
+    survivors: &Survivors,
+    begun: Option<&RecoveryId>,
+    choice: RecoveryChoice,
+) -> Result<RecoveryStep, RecoveryRefusal> {
+    let nodes_where = |is_wanted: &dyn Fn(&SurvivorState) -> bool| -> Vec<NodeId> {
+        survivors.iter().filter(|(_, state)| is_wanted(state)).map(|(node, _)| *node).collect()
+    };
+    // An interrupted recovery with other survivors may have sealed only some of these. The others
+    // follow first, so that all have the same generation again.
+    for Seal { recovery, .. } in survivors.values().filter_map(SurvivorState::unfinished_seal) {
+        let nodes = nodes_where(&|state| state.generation_hash == recovery.generation_hash);
+        if !nodes.is_empty() {
+            return Ok(RecoveryStep::Seal { nodes, recovery: recovery.clone() });
+        }
+    }
+    let one = choice.chosen;
+    let generation_hash = survivors.get(&one).ok_or(RecoveryRefusal::NoSurvivors)?.generation_hash;
+    if let Some(&other) = nodes_where(&|state| state.generation_hash != generation_hash).first() {
+        return Err(RecoveryRefusal::Strangers { one, other });
+    }
+    let Some(recovery) = begun.cloned() else {
+        let recovery =
+            RecoveryId { generation_hash, survivors: survivors.keys().copied().collect() };
+        return Ok(RecoveryStep::Seal { nodes: survivors.keys().copied().collect(), recovery });
+    };
+    let sealed =
+        nodes_where(&|state| state.seal.as_ref().is_some_and(|seal| seal.choice.is_none()));
+    if !sealed.is_empty() {
+        return Ok(RecoveryStep::Resume { nodes: sealed, recovery, choice });
+    }
+    let nodes = nodes_where(&|state| state.unfinished_seal().is_some() || !state.has_leader);
+    Ok(if nodes.is_empty() { RecoveryStep::Done } else { RecoveryStep::Wait { nodes } })
+}
+
+impl SurvivorState {
+    fn seal_of(&self, recovery: &RecoveryId) -> Option<&Seal> {
+        self.seal.as_ref().filter(|seal| seal.recovery == *recovery)
+    }
+
+    fn unfinished_seal(&self) -> Option<&Seal> {
+        self.seal.as_ref().filter(|seal| !seal.is_finished(self.last_entry))
+    }
+}

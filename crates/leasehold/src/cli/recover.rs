@@ -1,0 +1,315 @@
+//! `leasehold recover`: lets the survivors of a lost quorum continue as a cluster of their own.
+//!
+//! The command finds the survivors, prints the plan and what the operator vouches for, and runs the
+//! coordinator of `leasehold_server::recovery` once that is confirmed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use clap::Args;
+use leasehold_display::{format_duration, format_list, format_time};
+use leasehold_proto::v1;
+use leasehold_server::recovery::{
+    CoordinatorError, LOST_CHECKOUT_TTL_MS, RecoveryChoice, RecoveryId, RecoveryMode, RecoveryPlan,
+    RecoveryRequest, RecoveryStep, SurvivorLink, SurvivorState, inspect_and_plan, recover, wire,
+};
+use leasehold_types::names::{ClusterId, NodeId, ShortText};
+use serde::Serialize;
+use tonic::Status;
+
+use super::admin::AdminOptions;
+use super::print::print_notice;
+use super::serve::parse_checkout_lifetime;
+use super::{AdminTarget, Exit, Failure, Output};
+
+#[derive(Debug, Args)]
+pub(super) struct RecoverOptions {
+    /// The ids of all members that are lost or cut off, separated by commas. They are removed for
+    /// good.
+    #[arg(long, value_name = "NODE,..", value_delimiter = ',', required = true)]
+    lost: Vec<u64>,
+    /// Shows the mode, what you would vouch for and the wait, and changes nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// The cluster's id. It confirms the statement that `--dry-run` prints.
+    #[arg(long, value_name = "CLUSTER")]
+    confirm: Option<ClusterId>,
+    /// Rebuilds the cluster, which ends all running calls. This is needed if fewer than half of the
+    /// voters survive, or if a survivor's disk was set back to an earlier state.
+    #[arg(long)]
+    rebuild: bool,
+    #[command(flatten)]
+    longest_checkout: LongestCheckout,
+    /// Why, for the event log: at most 200 bytes.
+    #[arg(long, value_name = "TEXT", default_value = "")]
+    reason: ShortText,
+    #[command(flatten)]
+    connection: AdminOptions,
+}
+
+#[derive(Clone, Copy, Debug, Args)]
+pub(super) struct LongestCheckout {
+    /// The longest lifetime that checkouts have had, such as `2m`. The default is 60s. After a
+    /// rebuild or a restore, nodes grant nothing for this time, or for `checkout_ttl_ms` if that is
+    /// longer.
+    #[arg(long, value_name = "TIME", value_parser = parse_checkout_lifetime)]
+    longest_checkout: Option<u64>,
+}
+
+impl LongestCheckout {
+    pub(super) fn ms(self) -> u64 {
+        self.longest_checkout.unwrap_or(LOST_CHECKOUT_TTL_MS)
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct RecoveryOutput {
+    cluster: String,
+    /// `takeover` or `rebuild`.
+    mode: &'static str,
+    survivors: BTreeSet<NodeId>,
+    lost: BTreeSet<NodeId>,
+    /// The survivor with the newest log.
+    chosen: NodeId,
+    /// What the operator vouches for.
+    statement: String,
+    /// In a takeover, how long the lost nodes' units are unavailable. In a rebuild, all units.
+    wait_ms: u64,
+    done: bool,
+}
+
+/// The survivors' admin ports.
+struct AdminLink {
+    targets: BTreeMap<NodeId, AdminTarget>,
+    reason: String,
+}
+
+pub(super) async fn run(options: RecoverOptions, output: Output) -> Result<(), Failure> {
+    let request = RecoveryRequest {
+        lost: options.lost.iter().copied().map(NodeId).collect(),
+        longest_checkout_ms: options.longest_checkout.ms(),
+        wants_rebuild: options.rebuild,
+    };
+    let targets = find_survivors(&options.connection, &request).await?;
+    let survivors: BTreeSet<NodeId> = targets.keys().copied().collect();
+    let link = AdminLink { targets, reason: options.reason.to_string() };
+    let plan = inspect_and_plan(&link, &survivors, &request).await.map_err(to_failure)?;
+    if let Some(other) = options.confirm.filter(|confirmed| *confirmed != plan.cluster) {
+        let found = plan.cluster;
+        return Err(Failure::failed(format!(
+            "these nodes belong to cluster {found}, and not to {other}"
+        )));
+    }
+    let mut result = RecoveryOutput::new(&plan, &survivors, &request);
+    if result.done {
+        return output.print(&result, |_| {
+            "The cluster is recovered already: see `leasehold status`.\n".to_owned()
+        });
+    }
+    let needs_rebuild = plan.mode != RecoveryMode::Takeover;
+    let is_confirmed = options.confirm.is_some() && (options.rebuild || !needs_rebuild);
+    if options.dry_run || !is_confirmed {
+        let rebuild = if needs_rebuild { "--rebuild " } else { "" };
+        let confirmation = format!("{rebuild}--confirm {}", plan.cluster);
+        output.print(&result, RecoveryOutput::plan_text)?;
+        if !options.dry_run {
+            return Err(require_confirmation(&confirmation));
+        }
+        print_notice(&format!(
+            "nothing was changed. To recover, replace --dry-run by: {confirmation}"
+        ));
+        return Ok(());
+    }
+    print_notice(&format!("the {} has begun, and the survivors restart", result.mode));
+    recover(&link, &survivors, &request).await.map_err(to_failure)?;
+    result.done = true;
+    output.print(&result, RecoveryOutput::done_text)
+}
+
+/// Asks the nodes in `--admin`, and then the other members that these name.
+async fn find_survivors(
+    connection: &AdminOptions,
+    request: &RecoveryRequest,
+) -> Result<BTreeMap<NodeId, AdminTarget>, Failure> {
+    let mut survivors = BTreeMap::new();
+    let mut announced = BTreeMap::new();
+    let mut failure =
+        Failure::failed("every node that answers is in --lost: name a survivor in --admin");
+    for address in connection.addresses()? {
+        let target = connection.target_at(&address).await?;
+        match identify(&target, request).await {
+            Ok(state) if request.lost.contains(&NodeId(state.node_id)) => {}
+            Ok(state) => {
+                survivors.insert(NodeId(state.node_id), target);
+                announced.extend(state.members);
+            }
+            // The list may have the addresses of lost nodes, too.
+            Err(refusal) => failure = refusal,
+        }
+    }
+    if survivors.is_empty() {
+        return Err(failure);
+    }
+    for (node, address) in announced.into_iter().map(|(id, address)| (NodeId(id), address)) {
+        if survivors.contains_key(&node) || request.lost.contains(&node) || address.is_empty() {
+            continue;
+        }
+        // The planner names each member that is neither found nor lost.
+        let target = connection.target_at(&address).await?;
+        match identify(&target, request).await {
+            Ok(state) if state.node_id == node.0 => drop(survivors.insert(node, target)),
+            Ok(state) => {
+                print_notice(&format!("node {node}: node {} answers at {address}", state.node_id))
+            }
+            Err(refusal) => print_notice(&format!("node {node}: {refusal}")),
+        }
+    }
+    Ok(survivors)
+}
+
+async fn identify(
+    target: &AdminTarget,
+    request: &RecoveryRequest,
+) -> Result<v1::InspectSurvivorResponse, Failure> {
+    // Without lost nodes, the node need not wait for their answers.
+    let request = v1::InspectSurvivorRequest { lost: Vec::new(), ..wire::wire_request(request) };
+    target.call(target.recovery().inspect_survivor(request)).await
+}
+
+fn to_failure(error: CoordinatorError) -> Failure {
+    match error {
+        CoordinatorError::Unfinished { .. } => Failure::unreachable(error.to_string()),
+        CoordinatorError::Refused(_)
+        | CoordinatorError::Failed { .. }
+        | CoordinatorError::NeedsRebuild => Failure::failed(error.to_string()),
+    }
+}
+
+pub(super) fn require_confirmation(options: &str) -> Failure {
+    Failure::usage(format!("nothing was changed. If the statement is true, add: {options}"))
+}
+
+pub(super) fn rebuild_statement(longest_checkout_ms: u64, state_unix_ms: i64) -> String {
+    format!(
+        "You vouch for this: Every other node of the cluster is off and stays off, including any that \
+         joined after {since}. No checkout has had a lifetime above {}.\n\
+         If that is wrong, units are granted twice. Changes after {since} are forgotten, such as \
+         entitlements and operators' orders. Running calls lose their licenses.",
+        format_duration(longest_checkout_ms),
+        since = format_time(state_unix_ms),
+    )
+}
+
+const TAKEOVER_STATEMENT: &str = "You vouch for this: Nobody recovers the lost nodes, or restores a \
+     backup. No survivor's disk was set back to an earlier state.\n\
+     The lost nodes may still run. Nothing is forgotten, and the survivors' calls continue.";
+
+impl RecoveryOutput {
+    fn new(plan: &RecoveryPlan, survivors: &BTreeSet<NodeId>, request: &RecoveryRequest) -> Self {
+        let (mode, statement) = match plan.mode {
+            RecoveryMode::Takeover => ("takeover", TAKEOVER_STATEMENT.to_owned()),
+            RecoveryMode::Rebuild { longest_checkout_ms } => {
+                ("rebuild", rebuild_statement(longest_checkout_ms, plan.state_unix_ms))
+            }
+        };
+        Self {
+            cluster: plan.cluster.to_string(),
+            mode,
+            survivors: survivors.clone(),
+            lost: request.lost.clone(),
+            chosen: plan.chosen,
+            statement,
+            wait_ms: plan.wait_ms,
+            done: plan.step == RecoveryStep::Done,
+        }
+    }
+
+    fn plan_text(&self) -> String {
+        format!(
+            "Cluster:   {}\nMode:      {}\nSurvivors: {} (node {} has the newest log)\n\
+             Lost:      {} (removed for good)\nWait:      {}\n\n{}\n",
+            self.cluster,
+            self.mode,
+            format_list(&self.survivors),
+            self.chosen,
+            format_list(&self.lost),
+            self.wait_text(),
+            self.statement
+        )
+    }
+
+    fn done_text(&self) -> String {
+        format!(
+            "The {} is done: {}. `leasehold status` counts down.\n\
+             Next: add nodes under new ids, and save a backup.\n",
+            self.mode,
+            self.wait_text()
+        )
+    }
+
+    fn wait_text(&self) -> String {
+        let wait = format_duration(self.wait_ms);
+        match (self.mode, self.wait_ms) {
+            ("rebuild", _) => format!("no node grants licenses for {wait}"),
+            (_, 0) => "all units are usable at once".to_owned(),
+            _ => format!("the lost nodes' units are free after {wait}, and the others at once"),
+        }
+    }
+}
+
+impl AdminLink {
+    fn target(&self, node: NodeId) -> Result<&AdminTarget, Status> {
+        self.targets.get(&node).ok_or_else(|| Status::not_found("its address is not known"))
+    }
+}
+
+/// A node that can't be reached may be restarting, so the coordinator has to try again.
+fn to_status(failure: Failure) -> Status {
+    if failure.exit() == Exit::Unreachable {
+        Status::unavailable(failure.to_string())
+    } else {
+        Status::failed_precondition(failure.to_string())
+    }
+}
+
+impl SurvivorLink for AdminLink {
+    async fn inspect(
+        &self,
+        node: NodeId,
+        request: &RecoveryRequest,
+    ) -> Result<SurvivorState, Status> {
+        let target = self.target(node)?;
+        let state =
+            target.call(target.recovery().inspect_survivor(wire::wire_request(request))).await;
+        let state = state.map_err(to_status)?;
+        if state.node_id != node.0 {
+            return Err(Status::failed_precondition(format!(
+                "node {} answers at {}: give each survivor's own address, and not a load balancer",
+                state.node_id,
+                target.address()
+            )));
+        }
+        wire::parse_state(state)
+    }
+
+    async fn seal(&self, node: NodeId, recovery: &RecoveryId) -> Result<(), Status> {
+        let target = self.target(node)?;
+        let recovery = Some(wire::wire_recovery(recovery));
+        let request = v1::SealSurvivorRequest { recovery, reason: self.reason.clone() };
+        target.call(target.recovery().seal_survivor(request)).await.map(drop).map_err(to_status)
+    }
+
+    async fn resume(
+        &self,
+        node: NodeId,
+        recovery: &RecoveryId,
+        choice: &RecoveryChoice,
+    ) -> Result<(), Status> {
+        let target = self.target(node)?;
+        let request = v1::ResumeSurvivorRequest {
+            recovery: Some(wire::wire_recovery(recovery)),
+            choice: Some(wire::wire_choice(choice)),
+            reason: self.reason.clone(),
+        };
+        target.call(target.recovery().resume_survivor(request)).await.map(drop).map_err(to_status)
+    }
+}

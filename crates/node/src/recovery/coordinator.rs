@@ -1,0 +1,138 @@
+//! The coordinator of a recovery, as a reconciliation loop: inspect all survivors, plan, perform
+//! one step, and begin again. It runs in `leasehold recover`, and in the simulator.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::future::join_all;
+use leasehold_core::id::NodeId;
+use leasehold_core::ledger::RecoveryMode;
+use leasehold_core::recovery::{
+    RecoveryChoice, RecoveryId, RecoveryPlan, RecoveryRefusal, RecoveryRequest, RecoveryStep,
+    SurvivorState, plan,
+};
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Status};
+
+/// The pause between two rounds. Running calls have 20 s from the seal, so it is short.
+const ROUND_INTERVAL: Duration = Duration::from_millis(100);
+/// Enough for two restarts of a node that has to read a long log.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How the coordinator reaches the survivors. The methods are those of [`super::Survivor`].
+/// `UNAVAILABLE` is retried, and any other error ends the recovery.
+pub trait SurvivorLink {
+    fn inspect(
+        &self,
+        node: NodeId,
+        request: &RecoveryRequest,
+    ) -> impl Future<Output = Result<SurvivorState, Status>>;
+
+    fn seal(&self, node: NodeId, recovery: &RecoveryId)
+    -> impl Future<Output = Result<(), Status>>;
+
+    fn resume(
+        &self,
+        node: NodeId,
+        recovery: &RecoveryId,
+        choice: &RecoveryChoice,
+    ) -> impl Future<Output = Result<(), Status>>;
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum CoordinatorError {
+    #[error(transparent)]
+    Refused(#[from] RecoveryRefusal),
+    #[error("node {node}: {}", .status.message())]
+    Failed { node: NodeId, status: Status },
+    #[error(
+        "the recovery is not finished, because of node {node}: {reason}. Run the same command again. \
+         If that node is lost too, add it to --lost"
+    )]
+    Unfinished { node: NodeId, reason: String },
+    #[error(
+        "the recovery now has to be a rebuild: run the command with --dry-run, and decide again"
+    )]
+    NeedsRebuild,
+}
+
+/// Inspects all survivors, and plans the recovery. It changes nothing.
+///
+/// # Errors
+/// A survivor does not answer, or the recovery is refused.
+pub async fn inspect_and_plan(
+    link: &impl SurvivorLink,
+    survivors: &BTreeSet<NodeId>,
+    request: &RecoveryRequest,
+) -> Result<RecoveryPlan, CoordinatorError> {
+    let states = call_all(survivors.iter().copied(), |node| link.inspect(node, request)).await?;
+    Ok(plan(request, &states)?)
+}
+
+/// Takes the survivors through the recovery, and returns when they all have a leader. It rebuilds
+/// only if the request asks for that, because the operator has to vouch for more then.
+///
+/// # Errors
+/// The recovery is refused, or was not finished in time. Another call continues it.
+pub async fn recover(
+    link: &impl SurvivorLink,
+    survivors: &BTreeSet<NodeId>,
+    request: &RecoveryRequest,
+) -> Result<(), CoordinatorError> {
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
+    loop {
+        match run_round(link, survivors, request).await {
+            Ok(RecoveryStep::Done) => return Ok(()),
+            Ok(_) | Err(CoordinatorError::Unfinished { .. }) if Instant::now() < deadline => {}
+            Ok(
+                RecoveryStep::Seal { nodes, .. }
+                | RecoveryStep::Resume { nodes, .. }
+                | RecoveryStep::Wait { nodes },
+            ) => {
+                let node = nodes.first().copied().unwrap_or_default();
+                let reason = "it has no contact with a leader yet".to_owned();
+                return Err(CoordinatorError::Unfinished { node, reason });
+            }
+            Err(error) => return Err(error),
+        }
+        sleep(ROUND_INTERVAL).await;
+    }
+}
+
+/// Performs the next step, and returns it.
+async fn run_round(
+    link: &impl SurvivorLink,
+    survivors: &BTreeSet<NodeId>,
+    request: &RecoveryRequest,
+) -> Result<RecoveryStep, CoordinatorError> {
+    let RecoveryPlan { mode, step, .. } = inspect_and_plan(link, survivors, request).await?;
+    if mode != RecoveryMode::Takeover && !request.wants_rebuild {
+        return Err(CoordinatorError::NeedsRebuild);
+    }
+    match &step {
+        RecoveryStep::Seal { nodes, recovery } => {
+            call_all(nodes.iter().copied(), |node| link.seal(node, recovery)).await?;
+        }
+        RecoveryStep::Resume { nodes, recovery, choice } => {
+            call_all(nodes.iter().copied(), |node| link.resume(node, recovery, choice)).await?;
+        }
+        RecoveryStep::Wait { .. } | RecoveryStep::Done => {}
+    }
+    Ok(step)
+}
+
+/// Calls all nodes at the same time.
+async fn call_all<T, F: Future<Output = Result<T, Status>>>(
+    nodes: impl Iterator<Item = NodeId>,
+    call: impl Fn(NodeId) -> F,
+) -> Result<BTreeMap<NodeId, T>, CoordinatorError> {
+    let results = join_all(nodes.map(async |node| (node, call(node).await))).await;
+    let results = results.into_iter().map(|(node, result)| match result {
+        Ok(value) => Ok((node, value)),
+        Err(status) if status.code() == Code::Unavailable => {
+            Err(CoordinatorError::Unfinished { node, reason: status.message().to_owned() })
+        }
+        Err(status) => Err(CoordinatorError::Failed { node, status }),
+    });
+    results.collect()
+}

@@ -1,0 +1,62 @@
+//! Restores a backup: a rebuild whose only survivor is a node with an empty data directory.
+
+use std::collections::BTreeMap;
+
+use leasehold_consensus::{Backup, Peer, RaftStores};
+use leasehold_core::id::Generation;
+use leasehold_core::ledger::command::OperatorOrder;
+use leasehold_core::ledger::{RecoveryEdit, RecoveryMode};
+use leasehold_core::recovery::LogPosition;
+use leasehold_core::usage::Series;
+use leasehold_storage::{MembershipState, MembershipStore};
+
+use super::RecoveryError;
+use crate::random::random;
+
+#[derive(Clone, Debug)]
+pub struct RestoreOptions {
+    /// The node that the cluster continues with.
+    pub peer: Peer,
+    pub longest_checkout_ms: u64,
+    /// The original still runs elsewhere, so the copy never reports to the vendor.
+    pub is_rehearsal: bool,
+    pub order: OperatorOrder,
+    pub wall_ms: i64,
+}
+
+/// Writes the cluster of `backup` into a directory whose node does not run. The snapshot is written
+/// last, so a restore that was interrupted can be repeated.
+///
+/// # Errors
+/// The directory is not empty or can't be written, or the node's id must not be used again.
+pub async fn restore(
+    backup: Backup,
+    directory: &mut dyn MembershipStore,
+    stores: &RaftStores,
+    options: RestoreOptions,
+) -> Result<(), RecoveryError> {
+    let Backup { header, mut ledger } = backup;
+    let RestoreOptions { peer, longest_checkout_ms, is_rehearsal, order, wall_ms } = options;
+    let node = directory.node();
+    let has_entries = stores.log.last().map_err(std::io::Error::from)?.is_some();
+    if has_entries || stores.snapshot_position()?.is_some() {
+        return Err(RecoveryError::NotEmpty);
+    }
+    if ledger.node(node).is_some_and(|member| member.removed) {
+        return Err(RecoveryError::RemovedNode { node });
+    }
+    ledger.recover(&RecoveryEdit {
+        mode: RecoveryMode::Rebuild { longest_checkout_ms },
+        survivors: BTreeMap::from([(node, (peer.site.clone(), peer.name.clone()))]),
+        closed_leases: Vec::new(),
+        order,
+        wall_ms,
+        next_series: Series::from_random_bytes(random()?),
+    });
+    directory.set_rehearsal(is_rehearsal)?;
+    let generation = Generation(random()?);
+    directory
+        .set_membership_state(MembershipState::Member { cluster: header.cluster, generation })?;
+    let position = LogPosition { term: header.term + 1, leader: node.0, index: header.index + 1 };
+    Ok(stores.force_state(position, BTreeMap::from([(node, peer)]), &ledger).await?)
+}

@@ -1,0 +1,181 @@
+//! The participant of a recovery: it reports its log, and records a seal or the coordinator's
+//! choice on its disk. Then it restarts, and `start.rs` makes the record take effect.
+
+use std::collections::BTreeSet;
+
+use futures::future::join_all;
+use leasehold_consensus::LogEnd;
+use leasehold_core::id::{ClusterId, Generation, NodeId};
+use leasehold_core::ledger::ClosedLease;
+use leasehold_core::ledger::command::{Command, OperatorOrder};
+use leasehold_core::recovery::{
+    RecoveryChoice, RecoveryId, RecoveryRequest, Seal, SurvivorState, hash_generation,
+};
+use leasehold_storage::MembershipStore;
+use tonic::Status;
+
+use super::read_seal;
+use crate::membership::Membership;
+
+/// A node's handle for a recovery; cheap to clone.
+#[derive(Clone)]
+pub struct Survivor {
+    pub membership: Membership,
+}
+
+impl Survivor {
+    /// Reports this node's log, and how far a recovery has come here.
+    ///
+    /// # Errors
+    /// The node has no cluster's data to offer, or restarts.
+    pub async fn inspect(&self, request: &RecoveryRequest) -> Result<SurvivorState, Status> {
+        let Membership { node, consensus, context, directory, .. } = &self.membership;
+        let (cluster, generation) = self.require_member()?;
+        if consensus.read(|replica| replica.divergence_detector.is_diverged(*node)) {
+            return Err(Status::failed_precondition(format!(
+                "the ledger of node {node} differs from the others': stop the node, and add it to --lost"
+            )));
+        }
+        let lost_that_answer = self.find_answering(&request.lost, cluster).await;
+        let has_leader = context.leader().await.is_some();
+        let directory = directory.lock().await;
+        let seal = self.current_seal(&*directory)?;
+        let LogEnd { ledger, last_entry, term, voter_sets, members } = self.read_log_end()?;
+        let (removed, admitted): (Vec<_>, Vec<_>) =
+            ledger.nodes().partition(|(_, record)| record.removed);
+        let admin_addresses = admitted.into_iter().map(|(id, record)| {
+            (id, record.announced.as_ref().and_then(|announced| announced.admin_address.clone()))
+        });
+        Ok(SurvivorState {
+            cluster,
+            generation_hash: hash_generation(generation),
+            has_leader,
+            lost_that_answer,
+            term,
+            last_entry,
+            voter_sets,
+            raft_members: members.into_keys().collect(),
+            members: admin_addresses.collect(),
+            removed: removed.into_iter().map(|(id, _)| id).collect(),
+            state_unix_ms: ledger.wall_ms(),
+            takeover_wait_ms: ledger.takeover_wait_ms(&request.lost),
+            rebuild_wait_ms: ledger.rebuild_wait_ms(request.longest_checkout_ms),
+            seal,
+        })
+    }
+
+    /// Makes this node leave its cluster for good, and restart. Does nothing if it is sealed for
+    /// this recovery already.
+    ///
+    /// # Errors
+    /// The node has a leader or another generation, or its disk can't be written.
+    pub async fn seal(&self, recovery: RecoveryId, order: OperatorOrder) -> Result<(), Status> {
+        let Membership { node, context, directory, .. } = &self.membership;
+        let (_, generation) = self.require_member()?;
+        let mut directory = directory.lock().await;
+        let earlier = self.current_seal(&*directory)?;
+        if earlier.as_ref().is_some_and(|earlier| earlier.recovery == recovery) {
+            return Ok(());
+        }
+        if recovery.next_generation(generation).is_none() || context.leader().await.is_some() {
+            return Err(Status::unavailable(format!(
+                "node {node} has changed since it was inspected"
+            )));
+        }
+        let last_entry = self.read_log_end()?.last_entry;
+        let needs_rebuild = earlier.is_some_and(|earlier| !earlier.is_finished(last_entry));
+        // With this, the node's idle units are usable right after a takeover.
+        let closed_lease = match context.grantor.retire().await {
+            Ok(Some(Command::CloseLease { node, epoch, used })) => {
+                Some(ClosedLease { node, epoch, used })
+            }
+            Ok(_) | Err(_) => None,
+        };
+        tracing::warn!(by = %order.by, "an operator seals this node for a recovery, so it restarts");
+        let seal = Seal { recovery, needs_rebuild, closed_lease, choice: None, order };
+        self.record_and_restart(&mut *directory, &seal)
+    }
+
+    /// Records from whose log the cluster continues, and restarts. Does nothing if this node has a
+    /// choice for this recovery already.
+    ///
+    /// # Errors
+    /// The node is not sealed for this recovery, or its disk can't be written.
+    pub async fn resume(
+        &self,
+        recovery: RecoveryId,
+        choice: RecoveryChoice,
+        order: OperatorOrder,
+    ) -> Result<(), Status> {
+        let Membership { node, directory, .. } = &self.membership;
+        let mut directory = directory.lock().await;
+        let seal = self.current_seal(&*directory)?.filter(|seal| seal.recovery == recovery);
+        let Some(seal) = seal else {
+            return Err(Status::unavailable(format!(
+                "node {node} is not sealed for this recovery"
+            )));
+        };
+        if seal.choice.is_some() {
+            return Ok(());
+        }
+        let is_among_survivors = |id| recovery.survivors.contains(id);
+        if !is_among_survivors(node)
+            || !is_among_survivors(&choice.chosen)
+            || !(1..=TERM_STEP_MAX).contains(&choice.term.saturating_sub(self.read_log_end()?.term))
+        {
+            return Err(Status::invalid_argument(format!("the choice does not fit node {node}")));
+        }
+        tracing::warn!(by = %order.by, chosen = %choice.chosen, "an operator resumes this node, so it restarts");
+        self.record_and_restart(&mut *directory, &Seal { choice: Some(choice), order, ..seal })
+    }
+
+    /// The node restarts even if the write fails, because its grantor may have stopped for good.
+    fn record_and_restart(
+        &self,
+        directory: &mut dyn MembershipStore,
+        seal: &Seal,
+    ) -> Result<(), Status> {
+        let written = directory.write_seal(&seal.to_bytes());
+        self.membership.restart.cancel();
+        written.map_err(|error| Status::internal(error.to_string()))
+    }
+
+    /// The seal that this process has started with. A newer one has not taken effect yet.
+    fn current_seal(&self, directory: &dyn MembershipStore) -> Result<Option<Seal>, Status> {
+        if self.membership.restart.is_cancelled() {
+            return Err(Status::unavailable(format!("node {} restarts", self.membership.node)));
+        }
+        read_seal(directory).map_err(|error| Status::internal(error.to_string()))
+    }
+
+    fn require_member(&self) -> Result<(ClusterId, Generation), Status> {
+        let Membership { node, consensus, .. } = &self.membership;
+        consensus.membership_state().generation().ok_or_else(|| {
+            Status::failed_precondition(format!(
+                "node {node} has no data of a cluster, so it is no survivor: add it to --lost"
+            ))
+        })
+    }
+
+    fn read_log_end(&self) -> Result<LogEnd, Status> {
+        let log_end = self.membership.consensus.read_log_end();
+        log_end.map_err(|error| Status::unavailable(format!("the log can't be read: {error}")))
+    }
+
+    /// Those of `nodes` that still run as members of `cluster`. A node that has lost its disk does
+    /// not count.
+    async fn find_answering(
+        &self,
+        nodes: &BTreeSet<NodeId>,
+        cluster: ClusterId,
+    ) -> BTreeSet<NodeId> {
+        let probes = nodes.iter().map(async |node| {
+            let description = self.membership.describe_member(*node).await?;
+            (description.cluster_id == cluster.0[..]).then_some(*node)
+        });
+        join_all(probes).await.into_iter().flatten().collect()
+    }
+}
+
+/// How far a recovery may raise a node's term. Nodes reject messages whose term is further ahead.
+const TERM_STEP_MAX: u64 = 1 << 31;

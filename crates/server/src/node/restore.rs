@@ -1,0 +1,35 @@
+//! Restores a backup into the data directory that a node's configuration names.
+
+use leasehold_clock::Clock;
+use leasehold_consensus::{Backup, ConsensusStartError, RaftStores};
+use leasehold_core::id::ShortText;
+use leasehold_core::ledger::command::OperatorOrder;
+use leasehold_node::config::NodeConfig;
+use leasehold_node::recovery::{RestoreOptions, restore};
+
+use super::state::{local_peer, open_directory};
+use super::{StartError, StartOptions};
+
+/// Makes the node of `config` the only member of the cluster in `backup`. The node must not run.
+///
+/// # Errors
+/// The directory is in use, is not empty or can't be written, or the node's id must not be used.
+pub async fn restore_backup(
+    backup: Backup,
+    config: &NodeConfig,
+    longest_checkout_ms: u64,
+    is_rehearsal: bool,
+    reason: ShortText,
+) -> Result<(), StartError> {
+    let mut directory = open_directory(config, StartOptions::default())?;
+    let stores = RaftStores::open(&directory).map_err(ConsensusStartError::from)?;
+    let by = ShortText::from_text_lossy("`leasehold backup restore`");
+    let options = RestoreOptions {
+        peer: local_peer(config, directory.incarnation()),
+        longest_checkout_ms,
+        is_rehearsal,
+        order: OperatorOrder { by, reason },
+        wall_ms: Clock::Steady.wall_ms(),
+    };
+    Ok(restore(backup, &mut directory, &stores, options).await?)
+}
