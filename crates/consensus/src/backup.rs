@@ -56,9 +56,9 @@ pub enum InvalidBackup {
     Empty,
     #[error("is no file of `leasehold backup save`; if it is packed or encrypted, undo that first")]
     NotABackup,
-    #[error("is cut short: it has only {bytes} bytes. Copy it again, or use another backup")]
+    #[error("is cut short: it has only {bytes} bytes")]
     CutShort { bytes: usize },
-    #[error("is damaged: its checksum does not match. Copy it again, or use another backup")]
+    #[error("is damaged: its checksum does not match")]
     Damaged,
     #[error(
         "has format {format}, and this version of leasehold reads {FORMAT}: install the version \

@@ -64,6 +64,7 @@ pub(crate) struct ConsensusInner {
     /// A peer counts as unreachable if it has not responded for this long. The leader counts as
     /// unreachable if no message from it has arrived for this long.
     unreachable_timeout: Duration,
+    started_at: tokio::time::Instant,
     /// Tracks the tasks and stores that have the data directory open. `shutdown` waits for them.
     store_users: TaskTracker,
     watchdog: Mutex<Option<JoinHandle<()>>>,
@@ -133,7 +134,6 @@ impl Consensus {
     ) -> Result<Self, ConsensusStartError> {
         let raft_config = Arc::new(config.to_openraft()?);
         let election_max = Duration::from_millis(config.election_max_ms);
-        let unreachable_timeout = UNREACHABLE_AFTER_ELECTION_TIMEOUTS * election_max;
         check_stores_complete(&stores)?;
         let RaftStores { log, snapshots } = stores;
         let store_users = TaskTracker::new();
@@ -180,7 +180,8 @@ impl Consensus {
             log: Arc::downgrade(&log),
             network,
             quorum,
-            unreachable_timeout,
+            unreachable_timeout: UNREACHABLE_AFTER_ELECTION_TIMEOUTS * election_max,
+            started_at: tokio::time::Instant::now(),
             machine,
             membership_state,
             authenticator,
@@ -290,8 +291,6 @@ impl Consensus {
         };
         match leader {
             None => false,
-            // After a start, the stored vote looks as if its leader had just been heard.
-            Some(_) if self.is_sealed() => false,
             Some(leader) if leader == self.inner.node.0 => {
                 is_leader
                     && self.inner.quorum.time_since_quorum_ack() <= self.inner.unreachable_timeout
@@ -303,7 +302,9 @@ impl Consensus {
                 // caller from waiting for the disk, too.
                 let response = tokio::time::timeout(self.inner.unreachable_timeout, query).await;
                 let last_contact = response.ok().and_then(Result::ok).flatten();
-                last_contact.is_some_and(|at| at.elapsed() <= self.inner.unreachable_timeout)
+                // At the start, the stored vote gets a fresh timestamp, too. That is no contact.
+                let window = self.inner.started_at.elapsed().min(self.inner.unreachable_timeout);
+                last_contact.is_some_and(|at| at.elapsed() < window)
             }
         }
     }

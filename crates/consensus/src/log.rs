@@ -2,14 +2,14 @@
 //! The adapter encodes and decodes entries, and tells openraft when a write is durable.
 //!
 //! An entry can be read as soon as `append` returns, and openraft's callback runs after the fsync.
-//! Truncating and purging don't wait for the disk, because the log keeps writes in order.
+//! Purging doesn't wait for the disk, because the log keeps writes in order.
 
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
-use leasehold_storage::PurgeRecord;
+use leasehold_storage::{OnDurable, PurgeRecord, StorageError};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
@@ -83,11 +83,8 @@ impl RaftLogStorage<TypeConfig> for LogAdapter {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        let (sender, receiver) = oneshot::channel();
-        let on_durable = Box::new(move |result| drop(sender.send(result)));
-        self.log.save_vote(&codec::encode(vote)?, on_durable)?;
-        let result = receiver.await.map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
-        Ok(result?)
+        let vote = codec::encode(vote)?;
+        write_durably(|on_durable| self.log.save_vote(&vote, on_durable)).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
@@ -112,13 +109,26 @@ impl RaftLogStorage<TypeConfig> for LogAdapter {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
-        Ok(self.log.truncate_from(last.map_or(0, |id| id.index() + 1))?)
+        self.log.truncate_from(last.map_or(0, |id| id.index() + 1))?;
+        // A snapshot may follow, in a file of its own. If a power cut then brought the truncated
+        // entries back, they would conflict with it, and openraft would refuse to start.
+        write_durably(|on_durable| self.log.append(&[], on_durable)).await
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         let purged = PurgeRecord { index: log_id.index(), content: codec::encode(&log_id)? };
         Ok(self.log.purge(&purged)?)
     }
+}
+
+/// Makes a write, and waits until it and all earlier writes are on disk.
+async fn write_durably(
+    write: impl FnOnce(OnDurable) -> Result<(), StorageError>,
+) -> io::Result<()> {
+    let (sender, receiver) = oneshot::channel();
+    write(Box::new(move |result| drop(sender.send(result))))?;
+    let result = receiver.await.map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
+    Ok(result?)
 }
 
 fn to_half_open_range(range: &impl RangeBounds<u64>) -> Range<u64> {

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::str::FromStr;
 
 use crate::history::run;
+use crate::recovery::RecoveryBug;
 
 /// A bug to inject. A history has at most one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +37,8 @@ pub enum InjectedBug {
     /// A member announces a format level that its version does not support, so the cluster raises
     /// its level too far.
     OldBuildAnnouncesNewLevel,
+    /// A bug that only a history with a recovery shows.
+    Recovery(RecoveryBug),
 }
 
 /// The simulator catches every bug within this many seeds.
@@ -44,7 +47,7 @@ pub const MAX_SEARCHED_SEEDS: u64 = 500;
 impl InjectedBug {
     /// Each bug with its name on the command line, and a seed that catches it, so that the tests
     /// need not search for one.
-    pub const ALL: [(&'static str, InjectedBug, u64); 12] = [
+    pub const ALL: [(&'static str, InjectedBug, u64); 25] = [
         ("acknowledges-before-sync", Self::AcknowledgesBeforeSync, 0),
         ("refused-join-votes", Self::RefusedJoinVotes, 2),
         ("init-after-join", Self::InitAfterJoin, 4),
@@ -57,6 +60,19 @@ impl InjectedBug {
         ("restored-grants-at-once", Self::RestoredGrantsAtOnce, 1),
         ("engines-overstay", Self::EnginesOverstay, 0),
         ("old-build-announces-new-level", Self::OldBuildAnnouncesNewLevel, 7),
+        ("recover-keeps-generation", Self::Recovery(RecoveryBug::KeepsGeneration), 0),
+        ("answers-before-raft-stops", Self::Recovery(RecoveryBug::AnswersBeforeRaftStops), 0),
+        ("orders-logs-by-term", Self::Recovery(RecoveryBug::OrdersLogsByTerm), 0),
+        ("drops-uncommitted", Self::Recovery(RecoveryBug::DropsUncommitted), 0),
+        ("forgets-vote", Self::Recovery(RecoveryBug::ForgetsVote), 0),
+        ("takeover-below-half", Self::Recovery(RecoveryBug::TakeoverBelowHalf), 0),
+        ("takeover-ignores-joint", Self::Recovery(RecoveryBug::TakeoverIgnoresJoint), 0),
+        ("takeover-ignores-autonomy", Self::Recovery(RecoveryBug::TakeoverIgnoresAutonomy), 0),
+        ("retires-keys-early", Self::Recovery(RecoveryBug::RetiresKeysEarly), 0),
+        ("opens-while-closed", Self::Recovery(RecoveryBug::OpensWhileClosed), 0),
+        ("waits-by-old-timings", Self::Recovery(RecoveryBug::WaitsByOldTimings), 0),
+        ("numbers-not-raised", Self::Recovery(RecoveryBug::NumbersNotRaised), 0),
+        ("rebuild-keeps-series", Self::Recovery(RecoveryBug::RebuildKeepsSeries), 0),
     ];
 
     /// The first of `seeds` that shows the bug, and the invariant that it violates.

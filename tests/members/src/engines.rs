@@ -15,8 +15,10 @@ use leasehold_clock::Clock;
 use leasehold_core::entitlement::{
     Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey,
 };
-use leasehold_core::grantor::message::{CheckoutItem, EngineUsage, FeatureUnits, GrantorResponse};
-use leasehold_core::id::{ClientId, ClusterId, RequestId};
+use leasehold_core::grantor::message::{
+    CheckoutItem, DenialKind, EngineUsage, FeatureUnits, GrantorResponse,
+};
+use leasehold_core::id::{ClientId, ClusterId, FeatureId, RequestId};
 use leasehold_core::ledger::command::Command;
 use leasehold_core::time::Moment;
 use leasehold_node::actors::grantor::{Checkin, GrantorHandle, Renewal};
@@ -28,6 +30,8 @@ use crate::trace::HistoryTrace;
 
 const FEATURE: &str = "asr.tier1";
 const ENTITLED_UNITS: u64 = 6;
+/// Longer than a recovery takes, and a checkout's lifetime after it.
+const AUTONOMY_S: u64 = 40;
 /// Together, the engines need more units than there are.
 const ENGINES: u64 = 5;
 const UNITS_PER_CHECKOUT: u64 = 2;
@@ -56,6 +60,8 @@ struct FleetState {
     granted: u64,
     /// Describes the first time that engines held more units than are entitled.
     over_issue: Option<String>,
+    /// The newest process that has denied a receipt as not authentic; 0 if none has.
+    last_rejecting_process: u64,
     overstay: Duration,
 }
 
@@ -97,6 +103,7 @@ impl EngineFleet {
             in_use: BTreeMap::new(),
             granted: 0,
             over_issue: None,
+            last_rejecting_process: 0,
             overstay,
         };
         Self { state: Arc::new(Mutex::new(state)), network, trace }
@@ -117,6 +124,10 @@ impl EngineFleet {
     /// The number of grants so far.
     pub(crate) fn granted(&self) -> u64 {
         self.lock().granted
+    }
+
+    pub(crate) fn last_process_that_rejected_a_receipt(&self) -> u64 {
+        self.lock().last_rejecting_process
     }
 
     /// Checks that engines never held more units than are entitled.
@@ -271,6 +282,11 @@ impl FleetEngine {
                 (Bytes::from(receipt), lifetime)
             }
             GrantorResponse::Renewed { receipt: None, lifetime } => (current_receipt?, lifetime),
+            GrantorResponse::Denied(denial) if denial.reason == DenialKind::ReceiptInvalid => {
+                let mut fleet = self.fleet.lock();
+                fleet.last_rejecting_process = fleet.last_rejecting_process.max(process);
+                return None;
+            }
             GrantorResponse::Accepted
             | GrantorResponse::Denied(_)
             | GrantorResponse::HandOver(_) => return None,
@@ -292,9 +308,30 @@ pub(crate) fn vendor_key() -> [u8; 32] {
     signing_key().verifying_key().to_bytes()
 }
 
-/// The command that installs the entitlement.
+pub(crate) fn feature() -> FeatureId {
+    parse(FEATURE)
+}
+
+/// The command that installs an entitlement whose units all sites share.
 pub(crate) fn install_command(cluster: ClusterId) -> Command {
-    let set = LicenseSet {
+    install_sets(cluster, vec![floating_set()])
+}
+
+/// The command that installs an entitlement with a set for each of two sites, and an autonomy.
+pub(crate) fn install_by_site(cluster: ClusterId) -> Command {
+    let set = |site: &str, units| LicenseSet {
+        name: parse(site),
+        home: Some(parse(site)),
+        autonomy_s: Some(AUTONOMY_S),
+        features: vec![FeatureLine { feature: feature(), units }],
+        ..floating_set()
+    };
+    let east = set("east", UNITS_PER_CHECKOUT);
+    install_sets(cluster, vec![east, set("west", ENTITLED_UNITS - UNITS_PER_CHECKOUT)])
+}
+
+fn floating_set() -> LicenseSet {
+    LicenseSet {
         name: parse("floating"),
         kind: SetKind::Production,
         home: None,
@@ -304,7 +341,10 @@ pub(crate) fn install_command(cluster: ClusterId) -> Command {
         maintenance_until: parse("2027-06-30"),
         autonomy_s: None,
         features: vec![FeatureLine { feature: parse(FEATURE), units: ENTITLED_UNITS }],
-    };
+    }
+}
+
+fn install_sets(cluster: ClusterId, sets: Vec<LicenseSet>) -> Command {
     let entitlement = Entitlement {
         format: FORMAT,
         cluster,
@@ -312,7 +352,7 @@ pub(crate) fn install_command(cluster: ClusterId) -> Command {
         issued: parse("1970-01-01"),
         customer: "Simulated Bank".to_owned(),
         contact_days: 60,
-        sets: vec![set],
+        sets,
     };
     Command::install_entitlement(entitlement.sign(&signing_key()))
 }

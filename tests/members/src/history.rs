@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::Context;
 
 use crate::bug::InjectedBug;
+use crate::recovery;
 use crate::rng::SeededRng;
 use crate::trace::HistoryTrace;
 use crate::world::{FaultCounts, MembersWorld};
@@ -44,6 +45,30 @@ const STEP_PAUSES: [(u64, Duration); 3] =
 /// # Errors
 /// The first invariant that was violated.
 pub fn run(seed: u64, bug: Option<InjectedBug>, is_printed: bool) -> anyhow::Result<HistoryReport> {
+    match bug {
+        Some(InjectedBug::Recovery(_)) => run_recovery(seed, bug, is_printed),
+        Some(_) | None => simulate(seed, bug, is_printed, run_history),
+    }
+}
+
+/// Runs the history of `seed` in which the cluster loses its quorum, and is recovered.
+///
+/// # Errors
+/// The first invariant that was violated.
+pub fn run_recovery(
+    seed: u64,
+    bug: Option<InjectedBug>,
+    is_printed: bool,
+) -> anyhow::Result<HistoryReport> {
+    simulate(seed, bug, is_printed, async |world| recovery::run_history(world, seed).await)
+}
+
+fn simulate(
+    seed: u64,
+    bug: Option<InjectedBug>,
+    is_printed: bool,
+    history: impl AsyncFnOnce(&mut MembersWorld) -> anyhow::Result<()>,
+) -> anyhow::Result<HistoryReport> {
     leasehold_consensus::testing::seed_thread(seed);
     leasehold_node::testing::seed_thread(seed);
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -54,7 +79,7 @@ pub fn run(seed: u64, bug: Option<InjectedBug>, is_printed: bool) -> anyhow::Res
     runtime.block_on(async {
         let trace = HistoryTrace::new(is_printed);
         let mut world = MembersWorld::new(seed, bug, trace.clone());
-        let result = run_history(&mut world).await;
+        let result = history(&mut world).await;
         trace.record(format_args!("end: {result:?}"));
         result?;
         Ok(world.into_report(trace.take_lines()))

@@ -18,6 +18,8 @@
 //! * When a quorum of nodes runs again, the cluster grants units and has all acknowledged writes,
 //!   and every member gets the log.
 //!
+//! Other histories lose their quorum, and are recovered: see `recovery`.
+//!
 //! All clocks are equal here. `tests/sim` simulates wrong clocks, with a model of consensus.
 
 mod bug;
@@ -29,6 +31,7 @@ mod mistakes;
 mod moves;
 mod network;
 mod node;
+mod recovery;
 mod rng;
 mod steps;
 mod trace;
@@ -36,5 +39,6 @@ mod upgrades;
 mod world;
 
 pub use bug::{InjectedBug, MAX_SEARCHED_SEEDS};
-pub use history::{HistoryReport, run};
+pub use history::{HistoryReport, run, run_recovery};
+pub use recovery::RecoveryBug;
 pub use world::FaultCounts;

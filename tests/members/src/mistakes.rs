@@ -94,7 +94,8 @@ impl MembersWorld {
                 InjectedBug::AcknowledgesBeforeSync
                 | InjectedBug::EnginesOverstay
                 | InjectedBug::RestoredGrantsAtOnce
-                | InjectedBug::OldBuildAnnouncesNewLevel,
+                | InjectedBug::OldBuildAnnouncesNewLevel
+                | InjectedBug::Recovery(_),
             ) => Ok(()),
             Some(InjectedBug::MemberSkipsJoin) => self.lose_admission().await,
             Some(InjectedBug::DuplicateProcessesFight) => self.run_duplicate_process().await,

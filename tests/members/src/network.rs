@@ -77,7 +77,7 @@ impl MemoryNetwork {
 
     /// The function with which `process` connects to an address.
     pub(crate) fn dial(&self, process: u64) -> Arc<dyn Fn(&str) -> PeerGrpcChannel + Send + Sync> {
-        self.lock().running.insert(process);
+        self.begin_process(process);
         let network = self.clone();
         Arc::new(move |address| {
             let network = network.clone();
@@ -116,6 +116,10 @@ impl MemoryNetwork {
 
     pub(crate) fn listen(&self, process: u64, address: &str, service: PeerGrpcChannel) {
         self.lock().listening.insert(address.to_owned(), (process, service));
+    }
+
+    pub(crate) fn begin_process(&self, process: u64) {
+        self.lock().running.insert(process);
     }
 
     pub(crate) fn end_process(&self, process: u64) {

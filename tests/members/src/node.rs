@@ -12,16 +12,24 @@ use anyhow::Context;
 use leasehold_actor::CancellationToken;
 use leasehold_clock::{Clock, SimulatedClock};
 use leasehold_consensus::testing::MemoryDisk;
-use leasehold_consensus::{Consensus, ConsensusConfig, DirectoryIdentity, Peer, PeerChannelError};
+use leasehold_consensus::{
+    Consensus, ConsensusConfig, DirectoryIdentity, LogEnd, Peer, PeerChannelError, RaftStores,
+    SnapshotStorage,
+};
 use leasehold_core::grantor::GrantorConfig;
 use leasehold_core::id::{Incarnation, NodeId, ProcessId};
 use leasehold_core::limits::PREDECESSORS_MAX;
+use leasehold_core::recovery::Seal;
 use leasehold_node::actors::grantor::GrantorIdentity;
 use leasehold_node::calendar::Calendar;
 use leasehold_node::member::{Member, MemberParts};
 use leasehold_node::peers::Dialer;
 use leasehold_node::purpose::Purpose;
-use leasehold_storage::{InvalidMembershipTransition, MembershipState, MembershipStore, OpenError};
+use leasehold_node::recovery::prepare_start;
+use leasehold_storage::{
+    InvalidMembershipTransition, MembershipState, MembershipStore, OnDurable, OpenError, Snapshot,
+    StorageError,
+};
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::http;
@@ -42,6 +50,10 @@ pub(crate) struct MemoryDirectory {
     /// Whether the node believes that every other process of the directory has ended, even if its
     /// lock does not prove that. It is set only under the bug `DuplicateProcessesFight`.
     pub(crate) assumes_others_ended: bool,
+    /// Whether a resumed survivor uses its old generation. It is set only under the bug
+    /// `KeepsGeneration`.
+    pub(crate) keeps_generation: bool,
+    pub(crate) site: &'static str,
     metadata: Arc<Mutex<MemoryMetadata>>,
 }
 
@@ -52,6 +64,11 @@ struct MemoryMetadata {
     processes: Vec<ProcessId>,
     /// Whether the directory was restored from a backup, and no lease was opened since.
     is_restored: bool,
+    seal: Option<Vec<u8>>,
+    /// The membership state from before the first seal.
+    unsealed_state: Option<MembershipState>,
+    /// The crash points around writes of a recovery until the power fails. 0: it does not fail.
+    crash_countdown: u64,
 }
 
 pub(crate) struct MemberNode {
@@ -82,8 +99,10 @@ pub(crate) struct MemberProcess {
     stop: CancellationToken,
 }
 
-/// Writes the directory's metadata for a process, as long as that process runs.
-struct MemoryMetadataWriter {
+/// Writes the directory's metadata, and the snapshot of a recovery, for a process, as long as that
+/// process runs.
+#[derive(Clone)]
+pub(crate) struct MemoryMetadataWriter {
     node: NodeId,
     process: u64,
     directory: MemoryDirectory,
@@ -96,10 +115,23 @@ impl MemoryDirectory {
         incarnation: Incarnation,
         membership_state: MembershipState,
     ) -> Self {
-        let metadata =
-            MemoryMetadata { membership_state, processes: Vec::new(), is_restored: false };
+        let metadata = MemoryMetadata {
+            membership_state,
+            processes: Vec::new(),
+            is_restored: false,
+            seal: None,
+            unsealed_state: None,
+            crash_countdown: 0,
+        };
         let metadata = Arc::new(Mutex::new(metadata));
-        Self { disk, incarnation, assumes_others_ended: false, metadata }
+        Self {
+            disk,
+            incarnation,
+            assumes_others_ended: false,
+            keeps_generation: false,
+            site: "east",
+            metadata,
+        }
     }
 
     pub(crate) fn membership_state(&self) -> MembershipState {
@@ -136,6 +168,36 @@ impl MemoryDirectory {
         self.metadata().is_restored
     }
 
+    /// Whether a recovery has recorded its choice here.
+    pub(crate) fn is_resumed(&self) -> bool {
+        let seal = self.metadata().seal.as_deref().and_then(Seal::from_bytes);
+        seal.is_some_and(|seal| seal.choice.is_some())
+    }
+
+    /// Makes the power fail at the `count`th crash point of a recovery. There is one before and one
+    /// after each write.
+    pub(crate) fn crash_at_write(&self, count: u64) {
+        self.metadata().crash_countdown = count;
+    }
+
+    /// The metadata and the stores for a new process, with crash points around each snapshot.
+    pub(crate) fn open_for_recovery(
+        &self,
+        node: NodeId,
+        process: u64,
+        network: &MemoryNetwork,
+    ) -> (MemoryMetadataWriter, RaftStores) {
+        network.begin_process(process);
+        let writer = MemoryMetadataWriter {
+            node,
+            process,
+            directory: self.clone(),
+            network: network.clone(),
+        };
+        let stores = RaftStores { snapshots: Arc::new(writer.clone()), ..self.disk.open() };
+        (writer, stores)
+    }
+
     /// Records that process `number` uses the directory. Returns the processes that have certainly
     /// ended.
     fn register_process(&self, number: u64) -> Vec<ProcessId> {
@@ -169,6 +231,47 @@ fn process_id(number: u64) -> ProcessId {
     ProcessId(u128::from(number).to_be_bytes())
 }
 
+impl MemoryMetadataWriter {
+    /// The process may crash just before the write, or just after it.
+    fn write(&self, write: impl FnOnce()) -> Result<(), OpenError> {
+        self.pass_crash_point()?;
+        write();
+        self.pass_crash_point()
+    }
+
+    fn pass_crash_point(&self) -> Result<(), OpenError> {
+        let mut metadata = self.directory.metadata();
+        if metadata.crash_countdown == 1 {
+            self.network.end_process(self.process);
+        }
+        metadata.crash_countdown = metadata.crash_countdown.saturating_sub(1);
+        if self.network.is_running(self.process) {
+            return Ok(());
+        }
+        let source = std::io::Error::other("the process has ended");
+        Err(OpenError::Io { path: format!("n{}", self.node).into(), operation: "writing", source })
+    }
+}
+
+impl SnapshotStorage for MemoryMetadataWriter {
+    fn save(&self, index: u64, content: Vec<u8>, on_durable: OnDurable) {
+        // Without its callback, the writer learns that the write has failed.
+        if self.write(|| self.directory.disk.save(index, content, Box::new(drop))).is_ok() {
+            on_durable(Ok(()));
+        }
+    }
+
+    fn newest(&self, purged: Option<u64>) -> Result<Option<Snapshot>, StorageError> {
+        self.directory.disk.newest(purged)
+    }
+}
+
+impl std::fmt::Debug for MemoryMetadataWriter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("MemoryMetadataWriter").field("node", &self.node).finish_non_exhaustive()
+    }
+}
+
 impl MembershipStore for MemoryMetadataWriter {
     fn node(&self) -> NodeId {
         self.node
@@ -179,14 +282,28 @@ impl MembershipStore for MemoryMetadataWriter {
     }
 
     fn set_membership_state(&mut self, membership_state: MembershipState) -> Result<(), OpenError> {
-        // The process may crash just before the write, or just after it.
-        if !self.network.survives_crash_point(self.process) {
-            let source = std::io::Error::other("the process has ended");
-            let path = format!("n{}", self.node).into();
-            return Err(OpenError::Io { path, operation: "writing the metadata", source });
-        }
-        self.directory.set_membership_state(membership_state);
+        // A join counts its writes among the crash points of the network.
         self.network.survives_crash_point(self.process);
+        let written = self.write(|| self.directory.set_membership_state(membership_state));
+        self.network.survives_crash_point(self.process);
+        written
+    }
+
+    fn read_seal(&self) -> Result<Option<Vec<u8>>, OpenError> {
+        Ok(self.directory.metadata().seal.clone())
+    }
+
+    fn write_seal(&mut self, seal: &[u8]) -> Result<(), OpenError> {
+        self.write(|| {
+            let mut metadata = self.directory.metadata();
+            let membership_state = metadata.membership_state;
+            metadata.unsealed_state.get_or_insert(membership_state);
+            metadata.seal = Some(seal.to_vec());
+        })
+    }
+
+    /// No history has a rehearsal.
+    fn set_rehearsal(&mut self, _is_rehearsal: bool) -> Result<(), OpenError> {
         Ok(())
     }
 
@@ -236,6 +353,12 @@ impl MemberNode {
         Ok(())
     }
 
+    /// The end of the log of a node that does not run.
+    pub(crate) fn read_log_end(&self) -> anyhow::Result<LogEnd> {
+        let config = consensus_config(NodeId(self.id), SoftwareVersion::current());
+        Ok(LogEnd::read(&self.directory.disk.open(), &config, paused_clock())?)
+    }
+
     /// A power cut. The process may still run in memory, but has no effect any more.
     pub(crate) fn crash(&mut self, network: &MemoryNetwork) {
         let Some(process) = self.process.take() else { return };
@@ -266,21 +389,24 @@ impl MemberProcess {
         network: &MemoryNetwork,
     ) -> anyhow::Result<Self> {
         let node = NodeId(id);
-        let config = consensus_config(node, build);
-        let directory_identity = DirectoryIdentity {
-            incarnation: directory.incarnation,
-            membership_state: directory.membership_state(),
-        };
-        let disk = directory.disk.open();
+        let (mut metadata_writer, stores) = directory.open_for_recovery(node, number, network);
         let dialer = Dialer::InProcess(network.dial(number));
         let clock = paused_clock();
-        let transport = dialer.clone().transport();
+        let config = consensus_config(node, build);
+        let participation = prepare_start(&mut metadata_writer, &stores, &config, &clock).await?;
+        let kept_state = directory.metadata().unsealed_state.filter(|_| directory.keeps_generation);
+        let directory_identity = DirectoryIdentity {
+            incarnation: directory.incarnation,
+            membership_state: kept_state
+                .filter(|_| directory.is_resumed())
+                .unwrap_or(directory.membership_state()),
+        };
         let consensus = Consensus::start_with_stores(
-            config,
+            ConsensusConfig { participation, ..config },
             directory_identity,
-            disk,
+            RaftStores { snapshots: Arc::new(directory.disk.clone()), ..stores },
             clock.clone(),
-            transport,
+            dialer.clone().transport(),
         )
         .await?;
         let process = process_id(number);
@@ -298,12 +424,6 @@ impl MemberProcess {
             }),
         };
         let directory = directory.clone();
-        let metadata_writer = MemoryMetadataWriter {
-            node,
-            process: number,
-            directory: directory.clone(),
-            network: network.clone(),
-        };
         let parts = MemberParts {
             purpose: Purpose::Production,
             peer,
@@ -367,7 +487,7 @@ fn consensus_config(node: NodeId, build: SoftwareVersion) -> ConsensusConfig {
     }
 }
 
-/// Ends `process` if its node is removed from the cluster, or if its consensus fails.
+/// Ends `process` if its node is removed from the cluster, has to restart, or if its consensus fails.
 async fn exit_on_removal_or_failure(
     member: Member,
     process: u64,
@@ -378,12 +498,13 @@ async fn exit_on_removal_or_failure(
         biased;
         () = stop.cancelled() => {}
         _ = member.wait_until_removed() => network.end_process(process),
+        () = member.wait_until_restart() => network.end_process(process),
         _ = member.consensus.wait_for_failure() => network.end_process(process),
     }
 }
 
 pub(crate) fn peer(id: u64, address: String, directory: &MemoryDirectory) -> anyhow::Result<Peer> {
-    let site = "east".parse().ok().context("a site's name")?;
+    let site = directory.site.parse().ok().context("a site's name")?;
     Ok(Peer { address, site, name: NodeId(id).into(), incarnation: directory.incarnation })
 }
 

@@ -112,15 +112,18 @@ impl MembersWorld {
 
     /// A client writes a marker, without waiting for the result. The acknowledgment counts only if
     /// the leader's process still runs.
-    fn write(&mut self) {
+    pub(crate) fn write(&mut self) {
         self.last_write += 1;
         let Some(leader) = self.leader() else { return };
         let network = self.network.clone();
         let acknowledged = self.acknowledged.clone();
         let trace = self.trace.clone();
         let number = self.last_write;
+        let may_raise_level = self.fixed_build.is_none();
         tokio::spawn(async move {
-            leader.raise_level().await;
+            if may_raise_level {
+                leader.raise_level().await;
+            }
             let outcome = leader.member.consensus.propose(marker_write(number), STEP_TIMEOUT).await;
             if outcome.is_ok() && network.is_running(leader.process_number) {
                 trace.record(format_args!("write {number} is acknowledged"));

@@ -48,6 +48,12 @@ impl SoftwareVersion {
         Self { levels: NEW_LEVELS, announced_level: NEW_LEVELS.highest }
     }
 
+    /// The version that can recover a cluster.
+    pub(crate) fn current() -> Self {
+        let levels = SupportedLevels::THIS_BUILD;
+        Self { levels, announced_level: levels.highest }
+    }
+
     pub(crate) fn announcement(self, process: ProcessId) -> Announcement {
         Announcement {
             build: ShortText::from_text_lossy(&format!("of level {}", self.announced_level)),

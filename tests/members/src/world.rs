@@ -13,7 +13,7 @@ use anyhow::Context;
 use leasehold_consensus::testing::{MemoryDisk, SyncBehavior};
 use leasehold_consensus::{ConsensusStartError, ConsensusStatus};
 use leasehold_core::id::{ClusterId, Generation, Incarnation};
-use leasehold_core::ledger::command::OperatorOrder;
+use leasehold_core::ledger::command::{Command, OperatorOrder};
 use leasehold_core::time::Timings;
 use leasehold_node::member::Member;
 use leasehold_storage::MembershipState;
@@ -24,6 +24,7 @@ use crate::engines::{EngineFleet, install_command, vendor_key};
 use crate::history::HistoryReport;
 use crate::network::MemoryNetwork;
 use crate::node::{MemberNode, MemberProcess, MemoryDirectory};
+use crate::recovery::RecoveryBug;
 use crate::rng::SeededRng;
 use crate::trace::HistoryTrace;
 use crate::upgrades::SoftwareVersion;
@@ -57,6 +58,10 @@ pub(crate) struct MembersWorld {
     pub(crate) acknowledged: AcknowledgedWrites,
     sync_behavior: SyncBehavior,
     pub(crate) bug: Option<InjectedBug>,
+    /// The version of all new nodes. `None`: some get the old one, and are upgraded later.
+    pub(crate) fixed_build: Option<SoftwareVersion>,
+    /// Whether the nodes from the third on are at another site.
+    pub(crate) has_two_sites: bool,
     /// The number of the newest process. Each start of a node takes a new number.
     last_process: u64,
     /// The number of the newest marker write (see `marker_write`).
@@ -106,6 +111,8 @@ impl MembersWorld {
             acknowledged: AcknowledgedWrites::default(),
             sync_behavior,
             bug,
+            fixed_build: None,
+            has_two_sites: false,
             last_process: 0,
             last_write: 0,
             faults: FaultCounts::new(),
@@ -113,9 +120,18 @@ impl MembersWorld {
         }
     }
 
-    /// Bootstraps a cluster of one node, installs the entitlement, and starts the engines. Some
-    /// histories then restore this node from a backup.
+    /// Founds the cluster. Some histories then restore its only node from a backup.
     pub(crate) async fn bootstrap(&mut self) -> anyhow::Result<()> {
+        let id = self.found(install_command).await?;
+        if self.bug == Some(InjectedBug::RestoredGrantsAtOnce) || self.rng.chance_percent(20) {
+            self.restore_only_node(id).await?;
+        }
+        Ok(())
+    }
+
+    /// Bootstraps a cluster of one node, installs an entitlement, and starts the engines. Returns
+    /// the node's id.
+    pub(crate) async fn found(&mut self, install: fn(ClusterId) -> Command) -> anyhow::Result<u64> {
         let id = self.add_node().await?;
         let node = self.nodes.get(&id).context("the first node is unknown")?;
         let member = &node.process.as_ref().context("the first node does not run")?.member;
@@ -125,13 +141,9 @@ impl MembersWorld {
         let generation = node.directory.membership_state().generation();
         (_, self.generation) =
             generation.context("the first node has no cluster after its bootstrap")?;
-        let install = install_command(self.cluster);
-        member.consensus.propose(vec![install], STEP_TIMEOUT).await?;
+        member.consensus.propose(vec![install(self.cluster)], STEP_TIMEOUT).await?;
         self.engines.start();
-        if self.bug == Some(InjectedBug::RestoredGrantsAtOnce) || self.rng.chance_percent(20) {
-            self.restore_only_node(id).await?;
-        }
-        Ok(())
+        Ok(id)
     }
 
     /// Forgets the entries that were compared so far. A restored node lacks the entries after its
@@ -231,9 +243,14 @@ impl MembersWorld {
     pub(crate) async fn add_node(&mut self) -> anyhow::Result<u64> {
         let id = self.next_id;
         self.next_id += 1;
-        let directory = self.empty_directory();
-        self.nodes.insert(id, MemberNode::new(id, directory, SoftwareVersion::old(self.bug)));
-        if id > 1 {
+        let mut directory = self.empty_directory();
+        if self.has_two_sites && id > 2 {
+            directory.site = "west";
+        }
+        directory.keeps_generation = self.recovery_bug() == Some(RecoveryBug::KeepsGeneration);
+        let build = self.fixed_build.unwrap_or(SoftwareVersion::old(self.bug));
+        self.nodes.insert(id, MemberNode::new(id, directory, build));
+        if id > 1 && self.fixed_build.is_none() {
             self.maybe_upgrade(id);
         }
         self.start(id).await?;
@@ -256,7 +273,12 @@ impl MembersWorld {
             return Ok(());
         };
         if let Err(error) = node.start(number, &self.network).await {
-            // The only accepted failure: the node was removed, and the cluster has raised its
+            if !self.network.is_running(number) {
+                node.directory = node.directory.crash();
+                self.count_fault("power cut at a write of a recovery");
+                return Ok(());
+            }
+            // The only other accepted failure: the node was removed, and the cluster has raised its
             // format level beyond what the node's version supports.
             let is_too_old =
                 matches!(error.downcast_ref(), Some(ConsensusStartError::UnsupportedLevel(_)));

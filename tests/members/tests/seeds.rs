@@ -7,7 +7,7 @@
 
 use std::{panic, thread};
 
-use leasehold_members_sim::{InjectedBug, MAX_SEARCHED_SEEDS, run};
+use leasehold_members_sim::{InjectedBug, MAX_SEARCHED_SEEDS, run, run_recovery};
 
 const SEEDS: u64 = 60;
 
@@ -20,6 +20,15 @@ fn no_history_loses_an_acknowledged_write() {
         acknowledged += report.acknowledged;
     }
     assert!(acknowledged > 100, "only {acknowledged} writes were acknowledged");
+}
+
+/// The first nine seeds have each scene once. The others crash the chosen survivor before and after
+/// each of its writes.
+#[test]
+fn a_recovery_keeps_its_promises_whichever_write_a_crash_interrupts() {
+    for seed in (0..81).step_by(10).chain((14..81).step_by(9)) {
+        run_recovery(seed, None, false).unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
+    }
 }
 
 #[test]

@@ -256,6 +256,7 @@ impl SimWorld {
                 | Command::ResumeSite { .. }
                 | Command::AggregateUsage { .. }
                 | Command::CountReports { .. }
+                | Command::Reopen { .. }
                 | Command::Cloud(_)
                 | Command::SetDay { .. },
                 _,

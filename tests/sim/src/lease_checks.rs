@@ -47,6 +47,7 @@ impl SimWorld {
             | Command::Operate { .. }
             | Command::AggregateUsage { .. }
             | Command::CountReports { .. }
+            | Command::Reopen { .. }
             | Command::Cloud(_) => {}
             Command::Unfreeze { allocations } => self.check_unfreeze(allocations, before),
             Command::Bootstrap(_)

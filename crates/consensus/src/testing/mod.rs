@@ -3,13 +3,16 @@
 //! * For deterministic simulations of several nodes in one process: an in-memory disk, and seeded
 //!   random numbers.
 //! * For checking that a simulation finds bugs: a way to bypass the check of Raft terms.
+//! * For simulations of a recovery: ways to edit the log of a stopped node.
 //! * For tests of `--skip-entry`: a way to name an entry in the log of a stopped node.
 
 mod disk;
+mod forged_log;
 
 use std::io;
 
 pub use disk::{MemoryDisk, SyncBehavior};
+pub use forged_log::{ForgedEntry, append_entries, drop_uncommitted, save_vote};
 use leasehold_storage::{LogStorage, LogStore};
 use openraft::EntryPayload;
 use openraft::raft::VoteRequest;

@@ -79,6 +79,14 @@ pub enum RecoveryRefusal {
     )]
     HasLeader { node: NodeId },
     #[error(
+        "node {sealed} is sealed, but node {node} has a leader again, so no recovery is needed. A seal \
+         is never undone: run `leasehold node remove {sealed}` at node {node}, and let that machine \
+         join under a new id"
+    )]
+    SealedForGood { sealed: NodeId, node: NodeId },
+    #[error("the recovery was begun as {}, and can't be changed: give the same options", describe_mode(*.mode))]
+    OtherMode { mode: RecoveryMode },
+    #[error(
         "node {lost} is in --lost, but answers node {node}: leave it out of --lost, or stop it"
     )]
     LostNodeAnswers { lost: NodeId, node: NodeId },
@@ -87,6 +95,15 @@ pub enum RecoveryRefusal {
          don't reach each other"
     )]
     SurvivorsAreQuorum,
+}
+
+fn describe_mode(mode: RecoveryMode) -> String {
+    match mode {
+        RecoveryMode::Takeover => "a takeover".to_owned(),
+        RecoveryMode::Rebuild { longest_checkout_ms } => {
+            format!("a rebuild with `--longest-checkout {longest_checkout_ms}ms`")
+        }
+    }
 }
 
 type Survivors = BTreeMap<NodeId, SurvivorState>;
@@ -109,7 +126,18 @@ pub fn plan(
     let seals = survivors.values().filter_map(|state| state.seal_of(begun?));
     let recorded_choice = seals.clone().find_map(|seal| seal.choice.clone());
     let choice = match recorded_choice {
-        Some(choice) => choice,
+        Some(choice) => {
+            let is_as_requested = match choice.mode {
+                RecoveryMode::Takeover => !request.wants_rebuild,
+                RecoveryMode::Rebuild { longest_checkout_ms } => {
+                    longest_checkout_ms == request.longest_checkout_ms
+                }
+            };
+            if !is_as_requested {
+                return Err(RecoveryRefusal::OtherMode { mode: choice.mode });
+            }
+            choice
+        }
         None => {
             let choice = RecoveryChoice {
                 chosen,
@@ -172,10 +200,20 @@ fn begun_recovery<'a>(
     survivors: &'a Survivors,
 ) -> Option<&'a RecoveryId> {
     let is_for_survivors = |seal: &&Seal| seal.recovery.survivors.iter().eq(survivors.keys());
-    let unfinished = survivors.values().filter_map(SurvivorState::unfinished_seal);
-    let has_removed_lost = |state: &&SurvivorState| request.lost.is_subset(&state.removed);
-    let finished = survivors.values().filter(has_removed_lost).flat_map(|state| &state.seal);
-    unfinished.chain(finished).find(is_for_survivors).map(|seal| &seal.recovery)
+    // If the chosen node leads already, the loss of another survivor changes nothing for the rest.
+    let has_leading_chosen = |seal: &&Seal| {
+        survivors.iter().any(|(node, state)| {
+            let choice = state.seal_of(&seal.recovery).and_then(|seal| seal.choice.as_ref());
+            state.has_leader && choice.is_some_and(|choice| choice.chosen == *node)
+        })
+    };
+    let mut unfinished = survivors.values().filter_map(SurvivorState::unfinished_seal);
+    let has_removed_lost = |state: &&SurvivorState| {
+        request.lost.is_subset(&state.removed) && request.lost.is_disjoint(&state.raft_members)
+    };
+    let mut finished = survivors.values().filter(has_removed_lost).flat_map(|state| &state.seal);
+    let seal = unfinished.find(|seal| is_for_survivors(seal) || has_leading_chosen(seal));
+    seal.or_else(|| finished.find(is_for_survivors)).map(|seal| &seal.recovery)
 }
 
 fn choose_mode(
@@ -204,9 +242,13 @@ fn check_quorum_is_lost(
 ) -> Result<(), RecoveryRefusal> {
     // A takeover is safe while lost nodes run. So their return does not stop one that has begun.
     let may_lost_run = begun.is_some() && mode == RecoveryMode::Takeover;
+    let sealed = survivors.iter().find(|(_, state)| state.unfinished_seal().is_some());
     for (&node, state) in survivors {
         if state.has_leader {
-            return Err(RecoveryRefusal::HasLeader { node });
+            return Err(match sealed {
+                Some((&sealed, _)) => RecoveryRefusal::SealedForGood { sealed, node },
+                None => RecoveryRefusal::HasLeader { node },
+            });
         }
         if let Some(&lost) = state.lost_that_answer.first().filter(|_| !may_lost_run) {
             return Err(RecoveryRefusal::LostNodeAnswers { lost, node });
@@ -214,8 +256,7 @@ fn check_quorum_is_lost(
     }
     let is_quorum =
         |voters: &BTreeSet<NodeId>| 2 * count_survivors(voters, survivors) > voters.len();
-    let is_any_sealed = survivors.values().any(|state| state.unfinished_seal().is_some());
-    if newest.voter_sets.iter().all(is_quorum) && !is_any_sealed {
+    if newest.voter_sets.iter().all(is_quorum) && sealed.is_none() {
         return Err(RecoveryRefusal::SurvivorsAreQuorum);
     }
     Ok(())

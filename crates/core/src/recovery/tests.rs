@@ -66,6 +66,7 @@ impl Cluster {
                 let state = self.node(nodes[0].0);
                 state.last_entry.term = state.seal.clone().unwrap().choice.unwrap().term;
                 state.has_leader = true;
+                state.raft_members = &state.raft_members - &lost;
                 state.removed = lost;
             }
             RecoveryStep::Done => {}
@@ -136,6 +137,35 @@ fn if_a_survivor_dies_during_a_takeover_the_others_rebuild() {
         cluster.request.lost.insert(NodeId(5));
         assert_eq!(cluster.finish(), REBUILD, "after {steps_before} steps");
     }
+}
+
+#[test]
+fn the_same_node_can_survive_twice() {
+    let mut cluster = Cluster::new(&[1], &[2]);
+    cluster.finish();
+    // Node 5 has joined, and died in the middle of its removal.
+    let state = cluster.node(1);
+    state.has_leader = false;
+    state.removed = ids(&[2, 5]);
+    state.raft_members = ids(&[1, 5]);
+    state.voter_sets = vec![ids(&[1, 5])];
+    cluster.request.lost = ids(&[5]);
+    assert!(matches!(cluster.plan().unwrap().step, RecoveryStep::Seal { .. }));
+}
+
+#[test]
+fn a_sealed_node_is_resumed_if_another_survivor_dies_after_the_chosen_one_leads() {
+    let mut cluster = Cluster::new(&[1, 2, 3], &[4, 5, 6]);
+    (0..4).for_each(|_| cluster.step());
+    cluster.node(1).last_entry.term = 8;
+    cluster.node(1).has_leader = true;
+    cluster.survivors.remove(&NodeId(3));
+    cluster.request.lost.insert(NodeId(3));
+    let step = cluster.plan().unwrap().step;
+    assert!(
+        matches!(&step, RecoveryStep::Resume { nodes, .. } if nodes[..] == [NodeId(2)]),
+        "{step:?}"
+    );
 }
 
 #[test]

@@ -30,7 +30,7 @@ use leasehold_core::ledger::command::{
 };
 use leasehold_core::ledger::{
     AwayPolicy, Catalog, FailoverMode, HomeSetting, Ledger, Level, NodeView, Placement,
-    SupportedLevels,
+    RecoveryEdit, RecoveryMode, SupportedLevels,
 };
 use leasehold_core::time::Timings;
 use leasehold_core::units::Units;
@@ -52,6 +52,7 @@ const EARLIER_VERSION: u64 = 20;
 fn each_format_level_keeps_its_bytes_and_the_result_of_its_log() {
     assert_matches_golden(1, &history_of_level_1());
     assert_matches_golden(2, &history_of_level_2());
+    assert_matches_golden(3, &history_of_level_3());
 }
 
 fn assert_matches_golden(level: u32, commands: &[Command]) {
@@ -90,6 +91,10 @@ fn assert_matches_golden(level: u32, commands: &[Command]) {
 fn replay(commands: &[Command]) -> Ledger {
     let mut ledger = Ledger::default();
     for command in commands {
+        // A recovery is no command, so it happens here. The ledger's row pins what it stores.
+        if matches!(command, Command::Reopen { .. }) {
+            recover(&mut ledger);
+        }
         let outcome = ledger.apply(command);
         let outcome = format!("{outcome:?}");
         assert!(!outcome.contains("Refused"), "{command:?}: {outcome}");
@@ -371,6 +376,29 @@ fn bootstrap_commands(nodes: [(NodeId, &str); 3]) -> Vec<Command> {
         Command::SetDay { day: "2026-11-25".parse().unwrap() },
     ]);
     commands
+}
+
+/// The first `Reopen` ends the wait after a rebuild. The second is late, and ends nothing.
+fn history_of_level_3() -> Vec<Command> {
+    let mut commands = history_of_level_2();
+    let closure = commands.len() as u64 + 2;
+    commands.extend([Command::Reopen { closure }, Command::Reopen { closure }]);
+    commands
+}
+
+/// A takeover by `HOLDER`, and then a rebuild.
+fn recover(ledger: &mut Ledger) {
+    let survivor = ledger.node(HOLDER).unwrap().clone();
+    for mode in [RecoveryMode::Takeover, RecoveryMode::Rebuild { longest_checkout_ms: 60_000 }] {
+        ledger.recover(&RecoveryEdit {
+            mode,
+            survivors: [(HOLDER, (survivor.site.clone(), survivor.name.clone()))].into(),
+            closed_leases: Vec::new(),
+            order: OperatorOrder::default(),
+            wall_ms: 1_800_000_000_000,
+            next_series: Series(ledger.version()),
+        });
+    }
 }
 
 fn announcement() -> Announcement {

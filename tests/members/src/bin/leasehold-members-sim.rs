@@ -1,5 +1,5 @@
 //! The command line of the members simulator, for `make sim T=members`. A *history* is the
-//! deterministic run of a cluster under faults, for one seed.
+//! deterministic run of a cluster under faults. Each seed has two, and the second is a recovery.
 //!
 //! `--seeds A..B` runs many histories, and `--seed N --trace` runs one and prints every event.
 //! `--bug NAME` injects a bug, and the run stops when a history catches it. `--bugs` searches for
@@ -13,7 +13,9 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use anyhow::{Context, bail};
-use leasehold_members_sim::{FaultCounts, HistoryReport, InjectedBug, MAX_SEARCHED_SEEDS, run};
+use leasehold_members_sim::{
+    FaultCounts, HistoryReport, InjectedBug, MAX_SEARCHED_SEEDS, run, run_recovery,
+};
 use leasehold_results::{LayerResults, MutationResult};
 
 /// The results of many histories.
@@ -26,7 +28,7 @@ struct HistoryTotals {
     faults: FaultCounts,
 }
 
-const CHECKS: [&str; 7] = [
+const CHECKS: [&str; 8] = [
     "all nodes of a generation apply the same entries, and their ledgers have one digest, after \
      each step",
     "no write that was acknowledged to a client is lost, at the end",
@@ -38,12 +40,13 @@ const CHECKS: [&str; 7] = [
      all are upgraded, the level rises, and the older version neither starts nor joins, at the end",
     "two processes with one node id do not end each other's lease, and no node accepts a term that \
      no election leads to",
+    "after a recovery: a takeover has lost no write and rejects no valid receipt; no epoch, term or \
+     usage total goes back; all survivors vote, and lost nodes that return end",
 ];
 
-const NOT_COVERED: [&str; 3] = [
+const NOT_COVERED: [&str; 2] = [
     "TLS, the kernel, RocksDB: tests with real processes cover them",
     "wrong clocks: the clocks of all nodes are equal",
-    "changes of the timings, several sites, sets with a home",
 ];
 
 fn main() -> anyhow::Result<()> {
@@ -99,6 +102,10 @@ fn run_all(
         let mut totals = HistoryTotals::default();
         for seed in seeds.step_by(threads) {
             totals.add(run(seed, bug, is_printed).map_err(|error| (seed, error))?);
+            if bug.is_none() {
+                let recovery = run_recovery(seed, None, is_printed);
+                totals.add(recovery.map_err(|error| (seed, error.context("the recovery")))?);
+            }
         }
         Ok(totals)
     };

@@ -16,7 +16,8 @@ use serde::{Deserialize, Serialize};
 use crate::id::{Epoch, NodeId, NodeName, SiteName};
 use crate::ledger::command::{AllocationLine, CommandRefusal, OperatorOrder};
 use crate::ledger::event::EventKind;
-use crate::ledger::{FrozenLease, Ledger, Level, NodeRecord};
+use crate::ledger::units::allocations::AllocationTable;
+use crate::ledger::{AllocationState, FrozenLease, Ledger, Level, NodeRecord};
 use crate::usage::Series;
 
 /// The format level of a ledger that was recovered.
@@ -77,6 +78,9 @@ pub struct Closure {
 impl Ledger {
     /// Makes `edit.survivors` the only members.
     pub fn recover(&mut self, edit: &RecoveryEdit) {
+        if edit.mode != RecoveryMode::Takeover {
+            *self = self.without_allocations();
+        }
         self.begin_command();
         self.events.set_wall_time(edit.wall_ms);
         self.events.begin_order(&edit.order);
@@ -118,7 +122,6 @@ impl Ledger {
         for node in self.nodes.keys().copied().collect::<Vec<_>>() {
             self.end_lease(node, FrozenLease::Ended);
         }
-        *self = self.without_allocations();
         // A backup may be restored under a new id, or at another site.
         for (id, (site, name)) in &edit.survivors {
             let new_record = || NodeRecord::new(site.clone(), name.clone());
@@ -133,13 +136,26 @@ impl Ledger {
         self.recovery.closure = Some(Closure { number: self.version(), wait_ms });
     }
 
-    /// A copy in which all units are in their reserves. It is all that a rebuild needs, so backups
-    /// contain no more. Takes no time for the allocations, which are most of a large ledger.
+    /// A copy in which the members' units are in their reserves. It is all that a rebuild needs, so
+    /// backups contain no more. Takes no time for live allocations, which are most of a large ledger.
+    ///
+    /// Units that a removed node may still grant stay frozen. After a takeover, such a node may run
+    /// for hours, and an operator may not think of it in a later rebuild.
     #[must_use]
     pub fn without_allocations(&self) -> Self {
         let mut pools = self.pools.clone();
         for id in self.pools.keys() {
             pools.update(*id, |pool| pool.reserve = pool.spec.entitled.to_signed());
+        }
+        let mut allocations = AllocationTable::default();
+        for id in self.allocations.frozen() {
+            let Some(allocation) = self.allocations.get(id) else { continue };
+            let is_of_removed = self.node(allocation.node).is_some_and(|node| node.removed);
+            if is_of_removed && allocation.state == AllocationState::Frozen(FrozenLease::MaybeLive)
+            {
+                pools.update(allocation.pool, |pool| pool.reserve -= allocation.units.to_signed());
+                allocations.insert(id, allocation.clone());
+            }
         }
         Self {
             bootstrap_config: self.bootstrap_config.clone(),
@@ -151,7 +167,7 @@ impl Ledger {
             backups: self.backups.clone(),
             pools,
             nodes: self.nodes.clone(),
-            allocations: Default::default(),
+            allocations,
             autonomy_reductions: Default::default(),
             forwarding: Default::default(),
             usage: self.usage.clone(),

@@ -7,6 +7,7 @@
 //! | `refusals` | each reason to refuse a command, and that a refusal changes nothing |
 //! | `autonomy` | units that a node may keep granting while it is cut off |
 //! | `failover` | site outages, backup license sets, and operators' overrides |
+//! | `recovery` | takeovers and rebuilds |
 //! | `events` | the event log |
 //! | `model` | random commands, compared with a naive reference model |
 //! | `fixture` | shared builders for ledgers and commands |
@@ -17,4 +18,5 @@ mod failover;
 pub(crate) mod fixture;
 mod model;
 mod outcomes;
+mod recovery;
 mod refusals;

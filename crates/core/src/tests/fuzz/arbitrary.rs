@@ -233,6 +233,7 @@ fn plain_command() -> impl Strategy<Value = Command> {
             .prop_map(|(node, segment)| Command::AggregateUsage { node, segment }),
         2 => (node(), vec(engine_report(), 0..4))
             .prop_map(|(node, reports)| Command::CountReports { node, reports }),
+        1 => any::<u64>().prop_map(|closure| Command::Reopen { closure }),
         5 => failover::command(),
         6 => cloud::command().prop_map(Command::Cloud),
         2 => (node(), epoch(), checkout_lines())

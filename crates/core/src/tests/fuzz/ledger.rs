@@ -93,7 +93,7 @@ fn the_fuzz_tests_generate_every_command() {
 }
 
 /// The number of variants of [`Command`].
-const COMMAND_KINDS: usize = 31;
+const COMMAND_KINDS: usize = 32;
 
 /// The match has no `_`, so a new command does not compile until it is added here.
 fn command_name(command: &Command) -> &'static str {
@@ -128,6 +128,7 @@ fn command_name(command: &Command) -> &'static str {
         Command::ResumeSite { .. } => "ResumeSite",
         Command::AggregateUsage { .. } => "AggregateUsage",
         Command::CountReports { .. } => "CountReports",
+        Command::Reopen { .. } => "Reopen",
         Command::Cloud(_) => "Cloud",
     }
 }
@@ -205,9 +206,7 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
     match &mut command {
         Command::OpenLease { node, after, .. } => *after = view_of(node).newest_epoch,
         Command::Heartbeat { heartbeats, .. } => {
-            for heartbeat in heartbeats {
-                heartbeat.epoch = view_of(&heartbeat.node).newest_epoch;
-            }
+            heartbeats.iter_mut().for_each(|sent| sent.epoch = view_of(&sent.node).newest_epoch);
         }
         Command::Operate { node, epoch, operation, actions } => {
             let view = view_of(node);
@@ -266,6 +265,7 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
         | Command::SetDay { .. }
         | Command::Unfence { .. }
         | Command::CountReports { .. }
+        | Command::Reopen { .. }
         | Command::RecordMemberChange { .. } => {}
     }
     command

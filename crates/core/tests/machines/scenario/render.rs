@@ -145,6 +145,8 @@ fn event(ledger: &Ledger, kind: &EventKind) -> String {
             format!("ALARM: two processes under the id of {}", name(node))
         }
         EventKind::Leaderless { for_ms } => format!("no leader for {for_ms} ms"),
+        EventKind::Recovered { mode, .. } => format!("recovered: {mode:?}"),
+        EventKind::Reopened => "reopened".to_owned(),
         EventKind::Unfrozen { node, units } => format!("{units} units of {} unfrozen", name(node)),
     }
 }
