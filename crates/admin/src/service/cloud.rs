@@ -149,7 +149,9 @@ impl Cloud for CloudService {
         self.require_production()?;
         let consensus = &self.context.consensus;
         let seed = random_seed()?;
-        if self.context.leader().await.is_none() && !self.context.poll_voters().await.has_quorum() {
+        if self.context.leader_with_quorum().await.is_none()
+            && !self.context.poll_voters().await.has_quorum()
+        {
             let ledger = ledger_with_journals(&self.context).await;
             let sealed = ledger.unnumbered_report(seed);
             let sealed = sealed.map_err(|error| Status::failed_precondition(error.to_string()))?;

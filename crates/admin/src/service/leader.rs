@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) async fn build_response(context: &NodeContext, clock: &Clock) -> v1::ShowLeaderResponse {
     let began = Instant::now();
     loop {
-        if let Some(leader) = context.leader_id().await {
+        if let Some(leader) = context.leader_with_quorum().await {
             return v1::ShowLeaderResponse { leader: Some(leader.0), leaderless: None };
         }
         // The node belongs to no cluster yet, so there are no voters to ask.

@@ -63,7 +63,11 @@ impl StatusSources {
     pub(crate) async fn gather(context: &NodeContext, clock: &Clock) -> Self {
         // The grantor is the actor that serves this node's checkouts. Its numbers are newer than
         // its last report to the leader, so they replace that report below.
-        let (reports, grantor) = tokio::join!(context.node_reports(), context.grantor.status());
+        let (reports, grantor, leader) = tokio::join!(
+            context.node_reports(),
+            context.grantor.status(),
+            context.leader_with_quorum()
+        );
         let (mut reports, entries_behind) = reports.unwrap_or_default();
         let now = Moment(clock.now());
         let isolated_until =
@@ -72,7 +76,6 @@ impl StatusSources {
         report.clock.ms = clock.wall_ms();
         context.observations.add_to_report(now, &mut report);
         reports.extend(epoch.map(|epoch| (context.node, AgedReport { epoch, age_ms: 0, report })));
-        let leader = context.leader_id().await;
         let raft = context.consensus.status();
         let NodeContext { node, purpose, .. } = *context;
         let failing_dependencies = context.observations.dependencies.report();

@@ -93,6 +93,15 @@ impl NodeContext {
         })
     }
 
+    /// Like [`NodeContext::leader_id`], but `None` if the leader answers that it has lost its quorum.
+    /// Such a leader keeps sending heartbeats, so its followers can't tell without asking it.
+    pub async fn leader_with_quorum(&self) -> Option<NodeId> {
+        let leader = self.leader_id().await?;
+        let has_lost_quorum =
+            leader != self.node && matches!(self.peers.has_leader(leader).await, Ok(false));
+        (!has_lost_quorum).then_some(leader)
+    }
+
     /// The same as [`NodeContext::leader`], for callers that can't go on without a leader.
     ///
     /// # Errors

@@ -442,6 +442,17 @@ impl Peers {
         self.call(node, PROBE_TIMEOUT, build_request, send).await
     }
 
+    /// Whether a node is in contact with a leader, or leads a quorum itself.
+    ///
+    /// # Errors
+    /// No answer in time.
+    pub async fn has_leader(&self, node: NodeId) -> Result<bool, PeerError> {
+        let mut membership = self.membership_client(node)?;
+        let build_request = |_| Ok(wire::DescribeRequest::default());
+        let send = async |request| Ok(membership.describe(request).await?.get_ref().leader != 0);
+        self.call(node, PROBE_TIMEOUT, build_request, send).await
+    }
+
     /// Sends one request to another node. `build_request` builds the request around the header, and
     /// `send` sends it and reads the response.
     async fn call<Message, Answer, Sending: Future<Output = Result<Answer, Status>>>(

@@ -52,7 +52,7 @@ impl Recovery for RecoveryService {
                 "the ledger of node {node} differs from the others': save the backup at another node"
             )));
         }
-        let has_leader = self.context.leader().await.is_some();
+        let has_leader = self.context.leader_with_quorum().await.is_some();
         // Encoding a large ledger takes too long for a thread that runs Raft.
         let saved = tokio::task::spawn_blocking(move || {
             let backup = consensus.capture_backup(clock.wall_ms()).ok_or_else(not_bootstrapped)?;
