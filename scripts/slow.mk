@@ -29,7 +29,7 @@ dashboard: test-packages programs ## All pages and twelve incidents in Chromium,
 
 endurance: test-programs ## Long partitions, failing sites, dying leaders and restarts, at full length
 	$(STAGE) "endurance" $(SLOW_PROFILE) --run-ignored only --no-capture \
-		--filterset 'test(/^(autonomy|single_node|sites|three_nodes|usage)::/)'
+		--filterset 'test(/^(autonomy|recovery|single_node|sites|three_nodes|usage)::/)'
 	$(STAGE) "distant sites" $(MEASURED_TESTS) --test real wan::
 
 exchange: test-programs ## The leader dies 20 times at each moment of an exchange with the vendor
@@ -67,4 +67,4 @@ takeover: build test-programs ## A node with tens of thousands of calls ends, on
 upgrade: test-programs ## From the newest release to this version and back, while engines of both call (UPGRADES=10)
 	$(STAGE) "programs of the release" scripts/released-programs
 	$(STAGE) "upgrades" env LEASEHOLD_UPGRADES=$(UPGRADES) LEASEHOLD_RELEASED="$$(scripts/released-programs)" \
-		$(MEASURED_TESTS) --test real upgrade::
+		$(MEASURED_TESTS) --test real upgrade:: backups::a_cluster_of_the_newest_release

@@ -23,7 +23,16 @@ pub fn assert_none_lost(use_log: &UseLog) {
 /// # Panics
 /// If more than the entitled units of a feature were in use at the same time.
 pub fn assert_not_over_issued(use_log: &UseLog, entitled: &[(&str, u64)]) {
+    assert_not_over_issued_together(&[use_log], entitled);
+}
+
+/// Like [`assert_not_over_issued`], for the sum of several groups of engines.
+///
+/// # Panics
+/// If more than the entitled units of a feature were in use at the same time.
+pub fn assert_not_over_issued_together(use_logs: &[&UseLog], entitled: &[(&str, u64)]) {
+    let intervals: Vec<_> = use_logs.iter().flat_map(|use_log| use_log.intervals()).collect();
     let entitled = entitled.iter().map(|(feature, units)| ((*feature).to_owned(), *units));
-    let feature_usage = use_by_feature(&use_log.intervals(), &entitled.collect());
+    let feature_usage = use_by_feature(&intervals, &entitled.collect());
     assert!(is_within_entitlement(&feature_usage), "over-issued: {feature_usage:#?}");
 }

@@ -17,6 +17,16 @@ pub struct CliOutput {
     pub stderr: String,
 }
 
+impl CliOutput {
+    /// # Panics
+    /// If the command has another exit code, or has printed `text` on neither output.
+    #[track_caller]
+    pub fn assert_exit(&self, code: i32, text: &str) {
+        assert_eq!(self.code, Some(code), "{self:?}");
+        assert!(self.stdout.contains(text) || self.stderr.contains(text), "no `{text}`: {self:?}");
+    }
+}
+
 /// Runs `leasehold` with these arguments at the admin port of node `id`, with the development
 /// certificate `certificate_name`.
 ///
@@ -79,6 +89,14 @@ pub async fn run_engine_cli_as(
             .args(tls_options),
     )
     .await
+}
+
+/// Runs `leasehold` with these arguments only, for commands that need no node.
+///
+/// # Panics
+/// If the program can't be run.
+pub async fn run_offline_cli(arguments: &[&str]) -> CliOutput {
+    capture_output(Command::new(leasehold_program()).args(arguments)).await
 }
 
 async fn capture_output(command: &mut Command) -> CliOutput {

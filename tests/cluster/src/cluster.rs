@@ -204,6 +204,16 @@ impl Cluster {
         self.layouts.insert(id, layout);
     }
 
+    /// Puts node `id` into `site`, instead of a site of its own. Call this before its first start.
+    ///
+    /// # Panics
+    /// If its configuration can't be written.
+    pub fn set_site(&mut self, id: u64, site: &str) {
+        let layout = NodeLayout { site: site.to_owned(), ..self.layout(id) };
+        layout.write_config().expect("a file in a temporary directory");
+        self.layouts.insert(id, layout);
+    }
+
     /// Starts node `id`, for the first time or again.
     ///
     /// # Panics

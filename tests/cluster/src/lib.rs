@@ -34,8 +34,11 @@ mod settings;
 pub mod surroundings;
 mod wait;
 
-pub use assertions::{assert_no_loss_or_over_issue, assert_none_lost, assert_not_over_issued};
-pub use cli::{CliOutput, run_admin, run_cli, run_engine_cli, run_engine_cli_as};
+pub use assertions::{
+    assert_no_loss_or_over_issue, assert_none_lost, assert_not_over_issued,
+    assert_not_over_issued_together,
+};
+pub use cli::{CliOutput, run_admin, run_cli, run_engine_cli, run_engine_cli_as, run_offline_cli};
 pub use cluster::Cluster;
 pub use command::run_command;
 pub use disk::LoopDisk;

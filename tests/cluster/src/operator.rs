@@ -212,6 +212,17 @@ impl Cluster {
         .await
     }
 
+    /// Waits until node `id` knows no leader.
+    ///
+    /// # Panics
+    /// If the node still knows one after some time.
+    pub async fn wait_until_leaderless(&mut self, id: u64) {
+        wait_until(&format!("node {id} knows no leader"), DEFAULT_TIMEOUT, async || {
+            self.status(id).await.leader.is_none().then_some(())
+        })
+        .await;
+    }
+
     /// The status of the cluster, as node `id` knows it.
     ///
     /// # Panics

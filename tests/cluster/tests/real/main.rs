@@ -8,6 +8,7 @@
 
 mod alerts;
 mod autonomy;
+mod backups;
 mod bad_config;
 mod bad_directory;
 mod bad_entitlement;
@@ -46,6 +47,7 @@ mod planned_stops;
 mod private_files;
 mod prometheus;
 mod readme;
+mod recovery;
 mod released;
 mod removed_container;
 mod renewed_certificates;

@@ -226,7 +226,7 @@ pub(crate) async fn report_recognitions(cluster: &mut Cluster, node: u64, recogn
 
 /// Makes fourteen recognitions, of which seven stay in the node's journal. The first seven get into
 /// the totals at once, and the next ones after ten seconds.
-async fn leave_seven_in_journal(cluster: &mut Cluster, node: u64) {
+pub(crate) async fn leave_seven_in_journal(cluster: &mut Cluster, node: u64) {
     for expected_total in [7, 14] {
         report_recognitions(cluster, node, 7).await;
         wait_until("the node has counted the recognitions", TIMEOUT, async || {
