@@ -35,13 +35,22 @@ struct NotifySocket {
 impl ServiceManager {
     /// Notifies systemd until `stop`. Does nothing if `NOTIFY_SOCKET` is not set.
     ///
+    /// A process that only starts anew must not report a stop, or systemd would kill it when the
+    /// time for a stop is over.
+    ///
     /// # Errors
     /// None.
-    pub(crate) async fn run(self, stop: CancellationToken) -> Result<(), BoxError> {
+    pub(crate) async fn run(
+        self,
+        stop: CancellationToken,
+        is_restarting: impl Fn() -> bool,
+    ) -> Result<(), BoxError> {
         let opened = std::env::var_os("NOTIFY_SOCKET").map(|name| NotifySocket::open(&name));
         if let Some(Ok(socket)) = &opened {
             stop.run_until_cancelled(self.report(socket, watchdog_enabled())).await;
-            self.health.record(&socket.send(&NotifyState::Stopping));
+            if !is_restarting() {
+                self.health.record(&socket.send(&NotifyState::Stopping));
+            }
         } else if let Some(failed) = &opened {
             self.health.record(failed);
         }

@@ -361,7 +361,7 @@ async fn diagnose_status(response: Response, observation: &str) -> VendorRequest
         }
         StatusCode::BAD_REQUEST => {
             let message = "400 Bad Request: the vendor does not know this cluster or its key, or the report was altered. \
-                 After a restore, get a new activation code for `leasehold cloud enroll`";
+                 After a restore or rebuild, get a new activation code for `leasehold cloud enroll`";
             failure(message).with_cause(FailureCause::Other, observation)
         }
         _ => failure(&format!("{observation}: is this the URL of a License Node?"))

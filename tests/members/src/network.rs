@@ -46,6 +46,8 @@ struct NetworkState {
     partitioned: BTreeSet<u64>,
     /// Whether losses and duplicates are switched off. Messages are still delayed.
     is_reliable: bool,
+    /// Whether the Raft core of any process has failed.
+    has_raft_failed: bool,
 }
 
 /// What happens to one request and its response.
@@ -71,6 +73,7 @@ impl MemoryNetwork {
             forged_callback: None,
             partitioned: BTreeSet::new(),
             is_reliable: false,
+            has_raft_failed: false,
         };
         Self { state: Arc::new(Mutex::new(state)), trace }
     }
@@ -124,6 +127,17 @@ impl MemoryNetwork {
 
     pub(crate) fn end_process(&self, process: u64) {
         self.lock().end_process(process);
+    }
+
+    /// Ends a process because its Raft core has failed.
+    pub(crate) fn fail_process(&self, process: u64) {
+        let mut state = self.lock();
+        state.has_raft_failed |= state.running.contains(&process);
+        state.end_process(process);
+    }
+
+    pub(crate) fn has_raft_failed(&self) -> bool {
+        self.lock().has_raft_failed
     }
 
     pub(crate) fn is_running(&self, process: u64) -> bool {

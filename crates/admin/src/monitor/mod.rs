@@ -41,6 +41,8 @@ use tokio::sync::watch;
 use crate::http::{Readiness, Telemetry};
 use crate::service::clocks::wrong_clocks;
 
+/// With the default timings, the leader commits heartbeats each second.
+const RECENT_COMMIT_MS: u64 = 3_000;
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
@@ -166,7 +168,7 @@ impl Monitor {
                 _ = ticks.tick() => {}
                 () = catalogs.changed() => {}
             }
-            let leader = self.context.leader_id().await;
+            let leader = self.find_leader().await;
             let raft_status = self.context.consensus.status();
             leader_tracker.record(leader, raft_status.term);
             let grantor = self.context.grantor.subscribe_status().borrow().clone();
@@ -212,6 +214,17 @@ impl Monitor {
                 });
             });
             disk.publish_when_due();
+        }
+    }
+
+    /// The leader, if it has a quorum. A recent commit proves that, and spares a request to it.
+    async fn find_leader(&self) -> Option<NodeId> {
+        let committed_at =
+            self.context.consensus.read(|replica| replica.applied_times.clock_advanced_at());
+        if now(&self.clock).steady.since(committed_at) < RECENT_COMMIT_MS {
+            self.context.leader_id().await
+        } else {
+            self.context.leader_with_quorum().await
         }
     }
 

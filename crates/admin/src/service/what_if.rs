@@ -120,7 +120,7 @@ fn recovery_advice(remaining: &VoterHealth) -> Option<String> {
     let advice = match remaining.reachable_count() {
         0 => return None,
         survivors if 2 * survivors == remaining.0.len() => {
-            "Half of the voters are left, so `leasehold recover` can take over, and running calls continue."
+            "Half of the voters are left, so `leasehold recover` can take over."
         }
         _ => {
             "Fewer than half of the voters are left, so `leasehold recover` has to rebuild the cluster, which ends all running calls."

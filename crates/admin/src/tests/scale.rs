@@ -16,13 +16,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use leasehold_actor::CancellationToken;
-use leasehold_core::entitlement::{FeatureLine, LicenseSet};
+use leasehold_consensus::{Backup, BackupHeader};
+use leasehold_core::entitlement::{Date, FeatureLine, LicenseSet, SetKind};
 use leasehold_core::grantor::message::{GrantorReport, PoolUse};
 use leasehold_core::id::{Incarnation, NodeId};
-use leasehold_core::ledger::command::{AllocationAction, Command};
-use leasehold_core::ledger::{Ledger, Replica};
+use leasehold_core::ledger::command::{AllocationAction, Command, OperatorOrder};
+use leasehold_core::ledger::{Ledger, RecoveryEdit, RecoveryMode, Replica};
 use leasehold_core::units::Units;
 use leasehold_core::usage::history::{ClusterRoster, HistoryRecorder, LatestNodeReport};
+use leasehold_core::usage::{CounterValues, Segment, Series, UsageCounter, UsageCounts};
 use leasehold_dashboard::{AdminServices, DashboardBackend, SessionStore};
 use leasehold_local_cluster::rng::SeededRng;
 use leasehold_node::actors::history::archive::HistoryArchive;
@@ -97,6 +99,58 @@ async fn a_day_of_a_large_cluster() {
         times.sort();
         let [median, max] = [times[4], times[8]].map(|time| time.as_millis());
         println!("{page:<30} {:>4} KiB {median:>4} ms, at most {max} ms", bytes.div_ceil(1_024));
+    }
+}
+
+/// A backup delays a checkout only while it copies the ledger, because no entry is applied then.
+#[test]
+#[ignore = "measures a release build: make slow T=scale"]
+fn a_backup_of_a_large_cluster() {
+    let mut ledger = large_ledger();
+    ledger.recover(&keep_all_members(&ledger));
+    let mut counted = UsageCounts::default();
+    for pool in ledger.pools().values() {
+        counted.add(
+            &pool.spec.feature,
+            SetKind::Production,
+            &CounterValues::single(UsageCounter::Recognitions, 9),
+        );
+    }
+    let series = ledger.usage().totals.series;
+    for number in 1..=400 {
+        let day = Date::from_unix_ms(1_000 * (DAY_START_S + number * 86_400).cast_signed());
+        let segment = Segment { series, number, counted: counted.clone(), day };
+        ledgers::apply(&mut ledger, &Command::AggregateUsage { node: NodeId(1), segment });
+    }
+    let (cluster, node, level) = (ledgers::CLUSTER, NodeId(1), ledger.level());
+    let header = BackupHeader { cluster, node, term: 1, index: 1, saved_unix_ms: 0, level };
+    for _ in 0..5 {
+        let began = thread_cpu_time();
+        let backup = Backup { header, ledger: ledger.without_allocations() };
+        let copy_time = thread_cpu_time() - began;
+        let bytes = backup.to_bytes().unwrap();
+        Backup::from_bytes(&bytes).unwrap();
+        let whole_time = thread_cpu_time() - began;
+        println!(
+            "a backup of {} kB: {copy_time:?} to copy, {whole_time:?} with its check",
+            bytes.len() / 1_000
+        );
+        assert!(copy_time < Duration::from_millis(10) && whole_time < Duration::from_secs(1));
+    }
+}
+
+/// A recovery that only raises the format level, so that the ledger stores usage by day.
+fn keep_all_members(ledger: &Ledger) -> RecoveryEdit {
+    RecoveryEdit {
+        mode: RecoveryMode::Takeover,
+        survivors: ledger
+            .nodes()
+            .map(|(id, node)| (id, (node.site.clone(), node.name.clone())))
+            .collect(),
+        closed_leases: Vec::new(),
+        order: OperatorOrder::default(),
+        wall_ms: 0,
+        next_series: Series::default(),
     }
 }
 

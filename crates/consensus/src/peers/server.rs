@@ -305,7 +305,7 @@ mod tests {
             timings: leasehold_core::time::Timings::default(),
             receipt_key: [1; 32],
             trusted_keys: Vec::new(),
-            level: Level(99),
+            level: Level(3),
             contact_day_ms: leasehold_core::ledger::cloud::DAY_MS,
         };
         ledger.apply(&Command::Bootstrap(bootstrap));

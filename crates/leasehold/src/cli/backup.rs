@@ -106,8 +106,11 @@ async fn save(
         .map_err(|invalid| Failure::failed(format!("the node's backup {invalid}")))?;
     // An empty file is what `mktemp` leaves.
     if file.metadata().is_ok_and(|existing| existing.len() > 0) {
-        read_backup(file, Some(backup.header.cluster))
-            .map_err(|refusal| Failure::failed(format!("{refusal}. It was not replaced")))?;
+        read_backup(file, Some(backup.header.cluster)).map_err(|refusal| {
+            Failure::failed(format!(
+                "{refusal}. It was not replaced: name another file, or delete this one"
+            ))
+        })?;
     }
     replace_file(file, &saved.backup)
         .with_context(|| format!("{} can't be written", file.display()))?;
@@ -151,10 +154,15 @@ async fn restore(options: RestoreOptions, output: Output) -> Result<(), Failure>
     restore_backup(backup, &config, longest_checkout.ms(), rehearsal, reason)
         .await
         .with_context(|| format!("nothing was restored into {}", config.node.data_dir.display()))?;
+    let (result, next) = if rehearsal {
+        ("is restored as a rehearsal", "Keep engines away from it")
+    } else {
+        ("is restored", "Other nodes join it under new ids")
+    };
     output.print(&summary, |summary| {
         format!(
-            "{}Start node {}. It grants licenses {wait} later. Other nodes join it under new ids.\n",
-            summary.text(if rehearsal { "is restored as a rehearsal" } else { "is restored" }),
+            "{}Start node {}. It grants licenses {wait} later. {next}.\n",
+            summary.text(result),
             config.node.id()
         )
     })

@@ -153,7 +153,8 @@ mod tests {
         assert_eq!(
             without_leader().text(),
             "THERE IS NO LEADER. The state shown here is 4m 12s old. Node 1 answers. Nodes 2 and 3 do not answer. A new \
-             leader needs 2 of the 3 voters: start the nodes that do not answer, or repair the network between the nodes"
+             leader needs 2 of the 3 voters: start the nodes that do not answer, or repair the network between the nodes. \
+             If they stay away, see `leasehold recover --lost 2,3 --dry-run`"
         );
         let leader_check = LeaderCheck { leaderless: Some(without_leader()) };
         assert_eq!(leader_check.require_leader().unwrap_err().exit(), Exit::Unreachable);

@@ -105,6 +105,9 @@ pub(super) async fn run(options: RecoverOptions, output: Output) -> Result<(), F
             "The cluster is recovered already: see `leasehold status`.\n".to_owned()
         });
     }
+    if matches!(plan.step, RecoveryStep::Resume { .. } | RecoveryStep::Wait { .. }) {
+        print_notice("this recovery has begun, and is not finished");
+    }
     let needs_rebuild = plan.mode != RecoveryMode::Takeover;
     let is_confirmed = options.confirm.is_some() && (options.rebuild || !needs_rebuild);
     if options.dry_run || !is_confirmed {
@@ -119,7 +122,10 @@ pub(super) async fn run(options: RecoverOptions, output: Output) -> Result<(), F
         ));
         return Ok(());
     }
-    print_notice(&format!("the {} has begun, and the survivors restart", result.mode));
+    print_notice(&format!(
+        "the {} is in progress. If it is interrupted, run this command again",
+        result.mode
+    ));
     recover(&link, &survivors, &request).await.map_err(to_failure)?;
     result.done = true;
     output.print(&result, RecoveryOutput::done_text)
@@ -137,7 +143,12 @@ async fn find_survivors(
     for address in connection.addresses()? {
         let target = connection.target_at(&address).await?;
         match identify(&target, request).await {
-            Ok(state) if request.lost.contains(&NodeId(state.node_id)) => {}
+            Ok(state) if request.lost.contains(&NodeId(state.node_id)) => {
+                print_notice(&format!(
+                    "node {} is in --lost, but answers at {address}",
+                    state.node_id
+                ));
+            }
             Ok(state) => {
                 survivors.insert(NodeId(state.node_id), target);
                 announced.extend(state.members);
@@ -185,7 +196,7 @@ fn to_failure(error: CoordinatorError) -> Failure {
 }
 
 pub(super) fn require_confirmation(options: &str) -> Failure {
-    Failure::usage(format!("nothing was changed. If the statement is true, add: {options}"))
+    Failure::usage(format!("nothing was changed. If the statement is true, repeat with: {options}"))
 }
 
 pub(super) fn rebuild_statement(longest_checkout_ms: u64, state_unix_ms: i64) -> String {
@@ -201,7 +212,7 @@ pub(super) fn rebuild_statement(longest_checkout_ms: u64, state_unix_ms: i64) ->
 
 const TAKEOVER_STATEMENT: &str = "You vouch for this: Nobody recovers the lost nodes, or restores a \
      backup. No survivor's disk was set back to an earlier state.\n\
-     The lost nodes may still run. Nothing is forgotten, and the survivors' calls continue.";
+     The lost nodes may still run. Nothing is forgotten, and calls that still have a license keep it.";
 
 impl RecoveryOutput {
     fn new(plan: &RecoveryPlan, survivors: &BTreeSet<NodeId>, request: &RecoveryRequest) -> Self {
@@ -229,17 +240,18 @@ impl RecoveryOutput {
              Lost:      {} (removed for good)\nWait:      {}\n\n{}\n",
             self.cluster,
             self.mode,
-            format_list(&self.survivors),
+            format_nodes(&self.survivors),
             self.chosen,
-            format_list(&self.lost),
+            format_nodes(&self.lost),
             self.wait_text(),
             self.statement
         )
     }
 
     fn done_text(&self) -> String {
+        let countdown = if self.wait_ms > 0 { " `leasehold status` counts down." } else { "" };
         format!(
-            "The {} is done: {}. `leasehold status` counts down.\n\
+            "The {} is done: {}.{countdown}\n\
              Next: add nodes under new ids, and save a backup.\n",
             self.mode,
             self.wait_text()
@@ -254,6 +266,10 @@ impl RecoveryOutput {
             _ => format!("the lost nodes' units are free after {wait}, and the others at once"),
         }
     }
+}
+
+fn format_nodes(nodes: &BTreeSet<NodeId>) -> String {
+    format_list(nodes.iter().map(|node| format!("node {node}")))
 }
 
 impl AdminLink {

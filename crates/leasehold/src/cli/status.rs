@@ -314,7 +314,7 @@ pub(super) fn text(status: &ClusterStatus) -> String {
     let leader = match status.leader {
         Some(leader) => format!("node {leader}, term {}", status.term),
         None => "NONE: this node can't reach a majority of the nodes. When the leases have ended, nodes grant and \
-                 renew no licenses until there is a leader"
+                 renew no licenses until there is a leader, except under an autonomy"
             .to_owned(),
     };
     let level = level_text(status.format_level, &status.level_held_back_by);
@@ -368,7 +368,7 @@ fn text_without_cluster(status: &ClusterStatus) -> String {
         }
         _ => {
             "belongs to no cluster yet: found one with `leasehold cluster init`, or join one with \
-              `leasehold cluster join`"
+              `leasehold cluster join`. If all nodes of a cluster are lost, see `leasehold backup restore` instead"
                 .to_owned()
         }
     }

@@ -349,6 +349,10 @@ pub(super) async fn answer_report_file(
     let via = "file";
     let reply = report_handler.handle_report(&sealed_report, via, keys::random_bytes()?).await;
     let reply = reply.with_context(|| input.to_string())?;
+    if !reply.needs_reply {
+        writeln!(out, "{}: the cluster has lost its quorum, and needs no reply", reply.outcome)?;
+        return Ok(());
+    }
     file::replace(&options.out, &reply.sealed_reply)?;
     writeln!(out, "{}: bring {} to the cluster", reply.outcome, options.out.display())?;
     Ok(())

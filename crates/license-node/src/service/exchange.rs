@@ -53,6 +53,8 @@ pub(crate) struct ReportRejected;
 pub(crate) struct ExchangeResult {
     pub(crate) sealed_reply: Vec<u8>,
     pub(crate) outcome: &'static str,
+    /// Whether the cluster can use the reply.
+    pub(crate) needs_reply: bool,
 }
 
 /// A report with a valid signature of its cluster.
@@ -98,8 +100,8 @@ impl ReportHandler {
             _ if report.seq == Report::UNNUMBERED && report.code.is_none() => {
                 clusters::continue_series(&mut transaction, report).await?;
                 clusters::merge_usage(&mut transaction, report).await?;
-                let verdict = ReportVerdict::Accepted;
-                (verdict.as_str(), self.vault.sign_reply(&self.new_reply(&verified, verdict)))
+                let reply = self.new_reply(&verified, ReportVerdict::Accepted);
+                (reply.verdict.as_str(), self.vault.sign_reply(&reply))
             }
             // The stored reply is signed again, because the vendor may have rotated the signing key
             // since then.
@@ -113,7 +115,7 @@ impl ReportHandler {
         transaction.commit().await?;
         let sealed_reply =
             seal(SealedMessageKind::Reply(digest), &signed_reply, &report.reply_key, random)?;
-        Ok(ExchangeResult { sealed_reply, outcome })
+        Ok(ExchangeResult { sealed_reply, outcome, needs_reply: report.seq != Report::UNNUMBERED })
     }
 
     /// Records a cluster that is not enrolled, and returns the rejection in `Ok`. `Err` means that

@@ -114,7 +114,7 @@ async fn handle_exchange(
     };
     let Ok(random) = keys::random_bytes() else { return record_outcome("failed", busy_response()) };
     match state.report_handler.handle_report(&body, state.via, random).await {
-        Ok(ExchangeResult { sealed_reply, outcome }) => {
+        Ok(ExchangeResult { sealed_reply, outcome, .. }) => {
             let content_type = [(header::CONTENT_TYPE, CONTENT_TYPE)];
             let mut response = (content_type, sealed_reply).into_response();
             // Anyone can cause these two outcomes, with a wrong activation code or a replay.

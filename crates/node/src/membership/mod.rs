@@ -320,6 +320,12 @@ impl Membership {
         Ok(NodeId(joined.into_inner().node_id))
     }
 
+    /// Whether this process ends only to start anew, for a recovery.
+    #[must_use]
+    pub fn is_restarting(&self) -> bool {
+        self.restart.is_cancelled()
+    }
+
     fn refuse_in_development(&self) -> Result<(), MembershipError> {
         if self.context.purpose == Purpose::Development {
             return Err(refused("this node is for development only, and always runs alone"));

@@ -25,7 +25,8 @@ impl Membership {
         self.consensus.ping_core().await;
         loop {
             if self.is_removed_according_to_others().await {
-                let reason = "this node was removed from the cluster while it was away";
+                let reason = "this node was removed from the cluster while it was away. To use the machine again, \
+                              start it with a new id and an empty data directory";
                 self.context.removal_signal.notify(reason);
             }
             tokio::time::sleep(REMOVAL_CHECK_INTERVAL).await;

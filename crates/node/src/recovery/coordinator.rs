@@ -80,8 +80,15 @@ pub async fn recover(
     request: &RecoveryRequest,
 ) -> Result<(), CoordinatorError> {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
+    let mut asked = request.clone();
     loop {
-        match run_round(link, survivors, request).await {
+        let round = run_round(link, survivors, request, &asked).await;
+        // A takeover that has begun is safe while lost nodes run. Waiting for their answers would
+        // only use up the time of running calls.
+        if round.is_ok() && !request.wants_rebuild {
+            asked.lost.clear();
+        }
+        match round {
             Ok(RecoveryStep::Done) => return Ok(()),
             Ok(_) | Err(CoordinatorError::Unfinished { .. }) if Instant::now() < deadline => {}
             Ok(
@@ -99,13 +106,15 @@ pub async fn recover(
     }
 }
 
-/// Performs the next step, and returns it.
+/// Performs the next step, and returns it. The survivors are inspected with `asked`.
 async fn run_round(
     link: &impl SurvivorLink,
     survivors: &BTreeSet<NodeId>,
     request: &RecoveryRequest,
+    asked: &RecoveryRequest,
 ) -> Result<RecoveryStep, CoordinatorError> {
-    let RecoveryPlan { mode, step, .. } = inspect_and_plan(link, survivors, request).await?;
+    let states = call_all(survivors.iter().copied(), |node| link.inspect(node, asked)).await?;
+    let RecoveryPlan { mode, step, .. } = plan(request, &states)?;
     if mode != RecoveryMode::Takeover && !request.wants_rebuild {
         return Err(CoordinatorError::NeedsRebuild);
     }

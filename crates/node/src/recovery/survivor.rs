@@ -37,7 +37,7 @@ impl Survivor {
             )));
         }
         let lost_that_answer = self.find_answering(&request.lost, cluster).await;
-        let has_leader = context.leader().await.is_some();
+        let has_leader = context.leader_with_quorum().await.is_some();
         let directory = directory.lock().await;
         let seal = self.current_seal(&*directory)?;
         let LogEnd { ledger, last_entry, term, voter_sets, members } = self.read_log_end()?;
@@ -77,7 +77,9 @@ impl Survivor {
         if earlier.as_ref().is_some_and(|earlier| earlier.recovery == recovery) {
             return Ok(());
         }
-        if recovery.next_generation(generation).is_none() || context.leader().await.is_some() {
+        if recovery.next_generation(generation).is_none()
+            || context.leader_with_quorum().await.is_some()
+        {
             return Err(Status::unavailable(format!(
                 "node {node} has changed since it was inspected"
             )));
@@ -169,7 +171,14 @@ impl Survivor {
         nodes: &BTreeSet<NodeId>,
         cluster: ClusterId,
     ) -> BTreeSet<NodeId> {
-        let probes = nodes.iter().map(async |node| {
+        let status = self.membership.consensus.status();
+        // A machine that has lost its disk may have joined again, under a new id at the same address.
+        let is_address_reused = |node: NodeId| {
+            let address = status.member(node).map(|peer| &peer.address);
+            let mut members = status.voters.iter().chain(&status.learners);
+            members.any(|(id, peer)| !nodes.contains(id) && Some(&peer.address) == address)
+        };
+        let probes = nodes.iter().filter(|node| !is_address_reused(**node)).map(async |node| {
             let description = self.membership.describe_member(*node).await?;
             (description.cluster_id == cluster.0[..]).then_some(*node)
         });

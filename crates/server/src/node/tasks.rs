@@ -136,7 +136,10 @@ impl ShutdownStages {
             readiness: readiness.clone(),
             health: context.observations.dependencies.track(Dependency::ServiceManager),
         };
-        self.edge.spawn("service manager", |stop| service_manager.run(stop));
+        let survivor = membership.clone();
+        self.edge.spawn("service manager", |stop| {
+            service_manager.run(stop, move || survivor.is_restarting())
+        });
         // "courier" is the name in logs of the task that syncs with the vendor.
         self.edge.spawn_restartable("courier", backoff, move |stop| {
             VendorSyncTask::new(clock.clone(), context.clone(), cloud.clone()).run(stop)

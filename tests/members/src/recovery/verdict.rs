@@ -132,6 +132,7 @@ impl MembersWorld {
         {
             ensure!(node.process.is_none(), "node {}, which was lost, does not end", node.id);
         }
+        ensure!(!self.network.has_raft_failed(), "the Raft core of a node has failed");
         let leader = self.leader().context("the recovered cluster has no leader")?;
         ensure!(leader.status.voters.keys().eq(&operator.survivors), "not all survivors vote");
         leader.member.consensus.read(|replica| {

@@ -3,7 +3,10 @@
 
 pub mod wire;
 
+use std::collections::BTreeMap;
+
 use leasehold_consensus::Backup;
+use leasehold_core::id::SiteName;
 use leasehold_core::ledger::Replica;
 use leasehold_core::ledger::cloud::Enrollment;
 use leasehold_core::time::Moment;
@@ -131,11 +134,16 @@ pub(crate) fn warnings(replica: &Replica, now: Moment) -> Vec<String> {
             ));
         }
     }
+    let mut lost_by_site: BTreeMap<&SiteName, Vec<String>> = BTreeMap::new();
     for node in ledger.unreplaced_nodes() {
-        let site = ledger.site_of(node).map(ToString::to_string).unwrap_or_default();
+        let Some(site) = ledger.site_of(node) else { continue };
+        lost_by_site.entry(site).or_default().push(format!("`leasehold node remove {node}`"));
+    }
+    for (site, commands) in lost_by_site {
         warnings.push(format!(
-            "site {site} has lost node {node}, and has no node left: let a new one join, or give \
-             the site up with `leasehold node remove {node}`"
+            "site {site} has no node left since a recovery, and counts as down: let a new node join \
+             there. If none will, confirm that with {}",
+            commands.join(" and ")
         ));
     }
     warnings

@@ -129,6 +129,8 @@ impl Ledger {
             member.site = site.clone();
             member.name = name.clone();
         }
+        // The old cluster may have had a leader long after this ledger's last heartbeat.
+        self.events.renewed_ms = 0;
         self.last_number += NUMBERS_SKIPPED;
         // The vendor may have higher totals of the old series, which would hide new usage.
         self.usage.begin_series(edit.next_series, self.level);
