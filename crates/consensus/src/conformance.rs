@@ -9,8 +9,10 @@ use std::time::Duration;
 use leasehold_clock::Clock;
 use leasehold_core::id::{Incarnation, NodeId};
 use leasehold_core::ledger::SupportedLevels;
+use leasehold_core::recovery::LogPosition;
 use leasehold_storage::{DataDirectory, DirectoryOpenOptions};
 use openraft::StorageError;
+use openraft::storage::RaftLogStorage;
 use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 use tokio_util::task::TaskTracker;
@@ -18,7 +20,7 @@ use tokio_util::task::TaskTracker;
 use crate::disk::LogStorage;
 use crate::log::LogAdapter;
 use crate::state_machine::{LedgerStateMachine, StateMachineAdapter};
-use crate::testing::{MemoryDisk, SyncBehavior};
+use crate::testing::{ForgedEntry, MemoryDisk, SyncBehavior, append_entries};
 use crate::types::TypeConfig;
 
 /// The stores that a node uses, on a real disk.
@@ -85,4 +87,18 @@ fn the_stores_pass_openrafts_own_tests() {
         .unwrap()
         .block_on(Suite::test_all(DiskStoreBuilder))
         .unwrap();
+}
+
+/// The suite does not check this. A snapshot that follows the truncation is synced on its own.
+#[tokio::test(start_paused = true)]
+async fn truncated_entries_do_not_return_after_a_power_cut() {
+    let disk = MemoryDisk::new(1, Duration::from_millis(8), SyncBehavior::AckAfterSync);
+    let stores = disk.open();
+    let first = LogPosition { term: 1, leader: 1, index: 0 };
+    append_entries(&stores, first, &[ForgedEntry::Commands(Vec::new())]).await.unwrap();
+    LogAdapter::new(stores.log, TaskTracker::new().token()).truncate_after(None).await.unwrap();
+    // Each power cut keeps another part of the writes that were not synced.
+    for _ in 0..20 {
+        assert_eq!(disk.crash().entries_from(0), []);
+    }
 }

@@ -172,6 +172,9 @@ const VOLATILE_PATHS: &[&str] = &[
     ".version",
     ".software_version",
     ".versions",
+    // The highest format level that a node supports follows its version.
+    ".nodes.highest_level",
+    ".nodes.highest",
     ".rows.until",
     ".rows.known_s",
     // After two days, only the quarter of an hour is known.

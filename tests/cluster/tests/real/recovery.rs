@@ -139,7 +139,7 @@ async fn assert_only_confirmation_changes_anything(cluster: &mut Cluster) {
         run_line(cluster, node, "status").await.assert_exit(3, &format!("`leasehold {dry_run}`"));
     }
     run_line(cluster, 2, dry_run).await.assert_exit(0, "Mode:      takeover");
-    let confirmation = format!("add: --confirm {}", cluster.id());
+    let confirmation = format!("repeat with: --confirm {}", cluster.id());
     run_line(cluster, 1, "recover --lost 3,4").await.assert_exit(2, &confirmation);
     for node in EAST.1 {
         assert!(!cluster.layout(node).data_dir().join("recovery").exists(), "{node} is sealed");
@@ -201,7 +201,7 @@ async fn rebuild_under_load(settings: ClusterSettings, options: &str) -> Duratio
     cluster.kill_9(2);
     cluster.wait_until_leaderless(3).await;
     let command = format!("recover --lost 1,2 {options} --confirm {}", cluster.id());
-    run_line(&mut cluster, 3, &command).await.assert_exit(2, "add: --rebuild --confirm");
+    run_line(&mut cluster, 3, &command).await.assert_exit(2, "repeat with: --rebuild --confirm");
     let commanded_ms = Clock::Steady.now();
     let rebuilt = run_line(&mut cluster, 3, &format!("{command} --rebuild")).await;
     let rebuilt_ms = Clock::Steady.now();
