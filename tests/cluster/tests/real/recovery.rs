@@ -22,8 +22,8 @@ use serde_json::Value;
 use crate::usage::{leave_seven_in_journal, report_recognitions};
 
 const FEATURE: &str = "asr.tier1";
-const SITE_UNITS: u64 = 20;
-const ALL_UNITS: usize = 2 * SITE_UNITS as usize;
+const SITE_UNITS: u64 = ALL_UNITS as u64 / 2;
+const ALL_UNITS: usize = 40;
 const ENTITLED: [(&str, u64); 1] = [(FEATURE, 2 * SITE_UNITS)];
 /// Calls that run during the whole test.
 const LONG_CALLS: CallPattern = CallPattern {

@@ -59,13 +59,12 @@ impl RecoveryBug {
         restored: LogEnd,
         backup: &Ledger,
     ) -> anyhow::Result<()> {
-        let field = match self {
-            Self::NumbersNotRaised => "last_number",
-            Self::RebuildKeepsSeries => "usage",
-            Self::ForgetsVote => {
-                return Ok(leasehold_consensus::testing::save_vote(stores, 0, 0).await?);
-            }
-            _ => return Ok(()),
+        if self == Self::ForgetsVote {
+            return Ok(leasehold_consensus::testing::save_vote(stores, 0, 0).await?);
+        }
+        let fields = [(Self::NumbersNotRaised, "last_number"), (Self::RebuildKeepsSeries, "usage")];
+        let Some((_, field)) = fields.into_iter().find(|(bug, _)| *bug == self) else {
+            return Ok(());
         };
         let mut ledger: Value = serde_json::to_value(&restored.ledger)?;
         ledger[field] = serde_json::to_value(backup)?[field].take();

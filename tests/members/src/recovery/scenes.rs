@@ -74,17 +74,22 @@ pub(crate) async fn run_history(world: &mut MembersWorld, seed: u64) -> anyhow::
         Scene::JointMembership => (2, &[1]),
         Scene::MajorityLost if world.bug.is_none() && world.rng.chance_percent(50) => (5, &[1, 2]),
         Scene::MajorityLost | Scene::Restore => (3, &[1]),
-        _ => (4, &[1, 2]),
+        Scene::HalfLost
+        | Scene::TwoSites
+        | Scene::LinkFlaps
+        | Scene::SlowChosen
+        | Scene::TwoLeaders
+        | Scene::SurvivorDies => (4, &[1, 2]),
     };
     world.form_cluster(size, scene == Scene::TwoSites).await?;
     if scene == Scene::Restore {
         return world.restore_from_backup().await;
     }
     let mut operator = Operator::new(world, survivors);
-    match scene {
-        Scene::TwoLeaders => world.forge_two_leaders().await?,
-        Scene::JointMembership => world.forge_joint_membership().await?,
-        _ => {}
+    if scene == Scene::TwoLeaders {
+        world.forge_two_leaders().await?;
+    } else if scene == Scene::JointMembership {
+        world.forge_joint_membership().await?;
     }
     let victim = world.rng.pick(survivors).and_then(|id| world.nodes.get(&id));
     victim
@@ -96,7 +101,12 @@ pub(crate) async fn run_history(world: &mut MembersWorld, seed: u64) -> anyhow::
         Scene::LinkFlaps => world.flap_link(&operator).await?,
         Scene::SlowChosen => world.delay_chosen(&mut operator).await?,
         Scene::SurvivorDies => world.lose_survivor(&mut operator).await?,
-        _ => {}
+        Scene::HalfLost
+        | Scene::TwoSites
+        | Scene::TwoLeaders
+        | Scene::JointMembership
+        | Scene::MajorityLost
+        | Scene::Restore => {}
     }
     let past = Past::observe(world);
     if let Some(mode) = world.remove_dead_survivor(&operator).await? {

@@ -3,6 +3,7 @@
 //! the vendor has acknowledged it. Retention is bounded: the oldest days are dropped first.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +15,8 @@ use crate::usage::UsageCounts;
 /// What was counted on each day, in the time zone of the nodes' configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageByDay {
-    days: BTreeMap<Date, DayUsageRecord>,
+    /// Copy-on-write. These are most of a backup, and no entry is applied while it is copied.
+    days: BTreeMap<Date, Arc<DayUsageRecord>>,
     /// Usage whose day is not known. For example, a client program was not able to report it until
     /// days later.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -37,7 +39,7 @@ impl UsageByDay {
             return;
         }
         let record = match day {
-            Some(day) => self.days.entry(day).or_default(),
+            Some(day) => Arc::make_mut(self.days.entry(day).or_default()),
             None => &mut self.unknown,
         };
         record.counted.add_all(counted);
@@ -48,7 +50,7 @@ impl UsageByDay {
     /// Drops the oldest days if there are too many days, or too many rows (one for each day and
     /// feature). The running totals still contain their usage.
     fn prune(&mut self) {
-        let row_count = |days: &BTreeMap<Date, DayUsageRecord>| {
+        let row_count = |days: &BTreeMap<Date, Arc<DayUsageRecord>>| {
             days.values().map(|day| day.counted.feature_count()).sum::<usize>()
         };
         while self.days.len() > STORED_DAYS_MAX
@@ -61,19 +63,19 @@ impl UsageByDay {
     /// The usage of each day, the oldest first. `None`: the day is not known.
     pub fn iter(&self) -> impl Iterator<Item = (Option<Date>, &DayUsageRecord)> {
         let unknown = (!self.unknown.counted.is_empty()).then_some((None, &self.unknown));
-        unknown.into_iter().chain(self.days.iter().map(|(date, day)| (Some(*date), day)))
+        unknown.into_iter().chain(self.days.iter().map(|(date, day)| (Some(*date), &**day)))
     }
 
     pub(crate) fn get_mut(&mut self, day: Option<Date>) -> Option<&mut DayUsageRecord> {
         match day {
-            Some(day) => self.days.get_mut(&day),
+            Some(day) => self.days.get_mut(&day).map(Arc::make_mut),
             None => Some(&mut self.unknown),
         }
     }
 
     /// Marks all days to be reported again, because the vendor has lost what it had acknowledged.
     pub(crate) fn reset_acknowledged(&mut self) {
-        let days = self.days.values_mut().chain([&mut self.unknown]);
+        let days = self.days.values_mut().map(Arc::make_mut).chain([&mut self.unknown]);
         days.for_each(|day| day.is_acknowledged = false);
     }
 }
