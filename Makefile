@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo build packages ivr sbom check test lint slow sim chaos bench record tools \
+.PHONY: help demo build dist packages ivr sbom check test lint slow sim chaos bench record tools \
 	test-packages programs test-programs test-tools
 # Tests that measure time must not run beside a build.
 .NOTPARALLEL:
@@ -21,6 +21,10 @@ MINUTES ?= 30
 SEED ?= 1
 # The commit that `make record` records.
 COMMIT ?= HEAD
+# A folder with programs that are built already, for `make dist` and the tests of installations.
+PROGRAMS ?=
+# The number after the version in .deb and .rpm.
+REVISION ?= 1
 
 STAGE := @scripts/stage
 # A shell in which cargo links the cached RocksDB.
@@ -38,6 +42,11 @@ demo: ## See it work: three sites, 300 engines, two kills (ARGS=--keep leaves it
 
 build: tools ## Build the programs as users run them, into target/release
 	$(STAGE) "build" $(RELEASE_CARGO) build --locked --release --package leasehold --package leasehold-license-node --bins
+
+dist: $(if $(PROGRAMS),,build) ## Build .deb, .rpm, tarball, image, chart and SBOMs, into target/dist (PROGRAMS=DIR REVISION=1)
+	$(STAGE) "tools" scripts/setup dist
+	@rm -rf target/dist
+	$(STAGE) "release files" deploy/packages/build target/dist
 
 packages: ## Build the SDKs for C, Python, Java and Node.js, into target/packages
 	$(STAGE) "tools" scripts/setup sdk

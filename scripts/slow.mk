@@ -13,6 +13,8 @@ SLOW_PROFILE := scripts/nextest --workspace --profile slow
 SLOW_TESTS := $(SLOW_PROFILE) --run-ignored all
 # One test after the other, and each shows what it measures.
 MEASURED_TESTS := $(SLOW_TESTS) --no-capture
+# Installations are tested with the release build, and an engine from the development build.
+INSTALLED_PROGRAMS := $(if $(PROGRAMS),,build test-programs)
 
 alerts: test-tools ## Each alert fires from the metrics of real nodes, and none in an ordinary week
 	$(STAGE) "alerts" scripts/test-tools $(SLOW_TESTS) --test real alerts::
@@ -44,6 +46,12 @@ hosts: packages programs ## The installed packages in real hosts, such as gunico
 
 killed-vendor: test-programs ## Kill license-node at each step of an exchange, an order, a backup and a restore
 	$(STAGE) "license-node is killed" $(SLOW_TESTS) --test real killed_vendor::
+
+kubernetes: $(INSTALLED_PROGRAMS) ## The image and the chart on a real Kubernetes under load, as root (PROGRAMS=DIR)
+	$(STAGE) "Kubernetes" tests/install/kubernetes/run
+
+machines: $(INSTALLED_PROGRAMS) ## Install, upgrade under load and remove the packages on machines with systemd, as root (PROGRAMS=DIR)
+	$(STAGE) "machines" tests/install/machines/run
 
 restored-vendor: test-programs ## Restore a License Node from last week's backup, while 100 clusters have newer data
 	$(STAGE) "a vendor is restored" $(SLOW_TESTS) --test real restored_vendor::
