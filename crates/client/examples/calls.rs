@@ -10,8 +10,8 @@
 //! recognitions COUNT
 //! ```
 //!
-//! Usage: `calls HOST:PORT,HOST:PORT FOLDER CALLS FEATURE`. `CALLS` is the number of phone calls at
-//! a time. The folder has the files `ca.pem`, `engine.pem` and `engine-key.pem`.
+//! Usage: `calls HOST:PORT,HOST:PORT FOLDER CALLS FEATURE [SECONDS]`. `CALLS` is the number of phone
+//! calls at a time, and each lasts `SECONDS`, or a few. The folder has the files `ca.pem`, `engine.pem` and `engine-key.pem`.
 
 #![allow(clippy::print_stdout)]
 
@@ -52,9 +52,10 @@ const DENIAL_BACKOFF: Duration = Duration::from_millis(100);
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [addresses, folder, calls, feature] = &arguments[..] else {
-        return Err("usage: calls HOST:PORT,HOST:PORT FOLDER CALLS FEATURE".into());
+    let [addresses, folder, calls, feature, seconds @ ..] = &arguments[..] else {
+        return Err("usage: calls HOST:PORT,HOST:PORT FOLDER CALLS FEATURE [SECONDS]".into());
     };
+    let seconds: Option<u64> = seconds.first().map(|seconds| seconds.parse()).transpose()?;
     let file = |name: &str| Path::new(folder).join(name);
     let endpoint = |address: &str| Endpoint { address: address.to_owned(), site: String::new() };
     let config = ClientConfig {
@@ -72,7 +73,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let recognitions = Arc::new(AtomicU64::new(0));
     let stop = watch::Sender::new(false);
     let calls = (0..calls.parse()?).map(|number| {
-        let call = make_calls(client.clone(), feature.clone(), number, Arc::clone(&recognitions));
+        let call =
+            make_calls(client.clone(), feature.clone(), number, seconds, Arc::clone(&recognitions));
         tokio::spawn(until_stopped(call, stop.subscribe()))
     });
     let calls: Vec<_> = calls.collect();
@@ -94,7 +96,13 @@ async fn until_stopped(call: impl Future<Output = ()>, mut stop: watch::Receiver
 }
 
 /// Makes one phone call after the other. Each reports a recognition about once a second.
-async fn make_calls(client: Client, feature: String, number: u64, recognitions: Arc<AtomicU64>) {
+async fn make_calls(
+    client: Client,
+    feature: String,
+    number: u64,
+    seconds: Option<u64>,
+    recognitions: Arc<AtomicU64>,
+) {
     let (shortest, longest) = CALL_DURATION_RANGE_MS;
     for round in number.. {
         let Ok(license) = client.checkout(&[(&feature, 1)]).await else {
@@ -102,7 +110,8 @@ async fn make_calls(client: Client, feature: String, number: u64, recognitions: 
             continue;
         };
         // 777 is an arbitrary step, which gives each phone call another length.
-        let mut left_ms = shortest + round * 777 % (longest - shortest);
+        let varied_ms = shortest + round * 777 % (longest - shortest);
+        let mut left_ms = seconds.map_or(varied_ms, |seconds| seconds * 1_000);
         while left_ms > 0 {
             let step_ms = left_ms.min(1_000);
             tokio::time::sleep(Duration::from_millis(step_ms)).await;

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use leasehold_clock::Clock;
-use leasehold_core::id::{Incarnation, NodeId};
+use leasehold_core::id::{ClusterId, Incarnation, NodeId};
 use leasehold_core::ledger::Replica;
 use leasehold_proto::internal::v1::Header;
 use leasehold_proto::internal::v1::raft_server::RaftServer;
@@ -253,6 +253,17 @@ impl Consensus {
         self.inner.authenticator.lost_membership()
     }
 
+    /// Notes that an authenticated node of `cluster` expects a member at this node's address.
+    pub fn note_caller(&self, cluster: ClusterId) {
+        self.inner.authenticator.note_caller(cluster);
+    }
+
+    /// The cluster that has called a member at this node's address in the last minute.
+    #[must_use]
+    pub fn recent_caller(&self) -> Option<ClusterId> {
+        self.inner.authenticator.recent_caller()
+    }
+
     /// Reads the ledger as this node has applied it, which may lag behind the leader. No entry is
     /// applied while `reader` runs, so it must be quick.
     pub fn read<T>(&self, reader: impl FnOnce(&Replica) -> T) -> T {
@@ -320,6 +331,12 @@ impl Consensus {
             })
         });
         responsive.map(|(node, _)| NodeId(*node)).chain([self.inner.node]).collect()
+    }
+
+    /// On the leader: for how long `node` has not responded to it. Zero on other nodes.
+    #[must_use]
+    pub fn silence_of(&self, node: NodeId) -> Duration {
+        self.inner.quorum.time_since_ack_of(node.0)
     }
 
     /// Resolves when consensus fails on this node, and never otherwise. The process must then exit

@@ -46,7 +46,11 @@ pub(crate) async fn collect_all(context: &PageContext) -> Vec<Concern> {
         return vec![Concern::new(Tone::Bad, what, advice)];
     }
     if overview.status.standing() != v1::Standing::Member {
-        let advice = "Run `leasehold cluster init` to create one, or `leasehold cluster join`.";
+        let advice = match overview.status.waiting_for.as_str() {
+            "" => "Run `leasehold cluster init` to create one, or `leasehold cluster join`."
+                .to_owned(),
+            reason => format!("It waits: {reason}."),
+        };
         return vec![Concern::new(Tone::Bad, "This node belongs to no cluster.", advice)];
     }
     let mut concerns = Vec::new();

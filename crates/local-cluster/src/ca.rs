@@ -1,55 +1,22 @@
-//! A small certificate authority (CA) for tests, demos and `leasehold certs dev`. It issues the
-//! mutual TLS certificates of nodes, administrators and engines (license clients), and writes them
-//! as PEM files. A *holder* is the owner of one certificate and its key.
+//! Writes a throwaway certificate authority (CA), and certificates of nodes, administrators and
+//! engines, for tests, demos and `leasehold certs dev`. A *holder* is the owner of one certificate
+//! and its key.
 //!
 //! Not for production: the CA's key is stored unencrypted beside the certificates.
 
 use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
 
+use leasehold_authority::{CERTIFICATE_MODE, IssueError, KEY_MODE, LOOPBACK_HOSTS, write_new_file};
+pub use leasehold_authority::{
+    CertificateAuthority, CertificateSubject, IssuedCertificate, ValidityPeriod, tls_files_of,
+};
 use leasehold_client::Security;
 use leasehold_transport::{Identity, Role, TlsFiles};
 use leasehold_types::names::NodeId;
-use rcgen::string::Ia5String;
-use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
-    RevokedCertParams, SanType, SerialNumber,
-};
-
-/// A certificate authority in memory.
-pub struct DevelopmentCa {
-    issuer: Issuer<'static, KeyPair>,
-    /// Its own certificate.
-    pem: String,
-}
-
-/// The time in which a certificate is valid.
-#[derive(Clone, Copy, Debug)]
-pub struct ValidityPeriod {
-    pub from: SystemTime,
-    pub until: SystemTime,
-}
-
-/// The contents of a certificate.
-#[derive(Clone, Debug)]
-pub struct CertificateSubject {
-    pub identity: Identity,
-    /// Names and addresses at which the holder is a server. A client has none.
-    pub hosts: Vec<String>,
-    pub validity: ValidityPeriod,
-}
-
-/// A certificate and its key, as PEM.
-#[derive(Clone)]
-pub struct IssuedCertificate {
-    pub certificate: String,
-    pub key: String,
-}
 
 /// The certificates that [`write_development_certificates`] makes.
 #[derive(Clone, Debug)]
@@ -66,22 +33,14 @@ pub struct DevelopmentCertificates {
 
 #[derive(Debug, thiserror::Error)]
 pub enum CertificatesError {
-    #[error("`{host}` can't be part of a certificate: expected a DNS name or an IP address")]
-    InvalidHost { host: String },
-    #[error("`{name}` can't be part of a certificate: expected ASCII without spaces and slashes")]
-    InvalidName { name: String },
-    #[error("the certificate can't be made")]
-    Generate(#[from] rcgen::Error),
-    #[error("{} exists: remove it, or name another directory", path.display())]
-    Exists { path: PathBuf },
+    #[error(transparent)]
+    Issue(#[from] IssueError),
     #[error("{} can't be read: it must come from `leasehold certs dev`", path.display())]
     Read { path: PathBuf, source: io::Error },
     #[error("two certificates have the name `{name}`: give each its own")]
     DuplicateName { name: String },
     #[error("`{name}` can't be the name of a node or client, because another file has it")]
     ReservedName { name: String },
-    #[error("{} can't be written", path.display())]
-    Write { path: PathBuf, source: io::Error },
 }
 
 /// Writes a CA and certificates for nodes, an admin and an engine into `directory`. Creates
@@ -125,7 +84,7 @@ pub fn add_development_certificates(
         CertificateFolders { directory, are_separate: !directory.join("ca.pem").exists() };
     let holders: Vec<&str> = plan.names().collect();
     plan.check_conflicts(&holders, &folders)?;
-    let ca = DevelopmentCa::open(&folders.folder_of("ca"))?;
+    let ca = open_development_ca(&folders.folder_of("ca"))?;
     for (name, subject) in plan.subjects() {
         let issued = ca.issue(&subject)?;
         if folders.are_separate {
@@ -134,6 +93,18 @@ pub fn add_development_certificates(
         issued.write(&folders.folder_of(name), name)?;
     }
     Ok(())
+}
+
+/// Reads a CA that [`write_development_certificates`] has written into `directory`.
+///
+/// # Errors
+/// If a file can't be read.
+pub fn open_development_ca(directory: &Path) -> Result<CertificateAuthority, CertificatesError> {
+    let read = |name: &str| {
+        let path = directory.join(name);
+        fs::read_to_string(&path).map_err(|source| CertificatesError::Read { path, source })
+    };
+    Ok(CertificateAuthority::from_pem(read("ca.pem")?, &read("ca-key.pem")?)?)
 }
 
 /// Where the files of each holder are.
@@ -148,10 +119,10 @@ impl CertificateFolders<'_> {
     }
 
     /// Creates a holder's folder, with the CA's certificate.
-    fn create_folder(&self, ca: &DevelopmentCa, holder: &str) -> Result<(), CertificatesError> {
+    fn create_folder(&self, ca: &CertificateAuthority, holder: &str) -> Result<(), IssueError> {
         let path = self.folder_of(holder);
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&path);
-        created.map_err(|source| CertificatesError::Write { path: path.clone(), source })?;
+        created.map_err(|source| IssueError::Write { path: path.clone(), source })?;
         write_new_file(&path.join("ca.pem"), &ca.pem(), CERTIFICATE_MODE)
     }
 }
@@ -162,7 +133,7 @@ fn write_ca_and_certificates(
 ) -> Result<(), CertificatesError> {
     let holders: Vec<&str> = BUILT_IN_HOLDERS.into_iter().chain(plan.names()).collect();
     plan.check_conflicts(&holders, folders)?;
-    let ca = DevelopmentCa::create("Leasehold development authority", plan.validity)?;
+    let ca = CertificateAuthority::create("Leasehold development authority", plan.validity)?;
     let built_in_clients = [("admin", Role::Admin), ("engine", Role::Engine)];
     let built_in_clients =
         built_in_clients.map(|(name, role)| (name, plan.client_subject(role, name)));
@@ -175,9 +146,10 @@ fn write_ca_and_certificates(
     let folder_owners = if folders.are_separate { &holders[..] } else { &holders[..1] };
     folder_owners.iter().try_for_each(|holder| folders.create_folder(&ca, holder))?;
     write_new_file(&folders.folder_of("ca").join("ca-key.pem"), &ca.key_pem(), KEY_MODE)?;
-    issued
-        .iter()
-        .try_for_each(|(name, issued)| issued.write(&folders.folder_of(name), name).map(drop))
+    for (name, issued) in issued {
+        issued.write(&folders.folder_of(name), name)?;
+    }
+    Ok(())
 }
 
 impl DevelopmentCertificates {
@@ -203,7 +175,7 @@ impl DevelopmentCertificates {
             own.into_iter().chain(shared).map(|file| folders.folder_of(holder).join(file))
         });
         match files.into_iter().find(|path| path.exists()) {
-            Some(path) => Err(CertificatesError::Exists { path }),
+            Some(path) => Err(IssueError::Exists { path }.into()),
             None => Ok(()),
         }
     }
@@ -241,135 +213,6 @@ impl DevelopmentCertificates {
     }
 }
 
-impl ValidityPeriod {
-    /// Valid for `days` days from now. It begins an hour ago, so that a clock that is a little
-    /// behind accepts the certificate.
-    #[must_use]
-    pub fn days(days: u32) -> Self {
-        let from = SystemTime::now() - Duration::from_secs(3_600);
-        Self { from, until: SystemTime::now() + Duration::from_secs(u64::from(days) * 86_400) }
-    }
-}
-
-impl DevelopmentCa {
-    /// Creates a CA with a new key.
-    ///
-    /// # Errors
-    /// If the system provides no random numbers.
-    pub fn create(name: &str, validity: ValidityPeriod) -> Result<Self, CertificatesError> {
-        let mut params = certificate_params(name, validity);
-        // Path length 0: no intermediate CA may exist below this one.
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let key = KeyPair::generate()?;
-        let pem = params.self_signed(&key)?.pem();
-        Ok(Self { issuer: Issuer::new(params, key), pem })
-    }
-
-    /// Reads a CA that [`write_development_certificates`] has written into `directory`.
-    ///
-    /// # Errors
-    /// If a file can't be read.
-    pub fn open(directory: &Path) -> Result<Self, CertificatesError> {
-        let read = |name: &str| {
-            let path = directory.join(name);
-            fs::read_to_string(&path).map_err(|source| CertificatesError::Read { path, source })
-        };
-        let pem = read("ca.pem")?;
-        let key = KeyPair::from_pem(&read("ca-key.pem")?)?;
-        Ok(Self { issuer: Issuer::from_ca_cert_pem(&pem, key)?, pem })
-    }
-
-    /// Issues a certificate with a new key.
-    ///
-    /// # Errors
-    /// If a name or a host is not allowed in a certificate.
-    pub fn issue(
-        &self,
-        subject: &CertificateSubject,
-    ) -> Result<IssuedCertificate, CertificatesError> {
-        let name = subject.identity.name.as_deref().unwrap_or("nameless");
-        if name.is_empty() || name.contains(|c: char| !c.is_ascii_graphic() || c == '/') {
-            return Err(CertificatesError::InvalidName { name: name.to_owned() });
-        }
-        let mut params = certificate_params(name, subject.validity);
-        for uri in subject.identity.uris() {
-            params.subject_alt_names.push(SanType::URI(Ia5String::try_from(uri)?));
-        }
-        for host in &subject.hosts {
-            params.subject_alt_names.push(subject_alt_name(host)?);
-        }
-        // Clients with OpenSSL need this to tell an old CA from a new one of the same name.
-        params.use_authority_key_identifier_extension = true;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        if !subject.hosts.is_empty() {
-            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
-        }
-        let key = KeyPair::generate()?;
-        let certificate = params.signed_by(&key, &self.issuer)?;
-        Ok(IssuedCertificate { certificate: certificate.pem(), key: key.serialize_pem() })
-    }
-
-    /// Revokes the certificates with these serial numbers. Returns a revocation list in PEM that is
-    /// current for a day.
-    ///
-    /// # Errors
-    /// If the list can't be signed.
-    pub fn revoke(&self, serials: &[&[u8]]) -> Result<String, CertificatesError> {
-        let ValidityPeriod { from, until } = ValidityPeriod::days(1);
-        let revoked = |serial: &&[u8]| RevokedCertParams {
-            serial_number: SerialNumber::from_slice(serial),
-            revocation_time: from.into(),
-            reason_code: None,
-            invalidity_date: None,
-        };
-        let list = CertificateRevocationListParams {
-            this_update: from.into(),
-            next_update: until.into(),
-            crl_number: SerialNumber::from(1),
-            issuing_distribution_point: None,
-            revoked_certs: serials.iter().map(revoked).collect(),
-            key_identifier_method: KeyIdMethod::Sha256,
-        };
-        Ok(list.signed_by(&self.issuer)?.pem()?)
-    }
-
-    #[must_use]
-    pub fn pem(&self) -> String {
-        self.pem.clone()
-    }
-
-    fn key_pem(&self) -> String {
-        self.issuer.key().serialize_pem()
-    }
-}
-
-impl IssuedCertificate {
-    /// Writes `<name>.pem` and `<name>-key.pem`. Returns their paths, together with that of the
-    /// CA's `ca.pem` in the same directory.
-    ///
-    /// # Errors
-    /// If a file already exists or can't be written.
-    pub fn write(&self, directory: &Path, name: &str) -> Result<TlsFiles, CertificatesError> {
-        let files = tls_files_of(directory, name);
-        write_new_file(&files.key, &self.key, KEY_MODE)?;
-        write_new_file(&files.certificate, &self.certificate, CERTIFICATE_MODE)?;
-        Ok(files)
-    }
-}
-
-/// Returns the files of the holder `name` in a directory that this module wrote.
-#[must_use]
-pub fn tls_files_of(directory: &Path, name: &str) -> TlsFiles {
-    TlsFiles {
-        ca: directory.join("ca.pem"),
-        certificate: directory.join(format!("{name}.pem")),
-        key: directory.join(format!("{name}-key.pem")),
-        revoked: None,
-    }
-}
-
 /// Returns the SDK's security settings for the holder `engine`, whose files are in `directory`.
 #[must_use]
 pub fn engine_security(directory: &Path) -> Security {
@@ -380,46 +223,6 @@ pub fn engine_security(directory: &Path) -> Security {
 
 /// The holders that every new CA directory has. Nodes and further clients can't use these names.
 const BUILT_IN_HOLDERS: [&str; 3] = ["ca", "admin", "engine"];
-const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
-const KEY_MODE: u32 = 0o600;
-const CERTIFICATE_MODE: u32 = 0o644;
-
-fn certificate_params(name: &str, validity: ValidityPeriod) -> CertificateParams {
-    let mut params = CertificateParams::default();
-    params.distinguished_name = rcgen::DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, name);
-    let unix_epoch = rcgen::date_time_ymd(1970, 1, 1);
-    let since_epoch =
-        |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    params.not_before = unix_epoch + since_epoch(validity.from);
-    params.not_after = unix_epoch + since_epoch(validity.until);
-    params
-}
-
-fn subject_alt_name(host: &str) -> Result<SanType, CertificatesError> {
-    if let Ok(address) = host.parse() {
-        return Ok(SanType::IpAddress(address));
-    }
-    let is_dns_name = !host.is_empty()
-        && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._*".contains(&byte));
-    let invalid = || CertificatesError::InvalidHost { host: host.to_owned() };
-    if !is_dns_name {
-        return Err(invalid());
-    }
-    Ia5String::try_from(host).map(SanType::DnsName).map_err(|_| invalid())
-}
-
-fn write_new_file(path: &Path, text: &str, mode: u32) -> Result<(), CertificatesError> {
-    let opened = OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
-    opened.and_then(|mut file| file.write_all(text.as_bytes())).map_err(|source| {
-        let path = path.to_owned();
-        if source.kind() == io::ErrorKind::AlreadyExists {
-            return CertificatesError::Exists { path };
-        }
-        CertificatesError::Write { path, source }
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
@@ -444,12 +247,18 @@ mod tests {
             assert_eq!(mode & 0o777, 0o600, "{name}");
         }
         let again = write_development_certificates(directory.path(), &sample_certificates());
-        assert!(matches!(again, Err(CertificatesError::Exists { .. })), "{again:?}");
+        assert!(
+            matches!(again, Err(CertificatesError::Issue(IssueError::Exists { .. }))),
+            "{again:?}"
+        );
 
         let other = tempfile::tempdir().unwrap();
         fs::write(other.path().join("engine.pem"), "mine").unwrap();
         let result = write_development_certificates(other.path(), &sample_certificates());
-        assert!(matches!(result, Err(CertificatesError::Exists { .. })), "{result:?}");
+        assert!(
+            matches!(result, Err(CertificatesError::Issue(IssueError::Exists { .. }))),
+            "{result:?}"
+        );
         let result = write_separate_certificates(other.path(), &sample_certificates());
         assert!(result.is_ok(), "each holder has a folder: {result:?}");
 
@@ -457,7 +266,10 @@ mod tests {
         fs::create_dir(other.path().join("engine")).unwrap();
         fs::write(other.path().join("engine/ca.pem"), "mine").unwrap();
         let result = write_separate_certificates(other.path(), &sample_certificates());
-        assert!(matches!(result, Err(CertificatesError::Exists { .. })), "{result:?}");
+        assert!(
+            matches!(result, Err(CertificatesError::Issue(IssueError::Exists { .. }))),
+            "{result:?}"
+        );
         assert_eq!(other.path().read_dir().unwrap().count(), 1, "the failure left no files");
     }
 
@@ -497,7 +309,10 @@ mod tests {
             let output = openssl.arg(folder.join("west-1.pem")).output().unwrap();
             assert!(output.status.success(), "{output:?}");
             let again = add_development_certificates(directory.path(), &more);
-            assert!(matches!(again, Err(CertificatesError::Exists { .. })), "{again:?}");
+            assert!(
+                matches!(again, Err(CertificatesError::Issue(IssueError::Exists { .. }))),
+                "{again:?}"
+            );
         }
     }
 
@@ -533,12 +348,18 @@ mod tests {
             let nodes = vec![(NodeId(1), name.to_owned())];
             let plan = DevelopmentCertificates { nodes, ..sample_certificates() };
             let result = write_development_certificates(directory.path(), &plan);
-            assert!(matches!(result, Err(CertificatesError::InvalidName { .. })), "{name}");
+            assert!(
+                matches!(result, Err(CertificatesError::Issue(IssueError::InvalidName { .. }))),
+                "{name}"
+            );
         }
         let plan =
             DevelopmentCertificates { hosts: vec!["a host".to_owned()], ..sample_certificates() };
         let result = write_development_certificates(directory.path(), &plan);
-        assert!(matches!(result, Err(CertificatesError::InvalidHost { .. })), "{result:?}");
+        assert!(
+            matches!(result, Err(CertificatesError::Issue(IssueError::InvalidHost { .. }))),
+            "{result:?}"
+        );
         assert_eq!(directory.path().read_dir().unwrap().count(), 0, "the failures left no files");
     }
 }

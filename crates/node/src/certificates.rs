@@ -1,19 +1,23 @@
-//! All TLS certificates of a node, with hot reload and expiry tracking.
+//! All TLS certificates of a node, with hot reload and expiry tracking. They come from files, or
+//! the node issues them from its cluster's secret.
 //!
 //! At startup, the server opens the certificates of its listeners and of its peer connections here.
 //! Later it asks when they expire, to warn operators.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use leasehold_actor::{Backoff, BoxError, CancellationToken, ShutdownStage};
+use leasehold_authority::NodeIssuer;
+use leasehold_core::id::NodeId;
 use leasehold_transport::{
-    Connector, CredentialPaths, Credentials, ListenerKind, TlsError, TlsFiles,
+    Callers, CertificateIssuer, Connector, CredentialPaths, Credentials, Identity, ListenerKind,
+    TlsError,
 };
 use leasehold_types::certificate::CertificateExpiry;
 
-use crate::config::{ListenerConfig, NodeConfig};
+use crate::config::{ListenerConfig, NodeConfig, TlsConfig, host_of};
 use crate::dependencies::{Dependencies, Dependency};
 
 /// The certificates of the listeners and of the connections to other nodes. The files are read
@@ -25,22 +29,60 @@ pub struct Certificates {
     /// The certificate that the node presents to engines (the licensed programs). `None`: they
     /// connect without TLS.
     engines: Option<Arc<Credentials>>,
-    /// Where copies of the revocation lists are kept.
-    data_dir: PathBuf,
+    /// The node that other nodes must find in the certificate for them.
+    node: Option<NodeId>,
+    /// For listeners without certificate files.
+    issuer: Option<Arc<NodeIssuer>>,
+    /// Where copies of the revocation lists are kept. `None`: nothing is written.
+    data_dir: Option<PathBuf>,
 }
 
 impl Certificates {
-    pub fn new(data_dir: PathBuf) -> Self {
-        Self { data_dir, ..Self::default() }
+    /// For a node that starts.
+    #[must_use]
+    pub fn new(config: &NodeConfig) -> Self {
+        Self { data_dir: Some(config.node.data_dir.clone()), ..Self::read_only(config) }
     }
 
-    /// Opens a listener's certificate, or returns the entry that already has these files.
-    pub fn open_for_listener(
+    /// For a command beside the node, which must not write to its data directory.
+    #[must_use]
+    pub fn read_only(config: &NodeConfig) -> Self {
+        let issuer = own_issuer(config).map(Arc::new);
+        Self { node: Some(config.node.id()), issuer, ..Self::default() }
+    }
+
+    /// Opens a listener's certificate, or returns the entry that already has it.
+    ///
+    /// # Errors
+    /// A file can't be used now.
+    pub fn open(
         &mut self,
         kind: ListenerKind,
-        files: TlsFiles,
+        tls: &TlsConfig,
     ) -> Result<Arc<Credentials>, TlsError> {
-        let credentials = self.find_or_open(files, Credentials::open)?;
+        let is_for_peers = kind == ListenerKind::Peers;
+        let credentials = match (tls.files(), self.issuer.clone()) {
+            (None, Some(issuer)) => {
+                let callers = if is_for_peers { Callers::Nodes } else { Callers::Clients };
+                let secret = issuer.file().to_owned();
+                let files = CredentialPaths {
+                    certificate_and_key: Some((secret.clone(), secret.clone())),
+                    ca: secret,
+                    revoked: tls.revoked.clone(),
+                    revoked_copy: None,
+                };
+                self.find_or_open(files, Some(callers), |files| {
+                    Credentials::from_issuer(issuer, callers, files)
+                })
+            }
+            (Some(files), _) => match self.node.filter(|_| is_for_peers) {
+                Some(node) => self.find_or_open(files.into(), None, |files| {
+                    Credentials::open_for_node(files, node)
+                }),
+                None => self.find_or_open(files.into(), None, Credentials::open),
+            },
+            (None, None) => Err(TlsError::NotIssued("cluster.secret_file is missing".into())),
+        }?;
         if kind == ListenerKind::Engines {
             self.engines = Some(Arc::clone(&credentials));
         }
@@ -105,8 +147,7 @@ impl Certificates {
     pub fn peer_connector(&mut self, config: &NodeConfig) -> Result<Connector, TlsError> {
         match config.peers.as_ref().and_then(ListenerConfig::tls) {
             Some(tls) => {
-                let open = |files| Credentials::open_for_node(files, config.node.id());
-                Connector::from_credentials("peer client", &self.find_or_open(tls.files(), open)?)
+                Connector::from_credentials("peer client", &self.open(ListenerKind::Peers, tls)?)
             }
             None => Ok(Connector::plain_text()),
         }
@@ -115,14 +156,16 @@ impl Certificates {
     /// Returns the entry for these files, and opens them if there is none yet.
     fn find_or_open(
         &mut self,
-        files: TlsFiles,
+        files: CredentialPaths,
+        callers: Option<Callers>,
         open: impl FnOnce(CredentialPaths) -> Result<Arc<Credentials>, TlsError>,
     ) -> Result<Arc<Credentials>, TlsError> {
-        let revoked_copy = files.revoked.as_deref().map(|crl_path| self.crl_copy_path(crl_path));
-        let files = CredentialPaths { revoked_copy, ..files.into() };
-        if let Some(existing) =
-            self.entries.iter().find(|credentials| *credentials.files() == files)
-        {
+        let revoked_copy =
+            files.revoked.as_deref().and_then(|crl_path| self.crl_copy_path(crl_path));
+        let files = CredentialPaths { revoked_copy, ..files };
+        let is_same =
+            |entry: &&Arc<Credentials>| *entry.files() == files && entry.callers() == callers;
+        if let Some(existing) = self.entries.iter().find(is_same) {
             return Ok(Arc::clone(existing));
         }
         let opened = open(files)?;
@@ -137,12 +180,26 @@ const MAX_COPY_NAME_CHARS: usize = 60;
 impl Certificates {
     /// Where the copy of a file with certificate revocation lists (CRL) is stored. Listeners may
     /// have different files, so the name of the copy depends on the file's path.
-    fn crl_copy_path(&self, crl_path: &Path) -> PathBuf {
+    fn crl_copy_path(&self, crl_path: &Path) -> Option<PathBuf> {
         let path = crl_path.to_string_lossy().replace('/', "_");
         let suffix: Vec<char> = path.chars().rev().take(MAX_COPY_NAME_CHARS).collect();
         let suffix: String = suffix.into_iter().rev().collect();
-        self.data_dir.join(format!("revoked{suffix}"))
+        Some(self.data_dir.as_ref()?.join(format!("revoked{suffix}")))
     }
+}
+
+/// Issues certificates for every host that the node announces. `None` if the node has no secret.
+fn own_issuer(config: &NodeConfig) -> Option<NodeIssuer> {
+    let cluster = config.cluster.as_ref()?;
+    let addresses = config.advertised_addresses_by_key().into_iter();
+    let announced =
+        addresses.filter_map(|(_, address)| Some(host_of(&address.parse().ok()?).to_owned()));
+    Some(NodeIssuer::new(
+        cluster.secret_file.clone()?,
+        Identity::for_node(config.node.id(), config.node.name().as_str()),
+        announced.chain(cluster.hosts.iter().cloned()).collect(),
+        Duration::from_secs(cluster.certificate_lifetime_s),
+    ))
 }
 
 async fn watch_credentials(

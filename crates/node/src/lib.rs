@@ -9,6 +9,7 @@
 //! | [`services`] | gRPC services in front of the actors |
 //! | [`bootstrap`] | starting a new cluster |
 //! | [`membership`] | joining a cluster, and changing its members |
+//! | [`formation`] | founding or joining a cluster by a list of members, without an operator |
 //! | [`recovery`] | continuing after a lost quorum, or from a backup |
 //! | [`announcer`] | what a node reports about itself to the cluster at each start |
 //! | [`actors`] | grantor, allocator and others; [`actors::node_context`] routes their requests |
@@ -31,6 +32,7 @@ pub mod certificates;
 pub mod config;
 pub mod dependencies;
 pub mod fanout;
+pub mod formation;
 mod host;
 pub mod member;
 pub mod membership;

@@ -36,6 +36,7 @@ use crate::actors::proposals::{ProposalsTask, proposals_actor};
 use crate::announcer::Announcer;
 use crate::bootstrap::Bootstrapper;
 use crate::calendar::Calendar;
+use crate::formation::{Formation, FormationTask};
 use crate::membership::Membership;
 use crate::observations::Observations;
 use crate::peers::{Dialer, Peers};
@@ -55,6 +56,8 @@ pub struct MemberParts {
     pub dialer: Dialer,
     /// Records on disk whether the node bootstraps, joins or belongs to a cluster.
     pub directory: Arc<Mutex<dyn MembershipStore>>,
+    /// `None`: operators found and join the cluster.
+    pub formation: Option<Formation>,
 }
 
 /// The handles of a member's parts; cheap to clone.
@@ -83,8 +86,17 @@ impl Member {
     /// Creates all handles first, then the actors that use them.
     #[must_use]
     pub fn new(parts: MemberParts) -> (Self, MemberTasks) {
-        let MemberParts { peer, identity, purpose, clock, calendar, consensus, dialer, directory } =
-            parts;
+        let MemberParts {
+            peer,
+            identity,
+            purpose,
+            clock,
+            calendar,
+            consensus,
+            dialer,
+            directory,
+            formation,
+        } = parts;
         let node = identity.config.node;
         // `lost_checkout_ttl_ms` is set only if this node was restored from a backup.
         let restored_process = identity.lost_checkout_ttl_ms.map(|_| identity.process);
@@ -110,6 +122,7 @@ impl Member {
             removal_signal: RemovalSignal::default(),
             observations: Observations::new(identity.config.site.clone(), Moment(clock.now())),
             calendar,
+            formation,
         };
         let tasks = MemberTasks {
             grantor: GrantorTask::new(grantor_inbox, identity, clock.clone(), context.clone()),
@@ -174,6 +187,16 @@ impl Member {
             proposals: self.context.proposals.clone(),
             directory: Arc::clone(&self.membership.directory),
         }
+    }
+
+    /// Creates the actor that founds or joins a cluster. `None` if the node has no list of members.
+    #[must_use]
+    pub fn formation_task(&self, timings: Timings) -> Option<FormationTask> {
+        Some(FormationTask {
+            formation: self.context.formation.clone()?,
+            membership: self.membership.clone(),
+            bootstrapper: self.bootstrapper(timings),
+        })
     }
 
     /// Waits until a recovery needs this node to start anew.

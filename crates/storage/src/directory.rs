@@ -132,6 +132,14 @@ impl DataDirectory {
         Ok(Self { path, metadata, lock, restore_is_unrecorded, is_rehearsal, ignored_flag })
     }
 
+    /// The node that the directory at `path` belongs to. This only reads, so the node may run.
+    ///
+    /// # Errors
+    /// The metadata exists, and can't be read.
+    pub fn read_node(path: &Path) -> Result<Option<NodeId>, OpenError> {
+        Ok(DirectoryMetadata::read(path)?.map(|stored| stored.metadata.node))
+    }
+
     /// Opens the directory of a development node, or creates it with the id `incarnation`. A copy
     /// needs no flag, because its trial licenses are worth nothing.
     ///

@@ -31,9 +31,10 @@ mod listener;
 use std::sync::Arc;
 
 pub use certificates::credentials::{Credentials, ReloadableConfig};
-pub use certificates::files::{CredentialPaths, TlsError, TlsFiles};
+pub use certificates::files::{CredentialPaths, TlsError, TlsFiles, validate_revocation_file};
 pub use certificates::identity::{Identity, MalformedCertificate, Role};
-pub use certificates::pem::parse_certificates;
+pub use certificates::issuer::{Callers, CertificateIssuer, IssuedCredentials};
+pub use certificates::pem::{parse_certificates, parse_private_keys};
 pub use certificates::source::{PemSource, redacted};
 pub use connection::{ClientCertificate, Connection, PeerInfo, Socket};
 pub use connector::diagnosis::{TlsFault, UnverifiedCertificate};

@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
 use leasehold_client::{ClientConfig, Deadlines, Endpoint, Security};
-use leasehold_local_cluster::ca::{DevelopmentCa, engine_security};
+use leasehold_local_cluster::ca::{CertificateAuthority, engine_security};
 use leasehold_proto::v1;
 use leasehold_proto::v1::admin_client::AdminClient;
 use leasehold_proto::v1::cloud_client::CloudClient;
@@ -128,7 +128,7 @@ impl Cluster {
     ///
     /// # Panics
     /// If the file of the development CA is missing.
-    pub fn trust_ca(&self, ca: &DevelopmentCa) {
+    pub fn trust_ca(&self, ca: &CertificateAuthority) {
         let path = self.path("certs").join("ca.pem");
         let trusted_pem = std::fs::read_to_string(&path).expect("a development authority");
         std::fs::write(path, trusted_pem + &ca.pem()).expect("a file in a temporary directory");

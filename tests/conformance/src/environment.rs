@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 
 use anyhow::{Context, Result};
 use leasehold_local_cluster::ca::{
-    CertificateSubject, DevelopmentCa, IssuedCertificate, ValidityPeriod,
+    CertificateAuthority, CertificateSubject, IssuedCertificate, ValidityPeriod,
 };
 use leasehold_transport::{Identity, Role};
 use rustls::pki_types::pem::PemObject;
@@ -67,7 +67,7 @@ impl ScenarioEnvironment {
     /// trust only that CA.
     pub(crate) fn replace_certificates(&self) -> Result<()> {
         let validity = ValidityPeriod::days(1);
-        let ca = DevelopmentCa::create("Conformance", validity)?;
+        let ca = CertificateAuthority::create("Conformance", validity)?;
         let issue = |role, hosts| {
             ca.issue(&CertificateSubject { identity: Identity::new(role, "test"), hosts, validity })
         };
@@ -110,7 +110,7 @@ impl ScenarioEnvironment {
 }
 
 fn server_tls_config(
-    ca: &DevelopmentCa,
+    ca: &CertificateAuthority,
     node_certificate: &IssuedCertificate,
 ) -> Result<Arc<ServerConfig>> {
     let mut roots = RootCertStore::empty();

@@ -433,6 +433,7 @@ impl MemberProcess {
             consensus,
             dialer,
             directory: Arc::new(tokio::sync::Mutex::new(metadata_writer)),
+            formation: None,
         };
         let (member, tasks) = Member::new(parts);
         let stop = CancellationToken::new();

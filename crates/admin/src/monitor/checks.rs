@@ -17,6 +17,7 @@ use leasehold_core::id::NodeId;
 use leasehold_core::ledger::event::OperatorOverride;
 use leasehold_core::ledger::{ContractPhase, DrainOrder, Ledger};
 use leasehold_core::time::Moment;
+use leasehold_node::formation::Formation;
 use leasehold_storage::MembershipState;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
@@ -27,7 +28,7 @@ use crate::service::recovery::SEALED_WARNING;
 
 /// The names of the checks, as `/readyz` prints them. `founded` means that the cluster is
 /// bootstrapped, `entitled` that the vendor's license document (the entitlement) is installed, and
-/// `lending` that this node may grant units.
+/// `lending` that this node may grant units. A node with a list of members also has the check `voter`.
 pub const READINESS_CHECKS: [&str; 7] = [
     "founded",
     "leader_known",
@@ -60,7 +61,14 @@ impl Monitor {
         // Set if this node has lost its data, but a cluster still contacts it as a member.
         let lost_data_advice =
             self.context.consensus.lost_membership().map(|lost| lost.to_string());
+        let waiting_for = self.context.formation.as_ref().map(Formation::waiting_for);
+        if let Some(waiting_for) = &waiting_for {
+            // A tool that replaces one node after the other must not go on before this one votes.
+            let detail = waiting_for.as_deref().filter(|_| is_bootstrapped);
+            set_check("voter", waiting_for.is_none(), detail.unwrap_or("it is no member yet"));
+        }
         let advice = lost_data_advice
+            .or(waiting_for.flatten())
             .unwrap_or_else(|| membership_advice(self.context.consensus.membership_state()));
         set_check("founded", is_bootstrapped, &advice);
         // An isolated site keeps granting its own units without a leader, so it must

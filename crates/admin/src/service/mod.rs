@@ -46,11 +46,13 @@ use leasehold_core::time::Moment;
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::bootstrap::{BootstrapError, Bootstrapper};
 use leasehold_node::certificates::Certificates;
+use leasehold_node::formation::Formation;
 use leasehold_node::membership::{Membership, MembershipChange};
 use leasehold_node::peers::parse_field;
 use leasehold_node::retry::{JOIN_TIMEOUT, retry_during_election, was_not_executed};
 use leasehold_proto::v1;
 use leasehold_proto::v1::admin_server::Admin;
+use leasehold_storage::MembershipState;
 use orders::{commit_order, commit_with_retry, parse_order, refusal_status, wait_until_applied};
 use status::StatusSources;
 use tokio::sync::mpsc;
@@ -73,6 +75,28 @@ pub struct AdminService {
     pub stop: CancellationToken,
 }
 
+/// Why founding a cluster at this node is probably a mistake. `None` if nothing speaks against it.
+fn objection_to_founding(context: &NodeContext) -> Option<String> {
+    let consensus = &context.consensus;
+    if consensus.membership_state() != MembershipState::Fresh {
+        return None;
+    }
+    let called_by = |cluster| {
+        format!(
+            "cluster {cluster} has a member at this address, and has called it in the last minute: let this node join that cluster"
+        )
+    };
+    let forms_itself = |formation: &Formation| {
+        let reason = formation.waiting_for().unwrap_or_default();
+        format!(
+            "this node has a section [cluster], so it needs no `cluster init`. It waits: {reason}"
+        )
+    };
+    (consensus.lost_membership().map(|lost| lost.to_string()))
+        .or_else(|| context.formation.as_ref().map(forms_itself))
+        .or_else(|| consensus.recent_caller().map(called_by))
+}
+
 #[tonic::async_trait]
 impl Admin for AdminService {
     async fn init_cluster(
@@ -81,13 +105,9 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::InitClusterResponse>, Status> {
         let v1::InitClusterRequest { timings, trusted_keys: keys, reason, contact_day_ms, force } =
             request.get_ref();
-        // If this node has lost its data, its old cluster still contacts it as a member.
-        // Bootstrapping another cluster here is then probably a mistake.
-        if let Some(lost) = self.context.consensus.lost_membership()
-            && !force
-        {
+        if let Some(objection) = objection_to_founding(&self.context).filter(|_| !force) {
             return Err(Status::failed_precondition(format!(
-                "{lost}. To found a second, separate cluster at this address, add --force"
+                "{objection}. To found a second, separate cluster at this address, add --force"
             )));
         }
         let timings =
@@ -108,7 +128,7 @@ impl Admin for AdminService {
         _request: Request<v1::StatusRequest>,
     ) -> Result<Response<v1::StatusResponse>, Status> {
         let sources = StatusSources::gather(&self.context, &self.clock).await;
-        let status = status::build_status(&self.context.consensus, &sources, &self.certificates);
+        let status = status::build_status(&self.context, &sources, &self.certificates);
         Ok(Response::new(status))
     }
 

@@ -17,7 +17,7 @@ use std::hash::Hash;
 
 use foldhash::HashMap;
 use leasehold_clock::Clock;
-use leasehold_consensus::{Consensus, ConsensusStatus};
+use leasehold_consensus::ConsensusStatus;
 use leasehold_core::entitlement::{LicenseSet, SetKind};
 use leasehold_core::grantor::GrantorStatus;
 use leasehold_core::grantor::message::{GrantorReport, RejectedEngines};
@@ -30,6 +30,7 @@ use leasehold_core::time::Moment;
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::certificates::Certificates;
 use leasehold_node::dependencies::{self, DependencyFailures};
+use leasehold_node::formation::Formation;
 use leasehold_node::peers::{AgedReport, NodeReports};
 use leasehold_node::purpose::Purpose;
 use leasehold_proto::v1;
@@ -115,7 +116,7 @@ impl StatusSources {
 }
 
 pub(crate) fn build_status(
-    consensus: &Consensus,
+    NodeContext { consensus, formation, .. }: &NodeContext,
     sources: &StatusSources,
     certificates: &Certificates,
 ) -> v1::StatusResponse {
@@ -127,6 +128,7 @@ pub(crate) fn build_status(
         status.counted_by_cluster_id = lost.cluster.0.to_vec().into();
         status.warnings.push(lost.to_string());
     }
+    status.waiting_for = formation.as_ref().and_then(Formation::waiting_for).unwrap_or_default();
     if consensus.is_sealed() {
         status.warnings.insert(0, recovery::SEALED_WARNING.to_owned());
     }
@@ -188,6 +190,7 @@ pub(crate) fn status_from_replica(
             .collect(),
         is_development: sources.purpose == Purpose::Development,
         counted_by_cluster_id: bytes::Bytes::new(),
+        waiting_for: String::new(),
         standing: wire_membership_state(membership_state).into(),
         standing_cluster_id: membership_state
             .cluster()

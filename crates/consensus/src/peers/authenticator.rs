@@ -13,11 +13,13 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
 
 use leasehold_core::id::{ClusterId, Generation, Incarnation, NodeId};
 use leasehold_proto::internal::v1::Header;
 use leasehold_storage::MembershipState;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
@@ -34,6 +36,8 @@ pub(crate) struct PeerAuthenticator {
     logged_rejections: Arc<Mutex<BTreeSet<RejectionKey>>>,
     /// The first cluster that addressed this node as a member while the node belonged to none.
     contacted_by: Arc<OnceLock<ClusterId>>,
+    /// The last cluster that called a member at this node's address, whatever that member's id.
+    last_caller: Arc<Mutex<Option<(ClusterId, Instant)>>>,
     /// A node that is sealed for a recovery neither sends nor accepts messages with a header.
     is_sealed: bool,
 }
@@ -95,6 +99,8 @@ pub const MESSAGE_FORMAT: u32 = 2;
 /// How far the term in a message may be above this node's own term. No node misses so many
 /// elections: at one election a millisecond, that would take 49 days.
 const TERM_AHEAD_MAX: u64 = 1 << 32;
+/// How long a node remembers that a cluster has called. A leader calls every few seconds.
+const CALLER_MEMORY: Duration = Duration::from_secs(60);
 /// The maximum number of distinct rejections that are logged. If there are more, the node is under
 /// attack, which the metrics show.
 const LOGGED_REJECTIONS_MAX: usize = 64;
@@ -111,6 +117,7 @@ impl PeerAuthenticator {
             machine,
             logged_rejections: Arc::default(),
             contacted_by: Arc::default(),
+            last_caller: Arc::default(),
             is_sealed: false,
         }
     }
@@ -131,6 +138,17 @@ impl PeerAuthenticator {
             return None;
         }
         Some(LostMembership { node: self.local.node, cluster })
+    }
+
+    /// Notes that an authenticated node of `cluster` expects a member at this node's address.
+    pub(crate) fn note_caller(&self, cluster: ClusterId) {
+        let mut last_caller = self.last_caller.lock().unwrap_or_else(PoisonError::into_inner);
+        *last_caller = Some((cluster, Instant::now()));
+    }
+
+    pub(crate) fn recent_caller(&self) -> Option<ClusterId> {
+        let last_caller = *self.last_caller.lock().unwrap_or_else(PoisonError::into_inner);
+        last_caller.filter(|(_, at)| at.elapsed() < CALLER_MEMORY).map(|(cluster, _)| cluster)
     }
 
     /// The identity that a peer's certificate must name: `node` and this node's cluster. If `node`
@@ -310,7 +328,9 @@ impl PeerAuthenticator {
         let node = self.local.node;
         let cluster = ClusterId(header.cluster_id[..].try_into().ok()?);
         let sender = ExpectedPeer { node: Some(NodeId(header.from_node)), cluster: Some(cluster) };
-        if header.to_node != node.0 || validate_certificate(certificate, sender).is_err() {
+        validate_certificate(certificate, sender).ok()?;
+        self.note_caller(cluster);
+        if header.to_node != node.0 {
             return None;
         }
         self.contacted_by.get_or_init(|| cluster);

@@ -78,12 +78,23 @@ impl QuorumMonitor {
         self.last_quorum_ack(&metrics).elapsed()
     }
 
+    /// The time since `node` last acknowledged this leader. Zero on other nodes.
+    pub(crate) fn time_since_ack_of(&self, node: u64) -> Duration {
+        let Some(metrics) = self.inner.metrics.get() else { return Duration::ZERO };
+        let metrics = metrics.borrow_watched();
+        let Some(acks) = &metrics.heartbeat else { return Duration::ZERO };
+        let acked = acks.get(&node).copied().flatten().map(|acked| acked.into_inner());
+        acked.unwrap_or_else(|| self.leader_since(&metrics)).elapsed()
+    }
+
     /// Returns the send time of the newest message that a quorum has acknowledged. Before the first
     /// acknowledgment, returns the time when this node began to lead.
     fn last_quorum_ack(&self, metrics: &Metrics) -> Instant {
-        if let Some(acked) = metrics.last_quorum_acked {
-            return acked.into_inner();
-        }
+        let acked = metrics.last_quorum_acked.map(|acked| acked.into_inner());
+        acked.unwrap_or_else(|| self.leader_since(metrics))
+    }
+
+    fn leader_since(&self, metrics: &Metrics) -> Instant {
         let mut leader_since =
             self.inner.leader_since.lock().unwrap_or_else(PoisonError::into_inner);
         match *leader_since {

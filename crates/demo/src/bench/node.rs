@@ -12,8 +12,8 @@ use leasehold_local_cluster::operator::OperatorClient;
 use leasehold_local_cluster::vendor;
 use leasehold_proto::v1;
 use leasehold_server::config::NodeConfig;
-use leasehold_server::{Node, StartOptions, Telemetry};
-use leasehold_transport::{Credentials, ListenerKind, Role, Transport};
+use leasehold_server::{Certificates, Node, StartOptions, Telemetry};
+use leasehold_transport::{ListenerKind, Role, Transport};
 use leasehold_types::names::NodeId;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -142,7 +142,9 @@ impl EmbeddedNode {
     }
 
     pub(super) fn engines_transport(&self) -> anyhow::Result<Transport> {
-        Ok(self.config.engines.transport(ListenerKind::Engines, Credentials::open)?)
+        let kind = ListenerKind::Engines;
+        let mut certificates = Certificates::read_only(&self.config);
+        Ok(self.config.engines.transport(kind, |tls| certificates.open(kind, tls))?)
     }
 
     pub(super) async fn stop(self) {

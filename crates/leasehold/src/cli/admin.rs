@@ -8,12 +8,14 @@
 use std::error::Error;
 use std::future::Future;
 use std::io::ErrorKind;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::Args;
 use clap::builder::BoolishValueParser;
+use leasehold_proto::internal::v1::own_backup_client::OwnBackupClient;
 use leasehold_proto::v1::admin_client::AdminClient;
 use leasehold_proto::v1::audit_client::AuditClient;
 use leasehold_proto::v1::cloud_client::CloudClient;
@@ -24,6 +26,8 @@ use leasehold_proto::v1::failover_client::FailoverClient;
 use leasehold_proto::v1::history_client::HistoryClient;
 use leasehold_proto::v1::recovery_client::RecoveryClient;
 use leasehold_proto::v1::usage_client::UsageClient;
+use leasehold_server::Certificates;
+use leasehold_server::config::NodeConfig;
 use leasehold_transport::{Connector, ConnectorError, LastCertificateRejection, TlsFiles};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
@@ -193,6 +197,38 @@ impl AdminTarget {
         let (connector, address) = FallbackConnector::new(connector, resolver, addresses);
         let channel = endpoint.connect_with_connector_lazy(connector);
         Ok(Self { address, channel, last_rejection, is_encrypted, connect_allowance })
+    }
+
+    /// A channel to the port for other nodes of the node on this machine, with that node's certificate.
+    pub(super) fn as_node(config: &NodeConfig) -> Result<Self, Failure> {
+        let Some(peers) = &config.peers else {
+            return Err(Failure::failed(
+                "the node has no section [peers]: add one, or use an operator's certificate instead of --config",
+            ));
+        };
+        // The node's own address may lead through a firewall or a name server that is down.
+        let mut local = peers.listen;
+        if local.ip().is_unspecified() {
+            local.set_ip(if local.is_ipv4() {
+                Ipv4Addr::LOCALHOST.into()
+            } else {
+                Ipv6Addr::LOCALHOST.into()
+            });
+        }
+        let address = config.peer_address();
+        let (host, _) = address.rsplit_once(':').unwrap_or_default();
+        let connector =
+            Certificates::read_only(config).peer_connector(config).map_err(anyhow::Error::from)?;
+        let connector = connector
+            .with_server_name(host.trim_matches(['[', ']']))
+            .map_err(anyhow::Error::from)?;
+        Self::new(&[local.to_string()], connector)
+    }
+
+    /// Like [`AdminTarget::client`], for a target that [`AdminTarget::as_node`] has made.
+    #[must_use]
+    pub(super) fn own_backup(&self) -> OwnBackupClient<Channel> {
+        OwnBackupClient::new(self.channel.clone()).max_decoding_message_size(MAX_BACKUP_BYTES)
     }
 
     /// Returns a client for one request. All clients share the connection.

@@ -2,20 +2,23 @@
 //! empty data directory. Only `save` needs a node.
 
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
+use leasehold_authority::KEY_MODE;
 use leasehold_display::{format_duration, format_time, ms_since};
+use leasehold_proto::internal::v1::SaveOwnBackupRequest;
 use leasehold_proto::v1;
-use leasehold_server::config::NodeConfig;
+use leasehold_server::config::{IdSource, NodeConfig};
 use leasehold_server::{Backup, restore_backup};
 use leasehold_types::names::{ClusterId, ShortText};
 use serde::Serialize;
 
-use super::admin::AdminOptions;
+use super::admin::{AdminOptions, AdminTarget};
+use super::files::replace_file;
 use super::print::{print_notice, write_stdout};
 use super::recover::{LongestCheckout, rebuild_statement, require_confirmation};
 use super::{Failure, Output};
@@ -35,6 +38,10 @@ pub(super) enum BackupCommand {
 pub(super) struct SaveOptions {
     /// The file to write. If it exists, it must be a backup of the same cluster, and is replaced.
     file: PathBuf,
+    /// Asks the node on this machine that has this configuration, with the node's own certificate
+    /// instead of an operator's. Run the command as the node's user.
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
     #[command(flatten)]
     connection: AdminOptions,
 }
@@ -97,11 +104,16 @@ pub(super) async fn run(command: BackupCommand, output: Output) -> Result<(), Fa
 }
 
 async fn save(
-    SaveOptions { file, connection }: &SaveOptions,
+    SaveOptions { file, config, connection }: &SaveOptions,
     output: Output,
 ) -> Result<(), Failure> {
-    let target = connection.target().await?;
-    let saved = target.call(target.recovery().save_backup(v1::SaveBackupRequest {})).await?;
+    let saved = match config {
+        Some(config) => fetch_as_node(config).await?,
+        None => {
+            let target = connection.target().await?;
+            target.call(target.recovery().save_backup(v1::SaveBackupRequest {})).await?
+        }
+    };
     let backup = Backup::from_bytes(&saved.backup)
         .map_err(|invalid| Failure::failed(format!("the node's backup {invalid}")))?;
     // An empty file is what `mktemp` leaves.
@@ -112,25 +124,24 @@ async fn save(
             ))
         })?;
     }
-    replace_file(file, &saved.backup)
-        .with_context(|| format!("{} can't be written", file.display()))?;
+    replace_file(file, &saved.backup, KEY_MODE)?;
     saved.warnings.iter().for_each(|warning| print_notice(warning));
     output.print(&BackupSummary::new(file, &backup), |summary| summary.text("is saved"))
 }
 
-/// Writes a file that only its owner can read. A crash or a full disk leaves the former content.
-fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
-    if path.metadata().is_ok_and(|existing| !existing.is_file()) {
-        return Err(io::Error::other("it is no regular file"));
+async fn fetch_as_node(file: &Path) -> Result<v1::SaveBackupResponse, Failure> {
+    let config = NodeConfig::load(file).map_err(anyhow::Error::from)?;
+    if config.node.id_source == IdSource::Random {
+        return Err(Failure::failed(format!(
+            "{} has no data that this user can read: start the node, and run this as its user, such as \
+             with `sudo -u leasehold`",
+            config.node.data_dir.display()
+        )));
     }
-    let directory =
-        path.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
-    let directory_handle = File::open(directory)?;
-    let mut temporary = tempfile::NamedTempFile::new_in(directory)?;
-    temporary.write_all(content)?;
-    temporary.as_file().sync_all()?;
-    temporary.persist(path)?;
-    directory_handle.sync_all()
+    let target = AdminTarget::as_node(&config)?;
+    let response =
+        target.call(target.own_backup().save_own_backup(SaveOwnBackupRequest {})).await?;
+    Ok(response.saved.unwrap_or_default())
 }
 
 async fn restore(options: RestoreOptions, output: Output) -> Result<(), Failure> {

@@ -22,7 +22,7 @@ use serde::Serialize;
 use super::admin::AdminOptions;
 use super::leaderless::LeaderCheck;
 use super::print::write_stdout;
-use super::{AdminTarget, Failure, Output};
+use super::{AdminTarget, Exit, Failure, Output};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum CloudCommand {
@@ -58,6 +58,12 @@ pub(super) struct EnrollOptions {
     /// you carry reports and replies as files.
     #[arg(long, value_name = "URL")]
     url: Vec<String>,
+    /// Waits this long, such as 5m, for a cluster that is still forming.
+    #[arg(long, value_name = "TIME", value_parser = super::timespan::parse)]
+    wait: Option<u64>,
+    /// Leaves the code unused if the vendor has accepted an enrollment already. For scripts that run again.
+    #[arg(long)]
+    if_needed: bool,
     // `order` holds the operator's reason for the command, and the connection options.
     #[command(flatten)]
     order: CloudActionOptions,
@@ -162,10 +168,17 @@ pub(super) async fn run(command: CloudCommand, output: Output) -> Result<(), Fai
 }
 
 async fn enroll(options: EnrollOptions, output: Output) -> Result<(), Failure> {
-    let EnrollOptions { code, url: urls, order: CloudActionOptions { reason, connection } } =
-        options;
+    let EnrollOptions { code, url: urls, wait, if_needed, order } = options;
+    let CloudActionOptions { reason, connection } = order;
+    if let Some(wait_ms) = wait {
+        wait_for_leader(&connection, Duration::from_millis(wait_ms)).await?;
+    }
     let target = connection.target().await?;
-    let previous_exchange = last_exchange_number(&fetch_status(&target).await?);
+    let status = fetch_status(&target).await?;
+    if if_needed && status.is_enrolled && !status.is_new {
+        return print_vendor_status(&target, output).await;
+    }
+    let previous_exchange = last_exchange_number(&status);
     let is_by_file = urls.is_empty();
     let request = v1::EnrolRequest { urls, activation_code: code, reason };
     target.call(target.cloud().enrol(request)).await?;
@@ -178,6 +191,26 @@ async fn enroll(options: EnrollOptions, output: Output) -> Result<(), Failure> {
     }
     wait_for_vendor_reply(&target, previous_exchange).await?;
     print_vendor_status(&target, output).await
+}
+
+/// Polls until a node answers as a voter of a cluster that has a leader.
+async fn wait_for_leader(connection: &AdminOptions, limit: Duration) -> Result<(), Failure> {
+    let started_at = Instant::now();
+    loop {
+        let obstacle = match super::status::fetch(&connection.target().await?).await {
+            Ok(status) if !status.waiting_for.is_empty() => {
+                format!("the node waits: {}", status.waiting_for)
+            }
+            Ok(status) if status.leader.is_none() => "the node knows no leader".to_owned(),
+            Ok(_) => return Ok(()),
+            Err(failure) if failure.exit() == Exit::Unreachable => failure.to_string(),
+            Err(failure) => return Err(failure),
+        };
+        if started_at.elapsed() >= limit {
+            return Err(Failure::unreachable(format!("the code was not used, because {obstacle}")));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Polls until the vendor has answered, or the leader has tried each URL. `previous_exchange` is

@@ -6,17 +6,14 @@
 //! formats that all nodes can read. It rises after a rolling upgrade, and never falls.
 
 use std::fmt::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use anyhow::Context;
 use clap::{Args, Subcommand};
-use ed25519_dalek::VerifyingKey;
-use ed25519_dalek::pkcs8::DecodePublicKey;
 use leasehold_display::{format_duration, new_table, render_table};
 use leasehold_proto::v1;
 use leasehold_proto::v1::admin_client::AdminClient;
+use leasehold_server::config::read_vendor_key;
 use leasehold_types::entitlement::key_id;
-use leasehold_types::file_text;
 use serde::Serialize;
 use tonic::transport::Channel;
 
@@ -80,8 +77,8 @@ pub(super) struct InitOptions {
     /// The License Node must accept test clusters.
     #[arg(long, value_name = "MS", default_value_t = 0)]
     contact_day_ms: u64,
-    /// Founds a cluster even if another cluster counts this node as a member. The new cluster has a
-    /// new id and no licenses. To repair a member that has lost its disk, replace the node instead.
+    /// Founds a cluster even if another cluster has a member at this node's address, or the node has
+    /// a section `[cluster]`. The new cluster has a new id and no licenses. To repair a member that has lost its disk, replace the node instead.
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -172,8 +169,9 @@ async fn show_or_set_timings(options: &SetTimingsOptions, output: Output) -> Res
 }
 
 async fn init(options: &InitOptions, output: Output) -> Result<(), Failure> {
-    let keys = options.trust.iter().map(|path| read_key(path));
-    let keys = keys.collect::<anyhow::Result<Vec<_>>>()?;
+    let keys = options.trust.iter().map(|path| read_vendor_key(path));
+    let keys = keys.collect::<Result<Vec<_>, _>>();
+    let keys = keys.map_err(|error| Failure::failed(format!("--trust {error}")))?;
     let target = options.connection.single_target().await?;
     let cluster_id = bootstrap(&target, options, &keys).await?;
     let bootstrapped = BootstrapOutput {
@@ -211,21 +209,6 @@ async fn bootstrap(
     let init = async |mut node: AdminClient<Channel>| node.init_cluster(request.clone()).await;
     let response = target.call_starting_node(BOOTSTRAP_TIMEOUT, init).await?;
     Ok(response.cluster_id.to_vec())
-}
-
-/// Reads a public key of the vendor from a PEM file.
-fn read_key(path: &Path) -> anyhow::Result<[u8; 32]> {
-    let unreadable = || format!("--trust {} can't be read", path.display());
-    let text = file_text::decode(&std::fs::read(path).with_context(unreadable)?);
-    let text = file_text::normalize_pem(&text.with_context(unreadable)?);
-    let key = VerifyingKey::from_public_key_pem(&text).map_err(|error| {
-        anyhow::anyhow!(
-            "--trust {} is not an Ed25519 public key ({error}): expected the vendor's file with \
-             `BEGIN PUBLIC KEY`",
-            path.display()
-        )
-    })?;
-    Ok(key.to_bytes())
 }
 
 impl TimingsOptions {

@@ -27,6 +27,7 @@ mod explain;
 mod failover;
 mod fallback_connector;
 mod fanout;
+mod files;
 mod history;
 mod leaderless;
 mod log;
@@ -148,7 +149,7 @@ enum CliCommand {
     Checkin(engine::CheckinArguments),
     /// Checks whether a node answers engines. This needs no certificate of an operator.
     Health(engine::EngineOptions),
-    /// Makes certificates for tests.
+    /// Makes a cluster's secret, and certificates for people and engines.
     #[command(subcommand)]
     Certs(certs::CertsCommand),
     /// Prints a script with which a shell completes commands and options. For bash:

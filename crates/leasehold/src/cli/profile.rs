@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use clap::Args;
 use leasehold_types::file_text;
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::Failure;
 use super::admin::CONNECTION_HEADING;
@@ -25,14 +25,14 @@ pub(super) struct ProfileOption {
 }
 
 /// A section of the file with profiles. Its name is that of the profile.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct Profile {
     /// The addresses of the nodes' admin API.
-    #[serde(deserialize_with = "one_or_several")]
+    #[serde(deserialize_with = "one_or_several", skip_serializing_if = "Vec::is_empty")]
     pub(super) admin: Vec<String>,
     /// The addresses at which nodes grant licenses to their clients, the speech engines.
-    #[serde(deserialize_with = "one_or_several")]
+    #[serde(deserialize_with = "one_or_several", skip_serializing_if = "Vec::is_empty")]
     pub(super) engines: Vec<String>,
     pub(super) ca: Option<PathBuf>,
     /// The operator's certificate and its key.
@@ -41,6 +41,7 @@ pub(super) struct Profile {
     /// An engine's certificate and its key, for `leasehold checkout` and the like.
     pub(super) engine_cert: Option<PathBuf>,
     pub(super) engine_key: Option<PathBuf>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) plain_text: bool,
 }
 
@@ -57,6 +58,8 @@ fn one_or_several<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Stri
         Addresses::Several(list) => list,
     })
 }
+
+pub(super) const PROFILES_FILE: &str = "profiles.toml";
 
 type Profiles = BTreeMap<String, Profile>;
 
@@ -94,17 +97,24 @@ impl Profile {
     }
 }
 
-/// Parses a file of profiles. Relative paths in it are resolved against the file's folder.
-fn read_profiles(file: &Path) -> anyhow::Result<Profiles> {
+fn read_text(file: &Path) -> anyhow::Result<String> {
     let unreadable = || format!("{} can't be read", file.display());
     let bytes = std::fs::read(file).with_context(unreadable)?;
-    let text = file_text::decode(&bytes).with_context(unreadable)?;
-    let mut profiles: Profiles = toml::from_str(&text).map_err(|error| {
+    file_text::decode(&bytes).with_context(unreadable)
+}
+
+fn parse_profiles(file: &Path, text: &str) -> anyhow::Result<Profiles> {
+    toml::from_str(text).map_err(|error| {
         let offset = error.span().map_or(0, |span| span.start);
         let error = error.to_string().trim_end().to_owned();
-        let hint = file_text::explain_parse_error(&text, offset, &error);
+        let hint = file_text::explain_parse_error(text, offset, &error);
         anyhow::anyhow!("{} is not valid: {error}{hint}", file.display())
-    })?;
+    })
+}
+
+/// Reads a file of profiles. Relative paths in it are resolved against the file's folder.
+fn read_profiles(file: &Path) -> anyhow::Result<Profiles> {
+    let mut profiles = parse_profiles(file, &read_text(file)?)?;
     let folder = file.parent().unwrap_or(Path::new(""));
     for profile in profiles.values_mut() {
         let Profile { ca, cert, key, engine_cert, engine_key, .. } = profile;
@@ -122,12 +132,40 @@ pub(super) fn missing_key_failure(name: &str, key: &str) -> Failure {
 
 /// Where profiles are looked for: first the user's own, then those of all users.
 fn profile_paths() -> Vec<PathBuf> {
+    let folders = user_folder().into_iter().chain([PathBuf::from("/etc/leasehold")]);
+    folders.map(|folder| folder.join(PROFILES_FILE)).collect()
+}
+
+/// The folder with this user's profiles. `None` if the user has no home.
+pub(super) fn user_folder() -> Option<PathBuf> {
     let env_path =
         |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let user_folder =
-        env_path("XDG_CONFIG_HOME").or_else(|| Some(env_path("HOME")?.join(".config")));
-    let folders = user_folder.into_iter().chain([PathBuf::from("/etc")]);
-    folders.map(|folder| folder.join("leasehold/profiles.toml")).collect()
+    let config = env_path("XDG_CONFIG_HOME").or_else(|| Some(env_path("HOME")?.join(".config")))?;
+    Some(config.join("leasehold"))
+}
+
+/// The text of `file` with one more profile. `None` if the file has that profile already.
+///
+/// # Errors
+/// The file is not valid, or has another profile of that name.
+pub(super) fn text_with_profile(
+    file: &Path,
+    name: &str,
+    profile: &Profile,
+) -> anyhow::Result<Option<String>> {
+    let section = toml::to_string(&BTreeMap::from([(name, profile)]))?;
+    if !file.exists() {
+        return Ok(Some(section));
+    }
+    let text = read_text(file)?;
+    match parse_profiles(file, &text)?.get(name) {
+        None => Ok(Some(format!("{}\n\n{section}", text.trim_end()))),
+        Some(existing) if existing == profile => Ok(None),
+        Some(_) => anyhow::bail!(
+            "{} has another profile `{name}`: choose another name with --profile, or remove it there",
+            file.display()
+        ),
+    }
 }
 
 /// Returns `value` if `option` is on the command line, and otherwise the profile's value.

@@ -19,7 +19,7 @@ use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::leaderless::LeaderCheck;
-use super::print::hex;
+use super::print::{hex, non_empty};
 
 use super::{AdminTarget, Exit, Failure, Output};
 
@@ -39,6 +39,9 @@ pub(super) struct ClusterStatus {
     /// Set if the answering node has lost its data: its data directory is empty, but the cluster
     /// with this id still lists it as a member.
     counted_by_cluster: Option<String>,
+    /// What the answering node waits for, while it founds or joins a cluster by its list of members.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    waiting_for: Option<String>,
     software_version: String,
     /// Whether the node was started with `serve --dev`.
     development: bool,
@@ -204,6 +207,7 @@ impl From<v1::StatusResponse> for ClusterStatus {
             // Without an id, this is `-` and not `null`.
             membership_cluster: Some(hex(&status.standing_cluster_id)),
             counted_by_cluster: hex_if_present(&status.counted_by_cluster_id),
+            waiting_for: non_empty(status.waiting_for),
             software_version: status.software_version,
             development: status.is_development,
             leader: status.leader,
@@ -353,6 +357,9 @@ fn text_without_cluster(status: &ClusterStatus) -> String {
              still exists, start the node with that data. Otherwise run `leasehold node remove \
              {node}` at another node, and let this machine join under a new id"
         );
+    }
+    if let Some(reason) = &status.waiting_for {
+        return format!("is in no cluster yet, and waits: {reason}");
     }
     let cluster = status.membership_cluster.as_deref().unwrap_or("-");
     match status.membership_state {

@@ -41,6 +41,7 @@ use crate::actors::journal::JournalHandle;
 use crate::actors::proposals::ProposalsHandle;
 use crate::calendar::Calendar;
 use crate::fanout::{denials, dry_run, holders};
+use crate::formation::Formation;
 use crate::observations::Observations;
 use crate::peers::{NodeReports, PeerError, Peers};
 use crate::purpose::Purpose;
@@ -76,6 +77,8 @@ pub struct NodeContext {
     pub(crate) removal_signal: RemovalSignal,
     pub observations: Observations,
     pub(crate) calendar: Calendar,
+    /// `None`: the node has no list of members.
+    pub formation: Option<Formation>,
 }
 
 impl NodeContext {

@@ -119,8 +119,17 @@ pub(crate) async fn single_member_with_idle_grantor(
     let directory = Arc::new(Mutex::new(InMemoryMetadata(MembershipState::Fresh)));
     let calendar = Calendar::default();
     let purpose = crate::purpose::Purpose::Production;
-    let parts =
-        MemberParts { peer, identity, purpose, clock, calendar, consensus, dialer, directory };
+    let parts = MemberParts {
+        peer,
+        identity,
+        purpose,
+        clock,
+        calendar,
+        consensus,
+        dialer,
+        directory,
+        formation: None,
+    };
     let (member, tasks) = Member::new(parts);
     tokio::spawn(tasks.proposals.run(CancellationToken::new()));
     tokio::spawn(tasks.allocator.run(CancellationToken::new()));

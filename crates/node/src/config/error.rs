@@ -5,6 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use leasehold_core::id::Address;
 use leasehold_core::time::InvalidTimings;
 use leasehold_types::file_text::TextEncodingError;
 use leasehold_vendor_client::CloudSettingsError;
@@ -39,7 +40,7 @@ pub enum InvalidConfig {
         path.display()
     )]
     TildeInPath { path: PathBuf },
-    #[error("node.data_dir is empty: expected a directory, such as /var/lib/leasehold")]
+    #[error("node.data_dir is missing or empty: expected a directory, such as /var/lib/leasehold")]
     NoDataDirectory,
     #[error(
         "peers.listen = {listen} does not say where other nodes reach this one: add \
@@ -50,6 +51,38 @@ pub enum InvalidConfig {
         "node.time_zone = {name:?} is not a time zone: expected a name such as \"Europe/Berlin\" or \"UTC\""
     )]
     TimeZone { name: String },
+    #[error("node.id is missing, and the operating system gave no random bytes for one")]
+    NoRandomId,
+    #[error(
+        "this machine's host name {host_name} is not in cluster.members ({members}): add the machine \
+         to the list, or name its entry in node.peer_address"
+    )]
+    HostNotListed { host_name: String, members: String },
+    #[error(
+        "several entries of cluster.members fit this machine, {host_name} ({entries}): name its own in \
+         node.peer_address"
+    )]
+    HostListedTwice { host_name: String, entries: String },
+    #[error(
+        "node.peer_address = \"{address}\" is not in cluster.members ({members}): correct one of the two"
+    )]
+    PeerAddressNotListed { address: Address, members: String },
+    #[error("cluster.trust is empty: expected the vendor's key, such as [\"vendor.public.pem\"]")]
+    NoTrustedKey,
+    #[error("cluster.certificate_lifetime_s = {value}: expected 20 to 315360000, such as 7776000")]
+    CertificateLifetime { value: u64 },
+    #[error(
+        "[{listener}] has no certificate: add cluster.secret_file, which `leasehold certs secret` makes, \
+         or a section [{listener}.tls]"
+    )]
+    NoSecret { listener: &'static str },
+    #[error(
+        "{listener}.listen is missing: add it in a section [{listener}], or add a section [cluster] for \
+         the default"
+    )]
+    NoListenAddress { listener: &'static str },
+    #[error("{listener}.tls.{key} is missing: the section needs the files ca, certificate and key")]
+    NoTlsFile { listener: &'static str, key: &'static str },
     #[error("timings")]
     Timings(#[from] InvalidTimings),
     #[error("timings.election_max_ms = {election_max_ms}: expected 5 or more, such as 1000")]

@@ -2,7 +2,7 @@
 //! address, its TLS settings and its limits. Plain text is allowed only on loopback addresses.
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use leasehold_transport::{
@@ -12,12 +12,30 @@ use serde::Deserialize;
 
 use super::InvalidConfig;
 
-/// One listener. Exactly one of `tls` and `plain_text` must be given.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+/// A listener's section as it is written.
+#[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
+pub(super) struct ListenerSection {
+    #[serde(default, deserialize_with = "parse_listen_address")]
+    listen: Option<SocketAddr>,
+    tls: Option<TlsConfig>,
+    plain_text: Option<PlainTextOptIn>,
+    connections_max: Option<usize>,
+    units_max: Option<u64>,
+}
+
+/// What the section `[cluster]` lets a listener's section leave out.
+#[derive(Clone, Copy)]
+pub(super) struct ListenerDefaults {
+    pub(super) listen: Option<SocketAddr>,
+    /// The node can issue its own certificate.
+    pub(super) has_secret: bool,
+}
+
+/// One listener. It must have exactly one of `tls` and `plain_text`.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListenerConfig {
     /// An IP address of this machine, or `0.0.0.0` or `[::]` for all of them, and a port.
-    #[serde(deserialize_with = "parse_listen_address")]
     pub listen: SocketAddr,
     tls: Option<TlsConfig>,
     plain_text: Option<PlainTextOptIn>,
@@ -31,18 +49,19 @@ pub struct ListenerConfig {
 }
 
 /// Certificates of one listener. The files are watched, so a renewed certificate needs no restart.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+/// Without the three files, the node uses the certificate that it issues to itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TlsConfig {
     /// The CA certificates (PEM). One of them must have issued this node's certificate and those of
     /// clients.
-    ca: std::path::PathBuf,
+    ca: Option<PathBuf>,
     /// This node's certificate, followed by the intermediate certificates up to the CA (PEM).
-    certificate: std::path::PathBuf,
+    certificate: Option<PathBuf>,
     /// The certificate's key (PEM); readable by the node's user only.
-    key: std::path::PathBuf,
+    key: Option<PathBuf>,
     /// Revoked certificates: the CAs' revocation lists (CRL, PEM or DER), or fingerprints.
-    revoked: Option<std::path::PathBuf>,
+    pub revoked: Option<PathBuf>,
     /// If true, engines and HTTP clients need a certificate. Admins and peers always need one.
     require_client_certificate: Option<bool>,
 }
@@ -52,6 +71,39 @@ pub struct TlsConfig {
 enum PlainTextOptIn {
     #[serde(rename = "on loopback only")]
     OnLoopbackOnly,
+}
+
+impl ListenerSection {
+    pub(super) fn complete(
+        self,
+        kind: ListenerKind,
+        defaults: ListenerDefaults,
+    ) -> Result<ListenerConfig, InvalidConfig> {
+        let Self { listen, mut tls, mut plain_text, connections_max, units_max } = self;
+        let listener = kind.as_str();
+        let listen =
+            listen.or(defaults.listen).ok_or(InvalidConfig::NoListenAddress { listener })?;
+        if tls.is_none() && plain_text.is_none() && defaults.listen.is_some() {
+            let is_http = matches!(kind, ListenerKind::Http | ListenerKind::Dashboard);
+            if is_http && listen.ip().is_loopback() {
+                plain_text = Some(PlainTextOptIn::OnLoopbackOnly);
+            } else if defaults.has_secret {
+                tls = Some(TlsConfig::default());
+            } else {
+                return Err(InvalidConfig::NoSecret { listener });
+            }
+        }
+        if let Some(TlsConfig { ca, certificate, key, .. }) = &tls {
+            let files = [("ca", ca), ("certificate", certificate), ("key", key)];
+            let is_self_issued =
+                defaults.has_secret && files.iter().all(|(_, file)| file.is_none());
+            if let Some((key, _)) = files.iter().find(|(_, file)| file.is_none() && !is_self_issued)
+            {
+                return Err(InvalidConfig::NoTlsFile { listener, key });
+            }
+        }
+        Ok(ListenerConfig { listen, tls, plain_text, connections_max, units_max })
+    }
 }
 
 impl ListenerConfig {
@@ -75,19 +127,19 @@ impl ListenerConfig {
         self.units_max
     }
 
-    /// How the listener's connections are protected. `open` opens its certificate files.
+    /// How the listener's connections are protected. `open` opens its certificates.
     ///
     /// # Errors
     /// A file can't be used now.
     pub fn transport(
         &self,
         kind: ListenerKind,
-        open: impl FnOnce(TlsFiles) -> Result<Arc<Credentials>, TlsError>,
+        open: impl FnOnce(&TlsConfig) -> Result<Arc<Credentials>, TlsError>,
     ) -> Result<Transport, TlsError> {
         let Some(tls) = &self.tls else {
             return Ok(Transport::PlainText);
         };
-        ServerTls::from_credentials(kind, &open(tls.files())?, self.requires_client_certificate())
+        ServerTls::from_credentials(kind, &open(tls)?, self.requires_client_certificate())
             .map(Transport::Tls)
     }
 
@@ -134,8 +186,8 @@ impl ListenerConfig {
     /// Makes relative file paths start at `directory`.
     pub(super) fn resolve_paths(&mut self, directory: &Path) {
         if let Some(tls) = &mut self.tls {
-            let files = [&mut tls.ca, &mut tls.certificate, &mut tls.key];
-            for file in files.into_iter().chain(&mut tls.revoked) {
+            let files = [&mut tls.ca, &mut tls.certificate, &mut tls.key, &mut tls.revoked];
+            for file in files.into_iter().flatten() {
                 *file = directory.join(&file);
             }
         }
@@ -143,14 +195,19 @@ impl ListenerConfig {
 }
 
 impl TlsConfig {
+    /// `None`: the node issues the certificate to itself.
     #[must_use]
-    pub fn files(&self) -> TlsFiles {
-        TlsFiles {
-            ca: self.ca.clone(),
-            certificate: self.certificate.clone(),
-            key: self.key.clone(),
+    pub fn files(&self) -> Option<TlsFiles> {
+        Some(TlsFiles {
+            ca: self.ca.clone()?,
+            certificate: self.certificate.clone()?,
+            key: self.key.clone()?,
             revoked: self.revoked.clone(),
-        }
+        })
+    }
+
+    pub(super) fn paths(&self) -> impl Iterator<Item = &PathBuf> {
+        [&self.ca, &self.certificate, &self.key, &self.revoked].into_iter().flatten()
     }
 }
 
@@ -160,9 +217,9 @@ const MAX_CONNECTIONS_LIMIT: usize = 1_000_000;
 /// Deserializes `listen`, with an error that shows valid examples.
 fn parse_listen_address<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
-) -> Result<SocketAddr, D::Error> {
+) -> Result<Option<SocketAddr>, D::Error> {
     let text = String::deserialize(deserializer)?;
-    text.parse().map_err(|_| {
+    text.parse().map(Some).map_err(|_| {
         serde::de::Error::custom(format!(
             "`{text}` is not an address to listen on: expected IP:PORT, such as 127.0.0.1:7400, \
              0.0.0.0:7400 or [::]:7400"

@@ -4,33 +4,44 @@
 //! that depend on each other. Relative paths start at the file's own directory. The documented
 //! example is `deploy/node.example.toml`.
 
+mod cluster;
 mod error;
+mod file;
 mod listener;
 mod settings;
+mod vendor_key;
 
-use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 
+pub(crate) use cluster::host_of;
+pub use cluster::{ClusterConfig, Machine};
 pub use error::{ConfigError, InvalidConfig};
+pub use file::{DEFAULT_ADMIN_PORT, DEFAULT_ENGINES_PORT};
 use leasehold_core::id::{Address, NodeId, NodeName, ProcessId, ShortText, SiteName};
 use leasehold_core::ledger::SupportedLevels;
 use leasehold_core::ledger::command::{Announcement, Provenance};
 use leasehold_core::time::Timings;
-use leasehold_transport::{ListenerKind, TlsFiles};
+use leasehold_storage::DataDirectory;
+use leasehold_transport::ListenerKind;
 use leasehold_types::file_text::{self, has_unexpanded_tilde};
 use leasehold_vendor_client::CloudSettings;
 pub use listener::{ListenerConfig, TlsConfig};
 use serde::Deserialize;
 pub use settings::{DefaultValue, Setting};
+pub use vendor_key::{VendorKeyError, read_vendor_key};
 
+use self::file::ConfigFile;
 use crate::calendar::Calendar;
+use crate::formation::Formation;
 use crate::host::collect_host_info;
+use crate::random::random;
 
 /// The whole configuration of a node.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeConfig {
     pub node: NodeSettings,
+    /// `None`: operators found and join the cluster, and give each node its certificate.
+    pub cluster: Option<ClusterConfig>,
     /// Where engines (the licensed programs) check out license units (gRPC).
     pub engines: ListenerConfig,
     /// Where operators are served (gRPC).
@@ -43,26 +54,21 @@ pub struct NodeConfig {
     pub dashboard: Option<ListenerConfig>,
     /// Durations that the whole cluster agrees on. These values are used only if this node
     /// bootstraps a cluster.
-    #[serde(default)]
     pub timings: Timings,
-    #[serde(default)]
     pub snapshots: SnapshotPolicy,
     /// This node's connection to the vendor, if it needs special settings.
-    #[serde(default)]
     pub cloud: CloudSettings,
-    #[serde(default)]
     pub log: LogConfig,
-    #[serde(default)]
     pub audit: AuditConfig,
 }
 
 /// Which node this is.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeSettings {
     /// At least 1, unique in the cluster, and never used again for another data directory.
-    id: NonZeroU64,
-    /// For logs and tables. The default is `node-<id>`.
+    id: NodeId,
+    pub id_source: IdSource,
+    /// For logs and tables. Without a list of members, the default is `node-<id>`.
     name: Option<NodeName>,
     /// The data center that the node is in.
     pub site: SiteName,
@@ -77,9 +83,21 @@ pub struct NodeSettings {
     admin_address: Option<Address>,
     /// The customer's time zone, such as `Europe/Berlin`. It decides to which day usage is
     /// assigned.
-    #[serde(default = "utc")]
     time_zone: String,
 }
+
+/// Where a node's id comes from. The first of these that has one counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IdSource {
+    Configuration,
+    DataDirectory,
+    Certificate,
+    /// The node has never run. Its data directory will record the id.
+    Random,
+}
+
+/// Random ids have nine digits. JSON has ids as numbers, and JavaScript rounds much larger ones.
+const RANDOM_IDS: std::ops::Range<u64> = 100_000_000..1_000_000_000;
 
 fn utc() -> String {
     "UTC".to_owned()
@@ -158,29 +176,72 @@ impl NodeConfig {
     /// # Errors
     /// As [`NodeConfig::load`], without the file's name.
     pub fn parse(text: &str, directory: &Path) -> Result<Self, InvalidConfig> {
-        let mut config: Self = toml::from_str(text).map_err(|error| {
+        Self::parse_for(&Machine::local(), text, directory)
+    }
+
+    /// Like [`NodeConfig::parse`], for a node on `machine`.
+    ///
+    /// # Errors
+    /// As [`NodeConfig::parse`].
+    pub fn parse_for(
+        machine: &Machine,
+        text: &str,
+        directory: &Path,
+    ) -> Result<Self, InvalidConfig> {
+        let file: ConfigFile = toml::from_str(text).map_err(|error| {
             let offset = error.span().map_or(0, |span| span.start);
             let error = error.to_string().trim_end().to_owned();
             let hint = file_text::explain_parse_error(text, offset, &error);
             let section = settings::misplaced_key_hint(&error).unwrap_or_default();
             InvalidConfig::Syntax(error + &hint + &section)
         })?;
+        let mut config = file.complete(machine)?;
         config.validate()?;
         config.reject_tilde_paths(directory)?;
         config.resolve_paths(directory);
+        if config.node.id_source != IdSource::Configuration {
+            (config.node.id, config.node.id_source) = config.find_id()?;
+        }
         Ok(config)
+    }
+
+    /// The id of a node whose configuration has none. A directory or a certificate that can't be
+    /// read is passed over here, because it stops the start with a better message.
+    fn find_id(&self) -> Result<(NodeId, IdSource), InvalidConfig> {
+        if let Ok(Some(id)) = DataDirectory::read_node(&self.node.data_dir) {
+            return Ok((id, IdSource::DataDirectory));
+        }
+        let files = self.peers.as_ref().unwrap_or(&self.engines).tls().and_then(TlsConfig::files);
+        if let Some(id) = files.and_then(|files| files.certified_node()).filter(|id| id.0 > 0) {
+            return Ok((id, IdSource::Certificate));
+        }
+        let bits = u64::from_le_bytes(random().map_err(|_| InvalidConfig::NoRandomId)?);
+        let id = RANDOM_IDS.start + bits % (RANDOM_IDS.end - RANDOM_IDS.start);
+        Ok((NodeId(id), IdSource::Random))
+    }
+
+    /// Reads the vendor's keys, and returns what the node needs to form its cluster. `None` without a
+    /// section `[cluster]`.
+    ///
+    /// # Errors
+    /// A key can't be read.
+    pub fn formation(&self) -> Result<Option<Formation>, VendorKeyError> {
+        let Some(cluster) = &self.cluster else { return Ok(None) };
+        let keys = cluster.trust.iter().map(|file| read_vendor_key(file));
+        Ok(Some(Formation::new(&cluster.members, &keys.collect::<Result<Vec<_>, _>>()?)))
     }
 
     /// Rejects a path such as `~/data`. Only shells expand `~`, so the node would create a folder
     /// named `~`. The path is accepted if such a folder already exists.
     fn reject_tilde_paths(&self, directory: &Path) -> Result<(), InvalidConfig> {
         let listeners = self.listeners().into_iter().filter_map(|(_, listener)| listener.tls());
-        let files = listeners.flat_map(|tls| {
-            let TlsFiles { ca, certificate, key, revoked } = tls.files();
-            [ca, certificate, key].into_iter().chain(revoked)
-        });
-        let other_paths = [self.node.data_dir.clone()].into_iter().chain(self.audit.file.clone());
-        let mut paths = other_paths.chain(files);
+        let files = listeners.flat_map(TlsConfig::paths);
+        let of_cluster = self
+            .cluster
+            .iter()
+            .flat_map(|cluster| cluster.trust.iter().chain(&cluster.secret_file));
+        let other_paths = [&self.node.data_dir].into_iter().chain(&self.audit.file);
+        let mut paths = other_paths.chain(files).chain(of_cluster).cloned();
         match paths.find(|path| has_unexpanded_tilde(path, directory)) {
             Some(path) => Err(InvalidConfig::TildeInPath { path }),
             None => Ok(()),
@@ -193,6 +254,7 @@ impl NodeConfig {
     /// A value is invalid. The error names the field, its value and a valid value.
     pub fn validate(&self) -> Result<(), InvalidConfig> {
         self.node.validate()?;
+        self.cluster.iter().try_for_each(ClusterConfig::validate)?;
         self.timings.validate()?;
         let election_max_ms = self.timings.election_max_ms;
         if election_max_ms < MIN_ELECTION_TIMEOUT_MS {
@@ -289,6 +351,9 @@ impl NodeConfig {
     fn resolve_paths(&mut self, directory: &Path) {
         self.node.data_dir = directory.join(&self.node.data_dir);
         self.cloud.resolve_paths(directory);
+        if let Some(cluster) = &mut self.cluster {
+            cluster.resolve_paths(directory);
+        }
         if let Some(file) = &mut self.audit.file {
             *file = directory.join(&file);
         }
@@ -302,7 +367,7 @@ impl NodeConfig {
 impl NodeSettings {
     #[must_use]
     pub fn id(&self) -> NodeId {
-        NodeId(self.id.get())
+        self.id
     }
 
     #[must_use]

@@ -9,7 +9,11 @@ use std::path::Path;
 use leasehold_core::time::Timings;
 use leasehold_transport::{ListenerKind, ListenerLimits};
 
-use super::{AuditConfig, ListenerConfig, LogConfig, NodeConfig, SnapshotPolicy, utc};
+use super::cluster::default_certificate_lifetime_s;
+use super::{
+    AuditConfig, ClusterConfig, IdSource, ListenerConfig, LogConfig, NodeConfig, SnapshotPolicy,
+    utc,
+};
 
 /// A setting of a node, written as in its configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,6 +55,7 @@ impl NodeConfig {
     #[must_use]
     pub fn settings(&self) -> Vec<Setting> {
         let mut settings = self.node_settings();
+        settings.extend(self.cluster.iter().flat_map(cluster_settings));
         for (kind, listener) in self.listeners() {
             settings.extend(listener_settings(kind, listener));
         }
@@ -90,8 +95,10 @@ impl NodeConfig {
     fn node_settings(&self) -> Vec<Setting> {
         let node = &self.node;
         let mut section = SettingsSection::new("node");
-        section.add_required("id", node.id());
-        section.add_derived("name", Some(quoted(node.name())));
+        // A random id holds only if this process starts the node.
+        let is_known = node.id_source != IdSource::Random;
+        section.add_derived("id", is_known.then(|| node.id()));
+        section.add_derived("name", (is_known || node.name.is_some()).then(|| quoted(node.name())));
         section.add_required("site", quoted(&node.site));
         section.add("time_zone", Some(quoted(&node.time_zone)), Some(quoted(utc())));
         section.add_required("data_dir", quoted_path(&node.data_dir));
@@ -102,6 +109,20 @@ impl NodeConfig {
         section.add_derived("admin_address", admin.map(quoted));
         section.settings
     }
+}
+
+fn cluster_settings(cluster: &ClusterConfig) -> Vec<Setting> {
+    let list = |items: Vec<String>| format!("[{}]", items.join(", "));
+    let mut section = SettingsSection::new("cluster");
+    section.add_required("members", list(cluster.members.iter().map(quoted).collect()));
+    section.add_derived("secret_file", cluster.secret_file.as_deref().map(quoted_path));
+    section
+        .add_required("trust", list(cluster.trust.iter().map(|file| quoted_path(file)).collect()));
+    let hosts = list(cluster.hosts.iter().map(quoted).collect());
+    section.add("hosts", Some(hosts), Some(list(Vec::new())));
+    let lifetime_s = Some(cluster.certificate_lifetime_s);
+    section.add("certificate_lifetime_s", lifetime_s, Some(default_certificate_lifetime_s()));
+    section.settings
 }
 
 fn listener_settings(kind: ListenerKind, listener: &ListenerConfig) -> Vec<Setting> {
@@ -119,11 +140,12 @@ fn listener_settings(kind: ListenerKind, listener: &ListenerConfig) -> Vec<Setti
         return section.settings;
     };
     let mut tls_section = SettingsSection::new(&format!("{}.tls", kind.as_str()));
-    let files = tls.files();
-    tls_section.add_required("ca", quoted_path(&files.ca));
-    tls_section.add_required("certificate", quoted_path(&files.certificate));
-    tls_section.add_required("key", quoted_path(&files.key));
-    tls_section.add("revoked", files.revoked.as_deref().map(quoted_path), None);
+    if let Some(files) = tls.files() {
+        tls_section.add_required("ca", quoted_path(&files.ca));
+        tls_section.add_required("certificate", quoted_path(&files.certificate));
+        tls_section.add_required("key", quoted_path(&files.key));
+    }
+    tls_section.add("revoked", tls.revoked.as_deref().map(quoted_path), None);
     let is_always_required = kind.always_requires_certificate();
     let is_required = is_always_required || listener.requires_client_certificate();
     tls_section.add("require_client_certificate", Some(is_required), Some(is_always_required));
@@ -153,17 +175,16 @@ fn timings_settings(timings: &Timings) -> Vec<Setting> {
 
 /// A minimal configuration, whose list of settings shows which section a key belongs to.
 const CONFIG_WITH_ALL_SECTIONS: &str = r#"
-node = { id = 1, site = "a", data_dir = "a" }
-engines = { listen = "127.0.0.1:1", tls = { ca = "a", certificate = "a", key = "a" } }
-admin = { listen = "127.0.0.1:2", plain_text = "on loopback only" }
-http = { listen = "127.0.0.1:3", plain_text = "on loopback only" }
+node = { id = 1, site = "a", peer_address = "a:1" }
+cluster = { members = ["a:1"], secret_file = "a", trust = ["a"] }
+engines.tls = { ca = "a", certificate = "a", key = "a" }
 "#;
 
 /// Explains the parser's error about a key that is in the wrong section.
 pub(super) fn misplaced_key_hint(error: &str) -> Option<String> {
     let (_, rest) = error.split_once("unknown field `")?;
     let (key, _) = rest.split_once('`')?;
-    let settings = toml::from_str::<NodeConfig>(CONFIG_WITH_ALL_SECTIONS).ok()?.settings();
+    let settings = NodeConfig::parse(CONFIG_WITH_ALL_SECTIONS, Path::new("")).ok()?.settings();
     let section = settings.into_iter().find(|setting| setting.key == key)?.section;
     Some(format!("\n{key} belongs to the section [{section}]"))
 }

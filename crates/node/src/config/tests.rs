@@ -2,6 +2,11 @@
 //! helpful error. Most tests replace one piece of [`MINIMAL_CONFIG`], and check parts of the
 //! message.
 
+use leasehold_core::id::Incarnation;
+use leasehold_local_cluster::ca::{
+    DevelopmentCertificates, ValidityPeriod, write_development_certificates,
+};
+
 use super::*;
 
 const EXAMPLE: &str = include_str!("../../../../deploy/node.example.toml");
@@ -21,6 +26,20 @@ plain_text = "on loopback only"
 listen = "[::1]:0"
 plain_text = "on loopback only"
 "#;
+
+const LISTED_CONFIG: &str = "
+[node]
+site = 'east'
+[cluster]
+members = ['a.example', 'b.example:9', 'c.example']
+secret_file = 'cluster.secret'
+trust = ['vendor.public.pem']
+";
+
+fn parse_on(host_name: &str, text: &str) -> Result<NodeConfig, InvalidConfig> {
+    let machine = Machine { host_name: host_name.to_owned(), has_address: |_| false };
+    NodeConfig::parse_for(&machine, text, Path::new("/etc/leasehold"))
+}
 
 fn parse(text: &str) -> Result<NodeConfig, InvalidConfig> {
     NodeConfig::parse(text, Path::new("/etc/leasehold"))
@@ -42,19 +61,80 @@ fn assert_contains(message: &str, expected: &[&str]) {
 }
 
 #[test]
-fn the_nodes_of_the_compose_file_are_valid_and_differ() {
+fn the_nodes_of_the_compose_file_find_their_entries_in_one_list() {
     let texts = [
-        include_str!("../../../../deploy/docker/nodes/east-1.toml"),
-        include_str!("../../../../deploy/docker/nodes/west-1.toml"),
-        include_str!("../../../../deploy/docker/nodes/central-1.toml"),
+        ("east-1", include_str!("../../../../deploy/docker/nodes/east-1.toml")),
+        ("west-1", include_str!("../../../../deploy/docker/nodes/west-1.toml")),
+        ("central-1", include_str!("../../../../deploy/docker/nodes/central-1.toml")),
     ];
-    let configs = texts.map(|text| parse(text).unwrap());
-    let ids: std::collections::BTreeSet<u64> =
-        configs.iter().map(|config| config.node.id().0).collect();
-    assert_eq!(ids.len(), configs.len());
-    for config in configs {
-        assert_eq!(config.peer_address(), format!("{}.example:7402", config.node.name()));
+    let clusters = texts.map(|(name, text)| {
+        let config = parse_on(&format!("{name}.example"), text).unwrap();
+        assert_eq!(config.node.name().as_str(), name);
+        config.cluster.unwrap()
+    });
+    assert!(clusters.iter().all(|cluster| *cluster == clusters[0]));
+}
+
+#[test]
+fn a_list_of_members_gives_names_addresses_and_listeners() {
+    let config = parse_on("b", LISTED_CONFIG).unwrap();
+    let addresses = config.advertised_addresses_by_key();
+    let addresses: Vec<&str> = addresses.iter().map(|(_, address)| address.as_str()).collect();
+    assert_eq!(addresses, ["b.example:7400", "b.example:7401", "b.example:9"]);
+    let describe = |config: &NodeConfig| -> Vec<String> {
+        let listeners = config.listeners().into_iter();
+        listeners
+            .map(|(_, listener)| format!("{} {}", listener.listen, listener.tls().is_some()))
+            .collect()
+    };
+    let expected =
+        ["0.0.0.0:7400 true", "0.0.0.0:7401 true", "127.0.0.1:7403 false", "0.0.0.0:9 true"];
+    assert_eq!(describe(&config), expected);
+
+    let more = "[http]\nlisten = '0.0.0.0:7403'\n[engines.tls]\nrequire_client_certificate = true";
+    let config = parse_on("b", &format!("{LISTED_CONFIG}{more}")).unwrap();
+    assert!(config.http.tls().is_some() && config.engines.requires_client_certificate());
+}
+
+#[test]
+fn a_mistake_around_the_list_of_members_is_named() {
+    for (from, to, expected) in [
+        ("b.example", "d.example", "host name b is not in cluster.members"),
+        ("[node]", "[node]\npeer_address = 'b.example:7402'", "is not in cluster.members"),
+        ("secret_file", "# secret_file", "add cluster.secret_file"),
+        ("['vendor.public.pem']", "[]", "cluster.trust is empty"),
+        ("[node]", "[node]\ntrust = []", "trust belongs to the section [cluster]"),
+        ("[node]", "[admin.tls]\nca = 'ca.pem'\n[node]", "admin.tls.certificate is missing"),
+    ] {
+        let error = parse_on("b", &LISTED_CONFIG.replacen(from, to, 1)).unwrap_err();
+        assert_contains(&error.to_string(), &[expected]);
     }
+}
+
+#[test]
+fn a_missing_id_comes_from_the_directory_or_the_certificate_or_by_chance() {
+    let home = tempfile::tempdir().unwrap();
+    let text = EXAMPLE.replace("\nid = 1\n", "\n").replace("/var/lib/leasehold", "data");
+    let find_id = || {
+        let NodeSettings { id, id_source, .. } =
+            NodeConfig::parse(&text, home.path()).unwrap().node;
+        (id.0, id_source)
+    };
+    let (id, source) = find_id();
+    assert_eq!((id.to_string().len(), source), (9, IdSource::Random));
+
+    let certificates = DevelopmentCertificates {
+        nodes: vec![(NodeId(5), "east-1".to_owned())],
+        clients: Vec::new(),
+        hosts: Vec::new(),
+        validity: ValidityPeriod::days(1),
+    };
+    write_development_certificates(&home.path().join("certs"), &certificates).unwrap();
+    assert_eq!(find_id(), (5, IdSource::Certificate));
+
+    let incarnation = Incarnation([1; 16]);
+    DataDirectory::open_for_development(&home.path().join("data"), NodeId(6), incarnation).unwrap();
+    assert_eq!(find_id(), (6, IdSource::DataDirectory));
 }
 
 #[test]
@@ -95,7 +175,7 @@ fn relative_paths_start_at_the_files_directory() {
     assert_eq!(config.node.name().as_str(), "node-7");
     let example = parse(EXAMPLE).unwrap();
     let tls = example.admin.tls().expect("TLS");
-    assert_eq!(tls.files().key, Path::new("/etc/leasehold/certs/east-1-key.pem"));
+    assert_eq!(tls.files().unwrap().key, Path::new("/etc/leasehold/certs/east-1-key.pem"));
 }
 
 #[test]

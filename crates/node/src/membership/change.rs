@@ -22,7 +22,9 @@ use leasehold_core::ledger::command::{
 use leasehold_core::ledger::{Ledger, SupportedLevels};
 use tokio::time::Instant;
 
-use super::{Membership, MembershipChange, MembershipError, refused, unavailable, with_order};
+use super::{
+    Membership, MembershipChange, MembershipError, Predecessor, refused, unavailable, with_order,
+};
 
 /// A learner that lags by at most this many entries has caught up. A busy cluster writes as many in
 /// less than a second.
@@ -48,6 +50,7 @@ impl Membership {
         node: NodeId,
         peer: Peer,
         order: OperatorOrder,
+        predecessor: Predecessor,
     ) -> Result<Generation, MembershipError> {
         let _change_guard = self.change_lock.lock().await;
         self.require_ready_leader()?;
@@ -70,6 +73,9 @@ impl Membership {
         }
         let levels = self.call_back(cluster, node, &peer).await?;
         self.require_level_supported(node, levels)?;
+        if predecessor == Predecessor::Replace {
+            self.remove_predecessor(node, &peer).await?;
+        }
         if admission == AdmissionProgress::New {
             let Peer { site, name, .. } = peer.clone();
             let admitted =
@@ -220,7 +226,11 @@ impl Membership {
     }
 
     /// Removes a node from the ledger, and then from Raft.
-    async fn remove(&self, node: NodeId, order: OperatorOrder) -> Result<(), MembershipError> {
+    pub(super) async fn remove(
+        &self,
+        node: NodeId,
+        order: OperatorOrder,
+    ) -> Result<(), MembershipError> {
         let status = self.consensus.committed_status();
         let is_last_voter = status.voters.len() == 1 && status.voters.contains_key(&node);
         if is_last_voter {

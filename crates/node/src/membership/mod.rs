@@ -1,6 +1,7 @@
 //! Cluster membership. This file has the join protocol. The submodules have the leader's side of
 //! all changes (`change`), their routing (`forward`), background repair (`reconcile`),
-//! leadership transfer (`succession`) and how a node learns of its removal (`removal_check`).
+//! leadership transfer (`succession`), members that lost their disk (`replacement`), and how a node
+//! learns of its removal (`removal_check`).
 //!
 //! ```text
 //!  operator ─ join via M ─▶ new node ── Describe ──▶ M            which cluster, who leads
@@ -25,6 +26,7 @@ mod change;
 mod forward;
 mod reconcile;
 mod removal_check;
+mod replacement;
 mod succession;
 
 use std::collections::BTreeMap;
@@ -39,12 +41,14 @@ use leasehold_core::ledger::command::{Command, OperatorOrder};
 use leasehold_core::ledger::{Level, SupportedLevels};
 use leasehold_proto::internal::v1 as wire;
 use leasehold_proto::internal::v1::membership_client::MembershipClient;
-use leasehold_storage::MembershipStore;
+use leasehold_storage::{MembershipState, MembershipStore};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
 
+pub use self::replacement::Predecessor;
 use crate::actors::node_context::NodeContext;
+use crate::formation::Formation;
 pub use crate::peers::MembershipChange;
 use crate::peers::{DialError, Dialer};
 use crate::purpose::Purpose;
@@ -129,12 +133,22 @@ impl Membership {
         via: &str,
         order: &OperatorOrder,
     ) -> Result<ClusterId, MembershipError> {
+        self.join_as(via, order, Predecessor::Keep).await
+    }
+
+    /// Like [`Membership::join`], and says what becomes of a member that has this node's address.
+    pub(crate) async fn join_as(
+        &self,
+        via: &str,
+        order: &OperatorOrder,
+        predecessor: Predecessor,
+    ) -> Result<ClusterId, MembershipError> {
         let mut directory = self.directory.lock().await;
         self.refuse_in_development()?;
         if self.peer.address.is_empty() {
             return Err(refused("this node has no section [peers]: the others could not reach it"));
         }
-        let description = self.fetch_description(via).await?;
+        let description = self.fetch_description(via, None).await?;
         let cluster =
             <[u8; 16]>::try_from(&description.cluster_id[..]).map(ClusterId).map_err(|_| {
                 refused(format!(
@@ -152,7 +166,7 @@ impl Membership {
         // result, it must neither bootstrap a cluster nor vote, even after a restart.
         directory.begin_joining(cluster).map_err(|error| refused(error.to_string()))?;
         self.consensus.set_membership_state(directory.membership_state());
-        let result = self.request_join(cluster, &description, order).await;
+        let result = self.request_join(cluster, &description, order, predecessor).await;
         match result {
             Ok(generation) => {
                 directory
@@ -173,11 +187,21 @@ impl Membership {
         result.map(|_| cluster)
     }
 
+    /// Forgets a request to join that got no answer. That is safe, because a node that has accepted
+    /// a log entry is a member, and stays one.
+    pub(crate) async fn abandon_join(&self) -> Result<(), MembershipError> {
+        let mut directory = self.directory.lock().await;
+        directory.abort_joining().map_err(|error| unavailable(error.to_string()))?;
+        self.consensus.set_membership_state(directory.membership_state());
+        Ok(())
+    }
+
     async fn request_join(
         &self,
         cluster: ClusterId,
         description: &wire::DescribeResponse,
         order: &OperatorOrder,
+        predecessor: Predecessor,
     ) -> Result<Generation, MembershipError> {
         let request = wire::JoinRequest {
             cluster_id: cluster.0.to_vec().into(),
@@ -188,6 +212,7 @@ impl Membership {
             incarnation: self.peer.incarnation.0.to_vec().into(),
             by: order.by.to_string(),
             reason: order.reason.to_string(),
+            replaces_predecessor: predecessor == Predecessor::Replace,
         };
         let leader = Some(NodeId(description.leader));
         let client = self.connect(&description.leader_address, leader, JOIN_TIMEOUT).await;
@@ -333,12 +358,16 @@ impl Membership {
         Ok(())
     }
 
-    /// Asks the node at an address which cluster it belongs to, and who leads there.
+    /// Asks the node at an address which cluster it belongs to, and who leads there. `expected` is
+    /// this node's cluster, if that has a member at the address.
     async fn fetch_description(
         &self,
         address: &str,
+        expected: Option<ClusterId>,
     ) -> Result<wire::DescribeResponse, MembershipError> {
-        let request = wire::DescribeRequest { node_id: self.node.0 };
+        let expected_cluster_id =
+            expected.map(|cluster| cluster.0.to_vec().into()).unwrap_or_default();
+        let request = wire::DescribeRequest { node_id: self.node.0, expected_cluster_id };
         let response = self.connect(address, None, JOIN_TIMEOUT).await?.describe(request).await;
         response.map(tonic::Response::into_inner).map_err(|status| {
             // A status has a `source` only if the connection failed, not if the other node sent it.
@@ -377,12 +406,17 @@ impl Membership {
         let leader_address = leader.and_then(|leader| self.consensus.address(leader));
         // A node that is still joining names no cluster, because it doesn't know yet whether it was
         // admitted.
-        let member_of = self.consensus.membership_state().generation().map(|(cluster, _)| cluster);
+        let state = self.consensus.membership_state();
+        let listed_members = self.context.formation.iter().flat_map(Formation::members);
+        let member_of = state.generation().map(|(cluster, _)| cluster);
         wire::DescribeResponse {
             cluster_id: member_of.map(|cluster| cluster.0.to_vec().into()).unwrap_or_default(),
             leader: leader.map_or(0, |leader| leader.0),
             leader_address: leader_address.unwrap_or_default(),
             is_removed,
+            node_id: self.node.0,
+            is_fresh: state == MembershipState::Fresh && self.consensus.recent_caller().is_none(),
+            listed_members: listed_members.map(ToString::to_string).collect(),
         }
     }
 }

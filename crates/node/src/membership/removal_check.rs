@@ -54,6 +54,8 @@ impl Membership {
     /// if there is no such member, or no quick answer.
     pub(crate) async fn describe_member(&self, node: NodeId) -> Option<wire::DescribeResponse> {
         let address = self.consensus.address(node)?;
-        tokio::time::timeout(DESCRIBE_TIMEOUT, self.fetch_description(&address)).await.ok()?.ok()
+        let description =
+            self.fetch_description(&address, self.consensus.membership_state().cluster());
+        tokio::time::timeout(DESCRIBE_TIMEOUT, description).await.ok()?.ok()
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use leasehold_consensus::{
     ExpectedPeer, PeerChannelError, PeerChannelFactory, PeerGrpcChannel, box_channel,
 };
-use leasehold_transport::{Connector, PeerConnector};
+use leasehold_transport::{Connector, PeerConnectError, PeerConnector, TlsFault};
 use tokio::time::timeout;
 use tonic::codegen::StdError;
 use tonic::transport::{Endpoint, Error};
@@ -28,6 +28,26 @@ pub enum DialError {
     InvalidAddress { address: String },
     #[error("no connection to {address}: {}", describe_cause(.source))]
     NoConnection { address: String, source: Error },
+}
+
+impl DialError {
+    /// The error without the address.
+    pub(crate) fn cause(&self) -> String {
+        match self {
+            Self::InvalidAddress { .. } => self.to_string(),
+            Self::NoConnection { source, .. } => describe_cause(source),
+        }
+    }
+
+    /// Why the TLS handshake has failed. `None` for other errors.
+    pub(crate) fn tls_fault(&self) -> Option<TlsFault> {
+        let mut causes =
+            std::iter::successors(std::error::Error::source(self), |cause| (*cause).source());
+        match causes.find_map(|cause| cause.downcast_ref())? {
+            PeerConnectError::Connect(error) => error.tls_fault(),
+            PeerConnectError::WrongPeer(_) => None,
+        }
+    }
 }
 
 /// How a node reaches others by their addresses.

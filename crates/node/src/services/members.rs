@@ -4,14 +4,14 @@
 //! work.
 
 use leasehold_consensus::{Peer, node_removed_status};
-use leasehold_core::id::{Address, Incarnation, NodeId, ShortText};
+use leasehold_core::id::{Address, ClusterId, Incarnation, NodeId, ShortText};
 use leasehold_core::ledger::command::{Command, OperatorOrder, Proposer};
 use leasehold_proto::internal::v1 as wire;
 use leasehold_proto::internal::v1::membership_server::Membership as MembershipRpc;
 use tonic::{Extensions, Request, Response, Status};
 
 use crate::actors::node_context::propose_error_to_status;
-use crate::membership::Membership;
+use crate::membership::{Membership, Predecessor};
 use crate::peers::{MembershipChange, decode, encode, parse_field};
 use crate::services::peers::{PeerService, peer_certificate};
 
@@ -57,6 +57,9 @@ impl MembershipRpc for MembershipService {
         let stated_id = Some(request.get_ref().node_id).filter(|node| *node != 0).map(NodeId);
         let certificate = peer_certificate(request.extensions());
         let caller = self.peers.context.consensus.check_caller(certificate.as_ref(), stated_id)?;
+        if let Ok(cluster) = request.get_ref().expected_cluster_id[..].try_into() {
+            self.peers.context.consensus.note_caller(ClusterId(cluster));
+        }
         Ok(Response::new(self.membership.describe_cluster(caller).await))
     }
 
@@ -85,7 +88,9 @@ impl MembershipRpc for MembershipService {
             incarnation,
         };
         let order = order_from_wire(&join.by, &join.reason);
-        let generation = self.membership.admit(node, peer, order).await?;
+        let predecessor =
+            if join.replaces_predecessor { Predecessor::Replace } else { Predecessor::Keep };
+        let generation = self.membership.admit(node, peer, order, predecessor).await?;
         tracing::info!(%node, "a node has joined the cluster");
         Ok(Response::new(wire::JoinResponse { generation: generation.0.to_vec().into() }))
     }

@@ -13,6 +13,7 @@ use leasehold_admin::doctor::{Doctor, DoctorSettings};
 use leasehold_admin::http::{self, HttpState};
 use leasehold_admin::service::AdminService;
 use leasehold_admin::service::dashboard::DashboardService;
+use leasehold_admin::service::recovery::RecoveryService;
 use leasehold_clock::Clock;
 use leasehold_dashboard::SessionStore;
 use leasehold_node::actors::audit::unusable_outputs;
@@ -24,8 +25,8 @@ use leasehold_node::member::Member;
 use leasehold_node::services::licensing::LicensingService;
 use leasehold_node::services::peers::peer_certificate;
 use leasehold_transport::{
-    Connector, Credentials, FairSemaphore, Listener, ListenerKind, OpenFileBudget,
-    RecentRejections, TlsError, TlsFiles,
+    Connector, FairSemaphore, Listener, ListenerKind, OpenFileBudget, RecentRejections,
+    validate_revocation_file,
 };
 use leasehold_vendor_client::{RejectedProxyCredentials, VendorClient};
 use tonic_health::pb::health_server::{Health, HealthServer};
@@ -52,7 +53,7 @@ impl Listeners {
     pub(super) fn bind(
         config: &mut NodeConfig,
     ) -> Result<(Self, Certificates, Connector), StartError> {
-        let mut certificates = Certificates::new(config.node.data_dir.clone());
+        let mut certificates = Certificates::new(config);
         // Build the connector before the listeners. It loads the node's certificate, and checks
         // that other nodes would accept it. A listener that is configured with the same files then
         // reuses the checked certificate.
@@ -61,8 +62,7 @@ impl Listeners {
             config.listeners().into_iter().map(|(kind, listener)| listener.limits(kind));
         let open_files = OpenFileBudget::divide(configured_limits, RESERVED_FILE_DESCRIPTORS);
         let mut bind = |kind, listener: &mut ListenerConfig| {
-            let transport =
-                listener.transport(kind, |files| certificates.open_for_listener(kind, files))?;
+            let transport = listener.transport(kind, |tls| certificates.open(kind, tls))?;
             let limits = open_files.scale_limits(listener.limits(kind));
             let bound = Listener::bind(kind, listener.listen, transport, limits)?;
             tracing::info!(listener = kind.as_str(), address = %bound.address(), "this node is listening");
@@ -142,7 +142,9 @@ impl Listeners {
         });
         let doctor = DoctorService { doctor: Doctor::new(member.context.clone(), self.doctor) };
         if let Some(listener) = self.peers {
-            let routes = member.peer_services(peer_certificate).add_service(doctor.for_peers());
+            let backups = RecoveryService::new(member.context.clone(), member.membership.clone());
+            let routes = member.peer_services(peer_certificate);
+            let routes = routes.add_service(doctor.for_peers()).add_service(backups.for_peers());
             let watchdog = stages.watchdog.clone();
             stages.services.spawn("peers", |stop| {
                 watchdog.watch("peers", routes::serve_peers(listener, routes, stop))
@@ -186,23 +188,26 @@ impl Listeners {
 /// problems: a running node could restart despite them.
 ///
 /// # Errors
-/// A certificate can't be used, so the node would not start.
-pub fn check_files(config: &NodeConfig) -> Result<Vec<String>, TlsError> {
+/// A certificate or a key can't be used, so the node would not start.
+pub fn check_files(config: &NodeConfig) -> Result<Vec<String>, StartError> {
+    config.formation()?;
     let mut problems = BTreeSet::new();
     // A bad certificate revocation list is not fatal, because a node falls back to the lists that
     // it used before. So report it, and check the other files without it.
-    let mut without_bad_revocations = |files: TlsFiles| match files.validate_revocation_file() {
-        Ok(()) => files,
-        Err(error) => {
+    let mut without_bad_revocations = |tls: &TlsConfig| {
+        let mut tls = tls.clone();
+        if let Some(Err(error)) = tls.revoked.as_deref().map(validate_revocation_file) {
             problems.insert(error.to_string());
-            TlsFiles { revoked: None, ..files }
+            tls.revoked = None;
         }
+        tls
     };
+    let mut certificates = Certificates::read_only(config);
     if let Some(tls) = config.peers.as_ref().and_then(ListenerConfig::tls) {
-        Credentials::open_for_node(without_bad_revocations(tls.files()), config.node.id())?;
+        certificates.open(ListenerKind::Peers, &without_bad_revocations(tls))?;
     }
     for (kind, listener) in config.listeners() {
-        listener.transport(kind, |files| Credentials::open(without_bad_revocations(files)))?;
+        listener.transport(kind, |tls| certificates.open(kind, &without_bad_revocations(tls)))?;
     }
     // Clients verify the certificate against the host that the node advertises.
     for (key, address) in config.advertised_addresses_by_key() {
@@ -213,7 +218,7 @@ pub fn check_files(config: &NodeConfig) -> Result<Vec<String>, TlsError> {
         };
         let host = address.rsplit_once(':').map_or(&address[..], |(host, _)| host);
         let tls = listener.and_then(ListenerConfig::tls);
-        if let Some(files) = tls.map(TlsConfig::files)
+        if let Some(files) = tls.and_then(TlsConfig::files)
             && matches!(files.is_valid_for_host(host), Ok(false))
         {
             let certificate = files.certificate.display();

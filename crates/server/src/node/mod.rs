@@ -29,7 +29,7 @@ use leasehold_core::entitlement::Entitlement;
 use leasehold_host::Watchdog;
 use leasehold_node::address_check::AddressChecker;
 use leasehold_node::certificates::Certificates;
-use leasehold_node::config::NodeConfig;
+use leasehold_node::config::{NodeConfig, VendorKeyError};
 use leasehold_node::dependencies::Dependency;
 use leasehold_node::member::Member;
 use leasehold_node::peers::Dialer;
@@ -59,6 +59,8 @@ pub enum StartError {
     Tls(#[from] TlsError),
     #[error(transparent)]
     Bind(#[from] BindError),
+    #[error("cluster.trust")]
+    VendorKey(#[from] VendorKeyError),
     #[error(
         "the data directory was restored, but this node is not alone in its cluster: as far as it \
          knows, the members are {members:?}. The others know what this node has forgotten. Remove \
@@ -194,6 +196,9 @@ impl Node {
         let engine_connector = certificates.engine_connector(&config.engines);
         let address_checker =
             AddressChecker::new(&config, member.context.observations.clone(), engine_connector);
+        if let Some(formation) = member.formation_task(config.timings) {
+            stages.edge.spawn("formation", |stop| formation.run(stop));
+        }
         stages.spawn_background_tasks(
             monitor,
             health,

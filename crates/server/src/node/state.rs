@@ -47,6 +47,7 @@ pub(super) async fn open_state(
 ) -> Result<OpenedState, StartError> {
     let node = config.node.id();
     let process = ProcessId(random()?);
+    let formation = config.formation()?;
     let (mut directory, options) = match *mode {
         StartMode::Production(options) => (open_directory(config, options)?, options),
         StartMode::Development(_) => (open_development_directory(config)?, StartOptions::default()),
@@ -92,6 +93,7 @@ pub(super) async fn open_state(
         consensus,
         dialer,
         directory: directory.clone(),
+        formation,
     };
     let announcement = Announcement {
         has_stale_start_flag: ignored_flag.is_some(),

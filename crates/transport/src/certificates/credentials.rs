@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use x509_parser::time::ASN1Time;
 
 use crate::certificates::files::{CredentialBytes, CredentialPaths, CredentialReader, TlsError};
+use crate::certificates::issuer::{Callers, CertificateIssuer};
 use crate::certificates::material::{TlsMaterial, format_utc};
 use crate::certificates::source::PemSource;
 
@@ -107,6 +108,21 @@ impl Credentials {
         Self::load(CredentialReader::from_paths(files.into()), Some(node))
     }
 
+    /// Opens credentials that `issuer` makes. Of `files`, only the revocation lists are read, and
+    /// the other paths stand in messages.
+    ///
+    /// # Errors
+    /// If the issuer fails, or the revocation lists can't be used now.
+    pub fn from_issuer(
+        issuer: Arc<dyn CertificateIssuer>,
+        callers: Callers,
+        files: CredentialPaths,
+    ) -> Result<Arc<Self>, TlsError> {
+        let mut reader = CredentialReader::from_paths(files);
+        reader.issuer = Some((issuer, callers));
+        Self::load(reader, None)
+    }
+
     fn load(reader: CredentialReader, node: Option<NodeId>) -> Result<Arc<Self>, TlsError> {
         let (contents, revocation_error) = reader.read_at_start()?;
         if let Some(error) = revocation_error {
@@ -133,6 +149,12 @@ impl Credentials {
     #[must_use]
     pub fn files(&self) -> &CredentialPaths {
         &self.reader.paths
+    }
+
+    /// Whose certificates these credentials accept. `None`: those of every CA in their file.
+    #[must_use]
+    pub fn callers(&self) -> Option<Callers> {
+        self.reader.issuer.as_ref().map(|(_, callers)| *callers)
     }
 
     /// The health of the files. It is bad while a read hangs or fails, or the files are rejected.

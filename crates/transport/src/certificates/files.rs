@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::{fmt, io};
 
 use leasehold_types::names::NodeId;
@@ -12,6 +13,8 @@ use rustls::pki_types::ServerName;
 use rustls::server::ParsedCertificate;
 use serde::Deserialize;
 
+use crate::certificates::identity::Identity;
+use crate::certificates::issuer::{Callers, CertificateIssuer, IssuedCredentials};
 use crate::certificates::pem::parse_certificates;
 use crate::certificates::revocation::RevocationSet;
 use crate::certificates::source::{PemSource, may_be_secret, redacted};
@@ -47,14 +50,21 @@ impl TlsFiles {
         Ok(name.is_ok_and(|name| verify_server_name(&certificate, &name).is_ok()))
     }
 
-    /// Checks that the revocation file, if there is one, can be read and parsed.
-    ///
-    /// # Errors
-    /// The revocation lists can't be used.
-    pub fn validate_revocation_file(&self) -> Result<(), TlsError> {
-        let Some(file) = &self.revoked else { return Ok(()) };
-        RevocationSet::parse(file, &read_file(file)?).map(drop)
+    /// The node that the certificate names. `None` if it names none, or can't be read.
+    #[must_use]
+    pub fn certified_node(&self) -> Option<NodeId> {
+        let contents = read_file(&self.certificate).ok()?;
+        let chain = parse_certificates(&self.certificate, &contents).ok()?;
+        Identity::from_certificate(&chain[0]).ok()?.node
     }
+}
+
+/// Checks that a file with revoked certificates can be read and parsed.
+///
+/// # Errors
+/// The revocation lists can't be used.
+pub fn validate_revocation_file(file: &Path) -> Result<(), TlsError> {
+    RevocationSet::parse(file, &read_file(file)?).map(drop)
 }
 
 /// The same files for a program that may have no certificate of its own, such as a license client.
@@ -154,12 +164,16 @@ pub enum TlsError {
     CriticalExtension { file: PathBuf, extension: String },
     #[error("{} can't be used", file.display())]
     Refused { file: PathBuf, source: rustls::Error },
+    #[error(transparent)]
+    NotIssued(Box<dyn std::error::Error + Send + Sync>),
 }
 
 /// What the files held at one moment, to compare with what they hold later.
 #[derive(PartialEq, Eq)]
 pub(crate) struct CredentialBytes {
     pub(crate) ca: Vec<u8>,
+    /// The CAs of servers, if they are not those in `ca`.
+    pub(crate) server_ca: Option<Vec<u8>>,
     /// The contents of the certificate file and of the key file, in this order.
     pub(crate) certificate_and_key: Option<(Vec<u8>, Vec<u8>)>,
     pub(crate) revoked: Option<Vec<u8>>,
@@ -170,11 +184,13 @@ pub(crate) struct CredentialReader {
     pub(crate) paths: CredentialPaths,
     /// What the program gave as bytes. Each has a name in `paths`, which stands for it in messages.
     in_memory: BTreeMap<PathBuf, Vec<u8>>,
+    /// If there is an issuer, only the revocation lists come from a file.
+    pub(crate) issuer: Option<(Arc<dyn CertificateIssuer>, Callers)>,
 }
 
 impl CredentialReader {
     pub(crate) fn from_paths(paths: CredentialPaths) -> Self {
-        Self { paths, in_memory: BTreeMap::new() }
+        Self { paths, in_memory: BTreeMap::new(), issuer: None }
     }
 
     pub(crate) fn from_sources(ca: PemSource, identity: Option<(PemSource, PemSource)>) -> Self {
@@ -191,7 +207,7 @@ impl CredentialReader {
         let certificate_and_key = identity
             .map(|(certificate, key)| (path_of(certificate, "certificate"), path_of(key, "key")));
         let paths = CredentialPaths { ca, certificate_and_key, revoked: None, revoked_copy: None };
-        Self { paths, in_memory }
+        Self { paths, in_memory, issuer: None }
     }
 
     pub(crate) fn read(&self) -> Result<CredentialBytes, TlsError> {
@@ -220,12 +236,17 @@ impl CredentialReader {
     }
 
     fn read_without_revocations(&self) -> Result<CredentialBytes, TlsError> {
+        if let Some((issuer, callers)) = &self.issuer {
+            let issued = issuer.current().map_err(TlsError::NotIssued)?;
+            return Ok(CredentialBytes::from_issued(issued, *callers));
+        }
         let read = |path| self.in_memory.get(path).cloned().map_or_else(|| read_file(path), Ok);
         let certificate_and_key = match &self.paths.certificate_and_key {
             Some((certificate, key)) => Some((read(certificate)?, read(key)?)),
             None => None,
         };
-        Ok(CredentialBytes { ca: read(&self.paths.ca)?, certificate_and_key, revoked: None })
+        let ca = read(&self.paths.ca)?;
+        Ok(CredentialBytes { ca, server_ca: None, certificate_and_key, revoked: None })
     }
 
     /// Saves the revocation lists that are in use, for [`Self::read_at_start`] to fall back to.
@@ -250,6 +271,18 @@ impl CredentialReader {
                  stop the next start: check the disk"
             );
         }
+    }
+}
+
+impl CredentialBytes {
+    fn from_issued(issued: IssuedCredentials, callers: Callers) -> Self {
+        let IssuedCredentials { node_authorities, client_authorities, certificate, key } = issued;
+        let (ca, server_ca) = match callers {
+            Callers::Nodes => (node_authorities, None),
+            Callers::Clients => (client_authorities, Some(node_authorities.into())),
+        };
+        let certificate_and_key = Some((certificate.into(), key.into()));
+        Self { ca: ca.into(), server_ca, certificate_and_key, revoked: None }
     }
 }
 

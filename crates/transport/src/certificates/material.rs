@@ -18,14 +18,17 @@ use x509_parser::time::ASN1Time;
 
 use crate::certificates::ca;
 use crate::certificates::files::{CredentialBytes, CredentialPaths, TlsError};
-use crate::certificates::pem::{parse_certificates, parse_private_key, warn_if_contains_crls};
+use crate::certificates::pem::{parse_certificates, parse_private_keys, warn_if_contains_crls};
 use crate::certificates::revocation::RevocationSet;
 use crate::{Identity, Role};
 
 /// One version of the TLS files, parsed, and with a certificate whose dates are valid.
 pub(crate) struct TlsMaterial {
     files: CredentialPaths,
+    /// The CAs of clients.
     pub(crate) roots: RootCertStore,
+    /// The CAs of servers, which include the holder if it listens.
+    pub(crate) server_roots: RootCertStore,
     ca_certificates: Vec<CertificateDer<'static>>,
     pub(crate) own: Option<OwnCertificate>,
     pub(crate) revoked: Arc<RevocationSet>,
@@ -54,15 +57,15 @@ impl TlsMaterial {
         if contents.revoked.as_ref() != Some(&contents.ca) {
             warn_if_contains_crls(&files.ca, &contents.ca);
         }
-        let mut roots = RootCertStore::empty();
-        for ca in &ca_certificates {
-            let to_error = |source| TlsError::Refused { file: files.ca.clone(), source };
-            roots.add(ca.clone()).map_err(to_error)?;
-        }
+        let roots = root_store(&files.ca, &ca_certificates)?;
+        let server_roots = match &contents.server_ca {
+            Some(server_ca) => root_store(&files.ca, &parse_certificates(&files.ca, server_ca)?)?,
+            None => roots.clone(),
+        };
         let own = match (&files.certificate_and_key, &contents.certificate_and_key) {
             (Some((file, key_file)), Some((certificate, key))) => {
                 let chain = parse_certificates(file, certificate)?;
-                let key = parse_private_key(key_file, key)?;
+                let key = parse_private_keys(key_file, key)?.swap_remove(0);
                 warn_if_world_readable(key_file);
                 let not_after_unix_s = check_validity_period(file, &chain[0])?;
                 if let Some(node) = node {
@@ -83,7 +86,7 @@ impl TlsMaterial {
         let expiries = chain_expiries(chain, &ca_certificates);
         let files = files.clone();
         let revoked = Arc::new(revoked);
-        Ok(Self { files, roots, ca_certificates, own, revoked, expiries })
+        Ok(Self { files, roots, server_roots, ca_certificates, own, revoked, expiries })
     }
 
     /// Returns the CAs that may grant the admin role, or `None` if all of them may.
@@ -145,6 +148,16 @@ impl TlsMaterial {
             _ => TlsError::Refused { file: certificate, source: error },
         }
     }
+}
+
+fn root_store(file: &Path, cas: &[CertificateDer<'static>]) -> Result<RootCertStore, TlsError> {
+    let mut roots = RootCertStore::empty();
+    for ca in cas {
+        roots
+            .add(ca.clone())
+            .map_err(|source| TlsError::Refused { file: file.to_owned(), source })?;
+    }
+    Ok(roots)
 }
 
 /// The critical extensions that webpki knows: key usage, subject alternative name, basic

@@ -30,21 +30,28 @@ pub fn parse_certificates(
     Ok(certificates)
 }
 
-/// Returns the first key in a file.
-pub(super) fn parse_private_key(
+/// Returns the private keys in the `contents` of a file, in PEM or DER. There is at least one.
+///
+/// # Errors
+/// If the file has no key or an encrypted one, or a part of it is not understood.
+pub fn parse_private_keys(
     file: &Path,
     contents: &[u8],
-) -> Result<PrivateKeyDer<'static>, TlsError> {
+) -> Result<Vec<PrivateKeyDer<'static>>, TlsError> {
     const EXPECTED: &str = "private key";
     let items = parse_items(file, contents, EXPECTED)?;
     if items.iter().any(|item| matches!(item, CredentialFileItem::EncryptedKey)) {
         return Err(TlsError::EncryptedKey { file: file.to_owned() });
     }
-    let first_key = items.iter().find_map(|item| {
+    let keys = items.iter().filter_map(|item| {
         let CredentialFileItem::Key(key) = item else { return None };
         Some(key.clone_key())
     });
-    first_key.ok_or_else(|| missing_item_error(file, &items, EXPECTED))
+    let keys: Vec<_> = keys.collect();
+    if keys.is_empty() {
+        return Err(missing_item_error(file, &items, EXPECTED));
+    }
+    Ok(keys)
 }
 
 /// Logs a warning if the CA file contains revocation lists (CRLs). Programs with OpenSSL use them

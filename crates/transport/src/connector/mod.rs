@@ -37,7 +37,7 @@ use crate::certificates::files::{CredentialPaths, TlsError};
 use crate::certificates::material::{OwnCertificate, TlsMaterial};
 use crate::certificates::revocation::RevocationSet;
 use crate::connection::Socket;
-use crate::crypto_provider;
+use crate::{TlsFault, crypto_provider};
 
 /// How long a new connection waits for the certificate files, before it uses their last contents.
 /// The SDKs' default connect timeout is 1 s, so most of that time is left even if a mount hangs.
@@ -105,14 +105,14 @@ impl ConnectorError {
     /// Whether the server's certificate is for other hosts than the one in the address.
     #[must_use]
     pub fn is_wrong_host(&self) -> bool {
-        let Self::Handshake { source, .. } = self else { return false };
-        let cause = source.get_ref().and_then(|cause| cause.downcast_ref());
-        matches!(
-            cause,
-            Some(rustls::Error::InvalidCertificate(
-                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }
-            ))
-        )
+        self.tls_fault() == Some(TlsFault::WrongHost)
+    }
+
+    /// Why the TLS handshake has failed. `None` for other errors.
+    #[must_use]
+    pub fn tls_fault(&self) -> Option<TlsFault> {
+        let Self::Handshake { source, .. } = self else { return None };
+        TlsFault::from_handshake_error(source)
     }
 }
 
@@ -313,7 +313,7 @@ fn client_config(
     material: &TlsMaterial,
     own: Option<&OwnCertificate>,
 ) -> Result<ClientConfig, TlsError> {
-    let roots = Arc::new(material.roots.clone());
+    let roots = Arc::new(material.server_roots.clone());
     let verifier = WebPkiServerVerifier::builder_with_provider(roots, crypto_provider())
         .build()
         .map_err(|error| material.invalid_ca_error(&error))?;

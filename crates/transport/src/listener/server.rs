@@ -212,7 +212,7 @@ fn verify_own_certificate(material: &TlsMaterial, own: &OwnCertificate) -> Resul
         .and_then(|parsed| {
             rustls::client::verify_server_cert_signed_by_trust_anchor(
                 &parsed,
-                &material.roots,
+                &material.server_roots,
                 intermediates,
                 UnixTime::now(),
                 algorithms.all,

@@ -397,8 +397,8 @@ async fn a_revocation_list_is_in_force_whatever_else_the_file_contains() {
     for (format, first, second) in rows {
         let file = issuer.path("both");
         std::fs::write(&file, [first, second].concat()).unwrap();
+        leasehold_transport::validate_revocation_file(&file).expect(format);
         let files = TlsFiles { revoked: Some(file), ..node.clone() };
-        files.validate_revocation_file().expect(format);
         let admin_server = GreetingServer::tls(ListenerKind::Admin, files, limits());
         let error = fetch_greeting(admin_server.address, &admin).await.expect_err(format);
         assert!(error.contains("CertificateRevoked"), "{format}: {error}");

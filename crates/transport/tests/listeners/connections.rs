@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
+use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_transport::{
     CertificateRejection, ConnectionTimeouts, Connector, CredentialPaths, Credentials, Identity,
     Listener, ListenerKind, ListenerLimits, NO_FREE_CONNECTIONS, PeerConnector, PeerInfo,
@@ -36,13 +36,13 @@ use crate::support::{
 /// A CA that issues certificates, and the directory for their files.
 struct CertificateIssuer {
     directory: TempDir,
-    ca: DevelopmentCa,
+    ca: CertificateAuthority,
 }
 
 impl CertificateIssuer {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let ca = DevelopmentCa::create("test authority", ValidityPeriod::days(2)).unwrap();
+        let ca = CertificateAuthority::create("test authority", ValidityPeriod::days(2)).unwrap();
         std::fs::write(directory.path().join("ca.pem"), ca.pem()).unwrap();
         Self { directory, ca }
     }
@@ -571,7 +571,7 @@ async fn a_client_with_a_revoked_certificate_is_rejected_and_its_open_connection
 #[tokio::test]
 async fn every_list_in_the_file_is_in_force_and_belongs_to_the_key_that_signed_it() {
     let issuer = CertificateIssuer::new();
-    let renewed = DevelopmentCa::create("test authority", ValidityPeriod::days(2)).unwrap();
+    let renewed = CertificateAuthority::create("test authority", ValidityPeriod::days(2)).unwrap();
     let admin = issuer.issue(Role::Admin, "admin", &[], ValidityPeriod::days(1));
     let certificate = read_certificate(&admin);
     let (_, parsed) = x509_parser::parse_x509_certificate(&certificate).unwrap();

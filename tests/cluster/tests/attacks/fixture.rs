@@ -14,7 +14,7 @@ use leasehold_cluster_tests::{
     CallPattern, Cluster, ClusterSettings, EngineGroup, assert_no_loss_or_over_issue, cpu_time,
     http_get, parse_metric, sleep_for, wait_for_running_calls,
 };
-use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
+use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_transport::{Identity, Role};
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -47,7 +47,7 @@ const UNNOTICEABLE_WAIT: Duration = Duration::from_millis(100);
 pub(crate) struct AttackFixture {
     cluster: Cluster,
     /// A second CA that the node trusts, with which tests can issue certificates.
-    extra_ca: DevelopmentCa,
+    extra_ca: CertificateAuthority,
     engines: EngineGroup,
     _serial_guard: MutexGuard<'static, ()>,
 }
@@ -98,8 +98,8 @@ impl AttackFixture {
     async fn start(settings: ClusterSettings) -> Self {
         let serial_guard = SERIAL_LOCK.lock().await;
         let mut cluster = Cluster::prepare(settings);
-        let extra_ca =
-            DevelopmentCa::create("Of thieves", ValidityPeriod::days(1)).expect("an authority");
+        let extra_ca = CertificateAuthority::create("Of thieves", ValidityPeriod::days(1))
+            .expect("an authority");
         cluster.trust_ca(&extra_ca);
         cluster.form(1, &ENTITLED).await;
         let config = cluster.engine_config(&[1], "");

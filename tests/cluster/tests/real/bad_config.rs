@@ -10,7 +10,7 @@ use leasehold_cluster_tests::{
     Cluster, ClusterSettings, NodeLayout, StartupFailure, expect_startup_failure,
 };
 use leasehold_core::id::NodeId;
-use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
+use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_transport::Identity;
 
 /// Prepares the files of a node with a valid configuration, without starting it.
@@ -132,7 +132,8 @@ async fn the_error_for_an_unusable_certificate_names_its_file() {
     let failure = expect_startup_failure(&layout.config_path()).await;
     assert_refused("another's key", &layout, &failure, &["node-1-key.pem", "is not the key of"]);
 
-    let other_ca = DevelopmentCa::create("Another authority", ValidityPeriod::days(1)).unwrap();
+    let other_ca =
+        CertificateAuthority::create("Another authority", ValidityPeriod::days(1)).unwrap();
     let day = Duration::from_secs(86_400);
     let expired =
         ValidityPeriod { from: SystemTime::now() - 2 * day, until: SystemTime::now() - day };

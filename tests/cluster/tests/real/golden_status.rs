@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use leasehold_cluster_tests::{CliOutput, Cluster, ClusterSettings, run_cli, wait_until};
-use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
+use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_proto::v1;
 use leasehold_transport::{Identity, Role};
 
@@ -84,7 +84,7 @@ async fn the_status_of_a_joining_node_is_as_recorded() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_error_for_an_expired_certificate_of_an_operator_is_as_recorded() {
     let mut cluster = Cluster::start(ClusterSettings::quick(), 1, &ENTITLED).await;
-    let ca = DevelopmentCa::create("Renewed", ValidityPeriod::days(30)).unwrap();
+    let ca = CertificateAuthority::create("Renewed", ValidityPeriod::days(30)).unwrap();
     cluster.trust_ca(&ca);
     let day = Duration::from_secs(86_400);
     let now = SystemTime::now();

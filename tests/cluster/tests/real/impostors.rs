@@ -8,7 +8,7 @@ use std::time::Duration;
 use leasehold_cluster_tests::{Cluster, ClusterSettings, NodeLayout, fetch_metric, wait_until};
 use leasehold_consensus::testing::max_term_vote_request;
 use leasehold_core::id::{ClusterId, NodeId};
-use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
+use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_proto::internal::v1 as internal;
 use leasehold_proto::internal::v1::membership_client::MembershipClient;
 use leasehold_proto::internal::v1::raft_client::RaftClient;
@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 #[tokio::test(flavor = "multi_thread")]
 async fn a_vote_in_the_highest_term_and_a_certificate_of_another_cluster_are_refused() {
     let mut cluster = Cluster::prepare(ClusterSettings::quick());
-    let ca = DevelopmentCa::create("Own", ValidityPeriod::days(1)).unwrap();
+    let ca = CertificateAuthority::create("Own", ValidityPeriod::days(1)).unwrap();
     let ca_file = cluster.path("certs").join("ca.pem");
     let trusted_cas = std::fs::read_to_string(&ca_file).unwrap() + &ca.pem();
     std::fs::write(&ca_file, &trusted_cas).unwrap();

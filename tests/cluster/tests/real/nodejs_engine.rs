@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use leasehold_cluster_tests::{Cluster, ClusterSettings, sleep_checkout_ttl};
-use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
+use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_transport::{Identity, Role};
 
 use crate::examples::{ENTITLED, ExampleEngine};
@@ -24,7 +24,7 @@ async fn calls_of_engines_in_javascript_outlive_restarts_a_kill_and_all_certific
     cluster.start_node(1);
     cluster.wait_until_ready(1).await;
     // All nodes trust both CAs before any node uses a certificate of the new one.
-    let new_ca = DevelopmentCa::create("Renewed", ValidityPeriod::days(30)).unwrap();
+    let new_ca = CertificateAuthority::create("Renewed", ValidityPeriod::days(30)).unwrap();
     cluster.trust_ca(&new_ca);
     for id in 1..=3 {
         cluster.process(id).send_sighup();
@@ -45,7 +45,7 @@ async fn calls_of_engines_in_javascript_outlive_restarts_a_kill_and_all_certific
     assert_eq!(summary.moved, 10, "every call moved to another node");
 }
 
-fn write_engine_certificate(certs: &Path, ca: &DevelopmentCa) {
+fn write_engine_certificate(certs: &Path, ca: &CertificateAuthority) {
     let identity = Identity::new(Role::Engine, "engine");
     let subject =
         CertificateSubject { identity, hosts: vec![], validity: ValidityPeriod::days(30) };

@@ -13,7 +13,7 @@ use leasehold_cluster_tests::{
     sleep_checkout_ttl, wait_for_running_calls, wait_until,
 };
 use leasehold_core::id::NodeId;
-use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
+use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_proto::v1;
 use leasehold_proto::v1::licensing_client::LicensingClient;
 use leasehold_transport::Identity;
@@ -42,7 +42,7 @@ async fn renewed_certificates_close_no_connection_and_invalid_ones_do_not_replac
     let use_log = engines.use_log().clone();
     wait_for_running_calls(&use_log, CALLS, TIMEOUT).await;
 
-    let new_ca = DevelopmentCa::create("Renewed", ValidityPeriod::days(30)).unwrap();
+    let new_ca = CertificateAuthority::create("Renewed", ValidityPeriod::days(30)).unwrap();
     let trusts_new_ca = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(new_ca.pem()));
     let engines_port = cluster.layout(1).ports.engines;
     assert!(
@@ -106,7 +106,7 @@ async fn assert_invalid_certificate_is_rejected(cluster: &mut Cluster) {
 async fn a_node_warns_of_a_peers_one_day_certificate_only_in_its_last_hours() {
     const HOUR: Duration = Duration::from_secs(3_600);
     let mut cluster = Cluster::start(ClusterSettings::quick(), 2, &ENTITLED).await;
-    let ca = DevelopmentCa::create("Renewed", ValidityPeriod::days(30)).unwrap();
+    let ca = CertificateAuthority::create("Renewed", ValidityPeriod::days(30)).unwrap();
     cluster.trust_ca(&ca);
     cluster.process(1).send_sighup();
     for (hours_left, expected) in [(5, 1), (23, 0)] {
@@ -141,14 +141,14 @@ async fn refused_reloads(http: SocketAddr, purpose: &str) -> u64 {
 }
 
 /// Replaces the certificate of node `id` by one of this CA.
-pub(crate) fn write_certificate(cluster: &Cluster, id: u64, ca: &DevelopmentCa) {
+pub(crate) fn write_certificate(cluster: &Cluster, id: u64, ca: &CertificateAuthority) {
     write_certificate_valid_for(cluster, id, ca, ValidityPeriod::days(30));
 }
 
 fn write_certificate_valid_for(
     cluster: &Cluster,
     id: u64,
-    ca: &DevelopmentCa,
+    ca: &CertificateAuthority,
     validity: ValidityPeriod,
 ) {
     let name = format!("node-{id}");

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use leasehold_cluster_tests::{Cluster, ClusterSettings, sleep_checkout_ttl, sleep_for};
 use leasehold_conformance::SdkRunner;
-use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
+use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_transport::{Identity, Role};
 use tokio::runtime::Handle;
 
@@ -107,7 +107,7 @@ async fn rolling_restart(cluster: &mut Cluster) {
 /// Rotates the CA as in production: trust both CAs, replace all certificates, and drop the old CA.
 async fn replace_all_certificates(cluster: &mut Cluster) {
     let validity = ValidityPeriod::days(30);
-    let new_ca = DevelopmentCa::create("Renewed", validity).unwrap();
+    let new_ca = CertificateAuthority::create("Renewed", validity).unwrap();
     let certs = cluster.path("certs");
     let reload = async |cluster: &mut Cluster| {
         (1..=3).for_each(|id| cluster.process(id).send_sighup());

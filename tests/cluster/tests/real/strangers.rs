@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
 
 use leasehold_cluster_tests::{Cluster, ClusterSettings, EngineGroup, fetch_metric, wait_until};
-use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
+use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_proto::internal::v1 as internal;
 use leasehold_proto::internal::v1::membership_client::MembershipClient;
 use leasehold_proto::internal::v1::raft_client::RaftClient;
@@ -36,7 +36,7 @@ async fn a_certificate_opens_only_the_ports_of_its_role() {
     for name in ["engine", "admin"] {
         let channel = channel(ports.peers, cluster.client_tls(name));
         let response =
-            MembershipClient::new(channel).describe(internal::DescribeRequest { node_id: 0 }).await;
+            MembershipClient::new(channel).describe(internal::DescribeRequest::default()).await;
         response.expect_err("not a peer");
     }
     let ca = std::fs::read(cluster.path("certs").join("ca.pem")).unwrap();
@@ -56,13 +56,14 @@ async fn a_certificate_opens_only_the_ports_of_its_role() {
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_that_are_expired_or_of_another_authority_are_refused() {
     let mut cluster = Cluster::prepare(ClusterSettings::standard());
-    let trusted_ca = DevelopmentCa::create("Own", ValidityPeriod::days(1)).unwrap();
+    let trusted_ca = CertificateAuthority::create("Own", ValidityPeriod::days(1)).unwrap();
     cluster.trust_ca(&trusted_ca);
     cluster.form(1, &ENTITLED).await;
     let ports = cluster.layout(1).ports;
     // It has the name of the cluster's own CA, so only its key differs.
     let untrusted_ca =
-        DevelopmentCa::create("Leasehold development authority", ValidityPeriod::days(1)).unwrap();
+        CertificateAuthority::create("Leasehold development authority", ValidityPeriod::days(1))
+            .unwrap();
     let day = Duration::from_secs(86_400);
     let expired =
         ValidityPeriod { from: SystemTime::now() - 2 * day, until: SystemTime::now() - day };

@@ -13,6 +13,9 @@ use leasehold_core::time::Moment;
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::membership::Membership;
 use leasehold_node::recovery::Survivor;
+use leasehold_node::services::peers::peer_certificate;
+use leasehold_proto::internal::v1 as internal;
+use leasehold_proto::internal::v1::own_backup_server::{OwnBackup, OwnBackupServer};
 use leasehold_proto::v1;
 use leasehold_proto::v1::recovery_server::Recovery;
 use tonic::{Request, Response, Status};
@@ -33,6 +36,12 @@ impl RecoveryService {
     #[must_use]
     pub fn new(context: NodeContext, membership: Membership) -> Self {
         Self { context, survivor: Survivor { membership } }
+    }
+
+    /// The internal service, for the listener that other nodes connect to.
+    #[must_use]
+    pub fn for_peers(self) -> OwnBackupServer<Self> {
+        OwnBackupServer::new(self)
     }
 
     fn require_production(&self) -> Result<(), Status> {
@@ -93,6 +102,29 @@ impl Recovery for RecoveryService {
             .resume(wire::parse_recovery(recovery)?, wire::parse_choice(choice)?, order)
             .await?;
         Ok(Response::new(v1::ResumeSurvivorResponse {}))
+    }
+}
+
+/// Whoever has a node's certificate can read its ledger anyway. So the node's user needs no other
+/// certificate for a backup, and no key of an operator has to lie on the machine.
+#[tonic::async_trait]
+impl OwnBackup for RecoveryService {
+    async fn save_own_backup(
+        &self,
+        request: Request<internal::SaveOwnBackupRequest>,
+    ) -> Result<Response<internal::SaveOwnBackupResponse>, Status> {
+        let certificate = peer_certificate(request.extensions());
+        let own_id = Some(self.context.node);
+        // Without TLS, any user of the machine could call.
+        if certificate.is_none() {
+            return Err(Status::permission_denied(
+                "the listener [peers] has no TLS: save the backup as an operator, without --config",
+            ));
+        }
+        self.context.consensus.check_caller(certificate.as_ref(), own_id)?;
+        let saved = self.save_backup(Request::new(v1::SaveBackupRequest {})).await?.into_inner();
+        tracing::info!("this node's own user has saved a backup");
+        Ok(Response::new(internal::SaveOwnBackupResponse { saved: Some(saved) }))
     }
 }
 

@@ -13,7 +13,7 @@ use leasehold_cluster_tests::{
 };
 use leasehold_core::entitlement::LicenseSet;
 use leasehold_core::id::NodeId;
-use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
+use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_local_cluster::vendor::production_set;
 use leasehold_proto::v1;
 use leasehold_transport::Identity;
@@ -77,7 +77,7 @@ fn set_ending_in(days: i64) -> LicenseSet {
 async fn alerts_on_certificates_fire_before_and_after_one_expires() {
     let cluster = Cluster::start(cluster_settings(), 1, &[(FEATURE, 5)]).await;
     let mut monitored = MonitoredCluster::new(cluster, 1);
-    let ca = DevelopmentCa::create("Renewed", ValidityPeriod::days(300)).unwrap();
+    let ca = CertificateAuthority::create("Renewed", ValidityPeriod::days(300)).unwrap();
     monitored.cluster.trust_ca(&ca);
     renew_certificate(&mut monitored.cluster, &ca, 5 * DAY);
     monitored
@@ -98,7 +98,11 @@ async fn alerts_on_certificates_fire_before_and_after_one_expires() {
 }
 
 /// Gives node 1 a certificate that expires after `remaining_validity`, and makes the node load it.
-fn renew_certificate(cluster: &mut Cluster, ca: &DevelopmentCa, remaining_validity: Duration) {
+fn renew_certificate(
+    cluster: &mut Cluster,
+    ca: &CertificateAuthority,
+    remaining_validity: Duration,
+) {
     let now = SystemTime::now();
     let subject = CertificateSubject {
         identity: Identity::for_node(NodeId(1), "node-1"),
@@ -197,6 +201,6 @@ async fn report_usage(cluster: &mut Cluster, overrun_ms: u64) {
 
 /// The TLS settings of a client that does not trust the cluster's CA.
 fn tls_with_other_ca() -> ClientTlsConfig {
-    let ca = DevelopmentCa::create("Another", ValidityPeriod::days(1)).unwrap();
+    let ca = CertificateAuthority::create("Another", ValidityPeriod::days(1)).unwrap();
     ClientTlsConfig::new().ca_certificate(tonic::transport::Certificate::from_pem(ca.pem()))
 }

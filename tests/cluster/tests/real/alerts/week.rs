@@ -10,7 +10,7 @@ use leasehold_cluster_tests::{
     CallPattern, Cluster, ClusterSettings, EngineGroup, assert_no_loss_or_over_issue, fetch_metric,
     run_admin, sleep_for, wait_for_running_calls, wait_until,
 };
-use leasehold_local_cluster::ca::{DevelopmentCa, ValidityPeriod};
+use leasehold_local_cluster::ca::{CertificateAuthority, ValidityPeriod};
 use leasehold_local_cluster::vendor::{backup_set, production_set};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -58,7 +58,7 @@ async fn an_ordinary_week_sends_no_alert() {
     restart(&mut cluster, 2).await;
     run_admin(&mut cluster, 1, &["site", "resume", "site-2"]).await;
     cluster.install_sets(sets().iter().flat_map(|set| set_with_renewal(set, 5)).collect()).await;
-    let ca = DevelopmentCa::create("Renewed", ValidityPeriod::days(300)).unwrap();
+    let ca = CertificateAuthority::create("Renewed", ValidityPeriod::days(300)).unwrap();
     cluster.trust_ca(&ca);
     for id in 1..=3 {
         write_certificate(&cluster, id, &ca);

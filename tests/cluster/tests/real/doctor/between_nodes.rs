@@ -8,7 +8,7 @@
 use std::fs;
 
 use leasehold_cluster_tests::{Cluster, SOLD_UNITS};
-use leasehold_local_cluster::ca::{DevelopmentCa, ValidityPeriod};
+use leasehold_local_cluster::ca::{CertificateAuthority, ValidityPeriod, open_development_ca};
 use serde_json::json;
 
 use super::DoctorOutput;
@@ -75,9 +75,9 @@ async fn check_closed_port_and_wrong_certificates(cluster: &mut Cluster) {
     run.assert_failed((1, "3"), "connection", "the port is closed", repair);
     run.assert_passed(1, "2");
 
-    let cluster_ca = DevelopmentCa::open(&cluster.layout(3).certificates_dir).unwrap();
+    let cluster_ca = open_development_ca(&cluster.layout(3).certificates_dir).unwrap();
     let firewall_ca =
-        DevelopmentCa::create("Inspecting Firewall", ValidityPeriod::days(1)).unwrap();
+        CertificateAuthority::create("Inspecting Firewall", ValidityPeriod::days(1)).unwrap();
     let cases = [
         (
             &firewall_ca,

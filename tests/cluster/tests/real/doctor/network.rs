@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 use leasehold_cluster_tests::{
     Cluster, ClusterSettings, NetworkMode, run_cli, run_command, wait_until,
 };
-use leasehold_local_cluster::ca::{CertificateSubject, DevelopmentCa, ValidityPeriod};
+use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_transport::{Identity, Role};
 use tokio::net::UdpSocket;
 
@@ -115,7 +115,7 @@ pub(super) fn expired_validity() -> ValidityPeriod {
 /// Issues a certificate for `host`. Returns the nginx directives that serve it.
 pub(super) fn nginx_certificate_lines(
     directory: &Path,
-    ca: &DevelopmentCa,
+    ca: &CertificateAuthority,
     host: &str,
     validity: ValidityPeriod,
 ) -> String {

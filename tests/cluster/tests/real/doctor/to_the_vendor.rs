@@ -10,7 +10,7 @@ use std::fs;
 use leasehold_cluster_tests::{
     Cluster, SOLD_UNITS, enroll, leasehold_program, run_admin, vendor_key,
 };
-use leasehold_local_cluster::ca::{DevelopmentCa, ValidityPeriod};
+use leasehold_local_cluster::ca::{CertificateAuthority, ValidityPeriod};
 use leasehold_local_cluster::license_node::LicenseNode;
 use leasehold_local_cluster::vendor::production_set;
 
@@ -149,7 +149,7 @@ async fn each_refusal_of_a_proxy_is_named_with_its_repair() {
 /// Starts an enrolled node, its License Node, and the servers behind the URLs above.
 async fn start_cluster_and_servers() -> (Cluster, LicenseNode, ProxyProcess) {
     let mut cluster = Cluster::prepare(cluster_settings(1));
-    let ca = DevelopmentCa::create("Vendor", ValidityPeriod::days(1)).unwrap();
+    let ca = CertificateAuthority::create("Vendor", ValidityPeriod::days(1)).unwrap();
     fs::write(cluster.path("vendor-ca.pem"), ca.pem()).unwrap();
     configure_vendor_access(&mut cluster, "");
     let clock_offset_file = cluster.path("date");
@@ -169,7 +169,7 @@ async fn start_cluster_and_servers() -> (Cluster, LicenseNode, ProxyProcess) {
     enroll(&mut cluster, &license_node).await;
 
     let firewall_ca =
-        DevelopmentCa::create("Inspecting Firewall", ValidityPeriod::days(1)).unwrap();
+        CertificateAuthority::create("Inspecting Firewall", ValidityPeriod::days(1)).unwrap();
     let proxy_pass = format!("location / {{ proxy_pass http://{HUB}:7500; }}");
     let https_server = |port: u16, ca, validity| {
         let certificate_lines =

@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 
 use anyhow::Context;
-use clap::{Args, Subcommand};
+use clap::Args;
 use leasehold_local_cluster::ca::{
     DevelopmentCertificates, ValidityPeriod, add_development_certificates,
     write_development_certificates, write_separate_certificates,
@@ -15,18 +15,12 @@ use leasehold_types::file_text::parse_output_path;
 use leasehold_types::names::NodeId;
 use serde::Serialize;
 
-use super::print::print_notice;
-use super::{Failure, Output};
-
-#[derive(Debug, Subcommand)]
-pub(super) enum CertsCommand {
-    /// Makes a certificate authority, and certificates for nodes, an operator and an engine. Not
-    /// for production: the authority's private key is among the files.
-    Dev(DevOptions),
-}
+use super::parse_client;
+use crate::cli::print::print_notice;
+use crate::cli::{Failure, Output};
 
 #[derive(Debug, Args)]
-pub(super) struct DevOptions {
+pub(in crate::cli) struct DevOptions {
     /// The folder for the files, which is made if it is missing. No file is overwritten.
     #[arg(long, value_name = "DIR", value_parser = parse_output_path)]
     out: PathBuf,
@@ -61,8 +55,7 @@ struct CertsOutput {
     names: Vec<String>,
 }
 
-pub(super) fn run(command: &CertsCommand, output: Output) -> Result<(), Failure> {
-    let CertsCommand::Dev(options) = command;
+pub(super) fn run(options: &DevOptions, output: Output) -> Result<(), Failure> {
     let nodes = assign_node_ids(&options.node)?;
     warn_of_duplicate_ids(&nodes);
     let clients = options.client.iter().map(|(_, name)| name.clone());
@@ -92,14 +85,6 @@ pub(super) fn run(command: &CertsCommand, output: Output) -> Result<(), Failure>
             options.days
         )
     })
-}
-
-fn parse_client(text: &str) -> Result<(Role, String), String> {
-    let expected = || "expected ROLE=NAME, such as viewer=alice".to_owned();
-    let (role, name) = text.split_once('=').ok_or_else(expected)?;
-    // The role `peer` is for nodes, which get their certificates with `--node`.
-    let role = Role::from_name(role).filter(|role| *role != Role::Peer).ok_or_else(expected)?;
-    Ok((role, name.to_owned()))
 }
 
 /// Two certificates for one node id are allowed, but usually the operator has forgotten an id.

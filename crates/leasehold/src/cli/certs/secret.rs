@@ -1,0 +1,164 @@
+//! `leasehold certs secret | rotate`: writes the three files with a cluster's authorities, which the
+//! crate `leasehold-authority` describes.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, ValueEnum};
+use leasehold_authority::{Authorities, CERTIFICATE_MODE, KEY_MODE, RotationStep};
+use leasehold_transport::{Callers, Role};
+use leasehold_types::file_text::parse_output_path;
+use serde::Serialize;
+
+use super::create_private_folder;
+use super::issue::{CertificateRequest, DEFAULT_DAYS, IssuedFiles, ProfileOptions, is_valid_name};
+use crate::cli::files::replace_file;
+use crate::cli::{Failure, Output};
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct SecretOptions {
+    /// The folder for the files, which is made if it is missing. No file is overwritten.
+    #[arg(long, value_name = "DIR", value_parser = parse_output_path)]
+    out: PathBuf,
+    /// Succeeds without a change if the folder has the files already. For scripts that run again.
+    #[arg(long)]
+    if_missing: bool,
+    #[command(flatten)]
+    profile: ProfileOptions,
+}
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct RotateOptions {
+    /// The step to take. Give cluster.secret to every node before you take the next.
+    step: Step,
+    /// The folder that `leasehold certs secret` has written. Its files are replaced.
+    #[arg(long, value_name = "DIR")]
+    dir: PathBuf,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Step {
+    /// Nodes and clients trust a new secret beside the old one.
+    Add,
+    /// Nodes issue their certificates from the new secret.
+    Switch,
+    /// The old secret is no longer trusted.
+    Retire,
+}
+
+#[derive(Debug, Serialize)]
+struct SecretOutput {
+    #[serde(flatten)]
+    files: AuthorityFiles,
+    /// The certificate of the person who ran the command. `null` without `--host`.
+    administrator: Option<IssuedFiles>,
+}
+
+#[derive(Debug, Serialize)]
+struct AuthorityFiles {
+    secret: PathBuf,
+    authority: PathBuf,
+    ca: PathBuf,
+}
+
+pub(super) fn create(options: &SecretOptions, output: Output) -> Result<(), Failure> {
+    let files = AuthorityFiles::in_folder(&options.out);
+    let paths = [&files.secret, &files.authority, &files.ca];
+    if options.if_missing && paths.iter().all(|file| file.exists()) {
+        let unchanged = SecretOutput { files, administrator: None };
+        return output.print(&unchanged, |_| "unchanged: the files exist\n".to_owned());
+    }
+    if let Some(file) = paths.iter().find(|file| file.exists()) {
+        return Err(Failure::failed(format!(
+            "{} exists, and a running cluster may depend on it. For a new cluster, name another folder",
+            file.display()
+        )));
+    }
+    let authorities = Authorities::generate().map_err(anyhow::Error::from)?;
+    let request = CertificateRequest {
+        role: Role::Admin,
+        name: &user_name(),
+        days: DEFAULT_DAYS,
+        out: None,
+        profile: &options.profile,
+        may_replace: false,
+    };
+    // Everything is checked before the first write, so that a mistake leaves no files.
+    let administrator = options.profile.has_hosts().then(|| request.prepare(&authorities));
+    let administrator = administrator.transpose()?;
+    create_private_folder(&options.out)?;
+    files.write(&authorities)?;
+    let administrator = administrator.map(|prepared| prepared.write()).transpose()?;
+    output.print(&SecretOutput { files, administrator }, |SecretOutput { files, administrator }| {
+        format!(
+            "{}: copy it to each node. Whoever has it can pose as a node\n\
+             {}: keep it safe, and away from the nodes. `leasehold certs issue` needs it\n\
+             {}: give it to engines and to Prometheus\n{}",
+            files.secret.display(),
+            files.authority.display(),
+            files.ca.display(),
+            administrator.as_ref().map(IssuedFiles::text).unwrap_or_default()
+        )
+    })
+}
+
+pub(super) fn rotate(
+    RotateOptions { step, dir }: &RotateOptions,
+    output: Output,
+) -> Result<(), Failure> {
+    let files = AuthorityFiles::in_folder(dir);
+    let read = |file, callers| Authorities::read(file, callers).map_err(anyhow::Error::from);
+    let of_clients = read(&files.authority, Callers::Clients)?;
+    let mut authorities =
+        read(&files.secret, Callers::Nodes)?.with_client_keys(&of_clients).ok_or_else(|| {
+            Failure::failed(format!(
+                "the files in {} are those of different clusters",
+                dir.display()
+            ))
+        })?;
+    let (step, next) = match step {
+        Step::Add => (RotationStep::Add, "Then run `leasehold certs rotate switch`"),
+        Step::Switch => {
+            (RotationStep::Switch, "A minute later, run `leasehold certs rotate retire`")
+        }
+        Step::Retire => (RotationStep::Retire, "The old secret is worthless then"),
+    };
+    authorities.rotate(step).map_err(anyhow::Error::from)?;
+    files.write(&authorities)?;
+    output.print(&files, |AuthorityFiles { secret, ca, .. }| {
+        let for_clients = match step {
+            RotationStep::Switch => String::new(),
+            RotationStep::Add | RotationStep::Retire => {
+                format!(", and {} to each engine, person and Prometheus", ca.display())
+            }
+        };
+        format!(
+            "Copy {} to each node{for_clients}. No node needs a restart. {next}.\n",
+            secret.display()
+        )
+    })
+}
+
+impl AuthorityFiles {
+    fn in_folder(folder: &Path) -> Self {
+        Self {
+            secret: folder.join(Authorities::file_name(Callers::Nodes)),
+            authority: folder.join(Authorities::file_name(Callers::Clients)),
+            ca: folder.join("ca.pem"),
+        }
+    }
+
+    /// The secret comes first, because a repeated step of a rotation writes the others from it.
+    fn write(&self, authorities: &Authorities) -> anyhow::Result<()> {
+        for (file, callers) in [(&self.secret, Callers::Nodes), (&self.authority, Callers::Clients)]
+        {
+            replace_file(file, authorities.secret_pem(callers).as_bytes(), KEY_MODE)?;
+        }
+        replace_file(&self.ca, authorities.public_pem().as_bytes(), CERTIFICATE_MODE)
+    }
+}
+
+/// The name under which the audit trail shows this person.
+fn user_name() -> String {
+    let name = std::env::var("USER").ok().filter(|name| is_valid_name(name));
+    name.unwrap_or_else(|| "admin".to_owned())
+}
