@@ -2,11 +2,12 @@
 # public authorities. It has no shell and no package manager. The script `build` in this folder makes
 # the build context. The build downloads nothing.
 FROM scratch
+LABEL org.opencontainers.image.title="Leasehold" org.opencontainers.image.licenses="Apache-2.0"
 
 # ADD keeps the owners in the archive, so the node's user owns the folders that the node writes to.
 ADD rootfs.tar /
 
-# The user is a number, because the image has no /etc/passwd. This user must be able to read the keys of the certificates.
+# The user is a number, because the image has no /etc/passwd. This user must be able to read the cluster's secret, or its keys.
 USER 10001:10001
 VOLUME /var/lib/leasehold
 # If the process of a removed node ended, Docker would restart it again and again.

@@ -1,0 +1,36 @@
+{{- /* One node.toml for each pod. They differ only in the site. */ -}}
+{{- define "leasehold.config" -}}
+vendor.public.pem: {{ .Values.vendor.publicKey | quote }}
+{{- range $ordinal := until (int .Values.replicas) }}
+{{ include "leasehold.name" $ }}-{{ $ordinal }}.toml: |
+  [node]
+  site = {{ index $.Values.sites (mod $ordinal (len $.Values.sites)) | quote }}
+  time_zone = {{ $.Values.timeZone | quote }}
+  # The volume's own folder belongs to root.
+  data_dir = "/var/lib/leasehold/data"
+
+  [cluster]
+  members = {{ include "leasehold.hosts" $ | splitList "," | toJson }}
+  hosts = {{ prepend $.Values.extraHosts (include "leasehold.domain" $) | toJson }}
+  secret_file = "cluster.secret"
+  trust = ["vendor.public.pem"]
+
+  [http]
+  listen = "0.0.0.0:7403"
+
+  [log]
+  level = {{ $.Values.log.level | quote }}
+  format = {{ $.Values.log.format | quote }}
+  {{- with $.Values.extraConfig }}
+  {{- print "\n" . | nindent 2 }}
+  {{- end }}
+{{- end }}
+{{- end -}}
+
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ include "leasehold.name" . }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "leasehold.labels" . | nindent 4 }}
+data: {{- include "leasehold.config" . | nindent 2 }}

@@ -1,0 +1,47 @@
+{{- /*
+The files that `leasehold certs secret` writes. They are made once: an upgrade, or an install after an
+uninstall, reads them back from the cluster.
+*/ -}}
+{{- if not .Values.secrets.cluster }}
+{{- $name := include "leasehold.name" . }}
+{{- $clusterName := include "leasehold.clusterSecret" . }}
+{{- $authorityName := include "leasehold.authoritySecret" . }}
+{{- $cluster := (lookup "v1" "Secret" .Release.Namespace $clusterName).data }}
+{{- $authority := (lookup "v1" "Secret" .Release.Namespace $authorityName).data }}
+
+{{- if and $cluster (not $authority) }}
+  {{- fail (printf "the Secret %s is missing: create it again with the key authority.secret. To do without it, set secrets.cluster=%s and backup.enabled=false" $authorityName $clusterName) }}
+{{- else if not $cluster }}
+  {{- if or $authority (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
+    {{- fail (printf "the Secret %s is missing, and a new one would lock out the running nodes and all engines: create it again, or name yours in secrets.cluster. For a new cluster, uninstall, and delete the Secret %s" $clusterName $authorityName) }}
+  {{- end }}
+  {{- $suffix := randAlphaNum 16 | sha256sum | trunc 8 }}
+  {{- $nodes := genCA (print "Leasehold node authority " $suffix) 7300 }}
+  {{- $clients := genCA (print "Leasehold client authority " $suffix) 7300 }}
+  {{- $cluster = dict "cluster.secret" (print $nodes.Cert $nodes.Key $clients.Cert | b64enc) "ca.pem" (print $nodes.Cert $clients.Cert | b64enc) }}
+  {{- $authority = dict "authority.secret" (print $clients.Cert $clients.Key $nodes.Cert | b64enc) }}
+{{- end }}
+
+{{- range $secret, $data := dict $clusterName $cluster $authorityName $authority }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $secret }}
+  namespace: {{ $.Release.Namespace | quote }}
+  labels: {{- include "leasehold.labels" $ | nindent 4 }}
+  annotations:
+    helm.sh/resource-policy: keep
+data: {{- toYaml $data | nindent 2 }}
+{{- end }}
+---
+# For engines, which need no access to Secrets.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-ca
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "leasehold.labels" . | nindent 4 }}
+data:
+  ca.pem: {{ get $cluster "ca.pem" | b64dec | quote }}
+{{- end }}

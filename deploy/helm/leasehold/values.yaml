@@ -1,0 +1,161 @@
+# The settings of a Leasehold cluster. With what the vendor gave you, this is enough:
+#
+#   helm install leasehold leasehold-VERSION.tgz --wait \
+#       --set image.repository=REGISTRY/leasehold \
+#       --set-file vendor.publicKey=vendor.public.pem \
+#       --set vendor.url=https://licenses.vendor.example --set vendor.activationCode=CODE
+
+vendor:
+  # Required: the text of the vendor's public key (PEM). The cluster stores it when it forms, so a later
+  # change has no effect.
+  publicKey: ""
+  # The URL of the vendor's License Node, and the one-time activation code. A job enrolls the cluster,
+  # unless it is enrolled already. Without them, no pod is ready until you enroll the cluster or install an
+  # entitlement yourself, so don't use `--wait`.
+  url: ""
+  activationCode: ""
+  # Instead of activationCode: your own Secret, with the key `code`.
+  activationCodeSecret: ""
+
+image:
+  # No public registry has the image. Copy the OCI archive of the release to your own registry.
+  repository: localhost/leasehold
+  # By default, the chart's version. A tag may end in a digest: 1.2.3@sha256:...
+  tag: ""
+  pullPolicy: IfNotPresent
+  # Names of Secrets with the registry's password.
+  pullSecrets: []
+
+# The number of nodes: 3 survive the loss of one, and 5 the loss of two. Change it with `helm upgrade`,
+# because `kubectl scale` doesn't change the list of members. New pods join by themselves, and the others
+# restart one at a time.
+replicas: 3
+# To lower `replicas`, run `leasehold node remove NAME` for the pods with the highest numbers, and name them
+# here, such as [leasehold-3, leasehold-4]. After the upgrade, delete their volume claims.
+removedNodes: []
+
+# The site (data center) of each pod: pod 0 gets the first, pod 1 the second, and the list repeats. Pods have
+# no fixed zone, so [east, west, central] with `spread.zones: required` gives three sites in three zones, but
+# the scheduler decides which zone `east` is. Don't change the site of a pod that has run.
+sites: [main]
+
+# Whether pods must run in different zones and on different machines: `required`, `preferred` or `ignored`.
+# With `required`, a pod stays pending if there is no place for it. A volume keeps its pod in its zone, so
+# decide this before you install.
+spread:
+  zones: preferred
+  machines: preferred
+
+# By default, the chart makes two Secrets at the first install, and keeps them in upgrades and after
+# `helm uninstall`. That needs Helm's `lookup`. With `helm template` or Argo CD, which would make new ones each
+# time, make your own:
+#
+#   leasehold certs secret --out cluster
+#   kubectl create secret generic my-cluster --from-file cluster/cluster.secret --from-file cluster/ca.pem
+#   kubectl create secret generic my-authority --from-file cluster/authority.secret
+secrets:
+  # Your Secret with the keys `cluster.secret` and `ca.pem`. Nodes issue their certificates with it.
+  cluster: ""
+  # Your Secret with the key `authority.secret`, which can issue certificates for administrators. Only the
+  # jobs that enroll and save backups mount it. Without those jobs, you can keep it out of Kubernetes.
+  authority: ""
+
+# Each node's volume. It must keep confirmed writes, so use no network file system. Kubernetes can't change
+# these settings in an upgrade. `helm uninstall` keeps the volumes.
+#
+# Never set a volume back to a snapshot: the node doesn't notice, and the cluster may grant units twice. The
+# chart excludes the volumes from Velero. For another tool, add its labels or annotations.
+persistence:
+  size: 5Gi
+  # By default, the default storage class.
+  storageClass: ""
+  labels: {}
+  annotations: {}
+
+# Backups go to a volume of their own. They contain keys. Snapshots of this volume are safe, and you should
+# copy it to another site.
+backup:
+  enabled: true
+  # Each entry is a CronJob that replaces one file, NAME.backup, so the volume never fills up. A name has at
+  # most 8 letters and digits. Set an entry to null to drop it. Use different minutes, because only one
+  # machine at a time can mount the volume.
+  schedules:
+    hourly: "10 * * * *"
+    daily: "30 2 * * *"
+    weekly: "50 3 * * 0"
+  size: 5Gi
+  storageClass: ""
+  # Your own volume claim, such as one for a file server, instead of the chart's.
+  existingClaim: ""
+
+# Restores a backup after all nodes are lost. No node runs while `file` is set.
+#
+#   1. Run `helm uninstall`, and delete the claims `data-*` of the nodes.
+#   2. Install with `file`. The log of the job `*-restore-*` shows the cluster's id, and what you vouch for.
+#   3. Upgrade with `confirm`, and wait until the new job is complete.
+#   4. Upgrade with an empty `file`. The nodes start, and grant licenses after 61 s.
+restore:
+  # A file on the backup volume, such as hourly.backup.
+  file: ""
+  # The cluster's id.
+  confirm: ""
+  # More options for `leasehold backup restore`, such as [--longest-checkout=122s].
+  options: []
+
+# Both need the Prometheus Operator. `labels` are those by which your Prometheus selects such objects.
+monitoring:
+  serviceMonitor:
+    enabled: false
+    interval: 10s
+    labels: {}
+  # The alerts cover all clusters that a Prometheus scrapes, so enable them in only one release.
+  rules:
+    enabled: false
+    labels: {}
+
+# The customer's time zone, such as Europe/Berlin. It decides to which day usage belongs.
+timeZone: UTC
+log:
+  level: info
+  format: json
+# More host names for the nodes' certificates, such as that of a load balancer.
+extraHosts: []
+# More sections for each node.toml, except [node], [cluster], [http] and [log]. For example:
+#
+#   extraConfig: |
+#     [cloud]
+#     proxy = "http://proxy.example:3128"
+#     ca_file = "/etc/leasehold-extra/proxy-ca.pem"
+#     [engines.tls]
+#     require_client_certificate = true
+extraConfig: ""
+# Your Secret with the files that extraConfig names. They appear in /etc/leasehold-extra.
+extraFilesSecret: ""
+
+# Set no CPU limit, because a throttled node may miss heartbeats and lose its lease.
+resources:
+  requests: { cpu: 500m, memory: 2Gi }
+jobResources:
+  requests: { cpu: 10m, memory: 64Mi }
+
+# These apply to nodes and jobs. On OpenShift, set the three ids to null.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  # Otherwise each start would open the node's files, which contain keys, to the group.
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: { type: RuntimeDefault }
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+
+# These apply to nodes only.
+podLabels: {}
+podAnnotations: {}
+
+# The DNS domain of your Kubernetes cluster.
+clusterDomain: cluster.local
+# Replaces the release's name at the start of all names. Nodes are known by name, so never change it.
+fullnameOverride: ""
