@@ -83,7 +83,10 @@ impl ConfigFile {
         let dashboard =
             self.dashboard.map(|section| listener(ListenerKind::Dashboard, Some(section)));
 
-        let at_own_host = |listen: SocketAddr| with_port(own_entry.as_ref()?, listen.port());
+        // A listener on one address of the machine is announced with that address.
+        let at_own_host = |listen: SocketAddr| {
+            with_port(own_entry.as_ref().filter(|_| listen.ip().is_unspecified())?, listen.port())
+        };
         let default_name = || cluster.as_ref()?.name_of(own_entry.as_ref()?);
         let default_data_dir = cluster.as_ref().map(|_| DEFAULT_DATA_DIR.into());
         let node = NodeSettings {

@@ -11,11 +11,12 @@
 
 mod planner;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::future::join_all;
 use leasehold_actor::{BoxError, CancellationToken};
+use leasehold_consensus::Peer;
 use leasehold_core::id::{Address, ClusterId, NodeId, ShortText};
 use leasehold_core::ledger::command::OperatorOrder;
 use leasehold_proto::internal::v1 as wire;
@@ -25,13 +26,16 @@ use leasehold_transport::TlsFault;
 
 use self::planner::{Answer, Description, FormationStep, Survey};
 use crate::bootstrap::Bootstrapper;
-use crate::membership::{Membership, MembershipError, Predecessor};
+use crate::membership::{Membership, MembershipError};
 use crate::peers::DialError;
 
 /// The pause between two attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after a refusal, which lasts until an operator acts. Each attempt writes to the disk.
 const REFUSAL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// A cluster may have grown from a list of one, which names nobody to ask. So such a node founds only
+/// after that cluster had the time to call it, which it does every 5 s.
+const LONE_FOUNDER_DELAY: Duration = Duration::from_secs(7);
 /// Enough for one round trip between any two sites.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -41,7 +45,13 @@ pub struct Formation {
     members: Arc<[Address]>,
     /// The vendor's keys, in case this node founds the cluster.
     trusted_keys: Arc<[[u8; 32]]>,
-    waiting_for: Arc<Mutex<Option<String>>>,
+    progress: Arc<Mutex<Progress>>,
+}
+
+#[derive(Debug)]
+struct Progress {
+    waiting_for: Option<String>,
+    first_listed_node: Option<NodeId>,
 }
 
 impl Formation {
@@ -49,8 +59,8 @@ impl Formation {
     #[must_use]
     pub fn new(members: &[Address], trusted_keys: &[[u8; 32]]) -> Self {
         let waiting_for = Some("it asks the nodes in cluster.members for their cluster".to_owned());
-        let waiting_for = Arc::new(Mutex::new(waiting_for));
-        Self { members: members.into(), trusted_keys: trusted_keys.into(), waiting_for }
+        let progress = Arc::new(Mutex::new(Progress { waiting_for, first_listed_node: None }));
+        Self { members: members.into(), trusted_keys: trusted_keys.into(), progress }
     }
 
     #[must_use]
@@ -61,14 +71,22 @@ impl Formation {
     /// Why the node has no vote yet. `None` once it has one.
     #[must_use]
     pub fn waiting_for(&self) -> Option<String> {
-        self.waiting_for.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.progress().waiting_for.clone()
+    }
+
+    /// The node that last answered this one at the first address of the list.
+    pub(crate) fn first_listed_node(&self) -> Option<NodeId> {
+        self.progress().first_listed_node
     }
 
     /// Returns whether the reason is a new one.
     fn set_waiting_for(&self, reason: Option<&str>) -> bool {
-        let mut waiting_for = self.waiting_for.lock().unwrap_or_else(PoisonError::into_inner);
-        let former = std::mem::replace(&mut *waiting_for, reason.map(str::to_owned));
+        let former = std::mem::replace(&mut self.progress().waiting_for, reason.map(str::to_owned));
         former.as_deref() != reason
+    }
+
+    fn progress(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -98,6 +116,10 @@ impl FormationTask {
     async fn become_voter(&self) {
         // The members are known only once the Raft core has answered.
         self.membership.consensus.ping_core().await;
+        let is_fresh = self.membership.consensus.membership_state() == MembershipState::Fresh;
+        if is_fresh && self.formation.members().len() == 1 {
+            tokio::time::sleep(LONE_FOUNDER_DELAY).await;
+        }
         while !self.is_voter() {
             let (reason, pause) = match self.advance().await {
                 Ok(()) => continue,
@@ -110,6 +132,22 @@ impl FormationTask {
             tokio::time::sleep(pause).await;
         }
         self.formation.set_waiting_for(None);
+        self.warn_of_other_record();
+    }
+
+    /// The cluster may have admitted this node before it had its list, or before the list was edited.
+    fn warn_of_other_record(&self) {
+        let Membership { node, peer, consensus, .. } = &self.membership;
+        let status = consensus.committed_status();
+        let Some(Peer { name, address, .. }) = status.member(*node) else { return };
+        if *name != peer.name || !address.eq_ignore_ascii_case(&peer.address) {
+            tracing::warn!(
+                "the cluster knows this node as {name} at {address}, and not as {} at {}. So after a lost disk, \
+                 it joins only once you have run `leasehold node remove {node}`",
+                peer.name,
+                peer.address
+            );
+        }
     }
 
     /// A joint consensus still needs a quorum of the old voters, so it does not count.
@@ -141,8 +179,8 @@ impl FormationTask {
         match step {
             FormationStep::Found => self.found().await,
             FormationStep::Join { via } => {
-                let order = self.order();
-                self.membership.join_as(via.as_str(), &order, Predecessor::Replace).await?;
+                let members = self.formation.members();
+                self.membership.join_by_list(via.as_str(), &self.order(), members).await?;
                 Err(awaits_vote())
             }
             FormationStep::AbandonJoin => Ok(self.membership.abandon_join().await?),
@@ -165,6 +203,8 @@ impl FormationTask {
         let own_address = own_address
             .ok_or_else(|| Obstacle::Refusal("its address is not in cluster.members".to_owned()))?;
         let answers = join_all(members.iter().map(|address| self.ask(address))).await;
+        let first = answers.first().and_then(|answer| answer.as_ref().ok());
+        self.formation.progress().first_listed_node = first.map(|first| first.node);
         let answers = members.iter().zip(answers).collect();
         Ok(Survey { node: self.membership.node, own_address, pending_join, answers }.next_step())
     }
@@ -212,7 +252,9 @@ impl From<wire::DescribeResponse> for Description {
             cluster: response.cluster_id[..].try_into().ok().map(ClusterId),
             has_leader: response.leader != 0,
             is_fresh: response.is_fresh,
+            has_removed_caller: response.is_removed,
             listed_members: response.listed_members,
+            first_listed_node: NodeId(response.first_listed_node),
         }
     }
 }

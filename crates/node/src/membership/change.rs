@@ -22,9 +22,7 @@ use leasehold_core::ledger::command::{
 use leasehold_core::ledger::{Ledger, SupportedLevels};
 use tokio::time::Instant;
 
-use super::{
-    Membership, MembershipChange, MembershipError, Predecessor, refused, unavailable, with_order,
-};
+use super::{Membership, MembershipChange, MembershipError, refused, unavailable, with_order};
 
 /// A learner that lags by at most this many entries has caught up. A busy cluster writes as many in
 /// less than a second.
@@ -40,7 +38,7 @@ impl Membership {
     /// At the leader: admits a new node as a learner, and returns the cluster's generation (a
     /// secret id that all messages between members carry). This is idempotent: if the node retries
     /// with the same data directory, this completes the earlier attempt and returns the same
-    /// answer.
+    /// answer. A node that joins by its `listed_members` replaces its predecessor.
     ///
     /// # Errors
     /// The id was used before, the node does not answer at its address, or the log
@@ -50,7 +48,7 @@ impl Membership {
         node: NodeId,
         peer: Peer,
         order: OperatorOrder,
-        predecessor: Predecessor,
+        listed_members: &[String],
     ) -> Result<Generation, MembershipError> {
         let _change_guard = self.change_lock.lock().await;
         self.require_ready_leader()?;
@@ -73,8 +71,8 @@ impl Membership {
         }
         let levels = self.call_back(cluster, node, &peer).await?;
         self.require_level_supported(node, levels)?;
-        if predecessor == Predecessor::Replace {
-            self.remove_predecessor(node, &peer).await?;
+        if !listed_members.is_empty() {
+            self.remove_predecessor(node, &peer, listed_members).await?;
         }
         if admission == AdmissionProgress::New {
             let Peer { site, name, .. } = peer.clone();

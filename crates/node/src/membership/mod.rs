@@ -36,7 +36,7 @@ use std::time::Duration;
 
 use leasehold_actor::CancellationToken;
 use leasehold_consensus::{Consensus, Peer, PeerGrpcChannel, node_removed_status};
-use leasehold_core::id::{ClusterId, Generation, NodeId, ProcessId};
+use leasehold_core::id::{Address, ClusterId, Generation, NodeId, ProcessId};
 use leasehold_core::ledger::command::{Command, OperatorOrder};
 use leasehold_core::ledger::{Level, SupportedLevels};
 use leasehold_proto::internal::v1 as wire;
@@ -46,7 +46,6 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
 
-pub use self::replacement::Predecessor;
 use crate::actors::node_context::NodeContext;
 use crate::formation::Formation;
 pub use crate::peers::MembershipChange;
@@ -133,15 +132,16 @@ impl Membership {
         via: &str,
         order: &OperatorOrder,
     ) -> Result<ClusterId, MembershipError> {
-        self.join_as(via, order, Predecessor::Keep).await
+        self.join_by_list(via, order, &[]).await
     }
 
-    /// Like [`Membership::join`], and says what becomes of a member that has this node's address.
-    pub(crate) async fn join_as(
+    /// Like [`Membership::join`], but in place of this node's former self, if it had one. An empty list
+    /// of members leaves that to an operator.
+    pub(crate) async fn join_by_list(
         &self,
         via: &str,
         order: &OperatorOrder,
-        predecessor: Predecessor,
+        listed_members: &[Address],
     ) -> Result<ClusterId, MembershipError> {
         let mut directory = self.directory.lock().await;
         self.refuse_in_development()?;
@@ -166,7 +166,7 @@ impl Membership {
         // result, it must neither bootstrap a cluster nor vote, even after a restart.
         directory.begin_joining(cluster).map_err(|error| refused(error.to_string()))?;
         self.consensus.set_membership_state(directory.membership_state());
-        let result = self.request_join(cluster, &description, order, predecessor).await;
+        let result = self.request_join(cluster, &description, order, listed_members).await;
         match result {
             Ok(generation) => {
                 directory
@@ -201,7 +201,7 @@ impl Membership {
         cluster: ClusterId,
         description: &wire::DescribeResponse,
         order: &OperatorOrder,
-        predecessor: Predecessor,
+        listed_members: &[Address],
     ) -> Result<Generation, MembershipError> {
         let request = wire::JoinRequest {
             cluster_id: cluster.0.to_vec().into(),
@@ -212,7 +212,7 @@ impl Membership {
             incarnation: self.peer.incarnation.0.to_vec().into(),
             by: order.by.to_string(),
             reason: order.reason.to_string(),
-            replaces_predecessor: predecessor == Predecessor::Replace,
+            listed_members: listed_members.iter().map(ToString::to_string).collect(),
         };
         let leader = Some(NodeId(description.leader));
         let client = self.connect(&description.leader_address, leader, JOIN_TIMEOUT).await;
@@ -407,7 +407,8 @@ impl Membership {
         // A node that is still joining names no cluster, because it doesn't know yet whether it was
         // admitted.
         let state = self.consensus.membership_state();
-        let listed_members = self.context.formation.iter().flat_map(Formation::members);
+        let formation = self.context.formation.as_ref();
+        let listed_members = formation.into_iter().flat_map(Formation::members);
         let member_of = state.generation().map(|(cluster, _)| cluster);
         wire::DescribeResponse {
             cluster_id: member_of.map(|cluster| cluster.0.to_vec().into()).unwrap_or_default(),
@@ -417,6 +418,9 @@ impl Membership {
             node_id: self.node.0,
             is_fresh: state == MembershipState::Fresh && self.consensus.recent_caller().is_none(),
             listed_members: listed_members.map(ToString::to_string).collect(),
+            first_listed_node: formation
+                .and_then(Formation::first_listed_node)
+                .map_or(0, |node| node.0),
         }
     }
 }

@@ -26,7 +26,8 @@ impl Membership {
         loop {
             if self.is_removed_according_to_others().await {
                 let reason = "this node was removed from the cluster while it was away. To use the machine again, \
-                              start it with a new id and an empty data directory";
+                              start it with a new id and an empty data directory. Without node.id, a node with \
+                              cluster.secret_file chooses the id itself";
                 self.context.removal_signal.notify(reason);
             }
             tokio::time::sleep(REMOVAL_CHECK_INTERVAL).await;

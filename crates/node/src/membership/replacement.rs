@@ -16,14 +16,6 @@ use leasehold_core::ledger::event::{EventKind, LedgerEvent};
 
 use super::{Membership, MembershipError, refused};
 
-/// What a joining node wants done with a member that has its address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Predecessor {
-    /// An operator decides.
-    Keep,
-    Replace,
-}
-
 /// The ledger keeps every id. So a machine that loses its disk at each start must not get a new id
 /// each time.
 const MIN_REPLACEMENT_INTERVAL_MS: u64 = 10 * 60_000;
@@ -37,22 +29,13 @@ impl Membership {
         &self,
         newcomer: NodeId,
         peer: &Peer,
+        listed_members: &[String],
     ) -> Result<(), MembershipError> {
-        let status = self.consensus.committed_status();
-        let mut members = status.voters.iter().chain(&status.learners);
-        let at_same_address = members.find(|(node, member)| {
-            **node != newcomer && member.address.eq_ignore_ascii_case(&peer.address)
-        });
-        let Some((&predecessor, member)) = at_same_address else { return Ok(()) };
+        let Some(predecessor) = self.find_predecessor(newcomer, peer)? else {
+            return self.require_silent_voters_listed(listed_members);
+        };
         // An interrupted removal is completed without another check.
         if !self.is_removed(predecessor) {
-            if member.name != peer.name {
-                return Err(refused(format!(
-                    "node {predecessor} has this address under the name {0}: set node.name = \"{0}\" to \
-                     replace it, or run `leasehold node remove {predecessor}`",
-                    member.name
-                )));
-            }
             self.require_replaceable(predecessor, &peer.name)?;
         }
         let order = OperatorOrder {
@@ -64,6 +47,57 @@ impl Membership {
         self.remove(predecessor, order).await?;
         tracing::warn!(%predecessor, %newcomer, "a node has lost its data: its new id replaces the old one");
         Ok(())
+    }
+
+    /// Fails if a member has only the name or only the address of the newcomer.
+    fn find_predecessor(
+        &self,
+        newcomer: NodeId,
+        peer: &Peer,
+    ) -> Result<Option<NodeId>, MembershipError> {
+        let status = self.consensus.committed_status();
+        let has_address = |member: &Peer| member.address.eq_ignore_ascii_case(&peer.address);
+        let mut others =
+            status.voters.iter().chain(&status.learners).filter(|(node, _)| **node != newcomer);
+        match others.find(|(_, member)| has_address(member) || member.name == peer.name) {
+            Some((node, member)) if has_address(member) && member.name == peer.name => {
+                Ok(Some(*node))
+            }
+            Some((node, Peer { name, address, .. })) => Err(refused(format!(
+                "node {node} is {name} at {address}, and this node is {} at {}. If it takes that node's \
+                 place, run `leasehold node remove {node}`. Otherwise it needs its own name and address",
+                peer.name, peer.address
+            ))),
+            // The disk may have been lost in the middle of an admission, which only the ledger knows of.
+            None => Ok(self.consensus.read(|replica| {
+                let mut others = replica.ledger.nodes().filter(|(node, _)| *node != newcomer);
+                others
+                    .find(|(_, record)| !record.removed && record.name == peer.name)
+                    .map(|(node, _)| node)
+            })),
+        }
+    }
+
+    /// A silent voter outside the list may be the newcomer's former self under another address. Beside
+    /// it, the newcomer would look like a repair, while the cluster survives no further failure.
+    fn require_silent_voters_listed(
+        &self,
+        listed_members: &[String],
+    ) -> Result<(), MembershipError> {
+        let reachable = self.consensus.reachable_nodes();
+        let is_listed = |voter: &Peer| {
+            listed_members.iter().any(|entry| entry.eq_ignore_ascii_case(&voter.address))
+        };
+        let mut voters = self.consensus.committed_status().voters.into_iter();
+        match voters.find(|(node, voter)| !reachable.contains(node) && !is_listed(voter)) {
+            Some((node, Peer { address, .. })) => Err(MembershipError::NotExecuted {
+                reason: format!(
+                    "node {node} at {address} does not answer, and is not in cluster.members: start it, or \
+                     run `leasehold node remove {node}`"
+                ),
+            }),
+            None => Ok(()),
+        }
     }
 
     fn require_replaceable(&self, node: NodeId, name: &NodeName) -> Result<(), MembershipError> {

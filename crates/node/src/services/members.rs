@@ -11,7 +11,7 @@ use leasehold_proto::internal::v1::membership_server::Membership as MembershipRp
 use tonic::{Extensions, Request, Response, Status};
 
 use crate::actors::node_context::propose_error_to_status;
-use crate::membership::{Membership, Predecessor};
+use crate::membership::Membership;
 use crate::peers::{MembershipChange, decode, encode, parse_field};
 use crate::services::peers::{PeerService, peer_certificate};
 
@@ -88,9 +88,7 @@ impl MembershipRpc for MembershipService {
             incarnation,
         };
         let order = order_from_wire(&join.by, &join.reason);
-        let predecessor =
-            if join.replaces_predecessor { Predecessor::Replace } else { Predecessor::Keep };
-        let generation = self.membership.admit(node, peer, order, predecessor).await?;
+        let generation = self.membership.admit(node, peer, order, &join.listed_members).await?;
         tracing::info!(%node, "a node has joined the cluster");
         Ok(Response::new(wire::JoinResponse { generation: generation.0.to_vec().into() }))
     }

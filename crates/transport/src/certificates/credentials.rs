@@ -299,6 +299,12 @@ impl Credentials {
     /// Reloads the files and logs the result. This may block on the disk.
     fn reload_and_log(&self) {
         match self.reload() {
+            Ok(true) if self.callers().is_some() => {
+                let until = ASN1Time::from_timestamp(self.not_after_unix_s.load(Ordering::Relaxed));
+                let callers = self.callers().map(tracing::field::debug);
+                let until = until.ok().map(format_utc);
+                tracing::info!(target: crate::SDK_LOG_TARGET, callers, until, "this node has renewed its certificate");
+            }
             Ok(true) => {
                 tracing::info!(target: crate::SDK_LOG_TARGET, files = ?self.reader.paths, "new certificates are in use")
             }
