@@ -15,6 +15,9 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
+# If a call ends while its node is stopped, its unit is frozen for 31 s. No other unit is free here.
+PAUSE_S_MAX = 35
+
 
 @dataclass
 class Grant:
@@ -83,7 +86,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--units", type=int, required=True, help="the units in force")
     parser.add_argument(
-        "--longest-pause", type=float, default=15, help="the most seconds without a new grant"
+        "--longest-pause", type=float, default=PAUSE_S_MAX, help="seconds without a grant"
     )
     parser.add_argument("logs", type=Path, nargs="+")
     options = parser.parse_args()
