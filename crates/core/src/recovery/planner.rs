@@ -121,8 +121,16 @@ pub fn plan(
     if let Some((other, _)) = survivors.iter().find(|(_, state)| state.cluster != newest.cluster) {
         return Err(RecoveryRefusal::Strangers { one: chosen, other: *other });
     }
-    check_members(request, survivors, chosen)?;
     let begun = begun_recovery(request, survivors);
+    let leads_again = |state: &SurvivorState| {
+        let seal = begun.and_then(|recovery| state.seal_of(recovery));
+        state.has_leader && seal.is_some_and(|seal| seal.is_finished(state.last_entry))
+    };
+    match check_members(request, survivors, chosen) {
+        // Nodes with a list of members join as soon as the recovered cluster has a leader.
+        Err(RecoveryRefusal::Forgotten { .. }) if survivors.values().any(leads_again) => {}
+        checked => checked?,
+    }
     let seals = survivors.values().filter_map(|state| state.seal_of(begun?));
     let recorded_choice = seals.clone().find_map(|seal| seal.choice.clone());
     let choice = match recorded_choice {

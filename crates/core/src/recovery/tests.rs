@@ -140,6 +140,14 @@ fn if_a_survivor_dies_during_a_takeover_the_others_rebuild() {
 }
 
 #[test]
+fn a_node_that_joins_the_recovered_cluster_at_once_is_not_taken_for_a_forgotten_one() {
+    let mut cluster = Cluster::new(&[1], &[2, 3]);
+    cluster.finish();
+    cluster.node(1).raft_members.insert(NodeId(9));
+    assert_eq!(cluster.plan().unwrap().step, RecoveryStep::Done);
+}
+
+#[test]
 fn the_same_node_can_survive_twice() {
     let mut cluster = Cluster::new(&[1], &[2]);
     cluster.finish();

@@ -31,6 +31,12 @@ impl Membership {
         peer: &Peer,
         listed_members: &[String],
     ) -> Result<(), MembershipError> {
+        // A leader that has lost its quorum still has followers, which send newcomers to it.
+        if !self.consensus.has_live_leader().await {
+            let reason = "the cluster has no quorum: start its other nodes. If half of them or more have \
+                          lost their data, run `leasehold recover`";
+            return Err(MembershipError::NotExecuted { reason: reason.to_owned() });
+        }
         let Some(predecessor) = self.find_predecessor(newcomer, peer)? else {
             return self.require_silent_voters_listed(listed_members);
         };

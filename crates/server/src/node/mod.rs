@@ -196,15 +196,12 @@ impl Node {
         let engine_connector = certificates.engine_connector(&config.engines);
         let address_checker =
             AddressChecker::new(&config, member.context.observations.clone(), engine_connector);
-        if let Some(formation) = member.formation_task(config.timings) {
-            stages.edge.spawn("formation", |stop| formation.run(stop));
-        }
         stages.spawn_background_tasks(
             monitor,
             health,
             announcer,
-            member.membership.clone(),
-            config.cloud.clone(),
+            &member,
+            &config,
             address_checker,
         );
         if let StartMode::Development(_) = mode {

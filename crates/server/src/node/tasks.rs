@@ -23,10 +23,8 @@ use leasehold_node::address_check::AddressChecker;
 use leasehold_node::announcer::Announcer;
 use leasehold_node::config::NodeConfig;
 use leasehold_node::dependencies::Dependency;
-use leasehold_node::member::MemberTasks;
-use leasehold_node::membership::Membership;
+use leasehold_node::member::{Member, MemberTasks};
 use leasehold_storage::{HistoryDirectory, UsageStore};
-use leasehold_vendor_client::CloudSettings;
 use tonic_health::server::HealthReporter;
 
 use crate::service_manager::ServiceManager;
@@ -123,11 +121,13 @@ impl ShutdownStages {
         monitor: Monitor,
         health: HealthReporter,
         announcer: Announcer,
-        membership: Membership,
-        cloud: CloudSettings,
+        member: &Member,
+        config: &NodeConfig,
         address_checker: AddressChecker,
     ) {
         let backoff = Backoff::default();
+        let membership = member.membership.clone();
+        let cloud = config.cloud.clone();
         let clock = monitor.clock.clone();
         let context = monitor.context.clone();
         let readiness = monitor.readiness.clone();
@@ -147,6 +147,9 @@ impl ShutdownStages {
         self.edge.spawn_restartable("monitor", backoff, move |stop| monitor.clone().run(stop));
         self.edge.spawn("own addresses", |stop| address_checker.run(stop));
         self.edge.spawn("announcer", |stop| announcer.run(stop));
+        if let Some(formation) = member.formation_task(config.timings) {
+            self.edge.spawn("formation", |stop| formation.run(stop));
+        }
         self.edge
             .spawn_restartable("membership", backoff, move |stop| membership.clone().run(stop));
         self.edge.spawn_restartable("standby connections", backoff, move |stop| {
