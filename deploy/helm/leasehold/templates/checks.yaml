@@ -27,6 +27,12 @@
 {{- else if gt (len .Values.sites) $replicas -}}
   {{- fail (printf "sites has %d entries, but replicas is %d, so a site would have no node" (len .Values.sites) $replicas) -}}
 {{- end -}}
+{{- range $ordinal := until $replicas -}}
+  {{- $node := print $name "-" $ordinal -}}
+  {{- if has $node $.Values.removedNodes -}}
+    {{- fail (printf "removedNodes has %s, but replicas is %d: lower replicas. To bring that pod back, delete the claim data-%s, and take the name off the list" $node $replicas $node) -}}
+  {{- end -}}
+{{- end -}}
 {{- with regexFind "(?m)^[ \\t]*\\[(node|cluster|http|log)\\]" .Values.extraConfig -}}
   {{- fail (printf "extraConfig has the section %s, which the chart writes: use the values timeZone, sites, extraHosts and log" (trim .)) -}}
 {{- else -}}

@@ -15,9 +15,10 @@ uninstall, reads them back from the cluster.
   {{- if or $authority (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
     {{- fail (printf "the Secret %s is missing, and a new one would lock out the running nodes and all engines: create it again, or name yours in secrets.cluster. For a new cluster, uninstall, and delete the Secret %s" $clusterName $authorityName) }}
   {{- end }}
+  {{- /* Both last 30 years, as the program's do. */}}
   {{- $suffix := randAlphaNum 16 | sha256sum | trunc 8 }}
-  {{- $nodes := genCA (print "Leasehold node authority " $suffix) 7300 }}
-  {{- $clients := genCA (print "Leasehold client authority " $suffix) 7300 }}
+  {{- $nodes := genCA (print "Leasehold node authority " $suffix) 10950 }}
+  {{- $clients := genCA (print "Leasehold client authority " $suffix) 10950 }}
   {{- $cluster = dict "cluster.secret" (print $nodes.Cert $nodes.Key $clients.Cert | b64enc) "ca.pem" (print $nodes.Cert $clients.Cert | b64enc) }}
   {{- $authority = dict "authority.secret" (print $clients.Cert $clients.Key $nodes.Cert | b64enc) }}
 {{- end }}
