@@ -1,5 +1,12 @@
-# Three nodes in three "sites" on one machine, for testing a cluster. docs/install.md has the
-# commands. In production each site has its own machines, keys and authority.
+# Three nodes in three "sites" on one machine, for testing. They form their cluster by themselves. Put the
+# vendor's vendor.public.pem into this folder, and run:
+#
+#   docker compose up --detach
+#   docker compose run --rm operator cloud enroll --wait 1m --url URL CODE
+#
+# Engines connect to localhost, ports 7400, 7410 and 7420, and trust this file:
+#
+#   docker compose cp east-1:/etc/leasehold/ca.pem .
 name: leasehold
 
 x-program: &program
@@ -12,6 +19,8 @@ x-program: &program
 
 x-node: &node
   <<: *program
+  depends_on:
+    secrets: { condition: service_completed_successfully }
   # Docker also starts the node after a reboot. The container of a removed node stays up, and its health check says why.
   restart: unless-stopped
   # Before the node ends, it gives up its lease and hands over leadership. It limits this to 20 s.
@@ -23,7 +32,7 @@ x-node: &node
     core: 0
   # For `leasehold health`, which connects to 127.0.0.1:7400 like an engine, because a node has no administrator's key.
   environment:
-    LEASEHOLD_CA: /etc/leasehold/certs/ca.pem
+    LEASEHOLD_CA: /etc/leasehold/ca.pem
   # This checks only that the node answers. /readyz shows whether engines can use it. Don't restart a node that waits
   # for a majority.
   healthcheck:
@@ -33,6 +42,29 @@ x-node: &node
     retries: 3
     start_period: 20s
 
+# Nodes see only two files of the volume `secrets`, because the third can make administrators. They see a
+# replaced file only after `docker compose restart`.
+x-files:
+  - &cluster-secret
+    type: volume
+    source: secrets
+    target: /etc/leasehold/cluster.secret
+    read_only: true
+    volume: { subpath: cluster.secret, nocopy: true }
+  - &ca
+    type: volume
+    source: secrets
+    target: /etc/leasehold/ca.pem
+    read_only: true
+    volume: { subpath: ca.pem, nocopy: true }
+  - &vendor-key
+    type: bind
+    source: ./vendor.public.pem
+    target: /etc/leasehold/vendor.public.pem
+    read_only: true
+    # If the file is missing, Docker says so instead of creating a folder.
+    bind: { create_host_path: false }
+
 services:
   east-1:
     <<: *node
@@ -41,12 +73,10 @@ services:
     ports: ["127.0.0.1:7400:7400"]
     volumes:
       - ./nodes/east-1.toml:/etc/leasehold/node.toml:ro
-      - type: volume
-        source: certificates
-        target: /etc/leasehold/certs
-        read_only: true
-        volume: { subpath: east-1 }
       - east-1:/var/lib/leasehold
+      - *cluster-secret
+      - *ca
+      - *vendor-key
 
   west-1:
     <<: *node
@@ -55,12 +85,10 @@ services:
     ports: ["127.0.0.1:7410:7400"]
     volumes:
       - ./nodes/west-1.toml:/etc/leasehold/node.toml:ro
-      - type: volume
-        source: certificates
-        target: /etc/leasehold/certs
-        read_only: true
-        volume: { subpath: west-1 }
       - west-1:/var/lib/leasehold
+      - *cluster-secret
+      - *ca
+      - *vendor-key
 
   central-1:
     <<: *node
@@ -69,58 +97,60 @@ services:
     ports: ["127.0.0.1:7420:7400"]
     volumes:
       - ./nodes/central-1.toml:/etc/leasehold/node.toml:ro
-      - type: volume
-        source: certificates
-        target: /etc/leasehold/certs
-        read_only: true
-        volume: { subpath: central-1 }
       - central-1:/var/lib/leasehold
+      - *cluster-secret
+      - *ca
+      - *vendor-key
 
-  # `docker compose run --rm certificates` makes a folder with certificates for each node and for the operator. Each
-  # container sees only its own folder.
-  certificates:
+  # Makes the cluster's secrets at the first start. A new volume takes its owner from the image's folder.
+  secrets:
     <<: *program
-    profiles: [tools]
     network_mode: none
-    volumes: ["certificates:/etc/leasehold/certs"]
-    command:
-      - certs
-      - dev
-      - --separate
-      - --out=/etc/leasehold/certs
-      - --node=east-1
-      - --node=west-1
-      - --node=central-1
-      - --host=east-1.example
-      - --host=west-1.example
-      - --host=central-1.example
+    volumes: ["secrets:/etc/leasehold/certs"]
+    command: [certs, secret, --out=/etc/leasehold/certs, --if-missing]
 
   # `docker compose run --rm operator status` runs a command of the operator.
   operator:
     <<: *program
     profiles: [tools]
+    depends_on:
+      operator-certificate: { condition: service_completed_successfully }
     networks: [sites]
     environment:
-      LEASEHOLD_ADMIN: east-1.example:7401
-      LEASEHOLD_CA: /etc/leasehold/certs/ca.pem
-      LEASEHOLD_CERT: /etc/leasehold/certs/admin.pem
-      LEASEHOLD_KEY: /etc/leasehold/certs/admin-key.pem
+      LEASEHOLD_ADMIN: east-1.example:7401,west-1.example:7401,central-1.example:7401
+      LEASEHOLD_ENGINES: east-1.example:7400,west-1.example:7400,central-1.example:7400
+      LEASEHOLD_CA: /etc/leasehold/certs/operator/ca.pem
+      LEASEHOLD_CERT: /etc/leasehold/certs/operator/operator.pem
+      LEASEHOLD_KEY: /etc/leasehold/certs/operator/operator-key.pem
     volumes:
-      - type: volume
-        source: certificates
-        target: /etc/leasehold/certs
-        read_only: true
-        volume: { subpath: admin }
-      # For files that a command reads, such as the vendor's key.
+      - secrets:/etc/leasehold/certs:ro
+      # For files that a command reads, such as an entitlement.
       - .:/files:ro
     working_dir: /files
     command: [status]
 
+  # Runs before each command of the operator, whose certificate therefore never expires.
+  operator-certificate:
+    <<: *program
+    profiles: [tools]
+    depends_on:
+      secrets: { condition: service_completed_successfully }
+    network_mode: none
+    volumes: ["secrets:/etc/leasehold/certs"]
+    command:
+      - certs
+      - issue
+      - admin=operator
+      - --authority=/etc/leasehold/certs/authority.secret
+      - --out=/etc/leasehold/certs/operator
+      - --replace
+
 networks:
   sites:
 
+# Keep the names of the nodes' volumes: under other names, an existing cluster would start empty.
 volumes:
-  certificates:
+  secrets:
   east-1:
   west-1:
   central-1:
