@@ -25,6 +25,7 @@ mod dead_node;
 mod doctor;
 mod examples;
 mod exchange;
+mod formation;
 mod golden_status;
 mod hangs;
 mod identity;

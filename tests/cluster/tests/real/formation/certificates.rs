@@ -1,0 +1,203 @@
+//! The certificates that nodes issue to themselves: their renewal, the rotation of their secret,
+//! and which authority each port trusts.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use leasehold_cluster_tests::{sleep_for, wait_until};
+use leasehold_core::id::NodeId;
+use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
+use leasehold_proto::internal::v1::DescribeRequest;
+use leasehold_proto::internal::v1::membership_client::MembershipClient;
+use leasehold_proto::v1;
+use leasehold_proto::v1::admin_client::AdminClient;
+use leasehold_transport::{Identity, Role, UnverifiedCertificate};
+use tokio::net::TcpStream;
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
+
+use super::fixture::{Deployment, ENTITLED, MACHINES, PROFILE_DIR, TIMEOUT};
+use super::load::{finish_calls, start_calls};
+
+/// The shortest that a node accepts.
+const LIFETIME: Duration = Duration::from_secs(20);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn certificates_renew_themselves_and_no_call_is_lost_when_the_first_ones_expire() {
+    let mut deployment = Deployment::with_secret().await;
+    let lifetime = format!("certificate_lifetime_s = {}\n", LIFETIME.as_secs());
+    for machine in MACHINES {
+        deployment.edit_config(machine, |text| text + &lifetime);
+    }
+    let membership = deployment.form().await;
+    let engines = start_calls(&deployment).await;
+    let mut first_certificates = Vec::new();
+    for ports in deployment.ports {
+        for address in [ports.engines, ports.admin, ports.peers] {
+            first_certificates.push((address, served_certificate(address).await));
+        }
+    }
+
+    // A certificate is still valid during its last second.
+    sleep_for(LIFETIME + Duration::from_secs(1)).await;
+    for (address, first) in first_certificates {
+        let renewed = served_certificate(address).await;
+        assert!(renewed.is_current && renewed.valid_until > first.valid_until, "{renewed:?}");
+        assert_eq!((renewed.subject, renewed.issuer), (first.subject, first.issuer));
+    }
+    // The other nodes, the engines and the operator all need new connections to this node.
+    deployment.kill(1);
+    deployment.start(1);
+    deployment.wait_until_ready(1).await;
+    assert_eq!(deployment.wait_for_voters().await, membership);
+    finish_calls(engines).await;
+    let checkout = format!("checkout --profile production {}", ENTITLED.0);
+    deployment.run(&checkout).await.assert_exit(0, "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_secret_is_rotated_under_load_without_a_restart_and_the_old_one_is_refused() {
+    let mut deployment = Deployment::with_secret().await;
+    let membership = deployment.form().await;
+    let engines = start_calls(&deployment).await;
+    std::fs::copy(deployment.path("secrets/cluster.secret"), deployment.path("old.secret"))
+        .unwrap();
+    let old_issuer = served_certificate(deployment.ports[0].peers).await.issuer;
+    deployment.run("certs rotate switch --dir secrets").await.assert_exit(1, "begin with `add`");
+
+    rotate(&deployment, "add").await;
+    let [old, new] = signers(&deployment, "secrets/cluster.secret");
+    for machine in MACHINES {
+        wait_until("the node trusts the new secret", TIMEOUT, async || {
+            describe(&deployment, machine, &new, membership.nodes[0]).await.ok()
+        })
+        .await;
+        assert_eq!(served_certificate(deployment.ports[machine].peers).await.issuer, old_issuer);
+    }
+    deployment
+        .run("certs rotate retire --dir secrets")
+        .await
+        .assert_exit(1, "`switch` comes first");
+
+    rotate(&deployment, "switch").await;
+    for machine in MACHINES {
+        wait_until("the node signs with the new secret", TIMEOUT, async || {
+            let issuer = served_certificate(deployment.ports[machine].peers).await.issuer;
+            (issuer != old_issuer).then_some(())
+        })
+        .await;
+        describe(&deployment, machine, &old, membership.nodes[0]).await.unwrap();
+    }
+
+    rotate(&deployment, "retire").await;
+    for machine in MACHINES {
+        wait_until("the node refuses the old secret", TIMEOUT, async || {
+            describe(&deployment, machine, &old, membership.nodes[0]).await.err()
+        })
+        .await;
+        describe(&deployment, machine, &new, membership.nodes[0]).await.unwrap();
+    }
+    finish_calls(engines).await;
+    assert_eq!(deployment.wait_for_voters().await, membership);
+
+    deployment.lose_disk(2);
+    deployment.give_secret(2, "old.secret");
+    deployment.start(2);
+    let refusal = format!("{} has another secret", deployment.ports[0].peers);
+    deployment.wait_for_reason(2, &refusal).await;
+}
+
+/// Takes one step of a rotation, and hands out the files that it names.
+async fn rotate(deployment: &Deployment, step: &str) {
+    let output = deployment.run(&format!("certs rotate {step} --dir secrets")).await;
+    output.assert_exit(0, "Copy secrets/cluster.secret to each node");
+    if output.stdout.contains("secrets/ca.pem") {
+        for folder in ["engine", PROFILE_DIR] {
+            std::fs::copy(deployment.path("secrets/ca.pem"), deployment.path("ca.new")).unwrap();
+            std::fs::rename(deployment.path("ca.new"), deployment.path(folder).join("ca.pem"))
+                .unwrap();
+        }
+    }
+    for machine in MACHINES {
+        deployment.give_secret(machine, "secrets/cluster.secret");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_secret_makes_no_administrator_and_the_operators_authority_makes_no_node() {
+    let mut deployment = Deployment::with_secret().await;
+    deployment.start(0);
+    deployment.assert_fresh(0).await;
+    let [of_nodes] = signers(&deployment, "secrets/cluster.secret");
+    let [of_clients] = signers(&deployment, "secrets/authority.secret");
+
+    let status_as_admin = async |signer| {
+        let identity = Identity::new(Role::Admin, "alice");
+        let channel = channel_as(&deployment, deployment.ports[0].admin, signer, identity);
+        AdminClient::new(channel).status(v1::StatusRequest {}).await.map(drop)
+    };
+    status_as_admin(&of_nodes).await.expect_err("an administrator of the nodes' authority");
+    status_as_admin(&of_clients).await.unwrap();
+    describe(&deployment, 0, &of_clients, 7).await.expect_err("a node of the clients' authority");
+    describe(&deployment, 0, &of_nodes, 7).await.unwrap();
+
+    let issue = "certs issue admin=alice --authority machine-0/cluster.secret --out alice";
+    deployment.run(issue).await.assert_exit(1, "it is the secret of the nodes");
+    assert!(!deployment.path("alice").exists());
+}
+
+/// The certificate that a listener shows to a new connection.
+async fn served_certificate(address: SocketAddr) -> UnverifiedCertificate {
+    let connection = TcpStream::connect(address).await.unwrap();
+    UnverifiedCertificate::fetch(connection, "localhost").await.expect("a certificate")
+}
+
+/// Calls the port for other nodes, as `node` with a certificate of `signer`.
+async fn describe(
+    deployment: &Deployment,
+    machine: usize,
+    signer: &CertificateAuthority,
+    node: u64,
+) -> Result<(), tonic::Status> {
+    let identity = Identity::for_node(NodeId(node), "caller");
+    let channel = channel_as(deployment, deployment.ports[machine].peers, signer, identity);
+    let request = DescribeRequest { node_id: node, ..DescribeRequest::default() };
+    MembershipClient::new(channel).describe(request).await.map(drop)
+}
+
+/// The authorities whose keys are in `file`. Each key follows its certificate.
+pub(super) fn signers<const COUNT: usize>(
+    deployment: &Deployment,
+    file: &str,
+) -> [CertificateAuthority; COUNT] {
+    const BEGIN: &str = "-----BEGIN ";
+    let text = std::fs::read_to_string(deployment.path(file)).unwrap();
+    let blocks: Vec<String> = text.split(BEGIN).map(|block| format!("{BEGIN}{block}")).collect();
+    let with_keys = blocks.windows(2).filter(|pair| pair[1].contains("PRIVATE KEY"));
+    let signers = with_keys.map(|pair| CertificateAuthority::from_pem(pair[0].clone(), &pair[1]));
+    let signers: Vec<_> = signers.map(Result::unwrap).collect();
+    signers.try_into().unwrap_or_else(|_| panic!("expected {COUNT} keys in {file}"))
+}
+
+/// A channel that shows a certificate of `signer`, and trusts the deployment's authorities.
+pub(super) fn channel_as(
+    deployment: &Deployment,
+    address: SocketAddr,
+    signer: &CertificateAuthority,
+    identity: Identity,
+) -> Channel {
+    let subject = CertificateSubject { identity, hosts: vec![], validity: ValidityPeriod::days(1) };
+    let issued = signer.issue(&subject).unwrap();
+    let ca = std::fs::read(deployment.path("secrets/ca.pem")).unwrap();
+    channel(address, &ca, tonic::transport::Identity::from_pem(issued.certificate, issued.key))
+}
+
+/// Unlike the product's clients, this one does not check its own certificate before it uses it.
+pub(super) fn channel(
+    address: SocketAddr,
+    ca: &[u8],
+    identity: tonic::transport::Identity,
+) -> Channel {
+    let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca)).identity(identity);
+    let endpoint = Endpoint::from_shared(format!("https://{address}")).unwrap();
+    endpoint.timeout(TIMEOUT).tls_config(tls).unwrap().connect_lazy()
+}

@@ -1,0 +1,9 @@
+//! Clusters that form themselves from a section `[cluster]`. The secrets, the profile and the
+//! engines' certificates come from `leasehold certs`, as an operator makes them.
+
+mod backups;
+mod certificates;
+mod fixture;
+mod founding;
+mod load;
+mod replacement;
