@@ -103,7 +103,7 @@ END
     cp "$tools/bin/busybox" "$work/pause"
     printf '%s\n' 'FROM scratch' 'COPY busybox /' 'USER 65535' \
         'ENTRYPOINT ["/busybox", "sleep", "1000000"]' >"$work/pause/Dockerfile"
-    timeout 120 buildah --storage-driver vfs build --quiet --isolation chroot \
+    timeout 120 buildah --storage-driver vfs build --quiet --isolation chroot --cni-config-dir "$work/pause" \
         --tag "oci-archive:$work/pause.tar:$PAUSE_IMAGE" "$work/pause" >/dev/null
     import_image "$work/pause.tar"
 }
