@@ -5,6 +5,7 @@
 use std::ops::Range;
 use std::str::FromStr;
 
+use crate::formation::FormationBug;
 use crate::history::run;
 use crate::recovery::RecoveryBug;
 
@@ -39,6 +40,8 @@ pub enum InjectedBug {
     OldBuildAnnouncesNewLevel,
     /// A bug that only a history with a recovery shows.
     Recovery(RecoveryBug),
+    /// A bug that only the history of a cluster that forms itself shows.
+    Formation(FormationBug),
 }
 
 /// The simulator catches every bug within this many seeds.
@@ -47,7 +50,7 @@ pub const MAX_SEARCHED_SEEDS: u64 = 500;
 impl InjectedBug {
     /// Each bug with its name on the command line, and a seed that catches it, so that the tests
     /// need not search for one.
-    pub const ALL: [(&'static str, InjectedBug, u64); 25] = [
+    pub const ALL: [(&'static str, InjectedBug, u64); 28] = [
         ("acknowledges-before-sync", Self::AcknowledgesBeforeSync, 0),
         ("refused-join-votes", Self::RefusedJoinVotes, 2),
         ("init-after-join", Self::InitAfterJoin, 4),
@@ -73,6 +76,13 @@ impl InjectedBug {
         ("waits-by-old-timings", Self::Recovery(RecoveryBug::WaitsByOldTimings), 0),
         ("numbers-not-raised", Self::Recovery(RecoveryBug::NumbersNotRaised), 0),
         ("rebuild-keeps-series", Self::Recovery(RecoveryBug::RebuildKeepsSeries), 0),
+        ("majority-founds", Self::Formation(FormationBug::MajorityFounds), 0),
+        ("silence-removes", Self::Formation(FormationBug::SilenceRemoves), 0),
+        (
+            "replacement-says-powered-off",
+            Self::Formation(FormationBug::ReplacementSaysPoweredOff),
+            1,
+        ),
     ];
 
     /// The first of `seeds` that shows the bug, and the invariant that it violates.

@@ -10,10 +10,10 @@ use std::time::Duration;
 use anyhow::Context;
 
 use crate::bug::InjectedBug;
-use crate::recovery;
 use crate::rng::SeededRng;
 use crate::trace::HistoryTrace;
 use crate::world::{FaultCounts, MembersWorld};
+use crate::{formation, recovery};
 
 /// The result of a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,6 +47,7 @@ const STEP_PAUSES: [(u64, Duration); 3] =
 pub fn run(seed: u64, bug: Option<InjectedBug>, is_printed: bool) -> anyhow::Result<HistoryReport> {
     match bug {
         Some(InjectedBug::Recovery(_)) => run_recovery(seed, bug, is_printed),
+        Some(InjectedBug::Formation(_)) => run_formation(seed, bug, is_printed),
         Some(_) | None => simulate(seed, bug, is_printed, run_history),
     }
 }
@@ -61,6 +62,20 @@ pub fn run_recovery(
     is_printed: bool,
 ) -> anyhow::Result<HistoryReport> {
     simulate(seed, bug, is_printed, async |world| recovery::run_history(world, seed).await)
+}
+
+/// Runs the history of `seed` in which the nodes form their cluster from a list of members.
+///
+/// # Errors
+/// The first invariant that was violated.
+pub fn run_formation(
+    seed: u64,
+    bug: Option<InjectedBug>,
+    is_printed: bool,
+) -> anyhow::Result<HistoryReport> {
+    simulate(seed, bug, is_printed, async |world| {
+        Box::pin(formation::run_history(world, seed)).await
+    })
 }
 
 fn simulate(

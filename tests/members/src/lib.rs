@@ -18,13 +18,15 @@
 //! * When a quorum of nodes runs again, the cluster grants units and has all acknowledged writes,
 //!   and every member gets the log.
 //!
-//! Other histories lose their quorum, and are recovered: see `recovery`.
+//! Other histories lose their quorum, and are recovered: see `recovery`. In a third kind, the nodes
+//! form their cluster from a list, and replace members that lost their disks: see `formation`.
 //!
 //! All clocks are equal here. `tests/sim` simulates wrong clocks, with a model of consensus.
 
 mod bug;
 mod checks;
 mod engines;
+mod formation;
 mod history;
 mod joining;
 mod mistakes;
@@ -39,6 +41,7 @@ mod upgrades;
 mod world;
 
 pub use bug::{InjectedBug, MAX_SEARCHED_SEEDS};
-pub use history::{HistoryReport, run, run_recovery};
+pub use formation::FormationBug;
+pub use history::{HistoryReport, run, run_formation, run_recovery};
 pub use recovery::RecoveryBug;
 pub use world::FaultCounts;

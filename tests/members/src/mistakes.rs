@@ -95,7 +95,8 @@ impl MembersWorld {
                 | InjectedBug::EnginesOverstay
                 | InjectedBug::RestoredGrantsAtOnce
                 | InjectedBug::OldBuildAnnouncesNewLevel
-                | InjectedBug::Recovery(_),
+                | InjectedBug::Recovery(_)
+                | InjectedBug::Formation(_),
             ) => Ok(()),
             Some(InjectedBug::MemberSkipsJoin) => self.lose_admission().await,
             Some(InjectedBug::DuplicateProcessesFight) => self.run_duplicate_process().await,

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use http_body_util::{BodyExt, Full};
 use leasehold_consensus::{PeerChannelError, PeerGrpcChannel};
-use leasehold_proto::internal::v1::CallBackResponse;
+use leasehold_proto::internal::v1::{CallBackResponse, DescribeResponse};
 use prost::Message;
 use tonic::Status;
 use tonic::body::Body;
@@ -36,12 +36,17 @@ struct NetworkState {
     rng: SeededRng,
     /// For each address, the process that listens there, and its service.
     listening: BTreeMap<String, (u64, PeerGrpcChannel)>,
+    /// For an address that another process has taken, the former listener, if its connections last.
+    former_listeners: BTreeMap<String, (u64, PeerGrpcChannel)>,
     running: BTreeSet<u64>,
     /// For each process that is scheduled to crash, the number of crash points until then.
     crash_countdowns: BTreeMap<u64, u64>,
     /// The response that a leader gets when it calls back any joining node to verify its address.
     /// It is set only under the bug `CallbackSkipped`.
     forged_callback: Option<CallBackResponse>,
+    /// For an address, what its node seems to say about itself if it can't be reached. It is set
+    /// only under the bug `MajorityFounds`.
+    forged_descriptions: BTreeMap<String, DescribeResponse>,
     /// One side of a partition. These processes can reach only each other.
     partitioned: BTreeSet<u64>,
     /// Whether losses and duplicates are switched off. Messages are still delayed.
@@ -59,6 +64,8 @@ struct DeliveryPlan {
     duplicate_after: Option<Duration>,
 }
 
+/// The requests for which a node opens a new connection.
+const METHODS_ON_NEW_CONNECTIONS: [&str; 3] = ["/Describe", "/Join", "/CallBack"];
 const MAX_DELAY_US: u64 = 20_000;
 /// How long a sender waits for a response if its request has no deadline.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -68,9 +75,11 @@ impl MemoryNetwork {
         let state = NetworkState {
             rng,
             listening: BTreeMap::new(),
+            former_listeners: BTreeMap::new(),
             running: BTreeSet::new(),
             crash_countdowns: BTreeMap::new(),
             forged_callback: None,
+            forged_descriptions: BTreeMap::new(),
             partitioned: BTreeSet::new(),
             is_reliable: false,
             has_raft_failed: false,
@@ -98,6 +107,18 @@ impl MemoryNetwork {
 
     pub(crate) fn forge_callbacks(&self, response: CallBackResponse) {
         self.lock().forged_callback = Some(response);
+    }
+
+    pub(crate) fn forge_description(&self, address: &str, response: DescribeResponse) {
+        self.lock().forged_descriptions.insert(address.to_owned(), response);
+    }
+
+    /// The connections to the process at `address` last until it ends, even if another process
+    /// takes the address. That happens when a DNS record changes.
+    pub(crate) fn keep_connections(&self, address: &str) {
+        let mut state = self.lock();
+        let listener = state.listening.remove_entry(address);
+        state.former_listeners.extend(listener);
     }
 
     /// Counts a crash point of `process`. Returns whether the process still runs.
@@ -243,12 +264,15 @@ impl MemoryNetwork {
         {
             return Ok(build_response(&response));
         }
-        let listener = {
-            let state = self.lock();
-            let listener = state.listening.get(&address).cloned();
-            listener.filter(|(to, _)| state.can_reach(from, *to))
+        let path = request.uri().path();
+        let listener = self.lock().find_listener(from, &address, path);
+        let Some((to, mut service)) = listener else {
+            let forged = self.lock().forged_descriptions.get(&address).cloned();
+            return match forged.filter(|_| path.ends_with("/Describe")) {
+                Some(response) => Ok(build_response(&response)),
+                None => std::future::pending().await,
+            };
         };
-        let Some((to, mut service)) = listener else { return std::future::pending().await };
         if !self.survives_crash_point(to) {
             return std::future::pending().await;
         }
@@ -270,6 +294,20 @@ impl NetworkState {
         self.crash_countdowns.remove(&process);
         self.partitioned.remove(&process);
         self.listening.retain(|_, (listener, _)| *listener != process);
+        self.former_listeners.retain(|_, (listener, _)| *listener != process);
+    }
+
+    /// The process that gets a request from `from`, and its service.
+    fn find_listener(
+        &self,
+        from: u64,
+        address: &str,
+        path: &str,
+    ) -> Option<(u64, PeerGrpcChannel)> {
+        let is_new = || METHODS_ON_NEW_CONNECTIONS.iter().any(|method| path.ends_with(method));
+        let former = self.former_listeners.get(address).filter(|_| !is_new());
+        let listener = former.or_else(|| self.listening.get(address));
+        listener.filter(|(to, _)| self.can_reach(from, *to)).cloned()
     }
 
     fn can_reach(&self, from: u64, to: u64) -> bool {

@@ -22,6 +22,7 @@ use leasehold_core::limits::PREDECESSORS_MAX;
 use leasehold_core::recovery::Seal;
 use leasehold_node::actors::grantor::GrantorIdentity;
 use leasehold_node::calendar::Calendar;
+use leasehold_node::formation::Formation;
 use leasehold_node::member::{Member, MemberParts};
 use leasehold_node::peers::Dialer;
 use leasehold_node::purpose::Purpose;
@@ -36,9 +37,11 @@ use tonic::codegen::http;
 use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
 
-use crate::engines::GrantorEndpoint;
+use crate::engines::{GrantorEndpoint, vendor_key};
+use crate::formation::ClusterSection;
 use crate::network::MemoryNetwork;
 use crate::upgrades::SoftwareVersion;
+use crate::world::timings;
 
 /// A data directory with its log, snapshots and metadata. Unlike the log, the metadata needs no
 /// sync.
@@ -54,6 +57,8 @@ pub(crate) struct MemoryDirectory {
     /// `KeepsGeneration`.
     pub(crate) keeps_generation: bool,
     pub(crate) site: &'static str,
+    /// `None`: operators found and join the cluster.
+    pub(crate) cluster_section: Option<ClusterSection>,
     metadata: Arc<Mutex<MemoryMetadata>>,
 }
 
@@ -67,7 +72,7 @@ struct MemoryMetadata {
     seal: Option<Vec<u8>>,
     /// The membership state from before the first seal.
     unsealed_state: Option<MembershipState>,
-    /// The crash points around writes of a recovery until the power fails. 0: it does not fail.
+    /// The crash points around writes of this metadata until the power fails. 0: it does not fail.
     crash_countdown: u64,
 }
 
@@ -130,6 +135,7 @@ impl MemoryDirectory {
             assumes_others_ended: false,
             keeps_generation: false,
             site: "east",
+            cluster_section: None,
             metadata,
         }
     }
@@ -174,8 +180,8 @@ impl MemoryDirectory {
         seal.is_some_and(|seal| seal.choice.is_some())
     }
 
-    /// Makes the power fail at the `count`th crash point of a recovery. There is one before and one
-    /// after each write.
+    /// Makes the power fail at the `count`th crash point of a recovery, a founding or a join. There
+    /// is one before and one after each write.
     pub(crate) fn crash_at_write(&self, count: u64) {
         self.metadata().crash_countdown = count;
     }
@@ -356,7 +362,7 @@ impl MemberNode {
     /// The end of the log of a node that does not run.
     pub(crate) fn read_log_end(&self) -> anyhow::Result<LogEnd> {
         let config = consensus_config(NodeId(self.id), SoftwareVersion::current());
-        Ok(LogEnd::read(&self.directory.disk.open(), &config, paused_clock())?)
+        Ok(LogEnd::read(&self.directory.disk.open(), &config, paused_clock(None))?)
     }
 
     /// A power cut. The process may still run in memory, but has no effect any more.
@@ -391,7 +397,8 @@ impl MemberProcess {
         let node = NodeId(id);
         let (mut metadata_writer, stores) = directory.open_for_recovery(node, number, network);
         let dialer = Dialer::InProcess(network.dial(number));
-        let clock = paused_clock();
+        let section = directory.cluster_section.as_ref();
+        let clock = paused_clock(section.map(|section| section.wall_origin));
         let config = consensus_config(node, build);
         let participation = prepare_start(&mut metadata_writer, &stores, &config, &clock).await?;
         let kept_state = directory.metadata().unsealed_state.filter(|_| directory.keeps_generation);
@@ -433,7 +440,7 @@ impl MemberProcess {
             consensus,
             dialer,
             directory: Arc::new(tokio::sync::Mutex::new(metadata_writer)),
-            formation: None,
+            formation: section.map(|section| Formation::new(&section.members, &[vendor_key()])),
         };
         let (member, tasks) = Member::new(parts);
         let stop = CancellationToken::new();
@@ -442,6 +449,9 @@ impl MemberProcess {
         tokio::spawn(tasks.grantor.run(stop.clone()));
         tokio::spawn(member.membership.clone().run(stop.clone()));
         tokio::spawn(member.announcer(build.announcement(process)).run(stop.clone()));
+        if let Some(formation) = member.formation_task(timings()) {
+            tokio::spawn(formation.run(stop.clone()));
+        }
         let watchdog =
             exit_on_removal_or_failure(member.clone(), number, network.clone(), stop.clone());
         tokio::spawn(watchdog);
@@ -506,14 +516,18 @@ async fn exit_on_removal_or_failure(
 
 pub(crate) fn peer(id: u64, address: String, directory: &MemoryDirectory) -> anyhow::Result<Peer> {
     let site = directory.site.parse().ok().context("a site's name")?;
-    Ok(Peer { address, site, name: NodeId(id).into(), incarnation: directory.incarnation })
+    let listed_name = directory.cluster_section.as_ref().map(|section| section.name.clone());
+    let name = listed_name.unwrap_or_else(|| NodeId(id).into());
+    Ok(Peer { address, site, name, incarnation: directory.incarnation })
 }
 
-/// A clock that shows the runtime's simulated time since the start of the process.
-fn paused_clock() -> Clock {
+/// A clock that shows the runtime's simulated time since the start of the process. Its time of day
+/// counts from `wall_origin`, or else from that start, too.
+fn paused_clock(wall_origin: Option<Instant>) -> Clock {
     let started_at = Instant::now();
+    let wall_origin = wall_origin.unwrap_or(started_at);
     Clock::Simulated(SimulatedClock::new(move || {
         let ms = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
-        (ms, i64::try_from(ms).unwrap_or(i64::MAX))
+        (ms, i64::try_from(wall_origin.elapsed().as_millis()).unwrap_or(i64::MAX))
     }))
 }

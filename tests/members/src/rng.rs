@@ -1,7 +1,7 @@
 //! The simulator's random number generator. The same seed always gives the same numbers.
 
 use rand::rngs::SmallRng;
-use rand::seq::IndexedRandom;
+use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, RngExt, SeedableRng};
 
 #[derive(Clone, Debug)]
@@ -28,5 +28,9 @@ impl SeededRng {
 
     pub(crate) fn pick<T: Copy>(&mut self, choices: &[T]) -> Option<T> {
         choices.choose(&mut self.0).copied()
+    }
+
+    pub(crate) fn shuffle<T>(&mut self, items: &mut [T]) {
+        items.shuffle(&mut self.0);
     }
 }

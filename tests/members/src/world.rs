@@ -383,7 +383,7 @@ impl MembersWorld {
 }
 
 /// The state of a node, for people who debug a seed.
-fn describe_node(node: &MemberNode) -> String {
+pub(crate) fn describe_node(node: &MemberNode) -> String {
     let MemberNode { id, has_intact_disk, .. } = node;
     let Some(process) = &node.process else { return format!("node {id} does not run") };
     let ConsensusStatus { term, leader, last_log, committed, voters, learners, is_joint, .. } =

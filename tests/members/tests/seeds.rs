@@ -7,7 +7,7 @@
 
 use std::{panic, thread};
 
-use leasehold_members_sim::{InjectedBug, MAX_SEARCHED_SEEDS, run, run_recovery};
+use leasehold_members_sim::{InjectedBug, MAX_SEARCHED_SEEDS, run, run_formation, run_recovery};
 
 const SEEDS: u64 = 60;
 
@@ -31,10 +31,20 @@ fn a_recovery_keeps_its_promises_whichever_write_a_crash_interrupts() {
     }
 }
 
+/// The first nine seeds have each scene once, and crash the founder before and after each write of
+/// its stamp. In seed 38, a leader and its follower survive three of five disks.
+#[test]
+fn a_list_of_members_gives_one_cluster_whichever_disks_are_lost() {
+    for seed in (0..9).chain([38]) {
+        run_formation(seed, None, false).unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
+    }
+}
+
 #[test]
 fn equal_seeds_give_equal_traces() {
-    for seed in 0..5 {
-        let [first, second] = [(), ()].map(|()| run(seed, None, false).unwrap().trace);
+    for seed in (0..5).chain([6]) {
+        let run_history = if seed < 5 { run } else { run_formation };
+        let [first, second] = [(), ()].map(|()| run_history(seed, None, false).unwrap().trace);
         let first_difference = first.iter().zip(&second).position(|(left, right)| left != right);
         let context =
             first_difference.map(|index| (&first[index.saturating_sub(5)..=index], &second[index]));

@@ -1,5 +1,6 @@
 //! The command line of the members simulator, for `make sim T=members`. A *history* is the
-//! deterministic run of a cluster under faults. Each seed has two, and the second is a recovery.
+//! deterministic run of a cluster under faults. Each seed has three: `random` faults, a `recovery`,
+//! and the `formation` of a cluster from a list of members. `--only KIND` runs one of them.
 //!
 //! `--seeds A..B` runs many histories, and `--seed N --trace` runs one and prints every event.
 //! `--bug NAME` injects a bug, and the run stops when a history catches it. `--bugs` searches for
@@ -12,9 +13,9 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use leasehold_members_sim::{
-    FaultCounts, HistoryReport, InjectedBug, MAX_SEARCHED_SEEDS, run, run_recovery,
+    FaultCounts, HistoryReport, InjectedBug, MAX_SEARCHED_SEEDS, run, run_formation, run_recovery,
 };
 use leasehold_results::{LayerResults, MutationResult};
 
@@ -28,7 +29,13 @@ struct HistoryTotals {
     faults: FaultCounts,
 }
 
-const CHECKS: [&str; 8] = [
+type RunHistory = fn(u64, Option<InjectedBug>, bool) -> anyhow::Result<HistoryReport>;
+
+/// The kinds of histories, by their names on the command line.
+const KINDS: [(&str, RunHistory); 3] =
+    [("random", run), ("recovery", run_recovery), ("formation", run_formation)];
+
+const CHECKS: [&str; 10] = [
     "all nodes of a generation apply the same entries, and their ledgers have one digest, after \
      each step",
     "no write that was acknowledged to a client is lost, at the end",
@@ -42,6 +49,10 @@ const CHECKS: [&str; 8] = [
      no election leads to",
     "after a recovery: a takeover has lost no write and rejects no valid receipt; no epoch, term or \
      usage total goes back; all survivors vote, and lost nodes that return end",
+    "one list of members never gives two clusters, every 100 ms; all listed nodes vote, and no \
+     others, at the end",
+    "a listed node is removed only if another has its address, it has been silent for a lease, and \
+     its name was not replaced in the last ten minutes, every 100 ms",
 ];
 
 const NOT_COVERED: [&str; 2] = [
@@ -52,6 +63,7 @@ const NOT_COVERED: [&str; 2] = [
 fn main() -> anyhow::Result<()> {
     let mut seeds = 0..100;
     let mut bug = None;
+    let mut kinds = KINDS.to_vec();
     let mut is_printed = false;
     let mut results_path = None;
     let mut arguments = std::env::args().skip(1);
@@ -68,17 +80,27 @@ fn main() -> anyhow::Result<()> {
                 seeds = seed..seed + 1;
             }
             "--bug" => bug = Some(value()?.parse::<InjectedBug>()?),
+            "--only" => {
+                let kind = value()?;
+                kinds.retain(|(name, _)| *name == kind);
+                ensure!(!kinds.is_empty(), "expected --only random, recovery or formation");
+            }
             "--trace" => is_printed = true,
             "--results" => results_path = Some(PathBuf::from(value()?)),
             "--bugs" => return find_bugs().map(drop),
             _ => bail!(
-                "{argument} is unknown: expected --seeds, --seed, --bug, --bugs, --results or --trace"
+                "{argument} is unknown: expected --seeds, --seed, --only, --bug, --bugs, --results \
+                 or --trace"
             ),
         }
     }
     let started_at = Instant::now();
     let command = format!("make sim T=members SEEDS={}", seeds.end);
-    let totals = run_all(seeds, bug, is_printed)?;
+    if bug.is_some() {
+        // `run` selects the kind of history that shows the bug.
+        kinds = vec![("injected bug", run)];
+    }
+    let totals = run_all(seeds, &kinds, bug, is_printed)?;
     let HistoryTotals { histories, committed, acknowledged, granted, .. } = &totals;
     println!(
         "{histories} histories: {committed} entries, {acknowledged} acknowledged writes, {granted} \
@@ -93,6 +115,7 @@ fn main() -> anyhow::Result<()> {
 /// Runs the seeds on all cores. A thread stops at its first seed that fails.
 fn run_all(
     seeds: Range<u64>,
+    kinds: &[(&str, RunHistory)],
     bug: Option<InjectedBug>,
     is_printed: bool,
 ) -> anyhow::Result<HistoryTotals> {
@@ -101,10 +124,9 @@ fn run_all(
     let run_worker = |seeds: Range<u64>| {
         let mut totals = HistoryTotals::default();
         for seed in seeds.step_by(threads) {
-            totals.add(run(seed, bug, is_printed).map_err(|error| (seed, error))?);
-            if bug.is_none() {
-                let recovery = run_recovery(seed, None, is_printed);
-                totals.add(recovery.map_err(|error| (seed, error.context("the recovery")))?);
+            for (name, run_history) in kinds {
+                let report = run_history(seed, bug, is_printed).with_context(|| (*name).to_owned());
+                totals.add(report.map_err(|error| (seed, error))?);
             }
         }
         Ok(totals)

@@ -16,4 +16,5 @@ mod scenes;
 mod verdict;
 
 pub use bug::RecoveryBug;
+pub(crate) use operator::Operator;
 pub(crate) use scenes::run_history;

@@ -22,7 +22,7 @@ const RESTART_DELAY: Duration = Duration::from_millis(100);
 const MAX_ATTEMPTS: u32 = 40;
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(500);
 
-pub(super) struct Operator {
+pub(crate) struct Operator {
     pub(super) link: MemoryLink,
     pub(super) survivors: BTreeSet<NodeId>,
     /// A survivor that the service manager does not start for now.
@@ -30,7 +30,7 @@ pub(super) struct Operator {
 }
 
 impl Operator {
-    pub(super) fn new(world: &MembersWorld, survivors: &[u64]) -> Self {
+    pub(crate) fn new(world: &MembersWorld, survivors: &[u64]) -> Self {
         let link = MemoryLink::new(world.network.clone(), world.recovery_bug());
         Self { link, survivors: survivors.iter().copied().map(NodeId).collect(), slow_node: None }
     }
@@ -125,7 +125,7 @@ impl Operator {
 
     /// Repeats `leasehold recover` until it succeeds, and returns the mode. Sometimes a second
     /// operator gives the same command at the same time.
-    pub(super) async fn recover(&self, world: &mut MembersWorld) -> anyhow::Result<RecoveryMode> {
+    pub(crate) async fn recover(&self, world: &mut MembersWorld) -> anyhow::Result<RecoveryMode> {
         let has_colleague = world.rng.chance_percent(40);
         let mut obstacle = String::new();
         for _ in 0..MAX_ATTEMPTS / 10 {
