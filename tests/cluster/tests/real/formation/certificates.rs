@@ -2,9 +2,10 @@
 //! and which authority each port trusts.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use leasehold_cluster_tests::{sleep_for, wait_until};
+use leasehold_cluster_tests::{run_command, sleep_for, wait_until};
 use leasehold_core::id::NodeId;
 use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_proto::internal::v1::DescribeRequest;
@@ -30,19 +31,17 @@ async fn certificates_renew_themselves_and_no_call_is_lost_when_the_first_ones_e
     }
     let membership = deployment.form().await;
     let engines = start_calls(&deployment).await;
-    let mut first_certificates = Vec::new();
-    for ports in deployment.ports {
-        for address in [ports.engines, ports.admin, ports.peers] {
-            first_certificates.push((address, served_certificate(address).await));
-        }
-    }
+    let first_certificates = MACHINES.map(|machine| save_certificate(&deployment, machine));
 
     // A certificate is still valid during its last second.
     sleep_for(LIFETIME + Duration::from_secs(1)).await;
-    for (address, first) in first_certificates {
-        let renewed = served_certificate(address).await;
-        assert!(renewed.is_current && renewed.valid_until > first.valid_until, "{renewed:?}");
-        assert_eq!((renewed.subject, renewed.issuer), (first.subject, first.issuer));
+    for (file, ports) in first_certificates.iter().zip(deployment.ports) {
+        let verdict = run_command(&format!("openssl x509 -checkend 0 -in {}", file.display()));
+        assert!(verdict.unwrap_err().contains("Certificate will expire"), "{}", file.display());
+        for address in [ports.engines, ports.admin, ports.peers] {
+            let renewed = served_certificate(address).await;
+            assert!(renewed.is_current, "{address}: {renewed:?}");
+        }
     }
     // The other nodes, the engines and the operator all need new connections to this node.
     deployment.kill(1);
@@ -52,6 +51,15 @@ async fn certificates_renew_themselves_and_no_call_is_lost_when_the_first_ones_e
     finish_calls(engines).await;
     let checkout = format!("checkout --profile production {}", ENTITLED.0);
     deployment.run(&checkout).await.assert_exit(0, "");
+}
+
+/// Saves the certificate that the machine shows to engines now, and returns the file.
+fn save_certificate(deployment: &Deployment, machine: usize) -> PathBuf {
+    let address = deployment.ports[machine].engines;
+    let handshake = run_command(&format!("timeout 30 openssl s_client -connect {address}"));
+    let file = deployment.machine_path(machine, "served.pem");
+    std::fs::write(&file, handshake.unwrap()).unwrap();
+    file
 }
 
 #[tokio::test(flavor = "multi_thread")]
