@@ -170,10 +170,10 @@ pub(super) async fn run(command: CloudCommand, output: Output) -> Result<(), Fai
 async fn enroll(options: EnrollOptions, output: Output) -> Result<(), Failure> {
     let EnrollOptions { code, url: urls, wait, if_needed, order } = options;
     let CloudActionOptions { reason, connection } = order;
-    if let Some(wait_ms) = wait {
-        wait_for_leader(&connection, Duration::from_millis(wait_ms)).await?;
-    }
-    let target = connection.target().await?;
+    let target = match wait {
+        Some(wait_ms) => wait_for_leader(&connection, Duration::from_millis(wait_ms)).await?,
+        None => connection.target().await?,
+    };
     let status = fetch_status(&target).await?;
     if if_needed && status.is_enrolled && !status.is_new {
         return print_vendor_status(&target, output).await;
@@ -193,24 +193,29 @@ async fn enroll(options: EnrollOptions, output: Output) -> Result<(), Failure> {
     print_vendor_status(&target, output).await
 }
 
-/// Polls until a node answers as a voter of a cluster that has a leader.
-async fn wait_for_leader(connection: &AdminOptions, limit: Duration) -> Result<(), Failure> {
+/// Polls until a node answers as a voter of a cluster that has a leader, and returns that node.
+async fn wait_for_leader(
+    connection: &AdminOptions,
+    limit: Duration,
+) -> Result<AdminTarget, Failure> {
     let started_at = Instant::now();
-    loop {
-        let obstacle = match super::status::fetch(&connection.target().await?).await {
+    for address in connection.addresses()?.iter().cycle() {
+        let target = connection.target_at(address).await?;
+        let obstacle = match super::status::fetch(&target).await {
             Ok(status) if !status.waiting_for.is_empty() => {
-                format!("the node waits: {}", status.waiting_for)
+                format!("{address} waits: {}", status.waiting_for)
             }
-            Ok(status) if status.leader.is_none() => "the node knows no leader".to_owned(),
-            Ok(_) => return Ok(()),
+            Ok(status) if status.leader.is_none() => format!("{address} knows no leader"),
+            Ok(_) => return Ok(target),
             Err(failure) if failure.exit() == Exit::Unreachable => failure.to_string(),
             Err(failure) => return Err(failure),
         };
         if started_at.elapsed() >= limit {
-            return Err(Failure::unreachable(format!("the code was not used, because {obstacle}")));
+            return Err(Failure::unreachable(format!("the code was not used: {obstacle}")));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+    connection.target().await
 }
 
 /// Polls until the vendor has answered, or the leader has tried each URL. `previous_exchange` is

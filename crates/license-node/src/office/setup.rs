@@ -122,7 +122,11 @@ async fn init(
     if root.is_none() {
         let public = keys_folder.join("root.public.pem");
         let private = keys_folder.join("root.private.pem");
-        writeln!(out, "clusters trust {}: `leasehold cluster init --trust`", public.display())?;
+        writeln!(
+            out,
+            "clusters trust {}: `cluster.trust`, or `leasehold cluster init --trust`",
+            public.display()
+        )?;
         writeln!(
             out,
             "move {} to a machine without a network: it signs key sets, and nothing else",

@@ -14,7 +14,8 @@ use leasehold_vendor_client::CloudSettingsError;
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error(
-        "{} can't be read: check the path. An example of a configuration is deploy/node.example.toml",
+        "{} can't be read: check the path. For an example, see /usr/share/leasehold/node.toml of the \
+         package, or deploy/node.example.toml of the source",
         path.display()
     )]
     Unreadable { path: PathBuf, source: io::Error },

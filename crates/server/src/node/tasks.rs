@@ -107,7 +107,7 @@ impl ShutdownStages {
             run_on_dedicated_thread("desk", async {
                 // This task ends with the grantor's runtime.
                 tokio::spawn(peers.maintain_lease_connections());
-                grantor_watchdog.watch("desk", tasks.grantor.run(stop)).await
+                Box::pin(grantor_watchdog.watch("desk", tasks.grantor.run(stop))).await
             })
         });
         Ok(())
