@@ -1,12 +1,14 @@
 //! Machines that lose their disks, and return under new ids.
 
-use leasehold_cluster_tests::{CallPattern, EngineGroup, wait_for_running_calls, wait_until};
+use leasehold_cluster_tests::{
+    CallPattern, EngineGroup, NodePorts, wait_for_running_calls, wait_until,
+};
 use leasehold_proto::v1;
 use leasehold_proto::v1::admin_client::AdminClient;
 use tonic::Code;
 
 use super::certificates::channel;
-use super::fixture::{Deployment, ENTITLED, MACHINES, TIMEOUT, tls_sections, voters};
+use super::fixture::{Deployment, ENTITLED, MACHINES, Membership, TIMEOUT, tls_sections, voters};
 use super::load::{LONG_CALLS, finish_calls, start_calls};
 
 /// More calls than there are units, so a unit that is granted twice shows in the use log. They end
@@ -98,4 +100,42 @@ async fn wait_until_called(deployment: &Deployment, machine: usize) {
         (refusal.code() == Code::FailedPrecondition).then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn an_empty_node_under_another_name_or_address_joins_only_after_a_removal() {
+    let mut deployment = Deployment::with_secret().await;
+    let before = deployment.form().await;
+    let lost = before.nodes[2];
+    deployment.lose_disk(2);
+    deployment.edit_config(2, |text| text.replace("[node]", "[node]\nname = 'other'"));
+    deployment.start(2);
+    let advice = format!("that node's place, run `leasehold node remove {lost}`");
+    deployment.wait_for_reason(2, &advice).await;
+
+    deployment.kill(2);
+    let [old, new] = [deployment.ports[2].peers, NodePorts::find_free().unwrap().peers];
+    deployment.edit_config(2, |text| text.replace(&old.to_string(), &new.to_string()));
+    deployment.start(2);
+    deployment.wait_for_reason(2, "does not answer, and is not in cluster.members").await;
+
+    let removal = deployment.run(&format!("node remove {lost} --profile production")).await;
+    removal.assert_exit(0, "removed");
+    assert_eq!(deployment.wait_for_voters().await.cluster, before.cluster);
+}
+
+#[tokio::test]
+async fn two_empty_nodes_wait_for_a_recovery_and_then_join() {
+    let mut deployment = Deployment::with_secret().await;
+    let Membership { cluster, nodes: [_, second, third] } = deployment.form().await;
+    [1, 2].into_iter().for_each(|machine| deployment.lose_disk(machine));
+    for machine in [1, 2] {
+        deployment.start(machine);
+        deployment.wait_for_reason(machine, "run `leasehold recover`").await;
+    }
+    let recover = format!(
+        "recover --profile production --lost {second},{third} --rebuild --confirm {cluster}"
+    );
+    deployment.run(&recover).await.assert_exit(0, "The rebuild is done");
+    assert_eq!(deployment.wait_for_voters().await.cluster, cluster);
 }
