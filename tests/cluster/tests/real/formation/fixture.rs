@@ -28,7 +28,7 @@ use tokio::process::Command;
 
 pub(super) const MACHINES: [usize; 3] = [0, 1, 2];
 pub(super) const ENTITLED: (&str, u64) = ("asr.tier1", 30);
-/// The longest step waits for a lease and a checkout to expire, which takes 14 s.
+/// The longest step waits for a lease and a checkout to expire, which takes 20 s.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(45);
 /// The operator's certificate, its key and `ca.pem`.
 pub(super) const PROFILE_DIR: &str = "home/.config/leasehold/production";
@@ -57,10 +57,11 @@ pub(super) struct Membership {
     pub(super) nodes: [u64; 3],
 }
 
-/// Short leases. Checkouts last long enough for an election and a move on a busy machine.
+/// Short leases. A call outlasts its node by two thirds of the TTL. On a busy machine, an election
+/// takes 3 s of that, the rest of the lease 3 s, and the move up to 2 s.
 pub(super) fn settings() -> ClusterSettings {
     let quick = ClusterSettings::quick();
-    ClusterSettings { timings: Timings { checkout_ttl_ms: 10_000, ..quick.timings }, ..quick }
+    ClusterSettings { timings: Timings { checkout_ttl_ms: 16_000, ..quick.timings }, ..quick }
 }
 
 impl Deployment {
