@@ -14,6 +14,8 @@ work=$(mktemp -d)
 PATH=$root/target/debug:$PATH
 # The profile or the certificates of a real cluster must not reach the development node.
 unset "${!LEASEHOLD_@}"
+# shellcheck source=tests/wait.sh
+. "$root/tests/wait.sh"
 trap clean_up EXIT
 
 fail() { # MESSAGE
@@ -64,18 +66,6 @@ print(sum(pool["in_use"] for pool in json.load(sys.stdin)["pools"]))'
 prints() { # TEXT COMMAND...
     local printed
     printed=$("${@:2}") && [ "$printed" = "$1" ]
-}
-
-succeeds_within() { # SECONDS COMMAND...
-    local deadline_s=$((SECONDS + $1))
-    until "${@:2}"; do
-        [ "$SECONDS" -le "$deadline_s" ] || return 1
-        sleep 0.2
-    done
-}
-
-has_ended() { # PID
-    ! kill -0 "$1" 2>/dev/null
 }
 
 clean_up() {

@@ -13,6 +13,8 @@ PROGRAMS=$(realpath -m "${PROGRAMS:-$root/target/release}")
 FEATURE=asr.tier1
 UNITS=30
 
+# shellcheck source=tests/wait.sh
+. "$root/tests/wait.sh"
 # shellcheck source=tests/install/common/vendor.sh
 . "$root/tests/install/common/vendor.sh"
 # shellcheck source=tests/install/common/load.sh
@@ -30,16 +32,4 @@ step() { # TITLE
 # Repeats a command until it succeeds. The test fails if that takes too long.
 wait_until() { # SECONDS COMMAND...
     succeeds_within "$@" || fail "\`${*:2}\` did not succeed within $1 s"
-}
-
-succeeds_within() { # SECONDS COMMAND...
-    local deadline_s=$((SECONDS + $1))
-    until "${@:2}"; do
-        [ "$SECONDS" -le "$deadline_s" ] || return 1
-        sleep 0.2
-    done
-}
-
-has_ended() { # PID
-    ! kill -0 "$1" 2>/dev/null
 }

@@ -1,9 +1,9 @@
 //! Decides the next step of a node that is in a list of members, but in no cluster: found one, join
 //! one, or wait. It gets what every listed address has answered, and does no I/O.
 //!
-//! **One list never gives two clusters.** Only the first entry founds, and only if every entry
-//! answers as fresh. A majority would not do: two nodes that have lost their disks would found a
-//! cluster beside the survivor.
+//! **No cluster is founded while a listed node belongs to one.** Only the first entry founds, and only
+//! if every entry answers as fresh. A majority would not do: two nodes that have lost their disks
+//! would found a cluster beside the survivor.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -30,7 +30,7 @@ resources: {{- toYaml .Values.jobResources | nindent 2 }}
 
 {{/*
 Three parts let a job act as an administrator. An init container issues a certificate for one day into the
-pod's memory, so nobody has to renew one, and the container that uses the network never sees the authority.
+pod's memory. So no certificate needs a renewal, and only the init container mounts the authority's key.
 */}}
 
 {{/* Takes a list of the root context and the administrator's name in the audit trail. */}}

@@ -90,7 +90,7 @@ pub(super) fn create(options: &SecretOptions, output: Output) -> Result<(), Fail
     let administrator = administrator.map(|prepared| prepared.write()).transpose()?;
     output.print(&SecretOutput { files, administrator }, |SecretOutput { files, administrator }| {
         format!(
-            "{}: copy it to each node. Whoever has it can pose as a node\n\
+            "{}: copy it to each node. Keep it private, because it lets any machine join\n\
              {}: keep it safe, and away from the nodes. `leasehold certs issue` needs it\n\
              {}: give it to engines and to Prometheus\n{}",
             files.secret.display(),
