@@ -8,7 +8,10 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use leasehold_display::{format_count, format_list, format_rough_duration, format_time};
+use jiff::tz::TimeZone;
+use leasehold_display::{
+    configured_time_zone, format_count, format_list, format_local_time, format_rough_duration,
+};
 use leasehold_proto::v1::{self, LeaseState};
 use tokio::time::Instant;
 use tonic::Status;
@@ -25,6 +28,8 @@ pub(crate) struct ClusterOverview {
     pub(crate) cloud: v1::CloudStatusResponse,
     pub(crate) features: BTreeMap<String, FeatureAvailability>,
     pub(crate) fetched_at: Instant,
+    /// The time zone of the node's configuration. Every page shows its times in it.
+    pub(crate) time_zone: TimeZone,
 }
 
 /// The units of a feature in all license sets.
@@ -60,8 +65,11 @@ impl ClusterOverview {
         // A node that belongs to no cluster rejects these two requests, so errors give defaults.
         let failover = api.failover().show_failover(v1::ShowFailoverRequest {}).await;
         let cloud = api.cloud().cloud_status(v1::CloudStatusRequest {}).await;
+        let node = api.dashboard().show_settings(v1::ShowSettingsRequest {}).await;
+        let settings = node.map(|node| node.into_inner().settings).unwrap_or_default();
         Ok(Self {
             leaderless,
+            time_zone: TimeZone::get(configured_time_zone(&settings)).unwrap_or(TimeZone::UTC),
             failover: failover.map(tonic::Response::into_inner).unwrap_or_default(),
             cloud: cloud.map(tonic::Response::into_inner).unwrap_or_default(),
             ..Self::from_status(status)
@@ -84,6 +92,7 @@ impl ClusterOverview {
             cloud: v1::CloudStatusResponse::default(),
             features,
             fetched_at: Instant::now(),
+            time_zone: TimeZone::UTC,
         }
     }
 
@@ -114,13 +123,15 @@ impl ClusterOverview {
         let cached_for_ms = u64::try_from(self.fetched_at.elapsed().as_millis()).unwrap_or(0);
         let incomplete_notice =
             if self.status.cluster_wide { "" } else { " They lack nodes that have not reported." };
+        let time = format_local_time(Timestamp::now().as_millisecond(), &self.time_zone);
         let source = format!(
-            "Answered by {} at {}, with numbers up to {} old.{incomplete_notice} Leader: {leader}.",
+            "Answered by {} at {time}, with numbers up to {} old.{incomplete_notice} Leader: {leader}. \
+             Times are in {}.",
             self.node_name(self.status.answering_node),
-            format_time(Timestamp::now().as_millisecond()),
             format_rough_duration(age_ms.saturating_add(cached_for_ms)),
+            self.time_zone.iana_name().unwrap_or("UTC"),
         );
-        Headline { tone, sentence, source, is_development: self.status.is_development }
+        Headline { tone, sentence, source, time, is_development: self.status.is_development }
     }
 
     /// Says in one sentence whether calls get licenses, and where they don't.

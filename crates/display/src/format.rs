@@ -31,8 +31,19 @@ pub fn format_us_as_ms(us: u64) -> String {
 /// A Unix time for people, such as `2026-12-24 18:55:52 UTC`. The API sends 0 for an unknown time.
 #[must_use]
 pub fn format_time(unix_ms: i64) -> String {
+    format_local_time(unix_ms, &TimeZone::UTC)
+}
+
+/// Like [`format_time`], in a time zone. Outside of UTC it ends with the offset, such as
+/// `2026-12-24 19:55:52+01:00`.
+#[must_use]
+pub fn format_local_time(unix_ms: i64, time_zone: &TimeZone) -> String {
+    let is_utc = time_zone.iana_name() == Some("UTC");
+    let pattern = if is_utc { "%Y-%m-%d %H:%M:%S UTC" } else { "%Y-%m-%d %H:%M:%S%:z" };
     match Timestamp::from_millisecond(unix_ms) {
-        Ok(time) if unix_ms != 0 => time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string(),
+        Ok(time) if unix_ms != 0 => {
+            time.to_zoned_datetime(time_zone.clone()).strftime(pattern).to_string()
+        }
         Ok(_) | Err(_) => "not known".to_owned(),
     }
 }
@@ -49,11 +60,32 @@ pub fn format_timestamp(unix_ms: i64) -> Option<String> {
     Some(format!("{time:.0}"))
 }
 
-/// A Unix time in a time zone, to the minute, such as `2026-11-25 13:30`.
+/// A Unix time in a time zone, to the minute, such as `2026-11-25 13:30`. CSV and JSON have this
+/// format. For people, use [`format_distinct_minute`].
 #[must_use]
 pub fn format_local_minute(unix_s: i64, time_zone: &TimeZone) -> String {
     let time = Timestamp::from_second(unix_s).unwrap_or_default();
     time_zone.to_datetime(time).strftime("%Y-%m-%d %H:%M").to_string()
+}
+
+/// Like [`format_local_minute`], but no two minutes get the same text. In the hour that occurs twice
+/// when summer time ends, it adds the offset: `2026-10-25 02:00+02:00` and `2026-10-25 02:00+01:00`.
+#[must_use]
+pub fn format_distinct_minute(unix_s: i64, time_zone: &TimeZone) -> String {
+    let time = Timestamp::from_second(unix_s).unwrap_or_default();
+    let minute = format_local_minute(unix_s, time_zone);
+    if time_zone.to_ambiguous_timestamp(time_zone.to_datetime(time)).is_ambiguous() {
+        format!("{minute}{}", time.to_zoned_datetime(time_zone.clone()).strftime("%:z"))
+    } else {
+        minute
+    }
+}
+
+/// The name of a node's time zone, from the lines that `ShowSettings` returns.
+#[must_use]
+pub fn configured_time_zone(settings: &[String]) -> &str {
+    let value = settings.iter().find_map(|line| line.strip_prefix("node.time_zone = "));
+    value.map_or("UTC", |quoted| quoted.trim_matches('"'))
 }
 
 /// How many milliseconds ago a Unix time was. Returns 0 for a time in the future.

@@ -22,9 +22,9 @@ pub use denials::{
 };
 pub use diagnostics::{diagnostic_result_name, diagnostic_step_label, diagnostic_step_name};
 pub use format::{
-    format_count, format_duration, format_enum_name, format_list, format_local_minute,
-    format_rough_duration, format_tenths, format_time, format_timestamp, format_us_as_ms, ms_since,
-    to_sentence,
+    configured_time_zone, format_count, format_distinct_minute, format_duration, format_enum_name,
+    format_list, format_local_minute, format_local_time, format_rough_duration, format_tenths,
+    format_time, format_timestamp, format_us_as_ms, ms_since, to_sentence,
 };
 pub use states::{
     SiteState, contact_state_label, contact_state_name, lease_state_label, lease_state_name,

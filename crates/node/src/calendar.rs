@@ -1,7 +1,8 @@
 //! Calendar arithmetic in the customer's time zone. It decides on which day license usage is
 //! counted, and where the hours, days and months of a history query begin.
 
-use jiff::civil::{DateTime, Time};
+use jiff::civil::Time;
+use jiff::fmt::temporal::Pieces;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use leasehold_core::entitlement::Date;
@@ -43,10 +44,15 @@ impl Calendar {
     }
 
     /// The Unix time of a day or a time of this calendar, such as `2026-12-24` or
-    /// `2026-12-24T14:30`.
+    /// `2026-12-24T14:30`. A time with `Z` or an offset is that instant.
     pub(crate) fn parse_unix_s(&self, text: &str) -> Option<i64> {
-        let at: DateTime = text.parse().ok()?;
-        Some(self.0.to_timestamp(at).ok()?.as_second())
+        let pieces = Pieces::parse(text).ok()?;
+        let zone = match pieces.to_numeric_offset() {
+            Some(offset) => TimeZone::fixed(offset),
+            None => pieces.to_time_zone().ok()?.unwrap_or_else(|| self.0.clone()),
+        };
+        let at = pieces.date().to_datetime(pieces.time().unwrap_or(Time::midnight()));
+        Some(zone.to_timestamp(at).ok()?.as_second())
     }
 
     /// When the minute, hour, day or month began that contains this Unix time. `None`: the time is
@@ -112,6 +118,10 @@ mod tests {
         }
         assert_eq!(berlin.parse_unix_s("2026-10-25T14:00"), Some(at("2026-10-25T13:00:00Z")));
         assert_eq!(berlin.parse_unix_s("2026-10-25"), Some(at("2026-10-24T22:00:00Z")));
+        for instant in ["2026-10-25T01:30:00Z", "2026-10-25T02:30+01:00", "2026-10-24T20:30-05:00"]
+        {
+            assert_eq!(berlin.parse_unix_s(instant), Some(at("2026-10-25T01:30:00Z")), "{instant}");
+        }
         assert_eq!((berlin.parse_unix_s("soon"), berlin.time_zone_name()), (None, "Europe/Berlin"));
     }
 

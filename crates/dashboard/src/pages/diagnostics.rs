@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 
 use leasehold_display::{
     diagnostic_result_name, diagnostic_step_label, diagnostic_step_name, format_list,
-    format_rough_duration, format_time, format_us_as_ms, ms_since, to_sentence,
+    format_rough_duration, format_us_as_ms, ms_since, to_sentence,
 };
 use leasehold_proto::v1::{self, DiagnosticResult, DiagnosticStepKind};
 use tonic::{Code, Status};
@@ -84,7 +84,7 @@ fn result_sections(context: &PageContext, response: v1::ShowDiagnosticsResponse)
         "Run {} is {} old, from {}.",
         run.number,
         format_rough_duration(ms_since(run.unix_ms)),
-        format_time(run.unix_ms)
+        context.format_time(run.unix_ms)
     );
     let mut sections = vec![Section::new("Results", run_blocks(context, &run)).with_age(&age)];
     if let Some(path) = run.paths.iter().find(|path| path_key(path) == context.query.text("path")) {
@@ -205,7 +205,7 @@ async fn earlier_runs_blocks(context: &PageContext) -> Result<Vec<Block>, Status
         let link = |field: &str| context.query.url_with(&[(field, &number), ("path", "")]);
         [
             Cell::from(run.number).with_link(link("run")),
-            format_time(run.unix_ms).into(),
+            context.time_cell(run.unix_ms),
             or_dash(&run.who),
             if run.all { "every node" } else { "this node" }.into(),
             u64::from(run.passed).into(),

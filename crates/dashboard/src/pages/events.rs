@@ -2,7 +2,7 @@
 //! cluster or tried to. The commands `leasehold events` and `leasehold audit` show the same.
 
 use leasehold_display::{
-    audit_user_label, describe_audit_action, describe_audit_result, format_time, to_sentence,
+    audit_user_label, describe_audit_action, describe_audit_result, to_sentence,
 };
 use leasehold_proto::v1::{self, AuditResult};
 use tonic::Status;
@@ -28,7 +28,7 @@ pub(super) fn events_table<'a>(
 ) -> Block {
     let rows = events.map(|event| {
         [
-            format_time(event.unix_ms).into(),
+            context.time_cell(event.unix_ms),
             to_sentence(&event.text).into(),
             (&event.kind).into(),
             or_dash(&event.by),
@@ -48,7 +48,7 @@ async fn audit_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
         let host = entry.address.rsplit_once(':').map_or("", |(host, _)| host);
         let tone = if entry.result() == AuditResult::Done { Tone::Good } else { Tone::Warn };
         [
-            format_time(entry.unix_ms).into(),
+            context.time_cell(entry.unix_ms),
             format!("{user} from {host} at {}", context.overview.node_name(entry.node_id)).into(),
             describe_audit_action(entry).into(),
             or_dash(&entry.reason),

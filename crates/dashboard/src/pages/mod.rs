@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use jiff::tz::TimeZone;
-use leasehold_display::{format_list, format_local_minute};
+use leasehold_display::{format_distinct_minute, format_list, format_local_time};
 use leasehold_proto::v1;
 use leasehold_transport::Role;
 use tonic::Status;
@@ -176,6 +176,15 @@ impl PageContext {
         (!nodes.is_empty()).then(|| Block::notice(Tone::Warn, text))
     }
 
+    /// A time in the time zone of the node's configuration, which the headline names.
+    fn format_time(&self, unix_ms: i64) -> String {
+        format_local_time(unix_ms, &self.overview.time_zone)
+    }
+
+    fn time_cell(&self, unix_ms: i64) -> Cell {
+        Cell::time(self.format_time(unix_ms), unix_ms)
+    }
+
     fn node_cell(&self, id: u64) -> Cell {
         Cell::from(self.overview.node_name(id)).with_link(node_url(id))
     }
@@ -198,12 +207,18 @@ impl FeatureHistory {
 
     /// A time in the time zone of the node's configuration.
     fn format_time(&self, unix_s: i64) -> String {
-        format_local_minute(unix_s, self.time_zone.as_ref().unwrap_or(&TimeZone::UTC))
+        format_distinct_minute(unix_s, self.time_zone.as_ref().unwrap_or(&TimeZone::UTC))
+    }
+
+    fn time_cell(&self, unix_s: i64) -> Cell {
+        Cell::time(self.format_time(unix_s), unix_s)
     }
 
     fn freshness_text(&self) -> String {
-        let zone = self.time_zone.as_ref().and_then(TimeZone::iana_name).unwrap_or("UTC");
-        format!("Sampled every 2 s, up to the time above. Times are in {zone}.")
+        // Without features, no history was fetched, so there are no times and no zone.
+        let zone = self.time_zone.as_ref().and_then(TimeZone::iana_name);
+        let zone = zone.map(|name| format!(" Times are in {name}.")).unwrap_or_default();
+        format!("Sampled every 2 s, up to the time above.{zone}")
     }
 
     fn chart(&self, context: &PageContext, feature: &str) -> Block {

@@ -2,7 +2,7 @@
 //! node's certificates, configuration and sessions (signed-in browsers). It is read-only, except
 //! that a session can be ended here.
 
-use leasehold_display::{format_time, ms_since};
+use leasehold_display::ms_since;
 use leasehold_proto::v1;
 
 use super::{PageContext, or_dash};
@@ -18,7 +18,7 @@ pub(super) async fn page(context: &PageContext) -> Page {
             let text = "These settings were read when this node started. To change them, edit its node.toml and restart it.";
             let configuration = [Block::text(text), Block::Verbatim(settings.join("\n"))];
             sections.extend([
-                Section::new("Certificates", certificate_blocks(&certificates)),
+                Section::new("Certificates", certificate_blocks(context, &certificates)),
                 Section::new("Sessions", [sessions_table(context, &sessions)]),
                 Section::new("Configuration of this node", configuration),
             ]);
@@ -61,7 +61,7 @@ fn timings_blocks(context: &PageContext) -> [Block; 2] {
     [Block::Table(table), Block::command("cluster timings")]
 }
 
-fn certificate_blocks(certificates: &[v1::CertificateInUse]) -> [Block; 2] {
+fn certificate_blocks(context: &PageContext, certificates: &[v1::CertificateInUse]) -> [Block; 2] {
     let rows = certificates.iter().map(|certificate| {
         let expires_unix_ms = certificate.ends_unix_s.saturating_mul(1_000);
         let warn_from_unix_ms = certificate.warn_from_unix_s.saturating_mul(1_000);
@@ -73,7 +73,7 @@ fn certificate_blocks(certificates: &[v1::CertificateInUse]) -> [Block; 2] {
         };
         [
             Cell::from(state).with_tone(tone),
-            format_time(expires_unix_ms).into(),
+            context.time_cell(expires_unix_ms),
             (&certificate.file).into(),
         ]
     });

@@ -124,8 +124,7 @@ async fn feature_usage(
     let known_rows =
         history.feature_rows(feature).into_iter().rev().filter(|row| row.used.is_some());
     let rows = known_rows.map(|row| {
-        [vec![history.format_time(row.from_unix_s).into()], usage_cells(&history, row).into()]
-            .concat()
+        [vec![history.time_cell(row.from_unix_s)], usage_cells(&history, row).into()].concat()
     });
     let steps = Table::new("steps", &[&["From"], &USAGE_COLUMNS[..]].concat(), rows)
         .with_empty_text("Nothing is known of this time.");
@@ -172,7 +171,7 @@ fn usage_cells(history: &FeatureHistory, row: &v1::HistoryRow) -> [Cell; USAGE_C
     let known_percent = row.known_s.saturating_mul(100).div_ceil(duration_s.max(1)).min(100);
     [
         used.map(|used| used.peak).into(),
-        used.filter(|used| used.peak > 0).map(|used| history.format_time(used.peak_unix_s)).into(),
+        used.filter(|used| used.peak > 0).map(|used| history.time_cell(used.peak_unix_s)).into(),
         average_tenths.map(|tenths| Cell::with_sort_key(format_tenths(tenths), tenths)).into(),
         used.map(|used| used.waiting).into(),
         Cell::from(used.map(|used| used.without)).warn_if_any(),

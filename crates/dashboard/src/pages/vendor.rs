@@ -4,9 +4,7 @@
 //! cluster sends the vendor a usage report once a day, and stops granting if it gets no reply for
 //! too long. The page shows the entitlement, the state of that contact, and the exact report.
 
-use leasehold_display::{
-    contact_state_label, format_count, format_list, format_rough_duration, format_time,
-};
+use leasehold_display::{contact_state_label, format_count, format_list, format_rough_duration};
 use leasehold_proto::v1::{self, ContactState};
 use tonic::Status;
 
@@ -106,7 +104,7 @@ fn contact_blocks(context: &PageContext) -> Vec<Block> {
             )
         });
         [
-            format_time(exchange.unix_ms).into(),
+            context.time_cell(exchange.unix_ms),
             exchange.report.into(),
             verdict,
             or_dash(&format_list(failures)),

@@ -130,6 +130,8 @@ pub(crate) struct Headline {
     pub(crate) sentence: String,
     /// Which node answered, and how old its numbers are.
     pub(crate) source: String,
+    /// When the node answered. `live.js` shows this time if the updates stop.
+    pub(crate) time: String,
     /// Whether the node was started with `serve --dev`.
     pub(crate) is_development: bool,
 }
@@ -262,6 +264,11 @@ impl Cell {
         let percent = part.saturating_mul(100).checked_div(whole);
         let Some(percent) = percent else { return Self::unknown() };
         Self { percent: Some(percent), ..Self::with_sort_key(format!("{percent} %"), percent) }
+    }
+
+    /// A time that is sorted as an instant, because local times repeat when summer time ends.
+    pub(crate) fn time(text: String, unix_time: i64) -> Self {
+        Self::with_sort_key(text, u64::try_from(unix_time).unwrap_or(0))
     }
 
     /// A time in the past, such as `3 min ago`.

@@ -6,14 +6,16 @@
 use std::time::Duration;
 
 use clap::Args;
-use jiff::{Timestamp, ZonedDateTime};
+use jiff::Timestamp;
+use leasehold_display::format_local_time;
 use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::leaderless::LeaderCheck;
 use super::print::{non_empty, print_notice};
-use super::{AdminTarget, Exit, Failure, Output, timespan};
+use super::timespan::{self, TimeArgument};
+use super::{AdminTarget, Exit, Failure, Output};
 
 #[derive(Debug, Args)]
 pub(super) struct EventsOptions {
@@ -21,7 +23,7 @@ pub(super) struct EventsOptions {
     #[arg(long)]
     follow: bool,
     /// Shows only events after this one, by its number, or after a time, such as 2h, yesterday, 14:30 or
-    /// 2026-12-24. Times are those of this machine, or UTC with a Z at the end, as events show them.
+    /// 2026-12-24. A time without Z or an offset is in the node's time zone. Events show UTC, with a Z.
     #[arg(long, value_name = "NUMBER|TIME", default_value = "0", value_parser = parse_since)]
     since: SinceArgument,
     #[command(flatten)]
@@ -29,19 +31,42 @@ pub(super) struct EventsOptions {
 }
 
 /// The value of `--since`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 enum SinceArgument {
     /// Skips the events up to and including this number.
     Number(u64),
     /// Skips the events before this time.
-    Time(Timestamp),
+    Time(TimeArgument),
 }
 
 fn parse_since(text: &str) -> Result<SinceArgument, String> {
     match text.parse() {
         Ok(number) => Ok(SinceArgument::Number(number)),
-        Err(_) => timespan::parse_past(text, &ZonedDateTime::now()).map(SinceArgument::Time),
+        Err(_) => text.parse().map(SinceArgument::Time),
     }
+}
+
+/// Returns the time of `--since` in Unix milliseconds.
+async fn resolve_since(
+    time: &TimeArgument,
+    target: &AdminTarget,
+    output: Output,
+) -> Result<i64, Failure> {
+    let now = timespan::fetch_node_time(target).await?;
+    let since = time.start(&now)?;
+    let local = format_local_time(since.as_millisecond(), now.time_zone());
+    // A script may pass the present time of this machine, whose clock may be ahead of the node's.
+    if since.as_second() > now.timestamp().max(Timestamp::now()).as_second() {
+        return Err(Failure::usage(format!("--since must be in the past, and {local} is not")));
+    }
+    // Events show UTC, so an operator may expect `14:30` to be UTC, too.
+    let depends_on_zone =
+        matches!(time, TimeArgument::Days(..) | TimeArgument::Clock { zone: None, .. });
+    if output == Output::Table && depends_on_zone && !now.time_zone().to_offset(since).is_zero() {
+        let zone_name = now.time_zone().iana_name().unwrap_or("UTC");
+        print_notice(&format!("events since {since:.0}, which is {local} in {zone_name}"));
+    }
+    Ok(since.as_millisecond())
 }
 
 /// One event.
@@ -70,10 +95,10 @@ pub(super) async fn run(options: &EventsOptions, output: Output) -> Result<(), F
     // Without a leader, the events may be stale. This warns of that, and `require_leader` below
     // turns it into an exit code.
     let leader_check = LeaderCheck::fetch(&target).await?;
-    let EventsOptions { since, follow, .. } = *options;
-    let (last_event_number, from_unix_ms) = match since {
-        SinceArgument::Number(number) => (number, i64::MIN),
-        SinceArgument::Time(time) => (0, time.as_millisecond()),
+    let follow = options.follow;
+    let (last_event_number, from_unix_ms) = match &options.since {
+        SinceArgument::Number(number) => (*number, i64::MIN),
+        SinceArgument::Time(time) => (0, resolve_since(time, &target, output).await?),
     };
 
     let mut reader = EventReader {

@@ -7,30 +7,34 @@
 use clap::{Args, ValueEnum};
 
 use jiff::tz::TimeZone;
+use jiff::{Timestamp, ZonedDateTime};
 use leasehold_display::{
-    format_duration, format_local_minute, format_tenths, new_table, render_table,
+    format_distinct_minute, format_duration, format_local_minute, format_tenths, new_table,
+    render_table,
 };
 use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::print::{print_notice, write_stdout};
-use super::{Failure, Output, timespan};
+use super::timespan::{self, TimeArgument};
+use super::{Failure, Output};
 
 #[derive(Debug, Args)]
 pub(super) struct HistoryOptions {
     /// Shows only this feature.
     feature: Option<String>,
-    /// The time to show: today, yesterday, a day such as 2026-11-14, a month such as 2026-11, or a year. All
-    /// times are in the time zone of the node's configuration.
+    /// The time to show: today, yesterday, a day such as 2026-11-14, a month such as 2026-11, or a year. Days
+    /// are those of the node's time zone.
     #[arg(long = "in", value_name = "PERIOD", default_value = "today", value_parser = timespan::parse_period)]
-    period: (String, String),
-    /// Shows the time from this day or time on, such as "2026-11-14 14:30", instead of a period.
-    #[arg(long, value_name = "TIME", value_parser = timespan::parse_civil, conflicts_with = "period")]
-    from: Option<String>,
-    /// Shows the time until this day or time. The default is now.
-    #[arg(long, value_name = "TIME", value_parser = timespan::parse_civil, requires = "from")]
-    until: Option<String>,
+    period: TimeArgument,
+    /// Starts at this time instead, such as 2h, yesterday, 14:30 or "2026-11-14 14:30". A time without Z or an
+    /// offset is in the node's time zone.
+    #[arg(long, value_name = "TIME", conflicts_with = "period")]
+    from: Option<TimeArgument>,
+    /// Ends before this time (exclusive), so `--until 2026-11-15` leaves that day out. The default is now.
+    #[arg(long, value_name = "TIME", requires = "from")]
+    until: Option<TimeArgument>,
     /// What each row is for. Minutes are kept for 48 hours.
     #[arg(long, value_enum, default_value_t)]
     by: HistoryGrouping,
@@ -84,14 +88,18 @@ struct HistoryOutputRow {
     went_without: Option<u64>,
     #[serde(skip)]
     duration_s: u64,
+    /// `from` and `peak_at` for the table, where the hour that occurs twice has its offset.
+    #[serde(skip)]
+    from_label: String,
+    #[serde(skip)]
+    peak_at_label: Option<String>,
 }
 
 pub(super) async fn run(options: &HistoryOptions, output: Output) -> Result<(), Failure> {
-    let HistoryOptions { feature, period, from, until, by, sites, csv, connection } = options;
-    let (from, until) = match from {
-        Some(from) => (from.clone(), until.clone().unwrap_or_default()),
-        None => period.clone(),
-    };
+    let HistoryOptions { feature, by, sites, csv, connection, .. } = options;
+    let target = connection.target().await?;
+    let now = timespan::fetch_node_time(&target).await?;
+    let range = HistoryRange::resolve(options, &now)?;
     let step = match by {
         HistoryGrouping::Period => v1::HistoryStep::Unspecified,
         HistoryGrouping::Month => v1::HistoryStep::Month,
@@ -102,14 +110,15 @@ pub(super) async fn run(options: &HistoryOptions, output: Output) -> Result<(), 
     };
     let request = v1::ShowHistoryRequest {
         feature: feature.clone().unwrap_or_default(),
-        from,
-        until,
+        from: range.to_api(range.from),
+        until: range.until.map(|until| range.to_api(until)).unwrap_or_default(),
         step: step.into(),
         by_site: *sites,
         ..v1::ShowHistoryRequest::default()
     };
-    let target = connection.target().await?;
-    let history = HistoryOutput::from(target.call(target.history().show_history(request)).await?);
+    let response = target.call(target.history().show_history(request)).await?;
+    range.require_same_in(&response.rows)?;
+    let history = HistoryOutput::from(response);
     if *csv {
         if let Some(gaps) = history.gaps_warning() {
             print_notice(&gaps);
@@ -119,12 +128,75 @@ pub(super) async fn run(options: &HistoryOptions, output: Output) -> Result<(), 
     output.print(&history, HistoryOutput::text)
 }
 
+/// The time that the options select.
+#[derive(Debug)]
+struct HistoryRange {
+    from: Timestamp,
+    /// Exclusive. `None`: until now.
+    until: Option<Timestamp>,
+    /// The node's time zone.
+    zone: TimeZone,
+}
+
+impl HistoryRange {
+    fn resolve(options: &HistoryOptions, now: &ZonedDateTime) -> Result<Self, Failure> {
+        let zone = now.time_zone().clone();
+        let Some(from_argument) = &options.from else {
+            let [from, until] = options.period.whole_days(now)?;
+            return Ok(Self { from, until: Some(until), zone });
+        };
+        let mut from = from_argument.start(now)?;
+        // The node leaves out a minute that begins before the range, so `30s` could show nothing.
+        if let TimeArgument::Ago(_) = from_argument {
+            from = Timestamp::from_second(from.as_second() / 60 * 60).unwrap_or(from);
+        }
+        let until = options.until.as_ref().map(|until| until.start_after(from, now)).transpose()?;
+        if let Some(until) = until.filter(|until| *until <= from) {
+            let [from, until] =
+                [from, until].map(|time| format_distinct_minute(time.as_second(), &zone));
+            return Err(Failure::failed(format!(
+                "--until ({until}) must be later than --from ({from}), because it is exclusive. \
+                 For a whole day, use --in"
+            )));
+        }
+        Ok(Self { from, until, zone })
+    }
+
+    /// A time for the request. It has the offset of the node's time zone, because a node of release
+    /// 0.2.0 rejects `Z` and ignores any offset.
+    fn to_api(&self, time: Timestamp) -> String {
+        time.to_zoned_datetime(self.zone.clone()).strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
+    }
+
+    /// Fails if the node has ignored an offset that matters: in the hour that occurs twice, it then
+    /// takes the first occurrence for the second.
+    fn require_same_in(&self, rows: &[v1::HistoryRow]) -> Result<(), Failure> {
+        let (Some(first), Some(last)) = (rows.first(), rows.last()) else { return Ok(()) };
+        let is_misread = |time: Timestamp, answered_s: i64| {
+            let without_offset = self.zone.to_timestamp(self.zone.to_datetime(time));
+            answered_s != time.as_second()
+                && without_offset.is_ok_and(|misread| misread.as_second() == answered_s)
+        };
+        if is_misread(self.from, first.from_unix_s)
+            || self.until.is_some_and(|until| is_misread(until, last.until_unix_s))
+        {
+            return Err(Failure::failed(
+                "this node's version can't start or end in the repeated hour at the end of summer \
+                 time: choose a time outside of that hour, or upgrade the node",
+            ));
+        }
+        Ok(())
+    }
+}
+
 impl From<v1::ShowHistoryResponse> for HistoryOutput {
     fn from(response: v1::ShowHistoryResponse) -> Self {
         let zone = TimeZone::get(&response.time_zone).unwrap_or(TimeZone::UTC);
         let local_time = |unix_s| format_local_minute(unix_s, &zone);
+        let label = |unix_s| format_distinct_minute(unix_s, &zone);
         let rows = response.rows.into_iter().map(|row| {
             let used = row.used;
+            let peak_unix_s = used.filter(|used| used.peak > 0).map(|used| used.peak_unix_s);
             HistoryOutputRow {
                 from: local_time(row.from_unix_s),
                 from_unix_s: row.from_unix_s,
@@ -134,10 +206,12 @@ impl From<v1::ShowHistoryResponse> for HistoryOutput {
                 known_s: row.known_s,
                 unit_seconds: used.map(|used| used.unit_s),
                 peak: used.map(|used| used.peak),
-                peak_at: used.filter(|used| used.peak > 0).map(|used| local_time(used.peak_unix_s)),
+                peak_at: peak_unix_s.map(local_time),
                 waiting: used.map(|used| used.waiting),
                 went_without: used.map(|used| used.without),
                 duration_s: u64::try_from(row.until_unix_s - row.from_unix_s).unwrap_or(0),
+                from_label: label(row.from_unix_s),
+                peak_at_label: peak_unix_s.map(label),
             }
         });
         Self { rows: rows.collect(), time_zone: response.time_zone }
@@ -166,7 +240,9 @@ impl HistoryOutput {
         if self.rows.is_empty() {
             return "no use of any feature is recorded for this time\n".to_owned();
         }
-        let mut table = new_table(&COLUMNS, &["PEAK", "AVERAGE", "WAITING", "WENT WITHOUT"]);
+        let from_header = format!("{} ({})", COLUMNS[0], self.time_zone);
+        let headers = [&[from_header.as_str()], &COLUMNS[1..]].concat();
+        let mut table = new_table(&headers, &["PEAK", "AVERAGE", "WAITING", "WENT WITHOUT"]);
         table.add_rows(self.visible_rows().map(HistoryOutputRow::cells));
         let gaps = self.gaps_warning().map(|gaps| format!("\n{gaps}\n")).unwrap_or_default();
         render_table(&table) + &gaps
@@ -175,7 +251,7 @@ impl HistoryOutput {
     /// The rows for the table. Consecutive steps without any data are collapsed into the first one.
     fn visible_rows(&self) -> impl Iterator<Item = &HistoryOutputRow> {
         // A step is one time interval. It has a row for each feature and site.
-        let steps = self.rows.chunk_by(|row, next| row.from == next.from);
+        let steps = self.rows.chunk_by(|row, next| row.from_unix_s == next.from_unix_s);
         let is_unknown = |step: &[HistoryOutputRow]| step.iter().all(|row| row.known_s == 0);
         let mut previous_was_unknown = false;
         let shown = steps.filter(move |step| {
@@ -214,11 +290,11 @@ impl HistoryOutputRow {
         let average_tenths =
             self.unit_seconds.and_then(|unit_s| (unit_s * 10).checked_div(self.known_s));
         [
-            self.from.clone(),
+            self.from_label.clone(),
             self.feature.clone(),
             self.site.clone().unwrap_or_else(|| "all".to_owned()),
             number(self.peak),
-            self.peak_at.clone().unwrap_or_else(|| "-".to_owned()),
+            self.peak_at_label.clone().unwrap_or_else(|| "-".to_owned()),
             average_tenths.map_or("-".to_owned(), format_tenths),
             number(self.waiting),
             number(self.went_without),
@@ -314,6 +390,37 @@ mod tests {
             Europe/Berlin,1795608000\n\
             2026-11-25 13:00,2026-11-25 14:00,asr.tier1,'mar-1,0,,,,,,Europe/Berlin,1795608000\n";
         assert_eq!(history().csv(), expected);
+    }
+
+    /// 02:00 on the day that summer time ends in Berlin, for the first and for the second time.
+    const REPEATED_HOURS_S: [i64; 2] = [1_792_886_400, 1_792_890_000];
+
+    fn hour(from_unix_s: i64) -> v1::HistoryRow {
+        let until_unix_s = from_unix_s + 3_600;
+        v1::HistoryRow { from_unix_s, until_unix_s, known_s: 3_600, ..Default::default() }
+    }
+
+    #[test]
+    fn the_table_names_its_zone_and_tells_the_repeated_hours_apart() {
+        let rows = REPEATED_HOURS_S.map(hour).into();
+        let time_zone = "Europe/Berlin".to_owned();
+        let history = HistoryOutput::from(v1::ShowHistoryResponse { rows, time_zone });
+        let text = history.text();
+        let labels: Vec<_> = text.lines().filter_map(|line| line.split("  ").next()).collect();
+        let expected = ["FROM (Europe/Berlin)", "2026-10-25 02:00+02:00", "2026-10-25 02:00+01:00"];
+        assert_eq!(labels, expected);
+        assert_eq!(history.csv().matches("\n2026-10-25 02:00,").count(), 2);
+    }
+
+    #[test]
+    fn a_node_that_ignores_offsets_gets_its_local_time_and_never_shows_the_wrong_hour() {
+        let [first_s, second_s] = REPEATED_HOURS_S;
+        let from = Timestamp::from_second(second_s).unwrap();
+        let zone = TimeZone::get("Europe/Berlin").unwrap();
+        let range = HistoryRange { from, until: None, zone };
+        assert_eq!(range.to_api(from), "2026-10-25T02:00:00+01:00");
+        assert!(range.require_same_in(&[hour(second_s)]).is_ok());
+        assert!(range.require_same_in(&[hour(first_s)]).is_err());
     }
 
     #[test]

@@ -1,8 +1,21 @@
 //! Value parsers for the durations, days and times in command-line options, in the forms that
 //! people write: `4h`, `1h 30m`, `yesterday`, `14:30`.
+//!
+//! Every option that takes a day or a time of the cluster is read in two steps. clap parses the
+//! text into a [`TimeArgument`]. The command then resolves it with the time zone and the clock of
+//! the node ([`fetch_node_time`]), so all operators get the same answer wherever they are.
 
-use jiff::civil::{Date, DateTime, Time};
+use std::str::FromStr;
+use std::time::Duration;
+
+use jiff::civil::{Date, Time};
+use jiff::fmt::temporal::Pieces;
+use jiff::tz::TimeZone;
 use jiff::{Span, SpanRelativeTo, Timestamp, ZonedDateTime};
+use leasehold_display::configured_time_zone;
+use leasehold_proto::v1;
+
+use super::{AdminTarget, Failure};
 
 /// Parses a duration into milliseconds. It must not be zero.
 pub(super) fn parse(text: &str) -> Result<u64, String> {
@@ -22,95 +35,275 @@ fn invalid_duration_text() -> String {
     "expected a time such as 30s, 15m or 2h 30m".to_owned()
 }
 
-/// Parses a moment in the past, such as `2h`, `yesterday`, `14:30` or `2026-12-24 14:30`. Times
-/// without a time zone are interpreted in the time zone of `now`.
-pub(super) fn parse_past(text: &str, now: &ZonedDateTime) -> Result<Timestamp, String> {
-    let text = text.trim();
-    let to_timestamp = |local: DateTime| now.time_zone().to_timestamp(local).ok();
-    let start_of_day = |date: Date| to_timestamp(date.to_datetime(Time::midnight()));
-    let last_occurrence = |time: Time| {
-        // A time that is still to come today means yesterday's.
-        let today = now.date().to_datetime(time);
-        if today <= now.datetime() {
-            to_timestamp(today)
-        } else {
-            to_timestamp(today.yesterday().ok()?)
-        }
-    };
-    let ago = |span: Span| now.checked_sub(span).ok().map(|time| time.timestamp());
-    let past = match text {
-        "today" => start_of_day(now.date()),
-        "yesterday" => now.date().yesterday().ok().and_then(start_of_day),
-        // A `-` indicates a date, and a `:` a time of day. A text without either is a duration.
-        _ => match (text.contains('-'), text.contains(':')) {
-            // First with an offset such as `Z`, then as a local time.
-            (true, true) => text.parse().ok().or_else(|| to_timestamp(text.parse().ok()?)),
-            (true, false) => text.parse().ok().and_then(start_of_day),
-            // Pads `9:05` to `09:05`.
-            (false, true) => format!("{text:0>5}").parse().ok().and_then(last_occurrence),
-            (false, false) => text.strip_suffix(" ago").unwrap_or(text).parse().ok().and_then(ago),
-        },
-    };
-    let past = past.ok_or_else(|| {
-        "expected a time such as 2h, yesterday, 14:30, 2026-12-24 or \"2026-12-24 14:30\""
-            .to_owned()
+/// How long to wait for the node's clock. The node answers at once, unless it waits for a leader
+/// that is down.
+const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The present by the cluster's clock, in the time zone of the node's configuration. If the node
+/// can't report the time, this machine's clock is used, because `events` must work in an outage.
+pub(super) async fn fetch_node_time(target: &AdminTarget) -> Result<ZonedDateTime, Failure> {
+    let mut dashboard = target.dashboard();
+    // A node of release 0.1.0 lacks this method, and has no time zone but UTC.
+    let response = target.call_if_supported(dashboard.show_settings(v1::ShowSettingsRequest {}));
+    let settings = response.await?.unwrap_or_default().settings;
+    let name = configured_time_zone(&settings);
+    let zone = TimeZone::get(name).map_err(|_| {
+        Failure::failed(format!(
+            "this program does not know the node's time zone {name}: use the node's version of \
+             `leasehold`"
+        ))
     })?;
-    if past > now.timestamp() {
-        return Err(format!("expected a time in the past, and {past:.0} is still to come"));
-    }
-    Ok(past)
+    // Any name in `more_features` gets a row, and that row ends after the present second.
+    let more_features = vec!["clock".to_owned()];
+    let request = v1::ShowHistoryRequest { more_features, last_s: 1, ..Default::default() };
+    let history =
+        target.call_with_timeout(CLOCK_TIMEOUT, target.history().show_history(request)).await;
+    let last_row = history.ok().and_then(|mut history| history.rows.pop());
+    let now = last_row.and_then(|row| Timestamp::from_second(row.until_unix_s - 1).ok());
+    Ok(now.unwrap_or_else(Timestamp::now).to_zoned_datetime(zone))
 }
 
-/// Parses a day. `today` and `yesterday` use this machine's clock and time zone.
-pub(super) fn parse_day(text: &str) -> Result<String, String> {
-    let today = ZonedDateTime::now().date();
-    let day = match text {
-        "" => return Ok(String::new()),
-        "today" => Some(today),
-        "yesterday" => today.yesterday().ok(),
-        _ => text.parse().ok(),
-    };
-    let day: Date = day.ok_or("expected a day such as 2026-12-24, today or yesterday")?;
-    Ok(day.to_string())
+/// A day or a time as the operator wrote it.
+#[derive(Clone, Debug)]
+pub(super) enum TimeArgument {
+    /// `2h`, `30m ago` or `now`.
+    Ago(Span),
+    /// A day, a month or a year: its first and its last day.
+    Days(Day, Day),
+    /// A time of day, such as `14:30` or `2026-12-24T14:30:00Z`. Without a zone, it is the node's.
+    Clock { day: Option<Day>, time: Time, zone: Option<TimeZone> },
 }
 
-/// Parses a year, a month or a day. Returns its first day and the day after its last, in the form
-/// that the API expects: `2026-11` gives `2026-11-01` and `2026-12-01`. `today` and `yesterday` use
-/// this machine's clock and time zone.
-pub(super) fn parse_period(text: &str) -> Result<(String, String), String> {
-    let to_range = |first: Date, day_after_last: Result<Date, jiff::Error>| {
-        let day_after_last = day_after_last.map_err(|_| "this time is too far away".to_owned())?;
-        Ok((first.to_string(), day_after_last.to_string()))
-    };
-    let parts: Vec<&str> = text.split('-').collect();
-    if let [year, rest @ ..] = parts.as_slice()
-        && rest.len() < 2
-        && let Ok(year) = year.parse()
-    {
-        let (month, length) = match rest.first() {
-            // A month that is not a number becomes 0, which `Date::new` rejects.
-            Some(month) => (month.parse().unwrap_or(0), Span::new().months(1)),
-            None => (1, Span::new().years(1)),
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Day {
+    Date(Date),
+    /// `yesterday` is -1.
+    AfterToday(i8),
+}
+
+impl TimeArgument {
+    /// The instant at which this time begins. A time of day without a day is its last occurrence.
+    /// With a day, a time in the hour that occurs twice is its first occurrence.
+    pub(super) fn start(&self, now: &ZonedDateTime) -> Result<Timestamp, Failure> {
+        let start = match self {
+            Self::Ago(span) => now.checked_sub(*span).ok().map(|time| time.timestamp()),
+            Self::Days(first, _) => first.at(Time::midnight(), now),
+            Self::Clock { day: Some(day), time, zone } => {
+                day.at(*time, &in_zone(now, zone.as_ref()))
+            }
+            Self::Clock { day: None, time, zone } => {
+                let nearby = occurrences(*time, &in_zone(now, zone.as_ref()));
+                nearby.into_iter().filter(|at| *at <= now.timestamp()).max()
+            }
         };
-        if let Ok(first) = Date::new(year, month, 1) {
-            return to_range(first, first.checked_add(length));
+        start.ok_or_else(out_of_range)
+    }
+
+    /// Like [`TimeArgument::start`], for the end of a range that begins at `from`. A time of day
+    /// without a day is its first occurrence after `from`.
+    pub(super) fn start_after(
+        &self,
+        from: Timestamp,
+        now: &ZonedDateTime,
+    ) -> Result<Timestamp, Failure> {
+        let Self::Clock { day: None, time, zone } = self else { return self.start(now) };
+        let zone = zone.as_ref().unwrap_or(now.time_zone());
+        let nearby = occurrences(*time, &from.to_zoned_datetime(zone.clone()));
+        nearby.into_iter().filter(|at| *at > from).min().ok_or_else(out_of_range)
+    }
+
+    /// The first and the last day of this time, in the time zone of `now`.
+    pub(super) fn days(&self, now: &ZonedDateTime) -> Result<(Date, Date), Failure> {
+        if let Self::Days(first, last) = self {
+            return first.date(now).zip(last.date(now)).ok_or_else(out_of_range);
+        }
+        let day = now.time_zone().to_datetime(self.start(now)?).date();
+        Ok((day, day))
+    }
+
+    /// The start of the first day, and the start of the day after the last.
+    pub(super) fn whole_days(&self, now: &ZonedDateTime) -> Result<[Timestamp; 2], Failure> {
+        let (first, last) = self.days(now)?;
+        let after_last = last.tomorrow().map_err(|_| out_of_range())?;
+        let midnight = |day| Day::Date(day).at(Time::midnight(), now).ok_or_else(out_of_range);
+        Ok([midnight(first)?, midnight(after_last)?])
+    }
+}
+
+impl Day {
+    fn date(self, now: &ZonedDateTime) -> Option<Date> {
+        match self {
+            Self::Date(date) => Some(date),
+            Self::AfterToday(days) => now.date().checked_add(Span::new().days(days)).ok(),
         }
     }
-    let day: Option<Date> = parse_day(text).ok().and_then(|day| day.parse().ok());
-    let day = day.ok_or("expected today, yesterday, 2026-12-24, 2026-12 or 2026")?;
-    to_range(day, day.tomorrow())
+
+    fn at(self, time: Time, now: &ZonedDateTime) -> Option<Timestamp> {
+        now.time_zone().to_timestamp(self.date(now)?.to_datetime(time)).ok()
+    }
 }
 
-/// Parses a day or a time, such as `2026-12-24 14:30`. Returns it in the form that the API expects.
-pub(super) fn parse_civil(text: &str) -> Result<String, String> {
-    let at: DateTime =
-        text.parse().map_err(|_| "expected 2026-12-24 or \"2026-12-24 14:30\"".to_owned())?;
-    Ok(at.to_string())
+fn in_zone(now: &ZonedDateTime, zone: Option<&TimeZone>) -> ZonedDateTime {
+    now.timestamp().to_zoned_datetime(zone.unwrap_or(now.time_zone()).clone())
+}
+
+/// The instants at which clocks show `time`, from the day before `around` to the day after it.
+fn occurrences(time: Time, around: &ZonedDateTime) -> Vec<Timestamp> {
+    let days = (-1..=1).filter_map(|days| Day::AfterToday(days).date(around));
+    let instants = days.flat_map(|day| {
+        let local = || around.time_zone().to_ambiguous_timestamp(day.to_datetime(time));
+        // The two differ only in the hour that occurs twice.
+        [local().compatible(), local().later()]
+    });
+    instants.flatten().collect()
+}
+
+fn out_of_range() -> Failure {
+    Failure::usage("this time is too far in the past or in the future")
+}
+
+const EXPECTED_TIME: &str = "expected a time such as 2h, yesterday, 14:30, 2026-12-24, \
+                             \"2026-12-24 14:30\" or 2026-12-24T14:30:00Z";
+
+impl FromStr for TimeArgument {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let text = text.trim();
+        if let Some(time) = parse_iso_8601(text)? {
+            return Ok(time);
+        }
+        if let Some((before_colon, _)) = text.split_once(':') {
+            // The hour is the digits before the first colon, and the day is what precedes it.
+            let day = before_colon.trim_end_matches(|character: char| character.is_ascii_digit());
+            let (time, zone) = parse_clock(&text[day.len()..])?;
+            let day = day.trim_end_matches([' ', 'T', 't']);
+            let day = (!day.is_empty()).then(|| parse_day(day)).transpose()?;
+            return Ok(Self::Clock { day, time, zone });
+        }
+        if let Some(span) = parse_ago(&text.to_ascii_lowercase()) {
+            return Ok(Self::Ago(span));
+        }
+        let (first, last) = match numbers(text, '-').as_deref() {
+            Some(&[year @ 1000..=9999]) => {
+                let first = to_date(year, 1, 1)?;
+                (first, first.last_of_year())
+            }
+            Some(&[year @ 1000..=9999, month]) => {
+                let first = to_date(year, month, 1)?;
+                (first, first.last_of_month())
+            }
+            Some(&[number]) => {
+                return Err(format!("a duration needs a unit, such as {number}m or {number}h"));
+            }
+            Some(_) | None => return parse_day(text).map(|day| Self::Days(day, day)),
+        };
+        Ok(Self::Days(Day::Date(first), Day::Date(last)))
+    }
+}
+
+/// Parses a day, a month or a year. A time on a given day stands for that day.
+pub(super) fn parse_period(text: &str) -> Result<TimeArgument, String> {
+    const EXPECTED: &str = "expected today, yesterday, 2026-12-24, 2026-12 or 2026";
+    match text.parse() {
+        Ok(TimeArgument::Ago(_) | TimeArgument::Clock { day: None, .. }) => {
+            Err(format!("{EXPECTED}: to start at a time, use --from"))
+        }
+        Err(error) if error == EXPECTED_TIME => Err(EXPECTED.to_owned()),
+        parsed => parsed,
+    }
+}
+
+/// Parses the forms that programs print, such as RFC 3339. `None`: the text has another form.
+fn parse_iso_8601(text: &str) -> Result<Option<TimeArgument>, String> {
+    let Ok(pieces) = Pieces::parse(text) else { return Ok(None) };
+    let day = Day::Date(pieces.date());
+    let Some(time) = pieces.time() else { return Ok(Some(TimeArgument::Days(day, day))) };
+    let zone = match pieces.to_numeric_offset() {
+        Some(offset) => Some(TimeZone::fixed(offset)),
+        None => pieces.to_time_zone().map_err(|_| "the time zone in brackets is unknown")?,
+    };
+    Ok(Some(TimeArgument::Clock { day: Some(day), time, zone }))
+}
+
+fn parse_ago(text: &str) -> Option<Span> {
+    if text == "now" {
+        return Some(Span::new());
+    }
+    // `2h`, `2h ago` and `-2h` mean the same, but `+2h` is not in the past.
+    let span: Span = text.parse().ok().filter(|_| !text.starts_with('+'))?;
+    Some(span.abs())
+}
+
+fn parse_day(text: &str) -> Result<Day, String> {
+    let words = [("yesterday", -1), ("today", 0), ("tomorrow", 1)];
+    if let Some((_, days)) = words.iter().find(|(word, _)| text.eq_ignore_ascii_case(word)) {
+        return Ok(Day::AfterToday(*days));
+    }
+    if let Some(&[year @ 1000..=9999, month, day]) = numbers(text, '-').as_deref() {
+        return to_date(year, month, day).map(Day::Date);
+    }
+    // `01/12/2026` is in January for some, and in December for others.
+    if ['-', '.', '/'].iter().any(|separator| numbers(text, *separator).is_some()) {
+        return Err("write a day as year-month-day, such as 2026-12-24".to_owned());
+    }
+    Err(EXPECTED_TIME.to_owned())
+}
+
+fn to_date(year: i16, month: i16, day: i16) -> Result<Date, String> {
+    let date = |day| Date::new(year, i8::try_from(month).ok()?, i8::try_from(day).ok()?).ok();
+    date(1_i16).ok_or_else(|| format!("there is no month {month}: the order is year-month-day"))?;
+    date(day).ok_or_else(|| format!("{year}-{month:02} has no day {day}"))
+}
+
+/// The numbers between the separators. `None`: a part is not a number.
+fn numbers(text: &str, separator: char) -> Option<Vec<i16>> {
+    let is_digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
+    text.split(separator).map(|part| part.parse().ok().filter(|_| is_digits(part))).collect()
+}
+
+/// Parses a time of day and its optional zone, such as `9:05` or `18:55:52 UTC`.
+fn parse_clock(text: &str) -> Result<(Time, Option<TimeZone>), String> {
+    let zone = text.trim_start_matches(|character| matches!(character, '0'..='9' | ':' | '.'));
+    let clock = &text[..text.len() - zone.len()];
+    let padding = if clock.find(':') == Some(1) { "0" } else { "" };
+    let zone = zone.trim();
+    let is_12_hour = ["am", "pm"].iter().any(|suffix| zone.eq_ignore_ascii_case(suffix));
+    let time = format!("{padding}{clock}").parse().ok().filter(|_| !is_12_hour);
+    let time = time.ok_or("expected a time of day from 00:00 to 23:59, without am or pm")?;
+    Ok((time, (!zone.is_empty()).then(|| parse_zone(zone)).transpose()?))
+}
+
+/// Rejects abbreviations, because they are ambiguous: `IST` is used in India, Ireland and Israel.
+fn parse_zone(text: &str) -> Result<TimeZone, String> {
+    let zone = if ["Z", "UTC", "GMT"].iter().any(|name| text.eq_ignore_ascii_case(name)) {
+        Some(TimeZone::UTC)
+    } else if text.starts_with(['+', '-']) {
+        let on_any_day = format!("2000-01-01T00:00{text}");
+        let offset = Pieces::parse(&on_any_day).ok().and_then(|pieces| pieces.to_numeric_offset());
+        offset.map(TimeZone::fixed)
+    } else {
+        TimeZone::get(text).ok().filter(|_| text.contains('/'))
+    };
+    zone.ok_or_else(|| {
+        format!(
+            "`{text}` is not a time zone: expected Z, UTC, an offset such as +01:00, or a name \
+             such as Europe/Berlin"
+        )
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn berlin(time: &str) -> ZonedDateTime {
+        format!("{time}[Europe/Berlin]").parse().unwrap()
+    }
+
+    fn argument(text: &str) -> TimeArgument {
+        text.parse().unwrap_or_else(|error| panic!("{text}: {error}"))
+    }
 
     #[test]
     fn durations_are_read_as_people_write_them() {
@@ -125,42 +318,79 @@ mod tests {
 
     #[test]
     fn a_period_ends_where_the_next_one_begins() {
+        // In UTC, it is still December 23.
+        let now = berlin("2026-12-24T00:10+01:00");
         for (text, from, until) in [
-            ("2026-11", "2026-11-01", "2026-12-01"),
-            ("2026-12", "2026-12-01", "2027-01-01"),
-            ("2026", "2026-01-01", "2027-01-01"),
-            ("2026-02-28", "2026-02-28", "2026-03-01"),
+            ("today", "2026-12-23T23:00:00Z", "2026-12-24T23:00:00Z"),
+            ("2026-10", "2026-09-30T22:00:00Z", "2026-10-31T23:00:00Z"),
+            ("2026-12", "2026-11-30T23:00:00Z", "2026-12-31T23:00:00Z"),
+            ("2026", "2025-12-31T23:00:00Z", "2026-12-31T23:00:00Z"),
+            ("2026-02-28", "2026-02-27T23:00:00Z", "2026-02-28T23:00:00Z"),
+            ("2026-02-27T23:30:00Z", "2026-02-27T23:00:00Z", "2026-02-28T23:00:00Z"),
         ] {
-            assert_eq!(parse_period(text), Ok((from.to_owned(), until.to_owned())), "{text}");
+            let period = parse_period(text).unwrap().whole_days(&now).unwrap();
+            assert_eq!(period.map(|time| time.to_string()), [from, until], "{text}");
         }
-        for wrong in ["", "november", "2026-13", "11/2026", "2026-02-30", "-"] {
+        for wrong in ["", "november", "2026-13", "11/2026", "2026-02-30", "-", "2h", "14:30"] {
             assert!(parse_period(wrong).is_err(), "{wrong}");
         }
-        assert_eq!(parse_civil("2026-12-24 14:30").as_deref(), Ok("2026-12-24T14:30:00"));
-        assert!(parse_civil("14:30").is_err());
     }
 
     #[test]
-    fn a_past_time_is_read_as_people_write_it() {
-        let now: ZonedDateTime = "2026-12-24T10:00:00+01:00[Europe/Berlin]".parse().unwrap();
+    fn a_time_is_read_as_people_write_it() {
+        let now = berlin("2026-12-24T10:00+01:00");
         for (text, expected) in [
+            ("now", "2026-12-24T09:00:00Z"),
             ("2h", "2026-12-24T07:00:00Z"),
             ("30m ago", "2026-12-24T08:30:00Z"),
             ("2 days", "2026-12-22T09:00:00Z"),
-            ("today", "2026-12-23T23:00:00Z"),
+            (" Today ", "2026-12-23T23:00:00Z"),
             ("yesterday", "2026-12-22T23:00:00Z"),
-            ("09:30", "2026-12-24T08:30:00Z"),
+            ("yesterday 9:30", "2026-12-23T08:30:00Z"),
             ("9:30", "2026-12-24T08:30:00Z"),
             ("14:30", "2026-12-23T13:30:00Z"),
+            ("08:30Z", "2026-12-24T08:30:00Z"),
             ("2026-07-01", "2026-06-30T22:00:00Z"),
+            ("2026-7-1", "2026-06-30T22:00:00Z"),
             ("2026-12-01 14:30", "2026-12-01T13:30:00Z"),
-            ("2026-12-01T14:30:00Z", "2026-12-01T14:30:00Z"),
+            ("2026-12-01T14:30:00.250Z", "2026-12-01T14:30:00.25Z"),
+            ("2026-12-01T14:30:00-05:00", "2026-12-01T19:30:00Z"),
+            ("2026-12-01 14:30:00 +0530", "2026-12-01T09:00:00Z"),
+            ("2026-12-01 14:30:52 UTC", "2026-12-01T14:30:52Z"),
+            ("2026-12-01 14:30 Asia/Tokyo", "2026-12-01T05:30:00Z"),
+            ("2026-10-25 02:00", "2026-10-25T00:00:00Z"),
+            ("2026-10-25 02:00+01:00", "2026-10-25T01:00:00Z"),
         ] {
-            let past = parse_past(text, &now).map(|time| time.to_string());
-            assert_eq!(past.as_deref(), Ok(expected), "{text}");
+            assert_eq!(argument(text).start(&now).unwrap().to_string(), expected, "{text}");
         }
-        for wrong in ["", "soon", "24.12.2026", "25:00", "12/01/2026", "2027-01-01"] {
-            assert!(parse_past(wrong, &now).is_err(), "{wrong}");
+    }
+
+    #[test]
+    fn a_time_of_day_is_the_last_one_before_now_or_the_first_one_after_the_start() {
+        let now = berlin("2026-10-25T02:45+01:00");
+        let from = argument("2:30").start(&now).unwrap();
+        assert_eq!(from.to_string(), "2026-10-25T01:30:00Z");
+        let until = argument("15:00").start_after(from, &now).unwrap();
+        assert_eq!(until.to_string(), "2026-10-25T14:00:00Z");
+    }
+
+    #[test]
+    fn the_error_for_a_wrong_time_names_the_cause() {
+        for (text, cause) in [
+            ("", "expected a time such as"),
+            ("+2h", "expected a time such as"),
+            ("größer:ü", "time of day"),
+            ("5", "needs a unit"),
+            ("24.12.2026", "year-month-day"),
+            ("12/01/2026 14:30", "year-month-day"),
+            ("2026-24-12", "no month 24"),
+            ("2026-02-30", "2026-02 has no day 30"),
+            ("25:00", "00:00 to 23:59"),
+            ("2:30 pm", "without am or pm"),
+            ("2026-07-01 14:30 CET", "`CET` is not a time zone"),
+        ] {
+            let error = text.parse::<TimeArgument>().unwrap_err();
+            assert!(error.contains(cause), "{text}: {error}");
         }
     }
 }

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use jiff::ZonedDateTime;
 use leasehold_display::{new_table, render_table, set_kind_name};
 use leasehold_proto::v1;
 use leasehold_server::{StoredJournal, read_usage};
@@ -19,8 +20,8 @@ use serde::Serialize;
 use super::admin::AdminOptions;
 use super::leaderless::LeaderCheck;
 use super::print::{print_notice, write_stdout};
-
-use super::{Failure, Output, timespan};
+use super::timespan::{self, TimeArgument};
+use super::{Failure, Output};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum UsageCommand {
@@ -44,17 +45,25 @@ pub(super) struct TotalsOptions {
 
 #[derive(Debug, Args)]
 pub(super) struct DaysOptions {
-    /// The first day to show, such as 2026-12-01, or `yesterday` by this machine's clock.
-    #[arg(long, value_name = "DAY", value_parser = timespan::parse_day)]
-    from: Option<String>,
-    /// The last day to show.
-    #[arg(long, value_name = "DAY", value_parser = timespan::parse_day)]
-    to: Option<String>,
+    /// The first day to show, such as 2026-12-01, yesterday or 7d. Days are those of the node's time zone.
+    #[arg(long, value_name = "DAY", value_parser = parse_day_limit)]
+    from: Option<DayLimit>,
+    /// The last day to show (inclusive). A month such as 2026-12 means its last day.
+    #[arg(long, value_name = "DAY", value_parser = parse_day_limit)]
+    to: Option<DayLimit>,
     /// Prints comma-separated values.
     #[arg(long)]
     csv: bool,
     #[command(flatten)]
     connection: AdminOptions,
+}
+
+/// The value of `--from` or `--to`. `None`: the text is empty, which sets no limit.
+#[derive(Clone, Debug)]
+struct DayLimit(Option<TimeArgument>);
+
+fn parse_day_limit(text: &str) -> Result<DayLimit, String> {
+    (!text.is_empty()).then(|| text.parse()).transpose().map(DayLimit)
 }
 
 #[derive(Debug, Args)]
@@ -154,15 +163,34 @@ async fn show_days(options: DaysOptions, output: Output) -> Result<(), Failure> 
     let DaysOptions { from, to, csv, connection } = options;
     let target = connection.target().await?;
     let leader_check = LeaderCheck::fetch(&target).await?;
-    let request =
-        v1::UsageByDayRequest { from: from.unwrap_or_default(), to: to.unwrap_or_default() };
+    let now = timespan::fetch_node_time(&target).await?;
+    let request = days_request(from, to, &now)?;
     let response = target.call(target.usage().usage_by_day(request)).await?;
     let days = DailyUsageOutput::from_response(response);
     if csv {
         write_stdout(&days.csv())?;
         return leader_check.require_leader();
     }
-    leader_check.print(output, &days, DailyUsageOutput::text)
+    let zone_name = now.time_zone().iana_name().unwrap_or("UTC");
+    leader_check.print(output, &days, |days| days.text(zone_name))
+}
+
+fn days_request(
+    from: Option<DayLimit>,
+    to: Option<DayLimit>,
+    now: &ZonedDateTime,
+) -> Result<v1::UsageByDayRequest, Failure> {
+    let days = |limit: Option<DayLimit>| {
+        limit.and_then(|DayLimit(time)| time).map(|time| time.days(now)).transpose()
+    };
+    let from = days(from)?.map(|(first, _)| first);
+    let to = days(to)?.map(|(_, last)| last);
+    // Not an error: a script that asks for this month until yesterday gets here on the first day.
+    if let Some((from, to)) = from.zip(to).filter(|(from, to)| from > to) {
+        print_notice(&format!("no day is selected, because --to ({to}) is before --from ({from})"));
+    }
+    let [from, to] = [from, to].map(|day| day.map(|day| day.to_string()).unwrap_or_default());
+    Ok(v1::UsageByDayRequest { from, to })
 }
 
 /// Reads the usage journal from a lost node's data directory, and sends it to a running node.
@@ -285,11 +313,12 @@ impl DailyUsageOutput {
         std::iter::once(DAILY_COLUMNS.join(",")).chain(rows).map(|line| line + "\n").collect()
     }
 
-    fn text(&self) -> String {
+    fn text(&self, zone_name: &str) -> String {
         if self.rows.is_empty() {
             return "nothing was used on these days\n".to_owned();
         }
-        let headers = DAILY_COLUMNS.map(|header| header.to_uppercase().replace('_', " "));
+        let mut headers = DAILY_COLUMNS.map(|header| header.to_uppercase().replace('_', " "));
+        headers[0] = format!("{} ({zone_name})", headers[0]);
         let headers = headers.each_ref().map(String::as_str);
         let numeric_columns = &headers[4..];
         let mut table = new_table(&headers, numeric_columns);
@@ -352,6 +381,25 @@ impl SalvageOutput {
                 "{refused} segments of node {node} could not be added ({aggregated} are in the totals): \
                  this directory is an old copy, and its usage was probably added before\n"
             ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn days_are_those_of_the_node_and_the_last_one_is_included() {
+        let now: ZonedDateTime = "2026-12-24T00:10+01:00[Europe/Berlin]".parse().unwrap();
+        for (from, to, expected) in [
+            ("yesterday", "today", ["2026-12-23", "2026-12-24"]),
+            ("2026-11", "2026-11", ["2026-11-01", "2026-11-30"]),
+            ("", "2026-11-30T23:30:00Z", ["", "2026-12-01"]),
+        ] {
+            let request = days_request(parse_day_limit(from).ok(), parse_day_limit(to).ok(), &now);
+            let v1::UsageByDayRequest { from, to } = request.unwrap();
+            assert_eq!([from, to], expected);
         }
     }
 }

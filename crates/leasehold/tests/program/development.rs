@@ -9,7 +9,7 @@ use leasehold_client::{Client, ClientConfig, Deadlines, Endpoint, Security};
 use leasehold_local_cluster::ports::reserve_port_block;
 use serde_json::Value;
 
-use crate::{PROGRAM, assert_refused, interrupt, run};
+use crate::{PROGRAM, assert_refused, interrupt, program, run};
 
 /// A node's process, which is killed when the test ends.
 struct NodeProcess(Child);
@@ -172,4 +172,42 @@ fn a_command_with_a_tls_setting_never_uses_plain_text() {
         let status = ["status", "--admin", node.address("admin"), option, file];
         assert_refused(&status, 2, &["give --ca, --cert and --key"]);
     }
+}
+
+#[test]
+fn commands_and_pages_use_the_time_zone_of_the_node_and_not_of_the_operator() {
+    // These two zones are 25 hours apart, so they never have the same date.
+    let [node_zone, operator_zone] = ["Pacific/Kiritimati", "Pacific/Pago_Pago"];
+    let temp_dir = tempfile::tempdir().unwrap();
+    let port = reserve_port_block().unwrap();
+    let config = write_production_config(temp_dir.path(), port);
+    let [admin, dashboard] = [port + 1, port + 3].map(|port| format!("127.0.0.1:{port}"));
+    let text = std::fs::read_to_string(&config).unwrap();
+    let text = text.replace("id = 1,", &format!("id = 1, time_zone = '{node_zone}',"))
+        + &format!("dashboard = {{ listen = '{dashboard}', plain_text = 'on loopback only' }}\n");
+    std::fs::write(&config, text).unwrap();
+    let mut serve = program();
+    serve.args(["serve", "--config", &config]).stderr(Stdio::piped());
+    let mut node = NodeProcess(serve.spawn().unwrap());
+    let mut log = BufReader::new(node.0.stderr.take().unwrap()).lines();
+    assert!(log.any(|line| line.unwrap().contains("the node runs")));
+    let printed = |line: &str| {
+        let mut command = program();
+        command.args(line.split(' ')).args(["--admin", &admin, "--plain-text"]);
+        let output = command.env("TZ", operator_zone).output().unwrap();
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    };
+
+    let events = printed("events --since 2026-01-02");
+    assert!(events.contains("events since 2026-01-01T10:00:00Z"), "{events}");
+    let history = printed("history --from 2026-01-02T00:00:00Z --until 2026-01-02T14:00");
+    assert!(history.contains("later than --from (2026-01-02 14:00)"), "{history}");
+
+    let link = printed("dashboard");
+    let token = link.split_once("link=").unwrap().1.split_whitespace().next().unwrap();
+    let signed_in = http_request(&dashboard, "POST /sign-in", "", &format!("token={token}"));
+    let cookie = signed_in.split_once("set-cookie: ").unwrap().1.split(';').next().unwrap();
+    let page = http_request(&dashboard, "GET /events", cookie, "");
+    assert!(page.contains(&format!("Times are in {node_zone}.")), "{page}");
+    assert!(page.contains("+14:00</td>") && !page.contains(" UTC"), "{page}");
 }

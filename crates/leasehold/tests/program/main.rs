@@ -14,11 +14,15 @@ const PROGRAM: &str = env!("CARGO_BIN_EXE_leasehold");
 
 /// Runs the program without the `LEASEHOLD_*` variables of the developer's shell.
 fn run(arguments: &[&str]) -> Output {
+    program().args(arguments).output().unwrap()
+}
+
+fn program() -> Command {
     let mut command = Command::new(PROGRAM);
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("LEASEHOLD_")) {
         command.env_remove(name);
     }
-    command.args(arguments).output().unwrap()
+    command
 }
 
 /// Asserts that a command exits with `code`, and that its standard error has each expected text.

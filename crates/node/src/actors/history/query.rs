@@ -96,7 +96,8 @@ impl HistoryQuery {
         let parse_time = |field: &str, text: &str| {
             let seconds = calendar.parse_unix_s(text).map(|unix_s| unix_s.max(0).cast_unsigned());
             seconds.ok_or_else(|| {
-                let expected = "expected a day or a time such as 2026-12-24 or 2026-12-24T14:30";
+                let expected =
+                    "expected a time such as 2026-12-24, 2026-12-24T14:30 or 2026-12-24T14:30:00Z";
                 Status::invalid_argument(format!("{field} `{text}`: {expected}"))
             })
         };
@@ -114,8 +115,12 @@ impl HistoryQuery {
         // The range includes the present second. Otherwise a query for the current minute would
         // have an empty range during that minute's first second.
         let until_s = until_s.min(now_s + 1);
+        if from_s > now_s {
+            let text = format!("the start `{from}` is in the future by the cluster's clock");
+            return Err(Status::invalid_argument(text));
+        }
         if from_s >= until_s {
-            let text = format!("`{from}` is in the future, or not before the end of the time");
+            let text = format!("until `{until}` is exclusive, so it must be later than the start");
             return Err(Status::invalid_argument(text));
         }
         if unit == Some(MINUTE) && from_s < HistoryArchive::minute_retention_start_s(now_s) {
