@@ -14,10 +14,10 @@ use std::cmp::Reverse;
 use leasehold_display::{
     format_count, format_list, format_rough_duration, format_us_as_ms, to_sentence,
 };
-use leasehold_proto::v1::{self, LeaseState};
+use leasehold_proto::v1::{self, LeaseState, WarningKind, WarningSeverity};
 
 use crate::changes::OperatorAction;
-use crate::overview::FeatureAvailability;
+use crate::overview::{ClusterOverview, FeatureAvailability};
 use crate::pages::{PageContext, feature_url, node_url};
 use crate::query::build_url;
 use crate::view::{Button, Concern, Tone};
@@ -73,45 +73,70 @@ pub(crate) async fn collect_all(context: &PageContext) -> Vec<Concern> {
         );
     }
     concerns.extend(vendor_unreachable_concern(context));
-    // The status has its own warning about an unreachable vendor. Skip it, because the concern
-    // above says the same, and adds the cause and buttons.
-    let is_not_duplicate =
-        |text: &&String| !text.starts_with("the last report did not reach the vendor");
-    concerns.extend(
-        overview
-            .status
-            .warnings
-            .iter()
-            .filter(is_not_duplicate)
-            .map(|text| status_warning_concern(text)),
-    );
+    // The status has its own warning about a failed report. Skip it, because the concern above says
+    // the same, and adds the cause and buttons.
+    let warnings = overview.status.typed_warnings.iter();
+    let warnings = warnings.filter(|warning| warning.kind() != WarningKind::ReportFailed);
+    concerns.extend(warnings.map(|warning| status_warning_concern(overview, warning)));
     concerns.sort_by_key(|concern| Reverse(concern.tone));
     concerns
 }
 
 fn no_leader_concern(context: &PageContext, leaderless: &v1::Leaderless) -> Concern {
-    let silent_voters = leaderless.voters.iter().filter(|voter| !voter.answers);
-    let silent = format_list(silent_voters.map(|voter| context.overview.node_name(voter.node_id)));
+    let silent_voters = |is_fenced: bool| {
+        let silent = leaderless.voters.iter().filter(|voter| !voter.answers);
+        let selected = silent.filter(|voter| voter.is_fenced == is_fenced);
+        format_list(selected.map(|voter| context.overview.node_name(voter.node_id)))
+    };
     let answering = leaderless.voters.iter().filter(|voter| voter.answers).count();
     let voter_count = leaderless.voters.len();
     let quorum = leaderless.needed;
     let what = format!(
         "There is no leader: this node reaches {answering} of {voter_count} voters, and needs {quorum}."
     );
-    let mut advice = match silent.as_str() {
-        "" => "All voters answer, so an election is in progress. If it lasts, run the diagnostics."
-            .to_owned(),
-        silent => format!(
-            "No answer from {silent}. Start these nodes. If they run, this node is cut off: run the \
-             diagnostics, and repair the network. Don't restart this node."
-        ),
-    };
+    let mut advice = no_leader_advice(&silent_voters(false), &silent_voters(true));
     if answering < quorum as usize {
         let lost =
             leaderless.voters.iter().filter(|voter| !voter.answers).map(|voter| voter.node_id);
         advice += &format!(" {}.", leasehold_display::recovery_advice(&lost.collect::<Vec<_>>()));
     }
     Concern::new(Tone::Bad, what, advice).with_buttons([diagnostics_button()])
+}
+
+/// What to do about the voters that don't answer. An operator took the `fenced` ones out of service
+/// on purpose, so the advice is to start only the `others`.
+fn no_leader_advice(others: &str, fenced: &str) -> String {
+    const CUT_OFF: &str = "If they run, this node is cut off: run the diagnostics, and repair the \
+                           network. Don't restart this node.";
+    match (others, fenced) {
+        ("", "") => {
+            "All voters answer, so an election is in progress. If it lasts, run the diagnostics."
+                .to_owned()
+        }
+        (others, "") => format!("No answer from {others}. Start these nodes. {CUT_OFF}"),
+        ("", fenced) => format!(
+            "No answer from {fenced}. These nodes are fenced, and vote again when they are repaired. {CUT_OFF}"
+        ),
+        (others, fenced) => format!(
+            "No answer from {others}. Start these nodes. {CUT_OFF} Fenced, and also without an answer: {fenced}."
+        ),
+    }
+}
+
+/// What to do about the nodes of a site that is down. It never is to start a fenced node.
+fn site_repair_advice(overview: &ClusterOverview, site: &str) -> String {
+    let nodes = overview.nodes().filter(|node| node.site == site);
+    let (fenced, others): (Vec<_>, Vec<_>) =
+        nodes.partition(|node| node.lease() == LeaseState::Fenced);
+    match (&fenced[..], &others[..]) {
+        ([], []) => "It has no nodes: let a new node join there.".to_owned(),
+        ([], _) => "Start its nodes, or repair its network.".to_owned(),
+        (_, []) => "Its nodes are fenced: unfence them when they are repaired.".to_owned(),
+        (_, others) => {
+            let others = format_list(others.iter().map(|node| &node.name));
+            format!("Start {others}, or repair the site's network. Its other nodes are fenced.")
+        }
+    }
 }
 
 fn site_down_concern(context: &PageContext, site: &v1::SiteRecord) -> Option<Concern> {
@@ -124,8 +149,10 @@ fn site_down_concern(context: &PageContext, site: &v1::SiteRecord) -> Option<Con
     let covers_site = |set: &&v1::BackupSet| {
         set.covers.iter().any(|covered| *covered == site.name || covered == "any")
     };
-    let mut advice =
-        "Its engines use other sites. Start its nodes, or repair its network.".to_owned();
+    let mut advice = format!(
+        "Its engines use other sites. {}",
+        site_repair_advice(&context.overview, &site.name)
+    );
     let mut buttons = vec![diagnostics_button()];
     for set in
         context.overview.failover.sets.iter().filter(covers_site).take(MAX_BACKUP_SETS_MENTIONED)
@@ -371,22 +398,46 @@ fn vendor_unreachable_concern(context: &PageContext) -> Option<Concern> {
 }
 
 /// Turns a warning of `leasehold status` into a concern, with a link to the page of its details.
-fn status_warning_concern(text: &str) -> Concern {
-    // A keyword in the warning, and the label and URL of the link. The first match wins.
-    const PAGES: [(&str, &str, &str); 6] = [
-        // This phrase is part of the warning about an expiring certificate.
-        ("what issued it", "Certificates", "/settings#certificates"),
-        ("contract", "Entitlement", "/vendor"),
-        ("maintenance", "Entitlement", "/vendor"),
-        ("vendor", "Vendor", "/vendor"),
-        ("set ", "License sets", "/sets"),
-        ("site ", "Sites and nodes", "/nodes"),
-    ];
-    let page = PAGES.into_iter().find(|(keyword, ..)| text.contains(keyword));
-    let has_ended = text.starts_with("ENDED") || text.contains("has expired");
-    let tone = if has_ended { Tone::Bad } else { Tone::Warn };
-    Concern::new(tone, to_sentence(text), "")
-        .with_buttons(page.map(|(_, label, href)| Button::link(label, href)))
+fn status_warning_concern(overview: &ClusterOverview, warning: &v1::StatusWarning) -> Concern {
+    let tone = match warning.severity() {
+        WarningSeverity::Critical => Tone::Bad,
+        WarningSeverity::Warning | WarningSeverity::Unspecified => Tone::Warn,
+    };
+    Concern::new(tone, to_sentence(&warning.text), "")
+        .with_buttons(warning_button(overview, warning))
+}
+
+fn warning_button(overview: &ClusterOverview, warning: &v1::StatusWarning) -> Option<Button> {
+    Some(match warning.kind() {
+        WarningKind::Contract | WarningKind::Maintenance => Button::link("Entitlement", "/vendor"),
+        WarningKind::ReportFailed | WarningKind::VendorContact => vendor_button(),
+        WarningKind::SetNotPlaced | WarningKind::SetOverride | WarningKind::BackupSetActive => {
+            Button::link("License sets", "/sets")
+        }
+        // The settings page shows only the certificates of the answering node.
+        WarningKind::Certificate if warning.node_id == overview.status.answering_node => {
+            Button::link("Certificates", "/settings#certificates")
+        }
+        WarningKind::Address | WarningKind::Dependency => diagnostics_button(),
+        WarningKind::Certificate
+        | WarningKind::Clock
+        | WarningKind::StartFlag
+        | WarningKind::NodeFenced
+        | WarningKind::NodeIsolated
+        | WarningKind::RemovedNodeHoldsUnits => {
+            let node = overview.node(warning.node_id)?;
+            Button::link(format!("Open {}", node.name), node_url(node.node_id))
+        }
+        WarningKind::SiteDrained
+        | WarningKind::SiteServedElsewhere
+        | WarningKind::SiteWithoutNodes
+        | WarningKind::NoFaultTolerance => Button::link("Sites and nodes", "/nodes"),
+        WarningKind::DataLost
+        | WarningKind::Sealed
+        | WarningKind::Closed
+        | WarningKind::Rehearsal
+        | WarningKind::Unspecified => return None,
+    })
 }
 
 fn diagnostics_button() -> Button {
@@ -395,4 +446,51 @@ fn diagnostics_button() -> Button {
 
 fn vendor_button() -> Button {
     Button::link("Vendor", "/vendor")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Site east has the nodes `n1`, `n2` and so on, with these leases.
+    fn overview(leases: &[LeaseState]) -> ClusterOverview {
+        let nodes = (1..).zip(leases).map(|(node_id, lease)| v1::NodeStatus {
+            node_id,
+            name: format!("n{node_id}"),
+            site: "east".to_owned(),
+            lease: (*lease).into(),
+            ..v1::NodeStatus::default()
+        });
+        let nodes = nodes.collect();
+        ClusterOverview::from_status(v1::StatusResponse {
+            answering_node: 1,
+            nodes,
+            ..Default::default()
+        })
+    }
+
+    #[test]
+    fn the_text_of_a_warning_chooses_neither_its_button_nor_its_tone() {
+        let overview = overview(&[LeaseState::Live; 2]);
+        for (kind, node_id, severity, label, tone) in [
+            (WarningKind::Clock, 2, WarningSeverity::Warning, "Open n2", Tone::Warn),
+            (WarningKind::Certificate, 1, WarningSeverity::Critical, "Certificates", Tone::Bad),
+            (WarningKind::Certificate, 2, WarningSeverity::Warning, "Open n2", Tone::Warn),
+        ] {
+            let text = "ENDED: the vendor's contract has expired, set it right".to_owned();
+            let warning =
+                v1::StatusWarning { kind: kind.into(), severity: severity.into(), text, node_id };
+            let concern = status_warning_concern(&overview, &warning);
+            assert_eq!((concern.buttons[0].label.as_str(), concern.tone), (label, tone));
+        }
+    }
+
+    #[test]
+    fn the_advice_never_is_to_start_a_fenced_node() {
+        let advice = |leases: &[LeaseState]| site_repair_advice(&overview(leases), "east");
+        assert!(advice(&[LeaseState::Ended]).starts_with("Start its nodes"));
+        assert!(advice(&[LeaseState::Fenced, LeaseState::Ended]).starts_with("Start n2,"));
+        assert!(!advice(&[LeaseState::Fenced]).contains("Start"));
+        assert!(!no_leader_advice("", "n1").contains("Start"));
+    }
 }

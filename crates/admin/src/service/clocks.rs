@@ -6,6 +6,9 @@ use leasehold_core::ledger::Replica;
 use leasehold_core::time::Moment;
 use leasehold_node::actors::time_of_day_ms;
 use leasehold_node::peers::NodeReports;
+use leasehold_proto::v1::WarningKind;
+
+use crate::service::warnings::Warning;
 
 /// Compares the clock readings that the nodes last reported to the leader with the cluster's time
 /// of day. `now` is the time at which this node received the reports.
@@ -29,17 +32,18 @@ pub(crate) fn warnings(
     replica: &Replica,
     now: Moment,
     reports: &NodeReports,
-) -> impl Iterator<Item = String> {
+) -> impl Iterator<Item = Warning> {
     wrong_clocks(replica, now, reports).into_iter().map(|WrongClock { node, ahead_ms, is_certain }| {
         let skew = describe_skew(ahead_ms / 1_000);
-        if is_certain {
+        let text = if is_certain {
             format!("the clock of node {node} is {skew} what most others show: set it right")
         } else {
             format!(
                 "the clock of node {node} has jumped, or differs from the other's: it is {skew} what was \
                  expected. Set it right if it is wrong, because contracts start and end by it"
             )
-        }
+        };
+        Warning::new(WarningKind::Clock, text).about(node)
     })
 }
 

@@ -51,6 +51,7 @@ fn wire_leaderless(
         node_id: node.0,
         site: replica.ledger.site_of(*node).map(ToString::to_string).unwrap_or_default(),
         answers: *is_reachable,
+        is_fenced: replica.ledger.node(*node).is_some_and(|node| node.fence.is_some()),
     });
     // `picture_age_ms` is how stale this node's state is: the time since the last heartbeat that it
     // has applied. After a restart, only the wall clock shows that time, so the larger of the two

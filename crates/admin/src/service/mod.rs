@@ -17,6 +17,7 @@ pub mod engines;
 mod entitlement_preview;
 mod events;
 pub mod failover;
+mod fault_tolerance;
 pub mod history;
 mod leader;
 mod level;

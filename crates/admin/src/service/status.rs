@@ -12,7 +12,7 @@
 //! The API calls allocated units `lent`, an isolated node `alone`, and the membership state
 //! `standing`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hash;
 
 use foldhash::HashMap;
@@ -28,16 +28,18 @@ use leasehold_core::ledger::{
 };
 use leasehold_core::time::Moment;
 use leasehold_node::actors::node_context::NodeContext;
+use leasehold_node::actors::time_of_day_ms;
 use leasehold_node::certificates::Certificates;
-use leasehold_node::dependencies::{self, DependencyFailures};
+use leasehold_node::dependencies::DependencyFailures;
 use leasehold_node::formation::Formation;
 use leasehold_node::peers::{AgedReport, NodeReports};
 use leasehold_node::purpose::Purpose;
-use leasehold_proto::v1;
+use leasehold_proto::v1::{self, WarningKind};
 use leasehold_storage::MembershipState;
 
 use crate::service::timings::wire_timings;
-use crate::service::{clocks, placement, recovery, warnings};
+use crate::service::warnings::Warning;
+use crate::service::{clocks, fault_tolerance, placement, recovery, warnings};
 
 /// How long it may take until a heartbeat is applied, on a busy machine.
 const MAX_COMMIT_MS: u64 = 500;
@@ -47,7 +49,13 @@ pub(crate) struct StatusSources {
     node: NodeId,
     purpose: Purpose,
     now: Moment,
+    /// This node's time of day, as Unix time.
+    wall_ms: i64,
     leader: Option<NodeId>,
+    /// Whether this node is sealed for a recovery.
+    is_sealed: bool,
+    /// The other fenced nodes that answer, and so still vote.
+    running_fenced_nodes: BTreeSet<NodeId>,
     raft: ConsensusStatus,
     reports: NodeReports,
     /// How many log entries each node lags behind, according to the leader.
@@ -64,10 +72,11 @@ impl StatusSources {
     pub(crate) async fn gather(context: &NodeContext, clock: &Clock) -> Self {
         // The grantor is the actor that serves this node's checkouts. Its numbers are newer than
         // its last report to the leader, so they replace that report below.
-        let (reports, grantor, leader) = tokio::join!(
+        let (reports, grantor, leader, running_fenced_nodes) = tokio::join!(
             context.node_reports(),
             context.grantor.status(),
-            context.leader_with_quorum()
+            context.leader_with_quorum(),
+            fault_tolerance::probe_fenced_nodes(context)
         );
         let (mut reports, entries_behind) = reports.unwrap_or_default();
         let now = Moment(clock.now());
@@ -84,7 +93,10 @@ impl StatusSources {
             node,
             purpose,
             now,
+            wall_ms: clock.wall_ms(),
             leader,
+            is_sealed: context.consensus.is_sealed(),
+            running_fenced_nodes,
             raft,
             reports,
             entries_behind,
@@ -105,7 +117,10 @@ impl StatusSources {
             node,
             purpose: Purpose::Production,
             now,
+            wall_ms: 0,
             leader,
+            is_sealed: false,
+            running_fenced_nodes: BTreeSet::new(),
             raft,
             reports,
             entries_behind,
@@ -126,12 +141,9 @@ pub(crate) fn build_status(
     if let Some(lost) = consensus.lost_membership() {
         // This node has lost its data, and this cluster still contacts it as a member.
         status.counted_by_cluster_id = lost.cluster.0.to_vec().into();
-        status.warnings.push(lost.to_string());
+        Warning::critical(WarningKind::DataLost, lost.to_string()).add_to(&mut status);
     }
     status.waiting_for = formation.as_ref().and_then(Formation::waiting_for).unwrap_or_default();
-    if consensus.is_sealed() {
-        status.warnings.insert(0, recovery::SEALED_WARNING.to_owned());
-    }
     status
 }
 
@@ -143,7 +155,6 @@ pub(crate) fn status_from_replica(
 ) -> v1::StatusResponse {
     let ledger = &replica.ledger;
     let live = LiveReports::new(ledger, &sources.reports);
-    let is_rehearsal = sources.purpose == Purpose::Rehearsal;
     let removed_units_free_at = replica.releases_of_removed_nodes().into_values().max();
     let nodes: Vec<v1::NodeStatus> = ledger
         .nodes()
@@ -156,7 +167,7 @@ pub(crate) fn status_from_replica(
             }
         })
         .collect();
-    v1::StatusResponse {
+    let mut status = v1::StatusResponse {
         cluster_id: ledger
             .bootstrap_config()
             .map(|config| config.cluster.0.to_vec().into())
@@ -177,17 +188,8 @@ pub(crate) fn status_from_replica(
         pools: pool_statuses(ledger, &sources.reports, &live),
         closed_for_ms: replica.reopens_at().map(|at| at.since(sources.now)),
         removed_units_free_in_ms: removed_units_free_at.map(|at| at.since(sources.now)),
-        warnings: recovery::warnings(replica, sources.now)
-            .into_iter()
-            .chain(warnings::collect(ledger, certificates))
-            .chain(is_rehearsal.then(|| warnings::REHEARSAL_WARNING.to_owned()))
-            .chain(clocks::warnings(replica, sources.now, &sources.reports))
-            .chain(warnings::certificates_of_others(ledger, sources.node, &sources.reports))
-            .chain(dependencies::warnings(sources.node, &sources.failing_dependencies))
-            .chain(warnings::dependencies_of_others(sources.node, &live.reports))
-            .chain(warnings::wrong_addresses(&live.reports))
-            .chain(warnings::sites_served_elsewhere(ledger, &live.reports))
-            .collect(),
+        warnings: Vec::new(),
+        typed_warnings: Vec::new(),
         is_development: sources.purpose == Purpose::Development,
         counted_by_cluster_id: bytes::Bytes::new(),
         waiting_for: String::new(),
@@ -196,7 +198,36 @@ pub(crate) fn status_from_replica(
             .cluster()
             .map(|cluster| cluster.0.to_vec().into())
             .unwrap_or_default(),
+    };
+    let fault_tolerance = fault_tolerance::warning(ledger, &status, &sources.running_fenced_nodes);
+    for warning in collect_warnings(replica, sources, &live, certificates).chain(fault_tolerance) {
+        warning.add_to(&mut status);
     }
+    status
+}
+
+fn collect_warnings(
+    replica: &Replica,
+    sources: &StatusSources,
+    live: &LiveReports<'_>,
+    certificates: &Certificates,
+) -> impl Iterator<Item = Warning> {
+    let ledger = &replica.ledger;
+    let sealed =
+        sources.is_sealed.then(|| Warning::critical(WarningKind::Sealed, recovery::SEALED_WARNING));
+    let rehearsal = (sources.purpose == Purpose::Rehearsal)
+        .then(|| Warning::new(WarningKind::Rehearsal, warnings::REHEARSAL_WARNING));
+    sealed
+        .into_iter()
+        .chain(recovery::warnings(replica, sources.now))
+        .chain(warnings::collect(ledger, sources.node, certificates))
+        .chain(rehearsal)
+        .chain(clocks::warnings(replica, sources.now, &sources.reports))
+        .chain(warnings::certificates_of_others(ledger, sources.node, &sources.reports))
+        .chain(warnings::failing_dependencies(sources.node, &sources.failing_dependencies))
+        .chain(warnings::dependencies_of_others(sources.node, &live.reports))
+        .chain(warnings::wrong_addresses(&live.reports))
+        .chain(warnings::sites_served_elsewhere(ledger, &live.reports))
 }
 
 fn wire_membership_state(membership_state: MembershipState) -> v1::Standing {
@@ -244,14 +275,13 @@ fn node_status(
 ) -> v1::NodeStatus {
     let heartbeat =
         node.lease.as_ref().and_then(|lease| replica.applied_times.last_heartbeat(id, lease.epoch));
-    let last_heartbeat_ms_ago = heartbeat.map(|(_, at)| sources.now.since(at));
+    let applied_ms_ago = heartbeat.map(|(_, at)| sources.now.since(at));
     let heartbeat_ms = replica.ledger.timings().map_or(0, |timings| timings.heartbeat_ms);
     // A node is *silent* when two heartbeats are missing.
     let silent_after_ms = 2 * heartbeat_ms + MAX_COMMIT_MS;
     // After this node has started, it knows no heartbeats until the leader's next log entry
     // arrives. Until then, nodes are shown as silent only if there is no leader.
-    let is_silent =
-        last_heartbeat_ms_ago.map_or(sources.leader.is_none(), |ms| ms > silent_after_ms);
+    let is_silent = applied_ms_ago.map_or(sources.leader.is_none(), |ms| ms > silent_after_ms);
     // The ledger shows which other nodes are isolated. If this node is isolated, it receives no log
     // entries, so only its own grantor knows that.
     let isolated_until = match &node.lease {
@@ -282,7 +312,8 @@ fn node_status(
         role: node_role(id, sources).into(),
         lease: lease.into(),
         epoch: node.lease.as_ref().map_or(0, |lease| lease.epoch.0),
-        last_beat_ms_ago: last_heartbeat_ms_ago,
+        last_beat_ms_ago: applied_ms_ago
+            .and_then(|ms| heartbeat_age_ms(replica, id, lease, ms, sources)),
         checkouts: report.map(|report| report.running),
         disk_sync_us: report.and_then(|report| report.disk_sync_us),
         rejected_engines: report
@@ -298,6 +329,28 @@ fn node_status(
             .map(|report| saturating_sum(report.pools.iter().map(|(_, pool)| pool.in_use))),
         ..v1::NodeStatus::default()
     }
+}
+
+/// How long ago a node sent its last heartbeat, if that is known.
+///
+/// A node that restarts or catches up applies old heartbeats as if they were new. So
+/// `applied_ms_ago` is right only for a node whose heartbeats keep arriving. For other nodes, the
+/// time of day of the heartbeat gives its age.
+fn heartbeat_age_ms(
+    replica: &Replica,
+    node: NodeId,
+    lease: v1::LeaseState,
+    applied_ms_ago: u64,
+    sources: &StatusSources,
+) -> Option<u64> {
+    let now_ms = match sources.leader {
+        Some(_) if lease == v1::LeaseState::Live => return Some(applied_ms_ago),
+        Some(_) => time_of_day_ms(replica, sources.now)?,
+        // Without a leader, the ledger's time of day may be as old as the heartbeat.
+        None => sources.wall_ms,
+    };
+    let sent_ms = replica.applied_times.last_heartbeat_wall_ms(node)?;
+    Some(u64::try_from(now_ms.saturating_sub(sent_ms)).unwrap_or(0).max(applied_ms_ago))
 }
 
 /// The one lease state that operators see. If several apply, the first one here wins.
@@ -506,5 +559,35 @@ pub(crate) fn wire_set_kind(kind: SetKind) -> v1::SetKind {
     match kind {
         SetKind::Production => v1::SetKind::Production,
         SetKind::Backup => v1::SetKind::Backup,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use leasehold_core::ledger::command::{Command, Heartbeat};
+    use leasehold_node::testing::ledgers::cluster_ledger;
+
+    use super::*;
+
+    /// Node 3 died an hour ago, and node 1 has just restarted.
+    #[test]
+    fn a_restart_does_not_make_old_heartbeats_look_new() {
+        const HOUR_MS: i64 = 3_600_000;
+        let mut replica = Replica::default();
+        replica.install(cluster_ledger(&["east", "west", "north"]), Moment(0));
+        let node = NodeId(3);
+        let age_ms = |replica: &Replica, leader| {
+            let follower = StatusSources::for_follower(NodeReports::new());
+            let sources = StatusSources { leader, wall_ms: 3 * HOUR_MS, ..follower };
+            heartbeat_age_ms(replica, node, v1::LeaseState::Ended, 0, &sources)
+        };
+        assert_eq!(age_ms(&replica, None), None, "a snapshot has no times");
+        let epoch = replica.ledger.node(node).unwrap().lease.as_ref().unwrap().epoch;
+        let last = Heartbeat { node, epoch, seq: 1, view_version: 0, applied: None };
+        for (heartbeats, wall_ms) in [(vec![last], HOUR_MS), (Vec::new(), 2 * HOUR_MS)] {
+            replica.apply(Moment(0), &[Command::Heartbeat { heartbeats, wall_ms, elapsed_ms: 1 }]);
+        }
+        assert_eq!(age_ms(&replica, Some(NodeId(2))), Some(3_600_000));
+        assert_eq!(age_ms(&replica, None), Some(7_200_000));
     }
 }

@@ -2,7 +2,7 @@
 //! such as expiring contracts and certificates, isolated nodes and forgotten overrides.
 //!
 //! Each function checks one condition, in the ledger (the replicated state) or in the nodes' last
-//! reports to the leader, and returns sentences for the operator. The entitlement preview and the
+//! reports to the leader, and returns a [`Warning`] for each case. The entitlement preview and the
 //! event log reuse some of the texts.
 //!
 //! An *override* is an operator's manual change that stays in force, such as a drained site. An
@@ -23,9 +23,44 @@ use leasehold_core::ledger::event::OperatorOverride;
 use leasehold_core::ledger::{ExpiryKind, Ledger, OverrideTarget, SetState};
 use leasehold_node::address_check::address_advice;
 use leasehold_node::certificates::Certificates;
-use leasehold_node::dependencies;
+use leasehold_node::dependencies::{self, DependencyFailures};
 use leasehold_node::peers::NodeReports;
+use leasehold_proto::v1::{self, WarningKind, WarningSeverity};
 use leasehold_types::certificate::CertificateExpiry;
+
+/// A sentence for the operator, and what programs such as the dashboard need to know about it.
+#[derive(Debug)]
+pub(crate) struct Warning(v1::StatusWarning);
+
+impl Warning {
+    /// A condition that may do harm later.
+    pub(crate) fn new(kind: WarningKind, text: impl Into<String>) -> Self {
+        let severity = WarningSeverity::Warning.into();
+        Self(v1::StatusWarning { kind: kind.into(), severity, text: text.into(), node_id: 0 })
+    }
+
+    /// A condition that does harm now.
+    pub(crate) fn critical(kind: WarningKind, text: impl Into<String>) -> Self {
+        Self::new(kind, text).critical_if(true)
+    }
+
+    fn critical_if(mut self, is_critical: bool) -> Self {
+        if is_critical {
+            self.0.set_severity(WarningSeverity::Critical);
+        }
+        self
+    }
+
+    pub(crate) fn about(self, node: NodeId) -> Self {
+        Self(v1::StatusWarning { node_id: node.0, ..self.0 })
+    }
+
+    /// Adds the warning to both lists of a status, so that they always agree.
+    pub(crate) fn add_to(self, status: &mut v1::StatusResponse) {
+        status.warnings.push(self.0.text.clone());
+        status.typed_warnings.push(self.0);
+    }
+}
 
 /// Warnings begin this many days before a set's contract or maintenance ends, because renewing a
 /// contract takes that long.
@@ -36,11 +71,17 @@ pub(crate) const REHEARSAL_WARNING: &str = "this cluster is a rehearsal of a res
 
 /// The warnings that follow from the ledger and from this node's certificates. The status adds
 /// those that need the nodes' reports, such as about [clocks](super::clocks).
-pub(crate) fn collect(ledger: &Ledger, certificates: &Certificates) -> Vec<String> {
+pub(crate) fn collect(
+    ledger: &Ledger,
+    local_node: NodeId,
+    certificates: &Certificates,
+) -> Vec<Warning> {
     let mut warnings = Vec::new();
     if let (Some(today), Some(installed)) = (ledger.today(), ledger.installed_entitlement()) {
-        warnings.extend(missing_units(&installed.entitlement.sets, today));
-        warnings.extend(unplaced_successors(ledger, today));
+        let shortfalls = shortfalls(&installed.entitlement.sets, today, EXPIRY_WARNING_DAYS);
+        warnings.extend(shortfalls.iter().map(|shortfall| shortfall_warning(shortfall, today)));
+        let unplaced = unplaced_successors(ledger, today).into_iter();
+        warnings.extend(unplaced.map(|text| Warning::new(WarningKind::SetNotPlaced, text)));
     }
     warnings.extend(isolated_nodes(ledger));
     warnings.extend(stale_start_flags(ledger));
@@ -48,9 +89,11 @@ pub(crate) fn collect(ledger: &Ledger, certificates: &Certificates) -> Vec<Strin
     warnings.extend(contact_warning(ledger));
     warnings.extend(override_warnings(ledger));
     for (file, chain) in certificates.expiries() {
-        if let Some(expires) = describe_upcoming_expiry(chain, now_s()) {
+        if let Some((expires, has_expired)) = describe_upcoming_expiry(chain, now_s()) {
             let file = file.display();
-            warnings.push(format!("{file}, or what issued it, {expires}: renew it"));
+            let text = format!("{file}, or what issued it, {expires}: renew it");
+            let warning = Warning::new(WarningKind::Certificate, text);
+            warnings.push(warning.critical_if(has_expired).about(local_node));
         }
     }
     warnings
@@ -62,24 +105,28 @@ pub(crate) fn certificates_of_others(
     ledger: &Ledger,
     local_node: NodeId,
     reports: &NodeReports,
-) -> Vec<String> {
+) -> Vec<Warning> {
     let others = reports.iter().filter(|(node, _)| {
         let is_member = ledger.node(**node).is_some_and(|member| !member.removed);
         is_member && **node != local_node
     });
     let warnings = others.filter_map(|(node, aged)| {
-        let expires = describe_upcoming_expiry(aged.report.certificate_to_renew(), now_s())?;
-        Some(format!("a certificate of node {node}, or what issued it, {expires}: renew it there"))
+        let (expires, has_expired) =
+            describe_upcoming_expiry(aged.report.certificate_to_renew(), now_s())?;
+        let text =
+            format!("a certificate of node {node}, or what issued it, {expires}: renew it there");
+        Some(Warning::new(WarningKind::Certificate, text).critical_if(has_expired).about(*node))
     });
     warnings.collect()
 }
 
 /// Says when the most urgent of these certificates expires, such as `expires on 2026-12-31`, if
-/// that is soon. Within a day of the expiry, it also says the time.
+/// that is soon. Within a day of the expiry, it also says the time. The second value is whether the
+/// certificate has expired.
 fn describe_upcoming_expiry(
     expiries: impl IntoIterator<Item = CertificateExpiry>,
     now_s: u64,
-) -> Option<String> {
+) -> Option<(String, bool)> {
     const DAY_S: u64 = 86_400;
     let ends_s = CertificateExpiry::most_urgent(expiries, now_s)
         .filter(|expiry| expiry.is_warning_due(now_s))?
@@ -91,32 +138,43 @@ fn describe_upcoming_expiry(
     let minute = ends_s % 3_600 / 60;
     let at_time =
         (ends_s.abs_diff(now_s) < DAY_S).then(|| format!(" at {hour:02}:{minute:02} UTC"));
-    let verb = if ends_s < now_s { "has expired" } else { "expires" };
-    Some(format!("{verb}{on_date}{}", at_time.unwrap_or_default()))
+    let has_expired = ends_s < now_s;
+    let verb = if has_expired { "has expired" } else { "expires" };
+    Some((format!("{verb}{on_date}{}", at_time.unwrap_or_default()), has_expired))
 }
 
 fn now_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
-/// Warnings about failing dependencies, such as DNS, that nodes other than `local_node` have
+/// Warnings about the dependencies, such as DNS, that fail at `node`.
+pub(crate) fn failing_dependencies(
+    node: NodeId,
+    failures: &DependencyFailures,
+) -> impl Iterator<Item = Warning> {
+    let texts = dependencies::warnings(node, failures);
+    texts.map(move |text| Warning::new(WarningKind::Dependency, text).about(node))
+}
+
+/// Warnings about failing dependencies that nodes other than `local_node` have
 /// reported.
 pub(crate) fn dependencies_of_others(
     local_node: NodeId,
     reports: &BTreeMap<NodeId, &GrantorReport>,
-) -> Vec<String> {
+) -> Vec<Warning> {
     let others = reports.iter().filter(|(node, _)| **node != local_node);
     others
-        .flat_map(|(node, report)| dependencies::warnings(*node, &report.failing_dependencies))
+        .flat_map(|(node, report)| failing_dependencies(*node, &report.failing_dependencies))
         .collect()
 }
 
 /// Warnings about nodes that can't connect to an address which they advertise as their own.
-pub(crate) fn wrong_addresses(reports: &BTreeMap<NodeId, &GrantorReport>) -> Vec<String> {
+pub(crate) fn wrong_addresses(reports: &BTreeMap<NodeId, &GrantorReport>) -> Vec<Warning> {
     let wrong = reports.iter().flat_map(|(node, report)| {
         let wrong = report.wrong_addresses.iter();
         wrong.map(move |address| {
-            format!("node {node}: {address}. {}", address_advice(address.as_str()))
+            let text = format!("node {node}: {address}. {}", address_advice(address.as_str()));
+            Warning::new(WarningKind::Address, text).about(*node)
         })
     });
     wrong.collect()
@@ -124,7 +182,7 @@ pub(crate) fn wrong_addresses(reports: &BTreeMap<NodeId, &GrantorReport>) -> Vec
 
 /// Warnings about addresses that several nodes announce, such as after a configuration was copied.
 /// Engines and operators then find only one of these nodes.
-fn duplicate_addresses(ledger: &Ledger) -> Vec<String> {
+fn duplicate_addresses(ledger: &Ledger) -> Vec<Warning> {
     let mut nodes: BTreeMap<(&str, &Address), Vec<String>> = BTreeMap::new();
     for (id, node) in ledger.nodes().filter(|(_, node)| !node.removed) {
         let Some(announced) = &node.announced else { continue };
@@ -143,14 +201,14 @@ fn duplicate_addresses(ledger: &Ledger) -> Vec<String> {
         let nodes = nodes.join(" and ");
         format!("nodes {nodes} have the same {key}, {address}. Give each node its own")
     };
-    shared.map(warning).collect()
+    shared.map(warning).map(|text| Warning::new(WarningKind::Address, text)).collect()
 }
 
 /// Warns if a site's nodes are up, but all of the site's engines use nodes of other sites.
 pub(crate) fn sites_served_elsewhere(
     ledger: &Ledger,
     reports: &BTreeMap<NodeId, &GrantorReport>,
-) -> Vec<String> {
+) -> Vec<Warning> {
     let sites = served_elsewhere::sites_served_elsewhere(ledger, reports).into_iter();
     let warning = |site| {
         format!(
@@ -158,7 +216,7 @@ pub(crate) fn sites_served_elsewhere(
              that they can reach these nodes"
         )
     };
-    sites.map(warning).collect()
+    sites.map(warning).map(|text| Warning::new(WarningKind::SiteServedElsewhere, text)).collect()
 }
 
 /// Warnings about units that are missing because a contract or maintenance has ended, or ends soon.
@@ -166,6 +224,14 @@ pub(crate) fn sites_served_elsewhere(
 pub(crate) fn missing_units(sets: &[LicenseSet], today: Date) -> Vec<String> {
     let shortfalls = shortfalls(sets, today, EXPIRY_WARNING_DAYS).into_iter();
     shortfalls.map(|shortfall| describe_shortfall(&shortfall, today)).collect()
+}
+
+fn shortfall_warning(shortfall: &Shortfall, today: Date) -> Warning {
+    let kind = match shortfall.term {
+        ExpiryKind::Contract => WarningKind::Contract,
+        ExpiryKind::Maintenance => WarningKind::Maintenance,
+    };
+    Warning::new(kind, describe_shortfall(shortfall, today)).critical_if(shortfall.last_day < today)
 }
 
 fn describe_shortfall(shortfall: &Shortfall, today: Date) -> String {
@@ -211,59 +277,66 @@ pub(crate) fn unplaced_successors(ledger: &Ledger, today: Date) -> Vec<String> {
 
 /// Warns if the last report to the vendor failed, or if the vendor has not answered for a long
 /// time.
-fn contact_warning(ledger: &Ledger) -> Option<String> {
+fn contact_warning(ledger: &Ledger) -> Option<Warning> {
     let contact = ledger.contact_age(ledger.clock_ms());
     let days = |ms: u64| ms / ledger.day_ms();
     match contact.state {
         ContactState::NotCounted | ContactState::Current => {
             let last = ledger.cloud().exchanges().next_back()?;
-            let text = "the last report did not reach the vendor: `leasehold cloud history` says why";
-            matches!(last.outcome, ExchangeOutcome::Failed(_)).then(|| text.to_owned())
+            let text =
+                "the last report did not reach the vendor: `leasehold cloud history` says why";
+            matches!(last.outcome, ExchangeOutcome::Failed(_))
+                .then(|| Warning::new(WarningKind::ReportFailed, text))
         }
-        ContactState::Overdue => Some(format!(
-            "the vendor could not be reached for {} days. After {} days, nodes grant no new licenses: see `leasehold cloud status`",
-            days(contact.age_ms),
-            days(contact.limit_ms)
+        ContactState::Overdue => Some(Warning::new(
+            WarningKind::VendorContact,
+            format!(
+                "the vendor could not be reached for {} days. After {} days, nodes grant no new licenses: see `leasehold cloud status`",
+                days(contact.age_ms),
+                days(contact.limit_ms)
+            ),
         )),
-        ContactState::Lapsed => Some(
-            "the vendor could not be reached for too long, so nodes grant no new licenses: see `leasehold cloud status`"
-                .to_owned(),
-        ),
+        ContactState::Lapsed => Some(Warning::critical(
+            WarningKind::VendorContact,
+            "the vendor could not be reached for too long, so nodes grant no new licenses: see `leasehold cloud status`",
+        )),
     }
 }
 
 /// Warns if `--moved` or `--restored` is still in a node's start command. These flags confirm, for
 /// one start, that the data directory was moved or restored on purpose. If one stays, the node
 /// would accept the next copy of its data directory, or not notice the next restore.
-fn stale_start_flags(ledger: &Ledger) -> impl Iterator<Item = String> {
+fn stale_start_flags(ledger: &Ledger) -> impl Iterator<Item = Warning> {
     let members = ledger.nodes().filter(|(_, node)| !node.removed);
     let flagged = members.filter(|(_, node)| {
         node.announced.as_ref().is_some_and(|announcement| announcement.has_stale_start_flag)
     });
     flagged.map(|(node, _)| {
-        format!(
+        let text = format!(
             "node {node} is started with `--moved` or `--restored`, which was meant for one start: remove it from \
              its start command"
-        )
+        );
+        Warning::new(WarningKind::StartFlag, text).about(node)
     })
 }
 
 /// Warnings about isolated nodes. Such a node sends no heartbeats but may still be granting its
 /// units, so no other node can get them.
-fn isolated_nodes(ledger: &Ledger) -> impl Iterator<Item = String> {
+fn isolated_nodes(ledger: &Ledger) -> impl Iterator<Item = Warning> {
     let isolated = ledger.leases().filter(|(_, lease)| lease.is_isolated);
     isolated.map(|(node, _)| {
         let site = ledger.site_of(node).map(ToString::to_string).unwrap_or_default();
-        format!(
+        let text = format!(
             "node {node} in site {site} is isolated, and may still grant units: if its machine is \
              off, `leasehold node fence {node} --powered-off` gives these units to other nodes"
-        )
+        );
+        Warning::new(WarningKind::NodeIsolated, text).about(node)
     })
 }
 
 /// Warnings about overrides in force, which operators may forget, and about backup sets (standby
 /// licenses) that an outage has activated.
-fn override_warnings(ledger: &Ledger) -> Vec<String> {
+fn override_warnings(ledger: &Ledger) -> Vec<Warning> {
     let overrides = ledger.overrides();
     let is_manually_activated = |name: &SetName| {
         overrides.iter().any(|(target, _)| *target == OverrideTarget::Activated(name.clone()))
@@ -272,13 +345,26 @@ fn override_warnings(ledger: &Ledger) -> Vec<String> {
         set.kind == SetKind::Backup && set.state == SetState::Active && !is_manually_activated(name)
     });
     let active = active
-        .map(|(name, _)| format!("backup set {name} is active: see `leasehold failover status`"));
+        .map(|(name, _)| format!("backup set {name} is active: see `leasehold failover status`"))
+        .map(|text| Warning::new(WarningKind::BackupSetActive, text));
     let placed = ledger.placed_sets();
     let ordered = overrides
         .iter()
         .chain(&placed)
-        .map(|(target, operator_override)| describe_override(target, operator_override));
+        .map(|(target, operator_override)| override_warning(target, operator_override));
     ordered.chain(active).collect()
+}
+
+fn override_warning(target: &OverrideTarget, operator_override: &OperatorOverride) -> Warning {
+    let text = describe_override(target, operator_override);
+    match target {
+        OverrideTarget::Drained(_) => Warning::new(WarningKind::SiteDrained, text),
+        OverrideTarget::Activated(_) => Warning::new(WarningKind::BackupSetActive, text),
+        OverrideTarget::StoodDown(_) | OverrideTarget::Manual(_) | OverrideTarget::Placed(_) => {
+            Warning::new(WarningKind::SetOverride, text)
+        }
+        OverrideTarget::Fenced(node) => Warning::new(WarningKind::NodeFenced, text).about(*node),
+    }
 }
 
 /// Describes an override, such as `site east is drained, by anna since 2026-12-19: new disks`.
@@ -314,7 +400,24 @@ fn describe_order(operator_override: &OperatorOverride) -> String {
 
 #[cfg(test)]
 mod tests {
+    use leasehold_node::testing::ledgers::{
+        apply, cluster_ledger, install_command, production_set,
+    };
+
     use super::*;
+
+    #[test]
+    fn a_contract_is_critical_only_after_its_last_day() {
+        for (last_day, severity) in
+            [("2026-12-20", WarningSeverity::Warning), ("2026-12-19", WarningSeverity::Critical)]
+        {
+            let mut ledger = cluster_ledger(&["east"]);
+            let set = production_set("main", "2026-01-01", last_day, 5);
+            apply(&mut ledger, &install_command(1, vec![set]));
+            let Warning(first) = &collect(&ledger, NodeId(1), &Certificates::default())[0];
+            assert_eq!((first.kind(), first.severity()), (WarningKind::Contract, severity));
+        }
+    }
 
     #[test]
     fn a_one_day_certificate_warns_only_near_its_end_unless_its_lifetime_is_unknown() {
@@ -326,14 +429,15 @@ mod tests {
         let newer = GrantorReport { urgent_certificate, ..older.clone() };
         for (report, hours, expected) in [
             (&newer, 17, None),
-            (&newer, 18, Some("expires on 1970-04-12 at 00:05 UTC")),
-            (&newer, 50, Some("has expired on 1970-04-12")),
-            (&older, 0, Some("expires on 1970-04-12")),
+            (&newer, 18, Some(("expires on 1970-04-12 at 00:05 UTC", false))),
+            (&newer, 50, Some(("has expired on 1970-04-12", true))),
+            (&older, 0, Some(("expires on 1970-04-12", false))),
             (&GrantorReport::default(), 0, None),
         ] {
             let warning =
                 describe_upcoming_expiry(report.certificate_to_renew(), begins_s + hours * HOUR_S);
-            assert_eq!(warning.as_deref(), expected, "after {hours} h");
+            let warning = warning.as_ref().map(|(text, has_expired)| (text.as_str(), *has_expired));
+            assert_eq!(warning, expected, "after {hours} h");
         }
     }
 }

@@ -9,7 +9,8 @@ use crate::grantor::Grantor;
 use crate::grantor::lease::granting_right::GrantingRight;
 use crate::grantor::message::{Denial, DenialKind, FeatureUnits};
 pub use crate::grantor::units::pool_directory::SetUnavailableReason;
-use crate::id::{PoolId, SetName};
+use crate::id::{ClientId, PoolId, SetName};
+use crate::limits::UNITS_PER_LINE_MAX;
 use crate::time::Now;
 
 /// The result of a dry run: the overall verdict, and the details for each license set.
@@ -45,16 +46,22 @@ pub struct SetDryRun {
 
 impl Grantor {
     /// Predicts the answer to a request for these units, from an engine built on the date
-    /// `engine_build`. Nothing is granted, counted or queued.
+    /// `engine_build`. Without a `client`, the engine is one that holds no units yet. Nothing is
+    /// granted, counted or queued.
     pub fn dry_run(
         &mut self,
         now: Now,
         requested: &FeatureUnits,
         engine_build: Option<Date>,
+        client: Option<ClientId>,
     ) -> DryRun {
         let right = self.granting_right(now);
         let features = std::slice::from_ref(requested);
-        let denial = self.immediate_denial(now, right, features, engine_build);
+        // The checks are in the order of those of a checkout.
+        let denial = (requested.units > UNITS_PER_LINE_MAX)
+            .then(|| DenialKind::BadRequest.into())
+            .or_else(|| self.immediate_denial(now, right, features, engine_build))
+            .or_else(|| self.exceeds_quota(client, features).then(|| DenialKind::Quota.into()));
         let sets: Vec<SetDryRun> = self
             .catalog
             .directory

@@ -57,6 +57,8 @@ struct AppliedHeartbeat {
     epoch: Epoch,
     seq: u64,
     at: Moment,
+    /// The ledger's time of day at the heartbeat. `None` if the heartbeat came with a snapshot.
+    wall_ms: Option<i64>,
 }
 
 impl Replica {
@@ -136,6 +138,14 @@ impl AppliedTimes {
         Some((applied.seq, applied.at))
     }
 
+    /// The cluster's time of day at `node`'s newest heartbeat, as Unix time. For display only.
+    /// Unlike the time of [`Self::last_heartbeat`], it stays right when this process replays its
+    /// log. `None` if it is not known, because a snapshot does not contain it.
+    #[must_use]
+    pub fn last_heartbeat_wall_ms(&self, node: NodeId) -> Option<i64> {
+        self.heartbeats.get(&node)?.wall_ms
+    }
+
     /// When the wait before an unfreeze begins: when the allocation froze or, if its lease may
     /// still be live, when that lease will have ended.
     #[must_use]
@@ -184,6 +194,7 @@ impl AppliedTimes {
         for (node, _) in ledger.leases() {
             self.record_heartbeat(ledger, node, now);
         }
+        self.heartbeats.values_mut().for_each(|heartbeat| heartbeat.wall_ms = None);
     }
 
     /// Records what the last command has changed. Takes time in proportion to the changes.
@@ -295,7 +306,9 @@ impl AppliedTimes {
         let recorded = self.heartbeats.get(&node);
         let is_recorded = recorded.is_some_and(|last| last.epoch == epoch && last.seq == seq);
         if !is_recorded {
-            self.heartbeats.insert(node, AppliedHeartbeat { epoch, seq, at: now });
+            // The time of day is 0 until the cluster's first heartbeat.
+            let wall_ms = Some(ledger.wall_ms()).filter(|wall_ms| *wall_ms != 0);
+            self.heartbeats.insert(node, AppliedHeartbeat { epoch, seq, at: now, wall_ms });
         }
     }
 }

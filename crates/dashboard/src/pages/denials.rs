@@ -4,7 +4,7 @@
 
 use leasehold_display::{
     describe_denied_caller, describe_expectation, describe_obstacle, describe_reason, format_list,
-    format_repeated_reason, format_time, reason_name, to_sentence,
+    format_repeated_reason, reason_name, to_sentence,
 };
 use leasehold_proto::v1::{self, DeniedCaller};
 use tonic::Status;
@@ -21,6 +21,7 @@ pub(super) async fn page(context: &PageContext) -> Page {
         FormField::new("feature", "Feature", text("feature"), Input::Required),
         FormField::new("units", "Units (1 if empty)", text("units"), Input::Optional),
         FormField::new("site", "Site (all if empty)", text("site"), Input::Optional),
+        FormField::new("client", "Client (a new one if empty)", text("client"), Input::Optional),
     ];
     let mut blocks = vec![context.query_form(fields, "Explain")];
     if !text("feature").is_empty() {
@@ -46,6 +47,7 @@ async fn explain_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
     let request = v1::ExplainRequest {
         feature: text("feature"),
         site: text("site"),
+        client: text("client"),
         units: context.query.number("units"),
         ..v1::ExplainRequest::default()
     };
@@ -131,7 +133,7 @@ fn denial_row(context: &PageContext, denied: &v1::DeniedCheckout) -> [Cell; 7] {
     let outcome = describe_denied_caller(denied.caller(), Some(denied.got_it_after_ms));
     let tone = if denied.caller() == DeniedCaller::WentWithout { Tone::Bad } else { Tone::Plain };
     [
-        format_time(denied.unix_ms).into(),
+        context.time_cell(denied.unix_ms),
         or_dash(&denied.client),
         format_list(requested).into(),
         format_repeated_reason(denied.reason(), denied.times).into(),

@@ -31,6 +31,10 @@ pub(super) struct ExplainOptions {
     /// When the engine's software was built, such as 2026-11-25.
     #[arg(long, value_name = "DAY")]
     build_date: Option<String>,
+    /// The client that would ask: the name in its certificate, or its IP address. Its units count
+    /// toward the limit for one client. Default: a client that holds no units.
+    #[arg(long, value_name = "NAME")]
+    client: Option<String>,
     #[command(flatten)]
     connection: AdminOptions,
 }
@@ -82,7 +86,7 @@ struct SetExplanation {
 }
 
 pub(super) async fn run(options: &ExplainOptions, output: Output) -> Result<(), Failure> {
-    let ExplainOptions { feature, site, units, build_date, connection } = options;
+    let ExplainOptions { feature, site, units, build_date, client, connection } = options;
     let target = connection.target().await?;
     let leader_check = LeaderCheck::fetch(&target).await?;
     let request = v1::ExplainRequest {
@@ -90,6 +94,7 @@ pub(super) async fn run(options: &ExplainOptions, output: Output) -> Result<(), 
         site: site.clone().unwrap_or_default(),
         units: *units,
         engine_build_date: build_date.clone().unwrap_or_default(),
+        client: client.clone().unwrap_or_default(),
     };
     let response = target.call(target.engines().explain(request)).await?;
     let v1::ExplainResponse { sites, silent_nodes } = response;

@@ -108,10 +108,31 @@ impl LeaderlessStatus {
             if has_quorum { String::new() } else { format!(". {}", recovery_advice(&self.silent)) };
         format!(
             "THERE IS NO LEADER. The state shown here is {age} old. {} {verb}.{silent} A new leader needs {} of the {voter_count} \
-             voters: start the nodes that do not answer, or repair the network between the nodes{recovery}",
+             voters: {}{recovery}",
             format_node_ids(&self.answering),
-            self.quorum
+            self.quorum,
+            self.repair_advice()
         )
+    }
+
+    /// How to get the silent voters back. An operator took a fenced node out of service on purpose,
+    /// so the advice never is to start it.
+    fn repair_advice(&self) -> String {
+        const NETWORK: &str = "repair the network between the nodes";
+        let silent_voters = |is_fenced: bool| -> Vec<u64> {
+            let silent = self.voters.iter().filter(|voter| !voter.answers);
+            silent.filter(|voter| voter.is_fenced == is_fenced).map(|voter| voter.node_id).collect()
+        };
+        let fenced = silent_voters(true);
+        if fenced.is_empty() {
+            return format!("start the nodes that do not answer, or {NETWORK}");
+        }
+        let start = match &silent_voters(false)[..] {
+            [] => String::new(),
+            others => format!("start {}, or ", format_node_ids(others).to_lowercase()),
+        };
+        let fenced = format_node_ids(&fenced).to_lowercase();
+        format!("{start}{NETWORK}. A fenced node votes again when it is repaired: {fenced}")
     }
 
     /// Whether this node answers. Returns `None` if it is not a voter, and so was not asked.
@@ -142,8 +163,12 @@ mod tests {
     use crate::cli::print::to_pretty_json;
 
     fn without_leader() -> LeaderlessStatus {
-        let voter =
-            |node_id, site: &str, answers| v1::Voter { node_id, site: site.to_owned(), answers };
+        let voter = |node_id, site: &str, answers| v1::Voter {
+            node_id,
+            site: site.to_owned(),
+            answers,
+            is_fenced: false,
+        };
         let voters = vec![voter(1, "east", true), voter(2, "west", false), voter(3, "west", false)];
         v1::Leaderless { picture_age_ms: 252_000, voters, needed: 2 }.into()
     }
@@ -159,6 +184,15 @@ mod tests {
         let leader_check = LeaderCheck { leaderless: Some(without_leader()) };
         assert_eq!(leader_check.require_leader().unwrap_err().exit(), Exit::Unreachable);
         assert!(LeaderCheck::default().require_leader().is_ok());
+    }
+
+    #[test]
+    fn the_advice_never_is_to_start_a_fenced_node() {
+        let mut leaderless = without_leader();
+        leaderless.voters[2].is_fenced = true;
+        assert!(leaderless.text().contains("voters: start node 2, or repair"));
+        leaderless.voters[1].is_fenced = true;
+        assert!(!leaderless.text().contains("start"), "{}", leaderless.text());
     }
 
     #[test]

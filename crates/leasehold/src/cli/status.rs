@@ -99,7 +99,7 @@ struct NodeStatusRow {
     /// Only without a leader: whether the node answers. `null` for nodes without a vote.
     answers: Option<bool>,
     epoch: u64,
-    /// `null` if the answering node has applied no heartbeat of this node since it started.
+    /// `null` if the answering node does not know when this node's last heartbeat was.
     last_heartbeat_ms_ago: Option<u64>,
     /// For an isolated node: how long it may keep granting at most.
     #[serde(rename = "alone_for_ms")]
@@ -481,6 +481,8 @@ fn nodes_table(nodes: &[NodeStatusRow]) -> String {
 /// because a learner gets its vote only after it has caught up.
 fn role_text(node: &NodeStatusRow) -> String {
     match node.entries_behind {
+        // A removed node has no role. In JSON, its role keeps the released value `unknown`.
+        _ if node.lease == lease_state_name(v1::LeaseState::Removed) => "-".to_owned(),
         Some(behind) if node.role == "learner" => format!("learner, {behind} entries behind"),
         Some(_) | None => node.role.to_owned(),
     }

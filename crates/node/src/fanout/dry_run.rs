@@ -18,6 +18,7 @@ use leasehold_core::usage::UsageCounter;
 use leasehold_proto::v1;
 use tonic::Status;
 
+use super::holders::parse_client_id;
 use super::{NodeResponses, silent_node_ids, site_of};
 use crate::actors::node_context::NodeContext;
 use crate::peers::parse_field;
@@ -38,7 +39,9 @@ pub(crate) async fn local_response(
     let requested = FeatureUnits { feature, units: request.units.max(1) };
     let build = Some(&request.engine_build_date).filter(|date| !date.is_empty());
     let build = build.map(|date| date.parse()).transpose().ok()?;
-    let DryRun { verdict: answer, sets } = context.grantor.dry_run(requested, build).await.ok()?;
+    let client = (!request.client.is_empty()).then(|| parse_client_id(&request.client));
+    let DryRun { verdict: answer, sets } =
+        context.grantor.dry_run(requested, build, client).await.ok()?;
     let (granted, reason) = match answer {
         DryRunVerdict::Granted => (true, v1::Reason::Unspecified),
         DryRunVerdict::DependsOnOtherNodes => (false, v1::Reason::Unspecified),
@@ -110,9 +113,11 @@ pub fn merge_responses(
     Ok(v1::ExplainResponse { sites: sites.collect(), silent_nodes })
 }
 
-/// Orders results: granted is better than undecided, which is better than denied.
+/// Orders results: granted is better than undecided, which is better than denied. `Quota` wins over
+/// all of them: each node has its own limit, and a client asks no other node after this denial.
 fn rank(site_result: &v1::SiteOutlook) -> u8 {
     match (site_result.granted, site_result.reason()) {
+        (false, v1::Reason::Quota) => 3,
         (true, _) => 2,
         (false, v1::Reason::Unspecified) => 1,
         (false, _) => 0,
@@ -249,6 +254,18 @@ mod tests {
             ..v1::SiteOutlook::default()
         };
         Some(v1::ExplainResponse { sites: vec![site], silent_nodes: Vec::new() })
+    }
+
+    #[test]
+    fn a_site_denies_a_client_that_is_at_its_limit_at_one_of_the_nodes() {
+        let mut granted = answer(1, "east", v1::Reason::Unspecified).unwrap();
+        granted.sites[0].granted = true;
+        let responses =
+            [(NodeId(1), Some(granted)), (NodeId(2), answer(2, "east", v1::Reason::Quota))];
+        let request = v1::ExplainRequest { feature: "cpa".to_owned(), ..Default::default() };
+        let ledger = cluster_ledger(&["east", "east"]);
+        let site = &merge_responses(responses.into(), &request, &ledger, &[]).unwrap().sites[0];
+        assert_eq!((site.node_id, site.granted, site.reason()), (2, false, v1::Reason::Quota));
     }
 
     /// One of two nodes in the east is draining, and the only node in the west is silent.

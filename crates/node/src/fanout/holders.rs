@@ -169,7 +169,7 @@ fn add_checkout(
 }
 
 /// A client is known by the name in its certificate, or by its address.
-fn parse_client_id(text: &str) -> ClientId {
+pub(super) fn parse_client_id(text: &str) -> ClientId {
     text.parse::<IpAddr>().map_or_else(|_| ClientId::from_name(text), ClientId::from_address)
 }
 

@@ -16,12 +16,13 @@ use leasehold_node::recovery::Survivor;
 use leasehold_node::services::peers::peer_certificate;
 use leasehold_proto::internal::v1 as internal;
 use leasehold_proto::internal::v1::own_backup_server::{OwnBackup, OwnBackupServer};
-use leasehold_proto::v1;
 use leasehold_proto::v1::recovery_server::Recovery;
+use leasehold_proto::v1::{self, WarningKind};
 use tonic::{Request, Response, Status};
 
 use crate::service::not_bootstrapped;
 use crate::service::orders::parse_order;
+use crate::service::warnings::Warning;
 
 pub(crate) const SEALED_WARNING: &str = "this node is sealed for a recovery, and grants nothing: \
      run the same `leasehold recover` again, to finish it";
@@ -147,23 +148,25 @@ fn backup_warnings(backup: &Backup, has_leader: bool) -> Vec<String> {
 }
 
 /// The countdowns after a recovery or a removal, and the sites that a recovery has left empty.
-pub(crate) fn warnings(replica: &Replica, now: Moment) -> Vec<String> {
+pub(crate) fn warnings(replica: &Replica, now: Moment) -> Vec<Warning> {
     let ledger = &replica.ledger;
     let mut warnings = Vec::new();
     if let Some(reopens_at) = replica.reopens_at() {
-        warnings.push(format!(
+        let text = format!(
             "the cluster was rebuilt: nodes grant licenses again in {}, when all older checkouts \
              have ended",
             format_wait(reopens_at.since(now))
-        ));
+        );
+        warnings.push(Warning::critical(WarningKind::Closed, text));
     }
     for (node, released_at) in replica.releases_of_removed_nodes() {
         if ledger.units_withheld(node) > 0 {
-            warnings.push(format!(
+            let text = format!(
                 "node {node} was removed, and may still grant its units, so they are free only in {}. \
                  If its machine is off, run `leasehold node fence {node} --powered-off`",
                 format_wait(released_at.since(now))
-            ));
+            );
+            warnings.push(Warning::new(WarningKind::RemovedNodeHoldsUnits, text).about(node));
         }
     }
     let mut lost_by_site: BTreeMap<&SiteName, Vec<String>> = BTreeMap::new();
@@ -172,11 +175,12 @@ pub(crate) fn warnings(replica: &Replica, now: Moment) -> Vec<String> {
         lost_by_site.entry(site).or_default().push(format!("`leasehold node remove {node}`"));
     }
     for (site, commands) in lost_by_site {
-        warnings.push(format!(
+        let text = format!(
             "site {site} has no node left since a recovery, and counts as down: let a new node join \
              there. If none will, confirm that with {}",
             commands.join(" and ")
-        ));
+        );
+        warnings.push(Warning::new(WarningKind::SiteWithoutNodes, text));
     }
     warnings
 }

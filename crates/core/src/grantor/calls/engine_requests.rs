@@ -91,7 +91,7 @@ impl Grantor {
         if let Some(denial) = self.immediate_denial(now, right, &item.lines, item.engine_build) {
             return Err(denial);
         }
-        if self.exceeds_quota(item) {
+        if self.exceeds_quota(Some(item.client), &item.lines) {
             return Err(DenialKind::Quota.into());
         }
         // `Denied` was handled above, so any right but `Leased` means that the node is isolated
@@ -137,12 +137,13 @@ impl Grantor {
     }
 
     /// Whether the request exceeds the client's limit. This includes units that the client waits
-    /// for, because the client may get all of them.
-    fn exceeds_quota(&self, item: &CheckoutItem) -> bool {
+    /// for, because the client may get all of them. `None` stands for a client without units.
+    pub(crate) fn exceeds_quota(&self, client: Option<ClientId>, lines: &[FeatureUnits]) -> bool {
         self.config.max_units_per_client.is_some_and(|max_units| {
-            let held_or_awaited = self.checkouts.units_held_by(item.client)
-                + self.queue.units_awaited_by(item.client);
-            held_or_awaited.saturating_add(total_units(&item.lines)) > max_units
+            let held_or_awaited = client.map_or(0, |client| {
+                self.checkouts.units_held_by(client) + self.queue.units_awaited_by(client)
+            });
+            held_or_awaited.saturating_add(total_units(lines)) > max_units
         })
     }
 

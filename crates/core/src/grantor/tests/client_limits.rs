@@ -6,10 +6,11 @@
 //! cost the others.
 
 use super::harness::*;
+use crate::grantor::DryRunVerdict;
 use crate::grantor::message::{CheckoutItem, DenialKind, GrantorResponse};
 use crate::id::ClientId;
 use crate::ledger::tests::fixture::*;
-use crate::limits::{QUEUE_KEYS_MAX, WAITING_RETRIES_PER_REQUEST_MAX};
+use crate::limits::{QUEUE_KEYS_MAX, UNITS_PER_LINE_MAX, WAITING_RETRIES_PER_REQUEST_MAX};
 
 /// Requests for the same features and units share a *queue key*. Each distinct key costs the
 /// grantor time, so their number is limited. Client 7 gets half of them, client 8 half of the rest,
@@ -86,4 +87,27 @@ fn a_client_holds_and_waits_for_at_most_the_configured_units() {
     let full_quota =
         fixture.submit(CheckoutItem { client: ClientId(7), ..checkout_item(9, &[("cpa", 6)]) });
     receipt_of(&fixture, full_quota);
+}
+
+#[test]
+fn a_dry_run_applies_the_limit_for_one_client() {
+    let mut fixture = GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 90)])]);
+    fixture.grantor.config.max_units_per_client = Some(6);
+    fixture.submit(CheckoutItem { client: ClientId(7), ..checkout_item(1, &[("cpa", 4)]) });
+    for (client, units, expected) in [
+        (None, 6, None),
+        (None, 7, Some(DenialKind::Quota)),
+        (Some(7), 2, None),
+        (Some(7), 3, Some(DenialKind::Quota)),
+        (Some(8), 3, None),
+        (None, UNITS_PER_LINE_MAX + 1, Some(DenialKind::BadRequest)),
+    ] {
+        let now = fixture.now();
+        let line = &checkout_item(2, &[("cpa", units)]).lines[0];
+        let denied = match fixture.grantor.dry_run(now, line, None, client.map(ClientId)).verdict {
+            DryRunVerdict::Denied(denial) => Some(denial.reason),
+            DryRunVerdict::Granted | DryRunVerdict::DependsOnOtherNodes => None,
+        };
+        assert_eq!(denied, expected, "{units} units for {client:?}");
+    }
 }

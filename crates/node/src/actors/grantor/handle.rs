@@ -103,6 +103,7 @@ pub(crate) enum GrantorRequest {
     DryRun {
         requested: FeatureUnits,
         build: Option<Date>,
+        client: Option<ClientId>,
         reply: ReplyTo<DryRun>,
     },
 }
@@ -422,10 +423,12 @@ impl GrantorHandle {
         &self,
         requested: FeatureUnits,
         build: Option<Date>,
+        client: Option<ClientId>,
     ) -> Result<DryRun, AskError> {
         self.ask_actor_thread(REQUEST_TIMEOUT, |reply| GrantorRequest::DryRun {
             requested,
             build,
+            client,
             reply,
         })
         .await

@@ -191,8 +191,8 @@ impl GrantorState {
                     clients.into_iter().map(|client| self.client_names.get(client)).collect(),
                 );
             }
-            GrantorRequest::DryRun { requested, build, reply } => {
-                reply.send(self.grantor.dry_run(now(&self.clock), &requested, build));
+            GrantorRequest::DryRun { requested, build, client, reply } => {
+                reply.send(self.grantor.dry_run(now(&self.clock), &requested, build, client));
             }
             GrantorRequest::AttributeUsage { reports, permit, reply } => {
                 let now = now(&self.clock);
