@@ -24,7 +24,6 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use leasehold_proto::v1;
 use leasehold_transport::PeerInfo;
 use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
-use leasehold_types::names::ShortText;
 
 use crate::api::InProcessApi;
 use crate::changes::{self, OperatorActionOutcome};
@@ -260,6 +259,7 @@ impl DashboardServer {
         // The API sees the browser's address, with the identity of the session's certificate.
         let mut peer = peer_info(head)?.clone();
         peer.identity.clone_from(&session.user.identity);
+        peer.certificate.clone_from(&session.user.certificate);
         Ok(SignedInUser {
             session,
             session_secret,
@@ -328,10 +328,11 @@ impl DashboardServer {
     ) {
         let result = refusal.map_or(v1::AuditResult::Done, |_| v1::AuditResult::Refused);
         let user_with_certificate = user.filter(|user| user.identity.is_some());
+        let holder = user.map(UserIdentity::holder).unwrap_or_default();
         (self.backend.record_audit)(v1::AuditEntry {
-            who: user
-                .map(|user| ShortText::from_text_lossy(&user.name()).into())
-                .unwrap_or_default(),
+            who: holder.name,
+            subject: holder.subject,
+            fingerprint: holder.fingerprint,
             role: user_with_certificate.map_or("", |user| user.role().as_str()).to_owned(),
             address: peer_info(head).map(|peer| peer.address.to_string()).unwrap_or_default(),
             action: action.to_owned(),

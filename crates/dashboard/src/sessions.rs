@@ -14,7 +14,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use leasehold_proto::v1;
-use leasehold_transport::{ClientCertificate, Identity, Role};
+use leasehold_transport::{CertificateHolder, ClientCertificate, Identity, Role};
 use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -59,7 +59,7 @@ struct SessionEntry<T> {
 pub(crate) struct UserIdentity {
     /// `None` if the admin port is plain text on loopback, where clients have no certificate.
     pub(crate) identity: Option<Arc<Identity>>,
-    certificate: Option<ClientCertificate>,
+    pub(crate) certificate: Option<ClientCertificate>,
 }
 
 #[derive(Debug)]
@@ -193,9 +193,15 @@ fn insert_evicting_oldest<T>(
 }
 
 impl UserIdentity {
-    /// The name in the certificate. Empty if there is none.
+    /// The name in the certificate's URI, or else as the audit trail names the holder. Empty without
+    /// a certificate.
     pub(crate) fn name(&self) -> String {
-        self.identity.as_ref().and_then(|identity| identity.name.clone()).unwrap_or_default()
+        let name = self.identity.as_ref().and_then(|identity| identity.name.clone());
+        name.unwrap_or_else(|| self.holder().name)
+    }
+
+    pub(crate) fn holder(&self) -> CertificateHolder {
+        self.certificate.as_ref().map(ClientCertificate::holder).unwrap_or_default()
     }
 
     pub(crate) fn role(&self) -> Role {

@@ -117,8 +117,8 @@ impl OperatorsApi {
         listener: Listener,
         stop: CancellationToken,
     ) -> Result<(), BoxError> {
-        listener.report_rejections(Box::new(move |peer, reason| {
-            self.access.record_rejected(peer, reason)
+        listener.report_rejections(Box::new(move |peer, reason, holder| {
+            self.access.record_rejected(peer, reason, holder)
         }));
         serve_with_explanations(listener, self.services, stop).await;
         Ok(())

@@ -90,7 +90,7 @@ fn is_created_by_node(name: &str) -> bool {
         "restored",
         "rehearsal",
     ];
-    const PREFIXES: [&str; 4] = ["durable-", "history-", "revoked", "said-"];
+    const PREFIXES: [&str; 5] = ["audit-copies.", "durable-", "history-", "revoked", "said-"];
     NAMES.contains(&name.trim_end_matches(TEMPORARY_SUFFIX))
         || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }

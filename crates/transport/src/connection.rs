@@ -19,10 +19,10 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep};
 use tokio_rustls::TlsStream;
 
-use crate::Identity;
 use crate::listener::ConnectionPermit;
 use crate::listener::connection_state::ConnectionState;
 use crate::listener::server::{ServerTls, TlsServerSettings};
+use crate::{CertificateHolder, Identity};
 
 /// A stream of bytes over TCP.
 #[derive(Debug)]
@@ -104,9 +104,22 @@ impl ClientCertificate {
     pub fn is_accepted(&self) -> bool {
         self.tls.current().trusts(&self.chain)
     }
+
+    /// How the audit trail names this certificate.
+    #[must_use]
+    pub fn holder(&self) -> CertificateHolder {
+        self.chain.first().map(|own| CertificateHolder::of_accepted(own)).unwrap_or_default()
+    }
 }
 
 impl PeerInfo {
+    /// The holder of an operator's certificate. `None` without a certificate, and at all listeners
+    /// except the admin listener.
+    #[must_use]
+    pub fn holder(&self) -> Option<CertificateHolder> {
+        self.certificate.as_ref().map(ClientCertificate::holder)
+    }
+
     /// Returns the key for per-client limits. It is derived from the name in the client's
     /// certificate or, without such a name, from the client's address.
     #[must_use]

@@ -32,6 +32,7 @@ use std::sync::Arc;
 
 pub use certificates::credentials::{Credentials, ReloadableConfig};
 pub use certificates::files::{CredentialPaths, TlsError, TlsFiles, validate_revocation_file};
+pub use certificates::holder::CertificateHolder;
 pub use certificates::identity::{Identity, MalformedCertificate, Role};
 pub use certificates::issuer::{Callers, CertificateIssuer, IssuedCredentials};
 pub use certificates::pem::{parse_certificates, parse_private_keys};

@@ -3,7 +3,9 @@
 //! [`AccessLayer`] wraps all services on the operators' port, so no service can forget the check.
 //! It compares the role in the client's certificate with the role that the method requires, and
 //! records the request and its result in the audit trail. Read-only requests are checked too, but
-//! are recorded only if they are refused.
+//! are recorded only if they are refused. A dry run is such a request.
+//!
+//! An audited request carries its unfinished entry as an extension.
 
 mod methods;
 mod parameters;
@@ -20,10 +22,10 @@ use leasehold_clock::Clock;
 use leasehold_core::id::{NodeId, ShortText};
 use leasehold_node::actors::audit::AuditHandle;
 use leasehold_proto::v1;
-use leasehold_transport::{GrpcFrameTracker, PeerInfo, Role};
+use leasehold_transport::{CertificateHolder, GrpcFrameTracker, PeerInfo, Role};
 use methods::method_name;
 pub use methods::{ADMIN_SERVICES, required_role};
-use parameters::request_parameters;
+use parameters::{is_dry_run, request_parameters};
 use tonic::body::Body;
 use tonic::codegen::http::{Extensions, Request, Response};
 use tonic::{Code, Status};
@@ -92,18 +94,22 @@ where
         let access = self.access.clone();
         Box::pin(async move {
             // The audit entry lists the request's fields, so buffer the whole body first.
-            let (parts, body) = request.into_parts();
+            let (mut parts, body) = request.into_parts();
             let message = match read_whole_body(body).await {
                 Ok(message) => message,
                 Err(status) => return Ok(status.into_http()),
             };
             let path = parts.uri.path();
+            if role.is_some() && is_dry_run(path, &message) {
+                return inner.call(Request::from_parts(parts, Body::new(Full::new(message)))).await;
+            }
             let audit_guard = access.begin_audit(path, role, &parts.extensions, &message);
             if role.is_none_or(|role| role < required) {
                 let status = permission_denied(path, role, required);
                 audit_guard.finish(Some(&status));
                 return Ok(status.into_http());
             }
+            parts.extensions.insert(audit_guard.entry.clone());
             let request = Request::from_parts(parts, Body::new(Full::new(message)));
             let response = inner.call(request).await?;
             // A gRPC error has no body, so its status is in the headers. A successful response has
@@ -116,8 +122,17 @@ where
 
 impl AccessLayer {
     /// Audits a connection that was rejected before the client could send a request.
-    pub fn record_rejected(&self, address: SocketAddr, reason: &str) {
+    pub fn record_rejected(
+        &self,
+        address: SocketAddr,
+        reason: &str,
+        holder: Option<CertificateHolder>,
+    ) {
+        let CertificateHolder { name, subject, fingerprint } = holder.unwrap_or_default();
         self.record(v1::AuditEntry {
+            who: name,
+            subject,
+            fingerprint,
             address: address.to_string(),
             action: "connect".to_owned(),
             result: v1::AuditResult::Refused.into(),
@@ -143,9 +158,11 @@ impl AccessLayer {
         let peer = extensions.get::<PeerInfo>();
         let identity = peer.and_then(|peer| peer.identity.as_deref());
         let mut parameters = request_parameters(path, message);
-        let client_name = identity.and_then(|identity| identity.name.as_deref());
+        let holder = peer.and_then(PeerInfo::holder).unwrap_or_default();
         let entry = v1::AuditEntry {
-            who: ShortText::from_text_lossy(client_name.unwrap_or_default()).into(),
+            who: holder.name,
+            subject: holder.subject,
+            fingerprint: holder.fingerprint,
             // Empty for a client without a certificate.
             role: identity.and(role).map_or("", Role::as_str).to_owned(),
             address: peer.map(|peer| peer.address.to_string()).unwrap_or_default(),

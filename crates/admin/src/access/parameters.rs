@@ -26,11 +26,21 @@ pub(super) fn request_parameters(path: &str, request: &[u8]) -> BTreeMap<String,
     message.map(|message| format_fields(&message).collect()).unwrap_or_default()
 }
 
+/// Whether a request sets its field `dry_run`. Its handler then changes nothing.
+pub(super) fn is_dry_run(path: &str, request: &[u8]) -> bool {
+    let Some(message) = decode_request(path, request) else { return false };
+    message.get_field_by_name("dry_run").is_some_and(|value| value.as_bool() == Some(true))
+}
+
+/// Decodes exactly the bytes that the handler decodes. Otherwise bytes after the message could make
+/// a change look like a dry run, or falsify its audit entry.
 fn decode_request(path: &str, request: &[u8]) -> Option<DynamicMessage> {
     let (service_name, method_name) = path.strip_prefix('/')?.split_once('/')?;
     let service = DESCRIPTORS.get_service_by_name(service_name)?;
     let method = service.methods().find(|method| method.name() == method_name)?;
-    DynamicMessage::decode(method.input(), request.get(HEADER_BYTES..)?).ok()
+    let (&[compression, length @ ..], rest) = request.split_first_chunk::<HEADER_BYTES>()?;
+    let message = rest.get(..usize::try_from(u32::from_be_bytes(length)).ok()?)?;
+    DynamicMessage::decode(method.input(), message).ok().filter(|_| compression == 0)
 }
 
 /// The name and the text of each field that is set. `ShortText` cuts a text to one line of at most
@@ -79,9 +89,34 @@ mod tests {
 
     use super::*;
 
-    /// A message behind a frame header. The header is all zeros, because the decoder skips it.
     fn grpc_frame(message: &impl prost::Message) -> Vec<u8> {
-        [&[0; HEADER_BYTES][..], &message.encode_to_vec()].concat()
+        let length = u32::try_from(message.encoded_len()).unwrap().to_be_bytes();
+        [&[0][..], &length, &message.encode_to_vec()].concat()
+    }
+
+    #[test]
+    fn only_the_message_that_the_handler_reads_makes_a_dry_run() {
+        let path = "/leasehold.v1.Failover/DrainSite";
+        let request = |dry_run| v1::DrainSiteRequest { dry_run, ..Default::default() };
+        let dry_run = grpc_frame(&request(true));
+        let change = grpc_frame(&request(false));
+        assert!(is_dry_run(path, &dry_run) && !is_dry_run(path, &change));
+        assert!(!is_dry_run(path, &[&change, &dry_run[HEADER_BYTES..]].concat()));
+        assert!(
+            !is_dry_run("/leasehold.v1.Failover/ActivateSet", &dry_run),
+            "`drill` has its number"
+        );
+    }
+
+    /// A new field `dry_run` opens its method to viewers, so its handler must honor it.
+    #[test]
+    fn these_methods_have_a_dry_run() {
+        let services = DESCRIPTORS.services();
+        let methods = services.flat_map(|service| service.methods().collect::<Vec<_>>());
+        let methods =
+            methods.filter(|method| method.input().get_field_by_name("dry_run").is_some());
+        let names: Vec<_> = methods.map(|method| method.name().to_owned()).collect();
+        assert_eq!(names, ["PlaceSet", "DrainSite"]);
     }
 
     #[test]

@@ -44,10 +44,8 @@ impl Diagnostics for DoctorService {
         &self,
         request: Request<v1::RunDiagnosticsRequest>,
     ) -> Result<Response<v1::RunDiagnosticsResponse>, Status> {
-        let peer = request.extensions().get::<PeerInfo>();
-        let identity = peer.and_then(|peer| peer.identity.as_deref());
-        let operator_name = identity.and_then(|identity| identity.name.as_deref());
-        let requested_by = ShortText::from_text_lossy(operator_name.unwrap_or_default());
+        let holder = request.extensions().get::<PeerInfo>().and_then(PeerInfo::holder);
+        let requested_by = ShortText::from_text_lossy(&holder.unwrap_or_default().name);
         Ok(Response::new(self.doctor.run(request.get_ref().all, requested_by).await))
     }
 

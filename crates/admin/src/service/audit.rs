@@ -1,7 +1,7 @@
-//! The `Audit` gRPC service, which lists operators' actions. Each node stores its own audit trail,
-//! so a request fans out to all members and merges their entries by time.
+//! The `Audit` gRPC service, which lists operators' actions. Each node records its own entries, so
+//! a request fans out to all members, and adds the copies of those that are down or removed.
 
-use leasehold_node::actors::audit::newest_entries;
+use leasehold_node::actors::audit::list_cluster_audit;
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_proto::v1;
 use leasehold_proto::v1::audit_server::Audit;
@@ -18,13 +18,6 @@ impl Audit for AuditService {
         &self,
         request: Request<v1::ListAuditRequest>,
     ) -> Result<Response<v1::ListAuditResponse>, Status> {
-        let request = request.into_inner();
-        let responses = self.context.fan_out(|node| self.context.fetch_audit(node, request)).await;
-        let unreachable = responses.iter().filter(|(_, entries)| entries.is_none());
-        let silent_nodes = unreachable.map(|(node, _)| node.0).collect();
-        let mut entries: Vec<_> = responses.into_values().flatten().flatten().collect();
-        entries.sort_by_key(|entry| entry.unix_ms);
-        let entries = newest_entries(&entries, request);
-        Ok(Response::new(v1::ListAuditResponse { entries, silent_nodes }))
+        Ok(Response::new(list_cluster_audit(&self.context, request.into_inner()).await))
     }
 }

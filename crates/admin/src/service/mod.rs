@@ -254,10 +254,10 @@ impl Admin for AdminService {
         request: Request<v1::RemoveNodeRequest>,
     ) -> Result<Response<v1::RemoveNodeResponse>, Status> {
         let v1::RemoveNodeRequest { node_id, reason } = request.get_ref();
-        self.membership
-            .change(NodeId(*node_id), MembershipChange::Remove, parse_order(&request, reason)?)
-            .await?;
-        Ok(Response::new(v1::RemoveNodeResponse {}))
+        let order = parse_order(&request, reason)?;
+        let audit_entry = request.extensions().get::<v1::AuditEntry>().cloned();
+        let removal = self.membership.hand_over_and_remove(NodeId(*node_id), order, audit_entry);
+        Ok(Response::new(v1::RemoveNodeResponse { warnings: removal.await? }))
     }
 
     async fn fence_node(

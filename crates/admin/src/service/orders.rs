@@ -22,15 +22,11 @@ use tonic::{Extensions, Request, Status};
 /// within a few Raft heartbeats.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Names the operator who sent a request: the name in the certificate, or else the certificate's
-/// role. Without a certificate, the text says so.
+/// Names the operator who sent a request, as the audit trail does. Without a certificate, the text
+/// says so.
 fn operator_name(extensions: &Extensions) -> ShortText {
-    let peer = extensions.get::<PeerInfo>();
-    let Some(identity) = peer.and_then(|peer| peer.identity.as_deref()) else {
-        return ShortText::from_text_lossy("an operator without a certificate");
-    };
-    let role = identity.roles.iter().next().map(|role| role.as_str());
-    ShortText::from_text_lossy(identity.name.as_deref().or(role).unwrap_or_default())
+    let name = extensions.get::<PeerInfo>().and_then(PeerInfo::holder).map(|holder| holder.name);
+    ShortText::from_text_lossy(name.as_deref().unwrap_or("an operator without a certificate"))
 }
 
 /// Builds an order from the request's sender and its `reason` field.

@@ -89,9 +89,11 @@ pub(crate) async fn perform(context: &PageContext) -> Result<OperatorActionOutco
         }
     }
     let reason = form.text("reason").to_owned();
-    Box::pin(action.send(&context.api, reason, form.number("for_ms"))).await?;
+    let warnings = Box::pin(action.send(&context.api, reason, form.number("for_ms"))).await?;
+    let done = format!("Done: {}.", action.label(&context.overview));
+    let warnings = warnings.iter().map(|warning| leasehold_display::to_sentence(warning));
     Ok(OperatorActionOutcome {
-        notice: format!("Done: {}.", action.label(&context.overview)),
+        notice: [done].into_iter().chain(warnings).collect::<Vec<_>>().join(" "),
         result_page: action.result_page(),
     })
 }
@@ -214,11 +216,16 @@ impl OperatorAction {
     }
 
     /// Sends the request to the admin API. `for_ms` is the duration of a drain or an activation.
-    /// With 0, it lasts until an operator ends it.
-    async fn send(&self, api: &InProcessApi, reason: String, for_ms: u64) -> Result<(), Status> {
+    /// With 0, it lasts until an operator ends it. Returns the warnings of a removal.
+    async fn send(
+        &self,
+        api: &InProcessApi,
+        reason: String,
+        for_ms: u64,
+    ) -> Result<Vec<String>, Status> {
         let mut admin = api.admin();
         let mut failover = api.failover();
-        match self.clone() {
+        let sent = match self.clone() {
             Self::Fence { node: node_id, powered_off } => admin
                 .fence_node(v1::FenceNodeRequest { node_id, powered_off, reason })
                 .await
@@ -227,7 +234,8 @@ impl OperatorAction {
                 admin.unfence_node(v1::UnfenceNodeRequest { node_id, reason }).await.map(drop)
             }
             Self::Remove { node: node_id } => {
-                admin.remove_node(v1::RemoveNodeRequest { node_id, reason }).await.map(drop)
+                let removed = admin.remove_node(v1::RemoveNodeRequest { node_id, reason }).await?;
+                return Ok(removed.into_inner().warnings);
             }
             Self::StepDown { node: node_id } => {
                 admin.step_down(v1::StepDownRequest { node_id, reason }).await.map(drop)
@@ -260,7 +268,8 @@ impl OperatorAction {
                 .end_session(v1::EndSessionRequest { number, reason })
                 .await
                 .map(drop),
-        }
+        };
+        sent.map(|()| Vec::new())
     }
 }
 

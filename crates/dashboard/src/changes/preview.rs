@@ -150,8 +150,8 @@ async fn preview_effects(
         OperatorAction::Drain { site } => {
             let introduction = Block::text("If the site's nodes stopped while these calls run:");
             let loss_blocks = simulate_loss(site, 0, Departure::Unspecified).await?;
-            let access_changes = preview_drain(context, action, site).await?;
-            Ok(access_changes.into_iter().chain([introduction]).chain(loss_blocks).collect())
+            let access_changes = preview_drain(context, site).await?;
+            Ok([access_changes, introduction].into_iter().chain(loss_blocks).collect())
         }
         OperatorAction::Activate { set } | OperatorAction::StandDown { set } => {
             set_units_blocks(context, set)
@@ -204,16 +204,8 @@ pub(crate) fn what_if_blocks(response: &v1::WhatIfResponse) -> Vec<Block> {
     warning_blocks(&response.warnings).chain([facts, Block::Table(table)]).collect()
 }
 
-/// Shows which sites would gain or lose the use of a license set. The dry run calls the same gRPC
-/// method as the drain, so it needs the same role. Returns `None` if the user lacks that role.
-async fn preview_drain(
-    context: &PageContext,
-    action: &OperatorAction,
-    site: &str,
-) -> Result<Option<Block>, Status> {
-    if context.missing_role(action.rpc_method()).is_some() {
-        return Ok(None);
-    }
+/// Shows which sites would gain or lose the use of a license set.
+async fn preview_drain(context: &PageContext, site: &str) -> Result<Block, Status> {
     let request =
         v1::DrainSiteRequest { site: site.to_owned(), dry_run: true, ..Default::default() };
     let changes = context.api.failover().drain_site(request).await?.into_inner().changes;
@@ -222,9 +214,9 @@ async fn preview_drain(
         [(&change.site).into(), (&change.set).into(), may_use.into()]
     });
     let table = Table::new("changes", &["Site", "License set", "May use it afterwards"], rows);
-    Ok(Some(Block::Table(
+    Ok(Block::Table(
         table.with_empty_text("No site gains or loses a license set.").apply_query(&context.query),
-    )))
+    ))
 }
 
 /// Shows the units of a license set. The status lists them as *pools*, one for each feature.

@@ -33,7 +33,7 @@ pub(super) struct AuditOptions {
 struct AuditOutput {
     /// The oldest entry first.
     entries: Vec<AuditRow>,
-    /// Nodes that did not answer. Their entries are missing.
+    /// Nodes that did not answer. Their newest entries may be missing.
     silent_nodes: Vec<u64>,
 }
 
@@ -42,8 +42,11 @@ struct AuditRow {
     at: Option<String>,
     /// The node that got the request.
     node: u64,
-    /// The name in the client's certificate. `null` without a certificate or without a name.
+    /// The holder of the client's certificate. `null` without a certificate.
     who: Option<String>,
+    /// The certificate's subject, and its SHA-256 fingerprint.
+    subject: Option<String>,
+    fingerprint: Option<String>,
     role: Option<String>,
     address: String,
     action: String,
@@ -69,7 +72,7 @@ pub(super) async fn run(options: &AuditOptions, output: Output) -> Result<(), Fa
     let request = v1::ListAuditRequest { limit: *limit, without_done: *refused };
     let response = target.call(target.audit().list_audit(request)).await?;
     let v1::ListAuditResponse { entries, silent_nodes } = response;
-    warn_of_silent_nodes(&silent_nodes, "their entries are");
+    warn_of_silent_nodes(&silent_nodes, "their newest entries may be");
     let entries = entries.into_iter().map(AuditRow::from).collect();
     output.print(&AuditOutput { entries, silent_nodes }, AuditOutput::text)
 }
@@ -84,6 +87,8 @@ impl From<v1::AuditEntry> for AuditRow {
             at: format_timestamp(entry.unix_ms),
             node: entry.node_id,
             who: non_empty(entry.who),
+            subject: non_empty(entry.subject),
+            fingerprint: non_empty(entry.fingerprint),
             role: non_empty(entry.role),
             address: entry.address,
             action: entry.action,

@@ -4,7 +4,7 @@
 use super::print::print_notice;
 
 /// Names the silent nodes on standard error. `missing` completes the sentence "So ... missing", for
-/// example with `their entries are`.
+/// example with `their newest entries may be`.
 pub(super) fn warn_of_silent_nodes(silent_nodes: &[u64], missing: &str) {
     if silent_nodes.is_empty() {
         return;

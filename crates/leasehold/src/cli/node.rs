@@ -5,6 +5,7 @@
 //! would lack a quorum or enough license units.
 
 use std::str::FromStr;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use leasehold_proto::v1;
@@ -15,6 +16,9 @@ use super::admin::{AdminOptions, BOOTSTRAP_TIMEOUT};
 use super::print::print_notice;
 use super::{AdminTarget, Failure, Output, failover, status};
 
+/// A removal waits up to 30 s for a copy of the history of use, and then takes as long as any change.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(45);
+
 #[derive(Debug, Subcommand)]
 pub(super) enum NodeCommand {
     /// Shows the nodes and their leases.
@@ -24,7 +28,8 @@ pub(super) enum NodeCommand {
     /// Gives a learner, a member without a vote, its vote now. The learner must have the whole log.
     /// The leader does the same by itself within seconds.
     Promote(NodeActionOptions),
-    /// Removes a node for good. Its id is never used again.
+    /// Removes a node for good. Its id is never used again. If no other node has the history of use
+    /// yet, this waits up to 30 s for the copy.
     Remove(NodeActionOptions),
     /// Ends a node's lease now. The node grants nothing until `node unfence`.
     Fence(FenceOptions),
@@ -125,13 +130,7 @@ pub(super) async fn run(command: NodeCommand, output: Output) -> Result<(), Fail
                 if was_unchanged { "unchanged: it votes already" } else { "promoted" },
             )
         }
-        NodeCommand::Remove(NodeActionOptions { member, reason }) => {
-            let (node, target) = member.resolve().await?;
-            warn_of_loss(&target, node, v1::Departure::Removed).await;
-            let request = v1::RemoveNodeRequest { node_id: node, reason };
-            target.call(target.client().remove_node(request)).await?;
-            print_change(output, node, "removed")
-        }
+        NodeCommand::Remove(options) => remove(options, output).await,
         NodeCommand::Fence(FenceOptions { powered_off, order }) => {
             let NodeActionOptions { member, reason } = order;
             let (node, target) = member.resolve().await?;
@@ -167,6 +166,17 @@ pub(super) async fn run(command: NodeCommand, output: Output) -> Result<(), Fail
             print_change(output, node, "reached at its new address")
         }
     }
+}
+
+async fn remove(options: NodeActionOptions, output: Output) -> Result<(), Failure> {
+    let NodeActionOptions { member, reason } = options;
+    let (node, target) = member.resolve().await?;
+    warn_of_loss(&target, node, v1::Departure::Removed).await;
+    let request = v1::RemoveNodeRequest { node_id: node, reason };
+    let removed =
+        target.call_with_timeout(REMOVAL_TIMEOUT, target.client().remove_node(request)).await?;
+    removed.warnings.iter().for_each(|warning| print_notice(warning));
+    print_change(output, node, "removed")
 }
 
 impl MemberOptions {

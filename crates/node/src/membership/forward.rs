@@ -3,6 +3,7 @@
 
 use leasehold_core::id::NodeId;
 use leasehold_core::ledger::command::OperatorOrder;
+use leasehold_proto::v1;
 use tonic::Status;
 
 use super::{Membership, MembershipChange};
@@ -21,7 +22,19 @@ impl Membership {
         change: MembershipChange,
         order: OperatorOrder,
     ) -> Result<bool, Status> {
-        let attempt = || self.try_change(member, change.clone(), order.clone());
+        self.change_with_audit_entry(member, change, order, None).await
+    }
+
+    /// Like [`Membership::change`]. The leader stores `audit_entry` if the change removes this node.
+    pub(super) async fn change_with_audit_entry(
+        &self,
+        member: NodeId,
+        change: MembershipChange,
+        order: OperatorOrder,
+        audit_entry: Option<v1::AuditEntry>,
+    ) -> Result<bool, Status> {
+        let attempt =
+            || self.try_change(member, change.clone(), order.clone(), audit_entry.clone());
         retry_during_election(ORDER_TIMEOUT, retry_predicate(&change), attempt).await
     }
 
@@ -30,12 +43,15 @@ impl Membership {
         member: NodeId,
         change: MembershipChange,
         order: OperatorOrder,
+        audit_entry: Option<v1::AuditEntry>,
     ) -> Result<bool, Status> {
         match self.context.require_leader().await? {
             LeaderLocation::Local => Ok(self.change_as_leader(member, change, order).await?),
-            LeaderLocation::Remote(node) => {
-                Ok(self.context.peers.change_member(node, member, change, &order).await?)
-            }
+            LeaderLocation::Remote(node) => Ok(self
+                .context
+                .peers
+                .change_member(node, member, change, &order, audit_entry)
+                .await?),
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Cluster membership. This file has the join protocol. The submodules have the leader's side of
 //! all changes (`change`), their routing (`forward`), background repair (`reconcile`),
-//! leadership transfer (`succession`), members that lost their disk (`replacement`), and how a node
-//! learns of its removal (`removal_check`).
+//! leadership transfer (`succession`), members that lost their disk (`replacement`), the records
+//! that a leaving node passes on (`hand_over`), and how a node learns of its removal
+//! (`removal_check`).
 //!
 //! ```text
 //!  operator ─ join via M ─▶ new node ── Describe ──▶ M            which cluster, who leads
@@ -24,6 +25,7 @@
 
 mod change;
 mod forward;
+mod hand_over;
 mod reconcile;
 mod removal_check;
 mod replacement;

@@ -107,6 +107,11 @@ impl PeerError {
     pub fn is_removal(&self) -> bool {
         matches!(self, Self::Call { status, .. } if is_node_removed_status(status))
     }
+
+    /// Whether the node runs an older release, which does not know the request.
+    pub(crate) fn is_unimplemented(&self) -> bool {
+        matches!(self, Self::Call { status, .. } if status.code() == tonic::Code::Unimplemented)
+    }
 }
 
 impl From<PeerError> for Status {
@@ -416,13 +421,14 @@ impl Peers {
         NodeId(node_id): NodeId,
         change: MembershipChange,
         order: &OperatorOrder,
+        audit_entry: Option<v1::AuditEntry>,
     ) -> Result<bool, PeerError> {
         let mut membership = self.membership_client(leader)?;
         let by = order.by.to_string();
         let reason = order.reason.to_string();
         let change = Some(change.into_wire());
         let build_request =
-            |header| Ok(wire::ChangeRequest { header, node_id, change, by, reason });
+            |header| Ok(wire::ChangeRequest { header, node_id, change, by, reason, audit_entry });
         // `was_so` means that the member was already in the requested state.
         let send = async |request| Ok(!membership.change(request).await?.into_inner().was_so);
         self.call(leader, CHANGE_TIMEOUT, build_request, send).await
@@ -455,7 +461,7 @@ impl Peers {
 
     /// Sends one request to another node. `build_request` builds the request around the header, and
     /// `send` sends it and reads the response.
-    async fn call<Message, Answer, Sending: Future<Output = Result<Answer, Status>>>(
+    pub(super) async fn call<Message, Answer, Sending: Future<Output = Result<Answer, Status>>>(
         &self,
         node: NodeId,
         timeout: Duration,
@@ -489,12 +495,18 @@ impl Peers {
         self.channel(node, PeerLane::General).map(DeskClient::new)
     }
 
-    fn fanout_client(&self, node: NodeId) -> Result<SurveyClient<PeerGrpcChannel>, PeerError> {
+    pub(super) fn fanout_client(
+        &self,
+        node: NodeId,
+    ) -> Result<SurveyClient<PeerGrpcChannel>, PeerError> {
         let client = self.channel(node, PeerLane::General).map(SurveyClient::new)?;
         Ok(client.max_decoding_message_size(MAX_RESPONSE_BYTES))
     }
 
-    fn history_client(&self, node: NodeId) -> Result<HistoryClient<PeerGrpcChannel>, PeerError> {
+    pub(super) fn history_client(
+        &self,
+        node: NodeId,
+    ) -> Result<HistoryClient<PeerGrpcChannel>, PeerError> {
         let client = self.channel(node, PeerLane::General).map(HistoryClient::new)?;
         Ok(client.max_decoding_message_size(MAX_RESPONSE_BYTES))
     }

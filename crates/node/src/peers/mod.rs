@@ -15,6 +15,7 @@
 
 mod client;
 mod connect;
+mod copies;
 pub mod node_reports;
 mod standby;
 

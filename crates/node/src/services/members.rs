@@ -106,15 +106,19 @@ impl MembershipRpc for MembershipService {
         &self,
         request: Request<wire::ChangeRequest>,
     ) -> Result<Response<wire::ChangeResponse>, Status> {
-        self.peers.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
-        let wire::ChangeRequest { node_id, change, by, reason, .. } = request.into_inner();
+        let from =
+            self.peers.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let wire::ChangeRequest { node_id, change, by, reason, audit_entry, .. } =
+            request.into_inner();
         let change = MembershipChange::from_wire(change)?;
-        let is_changed = self
-            .membership
-            .change_as_leader(NodeId(node_id), change, order_from_wire(&by, &reason))
-            .await?;
+        let order = order_from_wire(&by, &reason);
+        let result = self.membership.change_as_leader(NodeId(node_id), change, order).await;
+        // Even after an error, the ledger may have removed the sender.
+        if let Some(entry) = audit_entry {
+            self.membership.audit_own_removal(from, entry);
+        }
         // `was_so` means that the member was already in the requested state.
-        Ok(Response::new(wire::ChangeResponse { was_so: !is_changed }))
+        Ok(Response::new(wire::ChangeResponse { was_so: !result? }))
     }
 
     /// Commits commands for another node, if that node is allowed to propose them.

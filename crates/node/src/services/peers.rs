@@ -212,6 +212,16 @@ impl Survey for PeerService {
         Ok(Response::new(wire::AuditAnswer { response }))
     }
 
+    async fn exchange_audit(
+        &self,
+        request: Request<wire::ExchangeAuditRequest>,
+    ) -> Result<Response<wire::ExchangeAuditResponse>, Status> {
+        self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let wire::ExchangeAuditRequest { entries, digests, .. } = request.into_inner();
+        let answer = self.context.audit.exchange(entries, digests).await;
+        answer.map(Response::new).ok_or_else(too_busy_status)
+    }
+
     async fn holders(
         &self,
         request: Request<wire::HoldersSurvey>,
@@ -257,9 +267,9 @@ impl History for PeerService {
         &self,
         request: Request<wire::KeepRequest>,
     ) -> Result<Response<wire::KeepResponse>, Status> {
-        let from = self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
+        self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
         let wire::KeepRequest { payload, is_over, .. } = request.into_inner();
-        self.context.history.store_minute(from, decode(&payload)?, is_over);
+        self.context.history.store_minute(decode(&payload)?, is_over);
         Ok(Response::new(wire::KeepResponse {}))
     }
 
@@ -271,6 +281,17 @@ impl History for PeerService {
         self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
         let answer = self.context.history.fetch_block(request.into_inner()).await;
         answer.map(Response::new).ok_or_else(too_busy_status)
+    }
+
+    async fn inventory(
+        &self,
+        request: Request<wire::InventoryRequest>,
+    ) -> Result<Response<wire::InventoryResponse>, Status> {
+        self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let answer = self.context.history.inventory(request.into_inner()).await;
+        answer
+            .map(Response::new)
+            .ok_or_else(|| Status::unavailable("this node can't read its history"))
     }
 
     async fn current(

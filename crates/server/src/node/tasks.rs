@@ -73,9 +73,14 @@ impl ShutdownStages {
         let dependencies = &context.observations.dependencies;
         // The audit trail stops after the services, because they write to it until they have
         // stopped.
-        let audit =
+        let mut audit =
             AuditTask::new(tasks.audit, &config.audit, &config.node.data_dir, dependencies)?;
-        self.journal.spawn("audit", |stop| run_on_dedicated_thread("audit", audit.run(stop)));
+        let replicator = audit.replicator(context.clone());
+        self.journal.spawn("audit", |stop| {
+            run_on_dedicated_thread("audit", async {
+                Box::pin(futures::future::join(audit.run(stop), replicator.run())).await.0
+            })
+        });
         let history = HistoryTask::new(tasks.history, context.clone(), history);
         self.journal.spawn("history", |stop| run_on_dedicated_thread("history", history.run(stop)));
         let journal = JournalTask::new(tasks.journal, context.clone(), usage);

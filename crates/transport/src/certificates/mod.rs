@@ -7,6 +7,7 @@ pub(crate) mod ca;
 pub(crate) mod credentials;
 mod file_parser;
 pub(crate) mod files;
+pub(crate) mod holder;
 pub(crate) mod identity;
 pub(crate) mod issuer;
 pub(crate) mod material;

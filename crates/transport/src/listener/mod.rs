@@ -46,7 +46,7 @@ use rejections::{ConnectionRejection, RejectionLog};
 pub use rejections::{RecentRejections, RejectedClient, RejectionCallback};
 use rustls::ServerConfig;
 use rustls::server::Acceptor;
-use server::ROLE_REJECTION;
+use server::{PRESENTED_CERTIFICATE, ROLE_REJECTION};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc;
@@ -357,28 +357,21 @@ impl AdmissionControl {
         };
         let (stream, identity, expiry) = match &verification {
             None => (Socket::Plain(stream), None, None),
-            Some(verification) => match self.tls_handshake(verification.config(), stream).await {
-                Ok(stream) => {
-                    let (mut identity, expiry) = peer_identity_and_expiry(&stream).unzip();
-                    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-                    // A CA with name constraints may not grant the admin role. The client keeps
-                    // its other roles.
-                    if let Some(identity) = &mut identity
-                        && identity.has_any_role(&[Role::Admin])
-                        && !verification.may_be_admin(chain)
-                    {
-                        identity.roles.remove(&Role::Admin);
-                    }
-                    (Socket::Tls(Box::new(stream.into())), identity.map(Arc::new), expiry)
+            Some(verification) => {
+                let stream =
+                    self.handshake_or_reject(verification.config(), stream, address).await?;
+                let (mut identity, expiry) = peer_identity_and_expiry(&stream).unzip();
+                let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+                // A CA with name constraints may not grant the admin role. The client keeps its
+                // other roles.
+                if let Some(identity) = &mut identity
+                    && identity.has_any_role(&[Role::Admin])
+                    && !verification.may_be_admin(chain)
+                {
+                    identity.roles.remove(&Role::Admin);
                 }
-                Err((rejection, stream)) => {
-                    self.rejections.record(address, &rejection);
-                    if let Some(stream) = stream {
-                        drain_before_close(stream).await;
-                    }
-                    return None;
-                }
-            },
+                (Socket::Tls(Box::new(stream.into())), identity.map(Arc::new), expiry)
+            }
         };
         // From here on, limits apply to the name in the certificate, if there is one.
         let name = identity.as_ref().and_then(|identity| identity.name.as_deref());
@@ -409,6 +402,30 @@ impl AdmissionControl {
         };
         let peer = PeerInfo { address, identity, certificate, client, connection_state };
         Some(Connection { stream, peer, verification, next_check, _permit: permit })
+    }
+
+    /// Does the TLS handshake. If it fails, records the rejection and closes the socket.
+    async fn handshake_or_reject(
+        &self,
+        config: Arc<ServerConfig>,
+        stream: TcpStream,
+        address: SocketAddr,
+    ) -> Option<TlsStream<TcpStream>> {
+        let handshake = async {
+            let result = self.tls_handshake(config, stream).await;
+            (result, PRESENTED_CERTIFICATE.with(RefCell::take))
+        };
+        let (result, certificate) =
+            PRESENTED_CERTIFICATE.scope(RefCell::new(None), handshake).await;
+        let (rejection, stream) = match result {
+            Ok(stream) => return Some(stream),
+            Err(failure) => failure,
+        };
+        self.rejections.record_with_certificate(address, &rejection, certificate.as_deref());
+        if let Some(stream) = stream {
+            drain_before_close(stream).await;
+        }
+        None
     }
 
     /// Does the TLS handshake. If it fails, returns the reason and the socket, on which the client

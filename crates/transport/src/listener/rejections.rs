@@ -12,7 +12,7 @@ use std::time::Duration;
 use rustls::{CertificateError, Error};
 use tokio::time::Instant;
 
-use crate::ListenerKind;
+use crate::{CertificateHolder, ListenerKind};
 
 /// Why a connection was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,8 +41,9 @@ const LOG_WINDOW: Duration = Duration::from_secs(60);
 /// because so many within a minute are an attack.
 const MAX_TRACKED_ADDRESSES: usize = 1_024;
 
-/// Gets each rejection that is logged: the client's address, and why the client was rejected.
-pub type RejectionCallback = Box<dyn Fn(SocketAddr, &str) + Send + Sync>;
+/// Gets each rejection that is logged: the client's address, why the client was rejected, and the
+/// holder of its certificate if it has presented one to the admin listener.
+pub type RejectionCallback = Box<dyn Fn(SocketAddr, &str, Option<CertificateHolder>) + Send + Sync>;
 
 /// Connections from one address that were rejected less than a minute apart.
 #[derive(Clone, Debug)]
@@ -106,6 +107,15 @@ impl RejectionLog {
     }
 
     pub(crate) fn record(&self, peer: SocketAddr, rejection: &ConnectionRejection) {
+        self.record_with_certificate(peer, rejection, None);
+    }
+
+    pub(crate) fn record_with_certificate(
+        &self,
+        peer: SocketAddr,
+        rejection: &ConnectionRejection,
+        certificate: Option<&[u8]>,
+    ) {
         let listener = self.kind.as_str();
         let reason = rejection.label();
         let labels = [("listener", listener), ("reason", reason)];
@@ -120,7 +130,11 @@ impl RejectionLog {
             // `unsaid` is the number of rejections of this address that were not logged.
             tracing::warn!(listener, %peer, reason, unsaid = suppressed, "connection refused: {rejection}");
             if let Some(on_logged) = self.on_logged.get() {
-                on_logged(peer, &rejection.to_string());
+                on_logged(
+                    peer,
+                    &rejection.to_string(),
+                    certificate.map(CertificateHolder::of_rejected),
+                );
             }
         }
     }

@@ -225,6 +225,9 @@ tokio::task_local! {
     /// Why the verifier rejected the client's role. The verifier leaves the reason here for the
     /// task that does the handshake, because rustls's error contains only the alert for the client.
     pub(crate) static ROLE_REJECTION: RefCell<Option<String>>;
+    /// The certificate that a client has presented to the admin listener, for the audit trail. After
+    /// a failed handshake, rustls does not return it.
+    pub(crate) static PRESENTED_CERTIFICATE: RefCell<Option<CertificateDer<'static>>>;
 }
 
 /// Verifies a client's certificate with webpki, and then checks revocation and its role.
@@ -304,6 +307,11 @@ impl ClientCertVerifier for RoleVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
+        if self.kind == ListenerKind::Admin {
+            // An error means that there is no handshake, as in `reject_role`.
+            let _ = PRESENTED_CERTIFICATE
+                .try_with(|cell| cell.replace(Some(end_entity.clone().into_owned())));
+        }
         let verified = self.inner.verify_client_cert(end_entity, intermediates, now)?;
         let chain: Vec<_> = intermediates.iter().chain([end_entity]).collect();
         if self.revoked.is_any_revoked(&chain) {

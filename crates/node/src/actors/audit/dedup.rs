@@ -22,7 +22,7 @@ const MAX_KEYS_PER_CLIENT: usize = 10;
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct DedupKey {
     client: AuditClientKey,
-    /// The action with its parameters and its result.
+    /// The action with its parameters and its result, and the certificate's fingerprint.
     request: String,
 }
 
@@ -99,7 +99,8 @@ impl AuditDeduplicator {
         let client = [entry.who.clone(), host.to_owned()];
         let parameters: BTreeMap<_, _> = entry.parameters.iter().collect();
         let client_key_count = self.windows.keys().filter(|key| key.client == client).count();
-        let request = format!("{} {parameters:?} {}", entry.action, entry.result);
+        let request =
+            format!("{} {parameters:?} {} {}", entry.action, entry.result, entry.fingerprint);
         let mut key = DedupKey { client, request };
         if client_key_count >= MAX_KEYS_PER_CLIENT && !self.windows.contains_key(&key) {
             // All further requests of this client share one key.

@@ -4,10 +4,15 @@
 //! The actor keeps the newest entries in memory for queries. It also queues each entry for a file
 //! in the data directory and for the configured outputs (a file, journald, syslog). It never waits
 //! for those writers, except for a short flush when it stops.
+//!
+//! It also keeps [`copies`] of other nodes' entries, which [`replication`] sends and fetches. The
+//! configured outputs get only this node's own entries.
 
+mod copies;
 mod dedup;
 mod json_line;
 mod outputs;
+mod replication;
 mod store;
 
 use std::collections::VecDeque;
@@ -15,14 +20,20 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use copies::AuditCopies;
 use dedup::AuditDeduplicator;
 use leasehold_actor::{BoxError, CancellationToken, Inbox, Mailbox, ReplyTo, mailbox};
 use leasehold_host::LineWriter;
+use leasehold_proto::internal::v1::{AuditDigests, ExchangeAuditResponse};
 use leasehold_proto::v1;
 pub use outputs::unusable_outputs;
-use store::{AuditStoreFile, MAX_STORED_ENTRIES};
+pub(crate) use replication::hand_over_audit;
+pub use replication::{AuditReplicator, list_cluster_audit};
+use store::{AuditCopiesFile, AuditStoreFile, MAX_STORED_ENTRIES};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
+use crate::actors::node_context::NodeContext;
 use crate::config::AuditConfig;
 use crate::dependencies::{Dependencies, Dependency};
 
@@ -37,6 +48,10 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 enum AuditRequest {
     Record(Box<v1::AuditEntry>),
     List(v1::ListAuditRequest, ReplyTo<Vec<v1::AuditEntry>>),
+    RecordForRemovedNode(Box<v1::AuditEntry>),
+    ListCopies(v1::ListAuditRequest, ReplyTo<Vec<v1::AuditEntry>>),
+    Digests(ReplyTo<AuditDigests>),
+    Exchange(Vec<v1::AuditEntry>, Option<AuditDigests>, ReplyTo<ExchangeAuditResponse>),
 }
 
 #[derive(Clone, Debug)]
@@ -55,9 +70,37 @@ impl AuditHandle {
         }
     }
 
-    /// The newest entries, the oldest of them first. `None`: the actor does not answer.
+    /// This node's newest entries, the oldest of them first. `None`: the actor does not answer.
     pub async fn list(&self, request: v1::ListAuditRequest) -> Option<Vec<v1::AuditEntry>> {
         self.0.ask(REQUEST_TIMEOUT, |reply| AuditRequest::List(request, reply)).await.ok()
+    }
+
+    /// Stores and replicates the entry in which a node records its own removal.
+    pub(crate) fn record_for_removed_node(&self, entry: v1::AuditEntry) {
+        if let Err(error) = self.0.try_send(AuditRequest::RecordForRemovedNode(Box::new(entry))) {
+            tracing::error!(%error, "only the removed node has the audit entry of its removal");
+        }
+    }
+
+    /// Stores copies of `entries`. If `digests` of another member are given, returns the entries
+    /// that this member may lack.
+    pub(crate) async fn exchange(
+        &self,
+        entries: Vec<v1::AuditEntry>,
+        digests: Option<AuditDigests>,
+    ) -> Option<ExchangeAuditResponse> {
+        self.0
+            .ask(REQUEST_TIMEOUT, |reply| AuditRequest::Exchange(entries, digests, reply))
+            .await
+            .ok()
+    }
+
+    async fn list_copies(&self, request: v1::ListAuditRequest) -> Option<Vec<v1::AuditEntry>> {
+        self.0.ask(REQUEST_TIMEOUT, |reply| AuditRequest::ListCopies(request, reply)).await.ok()
+    }
+
+    async fn digests(&self) -> Option<AuditDigests> {
+        self.0.ask(REQUEST_TIMEOUT, AuditRequest::Digests).await.ok()
     }
 }
 
@@ -79,6 +122,13 @@ pub struct AuditTask {
     deduplicator: AuditDeduplicator,
     /// The last entries, the oldest first.
     recent_entries: VecDeque<v1::AuditEntry>,
+    /// The entries of all nodes, including this one.
+    copies: AuditCopies,
+    copies_store: LineWriter,
+    /// How many writes `copies_store` had dropped when it last got all copies.
+    repaired_drops: u64,
+    /// Passes new entries to the replicator.
+    replicator: Option<mpsc::Sender<v1::AuditEntry>>,
 }
 
 impl AuditTask {
@@ -95,6 +145,11 @@ impl AuditTask {
         let path = data.join("audit.log");
         let recent_entries = store::read_last_entries(&path).unwrap_or_default();
         let store = LineWriter::start(Dependency::AuditStore.name(), AuditStoreFile(path))?;
+        let copies_file = AuditCopiesFile::new(data.join("audit-copies.log"));
+        let mut copies = copies_file.read().unwrap_or_default();
+        copies.merge(recent_entries.iter().cloned());
+        let copies_store = LineWriter::start("audit_copies", copies_file)?;
+        dependencies.add(Dependency::AuditStore, copies_store.health());
         let outputs = outputs::start_writers(config)?;
         let task = Self {
             inbox,
@@ -102,12 +157,23 @@ impl AuditTask {
             store,
             deduplicator: AuditDeduplicator::default(),
             recent_entries,
+            copies,
+            copies_store,
+            repaired_drops: 0,
+            replicator: None,
         };
         for (dependency, writer) in task.writers() {
             dependencies.add(dependency, writer.health());
             publish_dropped_count(dependency, writer);
         }
         Ok(task)
+    }
+
+    /// Creates the task that replicates this actor's entries. Run it together with the actor.
+    pub fn replicator(&mut self, context: NodeContext) -> AuditReplicator {
+        let (sender, new_entries) = mpsc::channel(MAILBOX_CAPACITY);
+        self.replicator = Some(sender);
+        AuditReplicator::new(context, new_entries)
     }
 
     /// # Errors
@@ -134,7 +200,9 @@ impl AuditTask {
         for entry in self.deduplicator.take_all() {
             self.write(entry);
         }
-        for (dependency, writer) in self.writers() {
+        for (dependency, writer) in
+            self.writers().chain([(Dependency::AuditStore, &self.copies_store)])
+        {
             if !writer.flush(FLUSH_TIMEOUT) {
                 tracing::warn!(
                     output = dependency.name(),
@@ -157,6 +225,42 @@ impl AuditTask {
             AuditRequest::List(request, reply) => {
                 reply.send(newest_entries(&self.recent_entries, request))
             }
+            AuditRequest::RecordForRemovedNode(entry) => {
+                self.replicate(&entry);
+                self.store_copies(vec![*entry]);
+            }
+            AuditRequest::ListCopies(request, reply) => {
+                reply.send(newest_entries(self.copies.by_time(), request));
+            }
+            AuditRequest::Digests(reply) => reply.send(self.copies.digests()),
+            AuditRequest::Exchange(entries, digests, reply) => {
+                self.store_copies(entries);
+                let response = digests.map(|digests| ExchangeAuditResponse {
+                    entries: self.copies.differing_from(&digests),
+                    digests: Some(self.copies.digests()),
+                });
+                reply.send(response.unwrap_or_default());
+            }
+        }
+    }
+
+    fn store_copies(&mut self, entries: Vec<v1::AuditEntry>) {
+        let added = self.copies.merge(entries);
+        // No member sends a copy again that is in memory here. So after the writer has dropped some,
+        // it gets all of them once its queue is empty. Each sync with a member comes through here.
+        let drops = self.copies_store.dropped();
+        if drops > self.repaired_drops && self.copies_store.flush(Duration::ZERO) {
+            self.repaired_drops = drops;
+            self.copies_store.write(store::format_lines(self.copies.by_time()).as_bytes());
+        } else if !added.is_empty() {
+            self.copies_store.write(store::format_lines(&added).as_bytes());
+        }
+    }
+
+    fn replicate(&self, entry: &v1::AuditEntry) {
+        if let Some(replicator) = &self.replicator {
+            // If the queue is full, the other members get the entry with the next sync.
+            let _ = replicator.try_send(entry.clone());
         }
     }
 
@@ -166,7 +270,13 @@ impl AuditTask {
         }
     }
 
-    fn write(&mut self, entry: v1::AuditEntry) {
+    fn write(&mut self, mut entry: v1::AuditEntry) {
+        // Copies are told apart by their content, so equal requests must differ in their time.
+        while self.copies.contains(&entry) {
+            entry.unix_ms += 1;
+        }
+        self.copies.merge([entry.clone()]);
+        self.replicate(&entry);
         let line = json_line::format_entry(&entry);
         // If no output works, or none is configured, the entry goes to the node's log.
         if self.outputs.iter().all(|(_, writer)| writer.health().failure().is_some()) {
@@ -199,7 +309,7 @@ fn publish_dropped_count(dependency: Dependency, writer: &LineWriter) {
 }
 
 /// The newest entries that a request asks for, the oldest of them first.
-pub fn newest_entries<'a>(
+fn newest_entries<'a>(
     entries: impl IntoIterator<Item = &'a v1::AuditEntry, IntoIter: DoubleEndedIterator>,
     request: v1::ListAuditRequest,
 ) -> Vec<v1::AuditEntry> {

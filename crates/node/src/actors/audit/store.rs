@@ -1,7 +1,8 @@
-//! An append-only file in the data directory with the newest entries of the audit log.
+//! Two append-only files in the data directory: `audit.log` has this node's newest audit entries,
+//! and `audit-copies.log` has those that it got from other members.
 //!
-//! The audit actor reads it at startup, so a restart loses none of them. Each entry is one line of
-//! JSON. When the file gets too large, it is compacted to its last entries.
+//! The audit actor reads both at startup, so a restart loses no entry. Each entry is one line of
+//! JSON. When a file gets too large, it is compacted to the entries that the actor keeps.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -10,6 +11,7 @@ use std::{fs, io};
 use leasehold_host::LineSink;
 use leasehold_proto::v1;
 
+use super::copies::AuditCopies;
 use super::json_line::{format_entry, parse_entry};
 use super::outputs::append_line;
 
@@ -40,19 +42,73 @@ impl LineSink for AuditStoreFile {
 }
 
 impl AuditStoreFile {
-    /// Rewrites the file with only its last entries, through a temporary file and a rename.
+    /// Rewrites the file with only its last entries.
     fn compact(&self) -> io::Result<()> {
-        let lines: Vec<String> = read_last_entries(&self.0)?.iter().map(format_entry).collect();
-        let temporary = self.0.with_extension("new");
-        let _ = fs::remove_file(&temporary);
-        append_line(&temporary, lines.join("\n").as_bytes())?;
-        fs::rename(temporary, &self.0)
+        replace_file(&self.0, &format_lines(&read_last_entries(&self.0)?))
     }
+}
+
+/// The file with the copies. One write may have many lines, so that they need only one sync.
+pub(super) struct AuditCopiesFile {
+    path: PathBuf,
+    compact_at_bytes: u64,
+}
+
+impl AuditCopiesFile {
+    pub(super) fn new(path: PathBuf) -> Self {
+        Self { path, compact_at_bytes: MAX_FILE_BYTES }
+    }
+
+    /// Incomplete lines are skipped.
+    pub(super) fn read(&self) -> io::Result<AuditCopies> {
+        let mut copies = AuditCopies::default();
+        copies.merge(fs::read(&self.path)?.split(|byte| *byte == b'\n').filter_map(parse_entry));
+        Ok(copies)
+    }
+}
+
+impl LineSink for AuditCopiesFile {
+    fn write(&mut self, lines: &[u8]) -> io::Result<()> {
+        if fs::metadata(&self.path).is_ok_and(|file| file.len() >= self.compact_at_bytes) {
+            let kept = format_lines(self.read()?.by_time());
+            replace_file(&self.path, &kept)?;
+            // With long entries, even the compacted file is above `MAX_FILE_BYTES`.
+            self.compact_at_bytes = MAX_FILE_BYTES.max(2 * kept.len() as u64);
+        }
+        append_line(&self.path, lines)
+    }
+}
+
+pub(super) fn format_lines<'a>(entries: impl IntoIterator<Item = &'a v1::AuditEntry>) -> String {
+    entries.into_iter().map(format_entry).collect::<Vec<_>>().join("\n")
+}
+
+/// Replaces a file atomically, through a temporary file and a rename.
+fn replace_file(path: &Path, lines: &str) -> io::Result<()> {
+    let temporary = path.with_extension("new");
+    let _ = fs::remove_file(&temporary);
+    append_line(&temporary, lines.as_bytes())?;
+    fs::rename(temporary, path)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_file_of_copies_keeps_its_format_and_is_compacted_without_duplicates() {
+        let line = r#"{"time":"2026-12-20T00:00:00.000Z","node":2,"who":"alice","subject":"CN=alice","fingerprint":"0A","role":"admin","address":"192.0.2.1:50000","action":"RemoveNode","parameters":{"node_id":"2"},"reason":"","result":"done","detail":"","times":1}"#;
+        let home = tempfile::tempdir().unwrap();
+        let path = home.path().join("audit-copies.log");
+        fs::write(&path, format!("{line}\n{line}\n{line}\n{{\"time\":")).unwrap();
+        let mut file = AuditCopiesFile { path: path.clone(), compact_at_bytes: 1 };
+        file.write(line.replace("alice", "bob").as_bytes()).unwrap();
+        assert_eq!(fs::read_to_string(path).unwrap().lines().count(), 2);
+        let copies = file.read().unwrap();
+        let mut subjects: Vec<_> = copies.by_time().iter().map(|entry| &entry.subject).collect();
+        subjects.sort();
+        assert_eq!(subjects, ["CN=alice", "CN=bob"]);
+    }
 
     #[test]
     fn a_restart_keeps_the_last_entries_and_the_file_does_not_grow_forever() {

@@ -86,6 +86,11 @@ impl Resolution {
         self.retention_s() / self.seconds() / self.slots_per_block()
     }
 
+    /// The number of the block that has this minute, counted since 1970.
+    pub(crate) fn block_of(self, minute: u64) -> u64 {
+        minute / (self.seconds() / MINUTE_S) / self.slots_per_block()
+    }
+
     fn key_prefix(self) -> u8 {
         match self {
             Self::Minute => b'm',
@@ -111,13 +116,27 @@ impl HistoryArchive {
         let gap =
             store.get(GAP_KEY)?.and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
         let mut archive = Self { store: Arc::new(store), newest_minute: 0, gap };
-        if let Some(hour) = archive.block_numbers(Resolution::Minute)?.pop() {
-            let block = archive.read_whole_block(Resolution::Minute, hour)?;
-            let slots = Resolution::Minute.slots_per_block();
-            let newest_slot = (0..slots).rev().find(|slot| block.get(as_slot(*slot)).is_some());
-            archive.newest_minute = hour * slots + newest_slot.unwrap_or(0);
-        }
+        archive.newest_minute = archive.find_newest_minute()?;
         Ok(archive)
+    }
+
+    fn find_newest_minute(&self) -> Result<u64, StorageError> {
+        let Some(hour) = self.block_numbers(Resolution::Minute)?.pop() else { return Ok(0) };
+        let block = self.read_whole_block(Resolution::Minute, hour)?;
+        let slots = Resolution::Minute.slots_per_block();
+        let newest_slot = (0..slots).rev().find(|slot| block.get(as_slot(*slot)).is_some());
+        Ok(hour * slots + newest_slot.unwrap_or(0))
+    }
+
+    /// Call this after a backfill, which may have stored minutes after the newest one.
+    pub(crate) fn advance_to_newest_minute(&mut self) -> Result<(), StorageError> {
+        let previous = self.newest_minute;
+        self.newest_minute = previous.max(self.find_newest_minute()?);
+        if previous > 0 && self.newest_minute / MINUTES_PER_QUARTER > previous / MINUTES_PER_QUARTER
+        {
+            self.downsample(previous / MINUTES_PER_QUARTER)?;
+        }
+        Ok(())
     }
 
     /// An archive that has read nothing yet, and so assumes that its store is empty.
@@ -347,7 +366,7 @@ impl HistoryArchive {
     }
 
     /// The numbers of the blocks that are stored, the oldest first.
-    fn block_numbers(&self, resolution: Resolution) -> Result<Vec<u64>, StorageError> {
+    pub(crate) fn block_numbers(&self, resolution: Resolution) -> Result<Vec<u64>, StorageError> {
         let mut numbers: Vec<u64> = Vec::new();
         loop {
             // Seek to the first key after the last block that was found, skipping its other parts.

@@ -1,9 +1,8 @@
 //! The history actor: a replicated time series of license usage, kept outside the Raft log.
 //!
 //! On the leader, it samples what all nodes use, and broadcasts each minute's record. On every
-//! node, it stores the records (see [`archive`]) and answers operators' queries. A node that was
-//! down backfills its missing records from other nodes, block by block. If that fails, it retries a
-//! minute later.
+//! node, it stores the records (see [`archive`]) and answers operators' queries. A node that is
+//! new or was down copies its missing records from other nodes (see [`backfill`]).
 //!
 //! A *block* is an hour of one-minute records, or a day of quarter-hour records. The *open minute*
 //! is the one that the leader is still recording.
@@ -13,20 +12,22 @@
 //! other nodes still store the records. A disk that hangs blocks this actor.
 
 pub mod archive;
+mod backfill;
 pub mod query;
 mod recovery;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use archive::Resolution;
+pub(crate) use backfill::describe_gap;
+use backfill::{Backfill, BackfillEvent};
 use futures::future::join_all;
 use leasehold_actor::{BoxError, CancellationToken, Inbox, Mailbox, ReplyTo, mailbox};
 use leasehold_core::id::NodeId;
 use leasehold_core::time::Moment;
 use leasehold_core::usage::history::{
-    ClusterRoster, HistoryBlock, HistoryRecorder, LatestNodeReport, LocationFilter, MinuteRecord,
-    SAMPLE_INTERVAL_MS,
+    ClusterRoster, HistoryRecorder, LatestNodeReport, MinuteRecord, SAMPLE_INTERVAL_MS,
 };
 use leasehold_host::run_on_new_thread;
 use leasehold_proto::internal::v1 as wire;
@@ -47,23 +48,23 @@ use crate::peers::encode;
 const MAILBOX_CAPACITY: usize = 64;
 /// A query over 400 days takes some seconds if there are a thousand features.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(9);
+/// A removal waits for an inventory, and must go on if the disk of the history hangs.
+const INVENTORY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The maximum number of queries that run at the same time. Each takes a thread.
 const MAX_CONCURRENT_QUERIES: usize = 8;
 
 /// The leader broadcasts the open minute after each sample, unless that would exceed this rate.
 /// Only large clusters reach the limit.
 const MAX_OPEN_MINUTE_BYTES_PER_MS: u64 = 100;
-/// How many nodes the leader asks for its missing blocks. Nearly every node has all of them.
-const MAX_BACKFILL_SOURCES: usize = 2;
 
 #[derive(Debug)]
 enum HistoryRequest {
     StoreMinute {
-        from: NodeId,
         minute: MinuteRecord,
         is_complete: bool,
     },
     FetchBlock(wire::FetchRequest, ReplyTo<Option<wire::FetchResponse>>),
+    Inventory(wire::InventoryRequest, ReplyTo<Option<wire::InventoryResponse>>),
     CurrentMinute(ReplyTo<Option<MinuteRecord>>),
     Query {
         request: v1::ShowHistoryRequest,
@@ -77,12 +78,10 @@ enum HistoryRequest {
 pub struct HistoryHandle(Mailbox<HistoryRequest>);
 
 impl HistoryHandle {
-    /// Stores a minute that the leader `from` has sent. If the minute is still open, the leader
+    /// Stores a minute that the leader has sent. If the minute is still open, the leader
     /// will send a newer version of it.
-    pub(crate) fn store_minute(&self, from: NodeId, minute: MinuteRecord, is_complete: bool) {
-        if let Err(error) =
-            self.0.try_send(HistoryRequest::StoreMinute { from, minute, is_complete })
-        {
+    pub(crate) fn store_minute(&self, minute: MinuteRecord, is_complete: bool) {
+        if let Err(error) = self.0.try_send(HistoryRequest::StoreMinute { minute, is_complete }) {
             tracing::debug!(%error, "a record of the history is fetched later");
         }
     }
@@ -97,6 +96,15 @@ impl HistoryHandle {
             .await
             .ok()
             .flatten()
+    }
+
+    /// Which blocks this node has. `None`: it can't read its history.
+    pub(crate) async fn inventory(
+        &self,
+        request: wire::InventoryRequest,
+    ) -> Option<wire::InventoryResponse> {
+        let into_request = |reply| HistoryRequest::Inventory(request, reply);
+        self.0.ask(INVENTORY_TIMEOUT, into_request).await.ok().flatten()
     }
 
     /// The license usage that this node has sampled in the open minute. `None`: it does not lead.
@@ -134,11 +142,7 @@ pub struct HistoryTask {
     recorder: Option<HistoryRecorder>,
     /// At the leader: when to send the open minute again.
     next_broadcast_at: Instant,
-    /// Blocks that are missing or incomplete here: the node to ask, the resolution, the block's
-    /// number.
-    missing_blocks: VecDeque<(NodeId, Resolution, u64)>,
-    /// Returns a block, or the node that did not answer.
-    fetches: JoinSet<Result<(Resolution, u64, HistoryBlock), NodeId>>,
+    backfill: Backfill,
     /// Queries in flight. They run on other threads, so that they don't delay a sample.
     queries: JoinSet<()>,
     /// Runs the RPCs to other nodes, because this actor's thread may be busy with the disk for
@@ -155,14 +159,14 @@ impl HistoryTask {
     ) -> Self {
         let health = context.observations.dependencies.track(Dependency::History);
         let archive = RecoveringArchive::new(directory, health);
+        let backfill = Backfill::new(context.clone(), Handle::current());
         Self {
             inbox,
             context,
             archive,
             recorder: None,
             next_broadcast_at: Instant::now(),
-            missing_blocks: VecDeque::new(),
-            fetches: JoinSet::new(),
+            backfill,
             queries: JoinSet::new(),
             main_runtime: Handle::current(),
         }
@@ -178,12 +182,8 @@ impl HistoryTask {
             // A query in flight keeps the database open, so it can't be reopened until all have
             // ended.
             if self.queries.is_empty() && self.archive.recover() {
-                // The archive was reopened, and may now lack other blocks. Cancel the backfill,
-                // which starts again with the next complete minute.
-                self.missing_blocks.clear();
-                self.fetches = JoinSet::new();
+                self.archive.with_archive(|archive| self.backfill.restart(archive));
             }
-            self.fetch_next_block();
             tokio::select! {
                 biased;
                 () = stop.cancelled() => {
@@ -192,16 +192,9 @@ impl HistoryTask {
                 }
                 Some(_) = self.queries.join_next() => {}
                 _ = samples.tick() => self.sample().await,
-                Some(fetched) = self.fetches.join_next() => {
-                    match fetched {
-                        Ok(Ok((resolution, number, block))) => self.backfill(resolution, number, &block),
-                        Ok(Err(failed_node)) => {
-                            self.missing_blocks.retain(|(node, ..)| *node != failed_node);
-                        }
-                        Err(_is_stopping) => {}
-                    }
-                }
+                // Requests come first, so that a long backfill does not delay them.
                 Some(request) = self.inbox.next() => self.handle(request),
+                event = self.backfill.next_event() => self.handle_backfill_event(event),
             }
         }
     }
@@ -211,8 +204,12 @@ impl HistoryTask {
             HistoryRequest::StoreMinute { minute, is_complete: false, .. } => {
                 self.archive.with_archive(|archive| archive.set_open_minute(&minute));
             }
-            HistoryRequest::StoreMinute { from, minute, is_complete: true } => {
-                self.store_minute(&minute, &[from])
+            HistoryRequest::StoreMinute { minute, is_complete: true } => self.store_minute(&minute),
+            HistoryRequest::Inventory(request, reply) => {
+                let inventory =
+                    self.archive.with_archive(|archive| self.backfill.inventory(archive, &request));
+                // After a failed write, the archive has less than its gap says.
+                reply.send(inventory.filter(|_| self.archive.get().is_some()));
             }
             HistoryRequest::FetchBlock(request, reply) => {
                 let resolution =
@@ -306,10 +303,7 @@ impl HistoryTask {
         // and broadcast, so that the next leader can resume it.
         if let Some(minute) = recorder.sample(now_s, &roster, &reports) {
             broadcast_minute(&self.context, &self.main_runtime, &minute, true);
-            // The leader may need a backfill too, if it was elected soon after it was down.
-            let others =
-                self.context.members().into_iter().filter(|node| *node != self.context.node);
-            self.store_minute(&minute, &others.take(MAX_BACKFILL_SOURCES).collect::<Vec<_>>());
+            self.store_minute(&minute);
         } else if self.next_broadcast_at <= Instant::now() {
             self.archive.with_archive(|archive| archive.set_open_minute(recorder.current()));
             let bytes =
@@ -319,60 +313,18 @@ impl HistoryTask {
         }
     }
 
-    /// Stores a complete minute. If earlier records are missing, starts a backfill from `sources`.
-    fn store_minute(&mut self, minute: &MinuteRecord, sources: &[NodeId]) {
-        let gap = self
-            .archive
-            .with_archive(|archive| archive.store_minute(minute).map(|()| archive.gap()));
-        // The gap is the minute after which this node has missed records.
-        let Some(gap) = gap.flatten() else { return };
-        if !self.missing_blocks.is_empty() {
-            // A backfill is already running.
-            return;
-        }
-        for resolution in [Resolution::Minute, Resolution::Quarter] {
-            let block_of =
-                |minute: u64| minute * 60 / resolution.seconds() / resolution.slots_per_block();
-            let newest = block_of(minute.number);
-            let oldest = newest.saturating_sub(resolution.retained_blocks());
-            // The newest blocks first, because operators ask for them most.
-            let blocks = (block_of(gap).max(oldest)..=newest).rev();
-            let fetches = blocks
-                .flat_map(|number| sources.iter().map(move |node| (*node, resolution, number)));
-            self.missing_blocks.extend(fetches);
-        }
+    /// Stores a complete minute. If earlier records are missing, starts a backfill.
+    fn store_minute(&mut self, minute: &MinuteRecord) {
+        self.archive.with_archive(|archive| archive.store_minute(minute));
+        self.backfill.wake();
     }
 
-    /// Merges another node's block into the archive. After the last block, the gap is closed.
-    fn backfill(&mut self, resolution: Resolution, number: u64, block: &HistoryBlock) {
-        self.archive.with_archive(|archive| {
-            archive.backfill(resolution, number, block)?;
-            if self.missing_blocks.is_empty() { archive.set_gap(None) } else { Ok(()) }
-        });
-    }
-
-    /// Fetches one block at a time, so that a backfill puts little load on any node.
-    fn fetch_next_block(&mut self) {
-        if !self.fetches.is_empty() {
-            return;
+    fn handle_backfill_event(&mut self, event: BackfillEvent) {
+        // After a failed write, the gap must stay open. Reopening the archive restarts the backfill.
+        if self.archive.get().is_none() {
+            return self.backfill.cancel();
         }
-        let Some((from, resolution, number)) = self.missing_blocks.pop_front() else { return };
-        let peers = self.context.peers.clone();
-        let fetch = async move {
-            let quarters = resolution == Resolution::Quarter;
-            let fetched = peers.fetch_history(from, quarters, number).await;
-            let wire::FetchResponse { known: coverage, features } = fetched
-                .inspect_err(|error| tracing::debug!(%error, "a block of the history is missing"))
-                .map_err(|_| from)?;
-            let parts = features.iter();
-            let parts =
-                parts.filter_map(|(feature, part)| Some((feature.parse().ok()?, &part[..])));
-            let slots = usize::try_from(resolution.slots_per_block()).map_err(|_| from)?;
-            let block = HistoryBlock::unpack(slots, LocationFilter::All, &coverage, parts)
-                .map_err(|_| from)?;
-            Ok((resolution, number, block))
-        };
-        self.fetches.spawn_on(fetch, &self.main_runtime);
+        self.archive.with_archive(|archive| self.backfill.handle(archive, event));
     }
 }
 
