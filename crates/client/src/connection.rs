@@ -10,9 +10,11 @@
 
 use std::error::Error;
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
 use leasehold_proto::v1;
+use leasehold_proto::v1::failures_client::FailuresClient;
 use leasehold_proto::v1::licensing_client::LicensingClient;
 use leasehold_transport::{
     CertificateRejection, Connector, Credentials, LastCertificateRejection,
@@ -25,6 +27,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::config::{ClientConfig, Deadlines, InvalidConfig, TlsSources};
+use crate::machine::FailureReport;
 
 /// A request that failed, so that none of its items has an answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -48,6 +51,8 @@ pub struct Connection {
     call_ms: u64,
     client: LicensingClient<Channel>,
     health: HealthClient<Channel>,
+    /// For rare requests. Behind a pointer, so that a clone of the connection stays cheap.
+    channel: Arc<Channel>,
     /// Why the node rejected this engine's certificate on the newest connection, if it did.
     last_rejection: LastCertificateRejection,
     connector: Connector,
@@ -194,6 +199,18 @@ impl Connection {
         self.await_response(self.call_ms, response_future).await
     }
 
+    pub(crate) async fn report_failures(&self, report: &FailureReport) -> Result<(), CallError> {
+        let request = v1::ReportFailuresRequest {
+            failures: report.failures.clone(),
+            engine_instance: self.sender.engine_instance.clone().into(),
+            sdk_version: self.sender.sdk_version.clone(),
+            has_omissions: report.has_omissions,
+        };
+        let mut client = FailuresClient::new(Channel::clone(&self.channel));
+        let response_future = client.report_failures(with_deadline(request, self.call_ms));
+        self.await_response(self.call_ms, response_future).await.map(drop)
+    }
+
     /// Returns the nodes that serve engines, as far as this node knows them.
     ///
     /// # Errors
@@ -287,6 +304,7 @@ impl Dialer {
             address: address.to_owned(),
             call_ms: self.deadlines.call_ms,
             client: LicensingClient::new(channel.clone()),
+            channel: Arc::new(channel.clone()),
             health: HealthClient::new(channel),
             last_rejection,
             connector: self.connector.clone(),

@@ -43,6 +43,7 @@ mod client;
 mod config;
 mod connection;
 mod error;
+mod failure_reporter;
 mod guard;
 mod health;
 pub mod machine;

@@ -61,6 +61,10 @@ impl NodeConnections {
         })
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.connections.len()
+    }
+
     /// Returns the connection to a node for a request. If it is time to update the list of nodes,
     /// this function also asks that node for the list.
     pub(crate) fn connection(&mut self, now_ms: u64, node: usize) -> Option<Connection> {

@@ -23,6 +23,7 @@ use tonic::Code;
 use crate::client::ClientStatus;
 use crate::connection::{CallError, Connection};
 use crate::error::{CheckinError, CheckoutError};
+use crate::failure_reporter::FailureReporter;
 use crate::guard::{Guard, GuardRelease, GuardState, GuardStateSender, Release};
 use crate::machine::{
     CheckoutKey, CheckoutTerms, ClientMachine, ClientNotice, FlushBarrier, MAX_PENDING_CHECKOUTS,
@@ -64,6 +65,7 @@ pub(crate) struct ClientTask {
     /// Each guard gets a clone of this sender.
     release_sender: mpsc::UnboundedSender<Release>,
     in_flight_rpcs: JoinSet<RpcCompletion>,
+    failure_reporter: FailureReporter,
     /// For each RPC that may wait in a node's queue. Dropping the sender aborts the RPC.
     abort_handles: HashMap<RpcId, oneshot::Sender<Infallible>>,
     guards: HashMap<CheckoutKey, GuardEntry>,
@@ -112,6 +114,7 @@ impl ClientTask {
             releases,
             release_sender,
             in_flight_rpcs: JoinSet::new(),
+            failure_reporter: FailureReporter::default(),
             abort_handles: HashMap::new(),
             guards: HashMap::new(),
             flush_waiters: Vec::new(),
@@ -151,7 +154,8 @@ impl ClientTask {
 
     async fn next_input(&mut self, has_handles: bool) -> ClientTaskInput {
         let now_ms = self.clock.now();
-        let wake_at_ms = self.machine.next_wake();
+        let report_at_ms = self.failure_reporter.next_wake(&self.machine);
+        let wake_at_ms = self.machine.next_wake().into_iter().chain(report_at_ms).min();
         let sleep_duration = wake_at_ms.map_or(SLEEP_MAX, |at_ms| {
             Duration::from_millis(at_ms.saturating_sub(now_ms)).min(SLEEP_MAX)
         });
@@ -268,6 +272,7 @@ impl ClientTask {
         for rpc_id in self.machine.take_calls_to_abort() {
             self.abort_handles.remove(&rpc_id);
         }
+        self.failure_reporter.poll(now_ms, &mut self.machine, &mut self.nodes);
         self.complete_flushes(now_ms);
     }
 

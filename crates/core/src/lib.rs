@@ -14,6 +14,7 @@
 //! | [`vendor_sync`] | at the leader: decides when to send a report to the vendor, and what |
 //! | [`recovery`] | at the operator: how the survivors of a lost quorum continue |
 //! | [`usage`] | billed usage, each node's journal of it, and the history of units in use |
+//! | [`activity`] | what each node has seen of calls, from which the leader records the history |
 //! | [`analysis`] | read-only queries for operators: why was that denied, what if a site fails |
 //! | [`receipt`] | the authenticated token that an engine holds as proof of its checkout |
 //! | [`entitlement`] | the vendor-signed document that says what a cluster may grant |
@@ -21,6 +22,7 @@
 //! Nothing here reads a clock, generates a random number, waits, or knows a wire format. State
 //! that is replicated or simulated lives in ordered maps, so that equal inputs give equal outputs.
 
+pub mod activity;
 pub mod allocator;
 pub mod analysis;
 pub mod clocks;

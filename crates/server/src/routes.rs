@@ -32,6 +32,7 @@ use leasehold_proto::v1::dashboard_server::DashboardServer;
 use leasehold_proto::v1::diagnostics_server::DiagnosticsServer;
 use leasehold_proto::v1::engines_server::EnginesServer;
 use leasehold_proto::v1::failover_server::FailoverServer;
+use leasehold_proto::v1::failures_server::FailuresServer;
 use leasehold_proto::v1::history_server::HistoryServer;
 use leasehold_proto::v1::licensing_server::LicensingServer;
 use leasehold_proto::v1::recovery_server::RecoveryServer;
@@ -45,6 +46,7 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use tower::util::MapResponseLayer;
 use tower::{Layer, Service, ServiceBuilder};
 
+const FAILURES_SERVICE: &str = "leasehold.v1.Failures";
 const HEALTH_SERVICE: &str = "grpc.health.v1.Health";
 const REFLECTION_SERVICES: [&str; 2] =
     ["grpc.reflection.v1.ServerReflection", "grpc.reflection.v1alpha.ServerReflection"];
@@ -55,10 +57,13 @@ pub(crate) async fn serve_engines<H: Health>(
     health: HealthServer<H>,
     stop: CancellationToken,
 ) -> Result<(), BoxError> {
+    let failures =
+        FailuresServer::new(licensing.clone()).max_decoding_message_size(ENGINE_REQUEST_BYTES_MAX);
     let licensing =
         LicensingServer::new(licensing).max_decoding_message_size(ENGINE_REQUEST_BYTES_MAX);
-    let services = [LICENSING_SERVICE, HEALTH_SERVICE];
+    let services = [LICENSING_SERVICE, FAILURES_SERVICE, HEALTH_SERVICE];
     let router = Routes::new(health)
+        .add_service(failures)
         .add_service(reflection(&services).build_v1()?)
         .add_service(reflection(&services).build_v1alpha()?)
         .prepare();

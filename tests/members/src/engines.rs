@@ -15,6 +15,7 @@ use leasehold_clock::Clock;
 use leasehold_core::entitlement::{
     Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey,
 };
+use leasehold_core::grantor::EngineSlot;
 use leasehold_core::grantor::message::{
     CheckoutItem, DenialKind, EngineUsage, FeatureUnits, GrantorResponse,
 };
@@ -191,6 +192,7 @@ impl FleetEngine {
                 lines: vec![FeatureUnits { feature: parse(FEATURE), units: UNITS_PER_CHECKOUT }],
                 wait_ms: 0,
                 engine_build: None,
+                engine: EngineSlot::default(),
             };
             let client = item.client;
             let items = vec![Ok(item)];

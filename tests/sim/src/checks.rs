@@ -257,6 +257,8 @@ impl SimWorld {
                 | Command::AggregateUsage { .. }
                 | Command::CountReports { .. }
                 | Command::Reopen { .. }
+                | Command::RecordOutage(_)
+                | Command::AcknowledgeOutages { .. }
                 | Command::Cloud(_)
                 | Command::SetDay { .. },
                 _,

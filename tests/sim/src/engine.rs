@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 
+use leasehold_core::grantor::EngineSlot;
 use leasehold_core::grantor::message::{CheckoutItem, FeatureUnits};
 use leasehold_core::id::{ClientId, NodeId, PoolId, RequestId};
 use leasehold_core::limits::WAIT_MS_MAX;
@@ -254,7 +255,14 @@ impl SimWorld {
         let engine_build = self.rng.chance_per_mille(10).then_some(self.unmaintained_build);
         let request = RequestId(self.rng.bytes16());
         let client = ClientId(engine as u64);
-        let item = CheckoutItem { request, client, lines, wait_ms, engine_build };
+        let item = CheckoutItem {
+            request,
+            client,
+            lines,
+            wait_ms,
+            engine_build,
+            engine: EngineSlot::default(),
+        };
         self.start_checkout(engine, item, 0);
     }
 

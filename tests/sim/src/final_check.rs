@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 
+use leasehold_core::grantor::EngineSlot;
 use leasehold_core::grantor::message::{CheckoutItem, FeatureUnits};
 use leasehold_core::id::{ClientId, FeatureId, NodeId, RequestId};
 use leasehold_core::ledger::command::Command;
@@ -199,7 +200,14 @@ impl SimWorld {
         self.drawable_pools_at_request = self.count_drawable_pools();
         let request = RequestId(self.rng.bytes16());
         let client = ClientId::default();
-        let item = CheckoutItem { request, client, lines, wait_ms: WAIT_MS, engine_build: None };
+        let item = CheckoutItem {
+            request,
+            client,
+            lines,
+            wait_ms: WAIT_MS,
+            engine_build: None,
+            engine: EngineSlot::default(),
+        };
         self.start_checkout(prober, item, node);
         self.set_engine_wake(prober);
         let at = self.now + (WAIT_MS + 2_000) * MS;

@@ -48,6 +48,8 @@ impl SimWorld {
             | Command::AggregateUsage { .. }
             | Command::CountReports { .. }
             | Command::Reopen { .. }
+            | Command::RecordOutage(_)
+            | Command::AcknowledgeOutages { .. }
             | Command::Cloud(_) => {}
             Command::Unfreeze { allocations } => self.check_unfreeze(allocations, before),
             Command::Bootstrap(_)

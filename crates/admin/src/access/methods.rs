@@ -27,6 +27,8 @@ const REQUIRED_ROLES: &[(&str, Role)] = &[
     ("/leasehold.v1.Admin/ShowTimings", Viewer),
     ("/leasehold.v1.Admin/SetTimings", Admin),
     ("/leasehold.v1.Admin/ShowLevel", Viewer),
+    ("/leasehold.v1.Admin/ListOutages", Viewer),
+    ("/leasehold.v1.Admin/AcknowledgeOutages", Operator),
     ("/leasehold.v1.Admin/RaiseLevel", Admin),
     ("/leasehold.v1.Audit/ListAudit", Viewer),
     // The `Cloud` service manages the cluster's connection to the vendor.

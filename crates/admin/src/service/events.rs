@@ -111,6 +111,13 @@ fn kind_and_text(kind: &EventKind) -> KindAndText {
         EventKind::Leaderless { for_ms } => leaderless(*for_ms),
         EventKind::Recovered { mode, lost } => recovered(*mode, lost),
         EventKind::Reopened => ("cluster.reopened", "nodes may grant licenses again".to_owned()),
+        EventKind::OutageEnded { number, for_s } => (
+            "outage.ended",
+            format!("outage {number}: no node could grant a license for {for_s} s"),
+        ),
+        EventKind::OutagesAcknowledged { up_to } => {
+            ("outage.acknowledged", format!("the outages up to number {up_to} are acknowledged"))
+        }
         EventKind::UsageFull => ("usage.full", "a usage total has reached its limit".to_owned()),
         EventKind::EntrySkipped { index } => {
             ("log.skipped", format!("ALARM: operators made the nodes skip log entry {index}"))

@@ -10,6 +10,7 @@
 //! checked before a request gets here, in [`access`](crate::access).
 
 pub mod audit;
+pub(crate) mod callers;
 pub(crate) mod clocks;
 pub mod cloud;
 pub mod dashboard;
@@ -329,6 +330,22 @@ impl Admin for AdminService {
         wait_until_applied(&self.context.consensus, is_applied).await;
         let warnings = timings::restore_warning(timings).into_iter().collect();
         Ok(Response::new(v1::SetTimingsResponse { warnings }))
+    }
+
+    async fn list_outages(
+        &self,
+        _request: Request<v1::ListOutagesRequest>,
+    ) -> Result<Response<v1::ListOutagesResponse>, Status> {
+        Ok(Response::new(
+            self.context.consensus.read(|replica| callers::list_outages(&replica.ledger)),
+        ))
+    }
+
+    async fn acknowledge_outages(
+        &self,
+        request: Request<v1::AcknowledgeOutagesRequest>,
+    ) -> Result<Response<v1::AcknowledgeOutagesResponse>, Status> {
+        callers::acknowledge_outages(&self.context, &request).await.map(Response::new)
     }
 
     async fn show_level(

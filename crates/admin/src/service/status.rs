@@ -27,6 +27,8 @@ use leasehold_core::ledger::{
     Ledger, NodeRecord, NotServedReason, PoolTotals, Replica, SetRecord, SetState,
 };
 use leasehold_core::time::Moment;
+use leasehold_core::usage::history::CallerHealth;
+use leasehold_node::actors::history::cluster_time_s;
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::actors::time_of_day_ms;
 use leasehold_node::certificates::Certificates;
@@ -37,6 +39,7 @@ use leasehold_node::purpose::Purpose;
 use leasehold_proto::v1::{self, WarningKind};
 use leasehold_storage::MembershipState;
 
+use crate::service::callers::caller_status;
 use crate::service::timings::wire_timings;
 use crate::service::warnings::Warning;
 use crate::service::{clocks, fault_tolerance, placement, recovery, warnings};
@@ -65,6 +68,9 @@ pub(crate) struct StatusSources {
     /// This node's failing dependencies. They are separate from `reports`, because a node without a
     /// lease has no report.
     failing_dependencies: DependencyFailures,
+    caller_health: Option<CallerHealth>,
+    /// The cluster's time of day.
+    unix_s: u64,
 }
 
 impl StatusSources {
@@ -102,6 +108,8 @@ impl StatusSources {
             entries_behind,
             isolated_until,
             failing_dependencies,
+            caller_health: context.history.caller_health(),
+            unix_s: cluster_time_s(context),
         }
     }
 
@@ -126,6 +134,8 @@ impl StatusSources {
             entries_behind,
             isolated_until: None,
             failing_dependencies: DependencyFailures::new(),
+            caller_health: None,
+            unix_s: 0,
         }
     }
 }
@@ -193,6 +203,7 @@ pub(crate) fn status_from_replica(
         is_development: sources.purpose == Purpose::Development,
         counted_by_cluster_id: bytes::Bytes::new(),
         waiting_for: String::new(),
+        callers: Some(caller_status(ledger, sources.caller_health.as_ref(), sources.unix_s)),
         standing: wire_membership_state(membership_state).into(),
         standing_cluster_id: membership_state
             .cluster()
@@ -428,6 +439,8 @@ fn pool_statuses(
     // would count the use at silent nodes as free, so the reported free units are summed instead.
     let reported_free =
         (!live.is_complete).then(|| sum_by_key(pool_uses, |pool_use| pool_use.free));
+    let held_back =
+        sum_by_key(live_reports.clone().flat_map(|report| &report.held_back), |units| *units);
     let waiting = sum_by_key(live_reports.flat_map(|report| &report.waiting), |units| *units);
     let denied = sum_by_key(all_reports.clone().flat_map(|report| &report.denied), |times| *times);
     // Overrun is the time for which clients kept working after a checkout had expired.
@@ -440,7 +453,10 @@ fn pool_statuses(
         let set = ledger.sets().get(&pool.spec.set);
         let not_granting = not_granting_reason(ledger.sets().check_grantable(&pool.spec));
         let for_this_pool = |sums: &HashMap<&PoolId, u64>| sums.get(id).copied().unwrap_or(0);
-        let in_use = for_this_pool(&in_use);
+        // A report is up to a second older than the ledger, so it may count units that the node has
+        // returned since.
+        let in_use = for_this_pool(&in_use).min(allocated);
+        let held_back = for_this_pool(&held_back).min(allocated - in_use);
         let overrun_ms = for_this_pool(&overrun_ms);
         let usable_at = ledger.sites().map(|(site, _)| site);
         let usable_at = usable_at.filter(|site| ledger.sets().check_draw(&pool.spec, site).is_ok());
@@ -453,12 +469,11 @@ fn pool_statuses(
             reserve,
             lent: allocated,
             frozen: frozen.get(),
-            // A report is up to a second older than the ledger, so it may count units that the node
-            // has returned since.
-            in_use: in_use.min(allocated),
+            in_use,
+            held_back,
             free_at_nodes: reported_free
                 .as_ref()
-                .map_or(allocated.saturating_sub(in_use), for_this_pool),
+                .map_or(allocated - in_use - held_back, for_this_pool),
             waiting: waiting.get(feature).copied().unwrap_or(0),
             denied: denied.get(feature).copied().unwrap_or(0),
             overrun_ms,

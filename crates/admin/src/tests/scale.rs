@@ -7,7 +7,7 @@
 
 #![allow(clippy::print_stdout)] // Figures for people.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -17,13 +17,17 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use leasehold_actor::CancellationToken;
 use leasehold_consensus::{Backup, BackupHeader};
+use leasehold_core::activity::{
+    Activity, ActivityCursor, ActivityPage, ActivityRequest, ActivitySnapshot, NodeStanding,
+};
 use leasehold_core::entitlement::{Date, FeatureLine, LicenseSet, SetKind};
 use leasehold_core::grantor::message::{GrantorReport, PoolUse};
-use leasehold_core::id::{Incarnation, NodeId};
+use leasehold_core::id::{Incarnation, NodeId, ProcessId};
 use leasehold_core::ledger::command::{AllocationAction, Command, OperatorOrder};
 use leasehold_core::ledger::{Ledger, RecoveryEdit, RecoveryMode, Replica};
+use leasehold_core::time::{Moment, Now};
 use leasehold_core::units::Units;
-use leasehold_core::usage::history::{ClusterRoster, HistoryRecorder, LatestNodeReport};
+use leasehold_core::usage::history::{ClusterRoster, HistoryRecorder, MinuteRecord};
 use leasehold_core::usage::{CounterValues, Segment, Series, UsageCounter, UsageCounts};
 use leasehold_dashboard::{AdminServices, DashboardBackend, SessionStore};
 use leasehold_local_cluster::rng::SeededRng;
@@ -201,50 +205,74 @@ fn large_ledger() -> Ledger {
 /// Records a day with few calls at night. Returns the last reports.
 fn record_a_day(archive: &mut HistoryArchive, ledger: &Ledger) -> NodeReports {
     let roster = ClusterRoster::from_ledger(ledger);
-    let mut recorder = HistoryRecorder::default();
+    let at = |second: u64| Now {
+        steady: Moment(second * 1_000),
+        wall_ms: (second * 1_000).cast_signed(),
+    };
+    let mut recorder = HistoryRecorder::resume(MinuteRecord::default(), at(DAY_START_S));
     let mut rng = SeededRng::new(7);
     let report = |epoch| AgedReport { epoch, age_ms: 0, report: GrantorReport::default() };
     let mut reports: NodeReports =
         ledger.leases().map(|(node, lease)| (node, report(lease.epoch))).collect();
-    let mut sampling = Duration::ZERO;
+    let mut recording = Duration::ZERO;
     let mut storing = Duration::ZERO;
     for half_minute in 0..=2 * 1_440 {
         let is_day = (8..20).contains(&(half_minute / 120));
-        for aged in reports.values_mut() {
-            let pool_uses = (1..).zip(ledger.pools().keys()).map(|(rank, pool)| {
-                // Popularity follows Zipf's law: the first feature has 200 calls per node by day,
-                // the second 100, and so on.
-                let mean_milli_calls = if is_day { 200_000 } else { 20_000 } / rank;
-                let in_use = in_use_after_half_a_minute(
-                    &mut rng,
-                    aged.report.pools.get_or_default(*pool).in_use,
-                    mean_milli_calls,
-                );
-                (*pool, PoolUse { in_use, free: 0 })
-            });
-            aged.report.pools = pool_uses.collect();
+        let now = at(DAY_START_S + 30 * (half_minute + 1));
+        for (node, request) in recorder.requests(now, &roster) {
+            let report = &mut reports.get_mut(&node).unwrap().report;
+            let entries = change_use(report, ledger, is_day, &mut rng);
+            recorder.add_page(node, page(&request, entries, now), now.steady.0..now.steady.0);
         }
-        let used = reports.iter().map(|(id, aged)| {
-            (*id, LatestNodeReport { report: &aged.report, epoch: aged.epoch, age_ms: 0 })
-        });
         let began = thread_cpu_time();
-        let finished_minute =
-            recorder.sample(DAY_START_S + 30 * half_minute, &roster, &used.collect());
-        sampling += thread_cpu_time() - began;
-        if let Some(mut minute) = finished_minute {
-            // The leader takes 30 samples a minute, and not two, so the stored sums are 15 times as
-            // large.
-            minute.record.coverage_s.values_mut().for_each(|covered_s| *covered_s *= 15);
-            let used = minute.record.used.values_mut().flat_map(BTreeMap::values_mut);
-            used.for_each(|used| used.unit_s *= 15);
-            let began = thread_cpu_time();
-            archive.store_minute(&minute).unwrap();
-            storing += thread_cpu_time() - began;
-        }
+        let finished_minutes = recorder.advance(now, &roster, &BTreeMap::new(), &BTreeSet::new());
+        recording += thread_cpu_time() - began;
+        let began = thread_cpu_time();
+        finished_minutes.iter().for_each(|minute| archive.store_minute(minute).unwrap());
+        storing += thread_cpu_time() - began;
     }
-    println!("the leader takes {:?} for each sample", sampling / (2 * 1_440));
+    println!("the leader takes {:?} to record a second", recording / 86_400);
     println!("a node takes {:?} to keep a minute", storing / 1_440);
     reports
+}
+
+/// Simulates 30 s of calls at one node, and returns the changes.
+fn change_use(
+    report: &mut GrantorReport,
+    ledger: &Ledger,
+    is_day: bool,
+    rng: &mut SeededRng,
+) -> Vec<Activity> {
+    let mut changes = Vec::new();
+    let pool_uses = (1..).zip(ledger.pools().keys()).map(|(rank, pool)| {
+        // Popularity follows Zipf's law: the first feature has 200 calls per node by day, the second
+        // 100, and so on.
+        let mean_milli_calls = if is_day { 200_000 } else { 20_000 } / rank;
+        let before = report.pools.get_or_default(*pool).in_use;
+        let in_use = in_use_after_half_a_minute(rng, before, mean_milli_calls);
+        changes
+            .extend((in_use != before).then_some(Activity::InUse { pool: *pool, units: in_use }));
+        (*pool, PoolUse { in_use, free: 0 })
+    });
+    report.pools = pool_uses.collect();
+    changes
+}
+
+/// A page whose entries are spread over the last 30 s.
+fn page(request: &ActivityRequest, entries: Vec<Activity>, now: Now) -> ActivityPage {
+    let standing = NodeStanding { is_serving: true, is_leased: true };
+    let count = entries.len() as u64;
+    let times_ms = (0..).map(|index| now.steady.0 - 30_000 + 30_000 * index / count.max(1));
+    ActivityPage {
+        first: request.cursor.unwrap_or(ActivityCursor { process: ProcessId::default(), next: 0 }),
+        snapshot: request
+            .needs_snapshot
+            .then(|| ActivitySnapshot { standing, ..Default::default() }),
+        entries: times_ms.zip(entries).collect(),
+        complete_until_ms: now.steady.0,
+        read_at_ms: now.steady.0,
+        process_started_ms: 0,
+    }
 }
 
 /// Simulates 30 s of calls, which last three minutes on average. `mean_milli_calls` is the average
@@ -281,8 +309,7 @@ impl SimulatedFollower {
         };
         let wanted = vec![v1::WantedUnits { feature: FEATURE.to_owned(), units: 1 }];
         let denied = v1::DeniedCheckout { client, wanted, node_id: 1, ..Default::default() };
-        let denials =
-            v1::ListDenialsResponse { denials: vec![denied; 100], silent_nodes: Vec::new() };
+        let denials = v1::ListDenialsResponse { denials: vec![denied; 100], ..Default::default() };
         let text = "node 17 at site b has opened a lease with epoch 4711".to_owned();
         let event = v1::Event {
             text: text.clone(),

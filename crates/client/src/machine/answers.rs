@@ -57,6 +57,7 @@ impl ClientMachine {
         let rpc = CompletedRpc { id: rpc_id, node, sent_ms };
         match result {
             Ok(answers) => {
+                self.failures.last_answering_node = node;
                 let is_ping = link.detector.on_answer(now_ms, rpc_id, sent_ms);
                 // A node that fails requests may still answer pings, so these only end a silence.
                 if (!is_ping || self.router.is_silent(node)) && self.router.on_success(node) {
@@ -220,8 +221,7 @@ impl ClientMachine {
         }
         session.set_next_attempt(now_ms + pause_ms);
         match &mut session.stage {
-            // The caller is willing to wait longer than the node has let it. The id stays, so that
-            // nodes see one caller.
+            // The caller is willing to wait longer than the node has let it.
             SessionStage::Asking(asking)
                 if denial.reason == v1::Reason::Exhausted
                     && asking.wait_left_ms(now_ms, &session.terms) >= WAIT_LEFT_MS_MIN =>
@@ -234,15 +234,10 @@ impl ClientMachine {
             SessionStage::Asking(_) if verdict == CheckoutVerdict::DeniedEverywhere => {
                 self.fail_checkout(key, CheckoutError::Denied(denial));
             }
-            // A retry needs a new request id, because the old one would get the same denial.
-            SessionStage::Asking(asking) => {
-                asking.request_id = request_id;
-                asking.last_denial = Some(denial);
-            }
+            SessionStage::Asking(asking) => asking.last_denial = Some(denial),
             SessionStage::Lapsed(lapsed) => {
-                // If no unit was free, keep the id. Nodes then see the retries as one waiting
-                // caller, and not as additional demand.
-                if denial.reason != v1::Reason::Exhausted {
+                // Otherwise the id stays, so that nodes don't take the retries for new callers.
+                if denial.reason == v1::Reason::RequestReused {
                     lapsed.request_id = request_id;
                 }
                 let since_ms = lapsed.since_ms;
@@ -282,6 +277,7 @@ impl ClientMachine {
             next_try_ms: renewal_time_ms(sent_ms, valid_until_ms),
             planned_move: None,
             has_sent_renewal: false,
+            last_denial: v1::Reason::Unspecified,
         });
         session.denied_until.clear();
         if !session.is_checkin_deferred {
@@ -343,6 +339,7 @@ impl ClientMachine {
                     held.planned_move = None;
                 }
                 held.last_success_sent_ms = rpc.sent_ms;
+                held.last_denial = v1::Reason::Unspecified;
                 held.valid_until_ms = held.valid_until_ms.max(renewed_until_ms);
                 held.next_try_ms = renewal_time_ms(rpc.sent_ms, held.valid_until_ms);
                 session.denied_until.clear();
@@ -402,6 +399,7 @@ impl ClientMachine {
             self.reschedule(key);
             return;
         }
+        held.last_denial = denial.reason;
         match verdict::for_renewal(denial.reason) {
             // The guard is gone, so `on_renew_answer` starts the check-in next.
             RenewVerdict::CheckoutEnded if is_checkin_deferred => {}

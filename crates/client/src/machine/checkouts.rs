@@ -29,8 +29,10 @@ const ABORT_AGE_MS_MIN: u64 = 500;
 impl ClientMachine {
     /// Sends an attempt of a session's first checkout, or fails the checkout after its deadline.
     pub(super) fn send_checkout(&mut self, now_ms: u64, key: CheckoutKey) {
-        let Some(asking) = self.asking_stage(key) else { return };
+        let Some(session) = self.sessions.get_mut(&key) else { return };
+        let SessionStage::Asking(asking) = &mut session.stage else { return };
         if asking.deadline_ms <= now_ms {
+            self.failures.add_given_up(now_ms, asking, &session.terms.lines);
             let error = match asking.last_denial.take() {
                 Some(denial) => CheckoutError::Denied(denial),
                 None => CheckoutError::Unavailable {
@@ -141,6 +143,14 @@ impl ClientMachine {
     pub fn cancel(&mut self, key: CheckoutKey) {
         let Some(session) = self.sessions.get(&key) else { return };
         let SessionStage::Asking(asking) = &session.stage else { return };
+        // A caller that hangs up while the nodes fail it has gone without a license.
+        if asking.last_denial.is_some() || asking.last_failure.is_some() {
+            self.failures.add_given_up(
+                asking.next_try_ms.min(asking.deadline_ms),
+                asking,
+                &session.terms.lines,
+            );
+        }
         let hedge_rpc = match asking.hedge {
             Hedge::InFlight(rpc) => Some(rpc),
             Hedge::NotSent | Hedge::Ended => None,

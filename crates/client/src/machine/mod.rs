@@ -28,6 +28,7 @@
 //! | `verdict.rs` | the retry policy for each denial reason |
 //! | `moves.rs` | failback of running checkouts to a better node |
 //! | `reports.rs`, `flush.rs` | usage reports for billing, and the wait for them |
+//! | `failures.rs` | given-up checkouts and lapses, for operators |
 //!
 //! Invariants:
 //! * A license is valid only in `Held` and before its `valid_until_ms`.
@@ -37,6 +38,7 @@
 
 mod answers;
 mod checkouts;
+mod failures;
 mod flush;
 mod hedging;
 mod moves;
@@ -51,6 +53,8 @@ mod verdict;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use failures::FailureOutbox;
+pub use failures::FailureReport;
 pub(crate) use flush::FlushBarrier;
 use leasehold_proto::v1;
 pub use reports::ReportAnswer;
@@ -168,6 +172,7 @@ pub struct ClientMachine {
     /// Request ids count up from a random 128-bit number, so that no two engines use the same id.
     next_request_id: u128,
     reports: ReportOutbox,
+    failures: FailureOutbox,
     /// RPCs that the driver has not taken yet.
     outgoing_rpcs: Vec<OutgoingRpc>,
     /// Notices that the driver has not taken yet.
@@ -220,6 +225,7 @@ impl ClientMachine {
             next_health_check_ms: 0,
             next_request_id: first_request_id,
             reports: ReportOutbox::default(),
+            failures: FailureOutbox::default(),
             outgoing_rpcs: Vec::new(),
             notices: Vec::new(),
         }
@@ -271,6 +277,7 @@ impl ClientMachine {
             && now_ms >= held.valid_until_ms
         {
             session.overrun_ms += now_ms - held.valid_until_ms;
+            self.failures.add_lapse(held.valid_until_ms, &held.receipt, [0; 16], held.last_denial);
         }
         if let SessionStage::Lapsed(lapsed) = &session.stage {
             session.overrun_ms += now_ms.saturating_sub(lapsed.since_ms);
@@ -381,6 +388,10 @@ impl ClientMachine {
         let SessionStage::Held(held) = &mut session.stage else { return };
         let receipt = std::mem::take(&mut held.receipt);
         let node = held.node;
+        // A call that has ended by now has lost nothing.
+        if !session.is_checkin_deferred {
+            self.failures.add_lapse(since_ms, &receipt, request_id, held.last_denial);
+        }
         // If usage travels in separate `Report` RPCs, queue what was used under this receipt.
         if session.has_numbered_reports {
             self.reports.add_session_usage(&receipt, session);

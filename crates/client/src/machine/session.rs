@@ -13,7 +13,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use leasehold_proto::v1::{CheckoutLine, FeatureUsage};
+use leasehold_proto::v1::{CheckoutLine, FeatureUsage, Reason};
 
 use super::RpcId;
 use super::moves::PlannedMove;
@@ -79,7 +79,7 @@ pub(super) enum SessionStage {
 /// The engine waits for the guard's first license.
 #[derive(Debug)]
 pub(super) struct AskingStage {
-    /// The idempotency key of the checkout. It stays the same if an attempt gets no answer.
+    /// The idempotency key of the checkout. All attempts have it, so nodes see one caller.
     pub(super) request_id: [u8; 16],
     pub(super) started_ms: u64,
     /// When the client stops retrying and fails the checkout.
@@ -114,6 +114,8 @@ pub(super) struct HeldStage {
     /// When to transfer the checkout to a node that the client prefers, if that is planned.
     pub(super) planned_move: Option<PlannedMove>,
     pub(super) has_sent_renewal: bool,
+    /// Why the current renewal was last denied. `Unspecified`: it was not.
+    pub(super) last_denial: Reason,
 }
 
 /// The license has expired, and the guard still exists. The client tries to get a new license.

@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 use leasehold_types::certificate::CertificateExpiry;
 use serde::{Deserialize, Serialize};
 
+use super::EngineSlot;
 pub use super::queue::denial::{Denial, DenialKind, InvalidRequestField};
 pub use super::use_by_pool::{PoolUse, UseByPool};
 use crate::entitlement::Date;
@@ -39,6 +40,8 @@ pub struct CheckoutItem {
     /// The idempotency key: a retry with the same id gets the same grant.
     pub request: RequestId,
     pub client: ClientId,
+    /// The process that asks, for operators.
+    pub engine: EngineSlot,
     /// One entry for each requested feature.
     pub lines: Vec<FeatureUnits>,
     /// How long the engine is willing to wait for units. 0: it expects an answer at once.
@@ -49,7 +52,7 @@ pub struct CheckoutItem {
 }
 
 /// One line of a request: a number of units of one feature.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct FeatureUnits {
     pub feature: FeatureId,
     pub units: u64,
@@ -154,10 +157,12 @@ pub struct GrantorReport {
     /// Denials since the node's process started, by feature.
     #[serde(default)]
     pub denied: BTreeMap<FeatureId, u64>,
-    /// Phone calls that went without a license: their checkout was denied, and no retry succeeded
-    /// soon after. Counted by feature, since the node's process started.
+    /// Only nodes of release 0.2.0 count their unserved callers here, and only its leaders read them.
     #[serde(rename = "went_without", default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unserved_callers: BTreeMap<FeatureId, u64>,
+    /// Units that are neither in use nor free, because an old receipt may still name them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub held_back: BTreeMap<PoolId, u64>,
     /// Milliseconds of overrun (work without a valid checkout) since the node's process started, by
     /// pool.
     #[serde(default)]

@@ -79,7 +79,6 @@ impl Grantor {
     pub(crate) fn register_feature_counters(&mut self, catalog: &Catalog) {
         for pool in catalog.pools.values() {
             self.counters.features.entry(pool.feature.clone()).or_default();
-            self.denials.register_feature(&pool.feature);
         }
     }
 

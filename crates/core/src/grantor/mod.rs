@@ -26,7 +26,7 @@
 //! | `calls::hand_over` | which checkouts leave for other nodes |
 //! | `calls::merging` | when the units of a checkout that moved here join the node's own |
 //! | `queue::{wait_queue, denial}` | which request is next; when and why one is denied |
-//! | `queue::denial_log`, `calls::holders`, `dry_run` | what operators see of requests |
+//! | `observer`, `engines`, `calls::holders`, `dry_run` | what operators see of calls |
 //! | `lease::{renewal, local_lease}` | when the lease is opened and renewed, and when it ends |
 //! | `lease::granting_right` | which units may be granted at this moment |
 //! | `lease::freshness` | whether the catalog is recent enough for a final denial |
@@ -41,10 +41,12 @@
 
 mod calls;
 mod dry_run;
+mod engines;
 mod invariant;
 mod lease;
 pub mod message;
 mod metering;
+mod observer;
 mod queue;
 mod status;
 #[cfg(test)]
@@ -61,6 +63,8 @@ use calls::hand_over::OutgoingMoves;
 pub use calls::holders::{CheckoutPage, RunningCheckout};
 use calls::merging::MergeSchedule;
 pub use dry_run::{DryRun, DryRunVerdict, SetDryRun, SetUnavailableReason};
+use engines::EngineTable;
+pub use engines::{Bearer, EngineKey, EngineProcess, EngineSlot};
 pub use invariant::GrantorInvariantError;
 use lease::catalog::CatalogCache;
 use lease::renewal::LeaseRenewer;
@@ -70,14 +74,14 @@ use message::{
     ResponseTicket,
 };
 use metering::{CheckinDeduplicator, UsageMeter};
-use queue::denial_log::DenialLog;
-pub use queue::denial_log::{CallerOutcome, DeniedCheckout};
+pub use observer::ReportedFailure;
 use queue::wait_queue::WaitQueue;
 pub use status::{FeatureCounters, GrantorCounters, GrantorStatus};
 use units::headroom::HeadroomState;
 use units::operation_queue::OperationQueue;
 use units::pool_balance::PoolBalances;
 
+use crate::activity::{ActivityLog, RecentCalls};
 use crate::id::{CheckoutId, ClientId, NodeId, SiteName};
 use crate::ledger::Catalog;
 use crate::receipt::{Receipt, ReceiptKey, ReceiptLines};
@@ -113,7 +117,9 @@ pub struct Grantor {
     /// The checkout table of the previous lease, until [`Grantor::take_discarded`] takes it.
     discarded_checkouts: Option<CheckoutTable>,
     queue: WaitQueue,
-    denials: DenialLog,
+    engines: EngineTable,
+    activity: ActivityLog,
+    recent_calls: RecentCalls,
     /// Checkouts that are moving here from other nodes, because their engines have switched nodes.
     moves: CheckoutMoves,
     outgoing_moves: OutgoingMoves,
@@ -144,7 +150,9 @@ impl Grantor {
             checkouts: CheckoutTable::default(),
             discarded_checkouts: None,
             queue: WaitQueue::default(),
-            denials: DenialLog::default(),
+            engines: EngineTable::default(),
+            activity: ActivityLog::default(),
+            recent_calls: RecentCalls::default(),
             moves: CheckoutMoves::default(),
             outgoing_moves: OutgoingMoves::default(),
             merges: MergeSchedule::default(),
@@ -213,7 +221,7 @@ impl Grantor {
     /// still renewed.
     pub fn drain(&mut self, now: Now) {
         self.is_draining = true;
-        self.deny_all_waiters(now.steady, DenialKind::Draining);
+        self.deny_all_waiters(now, DenialKind::Draining);
         self.on_tick(now);
     }
 
@@ -243,7 +251,7 @@ impl Grantor {
     /// lease, and sends the next operation to the allocator.
     pub fn on_tick(&mut self, now: Now) {
         self.peaks.rotate_windows(now.steady);
-        self.resolve_timed_out_callers(now.steady);
+        self.observe_standing(now);
         self.expire_checkouts(now);
         // Checkouts that have switched to other units kept their old ones until the old receipts
         // expired.

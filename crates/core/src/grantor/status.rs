@@ -65,7 +65,7 @@ pub struct GrantorStatus {
     /// Checkouts that are moving here, because their engines renewed or checked in at this node.
     pub moves: usize,
     /// How many *lines* (a checkout's units of one pool) were replaced with units of another
-    /// license set. The old units stay in use until every receipt (an engine's proof of a checkout)
+    /// license set. The old units are held back until every receipt (an engine's proof of a checkout)
     /// that names them has expired.
     pub replaced_lines: usize,
     /// Another process of this node has a lease. This process waits until that lease has ended.

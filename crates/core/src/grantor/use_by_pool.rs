@@ -11,6 +11,7 @@ use crate::id::PoolId;
 /// A node's units of one pool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolUse {
+    /// Units in running calls. Older software includes the units that it only holds back.
     pub in_use: u64,
     pub free: u64,
 }

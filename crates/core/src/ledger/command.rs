@@ -20,6 +20,7 @@ use super::cloud::command::CloudCommand;
 pub use super::outcome::{ActionOutcome, ActionRefusal, CommandOutcome, CommandRefusal};
 use super::record::digest::Checkpoint;
 use super::record::level::Level;
+use super::record::outages::ServiceOutage;
 use super::sites::placement::Placement;
 use crate::entitlement::Date;
 use crate::id::{
@@ -182,6 +183,10 @@ pub enum Command {
     /// Lets nodes open leases again after a rebuild, because every checkout from before it must
     /// have ended. `closure` is the number of the [`Closure`](super::Closure).
     Reopen { closure: u64 },
+    /// Stores a time in which no node could grant a license, unless it overlaps a stored one.
+    RecordOutage(ServiceOutage),
+    /// An operator has seen the outages up to the one with this number.
+    AcknowledgeOutages { up_to: u64 },
 }
 
 /// Who may ask the leader to commit a command.
@@ -244,7 +249,8 @@ impl Command {
             | Self::StandDown { .. }
             | Self::DrainSite { .. }
             | Self::ResumeSite { .. } => (1, AnyNode, true),
-            Self::Reopen { .. } => (3, Leader, false),
+            Self::Reopen { .. } | Self::RecordOutage(_) => (3, Leader, false),
+            Self::AcknowledgeOutages { .. } => (3, AnyNode, true),
             Self::RaiseLevel { .. } => (1, AnyNode, false),
             Self::CloseLease { node, .. } => (1, Node(*node), false),
             Self::AggregateUsage { node, segment } => {

@@ -55,8 +55,10 @@ pub use record::digest::Checkpoint;
 pub use record::divergence::{Divergence, DivergenceDetector};
 pub use record::event;
 use record::event::{EventKind, EventLog, OperatorOverride};
-use record::level::is_default;
+pub(crate) use record::level::is_default;
 pub use record::level::{Level, SupportedLevels, UnsupportedLevel};
+use record::outages::OutageLog;
+pub use record::outages::{OUTAGES_LEVEL, RecordedOutage, ServiceOutage};
 pub use record::report_dedup::ReportDeduplicator;
 pub use record::usage::{AggregatedUsage, SeriesUsageTotals};
 pub use replica::{AppliedTimes, Replica};
@@ -139,6 +141,8 @@ pub struct Ledger {
     events: EventLog,
     #[serde(default, skip_serializing_if = "is_default")]
     recovery: RecoveryState,
+    #[serde(default, skip_serializing_if = "is_default")]
+    outages: OutageLog,
 }
 
 /// A node that was admitted to the cluster. A removed node stays in the ledger, so that its id is
@@ -341,6 +345,8 @@ impl Ledger {
             Command::CountReports { node, reports } => self.count_reports(*node, reports)?,
             Command::Cloud(command) => self.apply_cloud(command).map_err(CommandRefusal::Cloud)?,
             Command::Reopen { closure } => self.reopen(*closure),
+            Command::RecordOutage(outage) => self.record_outage(*outage),
+            Command::AcknowledgeOutages { up_to } => self.acknowledge_outages(*up_to),
         }
         Ok(CommandOutcome::Done)
     }

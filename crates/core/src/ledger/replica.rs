@@ -246,6 +246,8 @@ impl AppliedTimes {
             | Command::AggregateUsage { .. }
             | Command::CountReports { .. }
             | Command::Reopen { .. }
+            | Command::RecordOutage(_)
+            | Command::AcknowledgeOutages { .. }
             | Command::Cloud(_) => {}
         }
     }

@@ -14,6 +14,7 @@ use leasehold_core::allocator::message::{AllocatorEffect, HeartbeatRequest, Open
 use leasehold_core::entitlement::{
     Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey,
 };
+use leasehold_core::grantor::EngineSlot;
 use leasehold_core::grantor::message::{
     CheckoutItem, EngineUsage, FeatureUnits, GrantorEffect, GrantorResponse, PeerRequest,
     PeerRequestKey, PeerResponse, ResponseTicket,
@@ -392,6 +393,7 @@ impl MeasuredCluster {
             lines: features.iter().map(line).collect(),
             wait_ms: 5_000,
             engine_build: None,
+            engine: EngineSlot::default(),
         };
         self.with_grantor(NodeId(node), |grantor, now| grantor.handle_checkout(now, item, ticket));
         ticket

@@ -18,6 +18,7 @@ use leasehold_core::allocator::message::{AllocatorEffect, HeartbeatRequest};
 use leasehold_core::entitlement::{
     Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey,
 };
+use leasehold_core::grantor::EngineSlot;
 use leasehold_core::grantor::message::{
     AllocationRequest, AllocationResult, CheckoutItem, EngineUsage, FeatureUnits, GrantorEffect,
     GrantorReport, GrantorResponse, HeartbeatAck, LedgerOperation, OpenLeaseOutcome,
@@ -267,6 +268,7 @@ impl CostWorld {
             lines: features.iter().map(line).collect(),
             wait_ms: 60_000,
             engine_build: None,
+            engine: EngineSlot::default(),
         }
     }
 

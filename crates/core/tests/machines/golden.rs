@@ -30,7 +30,7 @@ use leasehold_core::ledger::command::{
 };
 use leasehold_core::ledger::{
     AwayPolicy, Catalog, FailoverMode, HomeSetting, Ledger, Level, NodeView, Placement,
-    RecoveryEdit, RecoveryMode, SupportedLevels,
+    RecoveryEdit, RecoveryMode, ServiceOutage, SupportedLevels,
 };
 use leasehold_core::time::Timings;
 use leasehold_core::units::Units;
@@ -383,6 +383,10 @@ fn history_of_level_3() -> Vec<Command> {
     let mut commands = history_of_level_2();
     let closure = commands.len() as u64 + 2;
     commands.extend([Command::Reopen { closure }, Command::Reopen { closure }]);
+    for from_s in [1_795_608_000, 1_795_609_000] {
+        commands.push(Command::RecordOutage(ServiceOutage { from_s, until_s: from_s + 62 }));
+    }
+    commands.push(Command::AcknowledgeOutages { up_to: 1 });
     commands
 }
 

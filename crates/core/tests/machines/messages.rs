@@ -17,7 +17,7 @@ use leasehold_core::id::{AllocationId, Epoch, NodeId, PoolId, ProcessId};
 use leasehold_core::ledger::command::{ActionOutcome, AllocationAction};
 use leasehold_core::ledger::{Checkpoint, Ledger, NodeView};
 use leasehold_core::units::Units;
-use leasehold_core::usage::history::{MinuteRecord, UseRecord, UsedUnits};
+use leasehold_core::usage::history::{CallerCoverage, MinuteRecord, UseRecord, UsedUnits};
 use leasehold_core::usage::journal::Journal;
 use leasehold_types::certificate::CertificateExpiry;
 use serde::Serialize;
@@ -114,8 +114,9 @@ fn usage_and_history_keep_their_bytes() {
     assert_golden("usage-answer", &Journal::new(NodeId(1), 2));
 
     let site = Some("east".parse().unwrap());
-    let used = UsedUnits { unit_s: 1, peak: 2, waiting: 3, unlicensed_callers: 4 };
+    let used = UsedUnits { unit_s: 1, peak: 2, waiting: 3, unlicensed_callers: 4, lost_calls: 0 };
     let record = UseRecord {
+        callers: CallerCoverage::default(),
         coverage_s: [(site.clone(), 60)].into(),
         used: [("cpa".parse().unwrap(), [(site, used)].into())].into(),
     };
@@ -149,6 +150,8 @@ fn full_report() -> GrantorReport {
         running: 6,
         denied: by_feature(7),
         unserved_callers: by_feature(8),
+        // The released bytes lack this field.
+        held_back: [].into(),
         overrun_ms: [(PoolId(1), 9)].into(),
         clock: WallClockReport { ms: 10, jumped_ms: -11 },
         peaks: [(PoolId(1), 12)].into(),

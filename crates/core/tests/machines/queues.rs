@@ -9,6 +9,7 @@
 
 use std::collections::BTreeMap;
 
+use leasehold_core::grantor::EngineSlot;
 use leasehold_core::grantor::Grantor;
 use leasehold_core::grantor::message::{
     CheckoutItem, DenialKind, EngineUsage, FeatureUnits, GrantorResponse, ResponseTicket,
@@ -316,6 +317,7 @@ fn checkout_item(ticket: ResponseTicket, call: &PlannedCall) -> CheckoutItem {
         lines: call.features.iter().map(line).collect(),
         wait_ms: call.wait_ms,
         engine_build: None,
+        engine: EngineSlot::default(),
     }
 }
 

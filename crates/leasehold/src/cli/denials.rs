@@ -74,7 +74,7 @@ pub(super) async fn run(options: &DenialsOptions, output: Output) -> Result<(), 
     let feature = feature.clone().unwrap_or_default();
     let request = v1::ListDenialsRequest { feature, limit: *limit };
     let response = target.call(target.engines().list_denials(request)).await?;
-    let v1::ListDenialsResponse { denials, silent_nodes } = response;
+    let v1::ListDenialsResponse { denials, silent_nodes, .. } = response;
     warn_of_silent_nodes(&silent_nodes, "their denials are");
     let denials = denials.into_iter().map(DenialRow::from).collect();
     output.print(&DenialsOutput { denials, silent_nodes }, DenialsOutput::text)

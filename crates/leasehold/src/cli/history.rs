@@ -361,6 +361,7 @@ mod tests {
             site: site.to_owned(),
             known_s,
             used,
+            ..v1::HistoryRow::default()
         };
         let used = v1::HistoryUse {
             unit_s: 5_400,
@@ -370,7 +371,11 @@ mod tests {
             without: 1,
         };
         let rows = vec![row("east", 3_600, Some(used)), row("mar-1", 0, None)];
-        HistoryOutput::from(v1::ShowHistoryResponse { rows, time_zone: "Europe/Berlin".to_owned() })
+        HistoryOutput::from(v1::ShowHistoryResponse {
+            outages: Vec::new(),
+            rows,
+            time_zone: "Europe/Berlin".to_owned(),
+        })
     }
 
     #[test]
@@ -404,7 +409,8 @@ mod tests {
     fn the_table_names_its_zone_and_tells_the_repeated_hours_apart() {
         let rows = REPEATED_HOURS_S.map(hour).into();
         let time_zone = "Europe/Berlin".to_owned();
-        let history = HistoryOutput::from(v1::ShowHistoryResponse { rows, time_zone });
+        let history =
+            HistoryOutput::from(v1::ShowHistoryResponse { outages: Vec::new(), rows, time_zone });
         let text = history.text();
         let labels: Vec<_> = text.lines().filter_map(|line| line.split("  ").next()).collect();
         let expected = ["FROM (Europe/Berlin)", "2026-10-25 02:00+02:00", "2026-10-25 02:00+01:00"];

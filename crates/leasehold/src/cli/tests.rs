@@ -162,6 +162,7 @@ fn example_status() -> v1::StatusResponse {
         ..v1::NodeStatus::default()
     };
     let pool = v1::PoolStatus {
+        held_back: 0,
         usable_at: Vec::new(),
         pool_id: 7,
         set: "production".to_owned(),

@@ -94,6 +94,7 @@ pub(super) async fn run(options: &WhoOptions, output: Output) -> Result<(), Fail
         limit: *limit,
         oldest_first: *oldest,
         without_sums: false,
+        by_engine: false,
     };
     let holders = HoldersOutput::from(target.call(target.engines().list_holders(request)).await?);
     warn_of_silent_nodes(&holders.silent_nodes, "what they grant is");

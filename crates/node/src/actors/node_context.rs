@@ -266,7 +266,7 @@ impl NodeContext {
         request: &v1::ListDenialsRequest,
     ) -> Option<v1::ListDenialsResponse> {
         if node == self.node {
-            return denials::local_response(self, request).await;
+            return denials::local_response(self, request, true).await;
         }
         ok_or_log(self.peers.denials(node, request.clone()).await)
     }
@@ -283,12 +283,22 @@ impl NodeContext {
         ok_or_log(self.peers.dry_run(node, request.clone()).await)
     }
 
-    /// The license usage that the leader has sampled so far in the current minute.
+    /// The minute that is still being recorded, as the leader has it, or else as this node has it.
     pub async fn current_history(&self) -> Option<MinuteRecord> {
-        match self.last_known_leader()? {
-            LeaderLocation::Local => self.history.current_minute().await,
-            LeaderLocation::Remote(node) => ok_or_log(self.peers.current_history(node).await),
+        if let Some(LeaderLocation::Remote(leader)) = self.last_known_leader()
+            && let Some(minute) = self.fetch_open_minute(leader).await
+        {
+            return Some(minute);
         }
+        self.history.current_minute().await
+    }
+
+    /// A node's copy of the minute that is still being recorded. The node may be this one.
+    pub(crate) async fn fetch_open_minute(&self, node: NodeId) -> Option<MinuteRecord> {
+        if node == self.node {
+            return self.history.current_minute().await;
+        }
+        ok_or_log(self.peers.open_minute(node).await)
     }
 
     /// A node's usage journal: the billable usage that the node has counted, and not yet added to

@@ -13,6 +13,7 @@ use leasehold_clock::{Clock, SimulatedClock};
 use leasehold_consensus::testing::{MemoryDisk, SyncBehavior};
 use leasehold_consensus::{Consensus, ConsensusConfig, DirectoryIdentity, Peer};
 use leasehold_core::entitlement::SigningKey;
+use leasehold_core::grantor::EngineSlot;
 use leasehold_core::grantor::GrantorConfig;
 use leasehold_core::grantor::message::{CheckoutItem, FeatureUnits, GrantorResponse};
 use leasehold_core::id::{ClientId, Incarnation, NodeId, ProcessId, RequestId};
@@ -251,6 +252,7 @@ async fn what_a_node_has_counted_is_on_its_disk_after_200_ms() {
         lines: vec![FeatureUnits { feature: "cpa".parse().unwrap(), units: 1 }],
         wait_ms: 2_000,
         engine_build: None,
+        engine: EngineSlot::default(),
     };
     let is_granted = async |request| {
         let answers = member.grantor.checkout(ClientId(1), vec![Ok(item(request))]).await.unwrap();

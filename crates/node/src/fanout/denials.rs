@@ -1,79 +1,162 @@
-//! A scatter-gather query for operators: the most recent license checkouts that were denied.
+//! A scatter-gather query for operators: the last denied callers, and calls that lost their license.
 //!
-//! Each node reads them from its grantor (the actor that grants licenses) in `local_response`.
-//! The node that the operator asked sorts them by time in [`merge_responses`], and keeps the
-//! newest.
+//! Each node lists what it has seen itself, and the verdicts that it has got from the leader. The
+//! node that the operator asked joins the lists by call, so a caller that several nodes denied has
+//! one row.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use leasehold_core::activity::{CallFailure, CallOutcome, CallRecord};
 use leasehold_core::grantor::message::FeatureUnits;
-use leasehold_core::grantor::{CallerOutcome, DeniedCheckout};
-use leasehold_proto::v1;
+use leasehold_core::limits::WAIT_MS_MAX;
+use leasehold_proto::v1::{self, DeniedCaller};
 
-use super::{NodeResponses, effective_limit, silent_node_ids, site_of, to_unix_ms};
+use super::{NodeResponses, effective_limit, silent_node_ids};
 use crate::actors::node_context::NodeContext;
 use crate::services::licensing::wire_reason;
 
-/// The last checkouts that this node has denied. `None`: the grantor is too busy.
+/// A caller waits for a minute at most. If no verdict has come in twice that time, none will come
+/// until there is a leader.
+const MAX_UNDECIDED_MS: u64 = 2 * WAIT_MS_MAX;
+
+/// The last calls that this node knows of. An older node can't join the lists, and gets only the
+/// callers that this node saw first. `None`: the grantor is too busy.
 pub(crate) async fn local_response(
     context: &NodeContext,
     request: &v1::ListDenialsRequest,
+    is_joined: bool,
 ) -> Option<v1::ListDenialsResponse> {
-    let mut denied = context.grantor.denied_checkouts().await.ok()?;
-    // A checkout may ask for several features. Each of its `lines` is one feature with its units.
     let has_feature = |line: &FeatureUnits| line.feature.as_str() == request.feature;
-    denied.retain(|checkout| request.feature.is_empty() || checkout.lines.iter().any(has_feature));
-    let surplus = denied.len().saturating_sub(effective_limit(request.limit));
-    denied.drain(..surplus);
-    let names = context
-        .grantor
-        .client_names(denied.iter().map(|checkout| checkout.client).collect())
-        .await
-        .ok()?;
-    let site = site_of(context, context.node).map(String::from).unwrap_or_default();
-    let denials = denied.into_iter().zip(names).map(|(denied, name)| v1::DeniedCheckout {
-        client: name.unwrap_or_default(),
-        site: site.clone(),
-        node_id: context.node.0,
-        ..wire_denied_checkout(context, denied)
-    });
-    Some(v1::ListDenialsResponse { denials: denials.collect(), silent_nodes: Vec::new() })
+    let undecided_from_ms = context.clock.wall_ms().saturating_sub_unsigned(MAX_UNDECIDED_MS);
+    let mut response = v1::ListDenialsResponse::default();
+    for call in context.grantor.recent_calls().await.ok()? {
+        let is_requested = request.feature.is_empty() || call.lines.iter().any(has_feature);
+        if is_requested && (is_joined || call.node == context.node) {
+            let rows = match call.failure {
+                CallFailure::Denied => &mut response.denials,
+                CallFailure::LostLicense => &mut response.lost_calls,
+            };
+            rows.push(wire_call(&call, undecided_from_ms));
+        }
+    }
+    keep_newest(&mut response.denials, request);
+    keep_newest(&mut response.lost_calls, request);
+    Some(response)
 }
 
-/// Merges the responses of all nodes, and keeps the newest denials up to the request's limit.
+/// Merges the responses of all nodes, and keeps the newest calls up to the request's limit.
 pub fn merge_responses(
     responses: NodeResponses<v1::ListDenialsResponse>,
     request: &v1::ListDenialsRequest,
 ) -> v1::ListDenialsResponse {
     let silent_nodes = silent_node_ids(&responses);
-    let denials = responses.into_values().flatten().flat_map(|response| response.denials);
-    let mut denials: Vec<v1::DeniedCheckout> = denials.collect();
-    denials.sort_by_key(|denied| denied.unix_ms);
-    let surplus = denials.len().saturating_sub(effective_limit(request.limit));
-    denials.drain(..surplus);
-    v1::ListDenialsResponse { denials, silent_nodes }
+    let (denials, lost_calls): (Vec<_>, Vec<_>) = responses
+        .into_values()
+        .flatten()
+        .map(|response| (response.denials, response.lost_calls))
+        .unzip();
+    let [denials, lost_calls] = [denials, lost_calls].map(|lists| {
+        let mut rows = join_by_call(lists.into_iter().flatten());
+        keep_newest(&mut rows, request);
+        rows
+    });
+    v1::ListDenialsResponse { denials, silent_nodes, lost_calls }
 }
 
-fn wire_denied_checkout(context: &NodeContext, denied: DeniedCheckout) -> v1::DeniedCheckout {
-    let DeniedCheckout { lines, denial, first_at, denial_count: times, outcome, .. } = denied;
-    let wire_line =
-        |line: FeatureUnits| v1::WantedUnits { feature: line.feature.into(), units: line.units };
-    // What became of the phone call that needed the license, after the denial.
-    let (caller, got_it_after_ms) = match outcome {
-        CallerOutcome::Undecided => (v1::DeniedCaller::Undecided, 0),
-        CallerOutcome::Unserved => (v1::DeniedCaller::WentWithout, 0),
-        CallerOutcome::GrantedAfterMs(ms) => (v1::DeniedCaller::GotItLater, ms),
-        CallerOutcome::RetriedElsewhere => (v1::DeniedCaller::AskedElsewhere, 0),
+/// Keeps one row for each call: that with the firmest verdict.
+fn join_by_call(rows: impl Iterator<Item = v1::DeniedCheckout>) -> Vec<v1::DeniedCheckout> {
+    let firmness = |row: &v1::DeniedCheckout| match row.caller() {
+        DeniedCaller::Unspecified | DeniedCaller::Undecided => 0,
+        DeniedCaller::Unknown | DeniedCaller::AskedElsewhere => 1,
+        DeniedCaller::GotItLater => 2,
+        DeniedCaller::WentWithout | DeniedCaller::LostLicense => 3,
+    };
+    let mut of_older_nodes = Vec::new();
+    let mut by_call = BTreeMap::new();
+    for row in rows {
+        let Some(key) = row.call_key else {
+            of_older_nodes.push(row);
+            continue;
+        };
+        match by_call.entry(key) {
+            Entry::Vacant(entry) => drop(entry.insert(row)),
+            Entry::Occupied(mut entry) => {
+                let known: &mut v1::DeniedCheckout = entry.get_mut();
+                if firmness(&row) > firmness(known) {
+                    *known = row;
+                } else if firmness(known) == 0 {
+                    known.times = known.times.saturating_add(row.times);
+                }
+            }
+        }
+    }
+    by_call.into_values().chain(of_older_nodes).collect()
+}
+
+fn keep_newest(rows: &mut Vec<v1::DeniedCheckout>, request: &v1::ListDenialsRequest) {
+    rows.sort_by_key(|row| row.unix_ms);
+    rows.drain(..rows.len().saturating_sub(effective_limit(request.limit)));
+}
+
+fn wire_call(call: &CallRecord, undecided_from_ms: i64) -> v1::DeniedCheckout {
+    let wire_line = |line: &FeatureUnits| v1::WantedUnits {
+        feature: line.feature.to_string(),
+        units: line.units,
+    };
+    let (caller, got_it_after_ms) = match call.outcome {
+        CallOutcome::Undecided if call.unix_ms >= undecided_from_ms => (DeniedCaller::Undecided, 0),
+        CallOutcome::Undecided | CallOutcome::Unknown => (DeniedCaller::Unknown, 0),
+        CallOutcome::WentWithout => (DeniedCaller::WentWithout, 0),
+        CallOutcome::GrantedAfterMs(ms) => (DeniedCaller::GotItLater, ms),
+        CallOutcome::LostLicense => (DeniedCaller::LostLicense, 0),
     };
     v1::DeniedCheckout {
-        unix_ms: to_unix_ms(context, first_at),
-        wanted: lines.into_iter().map(wire_line).collect(),
-        reason: wire_reason(denial.reason).into(),
-        feature: denial.feature.map(String::from).unwrap_or_default(),
-        units_in_use: denial.units_in_use,
-        units_frozen: denial.units_frozen,
-        units_entitled: denial.units_entitled,
-        times,
+        unix_ms: call.unix_ms,
+        site: call.site.to_string(),
+        node_id: call.node.0,
+        client: call.client.to_string(),
+        wanted: call.lines.iter().map(wire_line).collect(),
+        reason: call.reason.map_or(v1::Reason::Unspecified, wire_reason).into(),
+        feature: call.feature.as_ref().map(ToString::to_string).unwrap_or_default(),
+        units_in_use: call.units_in_use,
+        units_frozen: call.units_frozen,
+        units_entitled: call.units_entitled,
+        times: call.denial_count,
         caller: caller.into(),
         got_it_after_ms,
-        ..v1::DeniedCheckout::default()
+        call_key: Some(call.key.0),
+        address: call.address.map(|address| address.to_string()).unwrap_or_default(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_caller_that_several_nodes_denied_has_one_row() {
+        let row = |key, caller: DeniedCaller| v1::DeniedCheckout {
+            call_key: key,
+            caller: caller.into(),
+            times: 1,
+            ..Default::default()
+        };
+        let rows = [
+            row(Some(1), DeniedCaller::Undecided),
+            row(Some(1), DeniedCaller::Undecided),
+            row(Some(2), DeniedCaller::Undecided),
+            row(Some(2), DeniedCaller::GotItLater),
+            row(Some(2), DeniedCaller::GotItLater),
+            row(None, DeniedCaller::WentWithout),
+        ];
+        let joined: Vec<_> =
+            join_by_call(rows.into_iter()).iter().map(|row| (row.caller(), row.times)).collect();
+        let expected = [
+            (DeniedCaller::Undecided, 2),
+            (DeniedCaller::GotItLater, 1),
+            (DeniedCaller::WentWithout, 1),
+        ];
+        assert_eq!(joined, expected);
     }
 }

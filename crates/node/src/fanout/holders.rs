@@ -1,15 +1,15 @@
 //! A scatter-gather query for operators: which clients hold license units, and how many.
 //!
 //! Each node reads its running checkouts (grants of units) from its grantor, the actor that grants
-//! them. It adds them up per client and feature, sorts the rows, and returns them up to the end of
+//! them. It adds them up per client or engine process, and feature, sorts the rows, and returns them up to the end of
 //! the requested page. The node that the operator asked merges these lists, and cuts out the page.
 //! For `skip = 200` and `limit = 100`, each node sends its first 300 rows.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use leasehold_core::grantor::RunningCheckout;
+use leasehold_core::grantor::{EngineProcess, EngineSlot, RunningCheckout};
 use leasehold_core::id::{ClientId, FeatureId, PoolId};
 use leasehold_core::time::Moment;
 use leasehold_proto::v1;
@@ -21,18 +21,20 @@ use crate::actors::node_context::NodeContext;
 /// few megabytes at this offset.
 pub const MAX_SKIP: u32 = 100_000;
 
-/// What a client holds of one feature.
+/// What one engine process holds of one feature for one client.
+type HoldingKey = (ClientId, EngineSlot, FeatureId);
+
 #[derive(Clone, Copy, Debug, Default)]
 struct FeatureHolding {
     units: u64,
     checkouts: u64,
-    /// When the oldest of these checkouts began.
+    /// When the oldest of these checkouts began, or arrived at this node.
     since: Moment,
 }
 
 /// The holders at this node, up to the end of the requested page. No rows are skipped here, because
 /// the offset applies to the merged list. `None`: the grantor is too busy.
-pub(crate) async fn local_response(
+pub async fn local_response(
     context: &NodeContext,
     request: &v1::ListHoldersRequest,
 ) -> Option<v1::ListHoldersResponse> {
@@ -40,52 +42,99 @@ pub(crate) async fn local_response(
     let is_requested = request.site.is_empty() || request.site == site;
     let holdings =
         if is_requested { read_holdings(context, request).await? } else { BTreeMap::new() };
-
-    let mut features: BTreeMap<&FeatureId, v1::HeldFeature> = BTreeMap::new();
-    for ((_, feature), holding) in &holdings {
-        let sum = features.entry(feature).or_default();
-        sum.units = sum.units.saturating_add(holding.units);
-        sum.checkouts += holding.checkouts;
-        sum.clients += 1;
-    }
+    let slots = Vec::from_iter(holdings.keys().map(|(_, slot, _)| *slot).collect::<BTreeSet<_>>());
+    let engines = context.grantor.engines(&slots).await.ok()?;
+    let engines: BTreeMap<_, _> = slots.into_iter().zip(engines).collect();
     let node_id = context.node.0;
-    let features = features.into_iter().map(|(feature, sum)| v1::HeldFeature {
-        feature: feature.to_string(),
-        site: site.clone(),
-        node_id,
-        ..sum
-    });
-    let mut features: Vec<_> = features.collect();
-    // `features` has the sums over all clients, which the request can opt out of.
-    if request.without_sums {
-        features.clear();
-    }
-
-    let count = holdings.len() as u64;
-    let mut holdings: Vec<_> = holdings.into_iter().collect();
-    if request.oldest_first {
-        holdings.sort_by_key(|(_, holding)| holding.since);
-    } else {
-        holdings.sort_by_key(|(_, holding)| Reverse(holding.units));
-    }
-    holdings.truncate(end_of_page(request));
-    let names = context
-        .grantor
-        .client_names(holdings.iter().map(|((client, _), _)| *client).collect())
-        .await
-        .ok()?;
-    let holders =
-        holdings.into_iter().zip(names).map(|(((_, feature), holding), name)| v1::Holder {
-            client: name.unwrap_or_default(),
+    let holders = holdings.into_iter().filter_map(|((client, slot, feature), holding)| {
+        let engine = engines.get(&slot).and_then(Option::as_ref);
+        is_requested_client(&request.client, client, engine).then(|| v1::Holder {
             feature: feature.into(),
             site: site.clone(),
             node_id,
             units: holding.units,
             checkouts: holding.checkouts,
             since_unix_ms: to_unix_ms(context, holding.since),
-        });
-    let holders = holders.collect();
+            ..engine_holder(client, engine)
+        })
+    });
+    let by_engine: Vec<v1::Holder> = holders.collect();
+    let by_client = group_by_client(&by_engine);
+    let features = if request.without_sums { Vec::new() } else { sum_by_feature(&by_client) };
+    let mut holders = if request.by_engine { by_engine } else { by_client };
+    let count = holders.len() as u64;
+    sort_holders(&mut holders, request);
     Some(v1::ListHoldersResponse { holders, count, features, silent_nodes: Vec::new() })
+}
+
+/// The fields of a row that name the engine. An administrator may have moved another client's
+/// checkout here, whose name is then not known.
+fn engine_holder(client: ClientId, engine: Option<&EngineProcess>) -> v1::Holder {
+    let unknown = v1::Holder { engines: 1, ..v1::Holder::default() };
+    let Some(engine) = engine.filter(|engine| !client.is_named() || engine.key.client == client)
+    else {
+        return unknown;
+    };
+    v1::Holder {
+        client: engine.name.to_string(),
+        address: engine.key.address.to_string(),
+        sdk_version: engine.sdk_version.to_string(),
+        engine_instance: engine.key.instance.map(|id| id.0.to_vec().into()).unwrap_or_default(),
+        ..unknown
+    }
+}
+
+/// `wanted` is the name in a certificate, or the address of an engine with or without one.
+fn is_requested_client(wanted: &str, client: ClientId, engine: Option<&EngineProcess>) -> bool {
+    match (wanted.parse::<IpAddr>(), engine) {
+        _ if wanted.is_empty() => true,
+        (Ok(address), Some(engine)) => engine.key.address == address.to_canonical(),
+        _ => client == parse_client_id(wanted),
+    }
+}
+
+/// Joins the rows of each client and feature. The row names the engine with the oldest checkout.
+fn group_by_client(by_engine: &[v1::Holder]) -> Vec<v1::Holder> {
+    let mut oldest_first: Vec<&v1::Holder> = by_engine.iter().collect();
+    oldest_first.sort_by_key(|holder| holder.since_unix_ms);
+    let mut by_client: BTreeMap<(&str, &str), v1::Holder> = BTreeMap::new();
+    for holder in oldest_first {
+        by_client
+            .entry((&holder.client, &holder.feature))
+            .and_modify(|sum| {
+                sum.units = sum.units.saturating_add(holder.units);
+                sum.checkouts += holder.checkouts;
+                sum.engines += 1;
+            })
+            .or_insert_with(|| holder.clone());
+    }
+    by_client.into_values().collect()
+}
+
+fn sum_by_feature(by_client: &[v1::Holder]) -> Vec<v1::HeldFeature> {
+    let mut features: BTreeMap<&str, v1::HeldFeature> = BTreeMap::new();
+    for holder in by_client {
+        let sum = features.entry(&holder.feature).or_insert_with(|| v1::HeldFeature {
+            feature: holder.feature.clone(),
+            site: holder.site.clone(),
+            node_id: holder.node_id,
+            ..v1::HeldFeature::default()
+        });
+        sum.units = sum.units.saturating_add(holder.units);
+        sum.checkouts += holder.checkouts;
+        sum.clients += 1;
+    }
+    features.into_values().collect()
+}
+
+/// Sorts the rows, and drops those after the requested page.
+fn sort_holders(holders: &mut Vec<v1::Holder>, request: &v1::ListHoldersRequest) {
+    if request.oldest_first {
+        holders.sort_by_key(|holder| holder.since_unix_ms);
+    } else {
+        holders.sort_by_key(|holder| Reverse(holder.units));
+    }
+    holders.truncate((request.skip as usize).saturating_add(effective_limit(request.limit)));
 }
 
 /// Merges the responses of all nodes, and cuts out the requested page.
@@ -100,12 +149,7 @@ pub fn merge_responses(
         merged.features.extend(response.features);
         merged.count += response.count;
     }
-    if request.oldest_first {
-        merged.holders.sort_by_key(|holder| holder.since_unix_ms);
-    } else {
-        merged.holders.sort_by_key(|holder| Reverse(holder.units));
-    }
-    merged.holders.truncate(end_of_page(request));
+    sort_holders(&mut merged.holders, request);
     merged.holders.drain(..merged.holders.len().min(request.skip as usize));
     merged.features.sort_by(|left, right| {
         (&left.feature, &left.site, left.node_id).cmp(&(&right.feature, &right.site, right.node_id))
@@ -113,16 +157,12 @@ pub fn merge_responses(
     merged
 }
 
-fn end_of_page(request: &v1::ListHoldersRequest) -> usize {
-    (request.skip as usize).saturating_add(effective_limit(request.limit))
-}
-
 /// Adds up the running checkouts that match the request. It reads the grantor's checkout table page
 /// by page, so that clients' requests are not blocked for long.
 async fn read_holdings(
     context: &NodeContext,
     request: &v1::ListHoldersRequest,
-) -> Option<BTreeMap<(ClientId, FeatureId), FeatureHolding>> {
+) -> Option<BTreeMap<HoldingKey, FeatureHolding>> {
     let features: BTreeMap<PoolId, FeatureId> = context.consensus.read(|replica| {
         let pools = replica.ledger.pools().iter();
         let features = pools.map(|(id, pool)| (*id, pool.spec.feature.clone()));
@@ -130,15 +170,12 @@ async fn read_holdings(
             |feature: &FeatureId| request.feature.is_empty() || request.feature == feature.as_str();
         features.filter(|(_, feature)| is_requested(feature)).collect()
     });
-    let client = (!request.client.is_empty()).then(|| parse_client_id(&request.client));
     let mut holdings = BTreeMap::new();
     let mut from = Some(0);
     while let Some(position) = from {
         let page = context.grantor.read_checkouts(position).await.ok()?;
         for checkout in &page.checkouts {
-            if client.is_none_or(|client| checkout.client == client) {
-                add_checkout(&mut holdings, &features, checkout);
-            }
+            add_checkout(&mut holdings, &features, checkout);
         }
         from = page.next;
     }
@@ -148,7 +185,7 @@ async fn read_holdings(
 /// Adds a checkout to its client's holdings. Each line of a checkout has units from one pool (one
 /// feature of one license set). A line is skipped if its pool is not in `features`.
 fn add_checkout(
-    holdings: &mut BTreeMap<(ClientId, FeatureId), FeatureHolding>,
+    holdings: &mut BTreeMap<HoldingKey, FeatureHolding>,
     features: &BTreeMap<PoolId, FeatureId>,
     checkout: &RunningCheckout,
 ) {
@@ -156,7 +193,7 @@ fn add_checkout(
     for (index, line) in checkout.lines.iter().enumerate() {
         let Some(line_feature) = feature_of(line.pool) else { continue };
         let sum = holdings
-            .entry((checkout.client, line_feature.clone()))
+            .entry((checkout.client, checkout.engine, line_feature.clone()))
             .or_insert(FeatureHolding { since: checkout.since, ..FeatureHolding::default() });
         sum.units = sum.units.saturating_add(line.units.get());
         sum.since = sum.since.min(checkout.since);

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use leasehold_consensus::{Consensus, PeerGrpcChannel, is_node_removed_status};
+use leasehold_core::activity::{ActivityPage, ActivityRequest};
 use leasehold_core::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
 use leasehold_core::grantor::message::{
     HandOverOutcome, HeartbeatAck, LedgerOperation, OpenLeaseResponse, OperationResponse, Recall,
@@ -56,6 +57,8 @@ const NODE_REPORTS_TIMEOUT: Duration = Duration::from_secs(1);
 const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// For [`Peers::probe`]: one round trip. A leader that is being stopped waits for it.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// For a poll of the activity log, which is repeated every two seconds.
+const ACTIVITY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// For operators' fan-out queries. An operator waits, and is told which nodes did not answer.
 const FANOUT_TIMEOUT: Duration = Duration::from_secs(4);
 /// For changes that operators request. A change of members takes two commits, and an operator waits
@@ -306,7 +309,8 @@ impl Peers {
         request: v1::ListDenialsRequest,
     ) -> Result<v1::ListDenialsResponse, PeerError> {
         let mut fanout = self.fanout_client(node)?;
-        let build_request = |header| Ok(wire::DenialsSurvey { header, request: Some(request) });
+        let build_request =
+            |header| Ok(wire::DenialsSurvey { header, request: Some(request), joins_calls: true });
         let send = async |request| {
             Ok(fanout.denials(request).await?.into_inner().response.unwrap_or_default())
         };
@@ -366,15 +370,30 @@ impl Peers {
         self.call(node, FANOUT_TIMEOUT, build_request, send).await
     }
 
-    /// Returns the license usage that the leader has sampled so far in the current minute.
+    /// Returns a node's copy of the minute that is still being recorded.
     ///
     /// # Errors
     /// No answer in time, or a refusal.
-    pub async fn current_history(&self, leader: NodeId) -> Result<MinuteRecord, PeerError> {
-        let mut history = self.history_client(leader)?;
+    pub async fn open_minute(&self, node: NodeId) -> Result<MinuteRecord, PeerError> {
+        let mut history = self.history_client(node)?;
         let build_request = |header| Ok(wire::CurrentRequest { header });
         let send = async |request| decode(&history.current(request).await?.get_ref().payload);
-        self.call(leader, FANOUT_TIMEOUT, build_request, send).await
+        self.call(node, ACTIVITY_TIMEOUT, build_request, send).await
+    }
+
+    /// Reads on in a node's activity log.
+    ///
+    /// # Errors
+    /// No answer in time, or a refusal.
+    pub async fn activity(
+        &self,
+        node: NodeId,
+        poll: &ActivityRequest,
+    ) -> Result<ActivityPage, PeerError> {
+        let mut history = self.history_client(node)?;
+        let build_request = |header| Ok(wire::ActivityRequest { header, payload: encode(poll)? });
+        let send = async |request| decode(&history.activity(request).await?.get_ref().payload);
+        self.call(node, ACTIVITY_TIMEOUT, build_request, send).await
     }
 
     /// Returns what every node last reported to the leader, and each node's replication lag in log

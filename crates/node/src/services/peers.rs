@@ -239,8 +239,9 @@ impl Survey for PeerService {
         request: Request<wire::DenialsSurvey>,
     ) -> Result<Response<wire::DenialsAnswer>, Status> {
         self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
-        let query = request.into_inner().request.unwrap_or_default();
-        let answer = denials::local_response(&self.context, &query).await;
+        let wire::DenialsSurvey { request: query, joins_calls, .. } = request.into_inner();
+        let answer =
+            denials::local_response(&self.context, &query.unwrap_or_default(), joins_calls).await;
         Ok(Response::new(wire::DenialsAnswer {
             response: Some(answer.ok_or_else(too_busy_status)?),
         }))
@@ -301,6 +302,16 @@ impl History for PeerService {
         self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
         let current = self.context.history.current_minute().await.ok_or_else(too_busy_status)?;
         Ok(Response::new(wire::CurrentResponse { payload: encode(&current)? }))
+    }
+
+    async fn activity(
+        &self,
+        request: Request<wire::ActivityRequest>,
+    ) -> Result<Response<wire::ActivityResponse>, Status> {
+        self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let page = self.context.grantor.read_activity(decode(&request.get_ref().payload)?).await;
+        let payload = encode(&page.map_err(ask_error_to_status)?)?;
+        Ok(Response::new(wire::ActivityResponse { payload }))
     }
 }
 

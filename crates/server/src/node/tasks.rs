@@ -16,6 +16,7 @@ use leasehold_admin::monitor::{Monitor, follow_readiness};
 use leasehold_host::Watchdog;
 use leasehold_node::actors::audit::AuditTask;
 use leasehold_node::actors::history::HistoryTask;
+use leasehold_node::actors::history::recorder::RecorderTask;
 use leasehold_node::actors::journal::JournalTask;
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::actors::vendor_sync::VendorSyncTask;
@@ -83,6 +84,9 @@ impl ShutdownStages {
         });
         let history = HistoryTask::new(tasks.history, context.clone(), history);
         self.journal.spawn("history", |stop| run_on_dedicated_thread("history", history.run(stop)));
+        let recorder = RecorderTask::new(context.clone());
+        self.journal
+            .spawn("recorder", |stop| run_on_dedicated_thread("recorder", recorder.run(stop)));
         let journal = JournalTask::new(tasks.journal, context.clone(), usage);
         self.journal.spawn("journal", |stop| journal.run(stop));
 

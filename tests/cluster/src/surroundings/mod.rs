@@ -38,7 +38,7 @@ pub use fault::{DependencyFault, ResolverFault, ServerFault, SocketFault, WriteF
 use files::HungFile;
 pub use latency::FailoverLatency;
 use leasehold_core::entitlement::LicenseSet;
-use leasehold_core::usage::history::SAMPLE_INTERVAL_MS;
+use leasehold_core::usage::history::POLL_INTERVAL_MS;
 use leasehold_local_cluster::layout::NodeLayout;
 use leasehold_local_cluster::license_node::LicenseNode;
 use leasehold_local_cluster::ports::free_address;
@@ -255,7 +255,7 @@ impl ClusterDependencies {
 }
 
 /// The leader records a sample of the history in this time, even on a busy machine.
-const TWO_SAMPLE_INTERVALS: Duration = Duration::from_millis(2 * SAMPLE_INTERVAL_MS);
+const TWO_SAMPLE_INTERVALS: Duration = Duration::from_millis(2 * POLL_INTERVAL_MS);
 
 /// Waits for a sample, for the end of its minute, and for the sample that records this minute. A
 /// node reads no table, and so finds no damage in it, unless the table has such a record.

@@ -9,6 +9,7 @@ use leasehold_client::machine::{
     CheckoutKey, CheckoutTerms, ClientMachine, ClientNotice, MachineTimeouts, NodeIndex, Router,
     RpcAnswers, RpcFailure, RpcId, RpcItems,
 };
+use leasehold_core::grantor::EngineSlot;
 use leasehold_core::grantor::message::{
     CheckoutItem, Denial, DenialKind, EngineUsage, FeatureUnits, GrantorResponse, ResponseTicket,
 };
@@ -370,6 +371,7 @@ fn decode_item(item: &v1::CheckoutItem) -> CheckoutItem {
         lines: item.lines.iter().map(line).collect(),
         wait_ms: item.wait_ms,
         engine_build: None,
+        engine: EngineSlot::default(),
     }
 }
 

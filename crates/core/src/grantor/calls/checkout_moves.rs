@@ -14,6 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use crate::grantor::EngineSlot;
 use crate::grantor::calls::hand_over::ExpiringCheckoutSet;
 use crate::grantor::invariant::GrantorInvariantError;
 use crate::grantor::message::{EngineUsage, FeatureUnits, ResponseTicket};
@@ -36,6 +37,8 @@ pub(crate) struct CheckoutMove {
     pub(crate) tickets: Vec<ResponseTicket>,
     /// The usage that waiting renewals reported. It is metered once they succeed.
     pub(crate) usage: EngineUsage,
+    /// The process that renews the checkout, for operators.
+    pub(crate) engine: EngineSlot,
     pub(crate) phase: MovePhase,
     /// When waiting requests are answered at the latest.
     pub(crate) response_deadline: Moment,

@@ -18,6 +18,7 @@ use foldhash::fast::RandomState;
 
 use super::paged_slab::PagedSlab;
 use super::sharded_index::ShardedIndex;
+use crate::grantor::EngineSlot;
 use crate::id::{AllocationId, CheckoutId, ClientId, Epoch, RequestId};
 use crate::receipt::{ReceiptLine, ReceiptLines};
 use crate::time::Moment;
@@ -41,8 +42,9 @@ pub(crate) struct CheckoutOrigin {
     /// this node.
     pub request: RequestId,
     /// A hash of the request, to notice if its id is reused for another request.
-    pub content_hash: u64,
+    pub content_hash: u32,
     pub client: ClientId,
+    pub engine: EngineSlot,
 }
 
 #[derive(Clone, Debug)]
@@ -58,6 +60,7 @@ pub(crate) struct Checkout {
     pub ttl_ms: u32,
     pub lines: ReceiptLines,
     pub state: CheckoutState,
+    pub usage: CheckoutUsage,
     /// How many responses with this grant may have reached the engine. Each retry of the request
     /// adds one, and each response that could not be delivered subtracts one. The grant may be
     /// taken back only if none has arrived.
@@ -70,6 +73,31 @@ pub(crate) enum CheckoutState {
     /// The checkout is being transferred to another node, and the outcome is not known yet.
     Departing,
     Ended,
+}
+
+/// Whether a checkout counts as in use. This is only for operators.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CheckoutUsage {
+    InUse,
+    /// The checkout is leaving, or its engine's deadline has passed.
+    HeldBack,
+    /// The call runs on other units at another node.
+    ContinuedElsewhere,
+}
+
+impl CheckoutUsage {
+    pub(crate) fn is_in_use(self) -> bool {
+        self == Self::InUse
+    }
+}
+
+impl Checkout {
+    /// When the checkout stops counting as in use, unless it is renewed. An engine uses 99 % of the
+    /// lifetime, counted from before the request arrived. This is a little earlier, so that the
+    /// checkout never counts together with the one that replaces it.
+    pub(crate) fn in_use_until(&self) -> Moment {
+        self.renewed_at + u64::from(self.ttl_ms) * 98 / 100
+    }
 }
 
 /// Running checkouts of one client, and the units in them.
@@ -342,14 +370,16 @@ mod tests {
             id: CheckoutId::new(Epoch(1), counter),
             origin: CheckoutOrigin {
                 request: RequestId(u128::from(counter).to_be_bytes()),
-                content_hash: counter,
+                content_hash: u32::try_from(counter).unwrap(),
                 client: ClientId(counter),
+                engine: EngineSlot::default(),
             },
             issued_at: Moment(0),
             renewed_at: Moment(0),
             ttl_ms: 0,
             lines: ReceiptLines::new(vec![line]).unwrap(),
             state: CheckoutState::Running,
+            usage: CheckoutUsage::InUse,
             receivers: 1,
         }
     }
@@ -383,7 +413,7 @@ mod tests {
         }
         for counter in 1..=10_000 {
             let expected = checkout(counter);
-            assert_eq!(table.get(expected.id).unwrap().origin.content_hash, counter);
+            assert_eq!(table.get(expected.id).unwrap().origin.client, ClientId(counter));
             assert_eq!(table.by_request(expected.origin.request).unwrap().id, expected.id);
             table.remove_ended(expected.id); // no effect, because the checkout runs
             table.end(expected.id, Moment(20_000)).expect("a running checkout is never forgotten");
@@ -418,7 +448,7 @@ mod tests {
         }
         for now in 0..2_000 {
             for id in table.take_due(Moment(now)) {
-                assert!(table.get(id).unwrap().origin.content_hash <= now);
+                assert!(u64::from(table.get(id).unwrap().origin.content_hash) <= now);
             }
         }
         assert_eq!(table.next_expiry_check(), None);

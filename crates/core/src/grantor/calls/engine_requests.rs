@@ -18,15 +18,16 @@ use std::hash::BuildHasher;
 
 use foldhash::fast::FixedState;
 
+use crate::activity::Activity;
 use crate::entitlement::Date;
-use crate::grantor::Grantor;
-use crate::grantor::calls::checkout_table::{CheckoutOrigin, CheckoutState};
+use crate::grantor::calls::checkout_table::{CheckoutOrigin, CheckoutState, CheckoutUsage};
 use crate::grantor::lease::granting_right::GrantingRight;
 use crate::grantor::message::{
     CheckoutItem, CheckoutLifetime, Denial, DenialKind, EngineUsage, FeatureUnits, GrantorEffect,
     GrantorResponse, InvalidRequestField, ResponseTicket,
 };
 use crate::grantor::queue::wait_queue::{Waiter, WaiterKind, total_units};
+use crate::grantor::{Bearer, EngineSlot, Grantor};
 use crate::id::{ClientId, RequestId};
 use crate::limits::{
     CHECKOUTS_MAX, FEATURES_PER_CHECKOUT_MAX, UNITS_PER_LINE_MAX, WAIT_MS_MAX,
@@ -46,6 +47,7 @@ pub(crate) struct RenewalInput<'a> {
     /// The receipt's age on the engine's clock.
     pub(crate) age_ms: u64,
     pub(crate) usage: &'a EngineUsage,
+    pub(crate) engine: EngineSlot,
 }
 
 impl Grantor {
@@ -54,8 +56,8 @@ impl Grantor {
     pub fn handle_checkout(&mut self, now: Now, item: CheckoutItem, ticket: ResponseTicket) {
         self.count_request(&item.lines);
         if let Err(denial) = self.try_checkout(now, &item, ticket) {
-            self.deny(ticket, denial.clone());
-            self.record_denial(now.steady, (item.client, item.request), item.lines, denial);
+            self.record_denial(now, item.engine, item.request, item.lines, &denial);
+            self.deny(ticket, denial);
         }
         // Ask the leader for more units, if any are needed.
         self.send_next_operation(now);
@@ -84,7 +86,8 @@ impl Grantor {
         {
             return Err(DenialKind::CutOff.into());
         }
-        let content_hash = FixedState::default().hash_one((&item.lines, item.engine_build));
+        let content_hash =
+            (FixedState::default().hash_one((&item.lines, item.engine_build)) >> 32) as u32;
         if self.handle_duplicate_request(item.request, content_hash, ticket)? {
             return Ok(());
         }
@@ -153,7 +156,7 @@ impl Grantor {
     fn handle_duplicate_request(
         &mut self,
         request: RequestId,
-        content_hash: u64,
+        content_hash: u32,
         ticket: ResponseTicket,
     ) -> Result<bool, Denial> {
         if let Some(checkout) = self.checkouts.by_request(request) {
@@ -197,7 +200,7 @@ impl Grantor {
         &mut self,
         now: Now,
         item: &CheckoutItem,
-        content_hash: u64,
+        content_hash: u32,
         ticket: ResponseTicket,
     ) -> Result<(), Denial> {
         if !self.queue.has_capacity(item.client, &item.lines, item.engine_build) {
@@ -216,6 +219,10 @@ impl Grantor {
             // The leader has not been told of this request yet.
             reported_in: None,
         });
+        if item.wait_ms > 0 {
+            self.activity
+                .push(now.steady, Activity::Waiting { request: item.request.into(), wait_ms });
+        }
         // Units may be reserved for older requests for a short time. Try again after that.
         self.queue.wake_after_priority_window(now.steady);
         Ok(())
@@ -228,7 +235,22 @@ impl Grantor {
         now: Now,
         is_disconnected: impl Fn(ResponseTicket) -> bool,
     ) {
-        for ticket in self.queue.remove_disconnected(is_disconnected) {
+        let (tickets, abandoned) = self.queue.remove_disconnected(is_disconnected);
+        for waiter in abandoned {
+            // A caller that hangs up while it waits for a unit has gone without one.
+            if let WaiterKind::NewCheckout(CheckoutOrigin { engine, request, .. }) = waiter.kind
+                && !waiter.is_no_wait
+            {
+                self.record_denial(
+                    now,
+                    engine,
+                    request,
+                    waiter.lines,
+                    &DenialKind::Exhausted.into(),
+                );
+            }
+        }
+        for ticket in tickets {
             // This answer reaches no client, so it is not counted as a denial.
             let answer = GrantorResponse::Denied(DenialKind::NotReady.into());
             self.effects.push_back(GrantorEffect::Answer { ticket, answer });
@@ -243,27 +265,26 @@ impl Grantor {
         self.catalog.timings().checkout_ttl_ms / 2
     }
 
-    /// Renews a checkout. If the checkout runs at another node, it moves here. `client`: the client
-    /// that presents the receipt. `age_ms`: the receipt's age on the engine's clock. `usage`:
-    /// counted unless the renewal is denied.
+    /// Renews a checkout. If the checkout runs at another node, it moves here. `age_ms`: the
+    /// receipt's age on the engine's clock. `usage`: counted unless the renewal is denied.
     pub fn handle_renew(
         &mut self,
         now: Now,
-        client: ClientId,
+        bearer: impl Into<Bearer>,
         receipt_bytes: &[u8],
         age_ms: u64,
         usage: &EngineUsage,
         ticket: ResponseTicket,
     ) {
-        match self.try_renew(
-            now,
-            client,
-            RenewalInput { bytes: receipt_bytes, age_ms, usage },
-            ticket,
-        ) {
+        let Bearer { client, engine } = bearer.into();
+        let renewal = RenewalInput { bytes: receipt_bytes, age_ms, usage, engine };
+        match self.try_renew(now, client, renewal, ticket) {
             Ok(Some(answer)) => self.answer(ticket, answer),
             Ok(None) => {}
-            Err(reason) => self.deny(ticket, reason),
+            Err(reason) => {
+                self.record_denied_renewal(now, engine, receipt_bytes, age_ms, reason);
+                self.deny(ticket, reason);
+            }
         }
         self.send_next_operation(now);
     }
@@ -307,6 +328,7 @@ impl Grantor {
         }
         // If the checkout has expired since the last tick, it ends now.
         if self.catalog.held_until(renewed_at) <= now.steady {
+            self.record_expiry(now, receipt.checkout);
             self.end_checkout(now, receipt.checkout);
             if !self.is_from_current_epoch(&receipt) {
                 return self.renew_unknown(now, receipt, renewal, ticket);
@@ -334,7 +356,7 @@ impl Grantor {
             self.count_work(&lines, renewal.usage);
         }
         let uses_newest_key = self.catalog.receipt_keys.uses_newest_key(renewal.bytes);
-        Ok(Some(self.extend_checkout(now, &receipt, uses_newest_key)))
+        Ok(Some(self.extend_checkout(now, &receipt, uses_newest_key, renewal.engine)))
     }
 
     /// Verifies and decodes a receipt that `client` presents. If the receipt was issued to a
@@ -373,17 +395,29 @@ impl Grantor {
         now: Now,
         presented: &Receipt,
         uses_newest_key: bool,
+        engine: EngineSlot,
     ) -> GrantorResponse {
         self.counters.renewed += 1;
         let epoch = self.lease.epoch();
         let node = self.config.node;
         let mut renewed_at = now.steady;
         let mut reissue = None;
+        let mut is_in_use = true;
+        let mut was_elsewhere = false;
         let ttl_ms = self.catalog.ttl_ms();
         if let Some(checkout) = self.checkouts.get_mut(presented.checkout) {
             checkout.renewed_at = checkout.renewed_at.max(now.steady);
             checkout.ttl_ms = ttl_ms;
             renewed_at = checkout.renewed_at;
+            is_in_use = checkout.usage.is_in_use();
+            // Units may arrive after their move has timed out. The retry then names the engine, and
+            // presents the receipt of a node that has given the checkout up.
+            if checkout.origin.engine == EngineSlot::default() {
+                checkout.origin.engine = engine;
+            }
+            was_elsewhere = presented.node != node
+                && (checkout.origin.request != RequestId::default()
+                    || checkout.usage == CheckoutUsage::ContinuedElsewhere);
             let is_up_to_date = uses_newest_key
                 && presented.node == node
                 && Some(presented.epoch) == epoch
@@ -392,6 +426,12 @@ impl Grantor {
                 reissue =
                     Some((checkout.issued_at, checkout.origin.client, checkout.lines.clone()));
             }
+        }
+        if !is_in_use {
+            self.start_counting(now.steady, presented.checkout);
+        }
+        if was_elsewhere {
+            self.record_stale_copy(now.steady, presented.checkout, presented.node);
         }
         let newest_key = self.catalog.receipt_keys.newest();
         let receipt = reissue.map(|(issued_at, client, lines)| {
@@ -419,8 +459,8 @@ impl Grantor {
     }
 }
 
-fn origin_of(item: &CheckoutItem, content_hash: u64) -> CheckoutOrigin {
-    CheckoutOrigin { request: item.request, content_hash, client: item.client }
+fn origin_of(item: &CheckoutItem, content_hash: u32) -> CheckoutOrigin {
+    CheckoutOrigin { request: item.request, content_hash, client: item.client, engine: item.engine }
 }
 
 /// Checks the limits of all fields. The denial names the first field that is outside its limits.

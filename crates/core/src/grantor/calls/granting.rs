@@ -17,7 +17,9 @@ use smallvec::SmallVec;
 
 use crate::entitlement::Date;
 use crate::grantor::Grantor;
-use crate::grantor::calls::checkout_table::{Checkout, CheckoutOrigin, CheckoutState};
+use crate::grantor::calls::checkout_table::{
+    Checkout, CheckoutOrigin, CheckoutState, CheckoutUsage,
+};
 use crate::grantor::lease::granting_right::GrantingRight;
 use crate::grantor::message::{CheckoutItem, DenialKind, FeatureUnits, GrantorResponse};
 use crate::grantor::queue::wait_queue::{GroupDemand, QueuePosition, Waiter, WaiterKind};
@@ -78,9 +80,7 @@ impl Grantor {
             .into_iter()
             .filter_map(|(pool, units)| {
                 self.mark_feature_dirty(pool);
-                let line = self.balances.grant(now.steady, pool, units);
-                self.peaks.record(now.steady, pool, self.balances.in_use(pool));
-                line
+                self.balances.grant(now.steady, pool, units)
             })
             .collect();
         ReceiptLines::new(granted).ok_or(NotEnoughFreeUnits)
@@ -142,7 +142,7 @@ impl Grantor {
         let id = self.checkouts.next_id(self.lease.epoch().unwrap_or_default());
         let receipt = self.seal_receipt(id, now.steady, origin.client, &lines);
         self.count_grant(&lines);
-        self.resolve_denials_on_grant(now.steady, &origin, &lines);
+        self.activity.record_grant(now.steady, origin.request.into());
         self.record_checkout(now, id, origin, lines);
         GrantorResponse::Granted { receipt, lifetime: self.catalog.lifetime_from(now.steady) }
     }
@@ -155,6 +155,7 @@ impl Grantor {
         origin: CheckoutOrigin,
         lines: ReceiptLines,
     ) {
+        self.add_in_use(now.steady, &lines);
         let checkout = Checkout {
             id,
             origin,
@@ -163,25 +164,27 @@ impl Grantor {
             ttl_ms: self.catalog.ttl_ms(),
             lines,
             state: CheckoutState::Running,
+            usage: CheckoutUsage::InUse,
             receivers: 1,
         };
-        let check_at = self.catalog.held_until(now.steady);
+        let check_at = checkout.in_use_until();
         self.checkouts.insert(checkout, check_at);
     }
 
     /// Ends a checkout. Its units become free. Units that moved here with the checkout go back to
     /// the ledger instead.
     pub(crate) fn end_checkout(&mut self, now: Now, id: CheckoutId) {
-        let is_departing = self
-            .checkouts
-            .get(id)
-            .is_some_and(|checkout| checkout.state == CheckoutState::Departing);
-        if is_departing {
+        let Some(checkout) = self.checkouts.get_mut(id) else { return };
+        if checkout.state == CheckoutState::Departing {
             // The ledger may have moved the units already. In that case, the new node ends the
             // checkout.
             return;
         }
+        let usage = std::mem::replace(&mut checkout.usage, CheckoutUsage::HeldBack);
         let Some(lines) = self.checkouts.end(id, now.steady) else { return };
+        if usage.is_in_use() {
+            self.subtract_in_use(now.steady, &lines);
+        }
         for line in lines.iter() {
             self.release_line(now, line);
         }
@@ -214,17 +217,27 @@ impl Grantor {
             // If the checkout has ended, `renewed_at` is when it ended. Its record then stays for
             // one more lifetime, so that a late retry of its request is recognized.
             let held_until = self.catalog.held_until(checkout.renewed_at);
+            let in_use_until = checkout.in_use_until().min(held_until);
+            let is_in_use = checkout.usage.is_in_use();
+            self.engines.touch(now.steady, checkout.origin.engine);
             match checkout.state {
                 CheckoutState::Departing => {
                     self.checkouts.schedule_expiry_check(id, now.steady + DEPARTING_RECHECK_MS)
                 }
                 // The checkout was renewed or has ended since this check was scheduled.
+                _ if is_in_use && in_use_until > now.steady => {
+                    self.checkouts.schedule_expiry_check(id, in_use_until)
+                }
                 _ if held_until > now.steady => {
+                    if is_in_use {
+                        self.stop_counting(now.steady, id, CheckoutUsage::HeldBack);
+                    }
                     self.checkouts.schedule_expiry_check(id, held_until)
                 }
                 CheckoutState::Ended => self.checkouts.remove_ended(id),
                 CheckoutState::Running => {
                     self.counters.expired += 1;
+                    self.record_expiry(now, id);
                     self.end_checkout(now, id);
                     self.checkouts.schedule_expiry_check(id, self.catalog.held_until(now.steady));
                 }
@@ -248,7 +261,7 @@ impl Grantor {
         let is_lease_expired = self.lease.grant_until().is_some_and(|until| until <= now.steady);
         if right != GrantingRight::Leased && is_lease_expired {
             // This node can't grant its units any longer, but other nodes may have free units.
-            self.deny_new_waiters(now.steady, DenialKind::CutOff);
+            self.deny_new_waiters(now, DenialKind::CutOff);
         }
     }
 
@@ -438,7 +451,7 @@ impl Grantor {
             return None;
         }
         let lines = ReceiptLines::coalesce(lines)?;
-        self.checkouts.replace_lines(id, lines);
+        self.replace_counted_lines(now.steady, id, lines);
         let until = self.catalog.held_until(now.steady);
         replaced.into_iter().for_each(|line| self.checkouts.record_replaced_line(until, line));
         Some(old_lines)

@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::grantor::Grantor;
-use crate::grantor::calls::checkout_table::{CheckoutState, CheckoutTable};
+use crate::grantor::calls::checkout_table::{CheckoutState, CheckoutTable, CheckoutUsage};
 use crate::grantor::invariant::GrantorInvariantError;
 use crate::grantor::message::{GrantorResponse, HandOverOutcome, ResponseTicket};
 use crate::id::{CheckoutId, NodeId};
@@ -118,6 +118,8 @@ impl Grantor {
         }
         checkout.state = CheckoutState::Departing;
         let lines = to_allocation_lines(&checkout.lines);
+        // The other node may count the call before this one learns that it has moved.
+        self.stop_counting(now.steady, id, CheckoutUsage::HeldBack);
         let departing =
             PendingHandOver { to, tickets: vec![ticket], receipt, requested_at: now.steady };
         self.outgoing_moves.departing.insert(id, departing);
@@ -160,6 +162,7 @@ impl Grantor {
         // keeps running here. Otherwise it is ended and removed below.
         checkout.state = CheckoutState::Running;
         if !has_moved {
+            self.start_counting(now.steady, id);
             return;
         }
         // This grantor bills the time until the other node asked for the checkout. That node bills

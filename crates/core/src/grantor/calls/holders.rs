@@ -2,8 +2,7 @@
 //! license units. The list is paginated, because the node serves no engine while it reads its
 //! checkout table.
 
-use crate::grantor::Grantor;
-use crate::grantor::calls::checkout_table::CheckoutState;
+use crate::grantor::{EngineSlot, Grantor};
 use crate::id::ClientId;
 use crate::receipt::ReceiptLines;
 use crate::time::Moment;
@@ -16,6 +15,8 @@ const MAX_RECORDS_PER_PAGE: usize = 4_096;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RunningCheckout {
     pub client: ClientId,
+    /// The process that got the checkout from this node: see [`Grantor::engine`].
+    pub engine: EngineSlot,
     /// The checkout's units, with one entry for each feature and license set that it uses.
     pub lines: ReceiptLines,
     /// When this node granted the checkout, or took it over from another node.
@@ -36,20 +37,13 @@ impl Grantor {
     #[must_use]
     pub fn read_checkout_page(&self, from: usize) -> CheckoutPage {
         let (records, next) = self.checkouts.page(from, MAX_RECORDS_PER_PAGE);
-        let running = records.filter(|checkout| checkout.state != CheckoutState::Ended);
+        let running = records.filter(|checkout| checkout.usage.is_in_use());
         let checkouts = running.map(|checkout| RunningCheckout {
             client: checkout.origin.client,
+            engine: checkout.origin.engine,
             lines: checkout.lines.clone(),
             since: checkout.issued_at,
         });
         CheckoutPage { checkouts: checkouts.collect(), next }
-    }
-
-    /// Whether a client holds or awaits anything here, or is named in one of the last denials.
-    #[must_use]
-    pub fn knows_client(&self, client: ClientId) -> bool {
-        self.checkouts.units_held_by(client) > 0
-            || self.queue.units_awaited_by(client) > 0
-            || self.denials.has_client(client)
     }
 }

@@ -38,7 +38,6 @@
 
 use leasehold_types::sdk_contract::RENEWALS_PER_TTL;
 
-use crate::grantor::Grantor;
 use crate::grantor::calls::checkout_moves::{CheckoutMove, MovePhase, SourceNode};
 use crate::grantor::calls::checkout_table::{CheckoutOrigin, CheckoutState};
 use crate::grantor::calls::engine_requests::RenewalInput;
@@ -47,6 +46,7 @@ use crate::grantor::lease::granting_right::GrantingRight;
 use crate::grantor::message::{
     Denial, DenialKind, EngineUsage, GrantorResponse, HandOverOutcome, PeerRequest, ResponseTicket,
 };
+use crate::grantor::{EngineSlot, Grantor};
 use crate::id::{CheckoutId, NodeId};
 use crate::ledger::command::{ActionOutcome, ActionRefusal, AllocationAction};
 use crate::limits::LINES_PER_RECEIPT_MAX;
@@ -86,6 +86,7 @@ impl Grantor {
         self.moves.update(id, |checkout_move| {
             checkout_move.set_response_deadline(now.steady + MOVE_RESPONSE_TIMEOUT_MS);
             checkout_move.tickets.push(ticket);
+            checkout_move.engine = renewal.engine;
             if *renewal.usage != EngineUsage::default() {
                 checkout_move.usage = renewal.usage.clone();
             }
@@ -127,6 +128,7 @@ impl Grantor {
             receipt_bytes: receipt_bytes.to_vec(),
             tickets: Vec::new(),
             usage: EngineUsage::default(),
+            engine: EngineSlot::default(),
             phase: MovePhase::ReclaimPending,
             response_deadline: now.steady,
             expires_at: now.steady + promised.extend_for_drift(remaining_ms),
@@ -344,7 +346,7 @@ impl Grantor {
             return;
         };
         if is_running_here {
-            self.checkouts.replace_lines(id, lines.clone());
+            self.replace_counted_lines(now.steady, id, lines.clone());
             let ttl_ms = self.catalog.ttl_ms();
             if let Some(checkout) = self.checkouts.get_mut(id) {
                 checkout.renewed_at = now.steady;
@@ -353,17 +355,12 @@ impl Grantor {
         } else {
             // If the checkout ended here, moved away and came back, its old record is not needed.
             self.checkouts.remove_ended(id);
-            let client = self
-                .moves
-                .get(id)
-                .map(|checkout_move| checkout_move.receipt.client)
-                .unwrap_or_default();
-            self.record_checkout(
-                now,
-                id,
-                CheckoutOrigin { client, ..CheckoutOrigin::default() },
-                lines.clone(),
-            );
+            let origin = self.moves.get(id).map(|checkout_move| CheckoutOrigin {
+                client: checkout_move.receipt.client,
+                engine: checkout_move.engine,
+                ..CheckoutOrigin::default()
+            });
+            self.record_checkout(now, id, origin.unwrap_or_default(), lines.clone());
         }
         // The engine has checked the checkout in meanwhile, so end it at once.
         if self.has_pending_checkin(id) {

@@ -6,8 +6,8 @@
 //! ledger (the replicated record of which node holds which units) nor the old node can transfer the
 //! units. The move then waits in the wait queue, ahead of requests for new checkouts.
 //!
-//! Until the checkout has expired at its old node, both its old and its new units count as in use.
-//! That takes more units, but no unit is granted twice.
+//! Until the checkout has expired at its old node, that node holds its old units back. That takes
+//! more units, but no unit is granted twice.
 //!
 //! The engine's *receipt*, its proof of the checkout, lists the old units. It has one *line* for
 //! each *allocation* (a block of units that one node holds) that the checkout uses.
@@ -128,6 +128,13 @@ impl Grantor {
             Some(MovePhase::AwaitingSubstitute { reclaimable, .. }) => reclaimable.clone(),
             Some(_) | None => Vec::new(),
         };
+        let source = self
+            .moves
+            .get(id)
+            .map(|checkout_move| SourceNode::from_receipt(&checkout_move.receipt));
+        if let Some(source) = source.filter(|source| self.moves.may_have_live_lease(*source)) {
+            self.record_stale_copy(now.steady, id, source.node);
+        }
         self.record_moved_checkout(now, id, lines.to_vec(), reclaimable);
     }
 

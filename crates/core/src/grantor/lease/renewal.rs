@@ -282,6 +282,7 @@ impl Grantor {
     pub(crate) fn on_lease_ended(&mut self, now: Now) {
         self.lease.close(now.steady);
         self.balances.clear();
+        self.activity.drop_calls(now.steady);
         // A large table takes long to free, so the caller does that: see `take_discarded`.
         let checkouts = std::mem::take(&mut self.checkouts);
         self.discarded_checkouts = checkouts.is_large().then_some(checkouts);
@@ -350,7 +351,7 @@ impl Grantor {
         }
         self.lease.is_diverged = is_diverged;
         if is_diverged {
-            self.deny_all_waiters(now.steady, DenialKind::NotReady);
+            self.deny_all_waiters(now, DenialKind::NotReady);
             self.abort_all_moves(DenialKind::NotReady);
         }
         self.on_tick(now);

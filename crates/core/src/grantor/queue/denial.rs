@@ -6,12 +6,14 @@
 //! (the cluster-wide configuration) rules it out. A *no-wait* request is denied as soon as the
 //! allocator reports that no unit is free anywhere.
 
+use serde::{Deserialize, Serialize};
+
 use crate::entitlement::Date;
 use crate::grantor::Grantor;
 use crate::grantor::message::{AllocationResult, FeatureUnits, UnitBreakdown};
 use crate::grantor::queue::wait_queue::{Waiter, WaiterId, WaiterKind};
 use crate::id::FeatureId;
-use crate::time::{Moment, Now};
+use crate::time::Now;
 use crate::usage::UsageCounter;
 
 /// A definite "no" to a request.
@@ -43,7 +45,7 @@ pub struct InvalidRequestField {
 }
 
 /// Why a request is denied. The API's documentation tells engines what to do for each reason.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DenialKind {
     /// Too few units are free, or the wait queue is full.
     Exhausted,
@@ -176,14 +178,14 @@ impl Grantor {
     /// Denies one entry of the queue: a request for a new checkout, or a `Substitute` entry. The
     /// latter stands for all checkouts that have failed over from other nodes and need the same
     /// free units in place of their own.
-    pub(crate) fn deny_waiter(&mut self, now: Moment, id: WaiterId, denial: Denial) {
+    pub(crate) fn deny_waiter(&mut self, now: Now, id: WaiterId, denial: Denial) {
         let Some(waiter) = self.queue.remove(id) else { return };
         match waiter.kind {
             WaiterKind::NewCheckout(origin) => {
                 for ticket in waiter.tickets {
                     self.deny(ticket, denial.clone());
                 }
-                self.record_denial(now, (origin.client, origin.request), waiter.lines, denial);
+                self.record_denial(now, origin.engine, origin.request, waiter.lines, &denial);
             }
             WaiterKind::Substitute => self.abort_substitutions(&waiter.lines, &denial),
         }
@@ -191,7 +193,7 @@ impl Grantor {
 
     /// Denies requests for new checkouts. Running checkouts from other nodes keep waiting for
     /// units.
-    pub(crate) fn deny_new_waiters(&mut self, now: Moment, reason: DenialKind) {
+    pub(crate) fn deny_new_waiters(&mut self, now: Now, reason: DenialKind) {
         let is_new_checkout = |waiter: &Waiter| matches!(waiter.kind, WaiterKind::NewCheckout(_));
         let new_checkouts = self.queue.iter().filter(|(_, waiter)| is_new_checkout(waiter));
         for id in new_checkouts.map(|(id, _)| id).collect::<Vec<_>>() {
@@ -199,14 +201,14 @@ impl Grantor {
         }
     }
 
-    pub(crate) fn deny_all_waiters(&mut self, now: Moment, reason: DenialKind) {
+    pub(crate) fn deny_all_waiters(&mut self, now: Now, reason: DenialKind) {
         for id in self.queue.iter().map(|(id, _)| id).collect::<Vec<_>>() {
             self.deny_waiter(now, id, reason.into());
         }
     }
 
     /// Denies no-wait requests if it is certain that no units are available for them now.
-    pub(crate) fn deny_no_wait_requests(&mut self, now: Moment) {
+    pub(crate) fn deny_no_wait_requests(&mut self, now: Now) {
         let is_answered = |id: &&WaiterId| {
             self.queue
                 .get(**id)
@@ -274,7 +276,7 @@ impl Grantor {
                 }
                 Some(_) | None => DenialKind::CutOff.into(),
             };
-            self.deny_waiter(now.steady, id, self.soften_allocation_denial(denial));
+            self.deny_waiter(now, id, self.soften_allocation_denial(denial));
         }
     }
 
@@ -317,7 +319,7 @@ impl Grantor {
         }
         for (id, denial) in unservable {
             let denial = self.soften_catalog_denial(now, denial);
-            self.deny_waiter(now.steady, id, denial);
+            self.deny_waiter(now, id, denial);
         }
     }
 }

@@ -1,6 +1,5 @@
-//! Engine requests that wait for license units: which one is served next, when and why one is
-//! denied, and the log of denials for operators.
+//! Engine requests that wait for license units: which one is served next, and when and why one is
+//! denied.
 
 pub(super) mod denial;
-pub(super) mod denial_log;
 pub(super) mod wait_queue;

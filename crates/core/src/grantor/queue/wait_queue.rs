@@ -421,7 +421,7 @@ impl WaitQueue {
     pub(crate) fn remove_disconnected(
         &mut self,
         is_disconnected: impl Fn(ResponseTicket) -> bool,
-    ) -> Vec<ResponseTicket> {
+    ) -> (Vec<ResponseTicket>, Vec<Waiter>) {
         let mut removed_tickets = Vec::new();
         let mut abandoned = Vec::new();
         for (id, waiter) in &mut self.waiters {
@@ -433,10 +433,7 @@ impl WaitQueue {
                 abandoned.push(*id);
             }
         }
-        for id in abandoned {
-            self.remove(id);
-        }
-        removed_tickets
+        (removed_tickets, abandoned.into_iter().filter_map(|id| self.remove(id)).collect())
     }
 
     /// When the queue next has something to do: a request must be answered, or may be served.

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use crate::allocator::Allocator;
 use crate::allocator::message::{AllocatorEffect, HeartbeatRequest, OpenLeaseRequest};
 use crate::entitlement::{Date, LicenseSet};
+use crate::grantor::EngineSlot;
 use crate::grantor::message::{
     CheckoutItem, CheckoutLifetime, Denial, DenialKind, EngineUsage, FeatureUnits, GrantorEffect,
     GrantorResponse, HandOverOutcome, LedgerOperation, PeerRequest, ResponseTicket,
@@ -380,6 +381,7 @@ pub(super) fn checkout_item(request: u64, lines: &[(&str, u64)]) -> CheckoutItem
         lines: lines.iter().map(line).collect(),
         wait_ms: 0,
         engine_build: None,
+        engine: EngineSlot::default(),
     }
 }
 

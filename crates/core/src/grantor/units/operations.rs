@@ -274,7 +274,7 @@ impl Grantor {
                 self.on_view(now, &view);
                 // A takeover fails if its units did not arrive with this view.
                 self.end_moves_without_units(now, &reclaims);
-                self.deny_no_wait_requests(now.steady);
+                self.deny_no_wait_requests(now);
             }
             // An *inquiry* only asks whether units are available, and changes nothing in the
             // ledger.
@@ -286,7 +286,7 @@ impl Grantor {
                     self.operations.poll_now(now.steady);
                 }
                 self.on_view(now, &view);
-                self.deny_no_wait_requests(now.steady);
+                self.deny_no_wait_requests(now);
             }
         }
         self.on_tick(now);
@@ -329,8 +329,6 @@ impl Grantor {
             timings_change: self.catalog.timings_change(),
             running: self.checkouts.running_count() as u64,
             denied: denied.map(|(feature, counters)| (feature.clone(), counters.denied)).collect(),
-            // Phone calls that went without a license.
-            unserved_callers: self.unserved_callers(),
             // How long engines worked without a valid checkout.
             overrun_ms: self.counters.pool_overrun_ms.clone(),
             clock: self.wall_clock.reading(),
@@ -343,6 +341,13 @@ impl Grantor {
         for (pool, units) in self.balances.bound_units_by_pool() {
             // Units that moved here with a checkout are bound to it, so they are never free.
             pools.entry(pool).or_default().in_use += units;
+        }
+        for (pool, pool_use) in &mut pools {
+            let in_use = self.activity.in_use(*pool).min(pool_use.in_use);
+            if in_use < pool_use.in_use {
+                report.held_back.insert(*pool, pool_use.in_use - in_use);
+            }
+            pool_use.in_use = in_use;
         }
         report.pools = pools.into();
         let mut peaks = self.peaks.by_pool();

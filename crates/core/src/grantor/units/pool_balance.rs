@@ -185,12 +185,6 @@ impl PoolBalances {
         self.pools.get(&pool).map_or(0, PoolBalance::free)
     }
 
-    /// Units of a pool in use, including those that moved here with their checkouts.
-    pub(crate) fn in_use(&self, pool: PoolId) -> u64 {
-        let bound = self.bound_units_by_pool.get(&pool).copied().unwrap_or(0);
-        self.pools.get(&pool).map_or(0, PoolBalance::in_use).saturating_add(bound)
-    }
-
     /// The units in use in each of the node's own allocations.
     pub(crate) fn own_units_in_use(&self) -> Vec<AllocationLine> {
         let in_use = self.pools.values().filter(|balance| !balance.in_use.is_zero());

@@ -22,6 +22,7 @@ pub(crate) struct PoolDirectory {
     /// The cluster has not reached the vendor for too long. So nothing new is granted, and running
     /// checkouts continue.
     has_contact_lapsed: bool,
+    has_open_pool: bool,
     /// The pools of each feature, the preferred one first.
     features: BTreeMap<FeatureId, Vec<CandidatePool>>,
     /// The feature of each pool, and whether the pool is open.
@@ -81,9 +82,15 @@ impl PoolDirectory {
         Self {
             has_entitlement: catalog.entitled,
             has_contact_lapsed: catalog.has_contact_lapsed,
+            has_open_pool: pools.values().any(|(_, is_open)| *is_open),
             features,
             pools,
         }
+    }
+
+    /// Whether any new checkout can be granted at this site, if units are free.
+    pub(crate) fn grants_anything(&self) -> bool {
+        self.has_open_pool && !self.has_contact_lapsed
     }
 
     /// Pools that may serve this engine, the preferred one first.

@@ -166,6 +166,7 @@ impl Ledger {
             sites: self.sites.clone(),
             sets: self.sets.clone(),
             placements: self.placements.clone(),
+            outages: self.outages.clone(),
             backups: self.backups.clone(),
             pools,
             nodes: self.nodes.clone(),

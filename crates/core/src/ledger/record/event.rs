@@ -223,6 +223,15 @@ pub enum EventKind {
     },
     /// The wait after a rebuild is over. Needs format level 3.
     Reopened,
+    /// No node could grant a license for this long. Needs format level 3.
+    OutageEnded {
+        number: u64,
+        for_s: u64,
+    },
+    /// An operator has seen the outages up to this one. Needs format level 3.
+    OutagesAcknowledged {
+        up_to: u64,
+    },
 }
 
 /// The group that an event belongs to. A full log evicts events by group.
@@ -275,6 +284,8 @@ impl EventKind {
             | Self::Leaderless { .. }
             | Self::Recovered { .. }
             | Self::Reopened
+            | Self::OutageEnded { .. }
+            | Self::OutagesAcknowledged { .. }
             | Self::EntrySkipped { .. } => None,
         }
     }
@@ -287,6 +298,7 @@ impl EventKind {
             Self::MemberChanged { change: MemberChange::BecameLeader { .. }, .. }
             | Self::UsageFull
             | Self::Leaderless { .. }
+            | Self::OutageEnded { .. }
             | Self::Cloud(_) => EventGroup::Automatic(None),
             Self::MemberChanged {
                 change:
@@ -311,6 +323,7 @@ impl EventKind {
             | Self::SetPlaced { .. }
             | Self::Recovered { .. }
             | Self::Reopened
+            | Self::OutagesAcknowledged { .. }
             | Self::EntrySkipped { .. } => EventGroup::Operators,
             Self::SetChanged { .. }
             | Self::SetEnds { .. }

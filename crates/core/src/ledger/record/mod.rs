@@ -1,10 +1,11 @@
-//! What the ledger (the Raft state machine) records beside licenses: the event log, usage totals,
-//! the digests by which replicas are compared, and the format level that all nodes can apply.
+//! What the ledger (the Raft state machine) records beside licenses: the event log, outages, usage
+//! totals, the digests by which replicas are compared, and the format level that all nodes can apply.
 
 pub(super) mod days;
 pub(super) mod digest;
 pub(super) mod divergence;
 pub mod event;
 pub(super) mod level;
+pub(super) mod outages;
 pub(super) mod report_dedup;
 pub(super) mod usage;

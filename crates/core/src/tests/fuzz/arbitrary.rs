@@ -234,6 +234,10 @@ fn plain_command() -> impl Strategy<Value = Command> {
         2 => (node(), vec(engine_report(), 0..4))
             .prop_map(|(node, reports)| Command::CountReports { node, reports }),
         1 => any::<u64>().prop_map(|closure| Command::Reopen { closure }),
+        1 => (number(), number()).prop_map(|(from_s, until_s)| {
+            Command::RecordOutage(crate::ledger::ServiceOutage { from_s, until_s })
+        }),
+        1 => number().prop_map(|up_to| Command::AcknowledgeOutages { up_to }),
         5 => failover::command(),
         6 => cloud::command().prop_map(Command::Cloud),
         2 => (node(), epoch(), checkout_lines())

@@ -19,6 +19,7 @@ use super::arbitrary::{
 };
 use super::proptest_config;
 use crate::entitlement::LicenseSet;
+use crate::grantor::EngineSlot;
 use crate::grantor::message::{
     CheckoutItem, EngineUsage, FIRST_INQUIRY_NUMBER, FeatureUnits, FeatureWork, GrantorEffect,
     GrantorResponse, HandOverOutcome, HeartbeatAck, LedgerOperation, OpenLeaseOutcome,
@@ -102,6 +103,7 @@ fn checkout_item() -> impl Strategy<Value = CheckoutItem> {
         lines,
         wait_ms,
         engine_build: None,
+        engine: EngineSlot::default(),
     })
 }
 

@@ -129,6 +129,8 @@ fn command_name(command: &Command) -> &'static str {
         Command::AggregateUsage { .. } => "AggregateUsage",
         Command::CountReports { .. } => "CountReports",
         Command::Reopen { .. } => "Reopen",
+        Command::RecordOutage(_) => "RecordOutage",
+        Command::AcknowledgeOutages { .. } => "AcknowledgeOutages",
         Command::Cloud(_) => "Cloud",
     }
 }
@@ -266,6 +268,8 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
         | Command::Unfence { .. }
         | Command::CountReports { .. }
         | Command::Reopen { .. }
+        | Command::RecordOutage(_)
+        | Command::AcknowledgeOutages { .. }
         | Command::RecordMemberChange { .. } => {}
     }
     command

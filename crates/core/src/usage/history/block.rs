@@ -4,9 +4,14 @@
 //! A block has a fixed number of *slots*, one for each record. It is stored as separate *parts*,
 //! so that a query for one feature reads little:
 //!
-//! * The coverage part has one column for each location: for how many seconds of each slot the
-//!   usage is known.
-//! * Each feature's part has four columns for each location: the fields of [`UsedUnits`].
+//! | name of the part | columns for each location |
+//! |---|---|
+//! | empty | the *coverage*: for how many seconds of each slot the usage is known |
+//! | `FEATURE` | the first four fields of [`UsedUnits`] |
+//! | `+` | the fields of [`CallerCoverage`], only for the whole cluster |
+//! | `+FEATURE` | lost calls, if there are any |
+//!
+//! Release 0.2.0 skips the parts with a `+`, because no feature has such a name.
 //!
 //! ```text
 //! part = version u8, then for each location: length of the name u8, name, columns
@@ -18,8 +23,7 @@
 use std::collections::BTreeMap;
 
 use super::column::{self, Column};
-use super::recorder::SAMPLE_INTERVAL_S;
-use super::{HistoryLocation, UseRecord, UsedUnits};
+use super::{CallerCoverage, HistoryLocation, UseRecord, UsedUnits};
 use crate::id::FeatureId;
 
 /// The maximum number of slots in a block: one for each 15 minutes of a day.
@@ -27,6 +31,11 @@ pub const MAX_SLOTS: usize = 96;
 
 /// The format version, which is the first byte of each part.
 const VERSION: u8 = 1;
+
+/// The first character of the parts that release 0.2.0 does not have.
+const CALLS_PREFIX: &str = "+";
+/// Unit-seconds are stored in steps of this size, because smaller numbers take less space.
+const UNIT_S_STEP: u64 = 2;
 
 /// The columns of one feature at one location, in the order of the fields of [`UsedUnits`].
 type UsageColumns = [Column; 4];
@@ -44,11 +53,17 @@ pub struct HistoryBlock {
     slots: usize,
     coverage_s: BTreeMap<HistoryLocation, Column>,
     used: BTreeMap<FeatureId, BTreeMap<HistoryLocation, UsageColumns>>,
+    /// Has an entry only where `used` has one.
+    lost_calls: BTreeMap<FeatureId, BTreeMap<HistoryLocation, [Column; 1]>>,
+    callers: Option<[Column; 3]>,
 }
 
 /// The usage of one feature at one location, slot by slot.
 #[derive(Clone, Copy, Debug)]
-pub struct UseBySlot<'a>(&'a UsageColumns);
+pub struct UseBySlot<'a> {
+    used: &'a UsageColumns,
+    lost_calls: Option<&'a Column>,
+}
 
 /// A part of a block that can't be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -60,44 +75,72 @@ impl HistoryBlock {
     #[must_use]
     pub fn new(slots: usize) -> Self {
         let slots = slots.min(MAX_SLOTS);
-        Self { slots, coverage_s: BTreeMap::new(), used: BTreeMap::new() }
+        Self {
+            slots,
+            coverage_s: BTreeMap::new(),
+            used: BTreeMap::new(),
+            lost_calls: BTreeMap::new(),
+            callers: None,
+        }
     }
 
-    /// Decodes a block from its coverage part and the parts of the features that the caller needs.
+    /// The names of the parts that a query for these features needs.
+    pub fn part_names(features: &[FeatureId]) -> impl Iterator<Item = String> {
+        let names = features.iter().map(FeatureId::as_str).chain([""]);
+        names.flat_map(|name| [name.to_owned(), format!("{CALLS_PREFIX}{name}")])
+    }
+
+    /// Decodes a block from the parts that the caller needs. Parts with unknown names are skipped.
     ///
     /// # Errors
     /// A part is malformed.
     pub fn unpack<'a>(
         slots: usize,
         filter: LocationFilter,
-        coverage_part: &[u8],
-        features: impl IntoIterator<Item = (FeatureId, &'a [u8])>,
+        parts: impl IntoIterator<Item = (&'a str, &'a [u8])>,
     ) -> Result<Self, MalformedHistory> {
         let mut block = Self::new(slots);
-        let coverage = unpack_part::<1>(coverage_part, block.slots, filter)?.into_iter();
-        block.coverage_s = coverage.map(|(location, [column])| (location, column)).collect();
-        for (feature, part) in features {
-            block.used.insert(feature, unpack_part(part, block.slots, filter)?);
+        let slots = block.slots;
+        for (name, part) in parts {
+            if name.is_empty() {
+                let coverage = unpack_part::<1>(part, slots, filter)?.into_iter();
+                block.coverage_s =
+                    coverage.map(|(location, [column])| (location, column)).collect();
+            } else if name == CALLS_PREFIX {
+                block.callers = unpack_part(part, slots, filter)?.remove(&None);
+            } else if let Some(Ok(feature)) = name.strip_prefix(CALLS_PREFIX).map(str::parse) {
+                block.lost_calls.insert(feature, unpack_part(part, slots, filter)?);
+            } else if let Ok(feature) = name.parse() {
+                block.used.insert(feature, unpack_part(part, slots, filter)?);
+            }
         }
         Ok(block)
     }
 
-    /// Encodes the coverage part.
+    /// Encodes all parts, each with its name.
     #[must_use]
-    pub fn pack_coverage(&self) -> Vec<u8> {
-        pack_part(
-            self.coverage_s
-                .iter()
-                .map(|(location, column)| (location, std::slice::from_ref(column))),
-        )
+    pub fn pack(&self) -> Vec<(String, Vec<u8>)> {
+        let coverage = self.coverage_s.iter();
+        let coverage = coverage.map(|(location, column)| (location, std::slice::from_ref(column)));
+        let mut parts = vec![(String::new(), pack_part(coverage))];
+        parts.extend(
+            self.used.iter().map(|(feature, used)| (feature.to_string(), pack_locations(used))),
+        );
+        parts.extend(self.lost_calls.iter().map(|(feature, lost_calls)| {
+            (format!("{CALLS_PREFIX}{feature}"), pack_locations(lost_calls))
+        }));
+        parts.extend(self.callers.iter().map(|columns| {
+            (CALLS_PREFIX.to_owned(), pack_part([(&None, &columns[..])].into_iter()))
+        }));
+        parts
     }
 
-    /// Encodes the part of each feature.
-    pub fn pack_features(&self) -> impl Iterator<Item = (&FeatureId, Vec<u8>)> {
-        self.used.iter().map(|(feature, locations)| {
-            let columns = locations.iter().map(|(location, columns)| (location, &columns[..]));
-            (feature, pack_part(columns))
-        })
+    #[must_use]
+    pub fn caller_coverage(&self, slot: usize) -> CallerCoverage {
+        let Some(columns) = &self.callers else { return CallerCoverage::default() };
+        let [recorded_s, denied_uncertain_s, lost_uncertain_s] =
+            columns.each_ref().map(|column| value_at(column, slot));
+        CallerCoverage { recorded_s, denied_uncertain_s, lost_uncertain_s }
     }
 
     /// For how many seconds of each slot the usage at each location is known.
@@ -105,38 +148,46 @@ impl HistoryBlock {
         self.coverage_s.iter().map(|(location, column)| (location, &column[..]))
     }
 
-    /// For how many seconds of a slot the usage is known, summed over all locations.
+    /// The [weight](UseRecord::weight) of the record in a slot. 0: the slot is empty.
     #[must_use]
-    pub fn total_coverage_s(&self, slot: usize) -> u64 {
-        self.coverage_s.values().map(|column| value_at(column, slot)).fold(0, u64::saturating_add)
+    pub fn weight(&self, slot: usize) -> u64 {
+        let coverage_s = self.coverage_s.values().map(|column| value_at(column, slot));
+        coverage_s.fold(self.caller_coverage(slot).recorded_s, u64::saturating_add)
     }
 
     /// The time series of each feature at each location.
     pub fn series(&self) -> impl Iterator<Item = (&FeatureId, &HistoryLocation, UseBySlot<'_>)> {
         self.used.iter().flat_map(|(feature, locations)| {
-            locations.iter().map(move |(location, columns)| (feature, location, UseBySlot(columns)))
+            let lost_calls = self.lost_calls.get(feature);
+            locations.iter().map(move |(location, used)| {
+                let lost_calls =
+                    lost_calls.and_then(|lost| lost.get(location)).map(|[column]| column);
+                (feature, location, UseBySlot { used, lost_calls })
+            })
         })
     }
 
-    /// The record in a slot, without its zero entries. `None` if the slot has no coverage.
+    /// The record in a slot, without its zero entries. `None` if the slot is empty.
     #[must_use]
     pub fn get(&self, slot: usize) -> Option<UseRecord> {
-        let coverage_s: BTreeMap<HistoryLocation, u64> = self
+        if self.weight(slot) == 0 {
+            return None;
+        }
+        let coverage_s = self
             .coverage_s
             .iter()
             .map(|(location, column)| (location.clone(), value_at(column, slot)))
             .filter(|(_, seconds)| *seconds > 0)
             .collect();
-        let used = self.used.iter().filter_map(|(feature, locations)| {
-            let by_location: BTreeMap<HistoryLocation, UsedUnits> = locations
-                .iter()
-                .map(|(location, columns)| (location.clone(), UseBySlot(columns).at(slot)))
-                .filter(|(_, used)| *used != UsedUnits::default())
-                .collect();
-            (!by_location.is_empty()).then(|| (feature.clone(), by_location))
-        });
-        let used = used.collect();
-        (!coverage_s.is_empty()).then_some(UseRecord { coverage_s, used })
+        let callers = self.caller_coverage(slot);
+        let mut record = UseRecord { coverage_s, used: BTreeMap::new(), callers };
+        for (feature, location, series) in self.series() {
+            let used = series.at(slot);
+            if used != UsedUnits::default() {
+                *record.used_mut(feature, location) = used;
+            }
+        }
+        Some(record)
     }
 
     /// Replaces the record in a slot. Does nothing if the slot is out of range.
@@ -154,14 +205,27 @@ impl HistoryBlock {
         }
         let columns = self.used.values_mut().flat_map(BTreeMap::values_mut).flatten();
         columns.for_each(|column| column[slot] = 0);
+        let lost_calls = self.lost_calls.values_mut().flat_map(BTreeMap::values_mut).flatten();
+        lost_calls.for_each(|column| column[slot] = 0);
         for (feature, locations) in &record.used {
             let used = self.used.entry(feature.clone()).or_default();
-            for (location, UsedUnits { unit_s, peak, waiting, unlicensed_callers }) in locations {
-                let columns =
-                    used.entry(location.clone()).or_insert_with(|| [(); 4].map(|()| zero_column()));
-                let numbers = [unit_s / SAMPLE_INTERVAL_S, *peak, *waiting, *unlicensed_callers];
-                columns.iter_mut().zip(numbers).for_each(|(column, number)| column[slot] = number);
+            for (location, units) in locations {
+                let UsedUnits { unit_s, peak, waiting, unlicensed_callers, lost_calls } = *units;
+                let columns = used.entry(location.clone()).or_insert_with(|| zero_columns(slots));
+                set_slot(columns, slot, [unit_s / UNIT_S_STEP, peak, waiting, unlicensed_callers]);
+                if lost_calls > 0 {
+                    let lost = self.lost_calls.entry(feature.clone()).or_default();
+                    let columns =
+                        lost.entry(location.clone()).or_insert_with(|| zero_columns(slots));
+                    set_slot(columns, slot, [lost_calls]);
+                }
             }
+        }
+        if self.callers.is_some() || record.callers != CallerCoverage::default() {
+            let CallerCoverage { recorded_s, denied_uncertain_s, lost_uncertain_s } =
+                record.callers;
+            let columns = self.callers.get_or_insert_with(|| zero_columns(slots));
+            set_slot(columns, slot, [recorded_s, denied_uncertain_s, lost_uncertain_s]);
         }
     }
 }
@@ -169,17 +233,28 @@ impl HistoryBlock {
 impl UseBySlot<'_> {
     #[must_use]
     pub fn at(self, slot: usize) -> UsedUnits {
-        // The first column stores `unit_s` divided by the sample interval, because smaller numbers
-        // take less space.
-        let [sample_sum, peak, waiting, unlicensed_callers] =
-            self.0.each_ref().map(|column| value_at(column, slot));
+        let [unit_s_steps, peak, waiting, unlicensed_callers] =
+            self.used.each_ref().map(|column| value_at(column, slot));
         UsedUnits {
-            unit_s: sample_sum.saturating_mul(SAMPLE_INTERVAL_S),
+            unit_s: unit_s_steps.saturating_mul(UNIT_S_STEP),
             peak,
             waiting,
             unlicensed_callers,
+            lost_calls: self.lost_calls.map_or(0, |column| value_at(column, slot)),
         }
     }
+}
+
+fn zero_columns<const N: usize>(slots: usize) -> [Column; N] {
+    [(); N].map(|()| vec![0; slots])
+}
+
+fn set_slot<const N: usize>(columns: &mut [Column; N], slot: usize, numbers: [u64; N]) {
+    columns.iter_mut().zip(numbers).for_each(|(column, number)| column[slot] = number);
+}
+
+fn pack_locations<const N: usize>(locations: &BTreeMap<HistoryLocation, [Column; N]>) -> Vec<u8> {
+    pack_part(locations.iter().map(|(location, columns)| (location, &columns[..])))
 }
 
 fn value_at(column: &Column, slot: usize) -> u64 {
@@ -240,20 +315,20 @@ mod tests {
             peak: number,
             waiting: number % 3,
             unlicensed_callers: 1,
+            lost_calls: number % 4,
         };
         let locations = BTreeMap::from([(None, used), (Some("east".parse().unwrap()), used)]);
         UseRecord {
             coverage_s: locations.keys().map(|location| (location.clone(), 60)).collect(),
             used: BTreeMap::from([("cpa".parse().unwrap(), locations)]),
+            callers: CallerCoverage { recorded_s: 60, denied_uncertain_s: 2, lost_uncertain_s: 0 },
         }
     }
 
     fn packed_and_unpacked(block: &HistoryBlock) -> HistoryBlock {
-        let features: Vec<_> =
-            block.pack_features().map(|(feature, part)| (feature.clone(), part)).collect();
-        let features = features.iter().map(|(feature, part)| (feature.clone(), &part[..]));
-        HistoryBlock::unpack(block.slots, LocationFilter::All, &block.pack_coverage(), features)
-            .unwrap()
+        let parts = block.pack();
+        let parts = parts.iter().map(|(name, part)| (name.as_str(), &part[..]));
+        HistoryBlock::unpack(block.slots, LocationFilter::All, parts).unwrap()
     }
 
     #[test]
@@ -277,13 +352,13 @@ mod tests {
         let mut block = HistoryBlock::new(4);
         block.set(1, &record(50));
         let coverage = b"\x03\x04\x80\x88\x10\xe0";
-        assert_eq!(
-            block.pack_coverage(),
-            [&b"\x01\0"[..], coverage, b"\x04east", coverage].concat()
-        );
+        let parts = BTreeMap::from_iter(block.pack());
+        assert_eq!(parts[""], [&b"\x01\0"[..], coverage, b"\x04east", coverage].concat());
         let columns = b"\x03\x06\x80\x5b\x0b\x58\x03\x04\x81\xd0\xe6\x03\x01\x99\x40\x03\x01\x93";
-        let (_, part) = block.pack_features().next().unwrap();
-        assert_eq!(part, [&b"\x01\0"[..], columns, b"\x04east", columns].concat());
+        assert_eq!(parts["cpa"], [&b"\x01\0"[..], columns, b"\x04east", columns].concat());
+        assert_eq!(parts["+"], b"PIN");
+        assert_eq!(parts["+cpa"], b"PIN");
+        assert!("+cpa".parse::<FeatureId>().is_err());
     }
 
     proptest! {

@@ -1,27 +1,34 @@
 //! The usage time series: how many units of each licensed feature were in use, minute by minute,
 //! at each site and in the whole cluster.
 //!
-//! The leader samples the reports of all nodes ([`HistoryRecorder`]) and makes one [`UseRecord`]
-//! per minute. Every node stores all records, compressed into blocks ([`HistoryBlock`]).
+//! The leader merges what all nodes have seen ([`HistoryRecorder`]) into one [`UseRecord`] per
+//! minute. Every node stores all records, compressed into blocks ([`HistoryBlock`]).
 //!
-//! Gaps are not filled in: each record has a *coverage*, the seconds for which the usage is known.
-//! While a node is silent or cut off from the leader, the usage of its site is unknown, and so is
-//! that of the whole cluster.
+//! Gaps are not filled in: each record has a *coverage*, the seconds for which the usage is known,
+//! and says for how many seconds its counts of calls are not exact.
 
 mod block;
+mod callers;
 mod column;
+mod feed;
+mod health;
 mod recorder;
+mod roster;
+mod state;
+mod sums;
 
 use std::collections::BTreeMap;
 
 pub use block::{HistoryBlock, LocationFilter, MAX_SLOTS, MalformedHistory, UseBySlot};
-pub use recorder::{
-    ClusterRoster, HistoryRecorder, LatestNodeReport, MinuteRecord, SAMPLE_INTERVAL_MS,
-    UnlicensedTotals,
-};
+pub use health::{CallerHealth, HEALTH_WINDOW_S, HarmedCalls};
+pub use recorder::{HistoryRecorder, LatestNodeReport, POLL_INTERVAL_MS};
+pub use roster::ClusterRoster;
 use serde::{Deserialize, Serialize};
+pub use state::{MIN_OUTAGE_S, RecorderState, UNKNOWN_FEATURE};
 
-use crate::id::{FeatureId, SiteName};
+use crate::activity::CallFailure;
+use crate::id::{FeatureId, NodeId, ProcessId, SiteName};
+use crate::ledger::is_default;
 
 /// A site, or the whole cluster (`None`).
 pub type HistoryLocation = Option<SiteName>;
@@ -39,6 +46,18 @@ pub struct UsedUnits {
     /// How many phone callers had to go without a license.
     #[serde(rename = "without")]
     pub unlicensed_callers: u64,
+    /// How many running calls lost their license.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lost_calls: u64,
+}
+
+/// For how many seconds calls were counted, and for how many of these a count is not exact. All are
+/// 0 in the records of older software.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CallerCoverage {
+    pub recorded_s: u64,
+    pub denied_uncertain_s: u64,
+    pub lost_uncertain_s: u64,
 }
 
 /// The usage during one interval: a minute, or a longer time if records were merged.
@@ -49,6 +68,60 @@ pub struct UseRecord {
     pub coverage_s: BTreeMap<HistoryLocation, u64>,
     /// A missing feature was not used during the covered time.
     pub used: BTreeMap<FeatureId, BTreeMap<HistoryLocation, UsedUnits>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub callers: CallerCoverage,
+}
+
+/// What was used in one minute.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MinuteRecord {
+    /// Minutes since the Unix epoch.
+    pub number: u64,
+    pub record: UseRecord,
+    #[serde(rename = "counted")]
+    pub unlicensed_totals: UnlicensedTotals,
+    /// `None`: the leader runs older software.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state: Option<RecorderState>,
+}
+
+/// The checkpoint of a leader of release 0.2.0: the nodes' counters of callers without a license. It
+/// is passed on unchanged, because such a node may lead again during an upgrade.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnlicensedTotals(BTreeMap<NodeId, NodeUnlicensedTotals>);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct NodeUnlicensedTotals {
+    process: ProcessId,
+    #[serde(rename = "without")]
+    by_feature: BTreeMap<FeatureId, u64>,
+}
+
+impl MinuteRecord {
+    /// The open minute that follows this complete one: it has the checkpoint, and no record yet.
+    #[must_use]
+    pub fn checkpoint(&self) -> Self {
+        Self {
+            unlicensed_totals: self.unlicensed_totals.clone(),
+            state: self.state.clone(),
+            ..Self::default()
+        }
+    }
+
+    /// Orders the copies that nodes have of the open minute. A new leader resumes the highest.
+    #[must_use]
+    pub fn progress(&self) -> (u64, u64) {
+        let as_of_s = self.state.as_ref().map_or(0, |state| state.health.as_of_s);
+        (self.number.max(as_of_s / 60), as_of_s)
+    }
+}
+
+impl CallerCoverage {
+    pub fn add(&mut self, other: Self) {
+        self.recorded_s = self.recorded_s.saturating_add(other.recorded_s);
+        self.denied_uncertain_s = self.denied_uncertain_s.saturating_add(other.denied_uncertain_s);
+        self.lost_uncertain_s = self.lost_uncertain_s.saturating_add(other.lost_uncertain_s);
+    }
 }
 
 impl UsedUnits {
@@ -58,12 +131,14 @@ impl UsedUnits {
         self.peak = self.peak.max(other.peak);
         self.waiting = self.waiting.max(other.waiting);
         self.unlicensed_callers = self.unlicensed_callers.saturating_add(other.unlicensed_callers);
+        self.lost_calls = self.lost_calls.saturating_add(other.lost_calls);
     }
 }
 
 impl UseRecord {
     /// Merges in the record of another interval.
     pub fn add(&mut self, other: &Self) {
+        self.callers.add(other.callers);
         for (location, seconds) in &other.coverage_s {
             *self.coverage_s.entry(location.clone()).or_default() += seconds;
         }
@@ -71,6 +146,26 @@ impl UseRecord {
             let used = self.used.entry(feature.clone()).or_default();
             for (location, units) in locations {
                 used.entry(location.clone()).or_default().add(units);
+            }
+        }
+    }
+
+    /// How much the record knows. Of two records for one interval, the one that knows more is stored.
+    #[must_use]
+    pub fn weight(&self) -> u64 {
+        self.coverage_s.values().copied().fold(self.callers.recorded_s, u64::saturating_add)
+    }
+
+    fn used_mut(&mut self, feature: &FeatureId, location: &HistoryLocation) -> &mut UsedUnits {
+        self.used.entry(feature.clone()).or_default().entry(location.clone()).or_default()
+    }
+
+    fn count_call(&mut self, failure: CallFailure, feature: &FeatureId, site: &SiteName) {
+        for location in [Some(site.clone()), None] {
+            let used = self.used_mut(feature, &location);
+            match failure {
+                CallFailure::Denied => used.unlicensed_callers += 1,
+                CallFailure::LostLicense => used.lost_calls += 1,
             }
         }
     }

@@ -1,32 +1,44 @@
-//! The sampler of the usage time series. At the leader, the history actor passes it the latest
-//! report of each node every two seconds. It sums up the reports for each site and for the whole
-//! cluster, and aggregates these samples into one record per minute.
+//! The recorder of the history: a stream processor with a watermark. At the leader, it merges the
+//! [activity logs](crate::activity) of all nodes by time, and records one second after another, up
+//! to the time for which every node that answers has sent its entries.
 //!
-//! A sample includes a site only if the usage of all its nodes is known. That is so for a node
-//! without a live lease, which has no usage, and for a node that has sent a fresh report under its
-//! current lease (its *epoch*). A sample includes the whole cluster only if it includes all sites.
-//! A record's *coverage* says how many seconds were sampled in this way.
+//! Its position is in each [`MinuteRecord`]. So the next leader continues there, and also records
+//! the time without a leader, as far as the nodes' logs have it.
 //!
-//! *Unlicensed callers* are phone callers who had to go without a license. Nodes report them as
-//! cumulative counters, and the recorder stores the increase.
+//! | number | is not known, or not exact |
+//! |---|---|
+//! | in use, at a site and in the cluster | while a node of the site may have calls that it can't report, and for a checkout's lifetime afterwards |
+//! | callers who went without | while a node does not answer, and for their retries afterwards |
+//! | calls that lost a license | in the same times as the use, and while a node does not answer |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
-use super::{HistoryLocation, UseRecord, UsedUnits};
+use super::callers::{CallerTracker, Verdict};
+use super::feed::{FeedEntry, NodeFeed};
+use super::sums::UseSums;
+use super::{ClusterRoster, HistoryLocation, MinuteRecord, RecorderState, UseRecord};
+use crate::activity::{Activity, ActivityPage, ActivityRequest, CallFailure, CallRecord};
 use crate::grantor::message::GrantorReport;
-use crate::id::{Epoch, FeatureId, NodeId, PoolId, ProcessId, SiteName};
-use crate::ledger::{Ledger, NodeRecord};
+use crate::id::{Epoch, FeatureId, NodeId, PoolId};
+use crate::ledger::ServiceOutage;
+use crate::time::Now;
 
-/// The time between two samples. Each report includes the peaks since the previous sample.
-pub const SAMPLE_INTERVAL_MS: u64 = 2_000;
-pub(super) const SAMPLE_INTERVAL_S: u64 = SAMPLE_INTERVAL_MS / 1_000;
-const MINUTE_S: u64 = 60;
-/// An older report is stale, and is ignored. Nodes report once a second.
+/// The time between two polls of the nodes.
+pub const POLL_INTERVAL_MS: u64 = 2_000;
+/// After a long time without a leader, the recorder catches up in steps of this many minutes.
+const MAX_MINUTES_PER_ADVANCE: usize = 10;
+/// A larger step of the time of day is a change of the clocks, and no time to record.
+const MAX_CLOCK_STEP_MS: u64 = 60_000;
+/// The next leader gets the undecided callers if they are at most so many.
+const MAX_HANDED_OVER_CALLERS: usize = 200;
+/// How many verdicts one poll carries: the newest ones, of each kind of failure.
+const MAX_VERDICTS_PER_POLL: usize = 500;
+/// An older heartbeat is stale. Nodes send one each second.
 const MAX_REPORT_AGE_MS: u64 = 5_000;
 
-/// A node's last report, and its age.
+/// A node's last heartbeat, and its age.
 #[derive(Clone, Copy, Debug)]
 pub struct LatestNodeReport<'a> {
     pub report: &'a GrantorReport,
@@ -35,351 +47,442 @@ pub struct LatestNodeReport<'a> {
     pub age_ms: u64,
 }
 
-/// The last recorded value of each node's cumulative counters of unlicensed callers. A new leader
-/// resumes from these values, so no caller is recorded twice or left out.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UnlicensedTotals(BTreeMap<NodeId, NodeUnlicensedTotals>);
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct NodeUnlicensedTotals {
-    /// The process that reported the counters. They restart at 0 with each process.
-    process: ProcessId,
-    #[serde(rename = "without")]
-    by_feature: BTreeMap<FeatureId, u64>,
-}
-
-/// A copy of what the recorder needs from the ledger, the replicated cluster state. Reading the
-/// ledger holds a lock, so the caller takes this copy before the reports are summed up.
-#[derive(Clone, Debug, Default)]
-pub struct ClusterRoster {
-    members: Vec<RosterMember>,
-    features: BTreeMap<PoolId, FeatureId>,
-    /// The maximum number of units of each feature that can be in use.
-    max_units: BTreeMap<FeatureId, u64>,
-}
-
-#[derive(Clone, Debug)]
-struct RosterMember {
-    id: NodeId,
-    site: SiteName,
-    /// The node's live lease, and the process that holds it. A node without one has no usage.
-    lease: Option<(Epoch, ProcessId)>,
-}
-
-/// What was used in one minute.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MinuteRecord {
-    /// Minutes since the Unix epoch.
-    pub number: u64,
-    pub record: UseRecord,
-    /// The counters as of this minute's last sample.
-    #[serde(rename = "counted")]
-    pub unlicensed_totals: UnlicensedTotals,
-}
-
-/// Accumulates samples into the record of the current minute.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct HistoryRecorder {
+    /// The open minute. Its `state` is in the next field.
     minute: MinuteRecord,
-}
-
-impl ClusterRoster {
-    #[must_use]
-    pub fn from_ledger(ledger: &Ledger) -> Self {
-        let members = ledger.nodes().filter(|(_, node)| !node.removed);
-        let to_roster_member = |(id, node): (NodeId, &NodeRecord)| {
-            let live = node.lease.as_ref().filter(|lease| lease.live);
-            RosterMember {
-                id,
-                site: node.site.clone(),
-                lease: live.map(|lease| (lease.epoch, lease.process)),
-            }
-        };
-        let mut max_units: BTreeMap<FeatureId, u64> = BTreeMap::new();
-        for pool in ledger.pools().values() {
-            // A pool has the units of one feature of one license set. If the vendor has reduced it,
-            // running checkouts may still hold more units than are entitled. The pool's reserve
-            // (its unallocated units) is then negative by that amount.
-            let overdrawn = pool.reserve.min(0).unsigned_abs();
-            let units = pool.spec.entitled.get().saturating_add(overdrawn);
-            let sum = max_units.entry(pool.spec.feature.clone()).or_default();
-            *sum = sum.saturating_add(units);
-        }
-        let pools = ledger.pools().iter();
-        Self {
-            max_units,
-            members: members.map(to_roster_member).collect(),
-            features: pools.map(|(id, pool)| (*id, pool.spec.feature.clone())).collect(),
-        }
-    }
+    state: RecorderState,
+    feeds: BTreeMap<NodeId, NodeFeed>,
+    sums: UseSums,
+    callers: CallerTracker,
+    verdicts: BTreeMap<CallFailure, Vec<CallRecord>>,
+    /// When this node began to record, and when it last did.
+    started_ms: u64,
+    last_advance: Now,
 }
 
 impl HistoryRecorder {
-    /// Continues a minute that another leader has begun to record.
+    /// Continues at the open minute of an earlier leader. In all methods, the wall clock of `now` is
+    /// the cluster's time of day.
     #[must_use]
-    pub fn resume(minute: MinuteRecord) -> Self {
-        Self { minute }
+    pub fn resume(mut minute: MinuteRecord, now: Now) -> Self {
+        let now_ms = time_of_day_ms(now);
+        let mut state = minute.state.take().unwrap_or_default();
+        if state.since_s == 0 || state.health.as_of_s * 1_000 > now_ms + MAX_CLOCK_STEP_MS {
+            state.restart_at(now_ms / 1_000);
+        }
+        let undecided = std::mem::take(&mut state.undecided);
+        Self {
+            minute,
+            callers: CallerTracker::resume(undecided, state.health.as_of_s * 1_000),
+            state,
+            feeds: BTreeMap::new(),
+            sums: UseSums::new(),
+            verdicts: BTreeMap::new(),
+            started_ms: now_ms,
+            last_advance: now,
+        }
     }
 
-    /// The minute that is not over yet.
+    /// The minute that is not over yet, with the state for the next leader.
     #[must_use]
-    pub fn current(&self) -> &MinuteRecord {
-        &self.minute
+    pub fn current(&self) -> MinuteRecord {
+        let mut state = self.state.clone();
+        let cursors = self.feeds.iter().filter_map(|(node, feed)| Some((*node, feed.recorded?)));
+        state.cursors.extend(cursors);
+        if self.callers.undecided().len() <= MAX_HANDED_OVER_CALLERS {
+            state.undecided = self.callers.undecided().cloned().collect();
+        } else {
+            state.health.mark_retries_uncertain();
+        }
+        MinuteRecord { state: Some(state), ..self.minute.clone() }
     }
 
-    /// Adds a sample. If it begins a new minute, returns the completed one.
-    pub fn sample(
+    /// The cluster's peak of each pool in the last seconds.
+    #[must_use]
+    pub fn pool_peaks(&self) -> BTreeMap<PoolId, u64> {
+        self.sums.pool_peaks.by_pool()
+    }
+
+    /// The outages to propose to the ledger. Those for which `is_stored` holds are forgotten.
+    pub fn unstored_outages(
         &mut self,
-        unix_s: u64,
+        is_stored: impl Fn(ServiceOutage) -> bool,
+    ) -> &[ServiceOutage] {
+        self.state.ended_outages.retain(|outage| !is_stored(*outage));
+        &self.state.ended_outages
+    }
+
+    /// The next poll of each member.
+    pub fn requests(
+        &mut self,
+        now: Now,
+        roster: &ClusterRoster,
+    ) -> BTreeMap<NodeId, ActivityRequest> {
+        self.follow_clock(now);
+        let now_ms = time_of_day_ms(now);
+        let verdicts: Vec<CallRecord> = std::mem::take(&mut self.verdicts)
+            .into_values()
+            .flat_map(|mut calls| {
+                calls.split_off(calls.len().saturating_sub(MAX_VERDICTS_PER_POLL))
+            })
+            .collect();
+        let requests = roster.members.iter().map(|(node, member)| {
+            let feed = self.feeds.entry(*node).or_insert_with(|| {
+                NodeFeed::new(member.site.clone(), self.state.cursors.remove(node), now_ms)
+            });
+            let request = feed.request(now_ms, roster.checkout_hold_ms);
+            (*node, ActivityRequest { verdicts: verdicts.clone(), ..request })
+        });
+        let requests = requests.collect();
+        if !std::mem::take(&mut self.state.cursors).is_empty() {
+            // A node was removed before its last entries were recorded.
+            self.state.health.mark_retries_uncertain();
+        }
+        requests
+    }
+
+    /// Adds a node's answer. The poll was sent at the start of `round_trip_ms`, and answered at its end.
+    pub fn add_page(&mut self, node: NodeId, page: ActivityPage, round_trip_ms: Range<u64>) {
+        if let Some(feed) = self.feeds.get_mut(&node) {
+            feed.add_page(page, round_trip_ms);
+        }
+    }
+
+    /// Records as far as the pages allow, and returns the minutes that are over. `without_log` are
+    /// the nodes whose software has no activity log.
+    pub fn advance(
+        &mut self,
+        now: Now,
         roster: &ClusterRoster,
         reports: &BTreeMap<NodeId, LatestNodeReport<'_>>,
-    ) -> Option<MinuteRecord> {
-        let number = unix_s / MINUTE_S;
-        // The wall clock may step back a little. A sample from the previous minute then counts
-        // toward the current one, so that a completed minute is not reopened.
-        let number = if number + 1 == self.minute.number { number + 1 } else { number };
-        // A minute without any coverage is not returned: its record continues under the new number.
-        let is_over = number != self.minute.number && !self.minute.record.coverage_s.is_empty();
-        let completed = is_over.then(|| {
-            let next = MinuteRecord {
-                unlicensed_totals: self.minute.unlicensed_totals.clone(),
-                ..MinuteRecord::default()
-            };
-            std::mem::replace(&mut self.minute, next)
-        });
-        self.minute.number = number;
-        self.add_sample(roster, reports);
+        without_log: &BTreeSet<NodeId>,
+    ) -> Vec<MinuteRecord> {
+        self.follow_clock(now);
+        let now_ms = time_of_day_ms(now);
+        let is_fresh = |(node, latest): &(&NodeId, &LatestNodeReport<'_>)| {
+            let live_epoch = roster.members.get(node).and_then(|member| member.live_epoch);
+            latest.age_ms <= MAX_REPORT_AGE_MS && live_epoch == Some(latest.epoch)
+        };
+        let reports = reports.iter().filter(is_fresh);
+        for (node, latest) in reports.clone().filter(|(node, _)| without_log.contains(node)) {
+            if let Some(feed) = self.feeds.get_mut(node) {
+                feed.add_report(latest.report, now_ms);
+            }
+        }
+        self.sums.learn_pools(roster);
+        let watermarks_ms = self.feeds.values().filter_map(|feed| feed.watermark_ms(now_ms));
+        let until_s = watermarks_ms.min().unwrap_or(0).min(now_ms) / 1_000;
+        let mut completed = Vec::new();
+        while self.state.health.as_of_s < until_s && completed.len() < MAX_MINUTES_PER_ADVANCE {
+            let second = self.state.health.as_of_s;
+            completed.extend(self.open_minute(second / 60));
+            self.record_second(second, roster);
+            self.skip_silence(until_s);
+        }
+        self.record_waiting(roster, reports.map(|(node, latest)| (*node, latest.report)));
         completed
     }
 
-    fn add_sample(
+    /// Whether the next poll should follow at once, because nodes have more entries.
+    #[must_use]
+    pub fn is_behind(&self, now: Now) -> bool {
+        let now_ms = time_of_day_ms(now);
+        let has_more = |feed: &NodeFeed| feed.has_more;
+        self.feeds.values().any(has_more)
+            || (self.state.health.as_of_s * 1_000 + MAX_CLOCK_STEP_MS < now_ms
+                && self.feeds.values().all(|feed| feed.watermark_ms(now_ms) != Some(0)))
+    }
+
+    /// Begins again at the present if the time of day has jumped.
+    fn follow_clock(&mut self, now: Now) {
+        let last = std::mem::replace(&mut self.last_advance, now);
+        let expected_ms = time_of_day_ms(last) + now.steady.since(last.steady);
+        if expected_ms.abs_diff(time_of_day_ms(now)) > MAX_CLOCK_STEP_MS {
+            let mut minute = self.current();
+            if let Some(state) = &mut minute.state {
+                state.restart_at(time_of_day_ms(now) / 1_000);
+            }
+            *self = Self::resume(minute, now);
+        }
+    }
+
+    /// Makes `number` the open minute. Returns the one before, if it has anything.
+    fn open_minute(&mut self, number: u64) -> Option<MinuteRecord> {
+        if number == self.minute.number {
+            return None;
+        }
+        let completed = (self.minute.record != UseRecord::default()).then(|| self.current());
+        if number / 1_440 != self.minute.number / 1_440 {
+            self.state.unlicensed_features.clear();
+        }
+        self.minute.number = number;
+        self.minute.record = UseRecord::default();
+        completed
+    }
+
+    /// Jumps over a long time of which no node knows anything, such as when all were off.
+    fn skip_silence(&mut self, until_s: u64) {
+        let next_s = self.state.health.as_of_s;
+        if self.feeds.values().any(|feed| feed.is_known_until((next_s + 1) * 1_000)) {
+            return;
+        }
+        let next_entry_ms = self.feeds.values().filter_map(NodeFeed::next_entry_ms).min();
+        let silent_until_s = next_entry_ms.map_or(until_s, |at_ms| until_s.min(at_ms / 1_000));
+        // The last second is recorded, because it marks the time after it as uncertain.
+        self.state.health.as_of_s = next_s.max(silent_until_s.saturating_sub(1));
+    }
+
+    fn record_second(&mut self, second: u64, roster: &ClusterRoster) {
+        let span_ms = second * 1_000..(second + 1) * 1_000;
+        self.state.health.advance(second);
+        let mut entries: Vec<(u64, NodeId, FeedEntry)> = Vec::new();
+        for (node, feed) in &mut self.feeds {
+            let taken = feed.take_entries(span_ms.end).into_iter();
+            entries.extend(taken.map(|(at_ms, entry)| (at_ms, *node, entry)));
+        }
+        entries.sort_by_key(|(at_ms, ..)| *at_ms);
+        let mut entries = entries.into_iter().peekable();
+        // Late entries, of a node that was cut off or for a new leader, give the state at the start.
+        while let Some(entry) = entries.next_if(|(at_ms, ..)| *at_ms < span_ms.start) {
+            self.apply(entry, roster);
+        }
+        let mut silent = self.update_summed_nodes(&span_ms);
+        let mut has_service = self.has_service(&span_ms, roster);
+        self.sums.mark_all_risen(span_ms.start);
+        self.sums.record_peaks(span_ms.start, roster, &mut self.minute.record);
+        while let Some(entry) = entries.next() {
+            let at_ms = entry.0;
+            self.apply(entry, roster);
+            // A call that switches sets leaves one pool and enters another in the same millisecond.
+            if entries.peek().is_none_or(|(next_ms, ..)| *next_ms > at_ms) {
+                self.sums.record_peaks(at_ms, roster, &mut self.minute.record);
+            }
+        }
+        silent.extend(self.update_summed_nodes(&span_ms));
+        has_service |= self.has_service(&span_ms, roster);
+        self.state.record_service(second, has_service);
+        let known = self.known_locations(second, &silent, roster);
+        self.sums.record_second(&known, &mut self.minute.record);
+        self.record_callers(second, roster);
+        // A removed node has nothing more to say once its entries are recorded.
+        self.feeds.retain(|node, _| roster.members.contains_key(node) || !silent.contains(node));
+    }
+
+    fn apply(&mut self, (at_ms, node, entry): (u64, NodeId, FeedEntry), roster: &ClusterRoster) {
+        let Some(feed) = self.feeds.get_mut(&node) else { return };
+        match entry {
+            FeedEntry::Begin(snapshot) => {
+                let was_summed = feed.is_summed;
+                set_summed(&mut self.sums, feed, false);
+                feed.begin(snapshot);
+                set_summed(&mut self.sums, feed, was_summed);
+            }
+            FeedEntry::End => {
+                set_summed(&mut self.sums, feed, false);
+                feed.end();
+                self.state.mark_unseen_calls(&feed.site, at_ms + roster.checkout_hold_ms);
+                self.state.health.mark_retries_uncertain();
+            }
+            FeedEntry::Logged { activity, recorded } => {
+                feed.recorded = recorded.or(feed.recorded);
+                let is_new = recorded.is_some() && at_ms / 1_000 >= self.state.since_s;
+                self.apply_to_node(at_ms, node, &activity, roster);
+                self.apply_to_callers(at_ms, activity, is_new);
+            }
+        }
+    }
+
+    fn apply_to_node(
+        &mut self,
+        at_ms: u64,
+        node: NodeId,
+        activity: &Activity,
+        roster: &ClusterRoster,
+    ) {
+        let Some(feed) = self.feeds.get_mut(&node) else { return };
+        let expired_at_ms = at_ms + roster.checkout_hold_ms;
+        match *activity {
+            Activity::InUse { pool, units } => {
+                let before = if units > 0 {
+                    feed.in_use.insert(pool, units)
+                } else {
+                    feed.in_use.remove(&pool)
+                };
+                if feed.is_summed {
+                    self.sums.change(&feed.site, pool, before.unwrap_or(0), units);
+                }
+            }
+            Activity::Standing(standing) => {
+                if feed.may_have_lost_calls_to_others() {
+                    feed.taint_until(expired_at_ms);
+                }
+                feed.standing = standing;
+            }
+            Activity::CallsDropped => {
+                set_summed(&mut self.sums, feed, false);
+                feed.drop_calls();
+                self.state.mark_unseen_calls(&feed.site, expired_at_ms);
+            }
+            Activity::Duplicated { checkout, at: other } => {
+                let is_alive = expired_at_ms > self.state.health.as_of_s * 1_000;
+                if let Some(other) = self.feeds.get_mut(&other).filter(|_| is_alive) {
+                    other.add_stale_copy(checkout, at_ms);
+                    set_summed(&mut self.sums, other, false);
+                }
+            }
+            Activity::Uncertain(_)
+            | Activity::Granted(_)
+            | Activity::Waiting { .. }
+            | Activity::Failed { .. }
+            | Activity::Replacement { .. } => {}
+        }
+    }
+
+    /// Entries that are not new only refresh the tracker's memory.
+    fn apply_to_callers(&mut self, at_ms: u64, activity: Activity, is_new: bool) {
+        let health = &mut self.state.health;
+        match activity {
+            Activity::Granted(requests) => {
+                health.count_granted(if is_new { requests.len() as u64 } else { 0 });
+                self.callers.on_granted(at_ms, requests);
+            }
+            Activity::Waiting { request, wait_ms } => {
+                self.callers.on_waiting(request, at_ms.saturating_add(wait_ms));
+            }
+            Activity::Replacement { request } => self.callers.on_replacement(at_ms, request),
+            Activity::Duplicated { checkout, at } => {
+                self.callers.on_stale_copy(at_ms, checkout.into(), at);
+            }
+            Activity::Failed { call, evidence } if is_new => {
+                let has_service =
+                    health.without_service_from_s.is_none_or(|from_s| at_ms / 1_000 < from_s);
+                self.callers.on_failed(at_ms, Arc::unwrap_or_clone(call), evidence, has_service);
+            }
+            Activity::Uncertain(failure) if is_new => {
+                health.mark_uncertain(failure, health.as_of_s)
+            }
+            Activity::Failed { .. }
+            | Activity::Uncertain(_)
+            | Activity::InUse { .. }
+            | Activity::Standing(_)
+            | Activity::CallsDropped => {}
+        }
+    }
+
+    /// Keeps those nodes in the sums whose calls are known, and counted nowhere else. Returns the
+    /// nodes of which nothing is known.
+    fn update_summed_nodes(&mut self, span_ms: &Range<u64>) -> BTreeSet<NodeId> {
+        let mut silent = BTreeSet::new();
+        for (node, feed) in &mut self.feeds {
+            let is_known = feed.is_known_until(span_ms.end);
+            let is_summed = is_known && !feed.may_have_duplicates(span_ms.start);
+            set_summed(&mut self.sums, feed, is_summed);
+            silent.extend((!is_known).then_some(*node));
+        }
+        silent
+    }
+
+    /// Whether a node grants licenses, or may do so.
+    fn has_service(&self, span_ms: &Range<u64>, roster: &ClusterRoster) -> bool {
+        self.feeds.iter().any(|(node, feed)| {
+            if feed.is_known_until(span_ms.end) {
+                return feed.standing.is_serving;
+            }
+            // Today's lease says nothing about the time before this node led.
+            let is_leased = roster.is_leased(*node) && span_ms.start >= self.started_ms;
+            (is_leased && feed.may_serve_in_silence()) || feed.has_overflowed_at(span_ms.start)
+        })
+    }
+
+    /// The locations whose use is known in this second. Also marks the counts of calls as uncertain
+    /// if a node is silent.
+    fn known_locations(
+        &mut self,
+        second: u64,
+        silent: &BTreeSet<NodeId>,
+        roster: &ClusterRoster,
+    ) -> BTreeSet<HistoryLocation> {
+        let state = &mut self.state;
+        let expired_at_ms = (second + 1) * 1_000 + roster.checkout_hold_ms;
+        let mut unknown_sites = BTreeSet::new();
+        for (node, feed) in &mut self.feeds {
+            let is_silent = silent.contains(node);
+            let was_heard = std::mem::replace(&mut feed.was_heard, !is_silent);
+            if is_silent && (was_heard || roster.is_leased(*node)) {
+                state.mark_unseen_calls(&feed.site, expired_at_ms);
+            }
+            if is_silent || feed.lacks_callers {
+                state.health.mark_retries_uncertain();
+            }
+            if !is_silent && !feed.is_summed {
+                unknown_sites.insert(feed.site.clone());
+            }
+        }
+        state.unseen_calls_until_s.retain(|_, until_s| second < *until_s);
+        unknown_sites.extend(state.unseen_calls_until_s.keys().cloned());
+        let sites = roster.members.values().map(|member| &member.site);
+        let known_sites = sites.filter(|site| !unknown_sites.contains(*site)).cloned().map(Some);
+        known_sites.chain(unknown_sites.is_empty().then_some(None)).collect()
+    }
+
+    fn record_callers(&mut self, second: u64, roster: &ClusterRoster) {
+        let state = &mut self.state;
+        let record = &mut self.minute.record;
+        for Verdict { call, is_counted, is_certain } in
+            self.callers.take_verdicts((second + 1) * 1_000)
+        {
+            if !is_certain {
+                state.health.mark_uncertain(call.failure, second + 1);
+            }
+            if is_counted {
+                state.health.count_harmed(&call);
+                if let Some(feature) = state.counted_feature(&call, roster) {
+                    record.count_call(call.failure, &feature, &call.site);
+                }
+            }
+            self.verdicts.entry(call.failure).or_default().push(call);
+        }
+        let is_uncertain = |failure| u64::from(second < state.health.uncertain_until_s(failure));
+        record.callers.recorded_s += 1;
+        record.callers.denied_uncertain_s += is_uncertain(CallFailure::Denied);
+        record.callers.lost_uncertain_s += is_uncertain(CallFailure::LostLicense);
+    }
+
+    /// Samples the units that queued requests wait for.
+    fn record_waiting<'a>(
         &mut self,
         roster: &ClusterRoster,
-        reports: &BTreeMap<NodeId, LatestNodeReport<'_>>,
+        reports: impl Iterator<Item = (NodeId, &'a GrantorReport)>,
     ) {
-        let mut sample = UseRecord::default();
-        let mut is_site_covered: BTreeMap<&SiteName, bool> = BTreeMap::new();
-        for RosterMember { id, site, lease } in &roster.members {
-            let report = reports
-                .get(id)
-                .filter(|latest| latest.age_ms <= MAX_REPORT_AGE_MS)
-                .filter(|latest| lease.is_some_and(|(epoch, _)| epoch == latest.epoch));
-            let is_usage_known = lease.is_none() || report.is_some();
-            *is_site_covered.entry(site).or_insert(true) &= is_usage_known;
-            if let (Some(LatestNodeReport { report, .. }), Some((_, process))) = (report, lease) {
-                // A report is added to the node's site, and to the whole cluster (`None`).
-                let locations = [Some(site.clone()), None];
-                add_report(&mut sample, roster, report, &locations);
-                self.count_unlicensed_callers(&mut sample, (*id, *process), report, &locations);
+        let mut sums: BTreeMap<(&FeatureId, HistoryLocation), u64> = BTreeMap::new();
+        for (node, report) in reports {
+            let site = roster.members.get(&node).map(|member| &member.site);
+            for (feature, units) in report.waiting.iter().filter(|(_, units)| **units > 0) {
+                for location in [site.cloned(), None] {
+                    let sum = sums.entry((feature, location)).or_default();
+                    *sum = sum.saturating_add(*units);
+                }
             }
         }
-
-        let mut covered: Vec<HistoryLocation> = is_site_covered
-            .iter()
-            .filter(|(_, is_covered)| **is_covered)
-            .map(|(site, _)| Some((*site).clone()))
-            .collect();
-        if is_site_covered.values().all(|is_covered| *is_covered) {
-            covered.push(None);
-        }
-
-        for (feature, by_location) in &mut sample.used {
-            // A checkout that moved between nodes is in the peaks of both, so cap the sum.
-            let max_units = roster.max_units.get(feature).copied().unwrap_or(u64::MAX);
-            by_location.values_mut().for_each(|used| used.peak = used.peak.min(max_units));
-            for (_, used) in
-                by_location.iter_mut().filter(|(location, _)| !covered.contains(location))
-            {
-                // The sums of this location are incomplete, so drop them. The unlicensed callers
-                // stay, because each of them is reported as an increase only once, and would
-                // otherwise be lost.
-                *used = UsedUnits {
-                    unlicensed_callers: used.unlicensed_callers,
-                    ..UsedUnits::default()
-                };
-            }
-            by_location.retain(|_, used| *used != UsedUnits::default());
-        }
-        sample.used.retain(|_, by_location| !by_location.is_empty());
-        sample.coverage_s =
-            covered.into_iter().map(|location| (location, SAMPLE_INTERVAL_S)).collect();
-        self.minute.record.add(&sample);
-    }
-
-    /// Adds the callers that went without a license since the last sample.
-    fn count_unlicensed_callers(
-        &mut self,
-        sample: &mut UseRecord,
-        (id, process): (NodeId, ProcessId),
-        report: &GrantorReport,
-        locations: &[HistoryLocation],
-    ) {
-        let last_totals = self.minute.unlicensed_totals.0.entry(id).or_default();
-        if last_totals.process != process {
-            *last_totals = NodeUnlicensedTotals { process, ..NodeUnlicensedTotals::default() };
-        }
-        for (feature, total) in &report.unserved_callers {
-            let previous = last_totals.by_feature.insert(feature.clone(), *total).unwrap_or(0);
-            let unlicensed_callers = total.saturating_sub(previous);
-            if unlicensed_callers > 0 {
-                let increase = UsedUnits { unlicensed_callers, ..UsedUnits::default() };
-                add_concurrent_use(sample, feature, locations, &increase);
-            }
+        for ((feature, location), units) in sums {
+            let used = self.minute.record.used_mut(feature, &location);
+            used.waiting = used.waiting.max(units);
         }
     }
 }
 
-/// Adds a node's units in use, their peaks, and the units that its queued requests wait for.
-fn add_report(
-    sample: &mut UseRecord,
-    roster: &ClusterRoster,
-    report: &GrantorReport,
-    locations: &[HistoryLocation],
-) {
-    for (pool, used) in report.pools.iter() {
-        let Some(feature) = roster.features.get(pool) else { continue };
-        let peak = report.peak(*pool);
-        if peak > 0 {
-            let unit_s = used.in_use.saturating_mul(SAMPLE_INTERVAL_S);
-            let used = UsedUnits { unit_s, peak, ..UsedUnits::default() };
-            add_concurrent_use(sample, feature, locations, &used);
-        }
+/// Adds a node's units to the sums, or takes them out.
+fn set_summed(sums: &mut UseSums, feed: &mut NodeFeed, is_summed: bool) {
+    if std::mem::replace(&mut feed.is_summed, is_summed) == is_summed {
+        return;
     }
-    for (feature, waiting) in &report.waiting {
-        let used = UsedUnits { waiting: *waiting, ..UsedUnits::default() };
-        add_concurrent_use(sample, feature, locations, &used);
+    for (pool, units) in &feed.in_use {
+        let (before, after) = if is_summed { (0, *units) } else { (*units, 0) };
+        sums.change(&feed.site, *pool, before, after);
     }
 }
 
-/// Adds usage that happens at the same time as the sample's. Unlike in [`UsedUnits::add`], which
-/// merges different times, the peaks are summed as well.
-fn add_concurrent_use(
-    sample: &mut UseRecord,
-    feature: &FeatureId,
-    locations: &[HistoryLocation],
-    added: &UsedUnits,
-) {
-    let by_location = sample.used.entry(feature.clone()).or_default();
-    for location in locations {
-        let used = by_location.entry(location.clone()).or_default();
-        *used = UsedUnits {
-            unit_s: used.unit_s.saturating_add(added.unit_s),
-            peak: used.peak.saturating_add(added.peak),
-            waiting: used.waiting.saturating_add(added.waiting),
-            unlicensed_callers: used.unlicensed_callers.saturating_add(added.unlicensed_callers),
-        };
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::grantor::message::PoolUse;
-    use crate::ledger::tests::fixture::{
-        FIRST_POOL, bootstrapped_ledger, freeze, open_next_lease, production_set,
-    };
-
-    fn ledger() -> Ledger {
-        let mut ledger = bootstrapped_ledger(
-            &[(1, "east"), (2, "west")],
-            vec![production_set("all", &[("cpa", 9)])],
-        );
-        open_next_lease(&mut ledger, 1, 1);
-        open_next_lease(&mut ledger, 2, 2);
-        ledger
-    }
-
-    fn report(in_use: u64, unserved_callers: u64) -> GrantorReport {
-        GrantorReport {
-            pools: BTreeMap::from([(FIRST_POOL, PoolUse { in_use, ..PoolUse::default() })]).into(),
-            unserved_callers: BTreeMap::from([("cpa".parse().unwrap(), unserved_callers)]),
-            ..GrantorReport::default()
-        }
-    }
-
-    /// A report that a node has just sent under its current lease.
-    fn fresh_report<'a>(
-        ledger: &Ledger,
-        node: u64,
-        report: &'a GrantorReport,
-    ) -> LatestNodeReport<'a> {
-        let epoch = ledger.node(NodeId(node)).unwrap().lease.as_ref().unwrap().epoch;
-        LatestNodeReport { report, epoch, age_ms: 0 }
-    }
-
-    #[test]
-    fn a_peak_is_never_above_the_entitlement_and_a_report_of_an_ended_lease_does_not_count() {
-        let mut ledger = ledger();
-        let mut recorder = HistoryRecorder::default();
-        let report = report(6, 1);
-        let reports =
-            [1, 2].map(|node| (NodeId(node), fresh_report(&ledger, node, &report))).into();
-        recorder.sample(0, &ClusterRoster::from_ledger(&ledger), &reports);
-        freeze(&mut ledger, 1);
-        open_next_lease(&mut ledger, 1, 7);
-        recorder.sample(2, &ClusterRoster::from_ledger(&ledger), &reports);
-        let UseRecord { coverage_s, used } = &recorder.current().record;
-        let used = used["cpa"][&None];
-        assert_eq!((coverage_s[&None], used.peak, used.unlicensed_callers), (2, 9, 2));
-    }
-
-    #[test]
-    fn while_a_node_is_silent_its_site_and_the_whole_cluster_have_no_coverage() {
-        let ledger = ledger();
-        let roster = ClusterRoster::from_ledger(&ledger);
-        let mut recorder = HistoryRecorder::default();
-        let east = report(3, 0);
-        let west = report(2, 0);
-        for second in (0..60).step_by(2) {
-            let age_ms = if second < 40 { 100 } else { MAX_REPORT_AGE_MS + 1 };
-            let reports = BTreeMap::from([
-                (NodeId(1), fresh_report(&ledger, 1, &east)),
-                (NodeId(2), LatestNodeReport { age_ms, ..fresh_report(&ledger, 2, &west) }),
-            ]);
-            assert!(recorder.sample(second, &roster, &reports).is_none());
-        }
-        let MinuteRecord { number, record, .. } =
-            recorder.sample(60, &roster, &BTreeMap::new()).unwrap();
-        assert_eq!(number, 0);
-        let [east, west] = ["east", "west"].map(|site| Some(site.parse().unwrap()));
-        let coverage_s = [(None, 40), (east.clone(), 60), (west.clone(), 40)];
-        assert_eq!(record.coverage_s, BTreeMap::from(coverage_s));
-        let used = &record.used["cpa"];
-        let unit_s_and_peaks =
-            [None, east, west].map(|location| (used[&location].unit_s, used[&location].peak));
-        assert_eq!(unit_s_and_peaks, [(200, 5), (180, 3), (80, 2)]);
-    }
-
-    #[test]
-    fn each_unlicensed_caller_is_recorded_once_across_restarts_of_the_leader_or_the_node() {
-        let mut ledger = ledger();
-        let mut recorder = HistoryRecorder::default();
-        let mut recorded = 0;
-        let mut minute = 0;
-        // The node counts from 0 again after a restart.
-        for (callers, leader_restarts, node_restarts) in
-            [(3, false, false), (5, false, false), (6, true, false), (1, false, true)]
-        {
-            if node_restarts {
-                freeze(&mut ledger, 1);
-                open_next_lease(&mut ledger, 1, 7);
-            }
-            let report = report(0, callers);
-            let reports = BTreeMap::from([(NodeId(1), fresh_report(&ledger, 1, &report))]);
-            let roster = ClusterRoster::from_ledger(&ledger);
-            recorder.sample(minute * MINUTE_S, &roster, &reports);
-            minute += 1;
-            let completed = recorder.sample(minute * MINUTE_S, &roster, &BTreeMap::new());
-            let MinuteRecord { record, unlicensed_totals, .. } = completed.unwrap();
-            let used = record.used.get("cpa");
-            recorded += used.map_or(0, |locations| locations[&None].unlicensed_callers);
-            if leader_restarts {
-                recorder = HistoryRecorder::resume(MinuteRecord {
-                    unlicensed_totals,
-                    ..MinuteRecord::default()
-                });
-            }
-        }
-        assert_eq!(recorded, 6 + 1);
-    }
+fn time_of_day_ms(now: Now) -> u64 {
+    now.wall_ms.max(0).cast_unsigned()
 }

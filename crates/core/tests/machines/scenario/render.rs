@@ -147,6 +147,8 @@ fn event(ledger: &Ledger, kind: &EventKind) -> String {
         EventKind::Leaderless { for_ms } => format!("no leader for {for_ms} ms"),
         EventKind::Recovered { mode, .. } => format!("recovered: {mode:?}"),
         EventKind::Reopened => "reopened".to_owned(),
+        EventKind::OutageEnded { number, for_s } => format!("outage {number} of {for_s} s"),
+        EventKind::OutagesAcknowledged { up_to } => format!("outages up to {up_to} acknowledged"),
         EventKind::Unfrozen { node, units } => format!("{units} units of {} unfrozen", name(node)),
     }
 }

@@ -15,6 +15,7 @@ use leasehold_core::allocator::message::{AllocatorEffect, HeartbeatRequest, Open
 use leasehold_core::entitlement::{
     Date, Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey,
 };
+use leasehold_core::grantor::EngineSlot;
 use leasehold_core::grantor::message::{
     CheckoutItem, EngineUsage, FeatureUnits, GrantorEffect, GrantorResponse, PeerRequest,
     PeerRequestKey, PeerResponse, Recall,
@@ -307,6 +308,7 @@ impl ScenarioWorld {
             lines: spec.lines.iter().map(line).collect(),
             wait_ms: spec.wait_ms,
             engine_build: spec.build,
+            engine: EngineSlot::default(),
         };
         let now = self.now_at(at);
         self.grantor(at).handle_checkout(now, item, ticket);

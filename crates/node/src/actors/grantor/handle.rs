@@ -13,25 +13,28 @@
 //! wake the actor's thread.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use leasehold_actor::{AskError, CombiningLock, Inbox, Mailbox, ReplyTo, mailbox};
+use leasehold_core::activity::{ActivityPage, ActivityRequest, CallRecord};
 use leasehold_core::entitlement::Date;
 use leasehold_core::grantor::message::{
     AttributedUsage, CheckoutItem, Denial, DenialKind, EngineUsage, FeatureUnits, GrantorResponse,
     HandOverOutcome, Recall,
 };
-use leasehold_core::grantor::{CheckoutPage, DeniedCheckout, DryRun, GrantorStatus};
-use leasehold_core::id::{CheckoutId, ClientId, NodeId, PoolId};
+use leasehold_core::grantor::{
+    CheckoutPage, DryRun, EngineProcess, EngineSlot, GrantorStatus, ReportedFailure,
+};
+use leasehold_core::id::{CheckoutId, ClientId, EngineId, NodeId, PoolId};
 use leasehold_core::ledger::command::Command;
 use leasehold_core::limits::{ITEMS_IN_FLIGHT_MAX, WAIT_MS_MAX};
 use leasehold_core::usage::UsageCounts;
-use leasehold_transport::{FairPermit, FairSemaphore};
+use leasehold_transport::{FairPermit, FairSemaphore, Identity};
 use tokio::sync::watch;
 
-use super::client_names::ClientName;
 use super::state::GrantorState;
 
 /// Metric labels and error messages call the grantor "desk".
@@ -50,16 +53,14 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of batches that a caller processes, for itself and for callers that arrived
 /// meanwhile. Its thread has other clients to serve, so the actor's thread does the rest.
 const MAX_CALLER_BATCHES: usize = 3;
-/// Client names are looked up in chunks of this size, because engines' requests wait during a
+/// Engines are looked up in chunks of this size, because engines' requests wait during a
 /// lookup. One chunk takes a fraction of a millisecond.
-const MAX_NAMES_PER_REQUEST: usize = 500;
+const MAX_ENGINES_PER_REQUEST: usize = 500;
 
 #[derive(Debug)]
 pub(crate) enum GrantorRequest {
     Items {
-        client: ClientId,
-        /// The client's name, for operators. `None`: the items are not from an engine.
-        name: Option<ClientName>,
+        client: NamedClient,
         items: Vec<GrantorItem>,
         /// The client's permit for these items in flight. It is held until the last item is
         /// answered, even if the caller stops waiting. `None`: the items are not from an engine.
@@ -93,12 +94,22 @@ pub(crate) enum GrantorRequest {
         from: usize,
         reply: ReplyTo<CheckoutPage>,
     },
-    Denials {
-        reply: ReplyTo<Vec<DeniedCheckout>>,
+    RecentCalls {
+        reply: ReplyTo<Vec<Arc<CallRecord>>>,
     },
-    ClientNames {
-        clients: Vec<ClientId>,
-        reply: ReplyTo<Vec<Option<String>>>,
+    Engines {
+        slots: Vec<EngineSlot>,
+        reply: ReplyTo<Vec<Option<EngineProcess>>>,
+    },
+    ReadActivity {
+        request: ActivityRequest,
+        reply: ReplyTo<ActivityPage>,
+    },
+    RecordFailures {
+        client: NamedClient,
+        failures: Vec<ReportedFailure>,
+        permit: FairPermit,
+        reply: ReplyTo<()>,
     },
     DryRun {
         requested: FeatureUnits,
@@ -155,12 +166,22 @@ pub struct Checkin {
 #[derive(Clone, Debug)]
 pub struct NamedClient {
     pub id: ClientId,
-    pub name: Option<ClientName>,
+    /// `None`: the request is not from an engine.
+    pub engine: Option<EngineDetails>,
+}
+
+/// What tells operators which process has sent a request.
+#[derive(Clone, Debug)]
+pub struct EngineDetails {
+    pub identity: Option<Arc<Identity>>,
+    pub address: IpAddr,
+    pub instance: Option<EngineId>,
+    pub sdk_version: String,
 }
 
 impl From<ClientId> for NamedClient {
     fn from(id: ClientId) -> Self {
-        Self { id, name: None }
+        Self { id, engine: None }
     }
 }
 
@@ -331,7 +352,7 @@ impl GrantorHandle {
 
     async fn submit_items(
         &self,
-        NamedClient { id: client, name }: NamedClient,
+        client: NamedClient,
         items: impl Iterator<Item = GrantorItem>,
         permit: Option<FairPermit>,
         timeout: Duration,
@@ -341,7 +362,7 @@ impl GrantorHandle {
         // include the items of engines. A flood of engines' requests would then delay replication.
         let may_run_inline = permit.is_some();
         let items = items.collect();
-        let request = |reply| GrantorRequest::Items { client, name, items, permit, reply };
+        let request = |reply| GrantorRequest::Items { client, items, permit, reply };
         self.mailbox
             .ask_with_hook(timeout, request, || self.run_inline_or_wake(may_run_inline))
             .await
@@ -390,28 +411,51 @@ impl GrantorHandle {
         .await
     }
 
-    /// Returns the last denied checkouts, the oldest first.
+    /// Returns the last denied callers and lost calls.
     ///
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
-    pub async fn denied_checkouts(&self) -> Result<Vec<DeniedCheckout>, AskError> {
-        self.ask_actor_thread(REQUEST_TIMEOUT, |reply| GrantorRequest::Denials { reply }).await
+    pub async fn recent_calls(&self) -> Result<Vec<Arc<CallRecord>>, AskError> {
+        self.ask_actor_thread(REQUEST_TIMEOUT, |reply| GrantorRequest::RecentCalls { reply }).await
     }
 
-    /// Returns the names of clients, in order. `None`: the client is not known here any longer.
+    /// Returns the process of each slot, in order. `None`: it is not known.
     ///
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
-    pub async fn client_names(
+    pub async fn engines(
         &self,
-        clients: Vec<ClientId>,
-    ) -> Result<Vec<Option<String>>, AskError> {
-        let mut names = Vec::with_capacity(clients.len());
-        for clients in clients.chunks(MAX_NAMES_PER_REQUEST).map(<[_]>::to_vec) {
-            let request = |reply| GrantorRequest::ClientNames { clients, reply };
-            names.extend(self.ask_actor_thread(REQUEST_TIMEOUT, request).await?);
+        slots: &[EngineSlot],
+    ) -> Result<Vec<Option<EngineProcess>>, AskError> {
+        let mut engines = Vec::with_capacity(slots.len());
+        for slots in slots.chunks(MAX_ENGINES_PER_REQUEST).map(<[_]>::to_vec) {
+            let request = |reply| GrantorRequest::Engines { slots, reply };
+            engines.extend(self.ask_actor_thread(REQUEST_TIMEOUT, request).await?);
         }
-        Ok(names)
+        Ok(engines)
+    }
+
+    /// Answers the leader's poll of the activity log.
+    ///
+    /// # Errors
+    /// Overloaded, stopped, or no answer in time.
+    pub async fn read_activity(&self, request: ActivityRequest) -> Result<ActivityPage, AskError> {
+        let request = |reply| GrantorRequest::ReadActivity { request, reply };
+        self.ask_actor_thread(REQUEST_TIMEOUT, request).await
+    }
+
+    /// Adds failures to the activity log.
+    ///
+    /// # Errors
+    /// Overloaded, stopped, or no answer in time.
+    pub async fn record_failures(
+        &self,
+        client: NamedClient,
+        failures: Vec<ReportedFailure>,
+    ) -> Result<(), AskError> {
+        let permit = self.reserve_items(client.id, failures.len())?;
+        let request = |reply| GrantorRequest::RecordFailures { client, failures, permit, reply };
+        self.ask_actor_thread(REQUEST_TIMEOUT, request).await
     }
 
     /// Returns the response that a checkout would get now, without granting anything. `build` is

@@ -15,7 +15,6 @@
 //! thread gets the lock after the current batch, however many engines compete for it. This file is
 //! the loop of that thread.
 
-mod client_names;
 pub mod handle;
 pub(crate) mod peer_calls;
 mod pending_responses;
@@ -29,9 +28,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-pub use client_names::ClientName;
 pub use handle::{
-    Checkin, GrantorHandle, GrantorInbox, NamedClient, ReceiptUsage, Renewal, grantor_mailbox,
+    Checkin, EngineDetails, GrantorHandle, GrantorInbox, NamedClient, ReceiptUsage, Renewal,
+    grantor_mailbox,
 };
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_clock::Clock;
@@ -152,8 +151,13 @@ impl GrantorTask {
             mut actor_thread,
         } = self;
         let mut applied = actor_thread.context.consensus.subscribe_applied();
-        let mut state =
-            GrantorState::new(grantor, inbox, actor_thread.clock.clone(), applied.clone());
+        let mut state = GrantorState::new(
+            grantor,
+            actor_thread.identity.process,
+            inbox,
+            actor_thread.clock.clone(),
+            applied.clone(),
+        );
         // The first batch then reads the ledger, without waiting for a change.
         state.applied.mark_changed();
         let lock_owner = combining_lock.install(state);
@@ -389,7 +393,7 @@ impl GrantorThread {
             return;
         }
         self.status_due = now.steady + STATUS_INTERVAL_MS;
-        state.client_names.prune_some(|client| state.grantor.knows_client(client));
+        state.grantor.forget_idle_engines(now.steady);
         let status = state.grantor.status();
         debug_assert_eq!(status.invariant_violation, None);
         // Log a violation only when it first appears.

@@ -12,18 +12,18 @@
 
 use leasehold_actor::Inbox;
 use leasehold_clock::Clock;
-use leasehold_core::grantor::Grantor;
 use leasehold_core::grantor::message::{
-    DenialKind, GrantorEffect, GrantorResponse, PeerRequest, PeerRequestKey, PeerResponse,
-    ResponseTicket,
+    CheckoutItem, DenialKind, GrantorEffect, GrantorResponse, PeerRequest, PeerRequestKey,
+    PeerResponse, ResponseTicket,
 };
-use leasehold_core::id::ClientId;
+use leasehold_core::grantor::{Bearer, EngineKey, EngineSlot, Grantor};
+use leasehold_core::id::{ClientId, ProcessId};
 use leasehold_core::time::{Moment, Now};
 use tokio::sync::watch;
 
-use super::client_names::ClientNames;
 use super::handle::{
-    Checkin, GrantorItem, GrantorRequest, MAILBOX_CAPACITY, ReceiptUsage, Renewal,
+    Checkin, EngineDetails, GrantorItem, GrantorRequest, MAILBOX_CAPACITY, NamedClient,
+    ReceiptUsage, Renewal,
 };
 use super::pending_responses::PendingResponses;
 use super::scheduler::RequestScheduler;
@@ -37,7 +37,7 @@ const ABANDONED_CHECK_INTERVAL_MS: u64 = 20;
 
 pub(crate) struct GrantorState {
     pub(super) grantor: Grantor,
-    pub(super) client_names: ClientNames,
+    process: ProcessId,
     /// The grantor's requests to the leader and to other nodes. The actor's thread sends them.
     pub(super) peer_requests: Vec<PeerRequest>,
     /// When the actor's own thread will wake by itself.
@@ -56,7 +56,7 @@ pub(crate) struct GrantorState {
 
 enum ScheduledWork {
     /// The ticket says to which request, and to which item in it, the answer belongs.
-    Item(ResponseTicket, GrantorItem),
+    Item(ResponseTicket, EngineSlot, GrantorItem),
     /// Another node's response, after this node asked it to hand over a checkout or to end one.
     PeerResponse(PeerRequestKey, PeerResponse),
 }
@@ -64,13 +64,14 @@ enum ScheduledWork {
 impl GrantorState {
     pub(super) fn new(
         grantor: Grantor,
+        process: ProcessId,
         inbox: Inbox<GrantorRequest>,
         clock: Clock,
         applied: watch::Receiver<u64>,
     ) -> Self {
         Self {
             grantor,
-            client_names: ClientNames::default(),
+            process,
             peer_requests: Vec::new(),
             wakes_at: Moment::default(),
             applied,
@@ -159,21 +160,9 @@ impl GrantorState {
     fn handle(&mut self, request: GrantorRequest) {
         match request {
             // `permit` counts the items against the client's limit until all are answered.
-            GrantorRequest::Items { client, name, items, permit, reply } => {
-                if let Some(name) = name {
-                    self.client_names.record(client, name);
-                }
+            GrantorRequest::Items { client, items, permit, reply } => {
                 let first_ticket = self.pending_responses.open(items.len(), permit, reply);
-                for (item, ticket) in items.into_iter().zip(first_ticket..) {
-                    let is_new_call =
-                        matches!(item, GrantorItem::Checkout(_) | GrantorItem::Malformed(_));
-                    let work = ScheduledWork::Item(ticket, item);
-                    if is_new_call {
-                        self.scheduler.push_new_call(client, work);
-                    } else {
-                        self.scheduler.push_running_call(client, work);
-                    }
-                }
+                self.schedule_items(&client, items, first_ticket);
             }
             // The leader wants idle units back, for other nodes.
             GrantorRequest::Recall { recalls, reply } => {
@@ -185,11 +174,23 @@ impl GrantorState {
             GrantorRequest::ReadCheckouts { from, reply } => {
                 reply.send(self.grantor.read_checkout_page(from))
             }
-            GrantorRequest::Denials { reply } => reply.send(self.grantor.denied_checkouts()),
-            GrantorRequest::ClientNames { clients, reply } => {
+            GrantorRequest::RecentCalls { reply } => reply.send(self.grantor.recent_calls()),
+            GrantorRequest::Engines { slots, reply } => {
                 reply.send(
-                    clients.into_iter().map(|client| self.client_names.get(client)).collect(),
+                    slots.into_iter().map(|slot| self.grantor.engine(slot).cloned()).collect(),
                 );
+            }
+            GrantorRequest::ReadActivity { request, reply } => {
+                reply.send(self.grantor.read_activity(now(&self.clock), self.process, request));
+            }
+            GrantorRequest::RecordFailures { client, failures, permit, reply } => {
+                let engine = self.register_engine(&client);
+                let now = now(&self.clock);
+                failures
+                    .into_iter()
+                    .for_each(|failure| self.grantor.record_failure(now, engine, failure));
+                reply.send(());
+                drop(permit);
             }
             GrantorRequest::DryRun { requested, build, client, reply } => {
                 reply.send(self.grantor.dry_run(now(&self.clock), &requested, build, client));
@@ -219,37 +220,68 @@ impl GrantorState {
         }
     }
 
+    fn schedule_items(
+        &mut self,
+        client: &NamedClient,
+        items: Vec<GrantorItem>,
+        first_ticket: ResponseTicket,
+    ) {
+        let engine = self.register_engine(client);
+        for (item, ticket) in items.into_iter().zip(first_ticket..) {
+            let is_new_call = matches!(item, GrantorItem::Checkout(_) | GrantorItem::Malformed(_));
+            let work = ScheduledWork::Item(ticket, engine, item);
+            if is_new_call {
+                self.scheduler.push_new_call(client.id, work);
+            } else {
+                self.scheduler.push_running_call(client.id, work);
+            }
+        }
+    }
+
+    fn register_engine(&mut self, client: &NamedClient) -> EngineSlot {
+        let Some(EngineDetails { identity, address, instance, sdk_version }) = &client.engine
+        else {
+            return EngineSlot::default();
+        };
+        let key = EngineKey { client: client.id, address: *address, instance: *instance };
+        let name = identity.as_ref().and_then(|identity| identity.name.as_deref());
+        self.grantor.register_engine(Moment(self.clock.now()), key, name, sdk_version)
+    }
+
     fn process(&mut self, now: Now, work: ScheduledWork) {
         match work {
             // Skip checkouts and renewals whose caller has stopped waiting. Check-ins still run.
-            ScheduledWork::Item(ticket, GrantorItem::Checkout(_) | GrantorItem::Renew(_))
+            ScheduledWork::Item(ticket, _, GrantorItem::Checkout(_) | GrantorItem::Renew(_))
                 if self.pending_responses.is_abandoned(ticket) =>
             {
                 self.pending_responses
                     .record_answer(ticket, GrantorResponse::Denied(DenialKind::NotReady.into()));
             }
-            ScheduledWork::Item(ticket, GrantorItem::Checkout(item)) => {
-                self.grantor.handle_checkout(now, item, ticket);
+            ScheduledWork::Item(ticket, engine, GrantorItem::Checkout(item)) => {
+                self.grantor.handle_checkout(now, CheckoutItem { engine, ..item }, ticket);
             }
-            ScheduledWork::Item(ticket, GrantorItem::Malformed(denial)) => {
+            ScheduledWork::Item(ticket, _, GrantorItem::Malformed(denial)) => {
                 self.grantor.handle_malformed(denial, ticket);
             }
             ScheduledWork::Item(
                 ticket,
+                engine,
                 GrantorItem::Renew(Renewal { bearer, receipt, age_ms, usage }),
             ) => {
+                let bearer = Bearer { client: bearer, engine };
                 self.grantor.handle_renew(now, bearer, &receipt, age_ms, &usage, ticket);
             }
             ScheduledWork::Item(
                 ticket,
+                _,
                 GrantorItem::Checkin(Checkin { bearer, receipt, usage }),
             ) => {
                 self.grantor.handle_checkin(now, bearer, &receipt, &usage, ticket);
             }
-            ScheduledWork::Item(ticket, GrantorItem::ForwardedCheckin { receipt }) => {
+            ScheduledWork::Item(ticket, _, GrantorItem::ForwardedCheckin { receipt }) => {
                 self.grantor.handle_forwarded_checkin(now, &receipt, ticket);
             }
-            ScheduledWork::Item(ticket, GrantorItem::HandOver { receipt, to }) => {
+            ScheduledWork::Item(ticket, _, GrantorItem::HandOver { receipt, to }) => {
                 self.grantor.handle_hand_over(now, &receipt, to, ticket);
             }
             ScheduledWork::PeerResponse(key, response) => {

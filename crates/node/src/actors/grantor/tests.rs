@@ -14,7 +14,7 @@ use futures::FutureExt;
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_clock::{Clock, SimulatedClock};
 use leasehold_core::grantor::message::{DenialKind, GrantorResponse};
-use leasehold_core::id::ClientId;
+use leasehold_core::id::{ClientId, ProcessId};
 use leasehold_core::ledger::SupportedLevels;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, yield_now};
@@ -34,7 +34,7 @@ async fn start_grantor(
     let (member, grantor) =
         single_member_with_idle_grantor(clock, SupportedLevels::THIS_BUILD).await;
     let running = tokio::spawn(grantor.run(CancellationToken::new()));
-    member.grantor.denied_checkouts().await.unwrap();
+    member.grantor.recent_calls().await.unwrap();
     (member.grantor, running)
 }
 
@@ -62,9 +62,9 @@ async fn an_engine_thread_leaves_other_requests_and_ledger_changes_to_the_actor(
     // The actor works only where this test lets it.
     let mut actor = pin!(actor.run(CancellationToken::new()));
     let grantor = &member.grantor;
-    drive_actor_until(&mut actor, grantor.denied_checkouts()).await.unwrap();
+    drive_actor_until(&mut actor, grantor.recent_calls()).await.unwrap();
 
-    let mut denials = pin!(grantor.denied_checkouts());
+    let mut denials = pin!(grantor.recent_calls());
     assert!(denials.as_mut().now_or_never().is_none());
     assert!(try_checkout_inline(grantor).is_some());
     assert!(denials.as_mut().now_or_never().is_none(), "an engine has worked for an operator");
@@ -84,7 +84,8 @@ async fn an_engine_thread_wakes_the_actor_for_an_earlier_timer_and_for_a_peer_re
     bootstrap_with_feature(&member, "cpa").await;
     let GrantorTask { inbox, grantor, actor_thread } = actor;
     let (_ledger, applied) = watch::channel(0);
-    let mut state = GrantorState::new(grantor, inbox.inbox, Clock::Steady, applied);
+    let mut state =
+        GrantorState::new(grantor, ProcessId::default(), inbox.inbox, Clock::Steady, applied);
     state.wakes_at = state.grantor.next_wake();
     assert!(!state.run_on_caller_thread(), "the actor has nothing to do");
 

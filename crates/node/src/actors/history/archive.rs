@@ -3,17 +3,16 @@
 //! days. The history actor writes it, and operators' queries read it.
 //!
 //! Records are grouped in blocks, with one slot per record: 60 minutes in an hour's block, 96
-//! quarters in a day's block. A block is stored as one part per feature:
+//! quarters in a day's block. A block is stored in the parts of a [`HistoryBlock`]:
 //!
 //! ```text
-//! "m" | hour u32 | feature   a part of a block of minutes
-//! "q" | day u32  | feature   a part of a block of quarters
+//! "m" | hour u32 | name      a part of a block of minutes
+//! "q" | day u32  | name      a part of a block of quarters
 //! "b"                        the open minute, which the leader is still recording
 //! "g"                        the gap: the minute after which this node may have missed records
 //! ```
 //!
-//! The part with an empty feature name holds the *coverage*: for how many seconds of each slot the
-//! usage is known. Of two records for one slot, the one with more coverage wins.
+//! Of two records for one slot, the one that knows more seconds wins.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -180,18 +179,13 @@ impl HistoryArchive {
 
     /// Stores a complete minute. If two leaders have sent it, the record with more coverage wins.
     pub fn store_minute(&mut self, minute: &MinuteRecord) -> Result<(), StorageError> {
-        let MinuteRecord { number, ref record, ref unlicensed_totals } = *minute;
+        let MinuteRecord { number, ref record, .. } = *minute;
         // Minutes were skipped. An older gap stays as it is, because a backfill starts there.
         if self.newest_minute + 1 < number && self.gap.is_none() {
             self.set_gap(Some(self.newest_minute))?;
         }
         self.store_record(Resolution::Minute, number, record)?;
-        // Reset the open minute, but keep the cumulative counts of callers that got no license. A
-        // new leader resumes from these counts, so that it records no caller twice.
-        self.set_open_minute(&MinuteRecord {
-            unlicensed_totals: unlicensed_totals.clone(),
-            ..MinuteRecord::default()
-        })?;
+        self.set_open_minute(&minute.checkpoint())?;
         let previous = std::mem::replace(&mut self.newest_minute, number);
         // The first minute of another quarter closes the previous quarter.
         if previous > 0 && number / MINUTES_PER_QUARTER != previous / MINUTES_PER_QUARTER {
@@ -226,7 +220,7 @@ impl HistoryArchive {
         let block_number = number / resolution.slots_per_block();
         let slot = as_slot(number % resolution.slots_per_block());
         let mut block = self.read_whole_block(resolution, block_number)?;
-        if block.total_coverage_s(slot) > record.coverage_s.values().sum() {
+        if block.weight(slot) > record.weight() {
             return Ok(());
         }
         block.set(slot, record);
@@ -239,11 +233,9 @@ impl HistoryArchive {
         number: u64,
         block: &HistoryBlock,
     ) -> Result<(), StorageError> {
-        let features = block.pack_features();
-        let features =
-            features.map(|(feature, part)| (resolution.key(number, feature.as_str()), part));
-        let coverage = (resolution.key(number, ""), block.pack_coverage());
-        self.store.put_batch(&features.chain([coverage]).collect::<Vec<_>>())
+        let parts =
+            block.pack().into_iter().map(|(name, part)| (resolution.key(number, &name), part));
+        self.store.put_batch(&parts.collect::<Vec<_>>())
     }
 
     fn read_whole_block(
@@ -262,42 +254,34 @@ impl HistoryArchive {
         features: &[FeatureId],
         locations: LocationFilter,
     ) -> Result<HistoryBlock, StorageError> {
-        let (coverage, features) = self.read_packed_parts(resolution, number, features)?;
-        let parts = features.iter().map(|(feature, part)| (feature.clone(), &part[..]));
+        let parts = self.read_packed_parts(resolution, number, features)?;
+        let parts = parts.iter().map(|(name, part)| (name.as_str(), &part[..]));
         let slots = as_slot(resolution.slots_per_block());
-        Ok(HistoryBlock::unpack(slots, locations, &coverage, parts).unwrap_or_else(|error| {
+        Ok(HistoryBlock::unpack(slots, locations, parts).unwrap_or_else(|error| {
             tracing::warn!(%error, number, "a part of the history of use is skipped");
             HistoryBlock::new(slots)
         }))
     }
 
-    /// The stored parts of a block: its coverage, and the usage of these features (empty: of all).
-    #[allow(clippy::type_complexity, reason = "the parts as they are stored")]
+    /// The stored parts of a block that these features need (empty: all), each with its name.
     pub(crate) fn read_packed_parts(
         &self,
         resolution: Resolution,
         number: u64,
         features: &[FeatureId],
-    ) -> Result<(Vec<u8>, Vec<(FeatureId, Vec<u8>)>), StorageError> {
-        let prefix = resolution.key(number, "");
+    ) -> Result<Vec<(String, Vec<u8>)>, StorageError> {
         if features.is_empty() {
-            let mut parts = self.store.scan_prefix(&prefix)?.into_iter();
-            // The coverage has the bare prefix as its key, so it sorts first.
-            let coverage = parts.next().filter(|(key, _)| *key == prefix);
-            let feature = |key: &[u8]| std::str::from_utf8(&key[prefix.len()..]).ok()?.parse().ok();
-            let features = parts.filter_map(|(key, part)| Some((feature(&key)?, part)));
-            return Ok((
-                coverage.map(|(_, coverage)| coverage).unwrap_or_default(),
-                features.collect(),
-            ));
+            let prefix = resolution.key(number, "");
+            let parts = self.store.scan_prefix(&prefix)?.into_iter();
+            let name = |key: &[u8]| String::from_utf8_lossy(&key[prefix.len()..]).into_owned();
+            return Ok(parts.map(|(key, part)| (name(&key), part)).collect());
         }
-        let part = |feature: &str| self.store.get(&resolution.key(number, feature));
         let mut parts = Vec::new();
-        for feature in features {
-            let stored = part(feature.as_str())?.map(|part| (feature.clone(), part));
-            parts.extend(stored);
+        for name in HistoryBlock::part_names(features) {
+            let part = self.store.get(&resolution.key(number, &name))?;
+            parts.extend(part.map(|part| (name, part)));
         }
-        Ok((part("")?.unwrap_or_default(), parts))
+        Ok(parts)
     }
 
     /// Copies each record of another node's block that has more coverage than the local record.
@@ -310,7 +294,7 @@ impl HistoryArchive {
         let mut block = self.read_whole_block(resolution, number)?;
         let mut is_changed = false;
         for slot in 0..resolution.slots_per_block() {
-            if other.total_coverage_s(as_slot(slot)) > block.total_coverage_s(as_slot(slot))
+            if other.weight(as_slot(slot)) > block.weight(as_slot(slot))
                 && let Some(record) = other.get(as_slot(slot))
             {
                 block.set(as_slot(slot), &record);
@@ -407,7 +391,7 @@ pub(crate) mod tests {
     use std::collections::BTreeMap;
 
     use leasehold_core::id::{Incarnation, NodeId};
-    use leasehold_core::usage::history::{UnlicensedTotals, UsedUnits};
+    use leasehold_core::usage::history::UsedUnits;
     use leasehold_storage::{DataDirectory, DirectoryOpenOptions};
     use tempfile::TempDir;
 
@@ -434,12 +418,18 @@ pub(crate) mod tests {
 
     /// A minute of which `coverage_s` seconds are known. One caller went without a license.
     pub(crate) fn minute(number: u64, coverage_s: u64, peak: u64) -> MinuteRecord {
-        let used = UsedUnits { unit_s: coverage_s * peak, peak, waiting: 0, unlicensed_callers: 1 };
+        let used = UsedUnits {
+            unit_s: coverage_s * peak,
+            peak,
+            unlicensed_callers: 1,
+            ..UsedUnits::default()
+        };
         let record = UseRecord {
             coverage_s: BTreeMap::from([(None, coverage_s)]),
             used: BTreeMap::from([("cpa".parse().unwrap(), BTreeMap::from([(None, used)]))]),
+            ..UseRecord::default()
         };
-        MinuteRecord { number, record, unlicensed_totals: UnlicensedTotals::default() }
+        MinuteRecord { number, record, ..MinuteRecord::default() }
     }
 
     /// The records of the test day, each as: start in minutes, coverage in seconds, peak, and

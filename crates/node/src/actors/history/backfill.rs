@@ -373,8 +373,7 @@ fn unpack_block(
     response: &wire::FetchResponse,
 ) -> Result<HistoryBlock, BoxError> {
     let wire::FetchResponse { known: coverage, features } = response;
-    let parts = features.iter();
-    let parts = parts.filter_map(|(feature, part)| Some((feature.parse().ok()?, &part[..])));
+    let parts = features.iter().map(|(name, part)| (name.as_str(), &part[..]));
     let slots = usize::try_from(resolution.slots_per_block())?;
-    Ok(HistoryBlock::unpack(slots, LocationFilter::All, coverage, parts)?)
+    Ok(HistoryBlock::unpack(slots, LocationFilter::All, parts.chain([("", &coverage[..])]))?)
 }

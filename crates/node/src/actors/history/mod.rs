@@ -1,40 +1,40 @@
 //! The history actor: a replicated time series of license usage, kept outside the Raft log.
 //!
-//! On the leader, it samples what all nodes use, and broadcasts each minute's record. On every
-//! node, it stores the records (see [`archive`]) and answers operators' queries. A node that is
-//! new or was down copies its missing records from other nodes (see [`backfill`]).
+//! The leader's [`recorder`] broadcasts each minute's record. On every node, this actor stores the
+//! records (see [`archive`]) and answers operators' queries. A node that is new or was down copies
+//! its missing records from other nodes (see [`backfill`]).
 //!
 //! A *block* is an hour of one-minute records, or a day of quarter-hour records. The *open minute*
 //! is the one that the leader is still recording.
 //!
-//! No other actor waits for this one, so it may wait for other actors without risk of a deadlock.
-//! While the leader's disk is full or damaged, this actor keeps sampling and broadcasting, so the
-//! other nodes still store the records. A disk that hangs blocks this actor.
+//! No other actor waits for this one, so a disk that hangs blocks only this one. The open minute is
+//! also in the handle, where the recorder and `leasehold status` read it.
 
 pub mod archive;
 mod backfill;
 pub mod query;
+pub mod recorder;
 mod recovery;
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use archive::Resolution;
 pub(crate) use backfill::describe_gap;
 use backfill::{Backfill, BackfillEvent};
-use futures::future::join_all;
 use leasehold_actor::{BoxError, CancellationToken, Inbox, Mailbox, ReplyTo, mailbox};
-use leasehold_core::id::NodeId;
-use leasehold_core::time::Moment;
-use leasehold_core::usage::history::{
-    ClusterRoster, HistoryRecorder, LatestNodeReport, MinuteRecord, SAMPLE_INTERVAL_MS,
-};
+use leasehold_core::id::PoolId;
+use leasehold_core::ledger::{OUTAGES_LEVEL, ServiceOutage};
+use leasehold_core::time::{Moment, Now};
+use leasehold_core::usage::history::{CallerHealth, MIN_OUTAGE_S, MinuteRecord};
 use leasehold_host::run_on_new_thread;
 use leasehold_proto::internal::v1 as wire;
 use leasehold_proto::v1;
 use leasehold_storage::HistoryDirectory;
 use recovery::RecoveringArchive;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 use tonic::Status;
@@ -42,7 +42,6 @@ use tonic::Status;
 use crate::actors::node_context::NodeContext;
 use crate::actors::time_of_day_ms;
 use crate::dependencies::Dependency;
-use crate::peers::encode;
 
 /// A small mailbox is enough, because operators and other nodes send one request at a time.
 const MAILBOX_CAPACITY: usize = 64;
@@ -53,9 +52,8 @@ const INVENTORY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The maximum number of queries that run at the same time. Each takes a thread.
 const MAX_CONCURRENT_QUERIES: usize = 8;
 
-/// The leader broadcasts the open minute after each sample, unless that would exceed this rate.
-/// Only large clusters reach the limit.
-const MAX_OPEN_MINUTE_BYTES_PER_MS: u64 = 100;
+/// How often the actor checks whether a failed archive can be reopened.
+const RECOVERY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 enum HistoryRequest {
@@ -75,13 +73,23 @@ enum HistoryRequest {
 }
 
 #[derive(Clone, Debug)]
-pub struct HistoryHandle(Mailbox<HistoryRequest>);
+pub struct HistoryHandle {
+    mailbox: Mailbox<HistoryRequest>,
+    /// The open minute, as a leader has last sent it to this process.
+    open_minute: watch::Sender<Option<Arc<MinuteRecord>>>,
+    /// At the leader: the cluster's peak of each pool in the last seconds.
+    pool_peaks: watch::Sender<BTreeMap<PoolId, u64>>,
+}
 
 impl HistoryHandle {
     /// Stores a minute that the leader has sent. If the minute is still open, the leader
     /// will send a newer version of it.
     pub(crate) fn store_minute(&self, minute: MinuteRecord, is_complete: bool) {
-        if let Err(error) = self.0.try_send(HistoryRequest::StoreMinute { minute, is_complete }) {
+        let open = if is_complete { minute.checkpoint() } else { minute.clone() };
+        self.open_minute.send_replace(Some(Arc::new(open)));
+        if let Err(error) =
+            self.mailbox.try_send(HistoryRequest::StoreMinute { minute, is_complete })
+        {
             tracing::debug!(%error, "a record of the history is fetched later");
         }
     }
@@ -91,7 +99,7 @@ impl HistoryHandle {
         &self,
         request: wire::FetchRequest,
     ) -> Option<wire::FetchResponse> {
-        self.0
+        self.mailbox
             .ask(REQUEST_TIMEOUT, |reply| HistoryRequest::FetchBlock(request, reply))
             .await
             .ok()
@@ -104,12 +112,38 @@ impl HistoryHandle {
         request: wire::InventoryRequest,
     ) -> Option<wire::InventoryResponse> {
         let into_request = |reply| HistoryRequest::Inventory(request, reply);
-        self.0.ask(INVENTORY_TIMEOUT, into_request).await.ok().flatten()
+        self.mailbox.ask(INVENTORY_TIMEOUT, into_request).await.ok().flatten()
     }
 
-    /// The license usage that this node has sampled in the open minute. `None`: it does not lead.
+    /// This node's copy of the open minute. After a start, it comes from the disk.
     pub(crate) async fn current_minute(&self) -> Option<MinuteRecord> {
-        self.0.ask(REQUEST_TIMEOUT, HistoryRequest::CurrentMinute).await.ok().flatten()
+        let received = self.open_minute.borrow().clone();
+        match received {
+            Some(minute) => Some(Arc::unwrap_or_clone(minute)),
+            None => self
+                .mailbox
+                .ask(REQUEST_TIMEOUT, HistoryRequest::CurrentMinute)
+                .await
+                .ok()
+                .flatten(),
+        }
+    }
+
+    /// What callers were told lately. `None`: no leader has said so since this process started.
+    #[must_use]
+    pub fn caller_health(&self) -> Option<CallerHealth> {
+        let minute = self.open_minute.borrow().clone()?;
+        minute.state.as_ref().map(|state| state.health.clone())
+    }
+
+    /// The cluster's peak of each pool in the last seconds. It is current only at the leader.
+    #[must_use]
+    pub fn pool_peaks(&self) -> BTreeMap<PoolId, u64> {
+        self.pool_peaks.borrow().clone()
+    }
+
+    fn set_pool_peaks(&self, peaks: BTreeMap<PoolId, u64>) {
+        self.pool_peaks.send_replace(peaks);
     }
 
     /// # Errors
@@ -120,7 +154,7 @@ impl HistoryHandle {
         current: Option<MinuteRecord>,
     ) -> Result<v1::ShowHistoryResponse, Status> {
         let into_request = |reply| HistoryRequest::Query { request, current, reply };
-        let response = self.0.ask(REQUEST_TIMEOUT, into_request).await;
+        let response = self.mailbox.ask(REQUEST_TIMEOUT, into_request).await;
         response.unwrap_or_else(|error| Err(Status::unavailable(error.to_string())))
     }
 }
@@ -131,23 +165,21 @@ pub struct HistoryInbox(Inbox<HistoryRequest>);
 #[must_use]
 pub fn history_mailbox() -> (HistoryHandle, HistoryInbox) {
     let (mailbox, inbox) = mailbox("history", MAILBOX_CAPACITY);
-    (HistoryHandle(mailbox), HistoryInbox(inbox))
+    let handle = HistoryHandle {
+        mailbox,
+        open_minute: watch::Sender::default(),
+        pool_peaks: watch::Sender::default(),
+    };
+    (handle, HistoryInbox(inbox))
 }
 
 pub struct HistoryTask {
     inbox: Inbox<HistoryRequest>,
     context: NodeContext,
     archive: RecoveringArchive,
-    /// `None`: this node does not lead.
-    recorder: Option<HistoryRecorder>,
-    /// At the leader: when to send the open minute again.
-    next_broadcast_at: Instant,
     backfill: Backfill,
-    /// Queries in flight. They run on other threads, so that they don't delay a sample.
+    /// Queries in flight. They run on other threads, so that they delay no record.
     queries: JoinSet<()>,
-    /// Runs the RPCs to other nodes, because this actor's thread may be busy with the disk for
-    /// seconds.
-    main_runtime: Handle,
 }
 
 impl HistoryTask {
@@ -160,24 +192,14 @@ impl HistoryTask {
         let health = context.observations.dependencies.track(Dependency::History);
         let archive = RecoveringArchive::new(directory, health);
         let backfill = Backfill::new(context.clone(), Handle::current());
-        Self {
-            inbox,
-            context,
-            archive,
-            recorder: None,
-            next_broadcast_at: Instant::now(),
-            backfill,
-            queries: JoinSet::new(),
-            main_runtime: Handle::current(),
-        }
+        Self { inbox, context, archive, backfill, queries: JoinSet::new() }
     }
 
     /// # Errors
     /// None. This runs until `stop`.
     pub async fn run(mut self, stop: CancellationToken) -> Result<(), BoxError> {
-        let mut samples = tokio::time::interval(Duration::from_millis(SAMPLE_INTERVAL_MS));
-        // The usage at a missed tick is unknown, so there is no point in catching up.
-        samples.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let mut checks = tokio::time::interval(RECOVERY_CHECK_INTERVAL);
+        checks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
             // A query in flight keeps the database open, so it can't be reopened until all have
             // ended.
@@ -186,12 +208,9 @@ impl HistoryTask {
             }
             tokio::select! {
                 biased;
-                () = stop.cancelled() => {
-                    self.stop_recording();
-                    return Ok(());
-                }
+                () = stop.cancelled() => return Ok(()),
                 Some(_) = self.queries.join_next() => {}
-                _ = samples.tick() => self.sample().await,
+                _ = checks.tick() => {}
                 // Requests come first, so that a long backfill does not delay them.
                 Some(request) = self.inbox.next() => self.handle(request),
                 event = self.backfill.next_event() => self.handle_backfill_event(event),
@@ -217,16 +236,10 @@ impl HistoryTask {
                 let parts = self.archive.with_archive(|archive| {
                     archive.read_packed_parts(resolution, request.block, &[])
                 });
-                reply.send(parts.map(|(coverage, features)| {
-                    let features =
-                        features.into_iter().map(|(feature, part)| (feature.into(), part.into()));
-                    // `known` is the coverage: for how many seconds of each record the usage is
-                    // known.
-                    wire::FetchResponse { known: coverage.into(), features: features.collect() }
-                }));
+                reply.send(parts.map(pack_fetch_response));
             }
             HistoryRequest::CurrentMinute(reply) => {
-                reply.send(self.recorder.as_ref().map(|recorder| recorder.current().clone()));
+                reply.send(self.archive.with_archive(|archive| archive.open_minute()));
             }
             HistoryRequest::Query { reply, .. } if self.queries.len() >= MAX_CONCURRENT_QUERIES => {
                 let text = "this node is busy with other questions about the history: ask again";
@@ -254,63 +267,33 @@ impl HistoryTask {
         };
         let calendar = self.context.calendar.clone();
         let now_s = cluster_time_s(&self.context);
+        let outages = self.outages(current.as_ref());
         let answer = run_on_new_thread("history-read", move || {
-            // Without a leader, this node's own copy has the minute up to the last sample.
-            let current = current.or_else(|| archive.open_minute().ok());
-            query::run_query(&archive, current, &calendar, now_s, &request)
+            let mut response = query::run_query(&archive, current, &calendar, now_s, &request)?;
+            if let Some(outages) = outages {
+                let range_s = query::requested_range_s(&calendar, now_s, &request)?;
+                query::add_outages(&mut response, &outages, &range_s);
+            }
+            Ok(response)
         });
         self.queries.spawn(async move {
             reply.send(answer.await.unwrap_or_else(|error| Err(unavailable(error.to_string()))));
         });
     }
 
-    /// Stores the open minute, so that this node can resume it if it leads again.
-    fn stop_recording(&mut self) {
-        if let Some(recorder) = self.recorder.take() {
-            self.archive.with_archive(|archive| archive.set_open_minute(recorder.current()));
-        }
-    }
-
-    /// At the leader, records what is in use now.
-    async fn sample(&mut self) {
-        // The nodes report their usage in heartbeats to the leader's allocator actor. So there are
-        // no reports if this node does not lead.
-        let Some(reports) = self.context.allocator.node_reports().await else {
-            return self.stop_recording();
-        };
-        let reports: BTreeMap<NodeId, LatestNodeReport<'_>> = reports
-            .iter()
-            .map(|(node, aged)| {
-                (
-                    *node,
-                    LatestNodeReport {
-                        report: &aged.report,
-                        epoch: aged.epoch,
-                        age_ms: aged.age_ms,
-                    },
-                )
-            })
-            .collect();
-        let recorder = self.recorder.get_or_insert_with(|| {
-            HistoryRecorder::resume(
-                self.archive.with_archive(|archive| archive.open_minute()).unwrap_or_default(),
-            )
+    /// The outages in the ledger, and the one that lasts. `None`: the ledger can't store any.
+    fn outages(&self, current: Option<&MinuteRecord>) -> Option<Vec<ServiceOutage>> {
+        let state = current.and_then(|minute| minute.state.as_ref());
+        let lasting = state.and_then(|state| {
+            let (from_s, until_s) = (state.health.without_service_from_s?, state.health.as_of_s);
+            (from_s + MIN_OUTAGE_S <= until_s).then_some(ServiceOutage { from_s, until_s })
         });
-        let now_s = cluster_time_s(&self.context);
-        let roster =
-            self.context.consensus.read(|replica| ClusterRoster::from_ledger(&replica.ledger));
-        // The recorder returns a minute when it is complete. Until then, the open minute is stored
-        // and broadcast, so that the next leader can resume it.
-        if let Some(minute) = recorder.sample(now_s, &roster, &reports) {
-            broadcast_minute(&self.context, &self.main_runtime, &minute, true);
-            self.store_minute(&minute);
-        } else if self.next_broadcast_at <= Instant::now() {
-            self.archive.with_archive(|archive| archive.set_open_minute(recorder.current()));
-            let bytes =
-                broadcast_minute(&self.context, &self.main_runtime, recorder.current(), false);
-            self.next_broadcast_at =
-                Instant::now() + Duration::from_millis(bytes / MAX_OPEN_MINUTE_BYTES_PER_MS);
-        }
+        self.context.consensus.read(|replica| {
+            let ledger = &replica.ledger;
+            let ended = ledger.outages().map(|recorded| recorded.outage);
+            let lasting = lasting.filter(|outage| !ledger.has_outage(*outage));
+            (ledger.level() >= OUTAGES_LEVEL).then(|| ended.chain(lasting).collect())
+        })
     }
 
     /// Stores a complete minute. If earlier records are missing, starts a backfill.
@@ -328,33 +311,27 @@ impl HistoryTask {
     }
 }
 
-/// Sends a minute to all other members. Returns the size of the record, multiplied by the number of
-/// members including this node.
-fn broadcast_minute(
-    context: &NodeContext,
-    runtime: &Handle,
-    minute: &MinuteRecord,
-    is_complete: bool,
-) -> u64 {
-    let Ok(payload) = encode(minute) else { return 0 };
-    let others: Vec<NodeId> =
-        context.members().into_iter().filter(|node| *node != context.node).collect();
-    let bytes = payload.len().saturating_mul(others.len() + 1) as u64;
-    let peers = context.peers.clone();
-    runtime.spawn(async move {
-        let sent = others
-            .iter()
-            .map(|node| peers.send_history_minute(*node, payload.clone(), is_complete));
-        for error in join_all(sent).await.into_iter().filter_map(Result::err) {
-            tracing::debug!(%error, "a node fetches a minute of the history later");
-        }
-    });
-    bytes
+/// The part without a name, the coverage, has a field of its own.
+fn pack_fetch_response(parts: Vec<(String, Vec<u8>)>) -> wire::FetchResponse {
+    let features = parts.into_iter().map(|(name, part)| (name, part.into())).collect();
+    let mut response = wire::FetchResponse { features, ..wire::FetchResponse::default() };
+    response.known = response.features.remove("").unwrap_or_default();
+    response
 }
 
-/// The cluster's time of day, so that one wrong clock does not move records to another time.
-fn cluster_time_s(context: &NodeContext) -> u64 {
-    let now = Moment(context.clock.now());
-    let cluster_ms = context.consensus.read(|replica| time_of_day_ms(replica, now));
-    u64::try_from(cluster_ms.unwrap_or_else(|| context.clock.wall_ms()) / 1_000).unwrap_or(0)
+/// The present, with the cluster's time of day. So one wrong clock moves no record to another time.
+fn cluster_now(context: &NodeContext) -> Now {
+    let steady = Moment(context.clock.now());
+    let cluster_ms = context.consensus.read(|replica| time_of_day_ms(replica, steady));
+    Now { steady, wall_ms: cluster_ms.unwrap_or_else(|| context.clock.wall_ms()) }
+}
+
+fn cluster_time_ms(context: &NodeContext) -> u64 {
+    cluster_now(context).wall_ms.max(0).cast_unsigned()
+}
+
+/// The cluster's time of day, by which the history is recorded.
+#[must_use]
+pub fn cluster_time_s(context: &NodeContext) -> u64 {
+    cluster_time_ms(context) / 1_000
 }

@@ -6,10 +6,12 @@
 //! the number of seconds of a step for which the usage is known.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use leasehold_core::id::FeatureId;
+use leasehold_core::ledger::ServiceOutage;
 use leasehold_core::usage::history::{
-    HistoryBlock, HistoryLocation, LocationFilter, MinuteRecord, UsedUnits,
+    CallerCoverage, HistoryBlock, HistoryLocation, LocationFilter, MinuteRecord, UsedUnits,
 };
 use leasehold_proto::v1;
 use leasehold_proto::v1::HistoryStep;
@@ -23,6 +25,9 @@ use crate::peers::parse_field;
 const MAX_ROWS: usize = 100_000;
 /// The maximum number of features that a request can name. Each one is looked up in each block.
 const MAX_FEATURES: usize = 1_000;
+
+/// The recorder is usually two seconds behind the present.
+const MAX_RECORDER_LAG_S: u64 = 5;
 
 /// A validated request. Times are in seconds since 1970.
 struct HistoryQuery {
@@ -40,6 +45,16 @@ struct HistoryQuery {
 struct QueryAccumulator {
     coverage_s: BTreeMap<HistoryLocation, Vec<u64>>,
     used: BTreeMap<(FeatureId, HistoryLocation), Vec<StepUsage>>,
+    /// By step. A step without any record has no entry.
+    callers: BTreeMap<usize, StepCallers>,
+}
+
+/// How well the calls of one step are known.
+#[derive(Clone, Copy, Default)]
+struct StepCallers {
+    coverage: CallerCoverage,
+    /// Older software has recorded a part of the step. It counted callers at each node by itself.
+    has_older_records: bool,
 }
 
 /// What was used in one step.
@@ -74,6 +89,12 @@ pub fn run_query(
     {
         sums.add(&query, &timed.map_err(unreadable)?)?;
     }
+    let state = current.as_ref().and_then(|minute| minute.state.as_ref());
+    // Without a leader, the recorder falls behind. What it has not reached is then not exact.
+    let recorded_s = state.map_or(0..u64::MAX, |state| {
+        let is_current = now_s <= state.health.as_of_s + MAX_RECORDER_LAG_S;
+        state.since_s..if is_current { state.health.as_of_s } else { now_s }
+    });
     // Add the current minute as a block with one slot, unless the archive has it already.
     if let Some(minute) = current.filter(|minute| minute.number != archive.newest_minute()) {
         let mut block = HistoryBlock::new(1);
@@ -82,8 +103,12 @@ pub fn run_query(
             vec![Some(minute.number * 60).filter(|start_s| range_s.contains(start_s))];
         sums.add(&query, &TimedBlock { slot_starts_s, block })?;
     }
-    let rows = sums.into_rows(&query)?;
-    Ok(v1::ShowHistoryResponse { rows, time_zone: calendar.time_zone_name().to_owned() })
+    let rows = sums.into_rows(&query, &recorded_s)?;
+    Ok(v1::ShowHistoryResponse {
+        rows,
+        time_zone: calendar.time_zone_name().to_owned(),
+        outages: Vec::new(),
+    })
 }
 
 impl HistoryQuery {
@@ -198,6 +223,12 @@ impl QueryAccumulator {
             Some((slot, at_s, steps.partition_point(|start_s| *start_s <= at_s).checked_sub(1)?))
         });
         let slots: Vec<(usize, u64, usize)> = slots.collect();
+        for (slot, _, step) in slots.iter().filter(|(slot, ..)| block.weight(*slot) > 0) {
+            let coverage = block.caller_coverage(*slot);
+            let callers = self.callers.entry(*step).or_default();
+            callers.coverage.add(coverage);
+            callers.has_older_records |= coverage.recorded_s == 0;
+        }
         for (location, coverage_s) in
             block.coverage_s().filter(|(location, _)| query.includes_location(location))
         {
@@ -244,8 +275,13 @@ impl QueryAccumulator {
         Ok(self.used.entry(key).or_insert_with(|| vec![StepUsage::default(); steps]))
     }
 
-    /// A row for each step, feature and location, even if nothing was used or known.
-    fn into_rows(mut self, query: &HistoryQuery) -> Result<Vec<v1::HistoryRow>, Status> {
+    /// A row for each step, feature and location, even if nothing was used or known. `recorded_s` is
+    /// the time in which a second without a record is a gap.
+    fn into_rows(
+        mut self,
+        query: &HistoryQuery,
+        recorded_s: &Range<u64>,
+    ) -> Result<Vec<v1::HistoryRow>, Status> {
         // Features that the request names get rows even if they were never used.
         let whole_cluster = (!query.by_site).then_some(None);
         for location in self.coverage_s.keys().cloned().chain(whole_cluster).collect::<Vec<_>>() {
@@ -256,6 +292,9 @@ impl QueryAccumulator {
         let ends = query.step_starts_s.iter().skip(1).chain([&query.until_s]);
         let mut rows = Vec::new();
         for (step, (from_s, until_s)) in query.step_starts_s.iter().zip(ends).enumerate() {
+            let expected_s =
+                recorded_s.end.min(*until_s).saturating_sub(recorded_s.start.max(*from_s));
+            let callers = self.callers.get(&step);
             rows.extend(self.used.iter().map(|((feature, location), sums)| {
                 let known_s = self.coverage_s.get(location).map_or(0, |known_s| known_s[step]);
                 v1::HistoryRow {
@@ -265,6 +304,8 @@ impl QueryAccumulator {
                     site: location.as_ref().map(ToString::to_string).unwrap_or_default(),
                     known_s,
                     used: (known_s > 0).then(|| wire_usage(&sums[step])),
+                    calls: callers.map(|callers| wire_calls(&sums[step].used, callers, expected_s)),
+                    without_service_s: None,
                 }
             }));
         }
@@ -273,7 +314,7 @@ impl QueryAccumulator {
 }
 
 fn wire_usage(sum: &StepUsage) -> v1::HistoryUse {
-    let StepUsage { used: UsedUnits { unit_s, peak, waiting, unlicensed_callers }, peak_at_s } =
+    let StepUsage { used: UsedUnits { unit_s, peak, waiting, unlicensed_callers, .. }, peak_at_s } =
         *sum;
     v1::HistoryUse {
         unit_s,
@@ -283,6 +324,49 @@ fn wire_usage(sum: &StepUsage) -> v1::HistoryUse {
         // The phone calls that went without a license.
         without: unlicensed_callers,
     }
+}
+
+fn wire_calls(used: &UsedUnits, callers: &StepCallers, expected_s: u64) -> v1::HistoryCalls {
+    let StepCallers { coverage, has_older_records } = callers;
+    let is_whole = !has_older_records && coverage.recorded_s >= expected_s;
+    v1::HistoryCalls {
+        went_without: used.unlicensed_callers,
+        is_went_without_exact: is_whole && coverage.denied_uncertain_s == 0,
+        lost_license: used.lost_calls,
+        is_lost_license_exact: is_whole && coverage.lost_uncertain_s == 0,
+    }
+}
+
+/// The time that a request asks for.
+///
+/// # Errors
+/// `INVALID_ARGUMENT`: a field is malformed.
+pub(super) fn requested_range_s(
+    calendar: &Calendar,
+    now_s: u64,
+    request: &v1::ShowHistoryRequest,
+) -> Result<Range<u64>, Status> {
+    HistoryQuery::from_request(calendar, now_s, request).map(|query| query.from_s..query.until_s)
+}
+
+/// Adds the outages that overlap `range_s`, and their seconds to each row.
+pub(super) fn add_outages(
+    response: &mut v1::ShowHistoryResponse,
+    outages: &[ServiceOutage],
+    range_s: &Range<u64>,
+) {
+    let outages =
+        outages.iter().filter(|outage| outage.seconds_within(range_s.start, range_s.end) > 0);
+    let outages: Vec<ServiceOutage> = outages.copied().collect();
+    for step in response.rows.chunk_by_mut(|row, next| row.from_unix_s == next.from_unix_s) {
+        let [from_s, until_s] = [step[0].from_unix_s, step[0].until_unix_s].map(i64::cast_unsigned);
+        let seconds = outages.iter().map(|outage| outage.seconds_within(from_s, until_s)).sum();
+        step.iter_mut().for_each(|row| row.without_service_s = Some(seconds));
+    }
+    response.outages.extend(outages.iter().map(|outage| v1::HistoryOutage {
+        from_unix_s: outage.from_s.cast_signed(),
+        until_unix_s: outage.until_s.cast_signed(),
+    }));
 }
 
 fn too_many_rows_error() -> Status {

@@ -8,13 +8,14 @@
 //!
 //! The handlers identify the sender in three ways:
 //! * `client_of` is its id, for quotas and fair scheduling.
-//! * `named_client_of` adds its name, which operators see next to its checkouts.
+//! * `named_client_of` adds its name and process, which operators see next to its checkouts.
 //! * `bearer_of` is the id that its receipts are checked against. This is the client's id, except
 //!   for an administrator, who may present any client's receipt.
 //!
 //! Renewals and check-ins may carry usage. Some of it may be *uncounted* (not billed), for example
 //! because it names a feature that the checkout lacks. The response tells the engine about that.
 
+mod failures;
 mod parse;
 mod reports;
 #[cfg(test)]
@@ -27,11 +28,13 @@ use std::time::Instant;
 use leasehold_actor::AskError;
 use leasehold_clock::Clock;
 use leasehold_consensus::Consensus;
+use leasehold_core::grantor::ReportedFailure;
+use leasehold_core::id::RequestId;
 use leasehold_core::time::Moment;
 use leasehold_proto::v1;
 use leasehold_proto::v1::licensing_server::Licensing;
 use metrics::Histogram;
-pub(crate) use parse::wire_reason;
+pub use parse::wire_reason;
 use parse::{
     bearer_of, client_of, named_client_of, parse_checkin, parse_checkout_item, parse_renewal,
     require_valid, wire_checkin_answer, wire_checkout_answer, wire_renew_answer,
@@ -121,12 +124,21 @@ impl Licensing for LicensingService {
         request: Request<v1::CheckoutRequest>,
     ) -> Result<Response<v1::CheckoutResponse>, Status> {
         let started_at = Instant::now();
-        let client = named_client_of(request.extensions());
-        let request = request.into_inner();
+        let (_, extensions, request) = request.into_parts();
         require_valid(request.items.len(), &request.engine_instance, &request.sdk_version)?;
+        let client = named_client_of(&extensions, &request.engine_instance, request.sdk_version);
         self.record_engine_site(&request.site);
-        let items =
-            request.items.into_iter().map(|item| parse_checkout_item(item, client.id)).collect();
+        let mut malformed = Vec::new();
+        let items = request.items.into_iter().map(|item| {
+            let request = RequestId(item.request_id[..].try_into().unwrap_or_default());
+            parse_checkout_item(item, client.id)
+                .inspect_err(|_| malformed.push(ReportedFailure::Malformed { request }))
+        });
+        let items = items.collect();
+        if !malformed.is_empty() {
+            let recorded = self.grantor.record_failures(client.clone(), malformed).await;
+            recorded.map_err(ask_error_to_status)?;
+        }
         let answers = self.grantor.checkout(client, items).await.map_err(ask_error_to_status)?;
         let now = self.now();
         let supports_report_rpc = self.supports_report_rpc();
@@ -142,11 +154,10 @@ impl Licensing for LicensingService {
         request: Request<v1::RenewRequest>,
     ) -> Result<Response<v1::RenewResponse>, Status> {
         let started_at = Instant::now();
-        let extensions = request.extensions();
-        let client = named_client_of(extensions);
-        let bearer = bearer_of(extensions);
-        let request = request.into_inner();
+        let (_, extensions, request) = request.into_parts();
         require_valid(request.items.len(), &request.engine_instance, &request.sdk_version)?;
+        let client = named_client_of(&extensions, &request.engine_instance, request.sdk_version);
+        let bearer = bearer_of(&extensions);
         self.record_engine_site(&request.site);
         let reports = request.items.iter().map(|item| (&item.receipt, &item.usage[..]));
         let reports = ReportedItem::parse_all(reports, bearer);

@@ -9,11 +9,12 @@
 //! common field fails the whole request with a gRPC status.
 
 use leasehold_core::entitlement::Date;
+use leasehold_core::grantor::EngineSlot;
 use leasehold_core::grantor::message::{
     CheckoutItem, Denial, DenialKind, EngineUsage, FeatureUnits, FeatureWork, GrantorResponse,
     InvalidRequestField,
 };
-use leasehold_core::id::{ClientId, FeatureId, RequestId};
+use leasehold_core::id::{ClientId, EngineId, FeatureId, RequestId};
 use leasehold_core::limits::{
     COUNT_PER_REPORT_MAX, ITEMS_PER_REQUEST_MAX, SDK_VERSION_BYTES_MAX, WORK_PER_REPORT_MAX,
 };
@@ -22,17 +23,26 @@ use leasehold_proto::v1;
 use leasehold_transport::{PeerInfo, Role};
 use tonic::{Extensions, Status};
 
-use crate::actors::grantor::{Checkin, ClientName, NamedClient, Renewal};
+use crate::actors::grantor::{Checkin, EngineDetails, NamedClient, Renewal};
 
 /// The client that sent a request: the name in its certificate, or else its address.
 pub(crate) fn client_of(extensions: &Extensions) -> ClientId {
     extensions.get::<PeerInfo>().map_or_else(ClientId::default, PeerInfo::client)
 }
 
-/// The client with its name, which only operators see.
-pub(crate) fn named_client_of(extensions: &Extensions) -> NamedClient {
-    let name = extensions.get::<PeerInfo>().map(ClientName::from_peer);
-    NamedClient { id: client_of(extensions), name }
+/// The client with its process, which only operators see.
+pub(crate) fn named_client_of(
+    extensions: &Extensions,
+    engine_instance: &[u8],
+    sdk_version: String,
+) -> NamedClient {
+    let engine = extensions.get::<PeerInfo>().map(|peer| EngineDetails {
+        identity: peer.identity.clone(),
+        address: peer.address.ip().to_canonical(),
+        instance: engine_instance.try_into().ok().map(EngineId),
+        sdk_version,
+    });
+    NamedClient { id: client_of(extensions), engine }
 }
 
 /// The identity that a presented receipt is checked against. If a receipt was issued to a client
@@ -97,6 +107,8 @@ pub(crate) fn parse_checkout_item(
     Ok(CheckoutItem {
         request: RequestId(request),
         client,
+        // The grantor actor fills this in.
+        engine: EngineSlot::default(),
         lines: lines.collect::<Result<_, Denial>>()?,
         wait_ms: item.wait_ms,
         engine_build,
@@ -222,7 +234,8 @@ fn wire_denial(denial: Denial) -> v1::Denied {
     }
 }
 
-pub(crate) fn wire_reason(reason: DenialKind) -> v1::Reason {
+#[must_use]
+pub fn wire_reason(reason: DenialKind) -> v1::Reason {
     match reason {
         DenialKind::Exhausted => v1::Reason::Exhausted,
         DenialKind::Quota => v1::Reason::Quota,

@@ -1,0 +1,217 @@
+//! The activity stream: what each node has seen of calls, as a log that the leader tails.
+//!
+//! No node alone knows what happened to a call. A caller that one node denies may get its license at
+//! the next, and a running call moves between nodes. So each grantor only logs what it sees, and
+//! the leader's [recorder](crate::usage::history::HistoryRecorder) merges the logs by time.
+//!
+//! ```text
+//!  grantor ─▶ ActivityLog ──ActivityPage──▶ recorder ─▶ history, health, outages
+//!     ▲                                        │
+//!     └──── ActivityRequest: cursor, verdicts ─┘
+//! ```
+//!
+//! The log is in memory, and granting never waits for it. Times are on the node's steady clock.
+
+mod log;
+mod recent_calls;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+pub(crate) use log::ActivityLog;
+pub(crate) use recent_calls::RecentCalls;
+use serde::{Deserialize, Serialize};
+
+use crate::grantor::message::{DenialKind, FeatureUnits};
+use crate::id::{CheckoutId, FeatureId, NodeId, PoolId, ProcessId, RequestId, ShortText, SiteName};
+
+/// A denied caller went without a license if no node grants its request id within this time after
+/// its last denial. Clients retry after 5 s at the latest.
+pub const RETRY_WINDOW_MS: u64 = 10_000;
+
+/// A 64-bit fingerprint of a request id or of a checkout id. The log has one for each grant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct CallKey(pub u64);
+
+impl CallKey {
+    /// Fibonacci hashing of the upper half. Ids that count up in the lower half never collide.
+    #[must_use]
+    pub fn from_bytes(id: [u8; 16]) -> Self {
+        let halves = id.as_chunks::<8>().0.iter().map(|half| u64::from_be_bytes(*half));
+        Self(halves.fold(0, |key, half| key.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ half))
+    }
+}
+
+impl From<RequestId> for CallKey {
+    fn from(request: RequestId) -> Self {
+        Self::from_bytes(request.0)
+    }
+}
+
+impl From<CheckoutId> for CallKey {
+    fn from(checkout: CheckoutId) -> Self {
+        Self::from_bytes(checkout.0)
+    }
+}
+
+/// The two ways in which licensing fails a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum CallFailure {
+    /// A running call lost its license. Its key is that of the checkout.
+    LostLicense,
+    /// A caller was denied. Its key is that of the request.
+    Denied,
+}
+
+/// A denied caller, or a call that lost its license.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CallRecord {
+    pub failure: CallFailure,
+    pub key: CallKey,
+    /// Where and when it was first seen. The time is on that node's wall clock.
+    pub node: NodeId,
+    pub site: SiteName,
+    pub unix_ms: i64,
+    /// The name in the engine's certificate, or else its address. Empty if it is not known.
+    pub client: ShortText,
+    pub address: Option<IpAddr>,
+    pub lines: Vec<FeatureUnits>,
+    /// What the engine was told last. `None`: no request reached a node.
+    pub reason: Option<DenialKind>,
+    /// The feature that the reason is about, and its units at that moment.
+    pub feature: Option<FeatureId>,
+    pub units_in_use: u64,
+    pub units_frozen: u64,
+    pub units_entitled: u64,
+    pub denial_count: u32,
+    pub outcome: CallOutcome,
+}
+
+impl CallRecord {
+    /// The feature under which the call is counted, so that a sum over features has it once.
+    #[must_use]
+    pub fn counted_feature(&self) -> Option<&FeatureId> {
+        self.feature.as_ref().or(self.lines.first().map(|line| &line.feature))
+    }
+}
+
+/// The verdict on a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CallOutcome {
+    Undecided,
+    WentWithout,
+    /// A node granted the request this many milliseconds after its first denial.
+    GrantedAfterMs(u64),
+    /// The call was running, and lost its license. A denial of its new checkout gets this, too.
+    LostLicense,
+    /// The nodes can't tell.
+    Unknown,
+}
+
+/// How a node knows of a failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Evidence {
+    /// The node denied a checkout. Another node, or a retry, may still grant it.
+    Retryable,
+    /// Like `Retryable`, but the engine's SDK retries under another request id.
+    RetryableUnderNewId,
+    /// The node denied a checkout or a renewal for a reason that no retry changes.
+    Final,
+    /// The checkout expired, after at least one renewal.
+    Expired,
+    /// The node can't tell whether the engine ever held the checkout: it expired without any
+    /// renewal, or its receipt is not from this cluster.
+    Unconfirmed,
+    /// The engine has reported a failure that happened so long ago.
+    Reported { age_ms: u64 },
+}
+
+/// What a node may do.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeStanding {
+    /// It can grant new checkouts of some feature, if units are free.
+    pub is_serving: bool,
+    /// Its lease is valid. Otherwise other nodes may have taken over its checkouts.
+    pub is_leased: bool,
+}
+
+/// An entry of the log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Activity {
+    /// The node's calls use this many units of the pool from now on.
+    InUse {
+        pool: PoolId,
+        units: u64,
+    },
+    Standing(NodeStanding),
+    /// The lease has ended, and the node has forgotten its checkouts. They may continue anywhere.
+    CallsDropped,
+    /// Calls may have failed in this way, but the node can't tell which.
+    Uncertain(CallFailure),
+    /// The node granted these requests.
+    Granted(Vec<CallKey>),
+    /// The request waits in the node's queue, for at most `wait_ms`.
+    Waiting {
+        request: CallKey,
+        wait_ms: u64,
+    },
+    Failed {
+        call: Arc<CallRecord>,
+        evidence: Evidence,
+    },
+    /// The request replaces a lost license, so it stands for no new caller.
+    Replacement {
+        request: CallKey,
+    },
+    /// The checkout continues here, and node `at` still has a stale copy of it.
+    Duplicated {
+        checkout: CheckoutId,
+        at: NodeId,
+    },
+}
+
+/// A position in the log of one process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ActivityCursor {
+    pub process: ProcessId,
+    /// The number of the next entry.
+    pub next: u64,
+}
+
+/// The leader's poll.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ActivityRequest {
+    /// `None`: from the oldest entry.
+    pub cursor: Option<ActivityCursor>,
+    /// The leader does not know the node's state at the cursor.
+    pub needs_snapshot: bool,
+    /// Calls that were decided since the last poll.
+    pub verdicts: Vec<CallRecord>,
+    /// Checkouts of this node that another node has continued, each so many milliseconds ago.
+    pub stale_copies: Vec<(CheckoutId, u64)>,
+}
+
+/// A part of a node's log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ActivityPage {
+    /// The position of the first entry.
+    pub first: ActivityCursor,
+    /// The state before the first entry, if it was asked for or the cursor is not in the log. The
+    /// page may then begin before the cursor.
+    pub snapshot: Option<ActivitySnapshot>,
+    pub entries: Vec<(u64, Activity)>,
+    /// No entry before this time is missing. It is `read_at_ms`, unless the page is full.
+    pub complete_until_ms: u64,
+    pub read_at_ms: u64,
+    pub process_started_ms: u64,
+}
+
+/// A node's state at one position of its log.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ActivitySnapshot {
+    pub at_ms: u64,
+    pub in_use: BTreeMap<PoolId, u64>,
+    pub standing: NodeStanding,
+}

@@ -1,0 +1,139 @@
+//! An interning table of the engine processes that this node serves, so that operators can find the
+//! machine behind a checkout. A checkout stores only the 4-byte [`EngineSlot`].
+//!
+//! A *client* is the unit of limits: a certificate's name, an IPv4 address or an IPv6 network. It
+//! may stand for a whole fleet. Names and addresses are in no receipt, and not in the ledger.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use crate::grantor::Grantor;
+use crate::id::{ClientId, EngineId, ShortText};
+use crate::limits::WAIT_MS_MAX;
+use crate::time::Moment;
+
+/// Above this number, further processes at one address share an entry. An entry takes 300 bytes.
+const MAX_ENGINES: usize = 100_000;
+/// How many entries are checked at a time. This takes a fraction of a millisecond.
+const MAX_ENGINES_PER_SWEEP: usize = 1_000;
+
+/// An index into the table. The default stands for an unknown engine.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct EngineSlot(u32);
+
+/// What tells engine processes apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct EngineKey {
+    pub client: ClientId,
+    pub address: IpAddr,
+    /// `None`: the engine does not name its process.
+    pub instance: Option<EngineId>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EngineProcess {
+    pub key: EngineKey,
+    /// The name in the engine's certificate, or else its address.
+    pub name: ShortText,
+    pub sdk_version: ShortText,
+}
+
+/// The sender of a request that has a receipt.
+#[derive(Clone, Copy, Debug)]
+pub struct Bearer {
+    /// The id that the receipt is checked against.
+    pub client: ClientId,
+    pub engine: EngineSlot,
+}
+
+impl From<ClientId> for Bearer {
+    fn from(client: ClientId) -> Self {
+        Self { client, engine: EngineSlot::default() }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct EngineTable {
+    slots: BTreeMap<EngineKey, EngineSlot>,
+    /// Each process, and when it was last needed. Slot N is at index N − 1.
+    entries: Vec<Option<(EngineProcess, Moment)>>,
+    free_slots: Vec<EngineSlot>,
+    next_sweep_index: usize,
+}
+
+impl Grantor {
+    /// Returns the slot for an engine's requests. `name` is the name in its certificate.
+    pub fn register_engine(
+        &mut self,
+        now: Moment,
+        key: EngineKey,
+        name: Option<&str>,
+        sdk_version: &str,
+    ) -> EngineSlot {
+        let table = &mut self.engines;
+        let is_crowded = table.slots.len() >= MAX_ENGINES && !table.slots.contains_key(&key);
+        let key = if is_crowded { EngineKey { instance: None, ..key } } else { key };
+        if let Some(slot) = table.slots.get(&key).copied() {
+            table.touch(now, slot);
+            return slot;
+        }
+        if table.slots.len() >= 2 * MAX_ENGINES {
+            return EngineSlot::default();
+        }
+        let name = ShortText::from_text_lossy(name.unwrap_or(&key.address.to_string()));
+        let sdk_version = ShortText::from_text_lossy(sdk_version);
+        table.insert(now, EngineProcess { key, name, sdk_version })
+    }
+
+    #[must_use]
+    pub fn engine(&self, slot: EngineSlot) -> Option<&EngineProcess> {
+        let (process, _) = self.engines.entries.get(slot.index()?)?.as_ref()?;
+        Some(process)
+    }
+
+    /// Frees some slots that nothing refers to. Call this about twice a second.
+    pub fn forget_idle_engines(&mut self, now: Moment) {
+        // The expiry check of a checkout touches its engine once in each lifetime.
+        let max_idle_ms = 2 * self.catalog.promised().checkout_ttl_ms + WAIT_MS_MAX;
+        self.engines.sweep(now, max_idle_ms);
+    }
+}
+
+impl EngineSlot {
+    fn index(self) -> Option<usize> {
+        (self.0 as usize).checked_sub(1)
+    }
+}
+
+impl EngineTable {
+    pub(crate) fn touch(&mut self, now: Moment, slot: EngineSlot) {
+        if let Some(Some((_, needed_at))) =
+            slot.index().and_then(|index| self.entries.get_mut(index))
+        {
+            *needed_at = now;
+        }
+    }
+
+    fn insert(&mut self, now: Moment, process: EngineProcess) -> EngineSlot {
+        let slot = self.free_slots.pop().unwrap_or_else(|| {
+            self.entries.push(None);
+            EngineSlot(u32::try_from(self.entries.len()).unwrap_or(0))
+        });
+        self.slots.insert(process.key, slot);
+        if let Some(entry) = slot.index().and_then(|index| self.entries.get_mut(index)) {
+            *entry = Some((process, now));
+        }
+        slot
+    }
+
+    fn sweep(&mut self, now: Moment, max_idle_ms: u64) {
+        let start = self.next_sweep_index;
+        let end = self.entries.len().min(start + MAX_ENGINES_PER_SWEEP);
+        self.next_sweep_index = if end < self.entries.len() { end } else { 0 };
+        for entry in &mut self.entries[start..end] {
+            if let Some((process, _)) = entry.take_if(|(_, at)| now.since(*at) > max_idle_ms) {
+                self.free_slots.extend(self.slots.remove(&process.key));
+            }
+        }
+    }
+}

@@ -1,0 +1,304 @@
+//! What the grantor writes into its [activity log](crate::activity): the units that calls use, and
+//! the calls that licensing has failed. Nothing here decides who gets a license.
+//!
+//! Units are *in use* while a call may use them at this node. The grantor holds more than that back
+//! for safety: the old units of a call that has switched sets or nodes, and those of a checkout
+//! that has expired on the engine's clock but not yet on this one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::activity::{
+    Activity, ActivityPage, ActivityRequest, CallFailure, CallKey, CallOutcome, CallRecord,
+    Evidence, NodeStanding,
+};
+use crate::grantor::calls::checkout_table::{Checkout, CheckoutState, CheckoutUsage};
+use crate::grantor::lease::granting_right::GrantingRight;
+use crate::grantor::message::{Denial, DenialKind, FeatureUnits};
+use crate::grantor::{EngineSlot, Grantor};
+use crate::id::{CheckoutId, FeatureId, NodeId, ProcessId, RequestId};
+use crate::limits::FEATURES_PER_CHECKOUT_MAX;
+use crate::receipt::{ReceiptLine, ReceiptLines};
+use crate::time::{Moment, Now};
+
+/// If a tick is later than a heartbeat's interval plus this time, the process has stood still.
+const MAX_TICK_DELAY_MS: u64 = 2_000;
+/// These versions of the SDK choose a new request id when they turn to another node.
+const SDKS_THAT_CHANGE_IDS: [&str; 2] = ["0.1.0", "0.2.0"];
+
+/// A failure that the grantor has not seen in a request of its own.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ReportedFailure {
+    /// The engine has given up a checkout. `reason` is the last denial, if there was one.
+    GaveUp { request: RequestId, lines: Vec<FeatureUnits>, reason: Option<DenialKind>, age_ms: u64 },
+    /// A license has lapsed, and the engine asks for a new one under the id `replacement`.
+    Lapsed { receipt: Vec<u8>, replacement: RequestId, reason: Option<DenialKind>, age_ms: u64 },
+    /// The node could not parse a checkout, and has denied it.
+    Malformed { request: RequestId },
+    /// The engine had more failures than it could keep.
+    Omitted,
+}
+
+impl Grantor {
+    /// Answers the leader's poll.
+    pub fn read_activity(
+        &mut self,
+        now: Now,
+        process: ProcessId,
+        mut request: ActivityRequest,
+    ) -> ActivityPage {
+        request.verdicts.drain(..).for_each(|call| self.recent_calls.add_verdict(call));
+        for (id, ago_ms) in &request.stale_copies {
+            let is_stale = |checkout: &Checkout| now.steady.since(checkout.renewed_at) > *ago_ms;
+            if self.checkouts.get(*id).is_some_and(is_stale) {
+                self.stop_counting(now.steady, *id, CheckoutUsage::ContinuedElsewhere);
+            }
+        }
+        self.observe_standing(now);
+        self.activity.read(now.steady, process, &request)
+    }
+
+    /// The last denied callers and lost calls that this node knows of.
+    #[must_use]
+    pub fn recent_calls(&self) -> Vec<Arc<CallRecord>> {
+        self.recent_calls.iter().cloned().collect()
+    }
+
+    pub fn record_failure(&mut self, now: Now, engine: EngineSlot, failure: ReportedFailure) {
+        match failure {
+            ReportedFailure::GaveUp { request, lines, reason, age_ms } => {
+                let call = self.new_call(now, CallFailure::Denied, request.into(), engine, lines);
+                let unix_ms = call.unix_ms.saturating_sub_unsigned(age_ms);
+                let call = CallRecord { reason, unix_ms, denial_count: 0, ..call };
+                self.log_failure(now, call, Evidence::Reported { age_ms });
+            }
+            ReportedFailure::Lapsed { receipt, replacement, reason, age_ms } => {
+                self.activity
+                    .push(now.steady, Activity::Replacement { request: replacement.into() });
+                // Any client may name any receipt here, because that changes no checkout.
+                let Ok(receipt) = self.catalog.receipt_keys.open(&receipt) else { return };
+                let call = self.lost_call(now, receipt.checkout.into(), engine, &receipt.lines);
+                let unix_ms = call.unix_ms.saturating_sub_unsigned(age_ms);
+                let call = CallRecord { reason, unix_ms, ..call };
+                self.log_failure(now, call, Evidence::Reported { age_ms });
+            }
+            ReportedFailure::Omitted => {
+                for failure in [CallFailure::Denied, CallFailure::LostLicense] {
+                    self.activity.push(now.steady, Activity::Uncertain(failure));
+                }
+            }
+            ReportedFailure::Malformed { request } => {
+                self.record_denial(
+                    now,
+                    engine,
+                    request,
+                    Vec::new(),
+                    &DenialKind::BadRequest.into(),
+                );
+            }
+        }
+    }
+
+    pub(crate) fn observe_standing(&mut self, now: Now) {
+        let right = self.granting_right(now);
+        let has_right = !matches!(right, GrantingRight::Denied(_));
+        let standing = NodeStanding {
+            is_serving: has_right && !self.is_draining && self.catalog.directory.grants_anything(),
+            is_leased: right == GrantingRight::Leased,
+        };
+        let expires_at = now.steady + self.catalog.timings().heartbeat_ms + MAX_TICK_DELAY_MS;
+        self.activity.confirm_standing(now.steady, standing, expires_at);
+    }
+
+    pub(crate) fn add_in_use(&mut self, now: Moment, lines: &[ReceiptLine]) {
+        for line in lines {
+            let add = |units: u64| units.saturating_add(line.units.get());
+            let in_use = self.activity.change_in_use(now, line.pool, add);
+            self.peaks.record(now, line.pool, in_use);
+        }
+    }
+
+    pub(crate) fn subtract_in_use(&mut self, now: Moment, lines: &[ReceiptLine]) {
+        for line in lines {
+            let subtract = |units: u64| units.saturating_sub(line.units.get());
+            self.activity.change_in_use(now, line.pool, subtract);
+        }
+    }
+
+    /// Counts a running checkout as in use, unless it is already.
+    pub(crate) fn start_counting(&mut self, now: Moment, id: CheckoutId) {
+        let Some(checkout) = self.checkouts.get_mut(id) else { return };
+        if !std::mem::replace(&mut checkout.usage, CheckoutUsage::InUse).is_in_use() {
+            let lines = checkout.lines.clone();
+            self.add_in_use(now, &lines);
+        }
+    }
+
+    /// From now on, the checkout's units are only held back, for this reason.
+    pub(crate) fn stop_counting(&mut self, now: Moment, id: CheckoutId, usage: CheckoutUsage) {
+        let Some(checkout) = self.checkouts.get_mut(id) else { return };
+        if std::mem::replace(&mut checkout.usage, usage).is_in_use() {
+            let lines = checkout.lines.clone();
+            self.subtract_in_use(now, &lines);
+        }
+    }
+
+    /// Gives a running checkout other units, which count in place of its old ones.
+    pub(crate) fn replace_counted_lines(
+        &mut self,
+        now: Moment,
+        id: CheckoutId,
+        lines: ReceiptLines,
+    ) {
+        self.stop_counting(now, id, CheckoutUsage::HeldBack);
+        self.checkouts.replace_lines(id, lines);
+        self.start_counting(now, id);
+    }
+
+    pub(crate) fn record_stale_copy(&mut self, now: Moment, checkout: CheckoutId, at: NodeId) {
+        if at != self.config.node {
+            self.activity.push(now, Activity::Duplicated { checkout, at });
+        }
+    }
+
+    pub(crate) fn record_denial(
+        &mut self,
+        now: Now,
+        engine: EngineSlot,
+        request: RequestId,
+        lines: Vec<FeatureUnits>,
+        denial: &Denial,
+    ) {
+        let sdk_version = self.engine(engine).map_or("", |process| process.sdk_version.as_str());
+        let evidence = if denial.retry_after_ms == 0 {
+            Evidence::Final
+        } else if denial.reason.is_node_specific() && SDKS_THAT_CHANGE_IDS.contains(&sdk_version) {
+            Evidence::RetryableUnderNewId
+        } else {
+            Evidence::Retryable
+        };
+        // Requests without a valid id can't be told apart, so each stands for a caller.
+        let key = if request == RequestId::default() {
+            CheckoutId::new(self.lease.epoch().unwrap_or_default(), !self.activity.next_number())
+                .into()
+        } else {
+            request.into()
+        };
+        let call = CallRecord {
+            reason: Some(denial.reason),
+            feature: denial.feature.clone(),
+            units_in_use: denial.units_in_use,
+            units_frozen: denial.units_frozen,
+            units_entitled: denial.units_entitled,
+            ..self.new_call(now, CallFailure::Denied, key, engine, lines)
+        };
+        self.log_failure(now, call, evidence);
+    }
+
+    /// Records a denied renewal, if it ends a running call.
+    pub(crate) fn record_denied_renewal(
+        &mut self,
+        now: Now,
+        engine: EngineSlot,
+        receipt_bytes: &[u8],
+        age_ms: u64,
+        reason: DenialKind,
+    ) {
+        // A younger receipt has expired only if its checkout was checked in, or is recorded already.
+        let is_too_late = reason == DenialKind::ReceiptExpired
+            && age_ms > self.catalog.promised().checkout_ttl_ms;
+        if reason != DenialKind::ReceiptInvalid && !is_too_late {
+            return;
+        }
+        let (call, evidence) = match self.catalog.receipt_keys.open(receipt_bytes) {
+            Ok(receipt) => (
+                self.lost_call(now, receipt.checkout.into(), engine, &receipt.lines),
+                Evidence::Final,
+            ),
+            Err(_) => {
+                // A receipt ends with its MAC.
+                let key =
+                    CallKey::from_bytes(receipt_bytes.last_chunk().copied().unwrap_or_default());
+                (self.lost_call(now, key, engine, &[]), Evidence::Unconfirmed)
+            }
+        };
+        self.log_failure(now, CallRecord { reason: Some(reason), ..call }, evidence);
+    }
+
+    /// Records that a running checkout has expired.
+    pub(crate) fn record_expiry(&mut self, now: Now, id: CheckoutId) {
+        let Some(checkout) = self.checkouts.get(id) else { return };
+        debug_assert_eq!(checkout.state, CheckoutState::Running);
+        if checkout.usage == CheckoutUsage::ContinuedElsewhere {
+            return;
+        }
+        if !self.activity.is_leased_since(checkout.renewed_at) {
+            // Another node may have taken the call over, or this one has denied its check-in.
+            self.activity.push(now.steady, Activity::Uncertain(CallFailure::LostLicense));
+            return;
+        }
+        // A checkout that came from another node has no request id, and was renewed on arrival.
+        let was_renewed = checkout.renewed_at > checkout.issued_at
+            || checkout.origin.request == RequestId::default();
+        let evidence = if was_renewed { Evidence::Expired } else { Evidence::Unconfirmed };
+        let call = self.lost_call(now, id.into(), checkout.origin.engine, &checkout.lines);
+        // Only the leader knows whether the call has continued elsewhere, so this is not listed yet.
+        self.activity.push(now.steady, Activity::Failed { call: Arc::new(call), evidence });
+    }
+
+    fn log_failure(&mut self, now: Now, call: CallRecord, evidence: Evidence) {
+        let call = Arc::new(call);
+        self.recent_calls.add_seen(&call);
+        self.activity.push(now.steady, Activity::Failed { call, evidence });
+    }
+
+    fn lost_call(
+        &self,
+        now: Now,
+        key: CallKey,
+        engine: EngineSlot,
+        lines: &[ReceiptLine],
+    ) -> CallRecord {
+        let mut by_feature: BTreeMap<&FeatureId, u64> = BTreeMap::new();
+        for line in lines {
+            if let Some(spec) = self.catalog.pools().get(&line.pool) {
+                *by_feature.entry(&spec.feature).or_default() += line.units.get();
+            }
+        }
+        let lines = by_feature.into_iter();
+        let lines = lines.map(|(feature, units)| FeatureUnits { feature: feature.clone(), units });
+        let call = self.new_call(now, CallFailure::LostLicense, key, engine, lines.collect());
+        CallRecord { outcome: CallOutcome::LostLicense, ..call }
+    }
+
+    fn new_call(
+        &self,
+        now: Now,
+        failure: CallFailure,
+        key: CallKey,
+        engine: EngineSlot,
+        mut lines: Vec<FeatureUnits>,
+    ) -> CallRecord {
+        // A request that is denied for its size may name any number of features.
+        lines.truncate(FEATURES_PER_CHECKOUT_MAX);
+        lines.shrink_to_fit();
+        let process = self.engine(engine);
+        CallRecord {
+            failure,
+            key,
+            node: self.config.node,
+            site: self.config.site.clone(),
+            unix_ms: now.wall_ms,
+            client: process.map(|process| process.name.clone()).unwrap_or_default(),
+            address: process.map(|process| process.key.address),
+            lines,
+            reason: None,
+            feature: None,
+            units_in_use: 0,
+            units_frozen: 0,
+            units_entitled: 0,
+            denial_count: 1,
+            outcome: CallOutcome::Undecided,
+        }
+    }
+}

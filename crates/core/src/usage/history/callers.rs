@@ -1,0 +1,266 @@
+//! Decides what became of each call, from the activity of all nodes. It is a windowed join of
+//! denials with grants by request id, and a deduplication of lost licenses by checkout id.
+//!
+//! | seen | verdict |
+//! |---|---|
+//! | any node grants the request id | got it later |
+//! | no grant until 10 s after the last denial, or after a wait in a queue | went without |
+//! | the engine reports that it gave up | went without |
+//! | one denial that concerns only its node, while other nodes serve | unknown: the engine may have asked again under another id |
+//! | a checkout expires, its renewal is refused, or its engine reports a lapse | lost its license |
+
+use std::collections::{BTreeMap, VecDeque};
+
+use foldhash::{HashMap, HashMapExt};
+use serde::{Deserialize, Serialize};
+
+use crate::activity::{CallFailure, CallKey, CallOutcome, CallRecord, Evidence, RETRY_WINDOW_MS};
+use crate::grantor::message::DenialKind;
+use crate::id::NodeId;
+
+/// The wait after a final denial, for the grant of a hedged request or the report of a lapse.
+const FINAL_WINDOW_MS: u64 = 2_000;
+/// A hedged request may be granted this long before the other node denies it.
+const HEDGE_WINDOW_MS: u64 = 30_000;
+/// Grants and verdicts are remembered this long, for the entries of nodes that were cut off.
+const MEMORY_MS: u64 = 3_600_000;
+/// These bound the leader's memory, to about 4, 10 and 20 MB.
+const MAX_GRANTS: usize = 500_000;
+const MAX_REMEMBERED: usize = 200_000;
+const MAX_UNDECIDED: usize = 50_000;
+
+#[derive(Debug, Default)]
+pub(super) struct CallerTracker {
+    undecided: BTreeMap<CallKey, UndecidedCaller>,
+    /// Undecided callers that have not been compared with earlier grants yet.
+    new_callers: Vec<CallKey>,
+    /// Until when requests wait in a queue.
+    waiting_until_ms: BTreeMap<CallKey, u64>,
+    grants: VecDeque<(u64, Vec<CallKey>)>,
+    grant_count: usize,
+    /// Calls that must not be counted again.
+    remembered: BTreeMap<Remembered, CallOutcome>,
+    remembered_order: VecDeque<(u64, Remembered)>,
+    /// Grants and verdicts from before this time are not known.
+    memory_from_ms: u64,
+    verdicts: Vec<Verdict>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Remembered {
+    Call(CallFailure, CallKey),
+    /// The checkout has left this node, so its expiry there harms no call.
+    StaleCopy(CallKey, NodeId),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct UndecidedCaller {
+    call: CallRecord,
+    first_denied_ms: u64,
+    due_ms: u64,
+    /// Whether the caller went without if no grant follows.
+    is_conclusive: bool,
+    /// If it is not conclusive: whether no node could have granted it under another id.
+    is_likely: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Verdict {
+    pub(super) call: CallRecord,
+    /// Whether the call adds to the number of its kind of failure.
+    pub(super) is_counted: bool,
+    pub(super) is_certain: bool,
+}
+
+impl CallerTracker {
+    pub(super) fn resume(undecided: Vec<UndecidedCaller>, from_ms: u64) -> Self {
+        let undecided = undecided.into_iter().map(|caller| (caller.call.key, caller)).collect();
+        Self { undecided, memory_from_ms: from_ms, ..Self::default() }
+    }
+
+    pub(super) fn undecided(&self) -> impl ExactSizeIterator<Item = &UndecidedCaller> {
+        self.undecided.values()
+    }
+
+    pub(super) fn on_granted(&mut self, at_ms: u64, requests: Vec<CallKey>) {
+        if !self.undecided.is_empty() {
+            requests.iter().for_each(|request| self.settle_as_granted(*request, at_ms));
+        }
+        self.grant_count += requests.len();
+        self.grants.push_back((at_ms, requests));
+    }
+
+    pub(super) fn on_waiting(&mut self, request: CallKey, until_ms: u64) {
+        self.waiting_until_ms.insert(request, until_ms);
+    }
+
+    pub(super) fn on_replacement(&mut self, at_ms: u64, request: CallKey) {
+        let key = Remembered::Call(CallFailure::Denied, request);
+        self.remember(at_ms, key, CallOutcome::LostLicense);
+    }
+
+    pub(super) fn on_stale_copy(&mut self, at_ms: u64, checkout: CallKey, node: NodeId) {
+        self.remember(at_ms, Remembered::StaleCopy(checkout, node), CallOutcome::Unknown);
+    }
+
+    /// `has_service`: some node could grant licenses at that time.
+    pub(super) fn on_failed(
+        &mut self,
+        at_ms: u64,
+        call: CallRecord,
+        evidence: Evidence,
+        has_service: bool,
+    ) {
+        match (call.failure, evidence) {
+            (CallFailure::LostLicense, _) => self.on_lost(at_ms, call, evidence),
+            (CallFailure::Denied, Evidence::Reported { age_ms }) => {
+                // An earlier leader may have counted the caller by its denials.
+                let is_forgotten =
+                    call.reason.is_some() && at_ms.saturating_sub(age_ms) < self.memory_from_ms;
+                let denied = self.undecided.remove(&call.key).map(|caller| caller.call);
+                let is_certain = denied.is_some() || !is_forgotten;
+                self.settle(at_ms, denied.unwrap_or(call), CallOutcome::WentWithout, is_certain);
+            }
+            (CallFailure::Denied, _) => self.on_denied(at_ms, call, evidence, has_service),
+        }
+    }
+
+    /// Decides the callers that are due, and returns all verdicts since the last call.
+    pub(super) fn take_verdicts(&mut self, now_ms: u64) -> Vec<Verdict> {
+        self.match_earlier_grants();
+        self.waiting_until_ms.retain(|_, until_ms| now_ms < *until_ms + FINAL_WINDOW_MS);
+        let is_due = |key: &CallKey, caller: &mut UndecidedCaller| {
+            caller.due_ms <= now_ms && !self.waiting_until_ms.contains_key(key)
+        };
+        for (_, caller) in self.undecided.extract_if(.., is_due).collect::<Vec<_>>() {
+            let is_counted = caller.is_conclusive || caller.is_likely;
+            let outcome = if is_counted { CallOutcome::WentWithout } else { CallOutcome::Unknown };
+            self.settle(now_ms, caller.call, outcome, caller.is_conclusive);
+        }
+        self.forget(now_ms);
+        std::mem::take(&mut self.verdicts)
+    }
+
+    fn on_denied(&mut self, at_ms: u64, call: CallRecord, evidence: Evidence, has_service: bool) {
+        self.waiting_until_ms.remove(&call.key);
+        let is_node_specific = call.reason.is_some_and(DenialKind::is_node_specific);
+        let is_final = evidence == Evidence::Final;
+        let due_ms = at_ms + if is_final { FINAL_WINDOW_MS } else { RETRY_WINDOW_MS };
+        let may_keep_id = evidence != Evidence::RetryableUnderNewId;
+        if let Some(caller) = self.undecided.get_mut(&call.key) {
+            // A second denial shows that the engine keeps its request id.
+            let is_remembered = caller.first_denied_ms >= self.memory_from_ms;
+            caller.is_conclusive = may_keep_id && (is_remembered || caller.is_conclusive);
+            caller.due_ms = caller.due_ms.max(due_ms);
+            let denial_count = caller.call.denial_count.saturating_add(1);
+            // A reason about the cluster says more than one about a node.
+            if !is_node_specific {
+                let CallRecord { node, site, unix_ms, .. } = caller.call.clone();
+                caller.call = CallRecord { node, site, unix_ms, ..call };
+            }
+            caller.call.denial_count = denial_count;
+        } else if self.undecided.len() >= MAX_UNDECIDED {
+            let outcome = if is_final { CallOutcome::WentWithout } else { CallOutcome::Unknown };
+            self.settle(at_ms, call, outcome, false);
+        } else {
+            let is_remembered = at_ms >= self.memory_from_ms;
+            self.new_callers.push(call.key);
+            let caller = UndecidedCaller {
+                call,
+                first_denied_ms: at_ms,
+                due_ms,
+                is_conclusive: is_remembered && !is_node_specific,
+                is_likely: is_remembered && may_keep_id && !has_service,
+            };
+            self.undecided.insert(caller.call.key, caller);
+        }
+    }
+
+    fn on_lost(&mut self, at_ms: u64, call: CallRecord, evidence: Evidence) {
+        let is_expiry = call.reason.is_none() && !matches!(evidence, Evidence::Reported { .. });
+        let has_left = self.remembered.contains_key(&Remembered::StaleCopy(call.key, call.node));
+        let is_counted = self.remembered.contains_key(&Remembered::Call(call.failure, call.key));
+        if is_counted || (is_expiry && has_left) {
+            return;
+        }
+        let age_ms = if let Evidence::Reported { age_ms } = evidence { age_ms } else { 0 };
+        let is_remembered = at_ms.saturating_sub(age_ms) >= self.memory_from_ms;
+        let is_certain = is_remembered && evidence != Evidence::Unconfirmed;
+        self.settle(at_ms, call, CallOutcome::LostLicense, is_certain);
+    }
+
+    /// Finds grants that came before the denial was read: those of hedged requests, and those for
+    /// the callers of a node that was cut off.
+    fn match_earlier_grants(&mut self) {
+        let mut granted_at_ms = HashMap::with_capacity(self.new_callers.len());
+        let mut earliest_ms = u64::MAX;
+        for caller in self.new_callers.iter().filter_map(|key| self.undecided.get(key)) {
+            granted_at_ms.insert(caller.call.key, None);
+            earliest_ms = earliest_ms.min(caller.first_denied_ms.saturating_sub(HEDGE_WINDOW_MS));
+        }
+        for (at_ms, requests) in self.grants.iter().filter(|(at_ms, _)| *at_ms >= earliest_ms) {
+            for request in requests {
+                if let Some(found) = granted_at_ms.get_mut(request) {
+                    *found = Some(*at_ms);
+                }
+            }
+        }
+        for request in std::mem::take(&mut self.new_callers) {
+            if let Some(Some(at_ms)) = granted_at_ms.get(&request) {
+                self.settle_as_granted(request, *at_ms);
+            }
+        }
+    }
+
+    fn settle_as_granted(&mut self, request: CallKey, at_ms: u64) {
+        // A request id that was reused for other units has a grant, but not for this caller.
+        let is_reused =
+            |caller: &UndecidedCaller| caller.call.reason == Some(DenialKind::RequestReused);
+        if self.undecided.get(&request).is_some_and(|caller| !is_reused(caller))
+            && let Some(caller) = self.undecided.remove(&request)
+        {
+            let outcome = CallOutcome::GrantedAfterMs(at_ms.saturating_sub(caller.first_denied_ms));
+            self.settle(at_ms, caller.call, outcome, true);
+        }
+    }
+
+    /// Issues a verdict. A call that was counted before keeps its outcome.
+    fn settle(&mut self, at_ms: u64, call: CallRecord, outcome: CallOutcome, is_certain: bool) {
+        let key = Remembered::Call(call.failure, call.key);
+        let earlier = self.remembered.get(&key).copied();
+        let is_harmed = matches!(outcome, CallOutcome::WentWithout | CallOutcome::LostLicense);
+        let is_counted = is_harmed && earlier.is_none();
+        if is_counted {
+            self.remember(at_ms, key, outcome);
+        }
+        let call = CallRecord { outcome: earlier.unwrap_or(outcome), ..call };
+        self.verdicts.push(Verdict {
+            call,
+            is_counted,
+            is_certain: is_certain || earlier.is_some(),
+        });
+    }
+
+    fn remember(&mut self, at_ms: u64, key: Remembered, outcome: CallOutcome) {
+        if self.remembered.insert(key, outcome).is_none() {
+            self.remembered_order.push_back((at_ms, key));
+        }
+    }
+
+    fn forget(&mut self, now_ms: u64) {
+        let is_old = |at_ms: u64| at_ms + MEMORY_MS < now_ms;
+        while let Some((at_ms, requests)) =
+            self.grants.pop_front_if(|(at_ms, _)| self.grant_count > MAX_GRANTS || is_old(*at_ms))
+        {
+            self.grant_count -= requests.len();
+            self.memory_from_ms = self.memory_from_ms.max(at_ms);
+        }
+        while let Some((at_ms, key)) = self
+            .remembered_order
+            .pop_front_if(|(at_ms, _)| self.remembered.len() > MAX_REMEMBERED || is_old(*at_ms))
+        {
+            self.remembered.remove(&key);
+            self.memory_from_ms = self.memory_from_ms.max(at_ms);
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! The leader's reader of one node's [activity log](crate::activity): a cursor, a buffer of entries
+//! that are not recorded yet, and the node's state as of the last recorded one.
+//!
+//! Entries are timed on the node's steady clock. The feed converts that to the cluster's time of
+//! day as in Cristian's algorithm: the node read its clock between the poll's request and its
+//! response. So an entry is misplaced by at most a round trip, whatever the node's wall clock says.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+
+use crate::activity::{
+    Activity, ActivityCursor, ActivityPage, ActivityRequest, ActivitySnapshot, NodeStanding,
+};
+use crate::grantor::message::GrantorReport;
+use crate::id::{CheckoutId, PoolId, SiteName};
+
+/// The recorder waits this long for a node that does not answer, and then continues without it.
+const MAX_SILENCE_MS: u64 = 5_000;
+/// How many stale copies one poll names. The node serves no engine while it marks them.
+const MAX_STALE_COPIES_PER_POLL: usize = 5_000;
+
+#[derive(Debug)]
+pub(super) struct NodeFeed {
+    pub(super) site: SiteName,
+    /// The position after the last recorded entry, at which the next leader continues.
+    pub(super) recorded: Option<ActivityCursor>,
+    /// The position after the last buffered entry. `None`: this feed has not got a page yet.
+    fetched: Option<ActivityCursor>,
+    buffer: VecDeque<(u64, FeedEntry)>,
+    /// The cluster's time of day minus the node's steady time.
+    offset_ms: i64,
+    complete_until_ms: u64,
+    process_started_ms: u64,
+    answered_at_ms: u64,
+    /// The node runs older software, and its heartbeats say nothing about callers.
+    pub(super) lacks_callers: bool,
+    /// The last page was full.
+    pub(super) has_more: bool,
+    /// The last recorded second of the node was known.
+    pub(super) was_heard: bool,
+    /// Whether `in_use` and `standing` are known.
+    is_open: bool,
+    pub(super) in_use: BTreeMap<PoolId, u64>,
+    pub(super) standing: NodeStanding,
+    /// Whether `in_use` is in the recorder's sums.
+    pub(super) is_summed: bool,
+    /// Checkouts that the node must still be told of, and when they continued elsewhere.
+    stale_copies: VecDeque<(CheckoutId, u64)>,
+    stale_copies_in_flight: usize,
+    /// Until then, `in_use` may include calls that other nodes count.
+    tainted_until_ms: u64,
+}
+
+#[derive(Debug)]
+pub(super) enum FeedEntry {
+    /// The node's state is known from here on.
+    Begin(ActivitySnapshot),
+    /// Entries are missing from here on.
+    End,
+    /// `recorded` is the position after the entry. `None`: an earlier leader has recorded it.
+    Logged { activity: Activity, recorded: Option<ActivityCursor> },
+}
+
+impl NodeFeed {
+    pub(super) fn new(site: SiteName, recorded: Option<ActivityCursor>, now_ms: u64) -> Self {
+        Self {
+            site,
+            recorded,
+            fetched: None,
+            buffer: VecDeque::new(),
+            offset_ms: 0,
+            complete_until_ms: 0,
+            process_started_ms: u64::MAX,
+            answered_at_ms: now_ms,
+            lacks_callers: false,
+            has_more: false,
+            was_heard: false,
+            is_open: false,
+            in_use: BTreeMap::new(),
+            standing: NodeStanding::default(),
+            is_summed: false,
+            stale_copies: VecDeque::new(),
+            stale_copies_in_flight: 0,
+            tainted_until_ms: 0,
+        }
+    }
+
+    /// The next poll. A stale copy has expired after `checkout_hold_ms`.
+    pub(super) fn request(&mut self, now_ms: u64, checkout_hold_ms: u64) -> ActivityRequest {
+        self.stale_copies.retain(|(_, at_ms)| now_ms < at_ms + checkout_hold_ms);
+        let stale_copies = self.stale_copies.iter().take(MAX_STALE_COPIES_PER_POLL);
+        let stale_copies: Vec<_> =
+            stale_copies.map(|(id, at_ms)| (*id, now_ms.saturating_sub(*at_ms))).collect();
+        self.stale_copies_in_flight = stale_copies.len();
+        self.has_more = false;
+        ActivityRequest {
+            cursor: self.fetched.or(self.recorded),
+            needs_snapshot: self.fetched.is_none(),
+            verdicts: Vec::new(),
+            stale_copies,
+        }
+    }
+
+    /// Buffers a page. `round_trip_ms` is from when the poll was sent until its response arrived.
+    pub(super) fn add_page(&mut self, page: ActivityPage, round_trip_ms: Range<u64>) {
+        let ActivityCursor { process, next: first } = page.first;
+        let offset_at = |at_ms: u64| at_ms.cast_signed().wrapping_sub_unsigned(page.read_at_ms);
+        let earliest = offset_at(round_trip_ms.start);
+        let latest = offset_at(round_trip_ms.end).max(earliest);
+        // Each poll bounds the offset, so a slow one leaves what faster ones have found.
+        let offset_ms = if self.fetched.is_some_and(|cursor| cursor.process == process) {
+            self.offset_ms.clamp(earliest, latest)
+        } else {
+            earliest.midpoint(latest)
+        };
+        let to_time_of_day = |at_ms: u64| at_ms.saturating_add_signed(offset_ms);
+        if let Some(snapshot) = page.snapshot {
+            if self.complete_until_ms > 0 {
+                self.buffer.push_back((self.complete_until_ms, FeedEntry::End));
+            }
+            self.buffer.push_back((to_time_of_day(snapshot.at_ms), FeedEntry::Begin(snapshot)));
+        }
+        let known = self.fetched.or(self.recorded).filter(|cursor| cursor.process == process);
+        let known_below = known.map_or(0, |cursor| cursor.next);
+        let mut next = first;
+        for (at_ms, activity) in page.entries {
+            next = next.saturating_add(1);
+            let recorded = (next > known_below).then_some(ActivityCursor { process, next });
+            self.buffer
+                .push_back((to_time_of_day(at_ms), FeedEntry::Logged { activity, recorded }));
+        }
+        self.offset_ms = offset_ms;
+        self.fetched = Some(ActivityCursor { process, next });
+        self.complete_until_ms = to_time_of_day(page.complete_until_ms);
+        self.process_started_ms = to_time_of_day(page.process_started_ms);
+        self.answered_at_ms = round_trip_ms.end;
+        self.lacks_callers = false;
+        self.has_more = page.complete_until_ms < page.read_at_ms;
+        if self.stale_copies_in_flight > 0 {
+            self.stale_copies.drain(..std::mem::take(&mut self.stale_copies_in_flight));
+            self.taint_until(round_trip_ms.end);
+        }
+    }
+
+    /// Takes the heartbeat of a node that has no log for its state since the last poll.
+    pub(super) fn add_report(&mut self, report: &GrantorReport, now_ms: u64) {
+        let in_use = report.pools.iter().map(|(pool, pool_use)| (*pool, pool_use.in_use)).collect();
+        let standing = NodeStanding { is_serving: true, is_leased: true };
+        let snapshot = ActivitySnapshot { at_ms: 0, in_use, standing };
+        let is_continued = now_ms <= self.answered_at_ms + MAX_SILENCE_MS;
+        let from_ms = if is_continued { self.answered_at_ms } else { now_ms };
+        self.buffer.push_back((from_ms, FeedEntry::Begin(snapshot)));
+        self.fetched = None;
+        self.complete_until_ms = now_ms;
+        self.answered_at_ms = now_ms;
+        self.lacks_callers = true;
+    }
+
+    /// The time up to which the recorder may advance. `None`: it does not wait for this node.
+    pub(super) fn watermark_ms(&self, now_ms: u64) -> Option<u64> {
+        (now_ms <= self.answered_at_ms + MAX_SILENCE_MS).then_some(self.complete_until_ms)
+    }
+
+    pub(super) fn next_entry_ms(&self) -> Option<u64> {
+        self.buffer.front().map(|(at_ms, _)| *at_ms)
+    }
+
+    /// Takes the entries before `until_ms`. Their times never go back.
+    pub(super) fn take_entries(&mut self, until_ms: u64) -> Vec<(u64, FeedEntry)> {
+        let mut entries = Vec::new();
+        let mut latest_ms = 0;
+        while let Some((at_ms, entry)) = self.buffer.pop_front_if(|(at_ms, _)| *at_ms < until_ms) {
+            latest_ms = at_ms.max(latest_ms);
+            entries.push((latest_ms, entry));
+        }
+        entries
+    }
+
+    pub(super) fn begin(&mut self, snapshot: ActivitySnapshot) {
+        self.is_open = true;
+        self.in_use = snapshot.in_use;
+        self.in_use.retain(|_, units| *units > 0);
+        self.standing = snapshot.standing;
+    }
+
+    pub(super) fn end(&mut self) {
+        self.is_open = false;
+    }
+
+    /// Whether the node's state is known, and no entry before `until_ms` is missing.
+    pub(super) fn is_known_until(&self, until_ms: u64) -> bool {
+        self.is_open && until_ms <= self.complete_until_ms
+    }
+
+    /// Whether the node ran at this time, although its log has lost the entries.
+    pub(super) fn has_overflowed_at(&self, at_ms: u64) -> bool {
+        !self.is_open && (self.process_started_ms..self.complete_until_ms).contains(&at_ms)
+    }
+
+    /// Whether a node that has a lease and does not answer may be granting licenses.
+    pub(super) fn may_serve_in_silence(&self) -> bool {
+        self.standing.is_serving || !self.is_open
+    }
+
+    /// Whether the node has calls from before a lapse of its lease, which others may have taken over.
+    pub(super) fn may_have_lost_calls_to_others(&self) -> bool {
+        !self.standing.is_leased && !self.in_use.is_empty()
+    }
+
+    pub(super) fn drop_calls(&mut self) {
+        self.in_use.clear();
+        self.tainted_until_ms = 0;
+    }
+
+    pub(super) fn add_stale_copy(&mut self, checkout: CheckoutId, at_ms: u64) {
+        self.stale_copies.push_back((checkout, at_ms));
+    }
+
+    pub(super) fn taint_until(&mut self, until_ms: u64) {
+        self.tainted_until_ms = self.tainted_until_ms.max(until_ms);
+    }
+
+    /// Whether other nodes may count some of this node's calls at this time.
+    pub(super) fn may_have_duplicates(&self, at_ms: u64) -> bool {
+        let is_tainted = at_ms < self.tainted_until_ms || !self.stale_copies.is_empty();
+        !self.in_use.is_empty() && (is_tainted || !self.standing.is_leased)
+    }
+}

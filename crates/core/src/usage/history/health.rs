@@ -1,0 +1,166 @@
+//! What callers were told in the last minutes: a sliding window of counts by reason, feature and
+//! client. The leader's recorder keeps it, and every node gets a copy with the open minute. The
+//! headline, `leasehold status` and the alerts all read it.
+
+use std::cmp::Reverse;
+use std::collections::VecDeque;
+
+use serde::{Deserialize, Serialize};
+
+use crate::activity::{CallFailure, CallRecord, RETRY_WINDOW_MS};
+use crate::grantor::message::DenialKind;
+use crate::id::{FeatureId, ShortText};
+
+/// The length of the window. It moves in whole minutes, so it is up to a minute longer.
+pub const HEALTH_WINDOW_S: u64 = 600;
+/// Above this number, a minute's further groups have no client and no feature.
+const MAX_GROUPS_PER_MINUTE: usize = 32;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CallerHealth {
+    /// The Unix time up to which activity is recorded.
+    pub as_of_s: u64,
+    /// Since when no node can grant a license. `None`: some node can, or none ever could.
+    pub without_service_from_s: Option<u64>,
+    /// Until these times, the numbers of callers who went without, and of lost calls, are not exact.
+    denied_uncertain_until_s: u64,
+    lost_uncertain_until_s: u64,
+    minutes: VecDeque<MinuteOfCallers>,
+    /// Counts since the history began, without clients and features.
+    pub totals: Vec<HarmedCalls>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct MinuteOfCallers {
+    number: u64,
+    granted: u64,
+    groups: Vec<HarmedCalls>,
+}
+
+/// Callers who went without a license, or calls that lost one, for the same cause.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HarmedCalls {
+    pub failure: CallFailure,
+    /// `None`: no request reached a node.
+    pub reason: Option<DenialKind>,
+    pub feature: Option<FeatureId>,
+    /// Empty: unknown, or several.
+    pub client: ShortText,
+    pub count: u64,
+    /// When the last one was counted.
+    pub last_s: u64,
+}
+
+impl CallerHealth {
+    /// The harmed calls of the window: lost licenses first, then the largest groups.
+    #[must_use]
+    pub fn harmed_calls(&self) -> Vec<HarmedCalls> {
+        let mut groups = Vec::new();
+        for group in self.minutes.iter().flat_map(|minute| &minute.groups) {
+            add_group(&mut groups, group.clone(), usize::MAX);
+        }
+        groups.sort_by_key(|group| (group.failure, Reverse(group.count)));
+        groups
+    }
+
+    /// The checkouts that were granted in the window.
+    #[must_use]
+    pub fn granted(&self) -> u64 {
+        self.minutes.iter().map(|minute| minute.granted).fold(0, u64::saturating_add)
+    }
+
+    /// Whether the window's number of this kind of failure is exact.
+    #[must_use]
+    pub fn is_exact(&self, failure: CallFailure) -> bool {
+        self.uncertain_until_s(failure) <= self.window_start_s()
+    }
+
+    pub(super) fn uncertain_until_s(&self, failure: CallFailure) -> u64 {
+        match failure {
+            CallFailure::Denied => self.denied_uncertain_until_s,
+            CallFailure::LostLicense => self.lost_uncertain_until_s,
+        }
+    }
+
+    pub(super) fn mark_uncertain(&mut self, failure: CallFailure, until_s: u64) {
+        let uncertain_until_s = match failure {
+            CallFailure::Denied => &mut self.denied_uncertain_until_s,
+            CallFailure::LostLicense => &mut self.lost_uncertain_until_s,
+        };
+        *uncertain_until_s = until_s.max(*uncertain_until_s);
+    }
+
+    /// Marks both counts as uncertain, until the callers of this second would have been decided.
+    pub(super) fn mark_retries_uncertain(&mut self) {
+        let until_s = self.as_of_s + RETRY_WINDOW_MS / 1_000 + 1;
+        self.mark_uncertain(CallFailure::Denied, until_s);
+        self.mark_uncertain(CallFailure::LostLicense, until_s);
+    }
+
+    /// Empties the window, because the time of day has jumped.
+    pub(super) fn restart_at(&mut self, second: u64) {
+        let is_first_start = self.as_of_s == 0;
+        *self =
+            Self { as_of_s: second, totals: std::mem::take(&mut self.totals), ..Self::default() };
+        if !is_first_start {
+            self.mark_retries_uncertain();
+        }
+    }
+
+    /// Moves the window to the second that is being recorded.
+    pub(super) fn advance(&mut self, second: u64) {
+        self.as_of_s = second + 1;
+        let minutes = self.window_start_s() / 60..=second / 60;
+        self.minutes.retain(|minute| minutes.contains(&minute.number));
+        if self.minutes.back().is_none_or(|minute| minute.number != second / 60) {
+            self.minutes.push_back(MinuteOfCallers { number: second / 60, ..Default::default() });
+        }
+    }
+
+    pub(super) fn count_granted(&mut self, count: u64) {
+        if let Some(minute) = self.minutes.back_mut() {
+            minute.granted = minute.granted.saturating_add(count);
+        }
+    }
+
+    pub(super) fn count_harmed(&mut self, call: &CallRecord) {
+        let group = HarmedCalls {
+            failure: call.failure,
+            reason: call.reason,
+            feature: call.counted_feature().cloned(),
+            client: call.client.clone(),
+            count: 1,
+            last_s: self.as_of_s,
+        };
+        add_group(&mut self.totals, group.clone().anonymous(), usize::MAX);
+        if let Some(minute) = self.minutes.back_mut() {
+            add_group(&mut minute.groups, group, MAX_GROUPS_PER_MINUTE);
+        }
+    }
+
+    fn window_start_s(&self) -> u64 {
+        self.as_of_s.saturating_sub(HEALTH_WINDOW_S) / 60 * 60
+    }
+}
+
+impl HarmedCalls {
+    fn anonymous(self) -> Self {
+        Self { feature: None, client: ShortText::default(), ..self }
+    }
+
+    fn has_same_cause(&self, other: &Self) -> bool {
+        (self.failure, self.reason, &self.feature, &self.client)
+            == (other.failure, other.reason, &other.feature, &other.client)
+    }
+}
+
+fn add_group(groups: &mut Vec<HarmedCalls>, added: HarmedCalls, max_groups: usize) {
+    if let Some(group) = groups.iter_mut().find(|group| group.has_same_cause(&added)) {
+        group.count = group.count.saturating_add(added.count);
+        group.last_s = group.last_s.max(added.last_s);
+    } else if groups.len() < max_groups {
+        groups.push(added);
+    } else {
+        add_group(groups, added.anonymous(), usize::MAX);
+    }
+}

@@ -1,0 +1,54 @@
+//! What the recorder needs from the ledger. Reading the ledger holds a lock, so the caller takes
+//! this copy first.
+
+use std::collections::BTreeMap;
+
+use crate::id::{Epoch, FeatureId, NodeId, PoolId, SiteName};
+use crate::ledger::Ledger;
+
+#[derive(Clone, Debug, Default)]
+pub struct ClusterRoster {
+    pub(super) members: BTreeMap<NodeId, RosterMember>,
+    pub(super) features: BTreeMap<PoolId, FeatureId>,
+    /// The most units of each feature that can be in use.
+    pub(super) max_units: BTreeMap<FeatureId, u64>,
+    /// After this time, a checkout that was not renewed has expired everywhere.
+    pub(super) checkout_hold_ms: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct RosterMember {
+    pub(super) site: SiteName,
+    pub(super) live_epoch: Option<Epoch>,
+}
+
+impl ClusterRoster {
+    #[must_use]
+    pub fn from_ledger(ledger: &Ledger) -> Self {
+        let members = ledger.nodes().filter(|(_, node)| !node.removed).map(|(id, node)| {
+            let live_epoch =
+                node.lease.as_ref().filter(|lease| lease.live).map(|lease| lease.epoch);
+            (id, RosterMember { site: node.site.clone(), live_epoch })
+        });
+        let mut max_units: BTreeMap<FeatureId, u64> = BTreeMap::new();
+        for pool in ledger.pools().values() {
+            // If the vendor has reduced a pool, running checkouts may still hold more units than
+            // are entitled. The pool's reserve is then negative by that amount.
+            let overdrawn = pool.reserve.min(0).unsigned_abs();
+            let units = pool.spec.entitled.get().saturating_add(overdrawn);
+            let sum = max_units.entry(pool.spec.feature.clone()).or_default();
+            *sum = sum.saturating_add(units);
+        }
+        let pools = ledger.pools().iter();
+        Self {
+            max_units,
+            members: members.collect(),
+            features: pools.map(|(id, pool)| (*id, pool.spec.feature.clone())).collect(),
+            checkout_hold_ms: ledger.timings().map_or(0, |timings| timings.unfreeze_after_ms()),
+        }
+    }
+
+    pub(super) fn is_leased(&self, node: NodeId) -> bool {
+        self.members.get(&node).is_some_and(|member| member.live_epoch.is_some())
+    }
+}

@@ -1,0 +1,98 @@
+//! Running sums of the units in use: by feature at each site and in the whole cluster, and by pool
+//! in the whole cluster. The recorder applies the changes of all nodes in the order of time. So the
+//! largest sum is the true peak, and not the sum of peaks that the nodes had at different times.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{ClusterRoster, HistoryLocation, UseRecord};
+use crate::id::{FeatureId, PoolId, SiteName};
+use crate::time::Moment;
+use crate::usage::peaks::PeakTracker;
+
+/// Peaks of pools stay this long, which is longer than the time between two polls.
+const POOL_PEAKS_WINDOW_MS: u64 = 10_000;
+
+#[derive(Debug)]
+pub(super) struct UseSums {
+    /// Includes pools that the ledger has dropped, whose units may still have to be subtracted.
+    features: BTreeMap<PoolId, FeatureId>,
+    by_feature: BTreeMap<FeatureId, BTreeMap<HistoryLocation, u64>>,
+    by_pool: BTreeMap<PoolId, u64>,
+    /// Pools that have risen since the peaks were last recorded.
+    risen: BTreeSet<PoolId>,
+    pub(super) pool_peaks: PeakTracker,
+}
+
+impl UseSums {
+    pub(super) fn new() -> Self {
+        Self {
+            features: BTreeMap::new(),
+            by_feature: BTreeMap::new(),
+            by_pool: BTreeMap::new(),
+            risen: BTreeSet::new(),
+            pool_peaks: PeakTracker::new(POOL_PEAKS_WINDOW_MS),
+        }
+    }
+
+    pub(super) fn learn_pools(&mut self, roster: &ClusterRoster) {
+        for (pool, feature) in &roster.features {
+            self.features.entry(*pool).or_insert_with(|| feature.clone());
+        }
+    }
+
+    /// Changes one node's share of a pool from `before` to `after`.
+    pub(super) fn change(&mut self, site: &SiteName, pool: PoolId, before: u64, after: u64) {
+        let Some(feature) = self.features.get(&pool) else { return };
+        let change = |sum: &mut u64| *sum = sum.saturating_sub(before).saturating_add(after);
+        change(self.by_pool.entry(pool).or_default());
+        let by_location = self.by_feature.entry(feature.clone()).or_default();
+        change(by_location.entry(None).or_default());
+        change(by_location.entry(Some(site.clone())).or_default());
+        if after > before {
+            self.risen.insert(pool);
+        }
+    }
+
+    /// Records the present sums of the pools that have risen as peaks, if they are.
+    pub(super) fn record_peaks(
+        &mut self,
+        at_ms: u64,
+        roster: &ClusterRoster,
+        record: &mut UseRecord,
+    ) {
+        for pool in std::mem::take(&mut self.risen) {
+            self.pool_peaks.record(Moment(at_ms), pool, self.by_pool[&pool]);
+            let feature = &self.features[&pool];
+            // The clocks of two nodes are aligned only within a round trip.
+            let max_units = roster.max_units.get(feature).copied().unwrap_or(u64::MAX);
+            for (location, units) in
+                self.by_feature[feature].iter().filter(|(_, units)| **units > 0)
+            {
+                let used = record.used_mut(feature, location);
+                used.peak = used.peak.max((*units).min(max_units));
+            }
+        }
+    }
+
+    /// Makes the next [`UseSums::record_peaks`] look at all pools.
+    pub(super) fn mark_all_risen(&mut self, at_ms: u64) {
+        self.pool_peaks.rotate_windows(Moment(at_ms));
+        self.risen
+            .extend(self.by_pool.iter().filter(|(_, units)| **units > 0).map(|(pool, _)| pool));
+    }
+
+    /// Adds one second at the present sums, for the locations where they are complete.
+    pub(super) fn record_second(&self, known: &BTreeSet<HistoryLocation>, record: &mut UseRecord) {
+        for location in known {
+            *record.coverage_s.entry(location.clone()).or_default() += 1;
+        }
+        for (feature, by_location) in &self.by_feature {
+            for (location, units) in by_location {
+                if *units > 0 && known.contains(location) {
+                    let used = record.used_mut(feature, location);
+                    used.unit_s = used.unit_s.saturating_add(*units);
+                }
+            }
+        }
+    }
+}
