@@ -15,6 +15,7 @@ use crate::router::Router;
 use crate::usage::Usage;
 
 mod checkouts;
+mod failures;
 mod hedging;
 mod moves;
 mod reports;
@@ -275,7 +276,7 @@ fn a_guard_that_is_dropped_while_lapsed_reports_overrun_with_the_expired_receipt
 }
 
 #[test]
-fn a_lapsed_session_keeps_its_request_id_only_while_no_unit_is_free() {
+fn a_lapsed_session_keeps_its_request_id_through_all_denials() {
     let (mut machine, key) = machine_with_license(1);
     machine.tick(DEADLINE_MS);
     let first = only_call(&mut machine);
@@ -292,7 +293,7 @@ fn a_lapsed_session_keeps_its_request_id_only_while_no_unit_is_free() {
     machine.on_call_ended(now_ms, second.id, Ok(checkout_denied(Reason::ReceiptExpired)));
     machine.take_notices();
     let (now_ms, third) = next_call(&mut machine);
-    assert_ne!(request_id(&second), request_id(&third));
+    assert_eq!(request_id(&second), request_id(&third));
     machine.on_call_ended(now_ms, third.id, Ok(granted("new")));
     assert!(
         matches!(machine.take_notices()[..], [ClientNotice::Granted { key: granted_key, .. }] if granted_key == key)

@@ -37,6 +37,7 @@ pub(crate) struct ActivityLog {
     /// If `standing` is not confirmed by then, the process has stood still.
     standing_expires_at: Moment,
     leased_since: Moment,
+    service_changed_at: Moment,
 }
 
 #[derive(Debug)]
@@ -191,6 +192,9 @@ impl ActivityLog {
         }
         self.push(at, Activity::Standing(standing));
         self.standing = standing;
+        if standing.is_serving != previous.is_serving {
+            self.service_changed_at = at;
+        }
     }
 
     /// The entry with this number, if it may still change.
@@ -211,7 +215,12 @@ impl ActivityLog {
         }
         self.pools.retain(|_, level| level.units > 0);
         let in_use = self.pools.iter().map(|(pool, level)| (*pool, level.units)).collect();
-        let snapshot = ActivitySnapshot { at_ms: now.0, in_use, standing: self.standing };
+        let snapshot = ActivitySnapshot {
+            at_ms: now.0,
+            in_use,
+            standing: self.standing,
+            service_changed_ms: self.service_changed_at.0,
+        };
         let segment =
             Segment { first_number: self.next_number, snapshot, entries: Vec::new(), bytes: 0 };
         let snapshot_bytes = segment.snapshot_bytes();
@@ -247,6 +256,7 @@ fn estimate_bytes(activity: &Activity) -> usize {
         | Activity::CallsDropped
         | Activity::Uncertain(_)
         | Activity::Waiting { .. }
+        | Activity::DeniedAgain { .. }
         | Activity::Replacement { .. }
         | Activity::Duplicated { .. } => 0,
     };

@@ -14,6 +14,7 @@
 
 mod log;
 mod recent_calls;
+mod repeats;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,6 +22,7 @@ use std::sync::Arc;
 
 pub(crate) use log::ActivityLog;
 pub(crate) use recent_calls::RecentCalls;
+pub(crate) use repeats::{DenialRepeats, Repeat};
 use serde::{Deserialize, Serialize};
 
 use crate::grantor::message::{DenialKind, FeatureUnits};
@@ -161,6 +163,11 @@ pub enum Activity {
         call: Arc<CallRecord>,
         evidence: Evidence,
     },
+    /// The request was denied again, so many times, for the same reason as in the last second.
+    DeniedAgain {
+        request: CallKey,
+        times: u32,
+    },
     /// The request replaces a lost license, so it stands for no new caller.
     Replacement {
         request: CallKey,
@@ -189,8 +196,15 @@ pub struct ActivityRequest {
     pub needs_snapshot: bool,
     /// Calls that were decided since the last poll.
     pub verdicts: Vec<CallRecord>,
-    /// Checkouts of this node that another node has continued, each so many milliseconds ago.
-    pub stale_copies: Vec<(CheckoutId, u64)>,
+    pub stale_copies: Vec<StaleCopy>,
+}
+
+/// A checkout of the polled node that another node has continued.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StaleCopy {
+    pub checkout: CheckoutId,
+    pub continued_at: NodeId,
+    pub ago_ms: u64,
 }
 
 /// A part of a node's log.
@@ -214,4 +228,6 @@ pub struct ActivitySnapshot {
     pub at_ms: u64,
     pub in_use: BTreeMap<PoolId, u64>,
     pub standing: NodeStanding,
+    /// Since when `standing.is_serving` has been as it is.
+    pub service_changed_ms: u64,
 }

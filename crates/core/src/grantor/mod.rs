@@ -54,7 +54,7 @@ mod tests;
 mod units;
 mod use_by_pool;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use calls::check_in::{CheckinLog, ForwardCheckinOutcome};
 use calls::checkout_moves::CheckoutMoves;
@@ -81,7 +81,7 @@ use units::headroom::HeadroomState;
 use units::operation_queue::OperationQueue;
 use units::pool_balance::PoolBalances;
 
-use crate::activity::{ActivityLog, RecentCalls};
+use crate::activity::{ActivityLog, DenialRepeats, RecentCalls};
 use crate::id::{CheckoutId, ClientId, NodeId, SiteName};
 use crate::ledger::Catalog;
 use crate::receipt::{Receipt, ReceiptKey, ReceiptLines};
@@ -120,6 +120,9 @@ pub struct Grantor {
     engines: EngineTable,
     activity: ActivityLog,
     recent_calls: RecentCalls,
+    denial_repeats: DenialRepeats,
+    /// Where the checkouts run of which this node has only a stale copy.
+    continued_at: BTreeMap<CheckoutId, NodeId>,
     /// Checkouts that are moving here from other nodes, because their engines have switched nodes.
     moves: CheckoutMoves,
     outgoing_moves: OutgoingMoves,
@@ -153,6 +156,8 @@ impl Grantor {
             engines: EngineTable::default(),
             activity: ActivityLog::default(),
             recent_calls: RecentCalls::default(),
+            denial_repeats: DenialRepeats::default(),
+            continued_at: BTreeMap::new(),
             moves: CheckoutMoves::default(),
             outgoing_moves: OutgoingMoves::default(),
             merges: MergeSchedule::default(),

@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use crate::activity::{
     Activity, ActivityPage, ActivityRequest, CallFailure, CallKey, CallOutcome, CallRecord,
-    Evidence, NodeStanding,
+    Evidence, NodeStanding, Repeat, StaleCopy,
 };
-use crate::grantor::calls::checkout_table::{Checkout, CheckoutState, CheckoutUsage};
+use crate::grantor::calls::checkout_table::{CheckoutState, CheckoutUsage};
 use crate::grantor::lease::granting_right::GrantingRight;
 use crate::grantor::message::{Denial, DenialKind, FeatureUnits};
 use crate::grantor::{EngineSlot, Grantor};
@@ -48,12 +48,7 @@ impl Grantor {
         mut request: ActivityRequest,
     ) -> ActivityPage {
         request.verdicts.drain(..).for_each(|call| self.recent_calls.add_verdict(call));
-        for (id, ago_ms) in &request.stale_copies {
-            let is_stale = |checkout: &Checkout| now.steady.since(checkout.renewed_at) > *ago_ms;
-            if self.checkouts.get(*id).is_some_and(is_stale) {
-                self.stop_counting(now.steady, *id, CheckoutUsage::ContinuedElsewhere);
-            }
-        }
+        request.stale_copies.iter().for_each(|copy| self.mark_stale_copy(now.steady, *copy));
         self.observe_standing(now);
         self.activity.read(now.steady, process, &request)
     }
@@ -141,6 +136,7 @@ impl Grantor {
             let lines = checkout.lines.clone();
             self.subtract_in_use(now, &lines);
         }
+        self.continued_at.remove(&id);
     }
 
     /// Gives a running checkout other units, which count in place of its old ones.
@@ -153,6 +149,34 @@ impl Grantor {
         self.stop_counting(now, id, CheckoutUsage::HeldBack);
         self.checkouts.replace_lines(id, lines);
         self.start_counting(now, id);
+    }
+
+    /// Stops counting a checkout that has continued at another node. If the engine has renewed it here
+    /// since, it never got that node's answer, and the stale copy is there.
+    fn mark_stale_copy(&mut self, now: Moment, copy: StaleCopy) {
+        let StaleCopy { checkout: id, continued_at, ago_ms } = copy;
+        let checkout = self.checkouts.get(id).filter(|found| found.state == CheckoutState::Running);
+        let Some(checkout) = checkout else { return };
+        if now.since(checkout.renewed_at) > ago_ms {
+            self.stop_counting(now, id, CheckoutUsage::ContinuedElsewhere);
+            self.continued_at.insert(id, continued_at);
+        } else {
+            self.record_stale_copy(now, id, continued_at);
+        }
+    }
+
+    /// Counts a checkout again, because its engine has renewed it. `receipt_node` is another node
+    /// that has served the engine in between.
+    pub(crate) fn count_renewed(
+        &mut self,
+        now: Moment,
+        id: CheckoutId,
+        receipt_node: Option<NodeId>,
+    ) {
+        self.start_counting(now, id);
+        if let Some(other) = self.continued_at.remove(&id).or(receipt_node) {
+            self.record_stale_copy(now, id, other);
+        }
     }
 
     pub(crate) fn record_stale_copy(&mut self, now: Moment, checkout: CheckoutId, at: NodeId) {
@@ -170,9 +194,15 @@ impl Grantor {
         denial: &Denial,
     ) {
         let sdk_version = self.engine(engine).map_or("", |process| process.sdk_version.as_str());
+        let changes_id =
+            SDKS_THAT_CHANGE_IDS.contains(&sdk_version) && denial.reason != DenialKind::Exhausted;
+        if changes_id && !denial.reason.is_node_specific() {
+            // The request may be one of many retries for a lapsed license.
+            self.activity.push(now.steady, Activity::Uncertain(CallFailure::Denied));
+        }
         let evidence = if denial.retry_after_ms == 0 {
             Evidence::Final
-        } else if denial.reason.is_node_specific() && SDKS_THAT_CHANGE_IDS.contains(&sdk_version) {
+        } else if changes_id && denial.reason.is_node_specific() {
             Evidence::RetryableUnderNewId
         } else {
             Evidence::Retryable
@@ -192,7 +222,14 @@ impl Grantor {
             units_entitled: denial.units_entitled,
             ..self.new_call(now, CallFailure::Denied, key, engine, lines)
         };
-        self.log_failure(now, call, evidence);
+        match self.denial_repeats.classify(now.steady, key, denial.reason) {
+            Repeat::First => return self.log_failure(now, call, evidence),
+            Repeat::Again { times } => {
+                self.activity.push(now.steady, Activity::DeniedAgain { request: key, times });
+            }
+            Repeat::Suppressed => {}
+        }
+        self.recent_calls.add_seen(&Arc::new(call));
     }
 
     /// Records a denied renewal, if it ends a running call.
@@ -237,9 +274,7 @@ impl Grantor {
             self.activity.push(now.steady, Activity::Uncertain(CallFailure::LostLicense));
             return;
         }
-        // A checkout that came from another node has no request id, and was renewed on arrival.
-        let was_renewed = checkout.renewed_at > checkout.issued_at
-            || checkout.origin.request == RequestId::default();
+        let was_renewed = checkout.renewed_at > checkout.issued_at;
         let evidence = if was_renewed { Evidence::Expired } else { Evidence::Unconfirmed };
         let call = self.lost_call(now, id.into(), checkout.origin.engine, &checkout.lines);
         // Only the leader knows whether the call has continued elsewhere, so this is not listed yet.

@@ -20,7 +20,7 @@ use foldhash::fast::FixedState;
 
 use crate::activity::Activity;
 use crate::entitlement::Date;
-use crate::grantor::calls::checkout_table::{CheckoutOrigin, CheckoutState, CheckoutUsage};
+use crate::grantor::calls::checkout_table::{CheckoutOrigin, CheckoutState};
 use crate::grantor::lease::granting_right::GrantingRight;
 use crate::grantor::message::{
     CheckoutItem, CheckoutLifetime, Denial, DenialKind, EngineUsage, FeatureUnits, GrantorEffect,
@@ -415,9 +415,8 @@ impl Grantor {
             if checkout.origin.engine == EngineSlot::default() {
                 checkout.origin.engine = engine;
             }
-            was_elsewhere = presented.node != node
-                && (checkout.origin.request != RequestId::default()
-                    || checkout.usage == CheckoutUsage::ContinuedElsewhere);
+            was_elsewhere =
+                presented.node != node && checkout.origin.request != RequestId::default();
             let is_up_to_date = uses_newest_key
                 && presented.node == node
                 && Some(presented.epoch) == epoch
@@ -427,11 +426,12 @@ impl Grantor {
                     Some((checkout.issued_at, checkout.origin.client, checkout.lines.clone()));
             }
         }
-        if !is_in_use {
-            self.start_counting(now.steady, presented.checkout);
-        }
-        if was_elsewhere {
-            self.record_stale_copy(now.steady, presented.checkout, presented.node);
+        if !is_in_use || was_elsewhere {
+            self.count_renewed(
+                now.steady,
+                presented.checkout,
+                was_elsewhere.then_some(presented.node),
+            );
         }
         let newest_key = self.catalog.receipt_keys.newest();
         let receipt = reissue.map(|(issued_at, client, lines)| {

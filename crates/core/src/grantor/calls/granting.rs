@@ -184,6 +184,8 @@ impl Grantor {
         let Some(lines) = self.checkouts.end(id, now.steady) else { return };
         if usage.is_in_use() {
             self.subtract_in_use(now.steady, &lines);
+        } else {
+            self.continued_at.remove(&id);
         }
         for line in lines.iter() {
             self.release_line(now, line);

@@ -283,6 +283,7 @@ impl Grantor {
         self.lease.close(now.steady);
         self.balances.clear();
         self.activity.drop_calls(now.steady);
+        self.continued_at.clear();
         // A large table takes long to free, so the caller does that: see `take_discarded`.
         let checkouts = std::mem::take(&mut self.checkouts);
         self.discarded_checkouts = checkouts.is_large().then_some(checkouts);

@@ -1,12 +1,145 @@
-//! Tests of the list of who holds units, which a grantor gives to operators.
+//! Tests of what a grantor tells operators and the leader about calls: who holds units, which units
+//! are in use, and which calls it has failed.
+
+use std::net::IpAddr;
 
 use super::harness::*;
-use crate::grantor::message::CheckoutItem;
-use crate::id::ClientId;
+use crate::activity::{Activity, ActivityRequest, CallFailure, Evidence, StaleCopy};
+use crate::grantor::message::{CheckoutItem, DenialKind, GrantorResponse};
+use crate::grantor::{EngineKey, EngineSlot};
+use crate::id::{ClientId, EngineId, NodeId, ProcessId};
 use crate::ledger::tests::fixture::*;
+use crate::limits::FEATURES_PER_CHECKOUT_MAX;
+
+fn grantor_with_units(units: u64) -> GrantorFixture {
+    GrantorFixture::with_lease(vec![production_set("all", &[("cpa", units)])])
+}
 
 fn item_for_client(client: u64, request: u64) -> CheckoutItem {
     CheckoutItem { client: ClientId(client), ..checkout_item(request, &[("cpa", 1)]) }
+}
+
+fn read_activity(fixture: &mut GrantorFixture, request: ActivityRequest) -> Vec<Activity> {
+    let page = fixture.grantor.read_activity(fixture.now(), ProcessId::default(), request);
+    page.entries.into_iter().map(|(_, activity)| activity).collect()
+}
+
+/// The reason and the evidence of each lost license in the log.
+fn losses(fixture: &mut GrantorFixture) -> Vec<(Option<DenialKind>, Evidence)> {
+    let entries = read_activity(fixture, ActivityRequest::default()).into_iter();
+    let losses = entries.filter_map(|activity| {
+        let Activity::Failed { call, evidence } = activity else { return None };
+        (call.failure == CallFailure::LostLicense).then_some((call.reason, evidence))
+    });
+    losses.collect()
+}
+
+/// The units in use, those held back, and the checkouts that operators see.
+fn use_of(fixture: &GrantorFixture) -> (u64, u64, usize) {
+    let report = fixture.grantor.status().report;
+    let listed = fixture.grantor.read_checkout_page(0).checkouts.len();
+    (report.pools.get_or_default(FIRST_POOL).in_use, report.held_back.values().sum(), listed)
+}
+
+fn register(fixture: &mut GrantorFixture, address: &str, instance: u8) -> EngineSlot {
+    let address: IpAddr = address.parse().unwrap();
+    let client = ClientId::from_address(address);
+    let key = EngineKey { client, address, instance: Some(EngineId([instance; 16])) };
+    fixture.grantor.register_engine(fixture.now().steady, key, None, "0.3.0")
+}
+
+#[test]
+fn an_expired_checkout_is_a_lost_call_and_stops_counting_before_its_replacement_can_begin() {
+    let mut fixture = grantor_with_units(9);
+    let renewed = fixture.expect_granted(1, &[("cpa", 2)]);
+    let checked_in = fixture.expect_granted(2, &[("cpa", 1)]);
+    fixture.advance(1_000);
+    fixture.expect_renewed(&renewed);
+    fixture.checkin(&checked_in);
+    fixture.expect_granted(3, &[("cpa", 1)]);
+    fixture.advance(29_000);
+    assert_eq!(use_of(&fixture), (3, 0, 2));
+    fixture.advance(700);
+    assert_eq!(use_of(&fixture), (0, 3, 0));
+    fixture.advance(1_000);
+    assert_eq!(use_of(&fixture), (0, 0, 0));
+    assert_eq!(losses(&mut fixture), [(None, Evidence::Expired), (None, Evidence::Unconfirmed)]);
+}
+
+#[test]
+fn a_renewal_loses_its_call_only_if_it_is_denied_for_good_and_the_call_has_not_ended() {
+    let mut fixture = grantor_with_units(9);
+    let checked_in = fixture.expect_granted(1, &[("cpa", 1)]);
+    fixture.checkin(&checked_in);
+    fixture.renew(&checked_in, 1);
+    let too_late = fixture.expect_granted(2, &[("cpa", 1)]);
+    fixture.renew(&too_late, 31_000);
+    fixture.renew(b"not a receipt of this cluster", 1);
+    let expected = [
+        (Some(DenialKind::ReceiptExpired), Evidence::Final),
+        (Some(DenialKind::ReceiptInvalid), Evidence::Unconfirmed),
+    ];
+    assert_eq!(losses(&mut fixture), expected);
+    assert_eq!(fixture.grantor.recent_calls().len(), 2);
+}
+
+#[test]
+fn a_checkout_that_continues_at_another_node_is_neither_in_use_nor_lost() {
+    let mut fixture = grantor_with_units(9);
+    let [left, returned] = [1, 2].map(|request| fixture.expect_granted(request, &[("cpa", 1)]));
+    fixture.advance(10_000);
+    fixture.expect_renewed(&returned);
+    let stale_copies = [&left, &returned].map(|receipt| StaleCopy {
+        checkout: decode_receipt(receipt).checkout,
+        continued_at: NodeId(2),
+        ago_ms: 500,
+    });
+    read_activity(
+        &mut fixture,
+        ActivityRequest { stale_copies: stale_copies.into(), ..Default::default() },
+    );
+    assert_eq!(use_of(&fixture), (1, 1, 1));
+    let at_other_node = Activity::Duplicated { checkout: stale_copies[1].checkout, at: NodeId(2) };
+    assert!(read_activity(&mut fixture, ActivityRequest::default()).contains(&at_other_node));
+    fixture.advance(25_000);
+    assert_eq!((use_of(&fixture), losses(&mut fixture)), ((1, 0, 1), Vec::new()));
+}
+
+#[test]
+fn engines_of_one_ipv6_network_keep_their_own_addresses_for_as_long_as_they_hold_units() {
+    let mut fixture = grantor_with_units(9);
+    let holding = register(&mut fixture, "2001:db8::1", 1);
+    let idle = register(&mut fixture, "2001:db8::2", 2);
+    assert_eq!(register(&mut fixture, "2001:db8::1", 1), holding);
+    let name = |fixture: &GrantorFixture, slot| {
+        fixture.grantor.engine(slot).map(|engine| engine.name.to_string())
+    };
+    assert_eq!(name(&fixture, idle).as_deref(), Some("2001:db8::2"));
+    let ticket = fixture.submit(CheckoutItem { engine: holding, ..item_for_client(1, 1) });
+    let Some(GrantorResponse::Granted { receipt, .. }) = fixture.answer(ticket).cloned() else {
+        panic!("not granted");
+    };
+    for _ in 0..15 {
+        fixture.advance(10_000);
+        fixture.expect_renewed(&receipt);
+        fixture.grantor.forget_idle_engines(fixture.now().steady);
+    }
+    assert_eq!(fixture.grantor.read_checkout_page(0).checkouts[0].engine, holding);
+    assert_eq!(
+        [holding, idle].map(|slot| name(&fixture, slot)),
+        [Some("2001:db8::1".into()), None]
+    );
+}
+
+#[test]
+fn the_last_denied_callers_are_listed_once_each_and_take_little_memory() {
+    let mut fixture = grantor_with_units(1);
+    for request in (1..=1_200).chain([1_200]) {
+        fixture.checkout(request, &[("cpa", 1); 100]);
+    }
+    let calls = fixture.grantor.recent_calls();
+    assert_eq!((calls.len(), calls[999].denial_count), (1_000, 2));
+    assert_eq!(calls[0].lines.capacity(), FEATURES_PER_CHECKOUT_MAX);
 }
 
 #[test]

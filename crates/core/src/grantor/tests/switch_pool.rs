@@ -67,6 +67,9 @@ fn a_call_moves_from_a_backup_unit_to_a_free_production_unit() {
     fixture.checkin(&on_production);
     let new_receipt = renew_for_new_receipt(&mut fixture, &on_backup).expect("a new receipt");
     assert_eq!(pools_of(&new_receipt), [PRODUCTION]);
+    let report = fixture.grantor.status().report;
+    let in_use = [PRODUCTION, BACKUP].map(|pool| report.pools.get_or_default(pool).in_use);
+    assert_eq!((in_use, report.held_back), ([1, 0], [(BACKUP, 1)].into()), "the call counts once");
     let retry_receipt = renew_for_new_receipt(&mut fixture, &on_backup);
     assert_eq!(retry_receipt.as_ref(), Some(&new_receipt), "the old receipt is renewed, too");
     assert_eq!(renew_for_new_receipt(&mut fixture, &new_receipt), None);

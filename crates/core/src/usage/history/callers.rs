@@ -17,11 +17,12 @@ use serde::{Deserialize, Serialize};
 use crate::activity::{CallFailure, CallKey, CallOutcome, CallRecord, Evidence, RETRY_WINDOW_MS};
 use crate::grantor::message::DenialKind;
 use crate::id::NodeId;
+use crate::limits::WAIT_MS_MAX;
 
 /// The wait after a final denial, for the grant of a hedged request or the report of a lapse.
 const FINAL_WINDOW_MS: u64 = 2_000;
 /// A hedged request may be granted this long before the other node denies it.
-const HEDGE_WINDOW_MS: u64 = 30_000;
+const HEDGE_WINDOW_MS: u64 = WAIT_MS_MAX + RETRY_WINDOW_MS;
 /// Grants and verdicts are remembered this long, for the entries of nodes that were cut off.
 const MEMORY_MS: u64 = 3_600_000;
 /// These bound the leader's memory, to about 4, 10 and 20 MB.
@@ -60,8 +61,10 @@ pub(super) struct UndecidedCaller {
     due_ms: u64,
     /// Whether the caller went without if no grant follows.
     is_conclusive: bool,
-    /// If it is not conclusive: whether no node could have granted it under another id.
+    /// If it is not conclusive: whether to count the caller anyway.
     is_likely: bool,
+    /// How the last full entry was known.
+    evidence: Evidence,
 }
 
 #[derive(Debug)]
@@ -74,7 +77,12 @@ pub(super) struct Verdict {
 
 impl CallerTracker {
     pub(super) fn resume(undecided: Vec<UndecidedCaller>, from_ms: u64) -> Self {
-        let undecided = undecided.into_iter().map(|caller| (caller.call.key, caller)).collect();
+        // Only the earlier leader knew whether these callers wait in a queue, or replace a license.
+        let undecided = undecided.into_iter().map(|caller| {
+            let is_likely = caller.is_likely || caller.is_conclusive;
+            (caller.call.key, UndecidedCaller { is_conclusive: false, is_likely, ..caller })
+        });
+        let undecided = undecided.collect();
         Self { undecided, memory_from_ms: from_ms, ..Self::default() }
     }
 
@@ -92,6 +100,17 @@ impl CallerTracker {
 
     pub(super) fn on_waiting(&mut self, request: CallKey, until_ms: u64) {
         self.waiting_until_ms.insert(request, until_ms);
+    }
+
+    pub(super) fn on_denied_again(&mut self, at_ms: u64, request: CallKey, times: u32) {
+        self.waiting_until_ms.remove(&request);
+        let Some(caller) = self.undecided.get_mut(&request) else { return };
+        // A second denial shows that the engine keeps its request id.
+        let is_remembered = caller.first_denied_ms >= self.memory_from_ms;
+        caller.is_conclusive = caller.evidence != Evidence::RetryableUnderNewId
+            && (is_remembered || caller.is_conclusive);
+        caller.due_ms = caller.due_ms.max(at_ms + window_ms(caller.evidence));
+        caller.call.denial_count = caller.call.denial_count.saturating_add(times);
     }
 
     pub(super) fn on_replacement(&mut self, at_ms: u64, request: CallKey) {
@@ -128,7 +147,8 @@ impl CallerTracker {
     /// Decides the callers that are due, and returns all verdicts since the last call.
     pub(super) fn take_verdicts(&mut self, now_ms: u64) -> Vec<Verdict> {
         self.match_earlier_grants();
-        self.waiting_until_ms.retain(|_, until_ms| now_ms < *until_ms + FINAL_WINDOW_MS);
+        self.waiting_until_ms
+            .retain(|_, until_ms| now_ms < until_ms.saturating_add(FINAL_WINDOW_MS));
         let is_due = |key: &CallKey, caller: &mut UndecidedCaller| {
             caller.due_ms <= now_ms && !self.waiting_until_ms.contains_key(key)
         };
@@ -145,20 +165,16 @@ impl CallerTracker {
         self.waiting_until_ms.remove(&call.key);
         let is_node_specific = call.reason.is_some_and(DenialKind::is_node_specific);
         let is_final = evidence == Evidence::Final;
-        let due_ms = at_ms + if is_final { FINAL_WINDOW_MS } else { RETRY_WINDOW_MS };
         let may_keep_id = evidence != Evidence::RetryableUnderNewId;
         if let Some(caller) = self.undecided.get_mut(&call.key) {
-            // A second denial shows that the engine keeps its request id.
-            let is_remembered = caller.first_denied_ms >= self.memory_from_ms;
-            caller.is_conclusive = may_keep_id && (is_remembered || caller.is_conclusive);
-            caller.due_ms = caller.due_ms.max(due_ms);
-            let denial_count = caller.call.denial_count.saturating_add(1);
+            let request = call.key;
+            caller.evidence = evidence;
             // A reason about the cluster says more than one about a node.
             if !is_node_specific {
-                let CallRecord { node, site, unix_ms, .. } = caller.call.clone();
-                caller.call = CallRecord { node, site, unix_ms, ..call };
+                let CallRecord { node, site, unix_ms, denial_count, .. } = caller.call.clone();
+                caller.call = CallRecord { node, site, unix_ms, denial_count, ..call };
             }
-            caller.call.denial_count = denial_count;
+            self.on_denied_again(at_ms, request, 1);
         } else if self.undecided.len() >= MAX_UNDECIDED {
             let outcome = if is_final { CallOutcome::WentWithout } else { CallOutcome::Unknown };
             self.settle(at_ms, call, outcome, false);
@@ -168,9 +184,11 @@ impl CallerTracker {
             let caller = UndecidedCaller {
                 call,
                 first_denied_ms: at_ms,
-                due_ms,
+                due_ms: at_ms + window_ms(evidence),
                 is_conclusive: is_remembered && !is_node_specific,
+                // Without service, no node can have granted the caller under another id.
                 is_likely: is_remembered && may_keep_id && !has_service,
+                evidence,
             };
             self.undecided.insert(caller.call.key, caller);
         }
@@ -263,4 +281,9 @@ impl CallerTracker {
             self.memory_from_ms = self.memory_from_ms.max(at_ms);
         }
     }
+}
+
+/// How long after a denial the caller is decided.
+fn window_ms(evidence: Evidence) -> u64 {
+    if evidence == Evidence::Final { FINAL_WINDOW_MS } else { RETRY_WINDOW_MS }
 }

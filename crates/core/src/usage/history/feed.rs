@@ -10,9 +10,10 @@ use std::ops::Range;
 
 use crate::activity::{
     Activity, ActivityCursor, ActivityPage, ActivityRequest, ActivitySnapshot, NodeStanding,
+    StaleCopy,
 };
 use crate::grantor::message::GrantorReport;
-use crate::id::{CheckoutId, PoolId, SiteName};
+use crate::id::{CheckoutId, NodeId, PoolId, SiteName};
 
 /// The recorder waits this long for a node that does not answer, and then continues without it.
 const MAX_SILENCE_MS: u64 = 5_000;
@@ -30,7 +31,8 @@ pub(super) struct NodeFeed {
     /// The cluster's time of day minus the node's steady time.
     offset_ms: i64,
     complete_until_ms: u64,
-    process_started_ms: u64,
+    /// The node ran in this time and may have served, but its log no longer says.
+    overflow_ms: Range<u64>,
     answered_at_ms: u64,
     /// The node runs older software, and its heartbeats say nothing about callers.
     pub(super) lacks_callers: bool,
@@ -44,8 +46,8 @@ pub(super) struct NodeFeed {
     pub(super) standing: NodeStanding,
     /// Whether `in_use` is in the recorder's sums.
     pub(super) is_summed: bool,
-    /// Checkouts that the node must still be told of, and when they continued elsewhere.
-    stale_copies: VecDeque<(CheckoutId, u64)>,
+    /// Checkouts that the node must still be told of, and where and when they continued.
+    stale_copies: VecDeque<(CheckoutId, NodeId, u64)>,
     stale_copies_in_flight: usize,
     /// Until then, `in_use` may include calls that other nodes count.
     tainted_until_ms: u64,
@@ -70,11 +72,11 @@ impl NodeFeed {
             buffer: VecDeque::new(),
             offset_ms: 0,
             complete_until_ms: 0,
-            process_started_ms: u64::MAX,
+            overflow_ms: 0..0,
             answered_at_ms: now_ms,
             lacks_callers: false,
             has_more: false,
-            was_heard: false,
+            was_heard: recorded.is_some(),
             is_open: false,
             in_use: BTreeMap::new(),
             standing: NodeStanding::default(),
@@ -87,10 +89,15 @@ impl NodeFeed {
 
     /// The next poll. A stale copy has expired after `checkout_hold_ms`.
     pub(super) fn request(&mut self, now_ms: u64, checkout_hold_ms: u64) -> ActivityRequest {
-        self.stale_copies.retain(|(_, at_ms)| now_ms < at_ms + checkout_hold_ms);
+        self.stale_copies.retain(|(.., at_ms)| now_ms < at_ms + checkout_hold_ms);
         let stale_copies = self.stale_copies.iter().take(MAX_STALE_COPIES_PER_POLL);
-        let stale_copies: Vec<_> =
-            stale_copies.map(|(id, at_ms)| (*id, now_ms.saturating_sub(*at_ms))).collect();
+        let stale_copies: Vec<_> = stale_copies
+            .map(|&(checkout, continued_at, at_ms)| StaleCopy {
+                checkout,
+                continued_at,
+                ago_ms: now_ms.saturating_sub(at_ms),
+            })
+            .collect();
         self.stale_copies_in_flight = stale_copies.len();
         self.has_more = false;
         ActivityRequest {
@@ -115,6 +122,13 @@ impl NodeFeed {
         };
         let to_time_of_day = |at_ms: u64| at_ms.saturating_add_signed(offset_ms);
         if let Some(snapshot) = page.snapshot {
+            let served_until_ms = if snapshot.standing.is_serving {
+                snapshot.at_ms
+            } else {
+                snapshot.service_changed_ms
+            };
+            self.overflow_ms =
+                to_time_of_day(page.process_started_ms)..to_time_of_day(served_until_ms);
             if self.complete_until_ms > 0 {
                 self.buffer.push_back((self.complete_until_ms, FeedEntry::End));
             }
@@ -132,7 +146,6 @@ impl NodeFeed {
         self.offset_ms = offset_ms;
         self.fetched = Some(ActivityCursor { process, next });
         self.complete_until_ms = to_time_of_day(page.complete_until_ms);
-        self.process_started_ms = to_time_of_day(page.process_started_ms);
         self.answered_at_ms = round_trip_ms.end;
         self.lacks_callers = false;
         self.has_more = page.complete_until_ms < page.read_at_ms;
@@ -146,7 +159,7 @@ impl NodeFeed {
     pub(super) fn add_report(&mut self, report: &GrantorReport, now_ms: u64) {
         let in_use = report.pools.iter().map(|(pool, pool_use)| (*pool, pool_use.in_use)).collect();
         let standing = NodeStanding { is_serving: true, is_leased: true };
-        let snapshot = ActivitySnapshot { at_ms: 0, in_use, standing };
+        let snapshot = ActivitySnapshot { in_use, standing, ..ActivitySnapshot::default() };
         let is_continued = now_ms <= self.answered_at_ms + MAX_SILENCE_MS;
         let from_ms = if is_continued { self.answered_at_ms } else { now_ms };
         self.buffer.push_back((from_ms, FeedEntry::Begin(snapshot)));
@@ -161,8 +174,11 @@ impl NodeFeed {
         (now_ms <= self.answered_at_ms + MAX_SILENCE_MS).then_some(self.complete_until_ms)
     }
 
-    pub(super) fn next_entry_ms(&self) -> Option<u64> {
-        self.buffer.front().map(|(at_ms, _)| *at_ms)
+    /// When something next changes, from `now_ms` on.
+    pub(super) fn next_change_ms(&self, now_ms: u64) -> Option<u64> {
+        let bounds_ms = [self.overflow_ms.start, self.overflow_ms.end].into_iter();
+        let next_entry_ms = self.buffer.front().map(|(at_ms, _)| *at_ms);
+        bounds_ms.filter(|at_ms| at_ms + 1_000 >= now_ms).chain(next_entry_ms).min()
     }
 
     /// Takes the entries before `until_ms`. Their times never go back.
@@ -192,9 +208,9 @@ impl NodeFeed {
         self.is_open && until_ms <= self.complete_until_ms
     }
 
-    /// Whether the node ran at this time, although its log has lost the entries.
+    /// Whether the node may have served at this time, although its log has lost the entries.
     pub(super) fn has_overflowed_at(&self, at_ms: u64) -> bool {
-        !self.is_open && (self.process_started_ms..self.complete_until_ms).contains(&at_ms)
+        !self.is_open && self.overflow_ms.contains(&at_ms)
     }
 
     /// Whether a node that has a lease and does not answer may be granting licenses.
@@ -212,8 +228,13 @@ impl NodeFeed {
         self.tainted_until_ms = 0;
     }
 
-    pub(super) fn add_stale_copy(&mut self, checkout: CheckoutId, at_ms: u64) {
-        self.stale_copies.push_back((checkout, at_ms));
+    pub(super) fn add_stale_copy(
+        &mut self,
+        checkout: CheckoutId,
+        continued_at: NodeId,
+        at_ms: u64,
+    ) {
+        self.stale_copies.push_back((checkout, continued_at, at_ms));
     }
 
     pub(super) fn taint_until(&mut self, until_ms: u64) {

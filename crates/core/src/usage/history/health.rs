@@ -97,6 +97,19 @@ impl CallerHealth {
         self.mark_uncertain(CallFailure::LostLicense, until_s);
     }
 
+    /// A new leader does not know which lost calls were counted, and more news of them may come.
+    pub(super) fn on_new_leader(&mut self) {
+        const LATE_NEWS_S: u64 = 60;
+        let mut groups = self.minutes.iter().flat_map(|minute| &minute.groups);
+        let is_recent_loss = |group: &HarmedCalls| {
+            group.failure == CallFailure::LostLicense
+                && self.as_of_s.saturating_sub(group.last_s) <= LATE_NEWS_S
+        };
+        if groups.any(is_recent_loss) {
+            self.mark_uncertain(CallFailure::LostLicense, self.as_of_s + LATE_NEWS_S);
+        }
+    }
+
     /// Empties the window, because the time of day has jumped.
     pub(super) fn restart_at(&mut self, second: u64) {
         let is_first_start = self.as_of_s == 0;

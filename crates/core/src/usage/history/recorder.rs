@@ -68,9 +68,10 @@ impl HistoryRecorder {
     pub fn resume(mut minute: MinuteRecord, now: Now) -> Self {
         let now_ms = time_of_day_ms(now);
         let mut state = minute.state.take().unwrap_or_default();
-        if state.since_s == 0 || state.health.as_of_s * 1_000 > now_ms + MAX_CLOCK_STEP_MS {
+        if state.since_s == 0 || state.health.as_of_s > (now_ms + MAX_CLOCK_STEP_MS) / 1_000 {
             state.restart_at(now_ms / 1_000);
         }
+        state.health.on_new_leader();
         let undecided = std::mem::take(&mut state.undecided);
         Self {
             minute,
@@ -227,7 +228,8 @@ impl HistoryRecorder {
         if self.feeds.values().any(|feed| feed.is_known_until((next_s + 1) * 1_000)) {
             return;
         }
-        let next_entry_ms = self.feeds.values().filter_map(NodeFeed::next_entry_ms).min();
+        let next_entry_ms =
+            self.feeds.values().filter_map(|feed| feed.next_change_ms(next_s * 1_000)).min();
         let silent_until_s = next_entry_ms.map_or(until_s, |at_ms| until_s.min(at_ms / 1_000));
         // The last second is recorded, because it marks the time after it as uncertain.
         self.state.health.as_of_s = next_s.max(silent_until_s.saturating_sub(1));
@@ -327,7 +329,7 @@ impl HistoryRecorder {
             Activity::Duplicated { checkout, at: other } => {
                 let is_alive = expired_at_ms > self.state.health.as_of_s * 1_000;
                 if let Some(other) = self.feeds.get_mut(&other).filter(|_| is_alive) {
-                    other.add_stale_copy(checkout, at_ms);
+                    other.add_stale_copy(checkout, node, at_ms);
                     set_summed(&mut self.sums, other, false);
                 }
             }
@@ -335,6 +337,7 @@ impl HistoryRecorder {
             | Activity::Granted(_)
             | Activity::Waiting { .. }
             | Activity::Failed { .. }
+            | Activity::DeniedAgain { .. }
             | Activity::Replacement { .. } => {}
         }
     }
@@ -359,10 +362,14 @@ impl HistoryRecorder {
                     health.without_service_from_s.is_none_or(|from_s| at_ms / 1_000 < from_s);
                 self.callers.on_failed(at_ms, Arc::unwrap_or_clone(call), evidence, has_service);
             }
+            Activity::DeniedAgain { request, times } if is_new => {
+                self.callers.on_denied_again(at_ms, request, times)
+            }
             Activity::Uncertain(failure) if is_new => {
                 health.mark_uncertain(failure, health.as_of_s)
             }
             Activity::Failed { .. }
+            | Activity::DeniedAgain { .. }
             | Activity::Uncertain(_)
             | Activity::InUse { .. }
             | Activity::Standing(_)

@@ -14,6 +14,8 @@ use crate::ledger::ServiceOutage;
 /// A shorter time without service is not recorded, because the last seconds of a process that is
 /// killed are not known.
 pub const MIN_OUTAGE_S: u64 = 5;
+/// Outages wait here while the format level is too low for them.
+const MAX_UNSTORED_OUTAGES: usize = 100;
 /// The feature under which calls are counted that have none, or one of too many unlicensed names.
 pub const UNKNOWN_FEATURE: &str = "unknown";
 /// How many features that are in no license set get rows of their own, each day.
@@ -61,6 +63,9 @@ impl RecorderState {
             from_s.get_or_insert(second);
         } else if let Some(from_s) = from_s.take().filter(|from_s| from_s + MIN_OUTAGE_S <= second)
         {
+            if self.ended_outages.len() >= MAX_UNSTORED_OUTAGES {
+                self.ended_outages.remove(0);
+            }
             self.ended_outages.push(ServiceOutage { from_s, until_s: second });
         }
     }

@@ -105,12 +105,6 @@ pub(crate) enum GrantorRequest {
         request: ActivityRequest,
         reply: ReplyTo<ActivityPage>,
     },
-    RecordFailures {
-        client: NamedClient,
-        failures: Vec<ReportedFailure>,
-        permit: FairPermit,
-        reply: ReplyTo<()>,
-    },
     DryRun {
         requested: FeatureUnits,
         build: Option<Date>,
@@ -125,6 +119,7 @@ pub(crate) enum GrantorItem {
     Checkout(CheckoutItem),
     /// The item could not be parsed. The denial is its answer.
     Malformed(Denial),
+    Failure(ReportedFailure),
     Renew(Renewal),
     Checkin(Checkin),
     /// A check-in that another node has received from an engine.
@@ -453,9 +448,10 @@ impl GrantorHandle {
         client: NamedClient,
         failures: Vec<ReportedFailure>,
     ) -> Result<(), AskError> {
-        let permit = self.reserve_items(client.id, failures.len())?;
-        let request = |reply| GrantorRequest::RecordFailures { client, failures, permit, reply };
-        self.ask_actor_thread(REQUEST_TIMEOUT, request).await
+        let items = failures.into_iter().map(Ok).collect();
+        self.submit_engine_items(client, items, GrantorItem::Failure, REQUEST_TIMEOUT)
+            .await
+            .map(drop)
     }
 
     /// Returns the response that a checkout would get now, without granting anything. `build` is

@@ -183,15 +183,6 @@ impl GrantorState {
             GrantorRequest::ReadActivity { request, reply } => {
                 reply.send(self.grantor.read_activity(now(&self.clock), self.process, request));
             }
-            GrantorRequest::RecordFailures { client, failures, permit, reply } => {
-                let engine = self.register_engine(&client);
-                let now = now(&self.clock);
-                failures
-                    .into_iter()
-                    .for_each(|failure| self.grantor.record_failure(now, engine, failure));
-                reply.send(());
-                drop(permit);
-            }
             GrantorRequest::DryRun { requested, build, client, reply } => {
                 reply.send(self.grantor.dry_run(now(&self.clock), &requested, build, client));
             }
@@ -228,7 +219,10 @@ impl GrantorState {
     ) {
         let engine = self.register_engine(client);
         for (item, ticket) in items.into_iter().zip(first_ticket..) {
-            let is_new_call = matches!(item, GrantorItem::Checkout(_) | GrantorItem::Malformed(_));
+            let is_new_call = matches!(
+                item,
+                GrantorItem::Checkout(_) | GrantorItem::Malformed(_) | GrantorItem::Failure(_)
+            );
             let work = ScheduledWork::Item(ticket, engine, item);
             if is_new_call {
                 self.scheduler.push_new_call(client.id, work);
@@ -283,6 +277,10 @@ impl GrantorState {
             }
             ScheduledWork::Item(ticket, _, GrantorItem::HandOver { receipt, to }) => {
                 self.grantor.handle_hand_over(now, &receipt, to, ticket);
+            }
+            ScheduledWork::Item(ticket, engine, GrantorItem::Failure(failure)) => {
+                self.grantor.record_failure(now, engine, failure);
+                self.send_answer(ticket, GrantorResponse::Accepted);
             }
             ScheduledWork::PeerResponse(key, response) => {
                 self.grantor.on_peer_response(now, key, response)

@@ -273,6 +273,8 @@ impl HistoryTask {
             if let Some(outages) = outages {
                 let range_s = query::requested_range_s(&calendar, now_s, &request)?;
                 query::add_outages(&mut response, &outages, &range_s);
+            } else {
+                response.rows.iter_mut().for_each(|row| row.without_service_s = None);
             }
             Ok(response)
         });

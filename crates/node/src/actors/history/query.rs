@@ -292,9 +292,13 @@ impl QueryAccumulator {
         let ends = query.step_starts_s.iter().skip(1).chain([&query.until_s]);
         let mut rows = Vec::new();
         for (step, (from_s, until_s)) in query.step_starts_s.iter().zip(ends).enumerate() {
-            let expected_s =
-                recorded_s.end.min(*until_s).saturating_sub(recorded_s.start.max(*from_s));
+            let is_first_step = (*from_s..*until_s).contains(&recorded_s.start);
+            let expected_from_s = if is_first_step { recorded_s.start } else { *from_s };
+            let expected_s = recorded_s.end.min(*until_s).saturating_sub(expected_from_s);
             let callers = self.callers.get(&step);
+            let is_whole = callers.is_some_and(|callers| {
+                !callers.has_older_records && callers.coverage.recorded_s >= expected_s
+            });
             rows.extend(self.used.iter().map(|((feature, location), sums)| {
                 let known_s = self.coverage_s.get(location).map_or(0, |known_s| known_s[step]);
                 v1::HistoryRow {
@@ -304,8 +308,9 @@ impl QueryAccumulator {
                     site: location.as_ref().map(ToString::to_string).unwrap_or_default(),
                     known_s,
                     used: (known_s > 0).then(|| wire_usage(&sums[step])),
-                    calls: callers.map(|callers| wire_calls(&sums[step].used, callers, expected_s)),
-                    without_service_s: None,
+                    calls: callers
+                        .map(|callers| wire_calls(&sums[step].used, callers.coverage, is_whole)),
+                    without_service_s: is_whole.then_some(0),
                 }
             }));
         }
@@ -326,9 +331,7 @@ fn wire_usage(sum: &StepUsage) -> v1::HistoryUse {
     }
 }
 
-fn wire_calls(used: &UsedUnits, callers: &StepCallers, expected_s: u64) -> v1::HistoryCalls {
-    let StepCallers { coverage, has_older_records } = callers;
-    let is_whole = !has_older_records && coverage.recorded_s >= expected_s;
+fn wire_calls(used: &UsedUnits, coverage: CallerCoverage, is_whole: bool) -> v1::HistoryCalls {
     v1::HistoryCalls {
         went_without: used.unlicensed_callers,
         is_went_without_exact: is_whole && coverage.denied_uncertain_s == 0,
@@ -360,8 +363,11 @@ pub(super) fn add_outages(
     let outages: Vec<ServiceOutage> = outages.copied().collect();
     for step in response.rows.chunk_by_mut(|row, next| row.from_unix_s == next.from_unix_s) {
         let [from_s, until_s] = [step[0].from_unix_s, step[0].until_unix_s].map(i64::cast_unsigned);
-        let seconds = outages.iter().map(|outage| outage.seconds_within(from_s, until_s)).sum();
-        step.iter_mut().for_each(|row| row.without_service_s = Some(seconds));
+        let seconds: u64 =
+            outages.iter().map(|outage| outage.seconds_within(from_s, until_s)).sum();
+        if seconds > 0 {
+            step.iter_mut().for_each(|row| row.without_service_s = Some(seconds));
+        }
     }
     response.outages.extend(outages.iter().map(|outage| v1::HistoryOutage {
         from_unix_s: outage.from_s.cast_signed(),

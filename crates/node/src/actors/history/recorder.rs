@@ -13,6 +13,7 @@ use leasehold_core::activity::{ActivityPage, ActivityRequest};
 use leasehold_core::id::NodeId;
 use leasehold_core::ledger::OUTAGES_LEVEL;
 use leasehold_core::ledger::command::Command;
+use leasehold_core::time::Moment;
 use leasehold_core::usage::history::{
     ClusterRoster, HistoryRecorder, LatestNodeReport, MinuteRecord, POLL_INTERVAL_MS,
 };
@@ -25,6 +26,7 @@ use crate::purpose::Purpose;
 
 /// The pause between polls while nodes have more entries, or the recorder catches up.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(100);
+const LEADERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The open minute is broadcast after each poll, unless that would exceed this rate. Only large
 /// clusters reach the limit.
 const MAX_OPEN_MINUTE_BYTES_PER_MS: u64 = 100;
@@ -58,30 +60,56 @@ impl RecorderTask {
     async fn record_while_leading(&mut self) {
         let mut recorder = None;
         loop {
-            let mut next_at = Instant::now() + Duration::from_millis(POLL_INTERVAL_MS);
-            // A leader without a quorum can't tell which nodes serve. The next one catches up.
-            if self.context.leader().await == Some(LeaderLocation::Local) {
-                let recorder = match &mut recorder {
-                    Some(recorder) => recorder,
-                    None => recorder.insert(self.resume().await),
-                };
-                self.record(recorder).await;
-                if recorder.is_behind(cluster_now(&self.context)) {
-                    next_at = Instant::now() + CATCH_UP_INTERVAL;
-                }
+            let recording = match &mut recorder {
+                Some(recorder) if self.is_leading().await => recorder,
+                Some(_) | None => recorder.insert(self.resume_when_leading().await),
+            };
+            let began_at = Instant::now();
+            self.record(recording).await;
+            let next_at = if recording.is_behind(cluster_now(&self.context)) {
+                Instant::now() + CATCH_UP_INTERVAL
             } else {
-                recorder = None;
-            }
+                began_at + Duration::from_millis(POLL_INTERVAL_MS)
+            };
             tokio::time::sleep_until(next_at).await;
         }
     }
 
-    /// Continues at the newest checkpoint of any node, because this one may have been down.
-    async fn resume(&self) -> HistoryRecorder {
+    /// A leader without a quorum can't tell which nodes serve. The next one catches up.
+    async fn is_leading(&self) -> bool {
+        self.context.leader().await == Some(LeaderLocation::Local)
+    }
+
+    /// Waits until this node leads, and continues at the newest checkpoint of any node, because this
+    /// one may have been down.
+    async fn resume_when_leading(&self) -> HistoryRecorder {
         let context = &self.context;
-        let copies = context.fan_out(|node| context.fetch_open_minute(node)).await;
-        let newest = copies.into_values().flatten().max_by_key(MinuteRecord::progress);
-        HistoryRecorder::resume(newest.unwrap_or_default(), cluster_now(context))
+        let mut elected: Option<(Moment, MinuteRecord)> = None;
+        loop {
+            if !self.is_leading().await {
+                elected = None;
+            } else if elected.is_none() {
+                let copies = context.fan_out(|node| context.fetch_open_minute(node)).await;
+                let newest = copies.into_values().flatten().max_by_key(MinuteRecord::progress);
+                elected = Some((Moment(context.clock.now()), newest.unwrap_or_default()));
+            }
+            // The time since the checkpoint may be an outage, so it needs the right time of day.
+            let is_ready = |(at, minute): &mut (Moment, MinuteRecord)| {
+                minute.state.is_none() || self.has_agreed_on_time_since(*at)
+            };
+            if let Some((_, minute)) = elected.take_if(is_ready) {
+                return HistoryRecorder::resume(minute, cluster_now(context));
+            }
+            tokio::time::sleep(LEADERSHIP_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Whether the ledger's time of day comes from heartbeats that all nodes have sent after `moment`.
+    fn has_agreed_on_time_since(&self, moment: Moment) -> bool {
+        self.context.consensus.read(|replica| {
+            let heartbeat_ms = replica.ledger.timings().map_or(0, |timings| timings.heartbeat_ms);
+            replica.applied_times.clock_advanced_at().since(moment) >= 2 * heartbeat_ms
+        })
     }
 
     async fn record(&mut self, recorder: &mut HistoryRecorder) {
@@ -140,11 +168,13 @@ impl RecorderTask {
     fn propose_outages(&self, recorder: &mut HistoryRecorder) {
         let context = self.context.clone();
         let commands: Vec<Command> = context.consensus.read(|replica| {
+            if replica.ledger.level() < OUTAGES_LEVEL {
+                return Vec::new();
+            }
             // A development node is off whenever its developer is.
-            let is_wanted =
-                replica.ledger.level() >= OUTAGES_LEVEL && context.purpose != Purpose::Development;
-            let outages =
-                recorder.unstored_outages(|outage| !is_wanted || replica.ledger.has_outage(outage));
+            let is_unwanted = context.purpose == Purpose::Development;
+            let outages = recorder
+                .unstored_outages(|outage| is_unwanted || replica.ledger.has_outage(outage));
             outages.iter().copied().map(Command::RecordOutage).collect()
         });
         if !commands.is_empty() {

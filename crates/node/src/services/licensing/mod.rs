@@ -136,8 +136,8 @@ impl Licensing for LicensingService {
         });
         let items = items.collect();
         if !malformed.is_empty() {
-            let recorded = self.grantor.record_failures(client.clone(), malformed).await;
-            recorded.map_err(ask_error_to_status)?;
+            // This is only for operators, so a failure must not fail the other items.
+            let _ = self.grantor.record_failures(client.clone(), malformed).await;
         }
         let answers = self.grantor.checkout(client, items).await.map_err(ask_error_to_status)?;
         let now = self.now();
