@@ -56,10 +56,11 @@ fn an_expired_checkout_is_a_lost_call_and_stops_counting_before_its_replacement_
     fixture.advance(1_000);
     fixture.expect_renewed(&renewed);
     fixture.checkin(&checked_in);
+    fixture.advance(100);
     fixture.expect_granted(3, &[("cpa", 1)]);
     fixture.advance(29_000);
     assert_eq!(use_of(&fixture), (3, 0, 2));
-    fixture.advance(700);
+    fixture.advance(600);
     assert_eq!(use_of(&fixture), (0, 3, 0));
     fixture.advance(1_000);
     assert_eq!(use_of(&fixture), (0, 0, 0));

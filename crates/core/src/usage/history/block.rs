@@ -356,8 +356,9 @@ mod tests {
         assert_eq!(parts[""], [&b"\x01\0"[..], coverage, b"\x04east", coverage].concat());
         let columns = b"\x03\x06\x80\x5b\x0b\x58\x03\x04\x81\xd0\xe6\x03\x01\x99\x40\x03\x01\x93";
         assert_eq!(parts["cpa"], [&b"\x01\0"[..], columns, b"\x04east", columns].concat());
-        assert_eq!(parts["+"], b"PIN");
-        assert_eq!(parts["+cpa"], b"PIN");
+        let two = b"\x03\x01\x99\x40";
+        assert_eq!(parts["+"], [&b"\x01\0"[..], coverage, two, b"\0"].concat());
+        assert_eq!(parts["+cpa"], [&b"\x01\0"[..], two, b"\x04east", two].concat());
         assert!("+cpa".parse::<FeatureId>().is_err());
     }
 
