@@ -19,6 +19,9 @@ metering: tools ## The counted usage; note the results (SEEDS=100000)
 vendor: tools ## Days with a vendor that can't always be reached; note the results (SEEDS=100000)
 	$(STAGE) "vendor, $(SEEDS) seeds" $(SIMULATOR) --vendor 0..$(SEEDS) --results $(RESULTS)/vendor.json
 
+witness: tools ## The cluster's numbers against what engines saw; note the results (SEEDS=100000)
+	$(STAGE) "witness, $(SEEDS) seeds" $(SIMULATOR) --witness 0..$(SEEDS) --results $(RESULTS)/witness.json
+
 members: programs ## Consensus and membership; note the results (SEEDS=100000)
 	$(STAGE) "members, $(SEEDS) seeds" target/debug/leasehold-members-sim --seeds 0..$(SEEDS) \
 		--results $(RESULTS)/members.json

@@ -81,6 +81,11 @@ impl CheckoutId {
     pub fn new(epoch: Epoch, counter: u64) -> Self {
         Self((u128::from(epoch.0) << 64 | u128::from(counter)).to_be_bytes())
     }
+
+    /// The id of the checkout that the same node grants `count` checkouts later, in the same epoch.
+    pub(crate) fn after(self, count: usize) -> Self {
+        Self(u128::from_be_bytes(self.0).wrapping_add(count as u128).to_be_bytes())
+    }
 }
 
 #[cfg(test)]

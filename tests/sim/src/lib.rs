@@ -25,10 +25,12 @@
 //! | `metering` | a simulation of billed usage, which must be counted once |
 //! | `vendor` | a simulation of 200 days with a vendor that can't always be reached |
 //! | `crowd` | a simulation of many features and calls, with the real SDK in the engines |
+//! | `witness` | a simulation that compares the cluster's numbers with what engines saw |
+//! | `testbed` | the simpler cluster on which `crowd` and `witness` run |
 //! | `runner`, `results` | many seeds on all cores, and their results |
 //!
-//! **Not simulated:** Raft, whose guarantees are assumed; disks; wire formats. Only `crowd` runs
-//! the real SDK. The other engines follow the same rules in code of their own.
+//! **Not simulated:** Raft, whose guarantees are assumed; disks; wire formats. Only `crowd` and
+//! `witness` run the real SDK. The other engines follow the same rules in code of their own.
 
 mod checks;
 mod clock;
@@ -58,10 +60,12 @@ mod renewal_failures;
 pub mod results;
 mod rng;
 mod runner;
+mod testbed;
 mod trace;
 pub mod vendor;
 mod waiters;
 mod wake;
+pub mod witness;
 mod world;
 
 pub use coverage::{missing_kinds, unknown_kinds};

@@ -205,3 +205,38 @@ pub fn mutations(
         ..header
     }
 }
+
+/// The results of the comparison between the cluster's numbers and what engines saw.
+#[must_use]
+pub fn witness(header: LayerResults, summary: &SeedsSummary) -> LayerResults {
+    let mut volume = BTreeMap::from([("seeds".to_owned(), summary.seeds)]);
+    let mut faults = BTreeMap::new();
+    for (kind, times) in summary.event_counts.iter() {
+        match kind.strip_prefix(FAULT_PREFIX) {
+            Some(fault) => faults.insert(fault.to_owned(), times),
+            None => volume.insert(kind.to_owned(), times),
+        };
+    }
+    LayerResults {
+        volume,
+        faults,
+        checks: WITNESS_CHECKS.map(str::to_owned).to_vec(),
+        violations: summary.failures.len() as u64,
+        not_covered: vec![
+            "the stored history, and how commands merge and print it: `make chaos` covers them"
+                .to_owned(),
+            "most combinations of faults, lost single messages, and wrong wall clocks".to_owned(),
+        ],
+        ..header
+    }
+}
+
+const WITNESS_CHECKS: [&str; 7] = [
+    "no peak is above the units in force, or more than 2 % or one unit above the truth, each minute",
+    "peak and average are within 2 % or one unit of the truth, in each minute that is fully known",
+    "counts of callers and lost calls are right or marked as not exact, each minute and each scene",
+    "all numbers are known in scenes in which no node fails, and at the end of every scene",
+    "the list of denials has each engine's callers and lost calls once, after each scene",
+    "the list of holders has each engine's calls under its address, every 5 seconds",
+    "no license was granted in a recorded outage, and each long time without one is recorded",
+];

@@ -9,7 +9,7 @@ use super::{
     Activity, ActivityCursor, ActivityPage, ActivityRequest, ActivitySnapshot, CallKey,
     NodeStanding,
 };
-use crate::id::{PoolId, ProcessId};
+use crate::id::{CheckoutId, PoolId, ProcessId};
 use crate::time::Moment;
 
 /// Enough for an hour at 50 calls a second, which bridges most times without a leader.
@@ -87,14 +87,19 @@ impl ActivityLog {
         units
     }
 
-    pub(crate) fn record_grant(&mut self, now: Moment, request: CallKey) {
+    pub(crate) fn record_grant(&mut self, now: Moment, request: CallKey, checkout: CheckoutId) {
         match self.open_entry(self.grants_entry) {
-            Some((at_ms, Activity::Granted(requests))) if now.0 < *at_ms + GRANTS_INTERVAL_MS => {
+            Some((at_ms, Activity::Granted { first_checkout, requests }))
+                if first_checkout.after(requests.len()) == checkout
+                    && now.0 < *at_ms + GRANTS_INTERVAL_MS =>
+            {
                 requests.push(request);
                 self.add_bytes(size_of::<CallKey>());
             }
             Some(_) | None => {
-                self.grants_entry = Some(self.push(now, Activity::Granted(vec![request])));
+                let granted =
+                    Activity::Granted { first_checkout: checkout, requests: vec![request] };
+                self.grants_entry = Some(self.push(now, granted));
             }
         }
     }
@@ -174,7 +179,7 @@ impl ActivityLog {
 
     /// A process that was stopped has served no caller, whatever its log said last.
     fn expire_standing(&mut self, now: Moment) {
-        if now > self.standing_expires_at {
+        if now > self.standing_expires_at && self.standing != NodeStanding::default() {
             self.set_standing(self.standing_expires_at, NodeStanding::default());
         }
     }
@@ -249,7 +254,7 @@ impl Segment {
 
 fn estimate_bytes(activity: &Activity) -> usize {
     let heap_bytes = match activity {
-        Activity::Granted(requests) => requests.len() * size_of::<CallKey>(),
+        Activity::Granted { requests, .. } => requests.len() * size_of::<CallKey>(),
         Activity::Failed { .. } => CALL_RECORD_BYTES,
         Activity::InUse { .. }
         | Activity::Standing(_)
@@ -258,6 +263,7 @@ fn estimate_bytes(activity: &Activity) -> usize {
         | Activity::Waiting { .. }
         | Activity::DeniedAgain { .. }
         | Activity::Replacement { .. }
+        | Activity::TakenOver { .. }
         | Activity::Duplicated { .. } => 0,
     };
     size_of::<(u64, Activity)>() + heap_bytes
@@ -299,6 +305,14 @@ mod tests {
         assert_eq!(page.complete_until_ms, next + 1);
         let page = read_from(&mut log, 600_000, next);
         assert_eq!((page.snapshot, page.entries[0].0), (None, next + 1));
+    }
+
+    #[test]
+    fn a_log_says_nothing_about_the_time_before_its_process() {
+        let mut log = ActivityLog::default();
+        log.confirm_standing(Moment(90_000), NodeStanding::default(), Moment(93_000));
+        let page = log.read(Moment(91_000), PROCESS, &ActivityRequest::default());
+        assert_eq!((page.process_started_ms, page.snapshot.unwrap().at_ms), (90_000, 90_000));
     }
 
     #[test]

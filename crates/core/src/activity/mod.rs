@@ -121,10 +121,8 @@ pub enum Evidence {
     RetryableUnderNewId,
     /// The node denied a checkout or a renewal for a reason that no retry changes.
     Final,
-    /// The checkout expired, after at least one renewal.
-    Expired,
-    /// The node can't tell whether the engine ever held the checkout: it expired without any
-    /// renewal, or its receipt is not from this cluster.
+    /// The node can't tell whether a call was running: the checkout has expired, which it also does
+    /// if only its check-in was lost, or its receipt is not from this cluster.
     Unconfirmed,
     /// The engine has reported a failure that happened so long ago.
     Reported { age_ms: u64 },
@@ -152,8 +150,11 @@ pub enum Activity {
     CallsDropped,
     /// Calls may have failed in this way, but the node can't tell which.
     Uncertain(CallFailure),
-    /// The node granted these requests.
-    Granted(Vec<CallKey>),
+    /// The node granted these requests. Their checkouts have consecutive ids.
+    Granted {
+        first_checkout: CheckoutId,
+        requests: Vec<CallKey>,
+    },
     /// The request waits in the node's queue, for at most `wait_ms`.
     Waiting {
         request: CallKey,
@@ -171,6 +172,11 @@ pub enum Activity {
     /// The request replaces a lost license, so it stands for no new caller.
     Replacement {
         request: CallKey,
+    },
+    /// The checkout continues here, for a receipt of node `from`.
+    TakenOver {
+        checkout: CheckoutId,
+        from: NodeId,
     },
     /// The checkout continues here, and node `at` still has a stale copy of it.
     Duplicated {

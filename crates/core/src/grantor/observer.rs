@@ -274,8 +274,7 @@ impl Grantor {
             self.activity.push(now.steady, Activity::Uncertain(CallFailure::LostLicense));
             return;
         }
-        let was_renewed = checkout.renewed_at > checkout.issued_at;
-        let evidence = if was_renewed { Evidence::Expired } else { Evidence::Unconfirmed };
+        let evidence = Evidence::Unconfirmed;
         let call = self.lost_call(now, id.into(), checkout.origin.engine, &checkout.lines);
         // Only the leader knows whether the call has continued elsewhere, so this is not listed yet.
         self.activity.push(now.steady, Activity::Failed { call: Arc::new(call), evidence });

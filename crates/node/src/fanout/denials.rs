@@ -61,7 +61,7 @@ pub fn merge_responses(
         keep_newest(&mut rows, request);
         rows
     });
-    v1::ListDenialsResponse { denials, silent_nodes, lost_calls }
+    v1::ListDenialsResponse { denials, silent_nodes, lost_calls, ..Default::default() }
 }
 
 /// Keeps one row for each call: that with the firmest verdict.

@@ -1,9 +1,9 @@
 //! A scatter-gather query for operators: which clients hold license units, and how many.
 //!
 //! Each node reads its running checkouts (grants of units) from its grantor, the actor that grants
-//! them. It adds them up per client or engine process, and feature, sorts the rows, and returns them up to the end of
-//! the requested page. The node that the operator asked merges these lists, and cuts out the page.
-//! For `skip = 200` and `limit = 100`, each node sends its first 300 rows.
+//! them. It adds them up per client or engine process, and feature, sorts the rows, and returns them
+//! up to the end of the requested page. The node that the operator asked merges these lists, and cuts
+//! out the page. For `skip = 200` and `limit = 100`, each node sends its first 300 rows.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,8 +40,11 @@ pub async fn local_response(
 ) -> Option<v1::ListHoldersResponse> {
     let site = site_of(context, context.node).map(String::from).unwrap_or_default();
     let is_requested = request.site.is_empty() || request.site == site;
-    let holdings =
-        if is_requested { read_holdings(context, request).await? } else { BTreeMap::new() };
+    let (holdings, may_lack_calls) = if is_requested {
+        read_holdings(context, request).await?
+    } else {
+        (BTreeMap::new(), false)
+    };
     let slots = Vec::from_iter(holdings.keys().map(|(_, slot, _)| *slot).collect::<BTreeSet<_>>());
     let engines = context.grantor.engines(&slots).await.ok()?;
     let engines: BTreeMap<_, _> = slots.into_iter().zip(engines).collect();
@@ -64,7 +67,13 @@ pub async fn local_response(
     let mut holders = if request.by_engine { by_engine } else { by_client };
     let count = holders.len() as u64;
     sort_holders(&mut holders, request);
-    Some(v1::ListHoldersResponse { holders, count, features, silent_nodes: Vec::new() })
+    Some(v1::ListHoldersResponse {
+        holders,
+        count,
+        features,
+        silent_nodes: Vec::new(),
+        may_lack_calls,
+    })
 }
 
 /// The fields of a row that name the engine. An administrator may have moved another client's
@@ -148,6 +157,7 @@ pub fn merge_responses(
         merged.holders.extend(response.holders);
         merged.features.extend(response.features);
         merged.count += response.count;
+        merged.may_lack_calls |= response.may_lack_calls;
     }
     sort_holders(&mut merged.holders, request);
     merged.holders.drain(..merged.holders.len().min(request.skip as usize));
@@ -158,11 +168,12 @@ pub fn merge_responses(
 }
 
 /// Adds up the running checkouts that match the request. It reads the grantor's checkout table page
-/// by page, so that clients' requests are not blocked for long.
+/// by page, so that clients' requests are not blocked for long. Also returns whether calls may run
+/// that no node lists.
 async fn read_holdings(
     context: &NodeContext,
     request: &v1::ListHoldersRequest,
-) -> Option<BTreeMap<HoldingKey, FeatureHolding>> {
+) -> Option<(BTreeMap<HoldingKey, FeatureHolding>, bool)> {
     let features: BTreeMap<PoolId, FeatureId> = context.consensus.read(|replica| {
         let pools = replica.ledger.pools().iter();
         let features = pools.map(|(id, pool)| (*id, pool.spec.feature.clone()));
@@ -172,14 +183,19 @@ async fn read_holdings(
     });
     let mut holdings = BTreeMap::new();
     let mut from = Some(0);
+    let mut epoch = None;
     while let Some(position) = from {
         let page = context.grantor.read_checkouts(position).await.ok()?;
         for checkout in &page.checkouts {
             add_checkout(&mut holdings, &features, checkout);
         }
         from = page.next;
+        epoch = page.epoch;
     }
-    Some(holdings)
+    let may_lack_calls = context
+        .consensus
+        .read(|replica| replica.ledger.may_have_unlisted_calls(context.node, epoch));
+    Some((holdings, may_lack_calls))
 }
 
 /// Adds a checkout to its client's holdings. Each line of a checkout has units from one pool (one

@@ -14,7 +14,7 @@ use leasehold_results::LayerResults;
 use leasehold_sim::crowd::{self, CrowdSize};
 use leasehold_sim::{
     MAX_SEEDS, Mutation, SeedReport, SeedsSummary, digest, find_detecting_seed, missing_kinds,
-    results, run_many, run_metering_many, run_traced, unknown_kinds, vendor,
+    results, run_many, run_metering_many, run_traced, unknown_kinds, vendor, witness,
 };
 
 const USAGE: &str = "usage:
@@ -23,6 +23,7 @@ const USAGE: &str = "usage:
   leasehold-sim --mutations [--results FILE]
   leasehold-sim --metering FIRST..END [--results FILE]
   leasehold-sim --vendor FIRST..END [--results FILE]
+  leasehold-sim --witness FIRST..END [--results FILE]
   leasehold-sim --digest FIRST..END
   leasehold-sim --crowd [FEATURES CALLS]
 RULE is a number of the list that `leasehold-sim --mutations` prints.";
@@ -148,7 +149,7 @@ struct SimLayer {
     requires_all_kinds: bool,
 }
 
-static LAYERS: [SimLayer; 3] = [
+static LAYERS: [SimLayer; 4] = [
     SimLayer {
         option: "--seeds",
         name: "simulation",
@@ -168,6 +169,13 @@ static LAYERS: [SimLayer; 3] = [
         name: "vendor",
         run: vendor::run_many,
         results: results::vendor,
+        requires_all_kinds: false,
+    },
+    SimLayer {
+        option: "--witness",
+        name: "witness",
+        run: witness::run_many,
+        results: results::witness,
         requires_all_kinds: false,
     },
 ];

@@ -8,18 +8,13 @@
 //!
 //! Time is in milliseconds, all clocks are equal, and the leader never fails. The other simulations
 //! cover wrong clocks and changes of the leader.
-//!
-//! | file | contents |
-//! |---|---|
-//! | `world` | the loop, the log and its allocator |
-//! | `nodes` | grantors, and the messages between them |
-//! | `engines` | the SDK's state machines, and the messages between engines and nodes |
 
 mod engines;
-mod nodes;
 mod world;
 
 use world::CrowdWorld;
+
+pub use crate::testbed::ClusterTraffic;
 
 /// How large a run is.
 #[derive(Clone, Copy, Debug)]
@@ -44,20 +39,11 @@ pub struct CrowdReport {
     pub violations: Vec<String>,
     /// Renewals that were granted.
     pub renewed: u64,
-    /// How often a node was asked to hand over a checkout.
-    pub hand_overs: u64,
-    /// How often the ledger was asked to reclaim a checkout.
-    pub reclaims: u64,
-    /// The highest number of hand-overs in one second.
-    pub max_hand_overs_per_second: u64,
+    pub traffic: ClusterTraffic,
     /// The renewals of the first node's engines from 90 s after that node returned: those that went
     /// to that node, and the others.
     pub home_renewals: usize,
     pub away_renewals: usize,
-    pub commits: u64,
-    pub log_bytes: usize,
-    pub largest_entry_bytes: usize,
-    pub largest_answer_bytes: usize,
     /// Allocations and forwarding records in the ledger: the highest number, and the number at the
     /// end.
     pub max_rows: usize,

@@ -10,11 +10,12 @@ fn no_call_is_lost_when_nodes_with_thousands_of_calls_die_or_stop() {
     println!("{report:#?}");
     let no_violations: [String; 0] = [];
     assert_eq!(report.violations, no_violations);
+    let traffic = &report.traffic;
     // Each call of the two nodes moved, and some moved back.
     let moved = 2 * CrowdSize::SMALL.calls as u64;
-    assert!((moved..2 * moved).contains(&report.reclaims), "{} reclaims", report.reclaims);
+    assert!((moved..2 * moved).contains(&traffic.reclaims), "{} reclaims", traffic.reclaims);
     // Afterwards, most of them returned to their own node. Others had ended.
-    assert!((moved / 2..moved).contains(&report.hand_overs), "{} hand-overs", report.hand_overs);
+    assert!((moved / 2..moved).contains(&traffic.hand_overs), "{} hand-overs", traffic.hand_overs);
     assert!(
         report.away_renewals * 20 < report.home_renewals,
         "{} of {} renewals",
@@ -23,8 +24,8 @@ fn no_call_is_lost_when_nodes_with_thousands_of_calls_die_or_stop() {
     );
     let max_per_second = CrowdSize::SMALL.calls as u64 / 10;
     assert!(
-        report.max_hand_overs_per_second < max_per_second,
+        traffic.max_hand_overs_per_second < max_per_second,
         "{} in one second",
-        report.max_hand_overs_per_second
+        traffic.max_hand_overs_per_second
     );
 }

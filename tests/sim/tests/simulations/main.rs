@@ -4,3 +4,4 @@ mod crowd;
 mod mutations;
 mod seeds;
 mod vendor;
+mod witness;

@@ -142,7 +142,7 @@ impl Grantor {
         let id = self.checkouts.next_id(self.lease.epoch().unwrap_or_default());
         let receipt = self.seal_receipt(id, now.steady, origin.client, &lines);
         self.count_grant(&lines);
-        self.activity.record_grant(now.steady, origin.request.into());
+        self.activity.record_grant(now.steady, origin.request.into(), id);
         self.record_checkout(now, id, origin, lines);
         GrantorResponse::Granted { receipt, lifetime: self.catalog.lifetime_from(now.steady) }
     }

@@ -3,7 +3,8 @@
 //! checkout table.
 
 use crate::grantor::{EngineSlot, Grantor};
-use crate::id::ClientId;
+use crate::id::{ClientId, Epoch, NodeId};
+use crate::ledger::Ledger;
 use crate::receipt::ReceiptLines;
 use crate::time::Moment;
 
@@ -29,6 +30,19 @@ pub struct CheckoutPage {
     pub checkouts: Vec<RunningCheckout>,
     /// Where the next page begins. `None`: this is the last page.
     pub next: Option<usize>,
+    /// The lease under which these checkouts run.
+    pub epoch: Option<Epoch>,
+}
+
+impl Ledger {
+    /// Whether calls may run that no node lists until they renew: those of a lease that has ended, or
+    /// of an earlier process of `node`. `listed_epoch` is that of the node's [`CheckoutPage`].
+    #[must_use]
+    pub fn may_have_unlisted_calls(&self, node: NodeId, listed_epoch: Option<Epoch>) -> bool {
+        let lease = self.node(node).and_then(|record| record.lease.as_ref());
+        lease.is_some_and(|lease| lease.live && Some(lease.epoch) > listed_epoch)
+            || self.nodes().any(|(node, _)| self.live_and_frozen_units(node).1 > 0)
+    }
 }
 
 impl Grantor {
@@ -44,6 +58,6 @@ impl Grantor {
             lines: checkout.lines.clone(),
             since: checkout.issued_at,
         });
-        CheckoutPage { checkouts: checkouts.collect(), next }
+        CheckoutPage { checkouts: checkouts.collect(), next, epoch: self.lease.epoch() }
     }
 }

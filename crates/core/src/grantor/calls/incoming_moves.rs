@@ -38,6 +38,7 @@
 
 use leasehold_types::sdk_contract::RENEWALS_PER_TTL;
 
+use crate::activity::Activity;
 use crate::grantor::calls::checkout_moves::{CheckoutMove, MovePhase, SourceNode};
 use crate::grantor::calls::checkout_table::{CheckoutOrigin, CheckoutState};
 use crate::grantor::calls::engine_requests::RenewalInput;
@@ -360,6 +361,10 @@ impl Grantor {
                 engine: checkout_move.engine,
                 ..CheckoutOrigin::default()
             });
+            if let Some(checkout_move) = self.moves.get(id) {
+                let from = checkout_move.receipt.node;
+                self.activity.push(now.steady, Activity::TakenOver { checkout: id, from });
+            }
             self.record_checkout(now, id, origin.unwrap_or_default(), lines.clone());
         }
         // The engine has checked the checkout in meanwhile, so end it at once.

@@ -64,7 +64,7 @@ fn an_expired_checkout_is_a_lost_call_and_stops_counting_before_its_replacement_
     assert_eq!(use_of(&fixture), (0, 3, 0));
     fixture.advance(1_000);
     assert_eq!(use_of(&fixture), (0, 0, 0));
-    assert_eq!(losses(&mut fixture), [(None, Evidence::Expired), (None, Evidence::Unconfirmed)]);
+    assert_eq!(losses(&mut fixture), [(None, Evidence::Unconfirmed); 2]);
 }
 
 #[test]

@@ -219,14 +219,14 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
                 steer_action(ledger, action, &existing, index.index(1 << 20) + number);
             }
         }
-        Command::Allocate { node, epoch, .. } => *epoch = view_of(node).newest_epoch,
+        Command::Allocate { node, epoch, .. } | Command::Fence { node, epoch, .. } => {
+            *epoch = view_of(node).newest_epoch;
+        }
         Command::Freeze { node, epoch, seq, .. } => {
             if let Some(lease) = ledger.node(*node).and_then(|record| record.lease.as_ref()) {
-                *epoch = lease.epoch;
-                *seq = lease.seq;
+                (*epoch, *seq) = (lease.epoch, lease.seq);
             }
         }
-        Command::Fence { node, epoch, .. } => *epoch = view_of(node).newest_epoch,
         Command::CloseLease { node, epoch, used } => {
             let view = view_of(node);
             *epoch = view.newest_epoch;
@@ -249,9 +249,8 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
         Command::Cloud(command) => cloud::steer(ledger, command, index.index(1 << 10)),
         Command::ResumeSite { site, drain } => {
             let drained = ledger.sites().find(|(name, _)| *name == site);
-            *drain = drained
-                .and_then(|(_, record)| record.drain.as_ref())
-                .map_or(0, |drain| drain.operator_override.number);
+            let active = drained.and_then(|(_, record)| record.drain.as_ref());
+            *drain = active.map_or(0, |drain| drain.operator_override.number);
         }
         Command::Bootstrap(_)
         | Command::Admit { .. }

@@ -7,16 +7,18 @@
 //! | no grant until 10 s after the last denial, or after a wait in a queue | went without |
 //! | the engine reports that it gave up | went without |
 //! | one denial that concerns only its node, while other nodes serve | unknown: the engine may have asked again under another id |
-//! | a checkout expires, its renewal is refused, or its engine reports a lapse | lost its license |
+//! | a renewal is refused, or the engine reports a lapse | lost its license |
+//! | a checkout expires | lost its license, but not for certain: the call may have ended |
 
 use std::collections::{BTreeMap, VecDeque};
 
 use foldhash::{HashMap, HashMapExt};
 use serde::{Deserialize, Serialize};
 
+use super::double_grants::GRANT_TIME_PRECISION_MS;
 use crate::activity::{CallFailure, CallKey, CallOutcome, CallRecord, Evidence, RETRY_WINDOW_MS};
 use crate::grantor::message::DenialKind;
-use crate::id::NodeId;
+use crate::id::{NodeId, ShortText};
 use crate::limits::WAIT_MS_MAX;
 
 /// The wait after a final denial, for the grant of a hedged request or the report of a lapse.
@@ -73,6 +75,13 @@ pub(super) struct Verdict {
     /// Whether the call adds to the number of its kind of failure.
     pub(super) is_counted: bool,
     pub(super) is_certain: bool,
+}
+
+impl UndecidedCaller {
+    pub(super) fn forget_client(&mut self) {
+        self.call.client = ShortText::default();
+        self.call.address = None;
+    }
 }
 
 impl CallerTracker {
@@ -238,7 +247,9 @@ impl CallerTracker {
             && let Some(caller) = self.undecided.remove(&request)
         {
             let outcome = CallOutcome::GrantedAfterMs(at_ms.saturating_sub(caller.first_denied_ms));
-            self.settle(at_ms, caller.call, outcome, true);
+            // An engine that asks again after a grant may never have got that answer.
+            let is_certain = caller.first_denied_ms <= at_ms + GRANT_TIME_PRECISION_MS;
+            self.settle(at_ms, caller.call, outcome, is_certain);
         }
     }
 

@@ -75,7 +75,9 @@ impl CallerHealth {
         self.uncertain_until_s(failure) <= self.window_start_s()
     }
 
-    pub(super) fn uncertain_until_s(&self, failure: CallFailure) -> u64 {
+    /// The Unix time from which this kind of failure has been counted exactly.
+    #[must_use]
+    pub fn uncertain_until_s(&self, failure: CallFailure) -> u64 {
         match failure {
             CallFailure::Denied => self.denied_uncertain_until_s,
             CallFailure::LostLicense => self.lost_uncertain_until_s,
@@ -148,6 +150,12 @@ impl CallerHealth {
         add_group(&mut self.totals, group.clone().anonymous(), usize::MAX);
         if let Some(minute) = self.minutes.back_mut() {
             add_group(&mut minute.groups, group, MAX_GROUPS_PER_MINUTE);
+        }
+    }
+
+    pub(super) fn forget_clients(&mut self) {
+        for group in self.minutes.iter_mut().flat_map(|minute| &mut minute.groups) {
+            group.client = ShortText::default();
         }
     }
 

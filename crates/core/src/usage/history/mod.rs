@@ -10,6 +10,7 @@
 mod block;
 mod callers;
 mod column;
+mod double_grants;
 mod feed;
 mod health;
 mod recorder;
@@ -106,6 +107,16 @@ impl MinuteRecord {
             state: self.state.clone(),
             ..Self::default()
         }
+    }
+
+    /// Drops the names and addresses of engines, which no node writes to its disk.
+    #[must_use]
+    pub fn without_clients(mut self) -> Self {
+        if let Some(state) = &mut self.state {
+            state.health.forget_clients();
+            state.undecided.iter_mut().for_each(callers::UndecidedCaller::forget_client);
+        }
+        self
     }
 
     /// Orders the copies that nodes have of the open minute. A new leader resumes the highest.

@@ -15,13 +15,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
+use leasehold_types::sdk_contract::RENEWALS_PER_TTL;
+
 use super::callers::{CallerTracker, Verdict};
+use super::double_grants::{DoubleGrantDetector, LoggedGrant};
 use super::feed::{FeedEntry, NodeFeed};
 use super::sums::UseSums;
 use super::{ClusterRoster, HistoryLocation, MinuteRecord, RecorderState, UseRecord};
-use crate::activity::{Activity, ActivityPage, ActivityRequest, CallFailure, CallRecord};
+use crate::activity::{Activity, ActivityPage, ActivityRequest, CallFailure, CallKey, CallRecord};
 use crate::grantor::message::GrantorReport;
-use crate::id::{Epoch, FeatureId, NodeId, PoolId};
+use crate::id::{CheckoutId, Epoch, FeatureId, NodeId, PoolId};
 use crate::ledger::ServiceOutage;
 use crate::time::Now;
 
@@ -55,6 +58,7 @@ pub struct HistoryRecorder {
     feeds: BTreeMap<NodeId, NodeFeed>,
     sums: UseSums,
     callers: CallerTracker,
+    double_grants: DoubleGrantDetector,
     verdicts: BTreeMap<CallFailure, Vec<CallRecord>>,
     /// When this node began to record, and when it last did.
     started_ms: u64,
@@ -79,6 +83,7 @@ impl HistoryRecorder {
             state,
             feeds: BTreeMap::new(),
             sums: UseSums::new(),
+            double_grants: DoubleGrantDetector::default(),
             verdicts: BTreeMap::new(),
             started_ms: now_ms,
             last_advance: now,
@@ -327,18 +332,83 @@ impl HistoryRecorder {
                 self.state.mark_unseen_calls(&feed.site, expired_at_ms);
             }
             Activity::Duplicated { checkout, at: other } => {
-                let is_alive = expired_at_ms > self.state.health.as_of_s * 1_000;
-                if let Some(other) = self.feeds.get_mut(&other).filter(|_| is_alive) {
-                    other.add_stale_copy(checkout, node, at_ms);
-                    set_summed(&mut self.sums, other, false);
+                self.mark_stale_copy(
+                    at_ms,
+                    self.double_grants.id_at(other, checkout),
+                    other,
+                    node,
+                    roster,
+                );
+            }
+            Activity::Granted { first_checkout, ref requests } => {
+                for (index, request) in requests.iter().enumerate() {
+                    let grant = LoggedGrant { at_ms, node, checkout: first_checkout.after(index) };
+                    let both = self.double_grants.add(*request, grant, roster.checkout_hold_ms);
+                    if let Some([earlier, later]) = both {
+                        self.discount_grant(earlier, later.at_ms, later.node, roster);
+                    }
                 }
             }
+            Activity::TakenOver { checkout, from } => {
+                self.on_taken_over(LoggedGrant { at_ms, node, checkout }, from, roster);
+            }
+            Activity::Waiting { request, .. } => self.on_ungranted(at_ms, node, request, roster),
+            Activity::Failed { ref call, .. } if call.failure == CallFailure::Denied => {
+                self.on_ungranted(at_ms, node, call.key, roster);
+            }
             Activity::Uncertain(_)
-            | Activity::Granted(_)
-            | Activity::Waiting { .. }
             | Activity::Failed { .. }
             | Activity::DeniedAgain { .. }
             | Activity::Replacement { .. } => {}
+        }
+    }
+
+    /// An engine that has got the answer to an earlier takeover presents the receipt of that node.
+    fn on_taken_over(&mut self, grant: LoggedGrant, receipt_node: NodeId, roster: &ClusterRoster) {
+        let both = self.double_grants.add(grant.checkout.into(), grant, roster.checkout_hold_ms);
+        if let Some([earlier, later]) = both.filter(|[earlier, _]| earlier.node != receipt_node) {
+            self.discount_grant(earlier, later.at_ms, later.node, roster);
+        }
+    }
+
+    /// A node has seen a request without granting it.
+    fn on_ungranted(&mut self, at_ms: u64, node: NodeId, request: CallKey, roster: &ClusterRoster) {
+        let grant = self.double_grants.unanswered_grant(request, at_ms);
+        if let Some(grant) = grant.filter(|grant| grant.node != node) {
+            self.discount_grant(grant, at_ms, node, roster);
+        }
+    }
+
+    /// Stops counting a grant, because its engine has asked `next_node` afterwards. If the engine uses
+    /// the grant after all, the first renewal corrects that, so the use is not known until then.
+    fn discount_grant(
+        &mut self,
+        grant: LoggedGrant,
+        at_ms: u64,
+        next_node: NodeId,
+        roster: &ClusterRoster,
+    ) {
+        self.mark_stale_copy(at_ms, grant.checkout, grant.node, next_node, roster);
+        if let Some(feed) = self.feeds.get(&grant.node) {
+            let renewed_ms = at_ms + roster.checkout_hold_ms / RENEWALS_PER_TTL;
+            self.state.mark_unseen_calls(&feed.site, renewed_ms);
+        }
+    }
+
+    /// Takes the node `stale_at` out of the sums, until it has stopped counting the checkout.
+    fn mark_stale_copy(
+        &mut self,
+        at_ms: u64,
+        checkout: CheckoutId,
+        stale_at: NodeId,
+        continued_at: NodeId,
+        roster: &ClusterRoster,
+    ) {
+        self.callers.on_stale_copy(at_ms, checkout.into(), stale_at);
+        let is_alive = at_ms + roster.checkout_hold_ms > self.state.health.as_of_s * 1_000;
+        if let Some(feed) = self.feeds.get_mut(&stale_at).filter(|_| is_alive) {
+            feed.add_stale_copy(checkout, continued_at, at_ms);
+            set_summed(&mut self.sums, feed, false);
         }
     }
 
@@ -346,7 +416,7 @@ impl HistoryRecorder {
     fn apply_to_callers(&mut self, at_ms: u64, activity: Activity, is_new: bool) {
         let health = &mut self.state.health;
         match activity {
-            Activity::Granted(requests) => {
+            Activity::Granted { requests, .. } => {
                 health.count_granted(if is_new { requests.len() as u64 } else { 0 });
                 self.callers.on_granted(at_ms, requests);
             }
@@ -354,9 +424,6 @@ impl HistoryRecorder {
                 self.callers.on_waiting(request, at_ms.saturating_add(wait_ms));
             }
             Activity::Replacement { request } => self.callers.on_replacement(at_ms, request),
-            Activity::Duplicated { checkout, at } => {
-                self.callers.on_stale_copy(at_ms, checkout.into(), at);
-            }
             Activity::Failed { call, evidence } if is_new => {
                 let has_service =
                     health.without_service_from_s.is_none_or(|from_s| at_ms / 1_000 < from_s);
@@ -371,6 +438,8 @@ impl HistoryRecorder {
             Activity::Failed { .. }
             | Activity::DeniedAgain { .. }
             | Activity::Uncertain(_)
+            | Activity::TakenOver { .. }
+            | Activity::Duplicated { .. }
             | Activity::InUse { .. }
             | Activity::Standing(_)
             | Activity::CallsDropped => {}

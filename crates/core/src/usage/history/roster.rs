@@ -1,7 +1,7 @@
 //! What the recorder needs from the ledger. Reading the ledger holds a lock, so the caller takes
 //! this copy first.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::id::{Epoch, FeatureId, NodeId, PoolId, SiteName};
 use crate::ledger::Ledger;
@@ -10,8 +10,10 @@ use crate::ledger::Ledger;
 pub struct ClusterRoster {
     pub(super) members: BTreeMap<NodeId, RosterMember>,
     pub(super) features: BTreeMap<PoolId, FeatureId>,
-    /// The most units of each feature that can be in use.
-    pub(super) max_units: BTreeMap<FeatureId, u64>,
+    pub(super) licensed_features: BTreeSet<FeatureId>,
+    /// The most units of each pool that can be in use. It lacks pools that the vendor has reduced
+    /// below what running calls still hold.
+    pub(super) max_units: BTreeMap<PoolId, u64>,
     /// After this time, a checkout that was not renewed has expired everywhere.
     pub(super) checkout_hold_ms: u64,
 }
@@ -30,18 +32,11 @@ impl ClusterRoster {
                 node.lease.as_ref().filter(|lease| lease.live).map(|lease| lease.epoch);
             (id, RosterMember { site: node.site.clone(), live_epoch })
         });
-        let mut max_units: BTreeMap<FeatureId, u64> = BTreeMap::new();
-        for pool in ledger.pools().values() {
-            // If the vendor has reduced a pool, running checkouts may still hold more units than
-            // are entitled. The pool's reserve is then negative by that amount.
-            let overdrawn = pool.reserve.min(0).unsigned_abs();
-            let units = pool.spec.entitled.get().saturating_add(overdrawn);
-            let sum = max_units.entry(pool.spec.feature.clone()).or_default();
-            *sum = sum.saturating_add(units);
-        }
         let pools = ledger.pools().iter();
+        let bounded = pools.clone().filter(|(_, pool)| pool.reserve >= 0);
         Self {
-            max_units,
+            max_units: bounded.map(|(id, pool)| (*id, pool.spec.entitled.get())).collect(),
+            licensed_features: pools.clone().map(|(_, pool)| pool.spec.feature.clone()).collect(),
             members: members.collect(),
             features: pools.map(|(id, pool)| (*id, pool.spec.feature.clone())).collect(),
             checkout_hold_ms: ledger.timings().map_or(0, |timings| timings.unfreeze_after_ms()),

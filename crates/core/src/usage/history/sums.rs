@@ -2,6 +2,7 @@
 //! in the whole cluster. The recorder applies the changes of all nodes in the order of time. So the
 //! largest sum is the true peak, and not the sum of peaks that the nodes had at different times.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{ClusterRoster, HistoryLocation, UseRecord};
@@ -16,6 +17,7 @@ const POOL_PEAKS_WINDOW_MS: u64 = 10_000;
 pub(super) struct UseSums {
     /// Includes pools that the ledger has dropped, whose units may still have to be subtracted.
     features: BTreeMap<PoolId, FeatureId>,
+    pools_by_feature: BTreeMap<FeatureId, Vec<PoolId>>,
     by_feature: BTreeMap<FeatureId, BTreeMap<HistoryLocation, u64>>,
     by_pool: BTreeMap<PoolId, u64>,
     /// Pools that have risen since the peaks were last recorded.
@@ -27,6 +29,7 @@ impl UseSums {
     pub(super) fn new() -> Self {
         Self {
             features: BTreeMap::new(),
+            pools_by_feature: BTreeMap::new(),
             by_feature: BTreeMap::new(),
             by_pool: BTreeMap::new(),
             risen: BTreeSet::new(),
@@ -36,7 +39,10 @@ impl UseSums {
 
     pub(super) fn learn_pools(&mut self, roster: &ClusterRoster) {
         for (pool, feature) in &roster.features {
-            self.features.entry(*pool).or_insert_with(|| feature.clone());
+            if let Entry::Vacant(unknown) = self.features.entry(*pool) {
+                unknown.insert(feature.clone());
+                self.pools_by_feature.entry(feature.clone()).or_default().push(*pool);
+            }
         }
     }
 
@@ -60,11 +66,17 @@ impl UseSums {
         roster: &ClusterRoster,
         record: &mut UseRecord,
     ) {
+        // The clocks of two nodes are aligned only within a round trip, so a unit that has just
+        // changed nodes may be in the sums twice.
+        let capped_units = |pool: &PoolId| {
+            let units = self.by_pool.get(pool).copied().unwrap_or(0);
+            roster.max_units.get(pool).map_or(units, |max_units| units.min(*max_units))
+        };
         for pool in std::mem::take(&mut self.risen) {
-            self.pool_peaks.record(Moment(at_ms), pool, self.by_pool[&pool]);
+            self.pool_peaks.record(Moment(at_ms), pool, capped_units(&pool));
             let feature = &self.features[&pool];
-            // The clocks of two nodes are aligned only within a round trip.
-            let max_units = roster.max_units.get(feature).copied().unwrap_or(u64::MAX);
+            let pools = self.pools_by_feature[feature].iter();
+            let max_units = pools.map(capped_units).fold(0, u64::saturating_add);
             for (location, units) in
                 self.by_feature[feature].iter().filter(|(_, units)| **units > 0)
             {
@@ -94,5 +106,29 @@ impl UseSums {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_set_on_standby_gives_a_peak_no_room_above_the_units_in_force() {
+        let feature: FeatureId = "cpa".parse().unwrap();
+        let [production, standby] = [PoolId(1), PoolId(2)];
+        let roster = ClusterRoster {
+            features: [(production, feature.clone()), (standby, feature.clone())].into(),
+            max_units: [(production, 10), (standby, 5)].into(),
+            ..ClusterRoster::default()
+        };
+        let mut sums = UseSums::new();
+        sums.learn_pools(&roster);
+        sums.change(&"east".parse().unwrap(), production, 0, 10);
+        sums.change(&"west".parse().unwrap(), production, 0, 1);
+        let mut record = UseRecord::default();
+        sums.record_peaks(0, &roster, &mut record);
+        assert_eq!(record.used[&feature][&None].peak, 10);
+        assert_eq!(sums.pool_peaks.by_pool()[&production], 10);
     }
 }

@@ -87,8 +87,9 @@ pub async fn list_cluster_audit(
 ) -> v1::ListAuditResponse {
     // A member has more of its own entries than others have copies of, so each one is asked. The
     // pull adds what only that member has of former members.
-    let ask = async |node| join(context.fetch_audit(node, request), pull(context, node)).await.0;
-    let responses = context.fan_out(|node| ask(node)).await;
+    let ask =
+        |node| async move { join(context.fetch_audit(node, request), pull(context, node)).await.0 };
+    let responses = context.fan_out(ask).await;
     let unreachable = responses.iter().filter(|(_, entries)| entries.is_none());
     let silent_nodes = unreachable.map(|(node, _)| node.0).collect();
     let mut entries: Vec<_> = responses.into_values().flatten().flatten().collect();
@@ -102,12 +103,12 @@ pub async fn list_cluster_audit(
 /// Copies all entries that `leaving` has to the other members. If it is down, they keep what it has
 /// pushed to them. Returns whether a remaining member is known to have what this node has.
 pub(crate) async fn hand_over_audit(context: &NodeContext, leaving: NodeId) -> bool {
-    let sync_briefly = async |node| timeout(HAND_OVER_TIMEOUT, sync(context, node)).await;
+    let sync_briefly = |node| timeout(HAND_OVER_TIMEOUT, sync(context, node));
     if leaving != context.node {
         let _ = sync_briefly(leaving).await;
     }
     let remaining = other_members(context).into_iter().filter(|node| *node != leaving);
-    let results = join_all(remaining.map(|node| sync_briefly(node))).await;
+    let results = join_all(remaining.map(sync_briefly)).await;
     leaving != context.node || results.contains(&Ok(SyncResult::Equal))
 }
 

@@ -173,7 +173,7 @@ impl HistoryArchive {
     }
 
     pub(crate) fn set_open_minute(&self, minute: &MinuteRecord) -> Result<(), StorageError> {
-        let bytes = encode(minute).map(Vec::from).unwrap_or_default();
+        let bytes = encode(&minute.clone().without_clients()).map(Vec::from).unwrap_or_default();
         self.store.put_batch(&[(OPEN_MINUTE_KEY.to_vec(), bytes)])
     }
 

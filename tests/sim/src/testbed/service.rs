@@ -1,0 +1,196 @@
+//! Stands in for a node's gRPC service: it passes the items of a batched RPC to the node's grantor,
+//! collects their answers, and sends the response.
+
+use std::net::{IpAddr, Ipv6Addr};
+
+use leasehold_client::machine::{
+    FailureReport, NodeIndex, OutgoingRpc, RpcAnswers, RpcFailure, RpcId, RpcItems,
+};
+use leasehold_core::grantor::message::{EngineUsage, GrantorResponse, ResponseTicket};
+use leasehold_core::grantor::{Bearer, EngineKey, EngineSlot, Grantor};
+use leasehold_core::id::ClientId;
+use leasehold_core::time::{Moment, Now};
+
+use super::nodes::{NodeProcess, TicketOwner};
+use super::wire::{self, CLIENT};
+use super::{MESSAGE_MS, Testbed, TestbedEvent};
+use crate::event::EngineIndex;
+
+/// The result of a request that an engine has sent.
+#[derive(Debug)]
+pub(crate) struct CompletedRpc {
+    pub(crate) id: RpcId,
+    pub(crate) result: Result<RpcAnswers, RpcFailure>,
+}
+
+/// Collects the answers to the items of one RPC. They are sent back together.
+#[derive(Debug)]
+pub(super) struct PartialResponse {
+    process: NodeProcess,
+    encode: EncodeAnswers,
+    tickets: Vec<ResponseTicket>,
+    answers: Vec<Option<GrantorResponse>>,
+    remaining: usize,
+}
+
+type EncodeAnswers = fn(Vec<GrantorResponse>, Moment) -> RpcAnswers;
+
+/// All engines are in one IPv6 network, so the nodes' limits take them for one client.
+pub(crate) fn engine_address(engine: EngineIndex) -> IpAddr {
+    Ipv6Addr::from((0x2001_0db8 << 96) + engine as u128 + 1).into()
+}
+
+impl<Timer> Testbed<Timer> {
+    pub(crate) fn send_rpc(&mut self, engine: EngineIndex, rpc: OutgoingRpc) {
+        self.awaited_rpcs.insert((engine, rpc.id));
+        let timeout = RpcFailure { was_not_done: false, detail: "no answer in time".to_owned() };
+        self.complete_rpc(rpc.deadline_ms, engine, rpc.id, Err(timeout));
+        let is_lost_renewal =
+            self.engine_without_renewals == Some(engine) && matches!(rpc.items, RpcItems::Renew(_));
+        if !is_lost_renewal && !self.cut_links.contains(&(engine, rpc.node)) {
+            self.schedule(MESSAGE_MS, TestbedEvent::FromEngine(engine, rpc));
+        }
+    }
+
+    pub(crate) fn abort_rpc(&mut self, engine: EngineIndex, id: RpcId) {
+        let aborted = RpcFailure { was_not_done: false, detail: "aborted".to_owned() };
+        self.complete_rpc(MESSAGE_MS, engine, id, Err(aborted));
+    }
+
+    /// Returns whether the node has got the report.
+    pub(crate) fn report_failures(
+        &mut self,
+        engine: EngineIndex,
+        node: NodeIndex,
+        report: &FailureReport,
+    ) -> bool {
+        let record = |grantor: &mut Grantor, now| {
+            let slot = register(grantor, now, engine);
+            for failure in &report.failures {
+                grantor.record_failure(now, slot, wire::decode_failure(failure));
+            }
+        };
+        !self.cut_links.contains(&(engine, node))
+            && self.with_grantor(self.current_process(node), record).is_some()
+    }
+
+    pub(super) fn on_engine_rpc(&mut self, engine: EngineIndex, rpc: OutgoingRpc) {
+        let OutgoingRpc { id, node, items, .. } = rpc;
+        let Some(grantor) = &self.nodes[node].grantor else {
+            // A machine that is on refuses the connection. If it is off, the RPC times out.
+            if !self.nodes[node].is_powered_off {
+                let detail = "connection refused".to_owned();
+                let refused = RpcFailure { was_not_done: true, detail };
+                self.complete_rpc(MESSAGE_MS, engine, id, Err(refused));
+            }
+            return;
+        };
+        let (encode, count): (EncodeAnswers, _) = match &items {
+            RpcItems::Checkout(items) => (wire::encode_checkouts, items.len()),
+            RpcItems::Renew(items) => (wire::encode_renewals, items.len()),
+            RpcItems::Checkin(items) => (wire::encode_checkins, items.len()),
+            RpcItems::Health => {
+                let health =
+                    RpcAnswers::Health { is_serving: grantor.would_grant(self.node_now(node)) };
+                return self.respond(node, engine, id, health);
+            }
+            // These engines report no work.
+            RpcItems::Report { .. } => return,
+        };
+        let process = self.current_process(node);
+        let tickets: Vec<ResponseTicket> = (0..count)
+            .map(|item| self.new_ticket(node, TicketOwner::Engine { engine, rpc: id, item }))
+            .collect();
+        let answers = vec![None; count];
+        let response = PartialResponse {
+            process,
+            encode,
+            tickets: tickets.clone(),
+            answers,
+            remaining: count,
+        };
+        self.partial_responses.insert((engine, id), response);
+        self.with_grantor(process, |grantor, now| deliver(grantor, now, engine, &items, tickets));
+    }
+
+    /// Takes the checkouts of an RPC out of the node's queue, because the engine has stopped waiting.
+    pub(super) fn cancel_at_node(&mut self, engine: EngineIndex, id: RpcId) {
+        let Some(response) = self.partial_responses.get(&(engine, id)) else { return };
+        let tickets = response.tickets.clone();
+        self.with_grantor(response.process, |grantor, now| {
+            grantor.remove_disconnected_waiters(now, |ticket| tickets.contains(&ticket));
+        });
+    }
+
+    /// Stores a grantor's answer to one item. When all items have an answer, the response goes to
+    /// the engine.
+    pub(super) fn answer_engine(
+        &mut self,
+        engine: EngineIndex,
+        id: RpcId,
+        item: usize,
+        answer: GrantorResponse,
+    ) {
+        let Some(response) = self.partial_responses.get_mut(&(engine, id)) else { return };
+        response.answers[item] = Some(answer);
+        response.remaining -= 1;
+        if response.remaining > 0 {
+            return;
+        }
+        let Some(response) = self.partial_responses.remove(&(engine, id)) else { return };
+        let now = self.node_now(response.process.node).steady;
+        let answers = (response.encode)(response.answers.into_iter().flatten().collect(), now);
+        self.respond(response.process.node, engine, id, answers);
+    }
+
+    fn respond(&mut self, node: NodeIndex, engine: EngineIndex, id: RpcId, answers: RpcAnswers) {
+        if self.mute_node != Some(node) {
+            self.complete_rpc(MESSAGE_MS, engine, id, Ok(answers));
+        }
+    }
+
+    fn complete_rpc(
+        &mut self,
+        after_ms: u64,
+        engine: EngineIndex,
+        id: RpcId,
+        result: Result<RpcAnswers, RpcFailure>,
+    ) {
+        self.schedule(after_ms, TestbedEvent::ToEngine(engine, CompletedRpc { id, result }));
+    }
+}
+
+/// Passes the items of an RPC to a grantor, each with a ticket of its own.
+fn deliver(
+    grantor: &mut Grantor,
+    now: Now,
+    engine: EngineIndex,
+    items: &RpcItems,
+    tickets: Vec<ResponseTicket>,
+) {
+    let bearer = Bearer { client: ClientId::ANYONE, engine: register(grantor, now, engine) };
+    let no_usage = EngineUsage::default();
+    match items {
+        RpcItems::Health | RpcItems::Report { .. } => {}
+        RpcItems::Checkout(items) => {
+            for (item, ticket) in items.iter().zip(tickets) {
+                grantor.handle_checkout(now, wire::decode_item(item, bearer.engine), ticket);
+            }
+        }
+        RpcItems::Renew(items) => {
+            for (item, ticket) in items.iter().zip(tickets) {
+                grantor.handle_renew(now, bearer, &item.receipt, item.age_ms, &no_usage, ticket);
+            }
+        }
+        RpcItems::Checkin(items) => {
+            for (item, ticket) in items.iter().zip(tickets) {
+                grantor.handle_checkin(now, bearer.client, &item.receipt, &no_usage, ticket);
+            }
+        }
+    }
+}
+
+fn register(grantor: &mut Grantor, now: Now, engine: EngineIndex) -> EngineSlot {
+    let key = EngineKey { client: CLIENT, address: engine_address(engine), instance: None };
+    grantor.register_engine(now.steady, key, None, "")
+}

@@ -1,0 +1,96 @@
+//! What an engine needs from its license client, and the SDK's [`ClientMachine`] as one.
+
+use leasehold_client::machine::{CheckoutKey, CheckoutTerms, ClientMachine, ClientNotice, Router};
+
+use super::world::WitnessCluster;
+use crate::event::EngineIndex;
+use crate::testbed::{CompletedRpc, NODES, SDK_TIMEOUTS};
+
+/// The pause after a report of failures, as in the SDK's task.
+const REPORT_INTERVAL_MS: u64 = 500;
+
+pub(super) trait LicenseClient {
+    fn begin_call(&mut self, now_ms: u64, terms: CheckoutTerms) -> CheckoutKey;
+    fn end_call(&mut self, now_ms: u64, key: CheckoutKey);
+    fn on_rpc_completed(&mut self, now_ms: u64, rpc: CompletedRpc);
+    /// Sends what is due, and returns what has happened to calls.
+    fn poll(&mut self, cluster: &mut WitnessCluster) -> Vec<(CheckoutKey, CallNews)>;
+    fn next_wake(&self) -> Option<u64>;
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum CallNews {
+    Licensed,
+    WentWithout,
+    LostLicense,
+    /// The call has ended, and a node has confirmed that, or the client has given up.
+    CheckedIn,
+}
+
+pub(super) struct SdkClient {
+    engine: EngineIndex,
+    machine: ClientMachine,
+    next_report_ms: u64,
+    failed_reports: usize,
+}
+
+impl SdkClient {
+    pub(super) fn new(engine: EngineIndex, first_request_id: u128) -> Self {
+        let is_near: Vec<bool> = (0..NODES).map(|node| node == engine % NODES).collect();
+        let router = Router::new(&is_near, SDK_TIMEOUTS.call_ms, engine as u64);
+        let machine = ClientMachine::new(SDK_TIMEOUTS, router, first_request_id);
+        Self { engine, machine, next_report_ms: 0, failed_reports: 0 }
+    }
+
+    fn report_failures(&mut self, cluster: &mut WitnessCluster) {
+        let Some(report) = self.machine.failure_report(cluster.now_ms) else { return };
+        self.next_report_ms = cluster.now_ms + REPORT_INTERVAL_MS;
+        let node = (report.node + self.failed_reports) % NODES;
+        if cluster.report_failures(self.engine, node, &report) {
+            self.machine.on_failures_reported(&report);
+            self.failed_reports = 0;
+        } else {
+            self.next_report_ms += SDK_TIMEOUTS.call_ms;
+            self.failed_reports += 1;
+        }
+    }
+}
+
+impl LicenseClient for SdkClient {
+    fn begin_call(&mut self, now_ms: u64, terms: CheckoutTerms) -> CheckoutKey {
+        self.machine.checkout(now_ms, terms).expect("only some hundred callers wait")
+    }
+
+    fn end_call(&mut self, now_ms: u64, key: CheckoutKey) {
+        self.machine.depart(now_ms, key);
+    }
+
+    fn on_rpc_completed(&mut self, now_ms: u64, rpc: CompletedRpc) {
+        self.machine.on_call_ended(now_ms, rpc.id, rpc.result);
+    }
+
+    fn poll(&mut self, cluster: &mut WitnessCluster) -> Vec<(CheckoutKey, CallNews)> {
+        self.machine.tick(cluster.now_ms);
+        self.machine.take_calls().into_iter().for_each(|rpc| cluster.send_rpc(self.engine, rpc));
+        self.machine.take_calls_to_abort().for_each(|id| cluster.abort_rpc(self.engine, id));
+        if self.next_report_ms <= cluster.now_ms {
+            self.report_failures(cluster);
+        }
+        let news = self.machine.take_notices().into_iter().filter_map(|notice| match notice {
+            ClientNotice::Granted { key, .. } => Some((key, CallNews::Licensed)),
+            ClientNotice::Refused { key, .. } => Some((key, CallNews::WentWithout)),
+            ClientNotice::Lapsed { key, denied: None, .. } => Some((key, CallNews::LostLicense)),
+            ClientNotice::CheckedIn { key, .. } => Some((key, CallNews::CheckedIn)),
+            ClientNotice::Extended { .. }
+            | ClientNotice::Lapsed { .. }
+            | ClientNotice::Ended { .. }
+            | ClientNotice::Uncounted { .. } => None,
+        });
+        news.collect()
+    }
+
+    fn next_wake(&self) -> Option<u64> {
+        let report_ms = self.machine.has_failures().then_some(self.next_report_ms);
+        self.machine.next_wake().into_iter().chain(report_ms).min()
+    }
+}

@@ -1,0 +1,66 @@
+//! An independent witness for the numbers that operators see. Engines note what happened to each
+//! caller, and a judge compares that with the history, the denials and the holders that the cluster
+//! reports. Half of the engines run the SDK, and the others ask node after node.
+//!
+//! A run has several *scenes* of four minutes. Each has one disturbance, and then time to settle.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `scenes` | the licenses and the disturbances that follow from a seed |
+//! | `world` | the loop, and the callers |
+//! | `client`, `plain_client` | the two kinds of engines |
+//! | `testimony` | what the engines saw |
+//! | `reports` | what the cluster says, from the real recorder |
+//! | `judge` | the comparison |
+
+mod client;
+mod judge;
+mod plain_client;
+mod reports;
+mod scenes;
+mod testimony;
+mod world;
+
+use std::ops::Range;
+
+pub use scenes::SCENE_KINDS;
+use world::WitnessWorld;
+
+use crate::runner::{SeedProgressFn, SeedReport, SeedsSummary, run_each};
+
+/// A wrong way to count, which the judge must notice. It changes what the nodes report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CountingMutation {
+    /// Units that a node only holds back for safety count as in use.
+    HeldBackUnitsInUse,
+    /// The cluster's peak is the sum of the peaks that the nodes had between two polls.
+    PeaksOfNodesAdded,
+    /// A request that two nodes have granted is in use at both.
+    DoubleGrantsCountedTwice,
+    /// Each node counts the callers that it has denied.
+    CallersCountedAtEachNode,
+    /// A count is called exact although nodes were down.
+    GapsCalledExact,
+    /// No count is ever called exact.
+    NothingCalledExact,
+    OutagesNotRecorded,
+    LostCallsNotCounted,
+    /// All engines of a client are listed under one address.
+    EnginesMerged,
+}
+
+/// Runs one seed.
+#[must_use]
+pub fn run(seed: u64, mutation: Option<CountingMutation>) -> SeedReport {
+    let (violation, event_counts) = WitnessWorld::new(seed, mutation).run();
+    let violation = violation.map(|description| {
+        format!("{description} (`leasehold-sim --witness {seed}..{}`)", seed + 1)
+    });
+    SeedReport { seed, violation, event_counts, ..SeedReport::default() }
+}
+
+/// Runs a range of seeds on all cores.
+#[must_use]
+pub fn run_many(seeds: Range<u64>, on_progress: SeedProgressFn<'_>) -> SeedsSummary {
+    run_each(seeds, |seed| run(seed, None), on_progress)
+}

@@ -1,0 +1,37 @@
+//! Short runs of the witness simulation, which compares the cluster's numbers with what engines saw.
+//! See `leasehold_sim::witness`.
+
+use leasehold_sim::witness::{CountingMutation, SCENE_KINDS, run, run_many};
+
+#[test]
+fn each_number_agrees_with_what_engines_saw_or_is_marked_as_unknown() {
+    let summary = run_many(0..2 * SCENE_KINDS, &|_, _| {});
+    let failures: Vec<_> =
+        summary.failures.into_iter().filter_map(|report| report.violation).collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    for kind in ["callers who went without, exact: true", "lost calls, exact: true", "outages"] {
+        assert!(summary.event_counts.get(kind) > 0, "`{kind}` did not occur");
+    }
+}
+
+#[test]
+fn the_judge_notices_each_wrong_way_to_count() {
+    for (mutation, finding) in [
+        (CountingMutation::HeldBackUnitsInUse, "peak"),
+        (CountingMutation::PeaksOfNodesAdded, "peak"),
+        (CountingMutation::DoubleGrantsCountedTwice, "peak"),
+        (CountingMutation::CallersCountedAtEachNode, "callers who went without"),
+        (CountingMutation::GapsCalledExact, "callers who went without"),
+        (CountingMutation::NothingCalledExact, "marked as unknown"),
+        (CountingMutation::OutagesNotRecorded, "outage"),
+        (CountingMutation::LostCallsNotCounted, "lost calls"),
+        (CountingMutation::EnginesMerged, "holdings"),
+    ] {
+        let mut violations =
+            (0..2 * SCENE_KINDS).filter_map(|seed| run(seed, Some(mutation)).violation);
+        assert!(
+            violations.any(|violation| violation.starts_with(finding)),
+            "{mutation:?} survived"
+        );
+    }
+}
