@@ -21,3 +21,26 @@ tests:
         eval_time: 25h
         exp_samples:
           - { labels: 'ALERTS{alertname="LeaseholdOverrideForgotten",alertstate="firing",severity="warning",job="leasehold"}', value: 1 }
+
+  - name: LeaseholdCheckoutTooOld names the machine, and resolves with the check-in
+    interval: 5m
+    input_series:
+      - { series: 'leasehold_checkout_oldest_age_seconds{job="leasehold",instance="west",feature="cpa",client="ivr",address="2001:db8::7"}', values: '0+300x60 stale' }
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 4h
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 5h5m
+        exp_samples: []
+    alert_rule_test:
+      - eval_time: 5h
+        alertname: LeaseholdCheckoutTooOld
+        exp_alerts:
+          - exp_labels: { severity: warning, job: leasehold, instance: west, feature: cpa, client: ivr, address: "2001:db8::7" }
+            exp_annotations:
+              runbook: docs/troubleshooting.md#leaseholdcheckouttooold
+              summary: "Client ivr at 2001:db8::7 has held cpa for 5h 0m 0s"
+              description: >-
+                The engine may hang, or may have missed a check-in. The age counts from the call's arrival at
+                west. `leasehold who cpa --by engine --oldest` lists the engines.

@@ -344,8 +344,8 @@ tests:
               runbook: docs/troubleshooting.md#leaseholdpoolexhausted
               summary: All units of cpa are in use, and engines are denied
               description: >-
-                About 30 requests in 5 minutes. `leasehold status` shows
-                where the units are. The vendor sells more.
+                About 30 requests in 5 minutes, including retries. `leasehold status` shows
+                where the units are, and how many callers went without. The vendor sells more.
 
   - name: LeaseholdDenied, cut off
     interval: 10s
@@ -622,3 +622,86 @@ tests:
         eval_time: 10m
         exp_samples:
           - { labels: 'ALERTS{alertname="LeaseholdEnginesElsewhere",alertstate="firing",severity="warning",job="leasehold",member_site="east"}', value: 1 }
+
+  # ---- Callers -----------------------------------------------------------------------------------
+  - name: LeaseholdCallersWentWithout, once for the cluster, with its causes
+    interval: 1m
+    input_series:
+      - { series: 'leasehold_callers_went_without_total{job="leasehold",instance="east",reason="not_entitled"}', values: '0x9 7x20' }
+      - { series: 'leasehold_callers_went_without_total{job="leasehold",instance="east",reason="unreachable"}', values: '0x9 2x20' }
+      - { series: 'leasehold_callers_harmed{job="leasehold",instance="east",outcome="went_without",reason="not_entitled",feature="cpa",client="ivr \"7\" {{ $value }}"}', values: '_x10 7x10 stale' }
+      - { series: 'leasehold_callers_harmed{job="leasehold",instance="east",outcome="went_without",reason="unreachable"}', values: '_x10 2x10 stale' }
+      - { series: 'leasehold_callers_went_without_total{job="leasehold",instance="west",reason="not_entitled"}', values: '0x9 7x20' }
+      - { series: 'leasehold_callers_went_without_total{job="leasehold",instance="west",reason="unreachable"}', values: '0x9 2x20' }
+      - { series: 'leasehold_callers_harmed{job="leasehold",instance="west",outcome="went_without",reason="not_entitled",feature="cpa",client="ivr \"7\" {{ $value }}"}', values: '_x10 7x10 stale' }
+      - { series: 'leasehold_callers_harmed{job="leasehold",instance="west",outcome="went_without",reason="unreachable"}', values: '_x10 2x10 stale' }
+      # Another cluster's callers are in no text of this one.
+      - { series: 'leasehold_callers_harmed{job="leasehold-test",instance="other",outcome="went_without",reason="quota"}', values: '50x30' }
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 9m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 10m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="LeaseholdCallersWentWithout",alertstate="firing",severity="critical",job="leasehold"}', value: 1 }
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 16m
+        exp_samples: []
+    alert_rule_test:
+      - eval_time: 11m
+        alertname: LeaseholdCallersWentWithout
+        exp_alerts:
+          - exp_labels: { severity: critical, job: leasehold }
+            exp_annotations:
+              runbook: docs/troubleshooting.md#leaseholdcallerswentwithout
+              summary: "Callers got no license: 9 in the last 10 minutes"
+              description: >-
+                not_entitled: 7 of cpa at client ivr "7" {{ $value }}. unreachable: 2. `leasehold denials` lists them.
+
+  - name: LeaseholdCallsLostLicenses for a reason that had no counter, but not for old totals after a restart
+    interval: 1m
+    input_series:
+      - { series: 'leasehold_calls_lost_license_total{job="leasehold",instance="east",reason="expired"}', values: '_x2 40x28' }
+      - { series: 'leasehold_calls_lost_license_total{job="leasehold",instance="east",reason="quarantined"}', values: '_x10 1558x20' }
+      - { series: 'leasehold_callers_harmed{job="leasehold",instance="east",outcome="lost_license",reason="quarantined",feature="cpa",client="ivr-4"}', values: '_x10 1558x10 stale' }
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 3m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 10m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="LeaseholdCallsLostLicenses",alertstate="firing",severity="critical",job="leasehold"}', value: 1 }
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 16m
+        exp_samples: []
+    alert_rule_test:
+      - eval_time: 11m
+        alertname: LeaseholdCallsLostLicenses
+        exp_alerts:
+          - exp_labels: { severity: critical, job: leasehold }
+            exp_annotations:
+              runbook: docs/troubleshooting.md#leaseholdcallslostlicenses
+              summary: "Running calls lost their license: 1558 in the last 10 minutes"
+              description: >-
+                quarantined: 1558 of cpa at client ivr-4. `leasehold denials` lists them.
+
+  - name: LeaseholdOutageUnacknowledged until the acknowledgment, which an isolated node misses
+    interval: 1m
+    input_series:
+      - { series: 'leasehold_outages_unacknowledged_seconds{job="leasehold",instance="east"}', values: '0x1 62x7 0x5' }
+      - { series: 'leasehold_outages_unacknowledged_seconds{job="leasehold",instance="west"}', values: '0x1 62x13' }
+      - { series: 'leasehold_server_has_leader{job="leasehold",instance="east"}', values: '1x15' }
+      - { series: 'leasehold_server_has_leader{job="leasehold",instance="west"}', values: '1x9 0x5' }
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 1m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 9m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="LeaseholdOutageUnacknowledged",alertstate="firing",severity="warning",job="leasehold"}', value: 1 }
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 10m30s
+        exp_samples: []

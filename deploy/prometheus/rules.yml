@@ -42,6 +42,72 @@ groups:
           ) == 0
           unless on (job, member_site) member_site:leasehold_site_drained:leader
 
+  # These alerts say what happened to callers, whatever the cause. The other groups name causes.
+  # All nodes have the leader's counts for the whole cluster, so the rules take a maximum, never a sum.
+  - name: leasehold-callers
+    rules:
+      - alert: LeaseholdCallersWentWithout
+        # It resolves 5 minutes after the last such caller. To tolerate some, add `> 10` to the first line.
+        expr: >-
+          max by (job) (sum by (job, instance) (leasehold_callers_harmed{outcome="went_without"}))
+          and on (job) (
+            increase(leasehold_callers_went_without_total[5m]) > 0
+            or (leasehold_callers_went_without_total unless leasehold_callers_went_without_total offset 5m) > 0
+          )
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/troubleshooting.md#leaseholdcallerswentwithout
+          summary: 'Callers got no license: {{ $value | printf "%.0f" }} in the last 10 minutes'
+          description: >-
+            {{ range printf "sort_desc(topk(3, max by (reason, feature, client)
+            (leasehold_callers_harmed{job=%q,outcome='went_without'})))" $labels.job | query -}}
+            {{ .Labels.reason }}: {{ printf "%.0f" .Value }}
+            {{- with .Labels.feature }} of {{ . }}{{ end }}{{ with .Labels.client }} at client {{ . }}{{ end }}.
+            {{ end }}`leasehold denials` lists them.
+      - alert: LeaseholdCallsLostLicenses
+        # The calls of an engine that has crashed count, too, with the reason `expired`.
+        expr: >-
+          max by (job) (sum by (job, instance) (leasehold_callers_harmed{outcome="lost_license"}))
+          and on (job) (
+            increase(leasehold_calls_lost_license_total[5m]) > 0
+            or (leasehold_calls_lost_license_total unless leasehold_calls_lost_license_total offset 5m) > 0
+          )
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/troubleshooting.md#leaseholdcallslostlicenses
+          summary: 'Running calls lost their license: {{ $value | printf "%.0f" }} in the last 10 minutes'
+          description: >-
+            {{ range printf "sort_desc(topk(3, max by (reason, feature, client)
+            (leasehold_callers_harmed{job=%q,outcome='lost_license'})))" $labels.job | query -}}
+            {{ .Labels.reason }}: {{ printf "%.0f" .Value }}
+            {{- with .Labels.feature }} of {{ . }}{{ end }}{{ with .Labels.client }} at client {{ . }}{{ end }}.
+            {{ end }}`leasehold denials` lists them.
+      - alert: LeaseholdOutageUnacknowledged
+        # A node without a leader does not learn of the acknowledgment.
+        expr: >-
+          max by (job) (
+            leasehold_outages_unacknowledged_seconds and on (job, instance) leasehold_server_has_leader == 1
+          ) > 0
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/troubleshooting.md#leaseholdoutageunacknowledged
+          summary: "No node could grant a license for {{ $value | humanizeDuration }}"
+          description: >-
+            `leasehold outage list` shows when. This alert lasts until an operator has acknowledged each outage.
+      - alert: LeaseholdCheckoutTooOld
+        # Four hours are longer than almost any phone call or conference, and a leak still shows within a working
+        # day. If a client holds licenses for longer on purpose, exclude it with a matcher on `client`.
+        expr: leasehold_checkout_oldest_age_seconds > 4 * 3600
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/troubleshooting.md#leaseholdcheckouttooold
+          summary: >-
+            Client {{ or $labels.client "unknown" }} at {{ or $labels.address "an unknown address" }} has held
+            {{ $labels.feature }} for {{ $value | humanizeDuration }}
+          description: >-
+            The engine may hang, or may have missed a check-in. The age counts from the call's arrival at
+            {{ $labels.instance }}. `leasehold who {{ $labels.feature }} --by engine --oldest` lists the engines.
+
   - name: leasehold-nodes
     rules:
       - alert: LeaseholdNodeDown
@@ -317,8 +383,8 @@ groups:
           runbook: docs/troubleshooting.md#leaseholdpoolexhausted
           summary: "All units of {{ $labels.feature }} are in use, and engines are denied"
           description: >-
-            About {{ $value | printf "%.0f" }} requests in 5 minutes. `leasehold status` shows
-            where the units are. The vendor sells more.
+            About {{ $value | printf "%.0f" }} requests in 5 minutes, including retries. `leasehold status` shows
+            where the units are, and how many callers went without. The vendor sells more.
       - alert: LeaseholdDenied
         expr: >-
           sum by (job, reason) (increase(leasehold_denials_total{
@@ -328,8 +394,10 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook: docs/troubleshooting.md#leaseholddenied
-          summary: "Engines are denied: {{ $labels.reason }}"
-          description: The page of the runbook says what to do about each reason.
+          summary: "Nodes deny requests: {{ $labels.reason }}"
+          description: >-
+            The runbook says what to do about each reason. A retry or another node may still serve the callers.
+            If not, LeaseholdCallersWentWithout fires, too.
       - alert: LeaseholdUnitsFrozen
         # Units of a dead node are released within a checkout's lifetime, 30 s.
         expr: >-

@@ -46,7 +46,7 @@ public final class LeaseholdClient implements AutoCloseable {
     private final ScheduledExecutorService tasks = Executors.newScheduledThreadPool(2);
     private volatile boolean isClosing;
 
-    private final ByteString engineInstance = randomId();    // names this process in its reports
+    private final ByteString engineInstance = randomId();    // names this process for the nodes
     private final Queue<ReportItem> unreported = new ConcurrentLinkedQueue<>();
     private ReportRequest report;                            // null if all reports were answered
     private long reportNumber;
@@ -178,6 +178,7 @@ public final class LeaseholdClient implements AutoCloseable {
 
     private void checkout(Node node, List<License> batch) {
         CheckoutRequest.Builder request = CheckoutRequest.newBuilder();
+        request.setEngineInstance(engineInstance);
         for (License license : batch) {
             // A repeated request has the same id, so that a node does not grant the units twice.
             CheckoutItem.Builder item = request.addItemsBuilder().setRequestId(license.requestId);
@@ -200,6 +201,7 @@ public final class LeaseholdClient implements AutoCloseable {
 
     private void renew(Node node, List<License> batch) {
         RenewRequest.Builder request = RenewRequest.newBuilder();
+        request.setEngineInstance(engineInstance);
         long sentAt = now();
         for (License license : batch)
             request.addItemsBuilder().setReceipt(license.receipt).setAgeMs(sentAt - license.sentAt);

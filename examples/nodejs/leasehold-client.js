@@ -55,7 +55,7 @@ const now = () => Math.round(os.uptime() * 1000);
 
 class LeaseholdClient {
   /** @type {Set<License>} */ #licenses = new Set(); // until their work is reported
-  #engineInstance = randomBytes(16); // names this process in its reports
+  #engineInstance = randomBytes(16); // names this process for the nodes
   #reports = 0;
   #reporting = Promise.resolve();
 
@@ -101,7 +101,8 @@ class LeaseholdClient {
     let problem = 'no node answers';
     await this.#askAll(giveUpAt, async (node) => {
       const sent = now();
-      const response = await node.ask('Checkout', { items: [item] });
+      const request = { items: [item], engineInstance: this.#engineInstance };
+      const response = await node.ask('Checkout', request);
       const { granted, denied } = response?.answers[0] ?? {};
       if (granted) {
         license.receipt = granted.receipt;
@@ -140,7 +141,8 @@ class LeaseholdClient {
       const due = licenses.filter((it) => it.renewAt <= sent && sent < it.until);
       if (due.length === 0) return true;
       const items = due.map((license) => ({ ...license.item(), ageMs: sent - license.sent }));
-      const answers = (await node.ask('Renew', { items }))?.answers ?? [];
+      const request = { items, engineInstance: this.#engineInstance };
+      const answers = (await node.ask('Renew', request))?.answers ?? [];
       due.forEach((license, i) => {
         const { renewed, denied } = answers[i] ?? {};
         if (renewed?.receipt.length > 0) license.receipt = renewed.receipt;

@@ -32,6 +32,7 @@ from leasehold.v1 import licensing_pb2_grpc as rpc
 
 log = logging.getLogger("leasehold")
 
+SDK_VERSION = "python-example-1"  # operators see it in `leasehold who --by engine`
 MAX_ITEMS = 1024  # in one request
 OPTIONS = [
     # Pings find a dead connection before a request needs it.
@@ -118,7 +119,7 @@ class Client:
         self._lock = threading.Lock()  # guards the next two
         self._licenses: set[License] = set()
         self._work: dict[License, v1.ReportItem] = {}  # work that no request contains yet
-        self._engine = os.urandom(16)  # names this process in its reports
+        self._engine = os.urandom(16)  # names this process in all its requests
         self._reports = 0  # how many there have been
         self._open_report: v1.ReportRequest | None = None  # sent, and not answered yet
         self._next_report = now() + 10
@@ -206,7 +207,8 @@ class Client:
         """Sends one request for many licenses. Returns those for which to ask another node."""
         sent = now()
         items = [self._item(kind, it, sent) for it in licenses]
-        response = self._ask(node, kind, getattr(v1, f"{kind}Request")(items=items))
+        sender = {"engine_instance": self._engine, "sdk_version": SDK_VERSION}
+        response = self._ask(node, kind, getattr(v1, f"{kind}Request")(items=items, **sender))
         if response is None:
             return licenses
         answers = zip(licenses, items, response.answers, strict=True)

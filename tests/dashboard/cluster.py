@@ -133,8 +133,9 @@ class Node:
         connection = ["--engines", self.address("engines"), *self.cluster.credentials(holder)]
         return run("leasehold", *arguments, *connection, **options)
 
-    def link(self, holder="admin"):
-        return self.command("dashboard", holder=holder).stdout.strip()
+    def link(self, holder="admin", url=None):
+        through_proxy = ["--url", url] if url else []
+        return self.command("dashboard", *through_proxy, holder=holder).stdout.strip()
 
     def wait_until_live(self):
         def is_live():

@@ -1,4 +1,4 @@
-"""A browser, clusters, and people who have signed in."""
+"""A browser, clusters, and people who have signed in, directly or through nginx."""
 
 import shutil
 import urllib.parse
@@ -6,6 +6,7 @@ import urllib.parse
 import pytest
 from cluster import PATIENCE_S, ROOT, Cluster
 from playwright.sync_api import expect, sync_playwright
+from proxy import Proxy
 
 SCREENSHOTS = ROOT / "target" / "dashboard"
 # Chromium then connects only to what a page names.
@@ -17,10 +18,11 @@ expect.set_options(timeout=PATIENCE_S * 1000)
 class Person:
     """A browser that has signed in at a node. It notes console messages and foreign requests."""
 
-    def __init__(self, browser, node, holder="admin", **options):
+    def __init__(self, browser, node, holder, proxy, **options):
+        self.proxy = proxy
         self.context = browser.new_context(**options)
         self.context.set_default_timeout(PATIENCE_S * 1000)
-        self.link = node.link(holder)
+        self.link = node.link(holder, url=proxy and proxy.url)
         self.origin = self.link.split("/sign-in")[0]
         self.messages, self.foreign = [], []
         self.context.on("console", lambda message: self.messages.append(message.text))
@@ -80,17 +82,28 @@ def browser():
         yield playwright.chromium.launch(executable_path=program, args=QUIET)
 
 
+@pytest.fixture(params=["direct", pytest.param("nginx", marks=pytest.mark.full)])
+def route(request):
+    """How the browser reaches a node. Each test runs both ways, unless it names one."""
+    return request.param
+
+
 @pytest.fixture
-def sign_in(browser):
-    people = []
+def sign_in(browser, route):
+    people, proxies = [], {}
 
     def sign_in(node, holder="admin", **options):
-        people.append(Person(browser, node, holder, **options))
+        if route == "nginx" and node not in proxies:
+            proxies[node] = Proxy(node)
+            proxies[node].start()
+        people.append(Person(browser, node, holder, proxies.get(node), **options))
         return people[-1]
 
     yield sign_in
     for person in people:
         person.context.close()
+    for proxy in proxies.values():
+        proxy.stop()
 
 
 @pytest.fixture

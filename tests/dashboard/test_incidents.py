@@ -33,6 +33,10 @@ def test_a_silent_node_holds_units_until_it_is_fenced_as_powered_off(form_cluste
     person.confirm(f"Fence {dead.name} as powered off", "the rack has no power", typed=dead.name)
     person.go_to("Overview")
     person.sees(f"Node {dead.name} is fenced")
+    person.sees(f"Site {dead.site} has been down")
+    person.sees("Its nodes are fenced")
+    person.sees_no("Start ")
+    person.sees(f"Repair or replace node {dead.id}")
     person.sees(re.compile(r"Units frozen0"))
     cluster.engine(leader, "asr.tier1=90")
     dead.start()
@@ -49,6 +53,7 @@ def test_a_site_is_down_and_its_backup_set_waits_for_an_operator(three_sites, si
     dead.kill()
     person.sees("Calls get licenses at 2 of 3 sites.")
     person.sees(f"Site {dead.site} has been down")
+    person.sees("If one more node fails, the cluster stops granting licenses")
     person.sees("The backup set backup waits for you to activate it.")
     person.screenshot("incident-02-site-down")
     person.follow("Activate backup")
@@ -71,8 +76,8 @@ def test_a_feature_is_exhausted_until_a_backup_set_is_activated(one_node, sign_i
     one_node.engine(node, "asr.tier2=6")
     assert node.as_engine("checkout", "asr.tier2", holder="ivr-2", check=False).returncode == 1
     person = sign_in(node, "operator")
-    person.sees("except for asr.tier2", within="#health")
-    person.sees("6 of 6 are in use. In the last 10 minutes, 1 caller went without asr.tier2.")
+    person.sees("1 caller went without asr.tier2 (client ivr-2)", within="#health.bad")
+    person.sees("No unit of asr.tier2 is free: 6 of 6 are in use.")
     person.screenshot("incident-03-exhausted")
     person.follow("Explain")
     person.sees("At east, the checkout is denied as EXHAUSTED")
@@ -81,7 +86,8 @@ def test_a_feature_is_exhausted_until_a_backup_set_is_activated(one_node, sign_i
     person.go_to("Overview")
     person.follow("Activate backup")
     person.confirm("Activate backup", "a campaign")
-    person.sees("Calls get licenses.", within="#health")
+    person.go_to("Overview")
+    person.sees_no("No unit of asr.tier2 is free")
     one_node.engine(node, "asr.tier2", holder="ivr-2")
 
 
@@ -217,11 +223,14 @@ def test_an_engine_holds_units_that_no_call_uses(one_node, sign_in):
     person = sign_in(node, "viewer")
     person.sees("Check whether an engine holds units for longer than a call lasts")
     person.follow("Who holds asr.tier2")
-    person.sees(re.compile("The oldest checkout belongs to ivr-2.*restart it"))
+    person.sees(re.compile("The oldest checkout belongs to ivr-2 at 127.0.0.1.*restart it"))
     person.screenshot("incident-10-stuck-engine")
     stuck.die()
-    person.sees_no("ivr-2")
-    person.sees_all_well()
+    person.sees_no("ivr-2", within="#who-holds-it")
+    person.go_to("Overview")
+    person.sees_no("No unit of asr.tier2 is free")
+    # The nodes can't tell a leaked checkout from the call of an engine that has crashed.
+    person.sees("1 running call lost its license for asr.tier2 (client ivr-2)")
 
 
 @full

@@ -148,15 +148,34 @@ def test_a_change_can_be_made_by_keyboard_and_without_script(node, sign_in):
         person.sees(f"Done: {change}", within="#done")
 
 
+def test_a_viewer_sees_previews_and_they_leave_no_audit_entry(node, sign_in):
+    def recorded_changes():
+        entries = node.ask("audit", "--limit", 1000)["entries"]
+        return [entry for entry in entries if entry["action"] != "SignIn"]
+
+    last_change = recorded_changes()[-1]
+    person = sign_in(node, "viewer")
+    person.follow("Drain west… (needs the role operator)")
+    person.sees("Votes left", within="#what-it-will-do")
+    person.sees("You may not do this")
+    person.go_to("Vendor")
+    renewal = node.cluster.entitlement(license_sets().replace("units = 40", "units = 30"))
+    person.page.get_by_label("A new entitlement").set_input_files(renewal)
+    person.press("Show what it changes")
+    person.sees("productionunits of tts.emma4030")
+    expect(person.page.get_by_label("Reason")).to_have_count(0)
+    assert recorded_changes()[-1] == last_change
+
+
 def test_a_live_page_keeps_the_focus_and_what_is_typed(node, sign_in):
     person = sign_in(node, "viewer")
     person.open("/engines")
     field = person.page.get_by_label("Client name")
     field.press_sequentially("iv")
     node.as_engine("checkout", "asr.tier1", holder="ivr-2")
-    person.sees("ivr-2")
+    person.sees("ivr-2", within="#table-holders")
     person.page.keyboard.type("r-2\n")
-    person.sees_no("ivr-1")
+    person.sees_no("ivr-1", within="#table-holders")
     expect(field).to_have_value("ivr-2")
 
 

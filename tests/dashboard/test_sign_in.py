@@ -70,6 +70,7 @@ def test_an_administrator_ends_the_session_of_another_person(one_node, sign_in):
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("route", ["direct"])
 def test_a_node_serves_https_or_says_that_it_has_no_dashboard(one_node, sign_in):
     node = one_node.nodes[0]
     node.configure(dashboard=None)

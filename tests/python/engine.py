@@ -129,6 +129,7 @@ def check_reflection(channel):
         "grpc.health.v1.Health",
         "grpc.reflection.v1.ServerReflection",
         "grpc.reflection.v1alpha.ServerReflection",
+        "leasehold.v1.Failures",
         "leasehold.v1.Licensing",
     ]
     check(services == listed, "reflection lists the services of the port", services)

@@ -1,11 +1,25 @@
 // Keeps a page up to date. The node sends the page again each second, over one stream, and this
 // script changes only what differs. So the focus, the selection and typed text stay as they are.
+//
+// A watchdog marks the page as stale. Only news that is certainly from the node resets it, because
+// a proxy may answer in place of a dead node with an error, with a page of its own, or not at all.
 'use strict';
 
-/** A page without news for so long is marked as stale. A node sends something every 2 s. */
-const STALE_MS = 5000;
-/** How often a tab asks that has no stream. */
+/** How often the watchdog runs. */
+const TICK_MS = 250;
+/** A page without news for so long is stale. With one tick, that is within the promised 5 s. */
+const STALE_MS = 4500;
+/** A page this old is stale even if the node is up. Slow pages update every 10 s. */
+const MAX_PAGE_AGE_MS = 30000;
+/** A stream without events for so long is broken or buffered. A node sends one every 2 s. */
+const QUIET_MS = 3000;
+/** How often a tab without a working stream polls, and how often it tries a new stream. */
 const POLL_MS = 2000;
+const REOPEN_MS = 10000;
+/** A node may wait for other nodes, so a page can take several seconds. */
+const POLL_TIMEOUT_MS = 15000;
+/** While a poll is in flight, the tab asks this often whether the node is still up. */
+const PING_MS = 750;
 const SIGNED_OUT = 401;
 
 const live = /** @type {HTMLElement} */ (document.getElementById('live'));
@@ -18,17 +32,40 @@ const policy = Reflect.get(window, 'trustedTypes')?.createPolicy('leasehold', {
 
 /** @type {EventSource | undefined} */
 let stream;
-let updatedAt = new Date();
-let expectedAt = Date.now() + STALE_MS;
+let streamOpenedAt = Date.now();
+let streamHeardAt = Date.now();
+let polledAt = 0;
+let isPolling = false;
+let pingedAt = 0;
+let isPinging = false;
+/** When the node was last known to be up. */
+let heardAt = Date.now();
+/** When the page last changed, and when the tab last became visible. */
+let updatedAt = Date.now();
+let visibleAt = Date.now();
+let isStale = false;
 let isSignedOut = false;
 
-/** @param {string} html */
+/**
+ * The time since `moment`. If the clock was set back, that counts as a long time, too.
+ * @param {number} moment
+ */
+function since(moment) {
+  return Math.abs(Date.now() - moment);
+}
+
+/**
+ * Shows a page, unless it lacks the headline that each live page of a node has.
+ * @param {string} html
+ * @returns {boolean} whether the page is shown
+ */
 function show(html) {
   const page = new DOMParser().parseFromString(policy?.createHTML(html) ?? html, 'text/html');
+  if (!page.getElementById('health')) return false;
   updateChildren(live, page.body);
-  updatedAt = new Date();
-  expectedAt = Date.now() + STALE_MS;
-  markStale();
+  updatedAt = Date.now();
+  isStale = isSignedOut = false;
+  return true;
 }
 
 /**
@@ -76,50 +113,95 @@ function update(shown, wanted) {
   updateChildren(shown, wanted);
 }
 
+/** Once a page is stale, only a new page ends that. A sign of life is not enough. */
 function markStale() {
-  const since = `The numbers below are from ${updatedAt.toISOString().slice(11, 19)} UTC.`;
+  const pageAgeMs = Math.min(since(updatedAt), since(visibleAt));
+  isStale ||= isSignedOut || since(heardAt) > STALE_MS || pageAgeMs > MAX_PAGE_AGE_MS;
   const cause = isSignedOut
     ? 'Your session has ended. Run "leasehold dashboard" to sign in again.'
     : 'This node does not answer. Run "leasehold dashboard" at another node.';
-  const text = isSignedOut || Date.now() > expectedAt ? `${cause} ${since}` : '';
+  const time = document.getElementById('source')?.dataset.time ?? 'an earlier time';
+  const text = isStale ? `${cause} The numbers below are from ${time}.` : '';
   if (stale.textContent !== text) stale.textContent = text;
   stale.className = text ? 'banner bad' : '';
 }
 
-/** Opens the stream while the tab is visible. A browser has only six connections to a node. */
-function follow() {
-  stream?.close();
-  stream = undefined;
-  if (document.hidden || isSignedOut) return;
-  expectedAt = Date.now() + STALE_MS;
+function openStream() {
+  streamOpenedAt = Date.now();
   stream = new EventSource(address);
-  stream.onmessage = (event) => show(event.data);
-  stream.addEventListener('alive', () => {
-    expectedAt = Date.now() + STALE_MS;
-  });
-  stream.onerror = () => {
-    expectedAt = Math.min(expectedAt, Date.now() + POLL_MS);
+  const noteEvent = () => {
+    heardAt = streamHeardAt = Date.now();
   };
+  stream.onmessage = (event) => show(event.data) && noteEvent();
+  stream.addEventListener('alive', noteEvent);
 }
 
-/** Asks for the page if the node has refused the stream, because other tabs have all of them. */
-async function poll() {
-  if (stream?.readyState === EventSource.CLOSED && !isSignedOut) {
-    try {
-      // The node may wait for others, so an answer takes some seconds at times.
-      if (!stale.textContent) expectedAt = Date.now() + 2 * STALE_MS;
-      const answer = await fetch(`${address}&once=1`);
-      isSignedOut = answer.status === SIGNED_OUT;
-      if (answer.ok) show(await answer.text());
-    } catch {
-      expectedAt = 0;
-    }
+function closeStream() {
+  stream?.close();
+  stream = undefined;
+}
+
+/**
+ * Sends a request with a new number, which the node repeats at the start of its response.
+ * @param {'once' | 'ping'} field
+ * @param {number} timeoutMs
+ * @returns {Promise<string | undefined>} the rest of the response, if it is from the node
+ */
+async function ask(field, timeoutMs) {
+  const sentAt = Date.now();
+  try {
+    const signal = AbortSignal.timeout(timeoutMs);
+    const response = await fetch(`${address}&${field}=${sentAt}`, { signal, redirect: 'error' });
+    isSignedOut = response.status === SIGNED_OUT;
+    const text = await response.text();
+    const proof = `<!--leasehold ${sentAt}-->`;
+    if (!text.startsWith(proof)) return undefined;
+    // A proxy may have held the response back, so it shows only that the node was up at `sentAt`.
+    if (since(sentAt) < since(heardAt)) heardAt = sentAt;
+    return text.slice(proof.length);
+  } catch {
+    return undefined;
   }
-  setTimeout(poll, POLL_MS);
+}
+
+async function poll() {
+  isPolling = true;
+  polledAt = pingedAt = Date.now();
+  const html = await ask('once', POLL_TIMEOUT_MS);
+  isPolling = false;
+  // If the stream has delivered meanwhile, its page is the newer one.
+  if (html && since(updatedAt) >= since(polledAt)) show(html);
+}
+
+async function ping() {
+  isPinging = true;
+  pingedAt = Date.now();
+  await ask('ping', STALE_MS);
+  isPinging = false;
+}
+
+/** Polls while the stream delivers nothing, and tries a new stream from time to time. */
+function tick() {
+  if (document.hidden) return;
+  // A quiet stream is closed, so that old events from a proxy's buffer never look like news.
+  const isQuiet = Math.min(since(streamOpenedAt), since(streamHeardAt)) > QUIET_MS;
+  if (isQuiet || stream?.readyState === EventSource.CLOSED) closeStream();
+  const isStreaming = stream && since(streamHeardAt) <= QUIET_MS;
+  if (!stream && since(streamOpenedAt) > REOPEN_MS) openStream();
+  if (!isStreaming && !isPolling && since(polledAt) >= POLL_MS) poll();
+  if (isPolling && !isPinging && since(pingedAt) >= PING_MS) ping();
+  markStale();
+}
+
+/** Only a visible tab has a stream, because a browser has only six connections to a node. */
+function follow() {
+  closeStream();
+  if (document.hidden) return;
+  heardAt = streamHeardAt = visibleAt = Date.now();
+  openStream();
 }
 
 document.addEventListener('visibilitychange', follow);
-window.addEventListener('pagehide', () => stream?.close());
+window.addEventListener('pagehide', closeStream);
 window.addEventListener('pageshow', follow);
-setInterval(() => document.hidden || markStale(), 500);
-setTimeout(poll, POLL_MS);
+setInterval(tick, TICK_MS);

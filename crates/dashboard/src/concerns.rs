@@ -3,7 +3,7 @@
 //!
 //! The home page lists all concerns, and the page of a node lists its own. The rules cover the
 //! leader, sites, node leases, features that run out of license units, and the contact with the
-//! vendor.
+//! vendor. The rules about callers are in [`crate::callers`].
 //!
 //! A node may grant units to speech *engines* only while it has a lease. When the lease ends, the
 //! node's units are *frozen*: phone calls may still use them, so no node may grant them yet. A
@@ -12,30 +12,28 @@
 use std::cmp::Reverse;
 
 use leasehold_display::{
-    format_count, format_list, format_rough_duration, format_us_as_ms, to_sentence,
+    EXHAUSTED_ADVICE, format_count, format_list, format_rough_duration, format_us_as_ms,
+    to_sentence,
 };
 use leasehold_proto::v1::{self, LeaseState, WarningKind, WarningSeverity};
 
+use crate::callers;
 use crate::changes::OperatorAction;
 use crate::overview::{ClusterOverview, FeatureAvailability};
 use crate::pages::{PageContext, feature_url, node_url};
 use crate::query::build_url;
 use crate::view::{Button, Concern, Tone};
 
-/// How long a denial counts as recent.
-const RECENT_DENIALS_WINDOW_S: u64 = 600;
 /// A disk sync that takes this long is slow. A commit waits for the disk, and heartbeats wait for
 /// commits, so heartbeats begin to be late.
 pub(crate) const SLOW_SYNC_US: u64 = 100_000;
 /// At or above this utilization, a feature is about to run out.
 const HIGH_UTILIZATION_PER_MILLE: u64 = 900;
-/// Recent denials are fetched for at most this many features: those closest to running out.
-const MAX_FEATURES_CHECKED: usize = 50;
 /// How many backup sets the advice for a failed site mentions.
 const MAX_BACKUP_SETS_MENTIONED: usize = 3;
 
-/// Returns all concerns, the worst first.
-pub(crate) async fn collect_all(context: &PageContext) -> Vec<Concern> {
+/// Returns all concerns except ended outages, the worst first. Among equals, callers come first.
+pub(crate) fn collect_all(context: &PageContext) -> Vec<Concern> {
     let overview = &context.overview;
     // A node that has lost its data or has not joined yet has no cluster state to check. So these
     // two cases skip all other rules. `standing` is the node's membership state.
@@ -53,7 +51,7 @@ pub(crate) async fn collect_all(context: &PageContext) -> Vec<Concern> {
         };
         return vec![Concern::new(Tone::Bad, "This node belongs to no cluster.", advice)];
     }
-    let mut concerns = Vec::new();
+    let mut concerns = callers::recent_concerns(overview);
     // Without a leader, this node knows nothing new about the others.
     if let Some(leaderless) = &overview.leaderless {
         concerns.push(no_leader_concern(context, leaderless));
@@ -62,7 +60,7 @@ pub(crate) async fn collect_all(context: &PageContext) -> Vec<Concern> {
             overview.failover.sites.iter().filter_map(|site| site_down_concern(context, site)),
         );
         concerns.extend(overview.nodes().flat_map(|node| node_concerns(context, node)));
-        concerns.extend(feature_concerns(context).await);
+        concerns.extend(feature_concerns(context));
     }
     // The entitlement is the vendor's signed list of licenses. Its serial is 0 if there is none.
     if overview.status.entitlement_serial == 0 {
@@ -288,94 +286,59 @@ pub(crate) fn rejection_advice(rejected: &v1::RejectedEngines) -> &'static str {
 }
 
 /// Features that have run out, or are about to.
-async fn feature_concerns(context: &PageContext) -> Vec<Concern> {
+fn feature_concerns(context: &PageContext) -> Vec<Concern> {
     let features = context.overview.features.iter();
     let may_run_out = |feature: &FeatureAvailability| {
         feature.utilization_per_mille() >= HIGH_UTILIZATION_PER_MILLE
-            || feature.denied > 0
             || !feature.exhausted_sites.is_empty()
     };
     let mut scarce_features: Vec<_> =
         features.filter(|(_, feature)| may_run_out(feature)).collect();
     scarce_features.sort_by_key(|(_, feature)| {
-        Reverse((feature.exhausted_sites.len(), feature.utilization_per_mille(), feature.denied))
+        Reverse((feature.exhausted_sites.len(), feature.utilization_per_mille()))
     });
-    scarce_features.truncate(MAX_FEATURES_CHECKED);
-    let names = scarce_features.iter().map(|(name, _)| name.as_str());
-    let history =
-        context.fetch_history(names, RECENT_DENIALS_WINDOW_S, v1::HistoryStep::Unspecified).await;
-    let history = history.unwrap_or_default();
-    let concerns = scarce_features.into_iter().filter_map(|(name, availability)| {
-        let denied_callers = history
-            .feature_rows(name)
-            .into_iter()
-            .filter_map(|row| row.used)
-            // `without` is the number of callers who went without a license.
-            .map(|used| used.without);
-        let buttons = [
+    let concerns = scarce_features.into_iter().map(|(name, availability)| {
+        feature_concern(context, name, availability).with_buttons([
             Button::link(format!("Who holds {name}"), feature_url(name)),
             Button::link("Explain", build_url("/denials", &[("feature", name)])),
-        ];
-        Some(
-            feature_concern(
-                context,
-                name,
-                availability,
-                denied_callers.reduce(u64::saturating_add),
-            )?
-            .with_buttons(buttons),
-        )
+        ])
     });
     concerns.collect()
 }
 
-/// The concern about a feature, if it has run out, has recently denied callers, or is nearly full.
-/// `denied_callers` is how many callers recently went without a license, if that is known.
+/// The concern about a feature that has run out, or is nearly full.
 fn feature_concern(
     context: &PageContext,
     name: &str,
     availability: &FeatureAvailability,
-    denied_callers: Option<u64>,
-) -> Option<Concern> {
-    let FeatureAvailability { entitled, in_use, frozen, free, ref exhausted_sites, .. } =
-        *availability;
-    let recent_denials = denied_callers.filter(|callers| *callers > 0).map(|callers| {
-        format!(
-            "In the last {} minutes, {} went without {name}.",
-            RECENT_DENIALS_WINDOW_S / 60,
-            format_count(callers, "caller")
-        )
-    });
+) -> Concern {
+    let FeatureAvailability { entitled, in_use, frozen, held_back, free, .. } = *availability;
+    let exhausted_sites = &availability.exhausted_sites;
     if availability.is_exhausted() || !exhausted_sites.is_empty() {
-        let frozen = if frozen > 0 { format!(", and {frozen} frozen") } else { String::new() };
+        let others = match (frozen, held_back) {
+            (0, 0) => String::new(),
+            (_, 0) => format!(", and {frozen} frozen"),
+            (0, _) => format!(", and {held_back} held back"),
+            (_, _) => format!(", {frozen} frozen, and {held_back} held back"),
+        };
         let what = if availability.is_exhausted() {
-            format!("No unit of {name} is free: {in_use} of {entitled} are in use{frozen}. ")
+            format!("No unit of {name} is free: {in_use} of {entitled} are in use{others}.")
         } else {
             format!(
-                "No unit of {name} is free at {}: the free ones are for other sites. ",
+                "No unit of {name} is free at {}: the free ones are for other sites.",
                 format_list(exhausted_sites)
             )
         };
-        let what = what + &recent_denials.unwrap_or_default();
-        let advice = "Check whether an engine holds units for longer than a call lasts. If all are real \
-                      calls, activate a backup set, or buy more units.";
         // Offer to activate a backup set with this feature. A pool is one feature of one set.
         let pools = context.overview.status.pools.iter();
         let mut standby =
             pools.filter(|pool| pool.feature == name && pool.state() == v1::SetState::Standby);
         let activate =
             standby.next().map(|pool| context.action_button(&OperatorAction::activate(&pool.set)));
-        Some(Concern::new(Tone::Bad, what, advice).with_buttons(activate))
-    } else if let Some(recent_denials) = recent_denials {
-        Some(Concern::new(
-            Tone::Warn,
-            recent_denials,
-            format!("Free now: {}.", format_count(free, "unit")),
-        ))
+        Concern::new(Tone::Bad, what, EXHAUSTED_ADVICE).with_buttons(activate)
     } else {
         let what = format!("Only {free} of {entitled} units of {name} are free.");
-        (availability.utilization_per_mille() >= HIGH_UTILIZATION_PER_MILLE)
-            .then(|| Concern::new(Tone::Warn, what, "Compare this with its usual peak."))
+        Concern::new(Tone::Warn, what, "Compare this with its usual peak.")
     }
 }
 

@@ -14,6 +14,7 @@
 //! input can't become markup.
 
 mod api;
+mod callers;
 mod changes;
 mod concerns;
 mod live;

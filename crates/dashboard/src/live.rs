@@ -2,7 +2,8 @@
 //! streams the HTML. The script `assets/live.js` patches what has changed.
 //!
 //! Semaphores limit the number of streams per signed-in browser (session) and per node, and the
-//! number of concurrent renders. A tab that gets no stream polls the same endpoint instead.
+//! number of concurrent renders. A tab that gets no stream, or whose stream a proxy holds back,
+//! polls the same endpoint instead.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -64,7 +65,8 @@ impl Default for PageStreams {
 }
 
 /// Handles `GET /live`: streams the page whose URL is in the query field `page`. If the field
-/// `once` is set, the browser is polling, and gets a single render.
+/// `once` is set, the browser is polling, and gets a single render. With the field `ping`, it asks
+/// only whether the node is up, while it waits for a slow render.
 pub(crate) async fn stream_page(
     State(server): State<Arc<DashboardServer>>,
     head: Parts,
@@ -72,10 +74,13 @@ pub(crate) async fn stream_page(
     let user = server.authenticate(&head)?;
     let query = parse_query(&head)?;
     let page = PageQuery::from_url(query.text("page"));
+    if !query.text("ping").is_empty() {
+        return Ok(poll_response(query.number("ping"), "").into_response());
+    }
     if !query.text("once").is_empty() {
         let rendered = render(&server, &user, page).await;
         return Ok(rendered
-            .map(|(html, _)| Html(html))
+            .map(|(html, _)| poll_response(query.number("once"), &html))
             .ok_or(StatusCode::SERVICE_UNAVAILABLE)
             .into_response());
     }
@@ -111,6 +116,12 @@ pub(crate) async fn stream_page(
         .event(Event::default().event("alive").data("yes"));
     // The header keeps nginx from buffering the events.
     Ok(([("x-accel-buffering", "no")], Sse::new(events).keep_alive(keepalive)).into_response())
+}
+
+/// Begins with the number that the browser chose for its request. So the browser can tell this
+/// response from a proxy's own page, and from an older response in a proxy's cache.
+fn poll_response(request_number: u64, html: &str) -> Html<String> {
+    Html(format!("<!--leasehold {request_number}-->{html}"))
 }
 
 /// Returns the page's HTML and its render time, which excludes fetching the overview. Returns

@@ -1,5 +1,5 @@
 //! A snapshot of the cluster's state, from which every page is rendered. It also provides the
-//! headline, which says in one sentence whether phone calls get licenses.
+//! headline, which says whether phone calls get licenses.
 //!
 //! Licenses are sold in *license sets*, each with a number of units for some features. The admin
 //! API counts units by *pool*, which is one feature of one set. Operators think in features, so
@@ -10,17 +10,21 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use leasehold_display::{
-    configured_time_zone, format_count, format_list, format_local_time, format_rough_duration,
+    configured_time_zone, describe_present_outage, describe_recent_callers, format_count,
+    format_list, format_local_time, format_rough_duration, to_sentence,
 };
-use leasehold_proto::v1::{self, LeaseState};
+use leasehold_proto::v1::{self, CallerCondition, LeaseState};
 use tokio::time::Instant;
 use tonic::Status;
 
 use crate::api::InProcessApi;
+use crate::callers::harm_sentence;
 use crate::view::{Headline, Tone};
 
 pub(crate) struct ClusterOverview {
     pub(crate) status: v1::StatusResponse,
+    /// What callers were told in the last minutes. It is moved here out of `status`.
+    pub(crate) callers: v1::CallerStatus,
     /// Present if the cluster has no leader.
     pub(crate) leaderless: Option<v1::Leaderless>,
     pub(crate) failover: v1::ShowFailoverResponse,
@@ -42,6 +46,9 @@ pub(crate) struct FeatureAvailability {
     /// Units that a node held when its lease ended. They can't be granted again yet, because
     /// clients may still use them.
     pub(crate) frozen: u64,
+    /// Units that are neither in use nor free: their calls have moved to other units, but an old
+    /// receipt may still name them.
+    pub(crate) held_back: u64,
     /// Units that queued requests wait for.
     pub(crate) waiting: u64,
     /// The sites (data centers) where the feature has run out: no pool that the site may use has a
@@ -49,8 +56,6 @@ pub(crate) struct FeatureAvailability {
     pub(crate) exhausted_sites: Vec<String>,
     /// Units of backup sets (spare licenses for the outage of a site) that are not active.
     pub(crate) on_standby: u64,
-    /// Denials since the nodes started.
-    pub(crate) denied: u64,
 }
 
 impl ClusterOverview {
@@ -77,7 +82,7 @@ impl ClusterOverview {
     }
 
     /// An overview from the status only. The other responses have their default values.
-    pub(crate) fn from_status(status: v1::StatusResponse) -> Self {
+    pub(crate) fn from_status(mut status: v1::StatusResponse) -> Self {
         let mut pools: Vec<&v1::PoolStatus> = status.pools.iter().collect();
         pools.sort_by_key(|pool| &pool.feature);
         let pools_by_feature = pools.chunk_by(|left, right| left.feature == right.feature);
@@ -86,6 +91,7 @@ impl ClusterOverview {
         });
         let features = features.collect();
         Self {
+            callers: status.callers.take().unwrap_or_default(),
             status,
             leaderless: None,
             failover: v1::ShowFailoverResponse::default(),
@@ -111,6 +117,11 @@ impl ClusterOverview {
         self.node(id).map_or_else(|| format!("node {id}"), |node| node.name.clone())
     }
 
+    /// A time in the time zone of the node's configuration, which the headline names.
+    pub(crate) fn format_time(&self, unix_ms: i64) -> String {
+        format_local_time(unix_ms, &self.time_zone)
+    }
+
     /// The top of every page: the cluster's health, and the source and age of the numbers.
     pub(crate) fn headline(&self) -> Headline {
         let (tone, sentence) = self.health();
@@ -123,7 +134,7 @@ impl ClusterOverview {
         let cached_for_ms = u64::try_from(self.fetched_at.elapsed().as_millis()).unwrap_or(0);
         let incomplete_notice =
             if self.status.cluster_wide { "" } else { " They lack nodes that have not reported." };
-        let time = format_local_time(Timestamp::now().as_millisecond(), &self.time_zone);
+        let time = self.format_time(Timestamp::now().as_millisecond());
         let source = format!(
             "Answered by {} at {time}, with numbers up to {} old.{incomplete_notice} Leader: {leader}. \
              Times are in {}.",
@@ -134,7 +145,8 @@ impl ClusterOverview {
         Headline { tone, sentence, source, time, is_development: self.status.is_development }
     }
 
-    /// Says in one sentence whether calls get licenses, and where they don't.
+    /// Says whether calls get licenses. The tone is good only if the callers of the last minutes
+    /// were served, and the next ones can be.
     fn health(&self) -> (Tone, String) {
         if self.leaderless.is_some() {
             let answering_node = self.node(self.status.answering_node);
@@ -150,6 +162,39 @@ impl ClusterOverview {
         if let Some(cause) = self.why_nothing_is_granted() {
             return (Tone::Bad, format!("New calls get no licenses: {cause}."));
         }
+        let callers = &self.callers;
+        let (tone, scope) = self.granting_scope();
+        match callers.condition() {
+            CallerCondition::Served => (tone, format!("Calls get licenses{scope}.")),
+            CallerCondition::Recovered => {
+                (tone.max(Tone::Warn), format!("Calls get licenses{scope}. {}", self.recent_harm()))
+            }
+            CallerCondition::Failing => {
+                let verdict = match callers.without_service_for_s {
+                    Some(for_s) => to_sentence(&describe_present_outage(for_s)),
+                    None => "Calls are left without licenses.".to_owned(),
+                };
+                (Tone::Bad, format!("{verdict} {}", self.recent_harm()).trim_end().to_owned())
+            }
+            CallerCondition::Unknown | CallerCondition::Unspecified => {
+                let unknown = to_sentence(&describe_recent_callers(callers));
+                (tone.max(Tone::Warn), format!("{unknown} Nodes can grant licenses{scope}."))
+            }
+        }
+    }
+
+    /// The calls that were left without a license, with the client and reason of the worst cause.
+    fn recent_harm(&self) -> String {
+        let callers = &self.callers;
+        match &callers.harmed[..] {
+            [] => String::new(),
+            [only] => harm_sentence(callers, only),
+            [worst, ..] => format!("{} There are more causes.", harm_sentence(callers, worst)),
+        }
+    }
+
+    /// Where nodes can grant licenses now, such as ` at 2 of 3 sites, except for cpa`.
+    fn granting_scope(&self) -> (Tone, String) {
         let sites = &self.status.sites;
         let granting_site_count =
             sites.iter().filter(|site| site.live_nodes > 0 && !site.drained).count();
@@ -164,19 +209,14 @@ impl ClusterOverview {
         };
         let unavailable_features =
             self.features.iter().filter_map(|(name, feature)| match &feature.exhausted_sites[..] {
-                _ if feature.is_unavailable() => Some(name.clone()),
+                _ if feature.is_exhausted() => Some(name.clone()),
                 [] => None,
                 sites => Some(format!("{name} at {}", format_list(sites))),
             });
         match format_list(unavailable_features).as_str() {
-            "" if granting_site_count == sites.len() => {
-                (Tone::Good, format!("Calls get licenses{at_sites}."))
-            }
-            "" => (Tone::Warn, format!("Calls get licenses{at_sites}.")),
-            unavailable_features => (
-                Tone::Bad,
-                format!("Calls get licenses{at_sites}, except for {unavailable_features}."),
-            ),
+            "" if granting_site_count == sites.len() => (Tone::Good, at_sites),
+            "" => (Tone::Warn, at_sites),
+            features => (Tone::Bad, format!("{at_sites}, except for {features}")),
         }
     }
 
@@ -201,7 +241,7 @@ impl ClusterOverview {
 }
 
 fn free_units(pool: &v1::PoolStatus) -> u64 {
-    pool.entitled.saturating_sub(pool.in_use.saturating_add(pool.frozen))
+    [pool.in_use, pool.held_back, pool.frozen].into_iter().fold(pool.entitled, u64::saturating_sub)
 }
 
 impl FeatureAvailability {
@@ -221,9 +261,9 @@ impl FeatureAvailability {
     fn add_pool(&mut self, pool: &v1::PoolStatus) {
         self.in_use = self.in_use.saturating_add(pool.in_use);
         self.frozen = self.frozen.saturating_add(pool.frozen);
-        // Don't add these two: each pool already carries the total for the whole feature.
+        self.held_back = self.held_back.saturating_add(pool.held_back);
+        // Don't add this one: each pool already carries the total for the whole feature.
         self.waiting = pool.waiting;
-        self.denied = pool.denied;
         // A `withheld_reason` other than 0 means that the pool grants nothing, for example because
         // its contract has ended.
         match (pool.withheld_reason, pool.state()) {
@@ -238,13 +278,6 @@ impl FeatureAvailability {
 
     pub(crate) fn is_exhausted(&self) -> bool {
         self.entitled > 0 && self.free == 0
-    }
-
-    /// Whether the headline reports that new calls get no unit of this feature. If no active set
-    /// has the feature, the customer may have stopped using it. So it is then reported only after a
-    /// request for it was denied.
-    fn is_unavailable(&self) -> bool {
-        self.is_exhausted() || (self.entitled == 0 && self.denied > 0)
     }
 
     /// How much of the feature is not free, in thousandths.
@@ -268,6 +301,10 @@ mod tests {
         v1::StatusResponse {
             standing: v1::Standing::Member.into(),
             entitlement_serial: 1,
+            callers: Some(v1::CallerStatus {
+                condition: CallerCondition::Served.into(),
+                ..Default::default()
+            }),
             nodes: vec![v1::NodeStatus { lease: LeaseState::Live.into(), ..Default::default() }],
             sites: vec![site; 2],
             pools: vec![pool(v1::SetState::Active), pool(v1::SetState::Standby)],
@@ -321,5 +358,40 @@ mod tests {
             ..ClusterOverview::from_status(healthy_status())
         };
         assert_eq!([lapsed, leaderless].map(|overview| overview.health().0), [Tone::Bad; 2]);
+    }
+
+    #[test]
+    fn the_headline_follows_callers_although_all_nodes_are_healthy() {
+        let harmed = vec![v1::HarmedCalls {
+            reason: v1::Reason::NotEntitled as u32,
+            client: "ivr-2".to_owned(),
+            count: 3,
+            ..Default::default()
+        }];
+        for (condition, without_service_for_s, tone, expected) in [
+            (CallerCondition::Failing, None, Tone::Bad, "(NOT_ENTITLED)"),
+            (CallerCondition::Failing, Some(7), Tone::Bad, "to grant a license for 7s"),
+            (CallerCondition::Recovered, None, Tone::Warn, "(client ivr-2)"),
+            (CallerCondition::Unknown, None, Tone::Warn, "is not known"),
+        ] {
+            let mut overview = ClusterOverview::from_status(healthy_status());
+            overview.callers = v1::CallerStatus {
+                condition: condition.into(),
+                harmed: harmed.clone(),
+                without_service_for_s,
+                ..Default::default()
+            };
+            let health = overview.health();
+            assert!(health.0 == tone && health.1.contains(expected), "{health:?}");
+        }
+    }
+
+    #[test]
+    fn units_that_are_held_back_are_neither_in_use_nor_free() {
+        let mut status = healthy_status();
+        status.pools[0].in_use = 1;
+        status.pools[0].held_back = 3;
+        let feature = &ClusterOverview::from_status(status).features["cpa"];
+        assert_eq!((feature.in_use, feature.held_back, feature.free), (1, 3, 1));
     }
 }

@@ -52,14 +52,6 @@ pub fn reason_name(reason: v1::Reason) -> String {
     reason.as_str_name().trim_start_matches("REASON_").to_owned()
 }
 
-/// A reason's name, with a count if the same request was denied repeatedly, such as
-/// `EXHAUSTED (3 times)`.
-#[must_use]
-pub fn format_repeated_reason(reason: v1::Reason, times: u32) -> String {
-    let repeats = if times > 1 { format!(" ({times} times)") } else { String::new() };
-    reason_name(reason) + &repeats
-}
-
 /// What became of a caller after a denial, as a stable JSON value, such as `went_without`.
 #[must_use]
 pub fn denied_caller_name(caller: DeniedCaller) -> String {

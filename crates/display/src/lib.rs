@@ -7,6 +7,7 @@
 //! `isolated`. Keep the two functions of a pair together, so that a new value is added to both.
 
 mod audit;
+mod callers;
 mod denials;
 mod diagnostics;
 mod format;
@@ -16,9 +17,16 @@ mod table;
 pub use audit::{
     audit_result_name, audit_user_label, describe_audit_action, describe_audit_result,
 };
+pub use callers::{
+    CALL_AGE_NOTE, DenialTotals, EXHAUSTED_ADVICE, INEXACT_COUNT_NOTE, UNLISTED_CALLS_NOTE,
+    caller_condition_name, describe_caller_window, describe_harmed_calls, describe_last_answer,
+    describe_outage, describe_present_outage, describe_recent_callers, format_call_count,
+    format_engine_instance, format_seconds, harmed_calls_advice, harmed_calls_reason,
+    history_lost_calls, history_went_without, known_call_count,
+};
 pub use denials::{
     denied_caller_name, describe_denied_caller, describe_expectation, describe_obstacle,
-    describe_reason, format_repeated_reason, reason_name,
+    describe_reason, reason_name,
 };
 pub use diagnostics::{diagnostic_result_name, diagnostic_step_label, diagnostic_step_name};
 pub use format::{

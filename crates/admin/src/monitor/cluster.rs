@@ -3,31 +3,69 @@
 //!
 //! Every node regularly sends the leader a *report* of its own numbers, so only the leader's
 //! monitor publishes the totals. They are complete even while Prometheus can't scrape some node.
+//! Peaks come from the leader's history recorder, because nodes have theirs at different times.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use leasehold_core::grantor::message::{GrantorReport, PoolUse};
+use leasehold_core::grantor::message::GrantorReport;
 use leasehold_core::id::{FeatureId, NodeId, PoolId};
-use leasehold_core::ledger::Ledger;
+use leasehold_core::ledger::{Ledger, PoolTotals};
 use leasehold_core::time::Moment;
 use leasehold_node::peers::NodeReports;
 use metrics::{counter, gauge};
 
+use super::callers::CallerSnapshot;
 use super::publish::{PoolPeaks, PoolsSnapshot, to_gauge};
+use crate::service::pool_use::{ClusterPoolUse, sum_pool_use};
 use crate::service::status::LiveReports;
 
 /// The state that the leader carries from one tick of the monitor to the next.
-#[derive(Default)]
 pub(super) struct ClusterTotals {
+    /// The cluster's time of day when this node became the leader.
+    leading_since_s: u64,
     peaks: PoolPeaks,
     denials: ClusterDenialCounter,
 }
 
 impl ClusterTotals {
+    pub(super) fn new(leading_since_s: u64) -> Self {
+        Self {
+            leading_since_s,
+            peaks: PoolPeaks::default(),
+            denials: ClusterDenialCounter::default(),
+        }
+    }
+
+    /// Publishes the most units that were in use at one moment. `recorded` has the recorder's peaks
+    /// of the last seconds.
+    pub(super) fn publish_peaks(
+        &mut self,
+        now: Moment,
+        pools: &PoolsSnapshot,
+        callers: &CallerSnapshot,
+        recorded: &BTreeMap<PoolId, u64>,
+    ) {
+        // Until the recorder has run, the peaks are missing, or are from an earlier term.
+        if !callers.is_recorded_after(self.leading_since_s) {
+            return;
+        }
+        // The clocks of two nodes are aligned only within a round trip, so calls that followed each
+        // other may seem to overlap. After a reduction, nodes may have more units than are entitled.
+        let possible = pools.iter().filter_map(|(id, _, totals)| {
+            let PoolTotals { entitled, live, frozen, .. } = *totals;
+            let max_units = entitled.get().max(live.get() + frozen.get());
+            Some((*id, max_units.min(*recorded.get(id)?)))
+        });
+        let possible: BTreeMap<PoolId, u64> = possible.collect();
+        let peak_of = |id| possible.get(&id).copied().unwrap_or(0);
+        for (labels, peak) in self.peaks.update(now, pools, peak_of) {
+            gauge!("leasehold_cluster_pool_peak_units", &labels).set(peak);
+        }
+    }
+
     /// Publishes the totals. Publishes nothing if a node with a live lease has not reported.
     pub(super) fn publish(
         &mut self,
-        now: Moment,
         ledger: &Ledger,
         pools: &PoolsSnapshot,
         reports: &NodeReports,
@@ -41,6 +79,7 @@ impl ClusterTotals {
         let sum_over_nodes = |value_of: &dyn Fn(&GrantorReport) -> u64| {
             live.reports.values().map(|report| value_of(report)).fold(0, u64::saturating_add)
         };
+        let pool_uses = sum_pool_use(ledger, &live.reports);
         for (id, spec, ledger_totals) in pools.iter() {
             let set_units = |state, units| {
                 gauge!("leasehold_cluster_pool_units", &PoolsSnapshot::labels(spec, state))
@@ -49,14 +88,11 @@ impl ClusterTotals {
             for (state, units) in PoolsSnapshot::units_by_state(ledger_totals) {
                 set_units(state, units);
             }
-            let in_use = sum_over_nodes(&|report| reported_pool_use(report, *id).in_use);
-            set_units("in_use", to_gauge(in_use));
-            let free = sum_over_nodes(&|report| reported_pool_use(report, *id).free);
-            set_units("free", to_gauge(free));
-        }
-        let peaks = self.peaks.update(now, pools, |id| sum_over_nodes(&|report| report.peak(id)));
-        for (labels, peak) in peaks {
-            gauge!("leasehold_cluster_pool_peak_units", &labels).set(peak);
+            let ClusterPoolUse { in_use, held_back, free } =
+                pool_uses.get(id).copied().unwrap_or_default();
+            for (state, units) in [("in_use", in_use), ("held_back", held_back), ("free", free)] {
+                set_units(state, to_gauge(units));
+            }
         }
         gauge!("leasehold_cluster_checkouts_running")
             .set(to_gauge(sum_over_nodes(&|report| report.running)));
@@ -71,11 +107,6 @@ impl ClusterTotals {
             counter!("leasehold_cluster_feature_denials_total", &label).absolute(denied);
         }
     }
-}
-
-/// A node's units of one pool, as the node reports them.
-fn reported_pool_use(report: &GrantorReport, pool: PoolId) -> PoolUse {
-    report.pools.get_or_default(pool)
 }
 
 /// Counts the denials at all nodes since this node began to lead.
@@ -114,7 +145,34 @@ mod tests {
     use leasehold_core::id::Epoch;
     use leasehold_node::peers::AgedReport;
 
+    use leasehold_node::testing::ledgers::{
+        apply, cluster_ledger, install_command, production_set,
+    };
+
     use super::*;
+    use crate::monitor::tests::{callers_at, render_series};
+
+    #[test]
+    fn the_peak_is_that_of_the_recorder_in_this_term_and_at_most_the_units_in_force() {
+        let mut ledger = cluster_ledger(&["east"]);
+        let set = production_set("main", "2026-01-01", "2026-12-31", 100);
+        apply(&mut ledger, &install_command(1, vec![set]));
+        let pools = PoolsSnapshot::from_ledger(&ledger);
+        let pool = *ledger.pools().keys().next().unwrap();
+        let mut totals = ClusterTotals::new(1_000);
+        for (as_of_s, recorded, expected) in
+            [(999, 90, None), (1_001, 60, Some(60)), (1_003, 7, Some(60)), (1_005, 101, Some(100))]
+        {
+            let callers = callers_at(as_of_s);
+            let recorded = BTreeMap::from([(pool, recorded)]);
+            let series =
+                render_series(|| totals.publish_peaks(Moment(0), &pools, &callers, &recorded));
+            let expected = expected.map(|peak| {
+                format!("leasehold_cluster_pool_peak_units{{set=\"main\",feature=\"cpa\"}} {peak}")
+            });
+            assert_eq!(series, Vec::from_iter(expected), "at {as_of_s}");
+        }
+    }
 
     #[test]
     fn denials_of_all_nodes_are_added_up_also_after_a_restart() {

@@ -15,6 +15,7 @@ pub(super) fn all() {
     leases_and_pools();
     contact_and_sites();
     engines();
+    callers();
     cluster();
     dependencies();
 }
@@ -28,6 +29,42 @@ fn dependencies() {
     describe_counter!(
         "leasehold_audit_entries_dropped_total",
         "Entries of the audit trail that an output lost, because it took none for too long."
+    );
+}
+
+fn callers() {
+    describe_counter!(
+        "leasehold_callers_went_without_total",
+        "Callers who got no license from any node, by reason. Each node has the cluster's count."
+    );
+    describe_counter!(
+        "leasehold_calls_lost_license_total",
+        "Running calls that lost their license, by reason. Each node has the cluster's count."
+    );
+    describe_gauge!(
+        "leasehold_callers_harmed",
+        "Callers who went without a license, and calls that lost one, in the cluster's last 10 \
+         minutes, by cause. Absent while the counts are stale."
+    );
+    describe_gauge!(
+        "leasehold_callers_exact",
+        "1 if the outcome's count of the last 10 minutes is exact. 0: the truth may differ."
+    );
+    describe_gauge!(
+        "leasehold_callers_age_seconds",
+        "How old this node's copy of the leader's counts of callers is."
+    );
+    describe_gauge!(
+        "leasehold_without_service_seconds",
+        "How long no node has been able to grant a license, from 5 s on. Absent if not known."
+    );
+    describe_gauge!(
+        "leasehold_outages_unacknowledged",
+        "Outages that have ended, and that no operator has acknowledged."
+    );
+    describe_gauge!(
+        "leasehold_outages_unacknowledged_seconds",
+        "The total time without service in the outages that no operator has acknowledged."
     );
 }
 
@@ -169,11 +206,12 @@ fn leases_and_pools() {
     describe_gauge!("leasehold_pool_units", "Units of each pool, by state.");
     describe_gauge!(
         "leasehold_node_pool_units",
-        "Units of each pool at this node, in use or free."
+        "Units of each pool at this node: in use, held back for safety, or free."
     );
     describe_gauge!(
         "leasehold_node_pool_peak_units",
-        "The most units in use at this node at one time in the last minute."
+        "The most units in use at this node at one time in the last minute. A sum over nodes \
+         exceeds the cluster's peak."
     );
     describe_gauge!("leasehold_feature_waiting_units", "Units that this node's queue waits for.");
     describe_gauge!("leasehold_entitlement_serial", "The serial of the entitlement in force.");
@@ -265,6 +303,11 @@ fn engines() {
         "leasehold_clients",
         "Clients with running checkouts here, by name in the certificate, or else by address."
     );
+    describe_gauge!(
+        "leasehold_checkout_oldest_age_seconds",
+        "Age of the oldest checkout of each feature at this node, counted from its arrival at this \
+         node. The labels name its engine."
+    );
     describe_gauge!("leasehold_checkouts_waiting", "Requests in this node's queue.");
     describe_counter!("leasehold_checkouts_granted_total", "Checkouts granted.");
     describe_counter!("leasehold_checkouts_renewed_total", "Renewals.");
@@ -278,7 +321,10 @@ fn engines() {
          could not be reached."
     );
     describe_counter!("leasehold_checkouts_handed_over_total", "Checkouts given to other nodes.");
-    describe_counter!("leasehold_denials_total", "Denials, by reason.");
+    describe_counter!(
+        "leasehold_denials_total",
+        "Requests that this node denied, by reason. Another node may have granted them."
+    );
     describe_counter!("leasehold_feature_checkouts_total", "Checkout requests, by feature.");
     describe_counter!("leasehold_feature_denials_total", "Denials, by feature.");
     // Work is the usage that engines report, such as recognitions and syntheses.

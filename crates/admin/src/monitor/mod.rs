@@ -6,11 +6,13 @@
 //! license units), the status of the grantor (the actor that grants units on this node), and the
 //! reports that all nodes send to the leader.
 
+mod callers;
 mod checks;
 mod cluster;
 mod dependencies;
 mod describe;
 mod disk;
+mod oldest_checkouts;
 mod publish;
 mod shortfalls;
 
@@ -18,23 +20,26 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use callers::{CallerSnapshot, CallerTotals};
 pub use checks::{LICENSING_SERVICE, READINESS_CHECKS, follow_readiness, publish_not_serving};
 use cluster::ClusterTotals;
 pub use dependencies::DependencyMonitor;
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_clock::Clock;
-use leasehold_consensus::Consensus;
+use leasehold_consensus::{Consensus, ConsensusStatus};
 use leasehold_core::grantor::GrantorStatus;
 use leasehold_core::id::NodeId;
 use leasehold_core::ledger::Divergence;
 use leasehold_core::time::Moment;
+use leasehold_node::actors::history::cluster_time_s;
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::actors::now;
 use leasehold_node::certificates::Certificates;
 use leasehold_node::peers::NodeReports;
 use leasehold_transport::RecentRejections;
 use metrics::counter;
-use publish::PoolPeaks;
+use oldest_checkouts::OldestCheckouts;
+use publish::{PoolPeaks, PoolsSnapshot};
 use shortfalls::ShortfallCache;
 use tokio::sync::watch;
 
@@ -55,6 +60,19 @@ pub struct Monitor {
     pub certificates: Certificates,
     pub rejected_engines: RecentRejections,
     pub data_dir: PathBuf,
+}
+
+/// What the metrics carry from one tick to the next.
+#[derive(Default)]
+struct MetricsState {
+    reports: NodeReportsCache,
+    peaks: PoolPeaks,
+    /// `None` unless this node leads. The totals start again each time it becomes the leader.
+    cluster_totals: Option<ClusterTotals>,
+    caller_totals: CallerTotals,
+    oldest_checkouts: OldestCheckouts,
+    shortfalls: ShortfallCache,
+    ledger_check: LedgerCheck,
 }
 
 /// Logs and counts leader changes.
@@ -92,6 +110,12 @@ impl LeaderTracker {
 struct LedgerCheck {
     due: Instant,
     has_failed: bool,
+}
+
+impl Default for LedgerCheck {
+    fn default() -> Self {
+        Self { due: Instant::now(), has_failed: false }
+    }
 }
 
 impl LedgerCheck {
@@ -156,11 +180,7 @@ impl Monitor {
         let mut leader_tracker = LeaderTracker::default();
         let mut logged_divergences = BTreeMap::new();
         let mut was_isolated = false;
-        let mut reports_cache = NodeReportsCache::default();
-        let mut peaks = PoolPeaks::default();
-        let mut cluster_totals = None;
-        let mut shortfalls = ShortfallCache::default();
-        let mut ledger_check = LedgerCheck { due: Instant::now(), has_failed: false };
+        let mut metrics = MetricsState::default();
         loop {
             tokio::select! {
                 biased;
@@ -178,43 +198,61 @@ impl Monitor {
             self.log_divergences(&mut logged_divergences);
             self.dependencies.probe(&self.context.consensus).await;
             self.dependencies.publish();
-            ledger_check.run_when_due(&self.context.consensus);
-            let consensus = &self.context.consensus;
-            let pools =
-                consensus.read(|replica| publish::PoolsSnapshot::from_ledger(&replica.ledger));
-            let is_leader = leader == Some(self.context.node);
-            let time = now(&self.clock);
-            reports_cache.refresh(&self.context, is_leader, time.steady).await;
-            self.telemetry.publish_state(|| {
-                // Each tick has a fresh registry, which needs the help texts again.
-                describe::all();
-                let now = time.steady;
-                publish::raft(&raft_status, self.context.node, leader);
-                publish::grantor(&grantor, now);
-                pools.publish(&grantor.report, &mut peaks, now);
-                self.context.consensus.read(|replica| {
-                    let ledger = &replica.ledger;
-                    publish::node_info(self.context.node, self.context.purpose, ledger);
-                    publish::nodes(replica, now);
-                    publish::ledger(ledger, ledger_check.has_failed, time.wall_ms);
-                    shortfalls.publish(ledger);
-                    if let Some((received_at, reports)) = reports_cache.get(now) {
-                        publish::sites(ledger, reports);
-                        publish::certificates(ledger, reports);
-                        publish::clocks(&wrong_clocks(replica, received_at, reports));
-                    }
-                    publish::divergences(&replica.divergence_detector);
-                    if !is_leader {
-                        // The totals start again if this node becomes the leader later.
-                        cluster_totals = None;
-                    } else if let Some((_, reports)) = reports_cache.get(now) {
-                        let totals = cluster_totals.get_or_insert_with(ClusterTotals::default);
-                        totals.publish(now, ledger, &pools, reports);
-                    }
-                });
-            });
+            self.publish_metrics(&mut metrics, &raft_status, leader, &grantor).await;
             disk.publish_when_due();
         }
+    }
+
+    async fn publish_metrics(
+        &self,
+        state: &mut MetricsState,
+        raft_status: &ConsensusStatus,
+        leader: Option<NodeId>,
+        grantor: &GrantorStatus,
+    ) {
+        let context = &self.context;
+        state.ledger_check.run_when_due(&context.consensus);
+        state.oldest_checkouts.refresh(context).await;
+        let is_leader = leader == Some(context.node);
+        let time = now(&self.clock);
+        state.reports.refresh(context, is_leader, time.steady).await;
+        let unix_s = cluster_time_s(context);
+        let totals = state.cluster_totals.take();
+        state.cluster_totals =
+            is_leader.then(|| totals.unwrap_or_else(|| ClusterTotals::new(unix_s)));
+        let health = context.history.caller_health();
+        let (pools, callers) = context.consensus.read(|replica| {
+            let ledger = &replica.ledger;
+            (PoolsSnapshot::from_ledger(ledger), CallerSnapshot::new(ledger, health, unix_s))
+        });
+        self.telemetry.publish_state(|| {
+            // Each tick has a fresh registry, which needs the help texts again.
+            describe::all();
+            let now = time.steady;
+            publish::raft(raft_status, context.node, leader);
+            publish::grantor(grantor, now);
+            pools.publish(&grantor.report, &mut state.peaks, now);
+            callers.publish(&mut state.caller_totals);
+            state.oldest_checkouts.publish(now);
+            if let Some(totals) = &mut state.cluster_totals {
+                totals.publish_peaks(now, &pools, &callers, &context.history.pool_peaks());
+            }
+            context.consensus.read(|replica| {
+                let ledger = &replica.ledger;
+                publish::node_info(context.node, context.purpose, ledger);
+                publish::nodes(replica, now);
+                publish::ledger(ledger, state.ledger_check.has_failed, time.wall_ms);
+                state.shortfalls.publish(ledger);
+                publish::divergences(&replica.divergence_detector);
+                let Some((received_at, reports)) = state.reports.get(now) else { return };
+                publish::sites(ledger, reports);
+                publish::certificates(ledger, reports);
+                publish::clocks(&wrong_clocks(replica, received_at, reports));
+                if let Some(totals) = &mut state.cluster_totals {
+                    totals.publish(ledger, &pools, reports);
+                }
+            });
+        });
     }
 
     /// The leader, if it has a quorum. A recent commit proves that, and spares a request to it.
@@ -314,5 +352,32 @@ impl NodeReportsCache {
     fn get(&self, now: Moment) -> Option<(Moment, &NodeReports)> {
         let (at, reports) = self.newest.as_ref()?;
         (now.since(*at) < MAX_REPORTS_AGE_MS).then_some((*at, reports))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use leasehold_core::ledger::Ledger;
+    use leasehold_core::usage::history::CallerHealth;
+    use metrics_exporter_prometheus::PrometheusBuilder;
+
+    use super::CallerSnapshot;
+
+    /// The sorted lines with a value that `publish` adds to the page of metrics.
+    pub(super) fn render_series(publish: impl FnOnce()) -> Vec<String> {
+        let recorder = PrometheusBuilder::new().build_recorder();
+        metrics::with_local_recorder(&recorder, publish);
+        let page = recorder.handle().render();
+        let series = page.lines().filter(|line| line.starts_with("leasehold_"));
+        let mut series: Vec<String> = series.map(str::to_owned).collect();
+        series.sort_unstable();
+        series
+    }
+
+    /// Fresh counts that are recorded up to this time.
+    pub(super) fn callers_at(unix_s: u64) -> CallerSnapshot {
+        let mut health = CallerHealth::default();
+        health.as_of_s = unix_s;
+        CallerSnapshot::new(&Ledger::default(), Some(health), unix_s)
     }
 }

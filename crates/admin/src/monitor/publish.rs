@@ -121,7 +121,8 @@ impl PoolsSnapshot {
                 gauge!("leasehold_pool_units", &Self::labels(spec, state)).set(units);
             }
             let PoolUse { in_use, free } = report.pools.get_or_default(*id);
-            for (state, units) in [("in_use", in_use), ("free", free)] {
+            let held_back = report.held_back.get(id).copied().unwrap_or(0);
+            for (state, units) in [("in_use", in_use), ("held_back", held_back), ("free", free)] {
                 let labels = Self::labels(spec, state);
                 gauge!("leasehold_node_pool_units", &labels).set(to_gauge(units));
             }
@@ -198,8 +199,14 @@ pub(super) fn nodes(replica: &Replica, now: Moment) {
         let heartbeat =
             lease.and_then(|lease| replica.applied_times.last_heartbeat(id, lease.epoch));
         if let Some((_, at)) = heartbeat {
+            // A node that restarts applies old heartbeats again, so only their time of day shows
+            // for how long a member without a lease has been silent.
+            let sent_ms = replica.applied_times.last_heartbeat_wall_ms(id).filter(|_| !is_live);
+            let silent_ms = sent_ms.and_then(|sent_ms| {
+                u64::try_from(replica.ledger.wall_ms().saturating_sub(sent_ms)).ok()
+            });
             gauge!("leasehold_member_heartbeat_age_seconds", &labels)
-                .set(ms_to_seconds(now.since(at)));
+                .set(ms_to_seconds(now.since(at).max(silent_ms.unwrap_or(0))));
         }
     }
 }
@@ -326,7 +333,13 @@ pub(super) fn divergences(detector: &DivergenceDetector) {
     }
 }
 
-fn bool_to_gauge(is_set: bool) -> f64 {
+/// A label value for text that people have typed, such as a client's name. The exporter takes a
+/// backslash for the start of an escape, so `a\"b` and `a"b` would become the same series.
+pub(super) fn text_label(text: &str) -> String {
+    text.replace('\\', "\\\\")
+}
+
+pub(super) fn bool_to_gauge(is_set: bool) -> f64 {
     f64::from(u8::from(is_set))
 }
 

@@ -68,11 +68,33 @@ pub(crate) fn caller_status(
     }
 }
 
-pub(crate) fn list_outages(ledger: &Ledger) -> v1::ListOutagesResponse {
-    v1::ListOutagesResponse {
+/// Says of both lists whether the cluster's counts have been exact in the time that they cover.
+pub(super) fn mark_uncertain_lists(
+    response: &mut v1::ListDenialsResponse,
+    health: Option<&CallerHealth>,
+    now_s: u64,
+) {
+    let health = health.filter(|health| now_s.saturating_sub(health.as_of_s) <= MAX_AGE_S);
+    let is_uncertain = |failure, rows: &[v1::DeniedCheckout]| {
+        health.is_none_or(|health| match rows.first() {
+            Some(oldest) => {
+                oldest.unix_ms / 1_000 < health.uncertain_until_s(failure).cast_signed()
+            }
+            None => !health.is_exact(failure),
+        })
+    };
+    response.are_denials_uncertain = is_uncertain(CallFailure::Denied, &response.denials);
+    response.are_lost_calls_uncertain =
+        is_uncertain(CallFailure::LostLicense, &response.lost_calls);
+}
+
+/// `None`: the node belongs to no cluster.
+pub(crate) fn list_outages(ledger: &Ledger) -> Option<v1::ListOutagesResponse> {
+    ledger.bootstrap_config()?;
+    Some(v1::ListOutagesResponse {
         outages: ledger.outages().map(wire_outage).collect(),
         is_recorded: ledger.level() >= OUTAGES_LEVEL,
-    }
+    })
 }
 
 pub(super) async fn acknowledge_outages(

@@ -5,6 +5,7 @@
 //! their responses.
 
 use leasehold_core::id::{FeatureId, SiteName};
+use leasehold_node::actors::history::cluster_time_s;
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::fanout::{denials, dry_run, holders};
 use leasehold_node::peers::parse_field;
@@ -12,6 +13,7 @@ use leasehold_proto::v1;
 use leasehold_proto::v1::engines_server::Engines;
 use tonic::{Request, Response, Status};
 
+use crate::service::callers::mark_uncertain_lists;
 use crate::service::status::{StatusSources, cluster_pool_statuses};
 
 #[derive(Clone)]
@@ -67,7 +69,10 @@ impl Engines for EnginesService {
         let request = request.into_inner();
         let responses =
             self.context.fan_out(|node| self.context.fetch_denials(node, &request)).await;
-        Ok(Response::new(denials::merge_responses(responses, &request)))
+        let mut merged = denials::merge_responses(responses, &request);
+        let health = self.context.history.caller_health();
+        mark_uncertain_lists(&mut merged, health.as_ref(), cluster_time_s(&self.context));
+        Ok(Response::new(merged))
     }
 
     async fn explain(

@@ -111,13 +111,8 @@ fn kind_and_text(kind: &EventKind) -> KindAndText {
         EventKind::Leaderless { for_ms } => leaderless(*for_ms),
         EventKind::Recovered { mode, lost } => recovered(*mode, lost),
         EventKind::Reopened => ("cluster.reopened", "nodes may grant licenses again".to_owned()),
-        EventKind::OutageEnded { number, for_s } => (
-            "outage.ended",
-            format!("outage {number}: no node could grant a license for {for_s} s"),
-        ),
-        EventKind::OutagesAcknowledged { up_to } => {
-            ("outage.acknowledged", format!("the outages up to number {up_to} are acknowledged"))
-        }
+        EventKind::OutageEnded { number, for_s } => outage_ended(*number, *for_s),
+        EventKind::OutagesAcknowledged { up_to } => outages_acknowledged(*up_to),
         EventKind::UsageFull => ("usage.full", "a usage total has reached its limit".to_owned()),
         EventKind::EntrySkipped { index } => {
             ("log.skipped", format!("ALARM: operators made the nodes skip log entry {index}"))
@@ -145,6 +140,17 @@ fn kind_and_text(kind: &EventKind) -> KindAndText {
             backup_state_changed(set, *state, causes)
         }
     }
+}
+
+fn outage_ended(number: u64, for_s: u64) -> KindAndText {
+    (
+        "outage.ended",
+        format!("cluster outage {number}: no node could grant a license for {for_s} s"),
+    )
+}
+
+fn outages_acknowledged(up_to: u64) -> KindAndText {
+    ("outage.acknowledged", format!("the cluster outages up to number {up_to} are acknowledged"))
 }
 
 /// An entitlement is the vendor's signed list of the cluster's license sets.

@@ -24,6 +24,7 @@ mod leader;
 mod level;
 mod orders;
 mod placement;
+pub(crate) mod pool_use;
 pub mod recovery;
 pub(crate) mod status;
 mod timings;
@@ -336,9 +337,8 @@ impl Admin for AdminService {
         &self,
         _request: Request<v1::ListOutagesRequest>,
     ) -> Result<Response<v1::ListOutagesResponse>, Status> {
-        Ok(Response::new(
-            self.context.consensus.read(|replica| callers::list_outages(&replica.ledger)),
-        ))
+        let list = self.context.consensus.read(|replica| callers::list_outages(&replica.ledger));
+        list.map(Response::new).ok_or_else(not_bootstrapped)
     }
 
     async fn acknowledge_outages(

@@ -21,7 +21,7 @@ use leasehold_consensus::ConsensusStatus;
 use leasehold_core::entitlement::{LicenseSet, SetKind};
 use leasehold_core::grantor::GrantorStatus;
 use leasehold_core::grantor::message::{GrantorReport, RejectedEngines};
-use leasehold_core::id::{Address, NodeId, PoolId};
+use leasehold_core::id::{Address, NodeId};
 use leasehold_core::ledger::command::Announcement;
 use leasehold_core::ledger::{
     Ledger, NodeRecord, NotServedReason, PoolTotals, Replica, SetRecord, SetState,
@@ -40,6 +40,7 @@ use leasehold_proto::v1::{self, WarningKind};
 use leasehold_storage::MembershipState;
 
 use crate::service::callers::caller_status;
+use crate::service::pool_use::{ClusterPoolUse, sum_pool_use};
 use crate::service::timings::wire_timings;
 use crate::service::warnings::Warning;
 use crate::service::{clocks, fault_tolerance, placement, recovery, warnings};
@@ -433,14 +434,7 @@ fn pool_statuses(
     // Current use comes from live nodes only. Cumulative counters come from all reports.
     let live_reports = live.reports.values();
     let all_reports = reports.values().map(|aged| &aged.report);
-    let pool_uses = live_reports.clone().flat_map(|report| report.pools.iter());
-    let in_use = sum_by_key(pool_uses.clone(), |pool_use| pool_use.in_use);
-    // Free units are normally computed as allocated minus in use. If reports are missing, that
-    // would count the use at silent nodes as free, so the reported free units are summed instead.
-    let reported_free =
-        (!live.is_complete).then(|| sum_by_key(pool_uses, |pool_use| pool_use.free));
-    let held_back =
-        sum_by_key(live_reports.clone().flat_map(|report| &report.held_back), |units| *units);
+    let pool_uses = sum_pool_use(ledger, &live.reports);
     let waiting = sum_by_key(live_reports.flat_map(|report| &report.waiting), |units| *units);
     let denied = sum_by_key(all_reports.clone().flat_map(|report| &report.denied), |times| *times);
     // Overrun is the time for which clients kept working after a checkout had expired.
@@ -452,12 +446,11 @@ fn pool_statuses(
         let feature = &pool.spec.feature;
         let set = ledger.sets().get(&pool.spec.set);
         let not_granting = not_granting_reason(ledger.sets().check_grantable(&pool.spec));
-        let for_this_pool = |sums: &HashMap<&PoolId, u64>| sums.get(id).copied().unwrap_or(0);
-        // A report is up to a second older than the ledger, so it may count units that the node has
-        // returned since.
-        let in_use = for_this_pool(&in_use).min(allocated);
-        let held_back = for_this_pool(&held_back).min(allocated - in_use);
-        let overrun_ms = for_this_pool(&overrun_ms);
+        let ClusterPoolUse { in_use, held_back, free } =
+            pool_uses.get(id).copied().unwrap_or_default();
+        // If reports are missing, the difference would count the use at silent nodes as free.
+        let free_at_nodes = if live.is_complete { allocated - in_use - held_back } else { free };
+        let overrun_ms = overrun_ms.get(id).copied().unwrap_or(0);
         let usable_at = ledger.sites().map(|(site, _)| site);
         let usable_at = usable_at.filter(|site| ledger.sets().check_draw(&pool.spec, site).is_ok());
         v1::PoolStatus {
@@ -471,9 +464,7 @@ fn pool_statuses(
             frozen: frozen.get(),
             in_use,
             held_back,
-            free_at_nodes: reported_free
-                .as_ref()
-                .map_or(allocated - in_use - held_back, for_this_pool),
+            free_at_nodes,
             waiting: waiting.get(feature).copied().unwrap_or(0),
             denied: denied.get(feature).copied().unwrap_or(0),
             overrun_ms,

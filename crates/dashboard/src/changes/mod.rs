@@ -57,6 +57,10 @@ pub(crate) enum OperatorAction {
     },
     /// Sends a usage report to the vendor now.
     SyncWithVendor,
+    /// Takes the outage with this number, and all earlier ones, off the overview.
+    AcknowledgeOutages {
+        up_to: u64,
+    },
     /// Signs a browser out of this node's dashboard.
     EndSession {
         number: u64,
@@ -105,8 +109,8 @@ impl OperatorAction {
 
     /// Reads what [`OperatorAction::form_fields`] wrote.
     fn from_query(query: &PageQuery) -> Option<Self> {
-        // The field `what` is the kind of action. The field `of` is its target: a node id, a
-        // session number, or the name of a site or a backup set.
+        // The field `what` is the kind of action. The field `of` is its target: a node id, the
+        // number of a session or an outage, or the name of a site or a backup set.
         let node = query.number("of");
         let name = query.text("of").to_owned();
         Some(match query.text("what") {
@@ -121,6 +125,7 @@ impl OperatorAction {
             "stand-down" => Self::StandDown { set: name },
             "install" => Self::Install { file: query.text("file").to_owned() },
             "sync" => Self::SyncWithVendor,
+            "acknowledge" => Self::AcknowledgeOutages { up_to: query.number("of") },
             "end-session" => Self::EndSession { number: query.number("of") },
             _ => return None,
         })
@@ -140,6 +145,7 @@ impl OperatorAction {
             Self::StandDown { set } => ("stand-down", "of", set.clone()),
             Self::Install { file } => ("install", "file", file.clone()),
             Self::SyncWithVendor => ("sync", "of", String::new()),
+            Self::AcknowledgeOutages { up_to } => ("acknowledge", "of", up_to.to_string()),
             Self::EndSession { number } => ("end-session", "of", number.to_string()),
         };
         let fields = [("what".to_owned(), kind.to_owned()), (field.to_owned(), value)];
@@ -171,6 +177,7 @@ impl OperatorAction {
             Self::StandDown { set } => format!("Return {set} to standby"),
             Self::Install { .. } => "Install the entitlement".to_owned(),
             Self::SyncWithVendor => "Send a report now".to_owned(),
+            Self::AcknowledgeOutages { up_to } => format!("Acknowledge outage {up_to}"),
             Self::EndSession { number } => format!("End session {number}"),
         }
     }
@@ -188,6 +195,7 @@ impl OperatorAction {
             Self::StandDown { .. } => "Failover/StandDownSet",
             Self::Install { .. } => "Admin/InstallEntitlement",
             Self::SyncWithVendor => "Cloud/AskVendor",
+            Self::AcknowledgeOutages { .. } => "Admin/AcknowledgeOutages",
             Self::EndSession { .. } => "Dashboard/EndSession",
         }
     }
@@ -202,6 +210,7 @@ impl OperatorAction {
             | Self::Resume { .. } => "/nodes",
             Self::Activate { .. } | Self::StandDown { .. } => "/sets",
             Self::Install { .. } | Self::SyncWithVendor => "/vendor",
+            Self::AcknowledgeOutages { .. } => "/",
             Self::EndSession { .. } => "/settings",
         }
     }
@@ -262,6 +271,10 @@ impl OperatorAction {
             }
             Self::SyncWithVendor => {
                 api.cloud().ask_vendor(v1::AskVendorRequest { reason }).await.map(drop)
+            }
+            Self::AcknowledgeOutages { up_to } => {
+                let request = v1::AcknowledgeOutagesRequest { up_to, reason };
+                admin.acknowledge_outages(request).await.map(drop)
             }
             Self::EndSession { number } => api
                 .dashboard()

@@ -123,6 +123,10 @@ fn describe_action(action: &OperatorAction) -> &'static str {
         OperatorAction::SyncWithVendor => {
             "The leader sends a report to the vendor now. The page Vendor shows its content."
         }
+        OperatorAction::AcknowledgeOutages { .. } => {
+            "This outage and all earlier ones leave the overview and the status, for all operators. \
+             They stay in the history."
+        }
         OperatorAction::EndSession { .. } => {
             "The browser of this session is signed out. Its certificate stays valid."
         }
@@ -162,6 +166,7 @@ async fn preview_effects(
             let response = context.api.admin().preview_entitlement(request).await?;
             Ok(entitlement_diff_blocks(response.get_ref()))
         }
+        OperatorAction::AcknowledgeOutages { up_to } => open_outage_blocks(context, *up_to).await,
         OperatorAction::Unfence { .. }
         | OperatorAction::StepDown { .. }
         | OperatorAction::Resume { .. }
@@ -214,9 +219,27 @@ async fn preview_drain(context: &PageContext, site: &str) -> Result<Block, Statu
         [(&change.site).into(), (&change.set).into(), may_use.into()]
     });
     let table = Table::new("changes", &["Site", "License set", "May use it afterwards"], rows);
-    Ok(Block::Table(
-        table.with_empty_text("No site gains or loses a license set.").apply_query(&context.query),
-    ))
+    Ok(preview_table(context, table.with_empty_text("No site gains or loses a license set.")))
+}
+
+/// Shows the outages up to the number `up_to` that are not acknowledged yet.
+async fn open_outage_blocks(context: &PageContext, up_to: u64) -> Result<Vec<Block>, Status> {
+    let response = context.api.admin().list_outages(v1::ListOutagesRequest {}).await?;
+    let outages = response.into_inner().outages;
+    if !outages.iter().any(|outage| outage.number == up_to) {
+        return Err(Status::not_found(format!("there is no outage {up_to}")));
+    }
+    let open = outages.iter().filter(|outage| outage.number <= up_to && !outage.is_acknowledged);
+    let rows = open.rev().map(|outage| {
+        [
+            outage.number.into(),
+            context.time_cell(outage.from_unix_s.saturating_mul(1_000)),
+            Cell::seconds(outage.until_unix_s.abs_diff(outage.from_unix_s)),
+        ]
+    });
+    let table = Table::new("outages", &["Outage", "From", "#No service"], rows)
+        .with_empty_text("These outages are acknowledged already.");
+    Ok(vec![preview_table(context, table)])
 }
 
 /// Shows the units of a license set. The status lists them as *pools*, one for each feature.
@@ -264,6 +287,14 @@ fn entitlement_diff_blocks(response: &v1::PreviewEntitlementResponse) -> Vec<Blo
     warning_blocks(&response.warnings)
         .chain([serial, Block::Table(table.with_empty_text("No unit and no date changes."))])
         .collect()
+}
+
+/// After a failed attempt, the query is the posted form. Its CSRF token must not get into the links
+/// that sort a table.
+fn preview_table(context: &PageContext, table: Table) -> Block {
+    let mut query = context.query.clone();
+    query.set("token", String::new());
+    Block::Table(table.apply_query(&query))
 }
 
 fn warning_blocks(texts: &[String]) -> impl Iterator<Item = Block> {

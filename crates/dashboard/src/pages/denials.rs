@@ -1,15 +1,15 @@
-//! The page "Denials and explain". It has a dry run of a checkout (an engine's request for license
-//! units) at each site, and the list of recently denied checkouts. The commands `leasehold explain`
-//! and `leasehold denials` show the same.
+//! The page "Denials and explain". It lists the last calls that lost their license and the last
+//! denied callers, and has a dry run of a checkout (an engine's request for license units) at each
+//! site. The commands `leasehold denials` and `leasehold explain` show the same.
 
 use leasehold_display::{
-    describe_denied_caller, describe_expectation, describe_obstacle, describe_reason, format_list,
-    format_repeated_reason, reason_name, to_sentence,
+    DenialTotals, describe_denied_caller, describe_expectation, describe_last_answer,
+    describe_obstacle, describe_reason, format_list, reason_name, to_sentence,
 };
 use leasehold_proto::v1::{self, DeniedCaller};
 use tonic::Status;
 
-use super::{JUST_FETCHED_TEXT, PageContext, or_dash};
+use super::{JUST_FETCHED_TEXT, PageContext, inexact_count_note, or_dash};
 use crate::view::{Block, Cell, Concern, FormField, Input, Page, Section, Table, Tone};
 
 /// Each node returns up to this many denials, so a higher limit is expensive in a large cluster.
@@ -29,11 +29,14 @@ pub(super) async fn page(context: &PageContext) -> Page {
             explain_blocks(context).await.unwrap_or_else(|status| vec![Block::failure(&status)]),
         );
     }
-    let sections = [
-        Section::new("What would a checkout be told now?", blocks).with_age(JUST_FETCHED_TEXT),
-        Section::from_result("Last denials", denial_blocks(context).await)
-            .with_age(JUST_FETCHED_TEXT),
-    ];
+    let explanation = Section::new("What would a checkout be told now?", blocks);
+    let lists = list_sections(context).await;
+    let mut sections =
+        lists.unwrap_or_else(|status| vec![Section::from_result("Last denials", Err(status))]);
+    // A user who has asked for an explanation should not have to scroll past the lists.
+    let position = if text("feature").is_empty() { sections.len() } else { 0 };
+    sections.insert(position, explanation);
+    let sections = sections.into_iter().map(|section| section.with_age(JUST_FETCHED_TEXT));
     Page::new("Denials and explain", sections)
 }
 
@@ -102,32 +105,53 @@ fn site_verdict(dry_run: &v1::SiteOutlook) -> Concern {
     )
 }
 
-async fn denial_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
+/// The totals, the lost calls and the denials.
+async fn list_sections(context: &PageContext) -> Result<Vec<Section>, Status> {
     let feature = context.query.text("feature").to_owned();
     let request = v1::ListDenialsRequest { feature, limit: MAX_DENIALS_SHOWN };
     let response = context.api.engines().list_denials(request).await?.into_inner();
-    let count_callers = |caller| {
-        Cell::from(response.denials.iter().filter(|denied| denied.caller() == caller).count() as u64)
-    };
-    let sums = Block::Facts(vec![
-        ("Denials in this list", (response.denials.len() as u64).into()),
-        ("Went without", count_callers(DeniedCaller::WentWithout).warn_if_any()),
-        ("Got it soon after", count_callers(DeniedCaller::GotItLater)),
-    ]);
-    let headers = ["Time", "Client", "Wanted", "Reason", "#In use then", "Node", "The caller"];
-    let table = Table::new(
-        "denials",
-        &headers,
-        response.denials.iter().rev().map(|denied| denial_row(context, denied)),
-    );
-    let table = table
+    let totals = total_blocks(DenialTotals::new(&response, MAX_DENIALS_SHOWN));
+    let totals = context.silent_nodes_notice(&response.silent_nodes).into_iter().chain(totals);
+
+    let rows = response.lost_calls.iter().rev().map(|call| {
+        let [time, client, address, held, reason, _, node, _] = denial_row(context, call);
+        [time, client, address, held, reason.with_tone(Tone::Bad), node]
+    });
+    let headers = ["Time", "Client", "Address", "Held", "Reason", "Node"];
+    let lost_calls = Table::new("calls", &headers, rows)
+        .with_empty_text("The nodes know of no such call since they started.")
+        .apply_query(&context.query);
+
+    let rows = response.denials.iter().rev().map(|denied| denial_row(context, denied));
+    let headers =
+        ["Time", "Client", "Address", "Wanted", "Reason", "#In use then", "Node", "The caller"];
+    let denials = Table::new("denials", &headers, rows)
         .with_empty_text("The nodes know of no such denial since they started.")
         .apply_query(&context.query);
-    let blocks = [sums, Block::Table(table), Block::command("denials")];
-    Ok(context.silent_nodes_notice(&response.silent_nodes).into_iter().chain(blocks).collect())
+    Ok(vec![
+        Section::new("Totals of the lists below", totals),
+        Section::new("Lost calls", [Block::Table(lost_calls)]),
+        Section::new("Last denials", [Block::Table(denials), Block::command("denials")]),
+    ])
 }
 
-fn denial_row(context: &PageContext, denied: &v1::DeniedCheckout) -> [Cell; 7] {
+fn total_blocks(totals: DenialTotals) -> Vec<Block> {
+    let mut blocks = vec![Block::Facts(vec![
+        ("Lost calls", totals.lost_calls.into()),
+        ("Went without", totals.went_without.into()),
+        ("Got it soon after", totals.got_it_later.into()),
+        ("Not decided yet", totals.undecided.into()),
+        ("Outcome not known", totals.unknown.into()),
+    ])];
+    blocks.extend(inexact_count_note([totals.lost_calls, totals.went_without]));
+    if totals.is_cut {
+        let note = "Older rows may be missing. The page Usage has totals for longer times.";
+        blocks.push(Block::Note(note.to_owned()));
+    }
+    blocks
+}
+
+fn denial_row(context: &PageContext, denied: &v1::DeniedCheckout) -> [Cell; 8] {
     let requested = denied.wanted.iter().map(|item| format!("{} {}", item.units, item.feature));
     let in_use = format!("{} of {}", denied.units_in_use, denied.units_entitled);
     let outcome = describe_denied_caller(denied.caller(), Some(denied.got_it_after_ms));
@@ -135,8 +159,9 @@ fn denial_row(context: &PageContext, denied: &v1::DeniedCheckout) -> [Cell; 7] {
     [
         context.time_cell(denied.unix_ms),
         or_dash(&denied.client),
+        or_dash(&denied.address),
         format_list(requested).into(),
-        format_repeated_reason(denied.reason(), denied.times).into(),
+        describe_last_answer(denied).into(),
         (denied.units_entitled > 0).then_some(in_use).into(),
         context.node_cell(denied.node_id),
         Cell::from(outcome).with_tone(tone),

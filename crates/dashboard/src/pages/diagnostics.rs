@@ -84,7 +84,7 @@ fn result_sections(context: &PageContext, response: v1::ShowDiagnosticsResponse)
         "Run {} is {} old, from {}.",
         run.number,
         format_rough_duration(ms_since(run.unix_ms)),
-        context.format_time(run.unix_ms)
+        context.overview.format_time(run.unix_ms)
     );
     let mut sections = vec![Section::new("Results", run_blocks(context, &run)).with_age(&age)];
     if let Some(path) = run.paths.iter().find(|path| path_key(path) == context.query.text("path")) {

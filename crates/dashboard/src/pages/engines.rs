@@ -1,17 +1,21 @@
-//! The page "Engines". Speech engines are the cluster's clients. The page lists the engines that
-//! hold license units, as `leasehold who` does, and the connections that nodes recently rejected.
+//! The page "Engines". Speech engines are the cluster's clients. The page lists the engine
+//! processes that hold license units, as `leasehold who --by engine` does, and the connections that
+//! nodes recently rejected.
 
-use leasehold_display::{format_rough_duration, ms_since};
+use leasehold_display::{
+    CALL_AGE_NOTE, UNLISTED_CALLS_NOTE, format_engine_instance, format_rough_duration, ms_since,
+    to_sentence,
+};
 use leasehold_proto::v1;
 use tonic::Status;
 
 use super::{JUST_FETCHED_TEXT, PageContext, feature_cell, or_dash};
 use crate::concerns::rejection_advice;
-use crate::view::{Block, Cell, FormField, Input, Page, ROWS_PER_PAGE, Section, Table};
+use crate::view::{Block, Cell, FormField, Input, Page, ROWS_PER_PAGE, Section, Table, Tone};
 
 pub(super) async fn page(context: &PageContext) -> Page {
     let text = |name| context.query.text(name);
-    let sort_orders = [("", "most units first"), ("oldest", "oldest checkout first")];
+    let sort_orders = [("", "most units first"), ("oldest", "oldest call first")];
     let sort_orders = sort_orders.map(|(value, label)| (value.to_owned(), label.to_owned())).into();
     let fields = vec![
         FormField::new("client", "Client name or address", text("client"), Input::Optional),
@@ -28,9 +32,13 @@ pub(super) async fn page(context: &PageContext) -> Page {
     };
     let mut blocks = vec![context.query_form(fields, "Show")];
     match fetch_holders(context, request).await {
-        Ok((response, table)) => {
+        Ok((response, holder_blocks)) => {
             blocks.extend(context.silent_nodes_notice(&response.silent_nodes));
-            blocks.extend([table, Block::command("who")]);
+            if response.may_lack_calls {
+                blocks.push(Block::notice(Tone::Warn, to_sentence(UNLISTED_CALLS_NOTE)));
+            }
+            blocks.extend(holder_blocks);
+            blocks.push(Block::command("who --by engine"));
         }
         Err(status) => blocks.push(Block::failure(&status)),
     }
@@ -42,12 +50,12 @@ pub(super) async fn page(context: &PageContext) -> Page {
     Page::new("Engines", sections)
 }
 
-/// Fetches the page of holders that the URL asks for, and returns the response and its table. A
-/// holder is one client with its units of one feature at one node.
+/// Fetches the page of holders that the URL asks for, and returns the response and its table with
+/// footnotes. A holder is one engine process with its units of one feature at one node.
 pub(super) async fn fetch_holders(
     context: &PageContext,
     request: v1::ListHoldersRequest,
-) -> Result<(v1::ListHoldersResponse, Block), Status> {
+) -> Result<(v1::ListHoldersResponse, Vec<Block>), Status> {
     let page = Table::requested_page("holders", &context.query);
     let to_u32 = |rows: usize| u32::try_from(rows).unwrap_or(u32::MAX);
     let skip = to_u32(page * ROWS_PER_PAGE);
@@ -55,25 +63,49 @@ pub(super) async fn fetch_holders(
     // The API can add totals by node and feature, which may be most of the response. Only the page
     // of a single feature shows them, so omit them unless the request names a feature.
     let without_sums = request.feature.is_empty();
-    let request = v1::ListHoldersRequest { skip, limit, without_sums, ..request };
+    let request = v1::ListHoldersRequest { skip, limit, without_sums, by_engine: true, ..request };
     let response = context.api.engines().list_holders(request).await?.into_inner();
     let rows = response.holders.iter().map(|holder| {
         [
             or_dash(&holder.client),
+            or_dash(&holder.address),
+            or_dash(&holder.sdk_version),
+            or_dash(&format_engine_instance(&holder.engine_instance)),
             feature_cell(&holder.feature),
             (&holder.site).into(),
             context.node_cell(holder.node_id),
             holder.units.into(),
             holder.checkouts.into(),
-            format_rough_duration(ms_since(holder.since_unix_ms)).into(),
+            (holder.since_unix_ms > 0)
+                .then(|| format_rough_duration(ms_since(holder.since_unix_ms)))
+                .into(),
         ]
     });
     // `#` marks a numeric column. A checkout is one grant of units to a client.
-    let headers = ["Client", "Feature", "Site", "Node", "#Units", "#Checkouts", "#Oldest checkout"];
+    let headers = [
+        "Client",
+        "Address",
+        "SDK",
+        "Process",
+        "Feature",
+        "Site",
+        "Node",
+        "#Units",
+        "#Checkouts",
+        "#Oldest call",
+    ];
     let total_rows = usize::try_from(response.count).unwrap_or(usize::MAX);
     let table =
         Table::new("holders", &headers, rows).with_empty_text("No such client holds a license.");
-    Ok((response, Block::Table(table.with_pagination(&context.query, page, total_rows))))
+    let mut blocks = vec![Block::Table(table.with_pagination(&context.query, page, total_rows))];
+    if !response.holders.is_empty() {
+        blocks.push(Block::Note(to_sentence(CALL_AGE_NOTE)));
+    }
+    if response.holders.iter().any(|holder| holder.engines == 0) {
+        let note = "Nodes with older software show whole clients instead of processes.";
+        blocks.push(Block::Note(note.to_owned()));
+    }
+    Ok((response, blocks))
 }
 
 fn rejections_table(context: &PageContext) -> Block {

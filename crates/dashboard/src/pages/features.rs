@@ -4,14 +4,19 @@
 //! A feature is a licensed capability of a speech engine, such as `asr.tier1`. Several license sets
 //! (bundles of licenses) can contain it, and its units in one set are a *pool*. The pool's
 //! *reserve* is the units that are not allocated to any node. *Frozen* units belonged to a failed
-//! node, and are not free yet.
+//! node, and are not free yet. Units are *held back* for a while after their calls have moved.
 
 use std::cmp::Reverse;
 
-use leasehold_display::{format_rough_duration, ms_since};
+use leasehold_display::{
+    format_rough_duration, history_lost_calls, history_went_without, ms_since,
+};
 use leasehold_proto::v1::{self, HistoryStep};
+use tonic::Status;
 
-use super::{DAY_S, JUST_FETCHED_TEXT, PageContext, engines, feature_cell, sets};
+use super::{
+    DAY_S, JUST_FETCHED_TEXT, PageContext, engines, feature_cell, inexact_count_note, sets,
+};
 use crate::changes::OperatorAction;
 use crate::overview::FeatureAvailability;
 use crate::query::build_url;
@@ -39,6 +44,7 @@ pub(super) fn features_table(context: &PageContext) -> Table {
             availability.in_use.into(),
             Cell::from(availability.free).with_tone(tone),
             Cell::from(availability.frozen).warn_if_any(),
+            availability.held_back.into(),
             Cell::from(availability.waiting).warn_if_any(),
             availability.on_standby.into(),
         ]
@@ -51,6 +57,7 @@ pub(super) fn features_table(context: &PageContext) -> Table {
         "#In use",
         "#Free",
         "#Frozen",
+        "#Held back",
         "#Waiting",
         "#On standby",
     ];
@@ -84,21 +91,38 @@ pub(super) async fn detail_page(context: &PageContext) -> Option<Page> {
         ("In use", availability.in_use.into()),
         ("Free", Cell::from(availability.free).with_tone(free_tone)),
         ("Frozen", Cell::from(availability.frozen).warn_if_any()),
+        ("Held back", availability.held_back.into()),
         ("Waiting", Cell::from(availability.waiting).warn_if_any()),
     ]);
     let links = Block::Buttons(vec![
         Button::link("Explain and denials", build_url("/denials", &[("feature", name)])),
         Button::link("Usage over time", build_url("/usage", &[("feature", name)])),
     ]);
-    let history = match context.fetch_history([name].into_iter(), DAY_S, HistoryStep::Quarter).await
-    {
-        Ok(history) => Section::new("Last 24 hours", [history.chart(context, name)])
-            .with_age(history.freshness_text()),
-        Err(status) => Section::from_result("Last 24 hours", Err(status)),
-    };
+    let history = last_day_section(context, name).await;
+    let history =
+        history.unwrap_or_else(|status| Section::from_result(LAST_DAY_HEADING, Err(status)));
     let now = Section::new("Now", [facts, pools_table(context, name), links]);
     let sections = [now].into_iter().chain(holder_sections(context, name).await).chain([history]);
     Some(Page::new(format!("Feature {name}"), sections))
+}
+
+const LAST_DAY_HEADING: &str = "Last 24 hours";
+
+async fn last_day_section(context: &PageContext, feature: &str) -> Result<Section, Status> {
+    let fetch = |step| context.fetch_history([feature].into_iter(), DAY_S, step);
+    let history = fetch(HistoryStep::Quarter).await?;
+    let sums = fetch(HistoryStep::Unspecified).await?;
+    let total = sums.feature_rows(feature).first().copied();
+    let without_service = total.and_then(|total| total.without_service_s).map(Cell::seconds);
+    let mut blocks = vec![Block::Facts(vec![
+        ("Lost calls", total.and_then(history_lost_calls).into()),
+        ("Went without", total.and_then(history_went_without).into()),
+        ("No service", Cell::from(without_service).warn_if_any()),
+    ])];
+    blocks.extend(inexact_count_note(sums.call_counts()));
+    blocks.push(history.chart(context, feature));
+    blocks.extend(history.outages_table(context));
+    Ok(Section::new(LAST_DAY_HEADING, blocks).with_age(history.freshness_text()))
 }
 
 fn pools_table(context: &PageContext, feature: &str) -> Block {
@@ -121,13 +145,23 @@ fn pools_table(context: &PageContext, feature: &str) -> Block {
             // have returned enough of them.
             Cell::with_sort_key(pool.reserve.to_string(), pool.reserve.max(0).cast_unsigned()),
             pool.frozen.into(),
+            pool.held_back.into(),
             Cell::buttons(
                 is_standby.then(|| context.action_button(&OperatorAction::activate(&pool.set))),
             ),
         ]
     });
-    let headers =
-        ["Set", "State", "#Entitled", "#In use", "#Free at nodes", "#Reserve", "#Frozen", "Change"];
+    let headers = [
+        "Set",
+        "State",
+        "#Entitled",
+        "#In use",
+        "#Free at nodes",
+        "#Reserve",
+        "#Frozen",
+        "#Held back",
+        "Change",
+    ];
     Block::Table(Table::new("sets", &headers, rows).apply_query(&context.query))
 }
 
@@ -137,7 +171,7 @@ async fn holder_sections(context: &PageContext, feature: &str) -> Vec<Section> {
         oldest_first: true,
         ..Default::default()
     };
-    let (response, table) = match engines::fetch_holders(context, request).await {
+    let (response, holder_blocks) = match engines::fetch_holders(context, request).await {
         Ok(holders) => holders,
         Err(status) => return vec![Section::from_result("Who holds it", Err(status))],
     };
@@ -148,19 +182,21 @@ async fn holder_sections(context: &PageContext, feature: &str) -> Vec<Section> {
     // grant of units) that is older than any phone call, so point out the oldest one.
     let oldest_holder = if is_exhausted && is_first_page { response.holders.first() } else { None };
     let leak_hint = oldest_holder.map(|holder| {
-        let client = &holder.client;
+        let client = if holder.address.is_empty() || holder.address == holder.client {
+holder.client.clone() } else { format!("{} at {}", holder.client, holder.address) };
         let age = format_rough_duration(ms_since(holder.since_unix_ms));
         Block::text(format!(
             "The oldest checkout belongs to {client}, and has run for {age}. If no call lasts so long, \
              that engine has not returned its units: restart it."
         ))
     });
-    let command = Block::command(format!("who {feature} --oldest"));
+    let command = Block::command(format!("who {feature} --by engine --oldest"));
     let blocks = context
         .silent_nodes_notice(&response.silent_nodes)
         .into_iter()
         .chain(leak_hint)
-        .chain([table, command]);
+        .chain(holder_blocks)
+        .chain([command]);
     let rows = response.features.iter().map(|node_totals| {
         [
             context.node_cell(node_totals.node_id),

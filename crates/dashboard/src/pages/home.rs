@@ -1,21 +1,23 @@
 //! The dashboard's home page. It shows the problems that need an operator (*concerns*), the key
 //! figures of the cluster, and the features that are closest to running out of license units.
 
-use leasehold_display::format_rough_duration;
+use leasehold_display::{describe_caller_window, format_rough_duration};
 use leasehold_proto::v1;
 
-use super::{PageContext, features, nodes};
-use crate::concerns;
+use super::{PageContext, features, inexact_count_note, nodes};
 use crate::view::{Block, Cell, Page, Section};
+use crate::{callers, concerns};
 
 /// More concerns would hide the rest of the page. The worst ones come first.
 const MAX_CONCERNS_SHOWN: usize = 20;
 const MAX_FEATURES_SHOWN: usize = 8;
 
 pub(super) async fn page(context: &PageContext) -> Page {
-    let mut concerns = concerns::collect_all(context).await;
+    let mut concerns = concerns::collect_all(context);
     let omitted = concerns.len().saturating_sub(MAX_CONCERNS_SHOWN);
     concerns.truncate(MAX_CONCERNS_SHOWN);
+    // Other concerns must not push an outage off the page.
+    concerns.extend(callers::outage_concerns(context));
     let mut concern_blocks = vec![match concerns.len() {
         0 => Block::text("Nothing needs you."),
         _ => Block::Concerns(concerns),
@@ -28,6 +30,7 @@ pub(super) async fn page(context: &PageContext) -> Page {
     let most_utilized = features::with_last_day_peaks(context, most_utilized).await;
     let sections = [
         Section::new("Needs you", concern_blocks),
+        callers_section(&context.overview.callers),
         Section::new(
             "Now",
             [key_figures(context), nodes::sites_table(context), Block::command("status")],
@@ -35,6 +38,21 @@ pub(super) async fn page(context: &PageContext) -> Page {
         Section::new("Tightest features", [most_utilized]),
     ];
     Page::new("Overview", sections)
+}
+
+fn callers_section(callers: &v1::CallerStatus) -> Section {
+    // If the condition is unknown, the counts are missing, or are of an earlier time.
+    let known = (callers.condition() != v1::CallerCondition::Unknown).then_some(callers);
+    let lost_calls = known.and_then(|known| known.lost_license);
+    let went_without = known.and_then(|known| known.went_without);
+    let facts = Block::Facts(vec![
+        ("Lost calls", lost_calls.into()),
+        ("Went without", went_without.into()),
+        ("Checkouts granted", known.map(|known| known.granted).into()),
+    ]);
+    let note = inexact_count_note(lost_calls.into_iter().chain(went_without));
+    let heading = format!("Callers {}", describe_caller_window(callers));
+    Section::new(heading, [facts].into_iter().chain(note))
 }
 
 fn key_figures(context: &PageContext) -> Block {

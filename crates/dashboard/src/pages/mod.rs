@@ -20,7 +20,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use jiff::tz::TimeZone;
-use leasehold_display::{format_distinct_minute, format_list, format_local_time};
+use leasehold_display::{
+    INEXACT_COUNT_NOTE, format_distinct_minute, format_list, history_lost_calls,
+    history_went_without, to_sentence,
+};
 use leasehold_proto::v1;
 use leasehold_transport::Role;
 use tonic::Status;
@@ -32,7 +35,7 @@ use crate::overview::ClusterOverview;
 use crate::query::{PageQuery, build_url};
 use crate::server::SignedInUser;
 use crate::sessions::Session;
-use crate::view::{Block, Button, Cell, Chart, Form, FormField, Page, Tone};
+use crate::view::{Block, Button, Cell, Chart, Form, FormField, Page, Table, Tone};
 
 /// The path and title of each page in the menu.
 pub(crate) const MENU: [(&str, &str); 11] = [
@@ -86,8 +89,10 @@ pub(crate) struct PageContext {
 
 /// The time series of license units in use, by feature.
 #[derive(Default)]
-pub(crate) struct FeatureHistory {
+struct FeatureHistory {
     rows: BTreeMap<String, Vec<v1::HistoryRow>>,
+    /// The times in which no node could grant a license, the oldest first.
+    outages: Vec<v1::HistoryOutage>,
     time_zone: Option<TimeZone>,
 }
 
@@ -136,7 +141,7 @@ impl PageContext {
 
     /// Fetches the use of `features` in the last `last_s` seconds, with one row for each `step`.
     /// `HistoryStep::Unspecified` gives one row for the whole time.
-    pub(crate) async fn fetch_history<'a>(
+    async fn fetch_history<'a>(
         &self,
         features: impl Iterator<Item = &'a str>,
         last_s: u64,
@@ -176,13 +181,8 @@ impl PageContext {
         (!nodes.is_empty()).then(|| Block::notice(Tone::Warn, text))
     }
 
-    /// A time in the time zone of the node's configuration, which the headline names.
-    fn format_time(&self, unix_ms: i64) -> String {
-        format_local_time(unix_ms, &self.overview.time_zone)
-    }
-
-    fn time_cell(&self, unix_ms: i64) -> Cell {
-        Cell::time(self.format_time(unix_ms), unix_ms)
+    pub(crate) fn time_cell(&self, unix_ms: i64) -> Cell {
+        Cell::time(self.overview.format_time(unix_ms), unix_ms)
     }
 
     fn node_cell(&self, id: u64) -> Cell {
@@ -196,12 +196,12 @@ impl From<v1::ShowHistoryResponse> for FeatureHistory {
         for row in response.rows {
             rows.entry(row.feature.clone()).or_default().push(row);
         }
-        Self { rows, time_zone: TimeZone::get(&response.time_zone).ok() }
+        Self { rows, outages: response.outages, time_zone: TimeZone::get(&response.time_zone).ok() }
     }
 }
 
 impl FeatureHistory {
-    pub(crate) fn feature_rows(&self, feature: &str) -> Vec<&v1::HistoryRow> {
+    fn feature_rows(&self, feature: &str) -> Vec<&v1::HistoryRow> {
         self.rows.get(feature).into_iter().flatten().collect()
     }
 
@@ -218,7 +218,25 @@ impl FeatureHistory {
         // Without features, no history was fetched, so there are no times and no zone.
         let zone = self.time_zone.as_ref().and_then(TimeZone::iana_name);
         let zone = zone.map(|name| format!(" Times are in {name}.")).unwrap_or_default();
-        format!("Sampled every 2 s, up to the time above.{zone}")
+        format!("Updated every 2 s, up to the time above.{zone}")
+    }
+
+    /// The counts of lost calls and of callers who went without, in all rows.
+    fn call_counts(&self) -> impl Iterator<Item = v1::CallCount> {
+        let rows = self.rows.values().flatten();
+        rows.flat_map(|row| [history_lost_calls(row), history_went_without(row)]).flatten()
+    }
+
+    /// The outages, the newest first. Returns `None` if there are none.
+    fn outages_table(&self, context: &PageContext) -> Option<Block> {
+        let rows = self.outages.iter().rev().map(|outage| {
+            [
+                context.time_cell(outage.from_unix_s.saturating_mul(1_000)),
+                Cell::seconds(outage.until_unix_s.abs_diff(outage.from_unix_s)).warn_if_any(),
+            ]
+        });
+        let table = Table::new("outages", &["Outage from", "#No service"], rows);
+        (!self.outages.is_empty()).then(|| Block::Table(table.apply_query(&context.query)))
     }
 
     fn chart(&self, context: &PageContext, feature: &str) -> Block {
@@ -241,6 +259,12 @@ pub(crate) fn node_url(id: u64) -> String {
 
 fn feature_cell(name: &str) -> Cell {
     Cell::from(name).with_link(feature_url(name))
+}
+
+/// Explains the `?`, if one of the counts has it.
+fn inexact_count_note(counts: impl IntoIterator<Item = v1::CallCount>) -> Option<Block> {
+    let has_inexact = counts.into_iter().any(|count| !count.is_exact);
+    has_inexact.then(|| Block::Note(to_sentence(INEXACT_COUNT_NOTE)))
 }
 
 /// A text, or a dash if it is empty.

@@ -1,18 +1,22 @@
 //! The page "Usage", which has two views:
 //!
-//! * The history, from samples: peak and average units in use, and callers who went without a
-//!   license. It shows all features, or one feature over time and by site.
+//! * The history: peak and average units in use, lost calls, callers who went without a license,
+//!   and outages. It shows all features, or one feature over time and by site.
 //! * The billed usage (`?show=billed`): the exact totals, and how much of them the vendor has
 //!   received.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use leasehold_display::{format_enum_name, format_tenths};
+use leasehold_display::{
+    format_enum_name, format_tenths, history_lost_calls, history_went_without,
+};
 use leasehold_proto::v1::{self, HistoryStep};
 use tonic::Status;
 
-use super::{DAY_S, FeatureHistory, JUST_FETCHED_TEXT, PageContext, feature_cell};
+use super::{
+    DAY_S, FeatureHistory, JUST_FETCHED_TEXT, PageContext, feature_cell, inexact_count_note,
+};
 use crate::query::build_url;
 use crate::view::{Block, Button, Cell, FormField, Input, Page, Section, Table};
 
@@ -110,7 +114,10 @@ async fn all_features_usage(
                 .into()
         });
     }
-    blocks.extend([Block::Table(table), Block::command("history --csv")]);
+    blocks.extend(charted.outages_table(context));
+    blocks.push(Block::Table(table));
+    blocks.extend(inexact_count_note(sums.call_counts()));
+    blocks.push(Block::command("history --csv --all-columns"));
     Ok((sums, blocks))
 }
 
@@ -121,8 +128,7 @@ async fn feature_usage(
     step: HistoryStep,
 ) -> Result<(FeatureHistory, Vec<Block>), Status> {
     let history = context.fetch_history([feature].into_iter(), last_s, step).await?;
-    let known_rows =
-        history.feature_rows(feature).into_iter().rev().filter(|row| row.used.is_some());
+    let known_rows = history.feature_rows(feature).into_iter().rev().filter(|row| has_data(row));
     let rows = known_rows.map(|row| {
         [vec![history.time_cell(row.from_unix_s)], usage_cells(&history, row).into()].concat()
     });
@@ -143,23 +149,37 @@ async fn feature_usage(
         .map(|row| [vec![(&row.site).into()], usage_cells(&history_by_site, row).into()].concat());
     let sites = Table::new("sites", &[&["Site"], &USAGE_COLUMNS[..]].concat(), rows)
         .with_empty_text("Nothing is known of any site.");
-    let blocks = vec![
-        history.chart(context, feature),
-        Block::Table(sites.apply_query(&context.query)),
-        Block::Table(steps.apply_query(&context.query)),
-        // Users copy this command into a shell. It needs no quoting, because the API has validated
-        // the feature name.
-        Block::command(format!(
-            "history {feature} --by {} --csv",
-            format_enum_name(step.as_str_name(), "HISTORY_STEP_")
-        )),
-    ];
+    let mut blocks = vec![history.chart(context, feature)];
+    blocks.extend(history.outages_table(context));
+    blocks.extend([sites, steps].map(|table| Block::Table(table.apply_query(&context.query))));
+    blocks.extend(inexact_count_note(history.call_counts().chain(history_by_site.call_counts())));
+    // Users copy this command into a shell. It needs no quoting, because the API has validated the
+    // feature name.
+    blocks.push(Block::command(format!(
+        "history {feature} --by {} --csv --all-columns",
+        format_enum_name(step.as_str_name(), "HISTORY_STEP_")
+    )));
     Ok((history, blocks))
 }
 
+/// In an outage, the use is often not known, but what happened to callers is.
+fn has_data(row: &v1::HistoryRow) -> bool {
+    row.used.is_some()
+        || row.calls.is_some_and(|calls| calls.lost_license > 0 || calls.went_without > 0)
+        || row.without_service_s.is_some_and(|seconds| seconds > 0)
+}
+
 /// The headers for [`usage_cells`]. `#` marks a numeric column.
-const USAGE_COLUMNS: [&str; 6] =
-    ["#Peak", "Peak at", "#Average", "#Most waiting", "#Went without", "#Time known"];
+const USAGE_COLUMNS: [&str; 8] = [
+    "#Peak",
+    "Peak at",
+    "#Average",
+    "#Most waiting",
+    "#Lost calls",
+    "#Went without",
+    "#No service",
+    "#Time known",
+];
 
 fn usage_cells(history: &FeatureHistory, row: &v1::HistoryRow) -> [Cell; USAGE_COLUMNS.len()] {
     let used = row.used;
@@ -174,7 +194,9 @@ fn usage_cells(history: &FeatureHistory, row: &v1::HistoryRow) -> [Cell; USAGE_C
         used.filter(|used| used.peak > 0).map(|used| history.time_cell(used.peak_unix_s)).into(),
         average_tenths.map(|tenths| Cell::with_sort_key(format_tenths(tenths), tenths)).into(),
         used.map(|used| used.waiting).into(),
-        Cell::from(used.map(|used| used.without)).warn_if_any(),
+        history_lost_calls(row).into(),
+        history_went_without(row).into(),
+        Cell::from(row.without_service_s.map(Cell::seconds)).warn_if_any(),
         Cell::with_sort_key(format!("{known_percent} %"), known_percent),
     ]
 }
@@ -216,4 +238,21 @@ async fn billed_usage_blocks(context: &PageContext) -> Result<Vec<Block>, Status
         Block::command("usage totals"),
     ];
     Ok(context.silent_nodes_notice(&response.silent_nodes).into_iter().chain(blocks).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_outage_has_a_row_with_its_callers_although_the_use_is_not_known() {
+        let row = v1::HistoryRow {
+            calls: Some(v1::HistoryCalls { went_without: 97, ..Default::default() }),
+            without_service_s: Some(62),
+            ..Default::default()
+        };
+        assert!(has_data(&row) && !has_data(&v1::HistoryRow::default()));
+        let texts = usage_cells(&FeatureHistory::default(), &row).map(|cell| cell.text);
+        assert_eq!(texts, ["–", "–", "–", "–", "?", "97?", "1m 2s", "0 %"]);
+    }
 }

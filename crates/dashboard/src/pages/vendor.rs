@@ -48,13 +48,9 @@ async fn entitlement_blocks(context: &PageContext) -> Result<Vec<Block>, Status>
     Ok(vec![facts, Block::command("entitlement show")])
 }
 
-/// The form that uploads an entitlement, or a disabled button if the user lacks the role.
+/// The form that uploads an entitlement for a preview, which every role may see.
 fn upload_form(context: &PageContext) -> Block {
     let action = OperatorAction::Install { file: String::new() };
-    let missing_role = context.missing_role(action.rpc_method());
-    if missing_role.is_some() {
-        return Block::Buttons(vec![Button { missing_role, ..context.action_button(&action) }]);
-    }
     let file = FormField::new("file", "A new entitlement from your vendor", "", Input::File);
     let form = context.post_form("/preview", vec![file], "Show what it changes");
     Block::Form(Form { hidden: action.form_fields(), ..form })

@@ -6,6 +6,9 @@
 
 use std::fmt::Write;
 
+use leasehold_display::{
+    format_call_count, format_seconds, history_lost_calls, history_went_without,
+};
 use leasehold_proto::v1;
 
 /// The height of the plot in SVG coordinates. Each step has width 1. The browser scales both axes.
@@ -29,6 +32,11 @@ pub(crate) struct Chart {
     pub(super) gaps: String,
     /// The path of thin marks on the steps in which callers went without a license.
     pub(super) denial_marks: String,
+    /// The path of thin marks on the steps in which running calls lost their license. The template
+    /// moves them to the top of the plot.
+    pub(super) lost_call_marks: String,
+    /// The path of full-height columns over the steps with an outage.
+    pub(super) outages: String,
     /// The tooltip of each step.
     pub(super) steps: Vec<String>,
     pub(super) from: String,
@@ -49,14 +57,12 @@ impl Chart {
         // (`known_s`). It is in hundredths, because averages are often below 1.
         let averages =
             rows.iter().map(|row| row.used?.unit_s.saturating_mul(100).checked_div(row.known_s));
-        // `without` is the number of callers who went without a license.
-        let tooltip = |row: &&v1::HistoryRow| match row.used {
-            None => format!("{}: not known", format_time(row.from_unix_s)),
-            Some(v1::HistoryUse { peak, without, .. }) => {
-                format!("{}: peak {peak}, went without {without}", format_time(row.from_unix_s))
-            }
+        let tooltip = |row: &&v1::HistoryRow| {
+            format!("{}: {}", format_time(row.from_unix_s), describe_step(row))
         };
-        let denial_flags = rows.iter().map(|row| row.used.is_some_and(|used| used.without > 0));
+        let marks = |y: u64, number: fn(&v1::HistoryRow) -> Option<u64>| {
+            columns_path(rows.iter().map(|row| (number(row)? > 0).then_some(y)))
+        };
         Self {
             title,
             top,
@@ -66,14 +72,26 @@ impl Chart {
                 averages.map(|average| Some(y_coordinate(average?, top.saturating_mul(100)))),
             ),
             gaps: columns_path(peaks().map(|peak| peak.is_none().then_some(0))),
-            denial_marks: columns_path(
-                denial_flags.map(|has_denials| has_denials.then_some(THIN_MARK_Y)),
-            ),
+            denial_marks: marks(THIN_MARK_Y, |row| Some(history_went_without(row)?.count)),
+            lost_call_marks: marks(THIN_MARK_Y, |row| Some(history_lost_calls(row)?.count)),
+            outages: marks(0, |row| row.without_service_s),
             steps: rows.iter().map(tooltip).collect(),
             from: rows.first().map(|row| format_time(row.from_unix_s)).unwrap_or_default(),
             until: rows.last().map(|row| format_time(row.until_unix_s)).unwrap_or_default(),
         }
     }
+}
+
+/// Such as `peak 12, lost calls 0, went without 4?, no service for 20s`.
+fn describe_step(row: &v1::HistoryRow) -> String {
+    let without_service_s = row.without_service_s.filter(|seconds| *seconds > 0);
+    let parts = [
+        Some(row.used.map_or("use not known".to_owned(), |used| format!("peak {}", used.peak))),
+        history_lost_calls(row).map(|count| format!("lost calls {}", format_call_count(count))),
+        history_went_without(row).map(|count| format!("went without {}", format_call_count(count))),
+        without_service_s.map(|seconds| format!("no service for {}", format_seconds(seconds))),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
 /// The path of a small chart of peaks. Its scale ends at `entitled` or at the highest peak,
@@ -128,6 +146,23 @@ mod tests {
         let chart = Chart::new(String::new(), &rows.each_ref(), 20, |_| "t".to_owned());
         assert_eq!(chart.peak, "M0 100V50h2V100zM3 100V100h1V75h1V100z");
         assert_eq!(chart.average, "M0 100V75h2V100zM3 100V100h1V87h1V100z");
-        assert_eq!((&*chart.gaps, &*chart.steps[2]), ("M2 100V0h1V100z", "t: not known"));
+        assert_eq!((&*chart.gaps, &*chart.steps[2]), ("M2 100V0h1V100z", "t: use not known"));
+    }
+
+    #[test]
+    fn an_outage_and_its_callers_are_marked_although_the_use_is_not_known() {
+        let quiet = v1::HistoryRow { without_service_s: Some(0), ..Default::default() };
+        let calls = v1::HistoryCalls { went_without: 97, lost_license: 4, ..Default::default() };
+        let outage = v1::HistoryRow {
+            calls: Some(calls),
+            without_service_s: Some(20),
+            ..Default::default()
+        };
+        let chart = Chart::new(String::new(), &[&quiet, &outage], 20, |_| "t".to_owned());
+        assert_eq!(chart.outages, "M1 100V0h1V100z");
+        assert_eq!(chart.lost_call_marks, "M1 100V95h1V100z");
+        assert_eq!(chart.denial_marks, "M1 100V95h1V100z");
+        let expected = "t: use not known, lost calls 4?, went without 97?, no service for 20s";
+        assert_eq!(chart.steps[1], expected);
     }
 }

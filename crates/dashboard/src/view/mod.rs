@@ -7,7 +7,8 @@ mod table;
 
 use askama::Template;
 pub(crate) use chart::{Chart, sparkline};
-use leasehold_display::{format_rough_duration, to_sentence};
+use leasehold_display::{format_call_count, format_rough_duration, format_seconds, to_sentence};
+use leasehold_proto::v1::CallCount;
 use leasehold_transport::Role;
 pub(crate) use table::{ROWS_PER_PAGE, Table};
 use tonic::Status;
@@ -30,6 +31,8 @@ pub(crate) struct Section {
 #[derive(Debug)]
 pub(crate) enum Block {
     Text(String),
+    /// A footnote to the block above it.
+    Note(String),
     Concerns(Vec<Concern>),
     /// Names and their values.
     Facts(Vec<(&'static str, Cell)>),
@@ -67,7 +70,8 @@ pub(crate) enum Tone {
 pub(crate) struct Button {
     pub(crate) label: String,
     pub(crate) href: String,
-    /// The role that the action requires, if the user lacks it. The button is then disabled.
+    /// The role that the action requires, if the user lacks it. The button then says so, and its
+    /// preview has no form.
     pub(crate) missing_role: Option<Role>,
 }
 
@@ -276,6 +280,11 @@ impl Cell {
         Self::with_sort_key(format!("{} ago", format_rough_duration(ms)), ms)
     }
 
+    /// A duration, such as `1m 2s`.
+    pub(crate) fn seconds(seconds: u64) -> Self {
+        Self::with_sort_key(format_seconds(seconds), seconds)
+    }
+
     pub(crate) fn unknown() -> Self {
         "–".into()
     }
@@ -325,6 +334,13 @@ impl From<&str> for Cell {
 impl From<u64> for Cell {
     fn from(number: u64) -> Self {
         Self::with_sort_key(number.to_string(), number)
+    }
+}
+
+/// A count of calls that were left without a license. It has a `?` if it is not exact.
+impl From<CallCount> for Cell {
+    fn from(calls: CallCount) -> Self {
+        Self::with_sort_key(format_call_count(calls), calls.count).warn_if_any()
     }
 }
 

@@ -1,14 +1,15 @@
-//! `leasehold denials`: lists the last checkouts (requests for license units) that the nodes have
-//! denied. Each row has the reason, and says whether the phone call that needed the license (the
-//! *caller*) got one soon afterwards.
+//! `leasehold denials`: lists the last running calls that lost their license, and the last callers
+//! whose checkout (request for license units) was denied. Each row has the reason. A denial also
+//! says whether the caller got a license soon afterwards.
 
 use clap::Args;
 use leasehold_display::{
-    denied_caller_name, describe_denied_caller, format_repeated_reason, format_timestamp,
+    DenialTotals, INEXACT_COUNT_NOTE, denied_caller_name, describe_denied_caller,
+    describe_last_answer, format_call_count, format_list, format_timestamp, known_call_count,
     new_table, reason_name, render_table,
 };
 use leasehold_proto::v1;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 
 use super::admin::AdminOptions;
 use super::fanout::warn_of_silent_nodes;
@@ -17,9 +18,9 @@ use super::{Failure, Output};
 
 #[derive(Debug, Args)]
 pub(super) struct DenialsOptions {
-    /// Shows only denials of checkouts that asked for this feature.
+    /// Shows only calls and callers that asked for this feature.
     feature: Option<String>,
-    /// How many denials to show: the newest ones.
+    /// How many lost calls and how many denials to show: the newest ones.
     #[arg(long, value_name = "NUMBER", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     limit: u32,
     #[command(flatten)]
@@ -28,10 +29,45 @@ pub(super) struct DenialsOptions {
 
 #[derive(Debug, Serialize)]
 struct DenialsOutput {
+    /// Running calls that lost their license, the oldest first.
+    lost_calls: Vec<DenialRow>,
     /// The oldest denial first.
     denials: Vec<DenialRow>,
-    /// Nodes that did not answer. Their denials are missing.
+    /// Nodes that did not answer. Their rows may be missing.
     silent_nodes: Vec<u64>,
+    #[serde(serialize_with = "serialize_totals")]
+    totals: DenialTotals,
+}
+
+/// The sums of the listed rows. A count is `null` if it is 0 and not exact.
+#[derive(Debug, Serialize)]
+struct TotalsOutput {
+    lost_calls: Option<u64>,
+    lost_calls_exact: bool,
+    went_without: Option<u64>,
+    went_without_exact: bool,
+    got_it_later: u64,
+    undecided: u64,
+    unknown: u64,
+    /// Whether older rows may be missing.
+    limit_reached: bool,
+}
+
+fn serialize_totals<S: Serializer>(
+    totals: &DenialTotals,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    let output = TotalsOutput {
+        lost_calls: known_call_count(totals.lost_calls),
+        lost_calls_exact: totals.lost_calls.is_exact,
+        went_without: known_call_count(totals.went_without),
+        went_without_exact: totals.went_without.is_exact,
+        got_it_later: totals.got_it_later,
+        undecided: totals.undecided,
+        unknown: totals.unknown,
+        limit_reached: totals.is_cut,
+    };
+    output.serialize(serializer)
 }
 
 #[derive(Debug, Serialize)]
@@ -39,10 +75,13 @@ struct DenialRow {
     at: Option<String>,
     /// The client's name or address. `null` if the node no longer stores it.
     client: Option<String>,
+    /// The engine's IP address. `null` if it is not known.
+    address: Option<String>,
     site: String,
     node: u64,
     #[serde(rename = "wanted")]
     requested: Vec<RequestedFeature>,
+    /// `UNSPECIFIED`: no request or renewal reached a node in time.
     reason: String,
     /// The feature that the reason is about, with its units at that moment.
     feature: Option<String>,
@@ -52,7 +91,8 @@ struct DenialRow {
     units_entitled: u64,
     /// How often this request was denied.
     times: u32,
-    /// What became of the caller: `undecided`, `went_without`, `got_it_later` or `asked_elsewhere`.
+    /// What became of the caller: `undecided`, `went_without`, `got_it_later`, `unknown` or
+    /// `lost_license`. Only older nodes answer `asked_elsewhere`.
     caller: String,
     got_it_after_ms: Option<u64>,
     /// The texts for the table.
@@ -74,22 +114,21 @@ pub(super) async fn run(options: &DenialsOptions, output: Output) -> Result<(), 
     let feature = feature.clone().unwrap_or_default();
     let request = v1::ListDenialsRequest { feature, limit: *limit };
     let response = target.call(target.engines().list_denials(request)).await?;
-    let v1::ListDenialsResponse { denials, silent_nodes, .. } = response;
-    warn_of_silent_nodes(&silent_nodes, "their denials are");
-    let denials = denials.into_iter().map(DenialRow::from).collect();
-    output.print(&DenialsOutput { denials, silent_nodes }, DenialsOutput::text)
+    warn_of_silent_nodes(&response.silent_nodes, "their denials are");
+    output.print(&DenialsOutput::new(response, *limit), DenialsOutput::text)
 }
 
 impl From<v1::DeniedCheckout> for DenialRow {
     fn from(denied: v1::DeniedCheckout) -> Self {
         let got_it_after_ms = Some(denied.got_it_after_ms).filter(|ms| *ms > 0);
         Self {
-            reason_text: format_repeated_reason(denied.reason(), denied.times),
+            reason_text: describe_last_answer(&denied),
             caller_text: describe_denied_caller(denied.caller(), got_it_after_ms),
             caller: denied_caller_name(denied.caller()),
             reason: reason_name(denied.reason()),
             at: format_timestamp(denied.unix_ms),
             client: non_empty(denied.client),
+            address: non_empty(denied.address),
             site: denied.site,
             node: denied.node_id,
             requested: denied
@@ -107,29 +146,79 @@ impl From<v1::DeniedCheckout> for DenialRow {
     }
 }
 
-const COLUMNS: [&str; 8] =
-    ["TIME", "CLIENT", "WANTED", "REASON", "IN USE", "SITE", "NODE", "THE CALLER"];
+const LOST_CALL_COLUMNS: [&str; 7] =
+    ["TIME", "CLIENT", "ADDRESS", "HELD", "REASON", "SITE", "NODE"];
+const DENIAL_COLUMNS: [&str; 9] =
+    ["TIME", "CLIENT", "ADDRESS", "WANTED", "REASON", "IN USE", "SITE", "NODE", "THE CALLER"];
 
 impl DenialsOutput {
-    fn text(&self) -> String {
-        if self.denials.is_empty() {
-            return "the nodes know of no such denial since they started\n".to_owned();
+    fn new(response: v1::ListDenialsResponse, limit: u32) -> Self {
+        Self {
+            totals: DenialTotals::new(&response, limit),
+            lost_calls: response.lost_calls.into_iter().map(DenialRow::from).collect(),
+            denials: response.denials.into_iter().map(DenialRow::from).collect(),
+            silent_nodes: response.silent_nodes,
         }
-        let mut table = new_table(&COLUMNS, &["IN USE", "NODE"]);
-        table.add_rows(self.denials.iter().map(DenialRow::cells));
-        let count =
-            |caller: &str| self.denials.iter().filter(|denial| denial.caller == caller).count();
-        let went_without = count("went_without");
-        let got_it_later = count("got_it_later");
-        render_table(&table)
-            + &format!(
-                "\ncallers who went without a license: {went_without}; who got it soon after: {got_it_later}\n"
-            )
+    }
+
+    fn text(&self) -> String {
+        if self.lost_calls.is_empty() && self.denials.is_empty() {
+            let nodes = if self.silent_nodes.is_empty() { "nodes" } else { "nodes that answered" };
+            return format!("the {nodes} know of no such denial since they started\n");
+        }
+        let mut text = String::new();
+        if !self.lost_calls.is_empty() {
+            let mut table = new_table(&LOST_CALL_COLUMNS, &["NODE"]);
+            table.add_rows(self.lost_calls.iter().map(DenialRow::lost_call_cells));
+            text += &format!("running calls that lost their license:\n{}\n", render_table(&table));
+        }
+        if !self.denials.is_empty() {
+            let mut table = new_table(&DENIAL_COLUMNS, &["IN USE", "NODE"]);
+            table.add_rows(self.denials.iter().map(DenialRow::denial_cells));
+            let heading = if text.is_empty() { "" } else { "callers that were denied:\n" };
+            text += &format!("{heading}{}\n", render_table(&table));
+        }
+        text + &self.totals_text()
+    }
+
+    fn totals_text(&self) -> String {
+        let DenialTotals { lost_calls, went_without, got_it_later, undecided, unknown, is_cut } =
+            self.totals;
+        let mut lines = Vec::new();
+        if !self.lost_calls.is_empty() {
+            lines.push(format!("calls that lost their license: {}", format_call_count(lost_calls)));
+        }
+        if !self.denials.is_empty() {
+            let open = [("not decided yet", undecided), ("outcome not known", unknown)];
+            let open = open.iter().filter(|(_, count)| *count > 0);
+            lines.push(format!(
+                "callers who went without a license: {}; who got it soon after: {got_it_later}{}",
+                format_call_count(went_without),
+                open.map(|(label, count)| format!("; {label}: {count}")).collect::<String>()
+            ));
+        }
+        if !went_without.is_exact {
+            lines.push(INEXACT_COUNT_NOTE.to_owned());
+        }
+        if !self.silent_nodes.is_empty() {
+            let nodes = format_list(&self.silent_nodes);
+            lines.push(format!("these totals may lack the nodes that did not answer: {nodes}"));
+        }
+        if is_cut {
+            let advice = "raise --limit, or see `leasehold history` for all";
+            lines.push(format!("these totals cover only the rows above: {advice}"));
+        }
+        lines.join("\n") + "\n"
     }
 }
 
 impl DenialRow {
-    fn cells(&self) -> [String; COLUMNS.len()] {
+    fn lost_call_cells(&self) -> [String; LOST_CALL_COLUMNS.len()] {
+        let [time, client, address, held, reason, _, site, node, _] = self.denial_cells();
+        [time, client, address, held, reason, site, node]
+    }
+
+    fn denial_cells(&self) -> [String; DENIAL_COLUMNS.len()] {
         let requested = self.requested.iter().map(|item| match item.units {
             1 => item.feature.clone(),
             units => format!("{}={units}", item.feature),
@@ -143,6 +232,7 @@ impl DenialRow {
         [
             self.at.clone().unwrap_or_else(|| "-".to_owned()),
             self.client.clone().unwrap_or_else(|| "unknown".to_owned()),
+            self.address.clone().unwrap_or_else(|| "-".to_owned()),
             requested.collect::<Vec<_>>().join(" "),
             self.reason_text.clone(),
             in_use,
@@ -150,5 +240,39 @@ impl DenialRow {
             self.node.to_string(),
             self.caller_text.clone(),
         ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lost_calls_come_first_and_the_totals_say_what_they_lack() {
+        let row = |caller: v1::DeniedCaller| v1::DeniedCheckout {
+            caller: caller.into(),
+            call_key: Some(1),
+            address: "2001:db8::7".to_owned(),
+            ..Default::default()
+        };
+        let response = v1::ListDenialsResponse {
+            lost_calls: vec![row(v1::DeniedCaller::LostLicense)],
+            denials: vec![row(v1::DeniedCaller::Undecided)],
+            silent_nodes: vec![3],
+            ..Default::default()
+        };
+        let text = DenialsOutput::new(response, 1).text();
+        let mut rest = text.as_str();
+        for part in [
+            "2001:db8::7",
+            "not renewed in time",
+            "callers that were denied",
+            "lost their license: 1?",
+            "without a license: ?; who got it soon after: 0; not decided yet: 1",
+            "did not answer: 3",
+            "raise --limit",
+        ] {
+            rest = rest.split_once(part).unwrap_or_else(|| panic!("{part}: {text}")).1;
+        }
     }
 }

@@ -3,14 +3,16 @@
 //!
 //! The series has gaps while a node is down or isolated, or there is no leader. So each row says
 //! for how many of its seconds the use is *known*. Unknown values are never printed as zero.
+//! Callers are counted in a gap too, and a count that is not exact is marked.
 
 use clap::{Args, ValueEnum};
 
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ZonedDateTime};
 use leasehold_display::{
-    format_distinct_minute, format_duration, format_local_minute, format_tenths, new_table,
-    render_table,
+    INEXACT_COUNT_NOTE, describe_outage, format_call_count, format_distinct_minute,
+    format_duration, format_local_minute, format_local_time, format_seconds, format_tenths,
+    history_lost_calls, history_went_without, known_call_count, new_table, render_table,
 };
 use leasehold_proto::v1;
 use serde::Serialize;
@@ -44,6 +46,9 @@ pub(super) struct HistoryOptions {
     /// Prints comma-separated values.
     #[arg(long)]
     csv: bool,
+    /// Adds columns to --csv: lost calls, time without service, and whether counts are exact.
+    #[arg(long, requires = "csv")]
+    all_columns: bool,
     #[command(flatten)]
     connection: AdminOptions,
 }
@@ -64,6 +69,19 @@ enum HistoryGrouping {
 struct HistoryOutput {
     time_zone: String,
     rows: Vec<HistoryOutputRow>,
+    /// The outages that overlap the requested time: no node could grant a license.
+    outages: Vec<HistoryOutageRow>,
+}
+
+#[derive(Debug, Serialize)]
+struct HistoryOutageRow {
+    from: String,
+    /// The present, if the outage lasts.
+    until: String,
+    from_unix_s: i64,
+    duration_s: u64,
+    #[serde(skip)]
+    text: String,
 }
 
 #[derive(Debug, Serialize)]
@@ -75,7 +93,8 @@ struct HistoryOutputRow {
     feature: String,
     /// `null`: the whole cluster.
     site: Option<String>,
-    /// For how many seconds of this time the use is known. If it is 0, the next fields are `null`.
+    /// For how many seconds of this time the use is known. If it is 0, the next four fields are
+    /// `null`.
     known_s: u64,
     /// The sum of the units in use over all known seconds. Two units for 30 s give 60.
     unit_seconds: Option<u64>,
@@ -84,8 +103,19 @@ struct HistoryOutputRow {
     peak_at: Option<String>,
     /// The most units that requests waited for at the same time.
     waiting: Option<u64>,
-    /// How many phone calls got no license.
+    /// How many callers got no license from any node. Scripts rely on a number wherever the use is
+    /// known, so only other rows have `null` for a 0 that is not exact.
     went_without: Option<u64>,
+    /// `false`: the count is what the nodes have seen, and the true number may differ.
+    went_without_exact: bool,
+    /// How many running calls lost their license. `null` for a 0 that is not exact.
+    lost_calls: Option<u64>,
+    lost_calls_exact: bool,
+    /// For how many seconds no node of the cluster could grant a license. `null` if not known.
+    without_service_s: Option<u64>,
+    /// `went_without` and `lost_calls` for the table. `None`: nothing of this time is recorded.
+    #[serde(skip)]
+    call_counts: [Option<v1::CallCount>; 2],
     #[serde(skip)]
     duration_s: u64,
     /// `from` and `peak_at` for the table, where the hour that occurs twice has its offset.
@@ -123,7 +153,12 @@ pub(super) async fn run(options: &HistoryOptions, output: Output) -> Result<(), 
         if let Some(gaps) = history.gaps_warning() {
             print_notice(&gaps);
         }
-        return write_stdout(&history.csv());
+        let is_inexact =
+            |row: &HistoryOutputRow| row.went_without.is_some() && !row.went_without_exact;
+        if !options.all_columns && history.rows.iter().any(is_inexact) {
+            print_notice("went_without is not exact in some rows: --all-columns shows which");
+        }
+        return write_stdout(&history.csv(options.all_columns));
     }
     output.print(&history, HistoryOutput::text)
 }
@@ -197,6 +232,8 @@ impl From<v1::ShowHistoryResponse> for HistoryOutput {
         let rows = response.rows.into_iter().map(|row| {
             let used = row.used;
             let peak_unix_s = used.filter(|used| used.peak > 0).map(|used| used.peak_unix_s);
+            let went_without = history_went_without(&row);
+            let lost_calls = history_lost_calls(&row);
             HistoryOutputRow {
                 from: local_time(row.from_unix_s),
                 from_unix_s: row.from_unix_s,
@@ -208,19 +245,45 @@ impl From<v1::ShowHistoryResponse> for HistoryOutput {
                 peak: used.map(|used| used.peak),
                 peak_at: peak_unix_s.map(local_time),
                 waiting: used.map(|used| used.waiting),
-                went_without: used.map(|used| used.without),
+                went_without: went_without.and_then(known_call_count).or(used.map(|_| 0)),
+                went_without_exact: went_without.is_some_and(|count| count.is_exact),
+                lost_calls: lost_calls.and_then(known_call_count),
+                lost_calls_exact: lost_calls.is_some_and(|count| count.is_exact),
+                without_service_s: row.without_service_s,
+                call_counts: [went_without, lost_calls],
                 duration_s: u64::try_from(row.until_unix_s - row.from_unix_s).unwrap_or(0),
                 from_label: label(row.from_unix_s),
                 peak_at_label: peak_unix_s.map(label),
             }
         });
-        Self { rows: rows.collect(), time_zone: response.time_zone }
+        let outages = response.outages.iter().map(|outage| HistoryOutageRow {
+            from: local_time(outage.from_unix_s),
+            until: local_time(outage.until_unix_s),
+            from_unix_s: outage.from_unix_s,
+            duration_s: outage.until_unix_s.abs_diff(outage.from_unix_s),
+            text: describe_outage(outage.from_unix_s, outage.until_unix_s, |unix_ms| {
+                format_local_time(unix_ms, &zone)
+            }),
+        });
+        Self { rows: rows.collect(), outages: outages.collect(), time_zone: response.time_zone }
     }
 }
 
-const COLUMNS: [&str; 8] =
-    ["FROM", "FEATURE", "SITE", "PEAK", "PEAK AT", "AVERAGE", "WAITING", "WENT WITHOUT"];
-const CSV_COLUMNS: [&str; 12] = [
+const COLUMNS: [&str; 10] = [
+    "FROM",
+    "FEATURE",
+    "SITE",
+    "PEAK",
+    "PEAK AT",
+    "AVERAGE",
+    "WAITING",
+    "WENT WITHOUT",
+    "LOST CALLS",
+    "NO SERVICE",
+];
+/// Imports rely on the number of columns, so later ones need `--all-columns`.
+const DEFAULT_CSV_COLUMN_COUNT: usize = 12;
+const CSV_COLUMNS: [&str; 16] = [
     "from",
     "until",
     "feature",
@@ -233,26 +296,38 @@ const CSV_COLUMNS: [&str; 12] = [
     "went_without",
     "time_zone",
     "from_unix_seconds",
+    "went_without_exact",
+    "lost_calls",
+    "lost_calls_exact",
+    "without_service_seconds",
 ];
 
 impl HistoryOutput {
     fn text(&self) -> String {
+        let mut notes: Vec<String> =
+            self.outages.iter().map(|outage| format!("outage: {}", outage.text)).collect();
+        let mut counts = self.visible_rows().flat_map(|row| row.call_counts).flatten();
+        if counts.any(|count| !count.is_exact) {
+            notes.push(INEXACT_COUNT_NOTE.to_owned());
+        }
+        notes.extend(self.gaps_warning());
+        let notes =
+            if notes.is_empty() { String::new() } else { format!("\n{}\n", notes.join("\n")) };
         if self.rows.is_empty() {
-            return "no use of any feature is recorded for this time\n".to_owned();
+            return format!("no use of any feature is recorded for this time\n{notes}");
         }
         let from_header = format!("{} ({})", COLUMNS[0], self.time_zone);
         let headers = [&[from_header.as_str()], &COLUMNS[1..]].concat();
-        let mut table = new_table(&headers, &["PEAK", "AVERAGE", "WAITING", "WENT WITHOUT"]);
+        let mut table = new_table(&headers, &[&["PEAK"], &COLUMNS[5..]].concat());
         table.add_rows(self.visible_rows().map(HistoryOutputRow::cells));
-        let gaps = self.gaps_warning().map(|gaps| format!("\n{gaps}\n")).unwrap_or_default();
-        render_table(&table) + &gaps
+        render_table(&table) + &notes
     }
 
     /// The rows for the table. Consecutive steps without any data are collapsed into the first one.
     fn visible_rows(&self) -> impl Iterator<Item = &HistoryOutputRow> {
         // A step is one time interval. It has a row for each feature and site.
         let steps = self.rows.chunk_by(|row, next| row.from_unix_s == next.from_unix_s);
-        let is_unknown = |step: &[HistoryOutputRow]| step.iter().all(|row| row.known_s == 0);
+        let is_unknown = |step: &[HistoryOutputRow]| step.iter().all(HistoryOutputRow::is_blank);
         let mut previous_was_unknown = false;
         let shown = steps.filter(move |step| {
             let is_repeated = previous_was_unknown && is_unknown(step);
@@ -264,8 +339,7 @@ impl HistoryOutput {
 
     /// A warning about the longest gap in any row, unless it is short enough to be normal.
     fn gaps_warning(&self) -> Option<String> {
-        // Short gaps are normal: samples are taken only every two seconds, and the newest minute is
-        // still incomplete.
+        // Short gaps are normal: nodes restart, and the newest seconds are not recorded yet.
         const TOLERATED_S: u64 = 120;
         let missing_s = |row: &HistoryOutputRow| row.duration_s.saturating_sub(row.known_s);
         let max_missing_s =
@@ -277,18 +351,29 @@ impl HistoryOutput {
         ))
     }
 
-    fn csv(&self) -> String {
-        let rows = self.rows.iter().map(|row| row.csv_cells(&self.time_zone).join(","));
-        std::iter::once(CSV_COLUMNS.join(",")).chain(rows).map(|line| line + "\n").collect()
+    fn csv(&self, all_columns: bool) -> String {
+        let count = if all_columns { CSV_COLUMNS.len() } else { DEFAULT_CSV_COLUMN_COUNT };
+        let rows = self.rows.iter().map(|row| row.csv_cells(&self.time_zone)[..count].join(","));
+        std::iter::once(CSV_COLUMNS[..count].join(","))
+            .chain(rows)
+            .map(|line| line + "\n")
+            .collect()
     }
 }
 
 impl HistoryOutputRow {
+    fn is_blank(&self) -> bool {
+        let harm = [self.went_without, self.lost_calls, self.without_service_s];
+        self.known_s == 0 && harm.into_iter().flatten().all(|number| number == 0)
+    }
+
     fn cells(&self) -> [String; COLUMNS.len()] {
         let number =
             |number: Option<u64>| number.map_or("-".to_owned(), |number| number.to_string());
         let average_tenths =
             self.unit_seconds.and_then(|unit_s| (unit_s * 10).checked_div(self.known_s));
+        let [went_without, lost_calls] =
+            self.call_counts.map(|count| count.map_or("-".to_owned(), format_call_count));
         [
             self.from_label.clone(),
             self.feature.clone(),
@@ -297,7 +382,9 @@ impl HistoryOutputRow {
             self.peak_at_label.clone().unwrap_or_else(|| "-".to_owned()),
             average_tenths.map_or("-".to_owned(), format_tenths),
             number(self.waiting),
-            number(self.went_without),
+            went_without,
+            lost_calls,
+            self.without_service_s.map_or("-".to_owned(), format_seconds),
         ]
     }
 
@@ -317,6 +404,10 @@ impl HistoryOutputRow {
             number(self.went_without),
             time_zone.to_owned(),
             self.from_unix_s.to_string(),
+            self.went_without_exact.to_string(),
+            number(self.lost_calls),
+            self.lost_calls_exact.to_string(),
+            number(self.without_service_s),
         ]
     }
 }
@@ -384,17 +475,51 @@ mod tests {
         let rows: Vec<Vec<&str>> =
             text.lines().map(|line| line.split_whitespace().collect()).collect();
         let times = ["2026-11-25", "13:00", "asr.tier1"];
-        let known = ["east", "7", "2026-11-25", "13:30", "1.5", "2", "1"];
+        let known = ["east", "7", "2026-11-25", "13:30", "1.5", "2", "1?", "-", "-"];
         assert_eq!(rows[1], [&times[..], &known].concat());
-        assert_eq!(rows[2], [&times[..], &["mar-1", "-", "-", "-", "-", "-"]].concat());
+        assert_eq!(rows[2], [&times[..], &["mar-1", "-", "-", "-", "-", "-", "-", "-"]].concat());
         assert!(text.ends_with("there was no leader\n"), "{text}");
         let expected = "\
             from,until,feature,site,known_seconds,unit_seconds,peak,peak_at,waiting,went_without,\
-            time_zone,from_unix_seconds\n\
+            time_zone,from_unix_seconds,went_without_exact,lost_calls,lost_calls_exact,\
+            without_service_seconds\n\
             2026-11-25 13:00,2026-11-25 14:00,asr.tier1,east,3600,5400,7,2026-11-25 13:30,2,1,\
-            Europe/Berlin,1795608000\n\
-            2026-11-25 13:00,2026-11-25 14:00,asr.tier1,'mar-1,0,,,,,,Europe/Berlin,1795608000\n";
-        assert_eq!(history().csv(), expected);
+            Europe/Berlin,1795608000,false,,false,\n\
+            2026-11-25 13:00,2026-11-25 14:00,asr.tier1,'mar-1,0,,,,,,\
+            Europe/Berlin,1795608000,false,,false,\n";
+        assert_eq!(history().csv(true), expected);
+        assert!(history().csv(false).lines().all(|line| line.split(',').count() == 12));
+    }
+
+    #[test]
+    fn json_has_a_number_of_callers_wherever_the_use_is_known() {
+        let rows = vec![v1::HistoryRow { used: Some(v1::HistoryUse::default()), ..hour(0) }];
+        let history = HistoryOutput::from(v1::ShowHistoryResponse { rows, ..Default::default() });
+        let row = &history.rows[0];
+        assert_eq!((row.went_without, row.went_without_exact), (Some(0), false));
+        assert_eq!(row.cells()[7], "?");
+    }
+
+    #[test]
+    fn an_outage_is_listed_and_its_callers_are_shown_although_the_use_is_not_known() {
+        let row = |from_unix_s, lost_license| v1::HistoryRow {
+            known_s: 0,
+            calls: Some(v1::HistoryCalls { lost_license, ..Default::default() }),
+            ..hour(from_unix_s)
+        };
+        let history = |rows| {
+            let outages = vec![v1::HistoryOutage { from_unix_s: 3_600, until_unix_s: 3_662 }];
+            let time_zone = "UTC".to_owned();
+            HistoryOutput::from(v1::ShowHistoryResponse { rows, time_zone, outages })
+        };
+        let outage =
+            "outage: no node could grant a license for 1m 2s, from 1970-01-01 01:00:00 UTC";
+        assert!(history(Vec::new()).text().contains(outage));
+        let history = history(vec![row(0, 0), row(3_600, 4)]);
+        let last_row = history.visible_rows().last().unwrap();
+        assert_eq!(last_row.cells()[7..9], ["?", "4?"]);
+        assert_eq!((last_row.went_without, last_row.lost_calls), (None, Some(4)));
+        assert!(history.text().contains(INEXACT_COUNT_NOTE));
     }
 
     /// 02:00 on the day that summer time ends in Berlin, for the first and for the second time.
@@ -415,7 +540,7 @@ mod tests {
         let labels: Vec<_> = text.lines().filter_map(|line| line.split("  ").next()).collect();
         let expected = ["FROM (Europe/Berlin)", "2026-10-25 02:00+02:00", "2026-10-25 02:00+01:00"];
         assert_eq!(labels, expected);
-        assert_eq!(history.csv().matches("\n2026-10-25 02:00,").count(), 2);
+        assert_eq!(history.csv(false).matches("\n2026-10-25 02:00,").count(), 2);
     }
 
     #[test]

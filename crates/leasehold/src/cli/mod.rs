@@ -11,6 +11,7 @@ mod admin;
 mod audit;
 mod backup;
 mod bench;
+mod callers;
 mod certs;
 mod cloud;
 mod cluster;
@@ -32,6 +33,7 @@ mod history;
 mod leaderless;
 mod log;
 mod node;
+mod outage;
 mod print;
 mod profile;
 mod recover;
@@ -105,8 +107,11 @@ enum CliCommand {
     Backup(backup::BackupCommand),
     /// Lets the survivors continue after half of the voters or more are lost. Begin with `--dry-run`.
     Recover(recover::RecoverOptions),
-    /// Shows nodes, leases and pools.
+    /// Shows what callers were told in the last minutes, and nodes, leases and pools.
     Status(admin::AdminOptions),
+    /// Lists and acknowledges outages: times in which no node could grant a license.
+    #[command(subcommand)]
+    Outage(outage::OutageCommand),
     /// Lists license sets, and changes which sites may use them.
     #[command(subcommand)]
     Set(set::SetCommand),
@@ -129,9 +134,9 @@ enum CliCommand {
     Events(events::EventsOptions),
     /// Prints a link that signs your browser in to the dashboard of a node.
     Dashboard(dashboard::DashboardOptions),
-    /// Shows which clients hold licenses.
+    /// Shows which clients and engine processes hold licenses.
     Who(who::WhoOptions),
-    /// Shows the last checkouts that were denied, with the figures of that moment.
+    /// Shows the last calls that lost their license, and the last callers that were denied one.
     Denials(denials::DenialsOptions),
     /// Shows what a checkout would be told now at each site, and why.
     Explain(explain::ExplainOptions),
@@ -190,6 +195,7 @@ async fn run_command(CliArguments { output, command }: CliArguments) -> Result<(
         CliCommand::Backup(command) => Box::pin(backup::run(command, output)).await,
         CliCommand::Recover(options) => Box::pin(recover::run(options, output)).await,
         CliCommand::Status(connection) => status::run(&connection, output).await,
+        CliCommand::Outage(command) => outage::run(command, output).await,
         CliCommand::Set(command) => set::run(command, output).await,
         CliCommand::Failover(command) => failover::run(command, output).await,
         CliCommand::Site(command) => site::run(command, output).await,

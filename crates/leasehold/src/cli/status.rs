@@ -18,6 +18,7 @@ use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
+use super::callers::CallersOutput;
 use super::leaderless::LeaderCheck;
 use super::print::{hex, non_empty};
 
@@ -26,6 +27,8 @@ use super::{AdminTarget, Exit, Failure, Output};
 /// The cluster as one node knows it.
 #[derive(Debug, Serialize)]
 pub(super) struct ClusterStatus {
+    /// What callers were told in the last minutes.
+    callers: CallersOutput,
     /// `null` if the node is in no cluster.
     cluster: Option<String>,
     answering_node: u64,
@@ -128,6 +131,9 @@ pub(super) struct PoolStatusRow {
     /// Negative if the vendor has reduced the units, and nodes have not returned enough yet.
     reserve: i64,
     frozen: u64,
+    /// Units that nodes hold back for safety, because their calls have moved to other units. They
+    /// are neither in use nor free.
+    held_back: u64,
     waiting: u64,
     denied: u64,
     /// The total time for which engines continued phone calls after their checkouts had expired.
@@ -218,6 +224,7 @@ impl From<v1::StatusResponse> for ClusterStatus {
             figures_age_ms: status.figures_age_ms,
             closed_for_ms: status.closed_for_ms,
             removed_units_free_in_ms: status.removed_units_free_in_ms,
+            callers: status.callers.into(),
             warnings: status.warnings,
             sites: status.sites.into_iter().map(SiteStatusRow::from).collect(),
             nodes: status.nodes.into_iter().map(NodeStatusRow::from).collect(),
@@ -288,6 +295,7 @@ impl From<v1::PoolStatus> for PoolStatusRow {
             free_at_nodes: pool.free_at_nodes,
             reserve: pool.reserve,
             frozen: pool.frozen,
+            held_back: pool.held_back,
             waiting: pool.waiting,
             denied: pool.denied,
             overrun_ms: pool.overrun_ms,
@@ -329,12 +337,13 @@ pub(super) fn text(status: &ClusterStatus) -> String {
     };
     let purpose = if status.development { ", for development only" } else { "" };
     format!(
-        "cluster      {cluster}{purpose}\n\
+        "{}cluster      {cluster}{purpose}\n\
          leader       {leader}\n\
          entitlement  {entitlement}\n\
          {level}answer of    node {node} (version {version}), applied index {}\n\
          figures      {}\n\
          {}\n{}\n{}\n{}",
+        status.callers.text,
         status.applied_index,
         figures_text(status),
         status
@@ -498,6 +507,7 @@ pub(super) fn pools_table(pools: &[PoolStatusRow]) -> String {
         "FREE AT NODES",
         "RESERVE",
         "FROZEN",
+        "HELD BACK",
         "WAITING",
         "DENIED",
         "OVERRUN",
@@ -521,6 +531,7 @@ pub(super) fn pools_table(pools: &[PoolStatusRow]) -> String {
             pool.free_at_nodes.to_string(),
             pool.reserve.to_string(),
             pool.frozen.to_string(),
+            pool.held_back.to_string(),
             once_per_feature(pool.waiting),
             once_per_feature(pool.denied),
             format!("{} s", pool.overrun_ms / 1_000),

@@ -57,6 +57,10 @@ fn every_command_of_the_documentation_is_accepted() {
         "dashboard --url http://localhost:8080",
         "node step-down east-1 --reason disk",
         "who --oldest",
+        "who --by engine",
+        "outage list",
+        "outage acknowledge",
+        "outage acknowledge 3 --reason power",
         "who tts.emma --site east --by feature --skip 50",
         "denials asr.tier2 --limit 5",
         "explain asr.tier2 --site west --units 2 --build-date 2026-11-25",
@@ -147,9 +151,39 @@ fn a_command_without_certificates_fails_and_names_the_option_plain_text() {
     assert!(failure.to_string().contains("--plain-text"), "{failure}");
 }
 
-/// Returns the status of a cluster with one node, a production set and a backup set.
-fn example_status() -> v1::StatusResponse {
-    let node = v1::NodeStatus {
+fn example_callers() -> v1::CallerStatus {
+    let group = |has_lost_license, reason: v1::Reason, count| v1::HarmedCalls {
+        has_lost_license,
+        reason: i32::from(reason).unsigned_abs(),
+        feature: "asr.tier1".to_owned(),
+        client: "ivr-2".to_owned(),
+        count,
+        last_unix_s: 1_795_608_100,
+    };
+    v1::CallerStatus {
+        condition: v1::CallerCondition::Failing.into(),
+        window_s: 600,
+        age_s: Some(2),
+        granted: 120,
+        lost_license: Some(v1::CallCount { count: 5, is_exact: true }),
+        went_without: Some(v1::CallCount { count: 1, is_exact: false }),
+        harmed: vec![
+            group(true, v1::Reason::ReceiptInvalid, 5),
+            group(false, v1::Reason::Exhausted, 1),
+        ],
+        without_service_for_s: None,
+        open_outages: vec![v1::ServiceOutage {
+            number: 3,
+            from_unix_s: 1_795_608_000,
+            until_unix_s: 1_795_608_062,
+            is_acknowledged: false,
+        }],
+        open_outage_count: 1,
+    }
+}
+
+fn example_node() -> v1::NodeStatus {
+    v1::NodeStatus {
         node_id: 1,
         name: "east-1".to_owned(),
         site: "east".to_owned(),
@@ -160,9 +194,13 @@ fn example_status() -> v1::StatusResponse {
         units_lent: 12,
         checkouts: Some(3),
         ..v1::NodeStatus::default()
-    };
+    }
+}
+
+/// Returns the status of a cluster with one node, a production set and a backup set.
+fn example_status() -> v1::StatusResponse {
     let pool = v1::PoolStatus {
-        held_back: 0,
+        held_back: 4,
         usable_at: Vec::new(),
         pool_id: 7,
         set: "production".to_owned(),
@@ -200,6 +238,7 @@ fn example_status() -> v1::StatusResponse {
         drained: false,
     };
     v1::StatusResponse {
+        callers: Some(example_callers()),
         cluster_id: vec![0xab; 16].into(),
         answering_node: 1,
         leader: Some(1),
@@ -210,7 +249,7 @@ fn example_status() -> v1::StatusResponse {
         format_level: 1,
         warnings: vec!["the contract of set main ends after 2026-12-31: 13 days left".to_owned()],
         cluster_wide: true,
-        nodes: vec![node],
+        nodes: vec![example_node()],
         pools: vec![pool, backup],
         sites: vec![site],
         figures_age_ms: Some(900),
@@ -234,6 +273,7 @@ fn without_a_majority_the_status_shows_no_leader_and_silent_sites() {
     status.leader = None;
     status.nodes[0].set_lease(v1::LeaseState::Silent);
     (status.sites[0].live_nodes, status.sites[0].silent_nodes) = (0, 1);
+    status.callers = Some(v1::CallerStatus { age_s: Some(45), ..Default::default() });
     let status = status::ClusterStatus::from(status);
     assert!(status.has_no_leader());
     assert_eq!(status::text(&status), include_str!("golden/status-no-majority.txt"));

@@ -1,18 +1,23 @@
-//! `leasehold who`: lists the clients that hold license units now, or their sums by site or by
-//! feature. The answering node collects the checkouts (grants of units) from all nodes. It groups
-//! them into *holders*, one per client, feature and node, and returns one page of holders.
+//! `leasehold who`: lists the clients or engine processes that hold license units now, or their sums
+//! by site or by feature. The answering node collects the checkouts (grants of units) from all
+//! nodes. It groups them into *holders*, one per client or process, feature and node, and returns
+//! one page of holders.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::{Args, ValueEnum};
-use leasehold_display::{format_timestamp, new_table, render_table};
+use jiff::Timestamp;
+use leasehold_display::{
+    CALL_AGE_NOTE, UNLISTED_CALLS_NOTE, format_engine_instance, format_list, format_seconds,
+    format_timestamp, new_table, render_table,
+};
 use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::fanout::warn_of_silent_nodes;
-use super::print::non_empty;
-use super::{Failure, Output};
+use super::print::{hex, non_empty, print_notice};
+use super::{Failure, Output, timespan};
 
 #[derive(Debug, Args)]
 pub(super) struct WhoOptions {
@@ -24,16 +29,17 @@ pub(super) struct WhoOptions {
     /// Shows only what nodes of this site grant.
     #[arg(long)]
     site: Option<String>,
-    /// What each row is for.
+    /// What each row is for. `engine` shows each engine process with its address, its SDK version and
+    /// the age of its oldest call.
     #[arg(long, value_enum, default_value_t)]
     by: HolderGrouping,
-    /// Shows the clients with the oldest checkouts first, instead of those with the most units.
+    /// Shows the rows with the oldest checkouts first, instead of those with the most units.
     #[arg(long)]
     oldest: bool,
-    /// How many clients to show.
+    /// How many rows to show.
     #[arg(long, value_name = "NUMBER", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     limit: u32,
-    /// How many clients to leave out before that, for the next page.
+    /// How many rows to leave out before that, for the next page.
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
     skip: u32,
     #[command(flatten)]
@@ -44,6 +50,7 @@ pub(super) struct WhoOptions {
 enum HolderGrouping {
     #[default]
     Client,
+    Engine,
     Site,
     Feature,
 }
@@ -57,9 +64,11 @@ struct HoldersOutput {
     features: Vec<HeldFeatureRow>,
     /// Nodes that did not answer. Their checkouts are not listed.
     silent_nodes: Vec<u64>,
+    /// A node has restarted or lost its lease. Its calls are missing until they have renewed.
+    may_lack_calls: bool,
 }
 
-/// What a client holds of one feature at one node.
+/// What a client or an engine process holds of one feature at one node.
 #[derive(Debug, Serialize)]
 struct HolderRow {
     /// The client's name or address. `null` if the node no longer stores it.
@@ -71,6 +80,19 @@ struct HolderRow {
     checkouts: u64,
     /// When the node granted the oldest checkout, or took it over from another node.
     since: Option<String>,
+    /// The seconds from `since` until now, on the cluster's clock. Only with `--by engine`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    oldest_call_age_s: Option<u64>,
+    /// How many engine processes hold these units. `null` if the node runs older software.
+    engines: Option<u64>,
+    /// The IP address of the engine with the oldest checkout. The next two fields are of the same
+    /// engine. Each is `null` if it is not known.
+    address: Option<String>,
+    sdk_version: Option<String>,
+    /// The random id of the engine's process, in hexadecimal.
+    engine_instance: Option<String>,
+    #[serde(skip)]
+    short_instance: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -94,20 +116,42 @@ pub(super) async fn run(options: &WhoOptions, output: Output) -> Result<(), Fail
         limit: *limit,
         oldest_first: *oldest,
         without_sums: false,
-        by_engine: false,
+        by_engine: *by == HolderGrouping::Engine,
     };
-    let holders = HoldersOutput::from(target.call(target.engines().list_holders(request)).await?);
+    let response = target.call(target.engines().list_holders(request)).await?;
+    // This machine's clock may differ from the cluster's.
+    let now = if *by == HolderGrouping::Engine {
+        Some(timespan::fetch_node_time(&target).await?.timestamp())
+    } else {
+        None
+    };
+    let holders = HoldersOutput::new(response, now);
     warn_of_silent_nodes(&holders.silent_nodes, "what they grant is");
+    if holders.may_lack_calls {
+        print_notice(UNLISTED_CALLS_NOTE);
+    }
     output.print(&holders, |holders| match by {
         HolderGrouping::Client => holders.clients_text(u64::from(*skip)),
+        HolderGrouping::Engine => holders.engines_text(u64::from(*skip)),
         HolderGrouping::Site => holders.totals_text("SITE", |row| &row.site),
         HolderGrouping::Feature => holders.totals_text("FEATURE", |row| &row.feature),
     })
 }
 
-impl From<v1::ListHoldersResponse> for HoldersOutput {
-    fn from(response: v1::ListHoldersResponse) -> Self {
+impl HoldersOutput {
+    fn new(response: v1::ListHoldersResponse, now: Option<Timestamp>) -> Self {
+        let age_s = |since_unix_ms: i64| {
+            let now = now.filter(|_| since_unix_ms > 0)?;
+            Some(u64::try_from(now.as_second() - since_unix_ms / 1_000).unwrap_or(0))
+        };
         let holder_row = |holder: v1::Holder| HolderRow {
+            oldest_call_age_s: age_s(holder.since_unix_ms),
+            engines: Some(holder.engines).filter(|engines| *engines > 0),
+            address: non_empty(holder.address),
+            sdk_version: non_empty(holder.sdk_version),
+            engine_instance: (!holder.engine_instance.is_empty())
+                .then(|| hex(&holder.engine_instance)),
+            short_instance: non_empty(format_engine_instance(&holder.engine_instance)),
             client: non_empty(holder.client),
             feature: holder.feature,
             site: holder.site,
@@ -129,25 +173,49 @@ impl From<v1::ListHoldersResponse> for HoldersOutput {
             count: response.count,
             features: response.features.into_iter().map(feature_row).collect(),
             silent_nodes: response.silent_nodes,
+            may_lack_calls: response.may_lack_calls,
         }
     }
 }
 
-const COLUMNS: [&str; 7] = ["CLIENT", "FEATURE", "SITE", "NODE", "UNITS", "CHECKOUTS", "SINCE"];
+const CLIENT_COLUMNS: [&str; 8] =
+    ["CLIENT", "FEATURE", "SITE", "NODE", "UNITS", "CHECKOUTS", "SINCE", "ADDRESS"];
+const ENGINE_COLUMNS: [&str; 8] =
+    ["CLIENT", "ADDRESS", "SDK", "PROCESS", "FEATURE", "NODE", "UNITS", "OLDEST CALL"];
 
 impl HoldersOutput {
     fn clients_text(&self, skipped: u64) -> String {
+        let mut table = new_table(&CLIENT_COLUMNS, &["NODE", "UNITS", "CHECKOUTS"]);
+        table.add_rows(self.holders.iter().map(HolderRow::client_cells));
+        self.page_text(&render_table(&table), skipped)
+    }
+
+    fn engines_text(&self, skipped: u64) -> String {
+        let mut table = new_table(&ENGINE_COLUMNS, &["NODE", "UNITS", "OLDEST CALL"]);
+        table.add_rows(self.holders.iter().map(HolderRow::engine_cells));
+        let mut text = self.page_text(&render_table(&table), skipped);
+        if !self.holders.is_empty() {
+            text += &format!("{CALL_AGE_NOTE}\n");
+        }
+        let of_older_nodes = self.holders.iter().filter(|holder| holder.engines.is_none());
+        let older_nodes: BTreeSet<u64> = of_older_nodes.map(|holder| holder.node).collect();
+        if !older_nodes.is_empty() {
+            let nodes = format_list(older_nodes);
+            text += &format!("nodes with older software show whole clients instead: {nodes}\n");
+        }
+        text
+    }
+
+    /// A table of holders, with the total and the way to the next page.
+    fn page_text(&self, table: &str, skipped: u64) -> String {
         if self.holders.is_empty() {
             return match self.count {
                 0 => "no client holds a license\n".to_owned(),
                 count => format!("there are only {count} rows\n"),
             };
         }
-        let numeric_columns = &COLUMNS[3..6];
-        let mut table = new_table(&COLUMNS, numeric_columns);
-        table.add_rows(self.holders.iter().map(HolderRow::cells));
         let units = self.features.iter().map(|row| row.units).fold(0, u64::saturating_add);
-        let mut text = render_table(&table) + &format!("\nunits in use: {units}");
+        let mut text = format!("{table}\nunits in use: {units}");
         let next_skip = skipped + self.holders.len() as u64;
         let remaining = self.count.saturating_sub(next_skip);
         if remaining > 0 {
@@ -174,7 +242,21 @@ impl HoldersOutput {
 }
 
 impl HolderRow {
-    fn cells(&self) -> [String; COLUMNS.len()] {
+    fn engine_cells(&self) -> [String; ENGINE_COLUMNS.len()] {
+        let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
+        [
+            self.client.clone().unwrap_or_else(|| "unknown".to_owned()),
+            or_dash(self.address.clone()),
+            or_dash(self.sdk_version.clone()),
+            or_dash(self.short_instance.clone()),
+            self.feature.clone(),
+            self.node.to_string(),
+            self.units.to_string(),
+            or_dash(self.oldest_call_age_s.map(format_seconds)),
+        ]
+    }
+
+    fn client_cells(&self) -> [String; CLIENT_COLUMNS.len()] {
         [
             self.client.clone().unwrap_or_else(|| "unknown".to_owned()),
             self.feature.clone(),
@@ -183,6 +265,37 @@ impl HolderRow {
             self.units.to_string(),
             self.checkouts.to_string(),
             self.since.clone().unwrap_or_else(|| "-".to_owned()),
+            match self.engines {
+                Some(engines @ 2..) => format!("{engines} engines"),
+                Some(_) | None => self.address.clone().unwrap_or_else(|| "-".to_owned()),
+            },
         ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fleet_has_no_single_address_and_an_engine_has_its_process_and_age() {
+        let holder = |engines| v1::Holder {
+            client: "fleet".to_owned(),
+            feature: "cpa".to_owned(),
+            since_unix_ms: 10_000,
+            address: "2001:db8::7".to_owned(),
+            sdk_version: "0.3.0".to_owned(),
+            engine_instance: vec![0xab; 16].into(),
+            engines,
+            ..v1::Holder::default()
+        };
+        let holders = vec![holder(1), holder(3)];
+        let response = v1::ListHoldersResponse { holders, ..Default::default() };
+        let output = HoldersOutput::new(response, Timestamp::from_second(72).ok());
+        let addresses = output.holders.iter().map(|row| row.client_cells()[7].clone());
+        assert_eq!(addresses.collect::<Vec<_>>(), ["2001:db8::7", "3 engines"]);
+        let expected = ["fleet", "2001:db8::7", "0.3.0", "abababab", "cpa", "0", "0", "1m 2s"];
+        assert_eq!(output.holders[0].engine_cells(), expected);
+        assert!(output.engines_text(0).contains("from its arrival at its node"));
     }
 }

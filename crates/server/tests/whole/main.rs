@@ -5,6 +5,7 @@
 
 mod members;
 mod repeated;
+mod replaced;
 mod reports;
 mod single;
 mod support;

@@ -9,6 +9,8 @@ use leasehold_cluster_tests::{
     CallPattern, Cluster, ClusterSettings, EngineGroup, http_get, run_admin, run_cli,
     run_engine_cli_as, wait_for_running_calls, wait_until,
 };
+use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
+use leasehold_transport::{Identity, Role};
 use serde_json::Value;
 
 use crate::node_ids::other_nodes;
@@ -49,11 +51,58 @@ async fn each_role_has_its_rights_and_every_node_shows_who_tried_what() {
     assert!(actual.ends_with(&expected), "{actual:?}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_certificate_without_a_name_is_identified_and_a_dry_run_is_a_read() {
+    let mut cluster = Cluster::prepare(ClusterSettings::standard());
+    let ca = CertificateAuthority::create("Own", ValidityPeriod::days(1)).unwrap();
+    cluster.trust_ca(&ca);
+    cluster.form(2, &ENTITLED).await;
+    // Their common name is `nameless`, and their URI has only the role.
+    for (role, file) in [(Role::Admin, "unnamed"), (Role::Peer, "stranger")] {
+        let identity = Identity { roles: [role].into(), ..Identity::default() };
+        let subject =
+            CertificateSubject { identity, hosts: vec![], validity: ValidityPeriod::days(1) };
+        let issued = ca.issue(&subject).unwrap();
+        std::fs::write(cluster.path(&format!("certs/{file}.pem")), issued.certificate).unwrap();
+        std::fs::write(cluster.path(&format!("certs/{file}-key.pem")), issued.key).unwrap();
+    }
+    let before = run_admin_json(&mut cluster, 1, &["audit"]).await;
+    let site = cluster.layout(1).site.clone();
+    let drain = ["site", "drain", &site, "--reason", "test"];
+    for command in
+        [&drain[..], &["set", "place", "production", "--as-entitled", "--reason", "test"]]
+    {
+        for role in ["viewer", "admin"] {
+            let output = run_cli(&mut cluster, 1, role, &[command, &["--dry-run"]].concat()).await;
+            assert_eq!(output.code, Some(0), "{role}: {output:?}");
+        }
+    }
+    assert_eq!(run_admin_json(&mut cluster, 1, &["audit"]).await, before);
+
+    for (holder, fails) in [("viewer", true), ("unnamed", false), ("stranger", true)] {
+        let output = run_cli(&mut cluster, 1, holder, &drain).await;
+        assert_eq!(output.code != Some(0), fails, "{holder}: {output:?}");
+    }
+    let trail = run_admin_json(&mut cluster, 1, &["audit"]).await;
+    let [.., done, rejected] = &trail["entries"].as_array().unwrap()[..] else { panic!("{trail}") };
+    assert_eq!([&done["who"], &done["result"]], ["nameless", "done"]);
+    assert!(rejected["who"].as_str().unwrap().starts_with("sha256:"), "{rejected}");
+    for (entry, file) in [(done, "certs/unnamed.pem"), (rejected, "certs/stranger.pem")] {
+        assert!(entry["subject"].as_str().unwrap().contains("CN=nameless"), "{entry}");
+        let mut openssl = std::process::Command::new("openssl");
+        openssl.args(["x509", "-noout", "-fingerprint", "-sha256", "-in"]).arg(cluster.path(file));
+        let printed = String::from_utf8(openssl.output().unwrap().stdout).unwrap();
+        assert_eq!(entry["fingerprint"], printed.trim().split_once('=').unwrap().1);
+    }
+    let events = run_admin(&mut cluster, 1, &["events"]).await;
+    assert!(events.contains("nameless"), "{events}");
+}
+
 /// The name in an engine's certificate. The test searches for it in all outputs and files.
 const CANARY: &str = "canary-engine";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_name_of_a_client_is_only_in_the_memory_of_its_node() {
+async fn the_name_of_a_client_is_in_no_report_no_log_and_no_file() {
     let mut cluster = Cluster::start(ClusterSettings::quick(), 2, &ENTITLED).await;
     for (units, code) in [("asr.tier1=8", 0), ("asr.tier1=1", 1)] {
         let output = run_engine_cli_as(&mut cluster, 1, CANARY, &["checkout", units]).await;
@@ -69,16 +118,23 @@ async fn the_name_of_a_client_is_only_in_the_memory_of_its_node() {
         let answer = run_admin(&mut cluster, 2, &[subcommand]).await;
         assert!(answer.contains(CANARY), "{subcommand}: {answer}");
     }
+    wait_until("the leader's checkpoint has the denied client", TIMEOUT, async || {
+        run_admin(&mut cluster, 2, &["status"]).await.contains(CANARY).then_some(())
+    })
+    .await;
     let usage = ["usage", "totals"];
     let report = ["cloud", "sample"];
-    for command in [&["status"][..], &["events"], &["history"], &["audit"], &usage, &report] {
+    for command in [&["events"][..], &["history"], &["audit"], &usage, &report] {
         let answer = run_admin(&mut cluster, 1, command).await;
         assert!(!answer.contains(CANARY), "{command:?}: {answer}");
     }
     for node in [1, 2] {
         let http = cluster.layout(node).ports.http;
         let (_, metrics) = http_get(http, "/metrics").await.unwrap();
-        assert!(!metrics.contains(CANARY));
+        let naming_clients = ["leasehold_callers_harmed", "leasehold_checkout_oldest_age_seconds"];
+        for line in metrics.lines().filter(|line| line.contains(CANARY)) {
+            assert!(naming_clients.iter().any(|metric| line.starts_with(metric)), "{line}");
+        }
         // A stop writes everything that is still in memory and has to be stored.
         cluster.stop(node).await;
     }

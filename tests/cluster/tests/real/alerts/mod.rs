@@ -8,6 +8,7 @@
 //! `make test` runs the quick tests, and `make slow T=alerts` runs all. `deploy/check-metrics`
 //! fails if an alert is named nowhere in this folder.
 
+mod callers;
 mod licenses;
 mod machines;
 mod recording;

@@ -21,6 +21,9 @@ use leasehold_cluster_tests::http_get;
 
 /// Values above this are Unix timestamps, not durations. It is a time in 2001, in seconds.
 const MIN_UNIX_TIMESTAMP: f64 = 1e9;
+/// Without these metrics, the alerts on harmed callers and on outages stay silent.
+const CALLER_METRICS: [&str; 2] =
+    ["leasehold_callers_harmed", "leasehold_outages_unacknowledged_seconds"];
 
 /// The metrics of all nodes at one time.
 pub(super) struct ClusterScrape {
@@ -80,6 +83,9 @@ pub(super) struct MetricsRecording {
     /// Whether the nodes have a disk of their own. The disk of the machine that runs the tests may
     /// be slow, and this says nothing about the rules.
     has_own_disk: bool,
+    /// Whether the alerts on callers count. They follow their cause by many seconds, so they would
+    /// fire in a later step of a test on causes.
+    follows_callers: bool,
     /// The real values of the last scrape. Extrapolated counters in `series` may be higher.
     last_scraped: BTreeMap<String, f64>,
 }
@@ -92,12 +98,17 @@ impl MetricsRecording {
             step_count: 0,
             series: BTreeMap::new(),
             has_own_disk: false,
+            follows_callers: false,
             last_scraped: BTreeMap::new(),
         }
     }
 
     pub(super) fn include_disk_metrics(&mut self) {
         self.has_own_disk = true;
+    }
+
+    pub(super) fn include_caller_metrics(&mut self) {
+        self.follows_callers = true;
     }
 
     /// Appends `steps` samples to each series, starting from the `newer` scrape. The `older` scrape
@@ -243,7 +254,9 @@ impl MetricsRecording {
         for (series, samples) in &self.series {
             let name = series.split('{').next().unwrap();
             let is_disk_metric = name.starts_with("leasehold_disk_wal_fsync");
-            if words_in_rules.contains(name) && (self.has_own_disk || !is_disk_metric) {
+            let is_left_out = (is_disk_metric && !self.has_own_disk)
+                || (CALLER_METRICS.contains(&name) && !self.follows_callers);
+            if words_in_rules.contains(name) && !is_left_out {
                 let _ = writeln!(
                     test,
                     "      - series: '{series}'\n        values: '{}'",

@@ -109,6 +109,7 @@ impl BackgroundScraper {
         let (stop, stopped) = watch::channel(false);
         let task = tokio::spawn(async move {
             let mut metrics = MetricsRecording::with_step(SECOND);
+            metrics.include_caller_metrics();
             let mut ticks = tokio::time::interval(SECOND);
             loop {
                 ticks.tick().await;

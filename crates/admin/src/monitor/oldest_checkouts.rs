@@ -1,0 +1,119 @@
+//! A Prometheus gauge for the oldest checkout of each feature at this node, which names the engine.
+//! An engine that hangs, or forgets a check-in, renews its checkouts forever.
+//!
+//! A background task scans the grantor's checkout table page by page. The monitor publishes the last
+//! result on each tick, and never waits for a scan.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use foldhash::HashMap;
+use leasehold_core::grantor::{EngineProcess, EngineSlot, RunningCheckout};
+use leasehold_core::id::{ClientId, FeatureId, PoolId};
+use leasehold_core::time::Moment;
+use leasehold_node::actors::node_context::NodeContext;
+use metrics::gauge;
+use tokio::task::JoinHandle;
+
+use super::publish::{ms_to_seconds, text_label};
+
+/// Prometheus rarely scrapes more often.
+const MIN_SCAN_PAUSE: Duration = Duration::from_secs(10);
+/// A scan that took seconds has mostly waited, for example in a paused process.
+const MAX_SCAN_PAUSE: Duration = Duration::from_secs(300);
+
+pub(super) struct OldestCheckouts {
+    due: Instant,
+    /// The scan in flight. It returns how long it took, too.
+    scan: Option<JoinHandle<(Option<Vec<OldestCheckout>>, Duration)>>,
+    last_result: Vec<OldestCheckout>,
+}
+
+struct OldestCheckout {
+    feature: FeatureId,
+    since: Moment,
+    /// `None`: the engine is not known.
+    engine: Option<EngineProcess>,
+}
+
+/// When a checkout arrived at this node, and whose it is. The smallest is the oldest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Arrival {
+    since: Moment,
+    client: ClientId,
+    engine: EngineSlot,
+}
+
+impl Default for OldestCheckouts {
+    fn default() -> Self {
+        Self { due: Instant::now(), scan: None, last_result: Vec::new() }
+    }
+}
+
+impl OldestCheckouts {
+    /// Takes the result of a finished scan, and starts the next when it is due: after a hundred times
+    /// as long as the last one took. So scans take at most about 1 % of the grantor's time.
+    pub(super) async fn refresh(&mut self, context: &NodeContext) {
+        if let Some(finished) = self.scan.take_if(|task| task.is_finished()) {
+            let (result, took) = finished.await.unwrap_or_default();
+            self.last_result = result.unwrap_or_default();
+            self.due = Instant::now() + (100 * took).clamp(MIN_SCAN_PAUSE, MAX_SCAN_PAUSE);
+        }
+        if self.scan.is_none() && self.due <= Instant::now() {
+            let context = context.clone();
+            self.scan = Some(tokio::spawn(async move {
+                let began = Instant::now();
+                (scan(&context).await, began.elapsed())
+            }));
+        }
+    }
+
+    pub(super) fn publish(&self, now: Moment) {
+        for OldestCheckout { feature, since, engine } in &self.last_result {
+            let client = engine.as_ref().map(|engine| text_label(engine.name.as_str()));
+            let address = engine.as_ref().map(|engine| engine.key.address.to_string());
+            let labels = [
+                ("feature", feature.to_string()),
+                ("client", client.unwrap_or_default()),
+                ("address", address.unwrap_or_default()),
+            ];
+            gauge!("leasehold_checkout_oldest_age_seconds", &labels)
+                .set(ms_to_seconds(now.since(*since)));
+        }
+    }
+}
+
+/// `None`: the grantor is too busy.
+async fn scan(context: &NodeContext) -> Option<Vec<OldestCheckout>> {
+    let mut by_pool: HashMap<PoolId, Arrival> = HashMap::default();
+    let mut from = Some(0);
+    while let Some(position) = from {
+        let page = context.grantor.read_checkouts(position).await.ok()?;
+        for RunningCheckout { client, engine, lines, since } in &page.checkouts {
+            let arrival = Arrival { since: *since, client: *client, engine: *engine };
+            for line in lines.iter() {
+                let oldest = by_pool.entry(line.pool).or_insert(arrival);
+                *oldest = arrival.min(*oldest);
+            }
+        }
+        from = page.next;
+    }
+    let mut by_feature: BTreeMap<FeatureId, Arrival> = BTreeMap::new();
+    context.consensus.read(|replica| {
+        for (id, arrival) in by_pool {
+            let Some(pool) = replica.ledger.pools().get(&id) else { continue };
+            let oldest = by_feature.entry(pool.spec.feature.clone()).or_insert(arrival);
+            *oldest = arrival.min(*oldest);
+        }
+    });
+    let slots: Vec<EngineSlot> = by_feature.values().map(|arrival| arrival.engine).collect();
+    let engines = context.grantor.engines(&slots).await.ok()?;
+    let oldest = by_feature.into_iter().zip(engines).map(|((feature, arrival), engine)| {
+        // An administrator may have moved another client's checkout here.
+        let is_holder = |engine: &EngineProcess| {
+            !arrival.client.is_named() || engine.key.client == arrival.client
+        };
+        OldestCheckout { feature, since: arrival.since, engine: engine.filter(is_holder) }
+    });
+    Some(oldest.collect())
+}

@@ -1,0 +1,125 @@
+//! The concerns about what happened to callers: running calls that lost their license, callers who
+//! went without one, and *outages* (times in which no node could grant a license).
+//!
+//! The node judges the callers' condition, so the dashboard agrees with `leasehold status` and the
+//! alerts. The rules about nodes and units are in [`crate::concerns`].
+
+use leasehold_display::{
+    describe_caller_window, describe_harmed_calls, describe_outage, describe_present_outage,
+    describe_recent_callers, format_count, harmed_calls_advice, to_sentence,
+};
+use leasehold_proto::v1::{self, CallerCondition};
+
+use crate::changes::OperatorAction;
+use crate::overview::ClusterOverview;
+use crate::pages::PageContext;
+use crate::view::{Button, Concern, Tone};
+
+/// The limit for causes of lost calls, for causes of denials, and for outages. More would hide the
+/// concerns about nodes, which often explain them.
+const MAX_SHOWN: usize = 5;
+
+/// The concerns about the last minutes. Lost calls come first.
+pub(crate) fn recent_concerns(overview: &ClusterOverview) -> Vec<Concern> {
+    let callers = &overview.callers;
+    let mut concerns = Vec::new();
+    let tone = match callers.condition() {
+        CallerCondition::Failing => Tone::Bad,
+        CallerCondition::Served | CallerCondition::Recovered => Tone::Warn,
+        // Old counts say nothing about the last minutes.
+        CallerCondition::Unknown | CallerCondition::Unspecified => {
+            let advice = "The leader collects these counts. If this lasts, check that there is a \
+                          leader, and that it runs this node's version.";
+            let what = to_sentence(&describe_recent_callers(callers));
+            return vec![Concern::new(Tone::Warn, what, advice)];
+        }
+    };
+    for (has_lost_license, label, href) in
+        [(true, "Lost calls", "/denials#lost-calls"), (false, "Denials", "/denials#last-denials")]
+    {
+        let button = || [Button::link(label, href)];
+        let mut groups =
+            callers.harmed.iter().filter(|group| group.has_lost_license == has_lost_license);
+        for group in groups.by_ref().take(MAX_SHOWN) {
+            let last_at = overview.format_time(group.last_unix_s.saturating_mul(1_000));
+            let what = format!("{} Last counted at {last_at}.", harm_sentence(callers, group));
+            concerns
+                .push(Concern::new(tone, what, harmed_calls_advice(group)).with_buttons(button()));
+        }
+        if groups.next().is_some() {
+            let what = format!("{label} have more causes than these {MAX_SHOWN}.");
+            concerns.push(Concern::new(tone, what, "").with_buttons(button()));
+        }
+    }
+    if let Some(for_s) = callers.without_service_for_s {
+        let what = to_sentence(&describe_present_outage(for_s));
+        let advice = "Check the nodes' leases, drained sites, the contract and the vendor contact.";
+        concerns.push(Concern::new(Tone::Bad, what, advice));
+    }
+    concerns
+}
+
+/// What happened to a group of calls, with the client and the reason.
+pub(crate) fn harm_sentence(callers: &v1::CallerStatus, group: &v1::HarmedCalls) -> String {
+    to_sentence(&format!("{}, {}", describe_caller_window(callers), describe_harmed_calls(group)))
+}
+
+/// The outages that have ended and that no operator has acknowledged, the newest first.
+pub(crate) fn outage_concerns(context: &PageContext) -> Vec<Concern> {
+    let overview = &context.overview;
+    let concern = |what: String, up_to| {
+        let advice = "Find the cause in the events. An outage stays here until an operator \
+                      acknowledges it.";
+        Concern::new(Tone::Warn, what, advice).with_buttons([
+            context.action_button(&OperatorAction::AcknowledgeOutages { up_to }),
+            Button::link("Events", "/events"),
+            Button::link("Usage", "/usage"),
+        ])
+    };
+    let mut outages = overview.callers.open_outages.iter();
+    let mut concerns = Vec::new();
+    for outage in outages.by_ref().take(MAX_SHOWN) {
+        let what = describe_outage(outage.from_unix_s, outage.until_unix_s, |unix_ms| {
+            overview.format_time(unix_ms)
+        });
+        concerns.push(concern(format!("Outage {}: {what}.", outage.number), outage.number));
+    }
+    if let Some(newest_omitted) = outages.next() {
+        let omitted = overview.callers.open_outage_count.saturating_sub(MAX_SHOWN as u64);
+        let what = format!("Also not acknowledged: {}.", format_count(omitted, "earlier outage"));
+        concerns.push(concern(what, newest_omitted.number));
+    }
+    concerns
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lost_calls_come_first_and_hide_neither_denials_nor_an_outage() {
+        let lost = v1::HarmedCalls { has_lost_license: true, count: 2, ..Default::default() };
+        let denied = v1::HarmedCalls {
+            reason: v1::Reason::MaintenanceEnded as u32,
+            client: "ivr-2".to_owned(),
+            count: 9,
+            ..Default::default()
+        };
+        let mut overview = ClusterOverview::from_status(v1::StatusResponse::default());
+        assert!(recent_concerns(&overview)[0].what.contains("is not known"));
+        overview.callers = v1::CallerStatus {
+            condition: CallerCondition::Failing.into(),
+            harmed: [vec![lost; 19], vec![denied]].concat(),
+            without_service_for_s: Some(62),
+            ..Default::default()
+        };
+        let concerns = recent_concerns(&overview);
+        assert!(concerns.iter().all(|concern| concern.tone == Tone::Bad));
+        assert!(concerns[0].what.contains("2 running calls lost their licenses"));
+        let [more, denied, outage] = &concerns[MAX_SHOWN..] else { panic!("{concerns:?}") };
+        assert!(more.what.contains("more causes"));
+        assert!(denied.what.contains("ivr-2") && denied.what.contains("MAINTENANCE_ENDED"));
+        assert!(denied.advice.contains("renew the software maintenance"));
+        assert!(outage.what.ends_with("for 1m 2s."));
+    }
+}

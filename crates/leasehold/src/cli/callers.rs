@@ -1,0 +1,135 @@
+//! The first lines of `leasehold status`: what callers were told in the last minutes, and the
+//! outages that no operator has acknowledged.
+
+use leasehold_display::{
+    caller_condition_name, describe_harmed_calls, describe_outage, describe_present_outage,
+    describe_recent_callers, format_count, format_timestamp, harmed_calls_reason, known_call_count,
+    reason_name,
+};
+use leasehold_proto::v1::{self, CallerCondition};
+use serde::Serialize;
+
+use super::outage::OutageRow;
+use super::print::non_empty;
+
+/// The text has at most this many lines of lost calls, of denied callers and of outages each.
+const MAX_LINES: usize = 5;
+
+#[derive(Debug, Serialize)]
+pub(super) struct CallersOutput {
+    /// `failing`: a call was left without a license in the last minute, or no node can grant one.
+    /// `recovered`: that happened earlier in the window. Otherwise `served` or `unknown`.
+    condition: &'static str,
+    /// The counts are for this many seconds, and for the rest of the minute in which they begin.
+    window_s: Option<u64>,
+    /// How old the counts are. `null` if there are none.
+    age_s: Option<u64>,
+    granted: Option<u64>,
+    /// Running calls that lost their license. `null` if none is known and the count is not exact.
+    lost_calls: Option<u64>,
+    lost_calls_exact: bool,
+    /// Callers who got no license from any node. `null` like `lost_calls`.
+    went_without: Option<u64>,
+    went_without_exact: bool,
+    /// The causes of both: lost calls first, then the most frequent. At most 20.
+    causes: Vec<CauseRow>,
+    /// For how long no node has been able to grant a license. `null` if one can.
+    without_service_for_s: Option<u64>,
+    /// The newest 20 outages that no operator has acknowledged, the newest first.
+    open_outages: Vec<OutageRow>,
+    open_outage_count: Option<u64>,
+    #[serde(skip)]
+    pub(super) text: String,
+}
+
+#[derive(Debug, Serialize)]
+struct CauseRow {
+    /// `lost_license` or `went_without`.
+    caller: &'static str,
+    /// `null`: no request reached a node.
+    reason: Option<String>,
+    /// `null`: not known, or several.
+    feature: Option<String>,
+    client: Option<String>,
+    count: u64,
+    last_at: Option<String>,
+}
+
+/// `None` is the answer of a node of release 0.2.0.
+impl From<Option<v1::CallerStatus>> for CallersOutput {
+    fn from(answer: Option<v1::CallerStatus>) -> Self {
+        let text = answer.as_ref().map_or_else(
+            || line("callers", "not known: this node's version does not count them"),
+            text,
+        );
+        let is_counted = answer.is_some();
+        let callers = answer.unwrap_or_default();
+        let [lost, went_without] =
+            [callers.lost_license, callers.went_without].map(Option::unwrap_or_default);
+        Self {
+            condition: caller_condition_name(callers.condition()),
+            window_s: is_counted.then_some(callers.window_s),
+            age_s: callers.age_s,
+            granted: callers.age_s.map(|_| callers.granted),
+            lost_calls: known_call_count(lost),
+            lost_calls_exact: lost.is_exact,
+            went_without: known_call_count(went_without),
+            went_without_exact: went_without.is_exact,
+            causes: callers.harmed.into_iter().map(CauseRow::from).collect(),
+            without_service_for_s: callers.without_service_for_s,
+            open_outages: callers.open_outages.iter().map(OutageRow::from).collect(),
+            open_outage_count: is_counted.then_some(callers.open_outage_count),
+            text,
+        }
+    }
+}
+
+impl From<v1::HarmedCalls> for CauseRow {
+    fn from(group: v1::HarmedCalls) -> Self {
+        Self {
+            caller: if group.has_lost_license { "lost_license" } else { "went_without" },
+            reason: harmed_calls_reason(&group).map(reason_name),
+            feature: non_empty(group.feature),
+            client: non_empty(group.client),
+            count: group.count,
+            last_at: format_timestamp(group.last_unix_s.saturating_mul(1_000)),
+        }
+    }
+}
+
+fn line(label: &str, text: &str) -> String {
+    format!("{label:<13}{text}\n")
+}
+
+fn text(callers: &v1::CallerStatus) -> String {
+    let verdict = match callers.condition() {
+        CallerCondition::Served => "served: ",
+        CallerCondition::Recovered => "recovered: ",
+        CallerCondition::Failing => "FAILING: ",
+        CallerCondition::Unknown | CallerCondition::Unspecified => "",
+    };
+    let mut text = line("callers", &format!("{verdict}{}", describe_recent_callers(callers)));
+    for (label, has_lost) in [("lost calls", true), ("denied", false)] {
+        let mut groups = callers.harmed.iter().filter(|group| group.has_lost_license == has_lost);
+        for group in groups.by_ref().take(MAX_LINES) {
+            text += &line(label, &describe_harmed_calls(group));
+        }
+        if groups.next().is_some() {
+            text += &line(label, "there are more causes: see `leasehold denials`");
+        }
+    }
+    if let Some(for_s) = callers.without_service_for_s {
+        text += &line("no service", &describe_present_outage(for_s));
+    }
+    for outage in callers.open_outages.iter().take(MAX_LINES) {
+        let format_time = |unix_ms| format_timestamp(unix_ms).unwrap_or_default();
+        let what = describe_outage(outage.from_unix_s, outage.until_unix_s, format_time);
+        text += &line("outage", &format!("number {}: {what}", outage.number));
+    }
+    if let Some(newest) = callers.open_outages.first() {
+        let outages = format_count(callers.open_outage_count, "outage");
+        let command = format!("leasehold outage acknowledge {}", newest.number);
+        text += &line("outage", &format!("to acknowledge {outages}, run `{command}`"));
+    }
+    text
+}
