@@ -76,3 +76,6 @@ upgrade: test-programs ## From the newest release to this version and back, whil
 	$(STAGE) "programs of the release" scripts/released-programs
 	$(STAGE) "upgrades" env LEASEHOLD_UPGRADES=$(UPGRADES) LEASEHOLD_RELEASED="$$(scripts/released-programs)" \
 		$(MEASURED_TESTS) --test real upgrade:: backups::a_cluster_of_the_newest_release
+
+scenes: test-packages test-programs ## Compare history, denials and who with what engines saw, in eight scenes; part of `make chaos`
+	$(STAGE) "the witness" $(SLOW_TESTS) --test real witness:: --success-output immediate

@@ -33,7 +33,19 @@ struct UseLogState {
     /// still for the same phone call.
     lapsed: BTreeSet<(usize, u64)>,
     calls_started: usize,
-    calls_lost: usize,
+    lost_calls: Vec<FailedCall>,
+    refused_callers: Vec<FailedCall>,
+}
+
+/// A caller who got no license, or a running call that lost its license.
+#[derive(Clone, Debug)]
+pub struct FailedCall {
+    /// The feature that was denied, or else the first one of the checkout.
+    pub feature: String,
+    /// When the caller first asked, or when the license lapsed.
+    pub from_ms: u64,
+    /// When the caller gave up, or when the engine noticed the lapse.
+    pub until_ms: u64,
 }
 
 /// Writes the uses of one engine to the log.
@@ -76,7 +88,23 @@ impl UseLog {
     /// Returns how often a phone call lost its license before it ended.
     #[must_use]
     pub fn calls_lost(&self) -> usize {
-        self.lock().calls_lost
+        self.lock().lost_calls.len()
+    }
+
+    /// Returns each loss that [`UseLog::calls_lost`] counts.
+    #[must_use]
+    pub fn lost_calls(&self) -> Vec<FailedCall> {
+        self.lock().lost_calls.clone()
+    }
+
+    /// Records a caller who got no license. The SDK does not tell its observer of those.
+    pub fn add_refused_caller(&self, caller: FailedCall) {
+        self.lock().refused_callers.push(caller);
+    }
+
+    #[must_use]
+    pub fn refused_callers(&self) -> Vec<FailedCall> {
+        self.lock().refused_callers.clone()
     }
 
     /// Returns the units that engines can use at `now_ms`, by feature.
@@ -133,7 +161,7 @@ impl UseLog {
                 }
             }
             Use::Lapsed { guard, at_ms } => {
-                state.calls_lost += 1;
+                state.add_loss((engine, *guard), *at_ms);
                 state.lapsed.insert((engine, *guard));
                 state.close((engine, *guard), *at_ms);
             }
@@ -143,7 +171,9 @@ impl UseLog {
                 // The phone call continued after its deadline, so it had lost its license.
                 let ended_after_deadline =
                     state.open.get(&key).is_some_and(|open| open.until_ms < *at_ms);
-                state.calls_lost += usize::from(ended_after_deadline);
+                if ended_after_deadline {
+                    state.add_loss(key, *at_ms);
+                }
                 state.close(key, *at_ms);
             }
         }
@@ -155,6 +185,14 @@ impl UseLog {
 }
 
 impl UseLogState {
+    fn add_loss(&mut self, key: (usize, u64), at_ms: u64) {
+        let open = self.open.get(&key);
+        let first_line = open.and_then(|open| open.lines.first());
+        let feature = first_line.map(|(feature, _)| feature.clone()).unwrap_or_default();
+        let from_ms = open.map_or(at_ms, |open| open.until_ms.min(at_ms));
+        self.lost_calls.push(FailedCall { feature, from_ms, until_ms: at_ms });
+    }
+
     /// Ends an open use at `at_ms`, or at its deadline if that is earlier.
     fn close(&mut self, key: (usize, u64), at_ms: u64) {
         if let Some(mut interval) = self.open.remove(&key) {

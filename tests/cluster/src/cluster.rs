@@ -119,7 +119,10 @@ impl Cluster {
     }
 
     /// Like [`Cluster::form`], with these license sets.
-    pub(crate) async fn form_with_sets(&mut self, count: u64, sets: Vec<LicenseSet>) {
+    ///
+    /// # Panics
+    /// If a node does not get ready.
+    pub async fn form_with_sets(&mut self, count: u64, sets: Vec<LicenseSet>) {
         self.set_up_network().await;
         self.start_node(1);
         self.bootstrap().await;

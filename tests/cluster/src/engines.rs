@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use leasehold_client::{CheckoutError, CheckoutOptions, Client, ClientConfig, Denial};
 use leasehold_clock::Clock;
 use leasehold_local_cluster::rng::SeededRng;
-use leasehold_local_cluster::use_log::UseLog;
+use leasehold_local_cluster::use_log::{FailedCall, UseLog};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -111,6 +111,7 @@ impl EngineGroup {
                 let call_loop = CallLoop {
                     pattern,
                     rng: SeededRng::new(seed),
+                    use_log: Arc::clone(&self.use_log),
                     errors: self.errors.clone(),
                     waits: self.waits.clone(),
                 };
@@ -180,6 +181,7 @@ impl CheckoutWaits {
 struct CallLoop {
     pattern: CallPattern,
     rng: SeededRng,
+    use_log: Arc<UseLog>,
     errors: CheckoutErrorLog,
     waits: CheckoutWaits,
 }
@@ -189,6 +191,7 @@ impl CallLoop {
         while !*stop.borrow() {
             let options = CheckoutOptions { wait_ms: self.pattern.wait_ms, build_date: None };
             let requested_at = Instant::now();
+            let requested_ms = Clock::Steady.now();
             match client.checkout_with(self.pattern.features, options).await {
                 Ok(guard) => {
                     self.waits.add(requested_at.elapsed());
@@ -197,12 +200,25 @@ impl CallLoop {
                     drop(guard);
                 }
                 Err(error) => {
+                    self.note_refused_caller(requested_ms, &error);
                     self.errors.add(error);
                     sleep_unless_stopped(RETRY_PAUSE, &mut stop).await;
                 }
             }
         }
         client.flush().await;
+    }
+
+    fn note_refused_caller(&self, from_ms: u64, error: &CheckoutError) {
+        let feature = if let CheckoutError::Denied(denial) = error
+            && let Some(feature) = &denial.feature
+        {
+            feature.clone()
+        } else {
+            self.pattern.features[0].0.to_owned()
+        };
+        let until_ms = Clock::Steady.now();
+        self.use_log.add_refused_caller(FailedCall { feature, from_ms, until_ms });
     }
 
     /// The duration of the next call. It is random, but the same in every run.

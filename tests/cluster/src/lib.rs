@@ -13,7 +13,8 @@
 //! the nodes report.
 //!
 //! [`chaos`] injects random faults into such a cluster. [`surroundings`] breaks the services that
-//! nodes depend on, and [`RecordedRelease`] checks compatibility with earlier releases.
+//! nodes depend on, and [`RecordedRelease`] checks compatibility with earlier releases. The
+//! [`witness`] compares the numbers that operators see with the use log.
 
 mod assertions;
 pub mod chaos;
@@ -33,6 +34,7 @@ mod release;
 mod settings;
 pub mod surroundings;
 mod wait;
+pub mod witness;
 
 pub use assertions::{
     assert_no_loss_or_over_issue, assert_none_lost, assert_not_over_issued,

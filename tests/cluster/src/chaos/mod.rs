@@ -23,6 +23,7 @@ mod fault;
 mod load;
 mod members;
 mod network;
+mod numbers;
 mod processes;
 mod results;
 
@@ -32,6 +33,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 pub use fault::ChaosFault;
+use leasehold_clock::Clock;
 use leasehold_local_cluster::rng::SeededRng;
 
 use crate::chaos::checker::UseChecker;
@@ -41,6 +43,7 @@ use crate::disk::LoopDisk;
 use crate::settings::{ClusterSettings, NetworkMode};
 use crate::surroundings::{ClusterDependencies, DependencyFault, FailoverLatency, NODES};
 use crate::wait::{sleep_checkout_ttl, sleep_for, wait_for_started_calls};
+use crate::witness::{Verdict, Witness};
 
 /// The configuration of a run.
 #[derive(Clone, Debug)]
@@ -60,6 +63,8 @@ pub struct ChaosPlan {
     /// Nodes have host names and [`ClusterDependencies`] that can break, and members don't change.
     /// This needs root, and mount and network namespaces. It excludes `has_disks`.
     pub has_dependencies: bool,
+    /// The [`Witness`] judges the run at its end, which takes about two more minutes.
+    pub judges_numbers: bool,
     /// The kinds of faults to inject. Empty means all kinds.
     pub fault_kinds: Vec<ChaosFault>,
 }
@@ -89,6 +94,8 @@ pub struct ChaosOutcome {
     pub max_checkout_wait: Duration,
     /// For how long engines used more units than the production sets have.
     pub backup_use_time: Duration,
+    /// The verdict of the witness on each cluster.
+    pub verdicts: Vec<Verdict>,
 }
 
 /// The features and units of the cluster. The last feature is scarce, so that its engines wait and
@@ -127,6 +134,7 @@ struct ChaosRun {
     /// The id of the next node that joins.
     next_id: u64,
     checker: UseChecker,
+    witness: Witness,
     /// How quickly new calls are served in a failover without a dependency fault.
     baseline: FailoverLatency,
     outcome: ChaosOutcome,
@@ -181,10 +189,12 @@ impl ChaosRun {
             cluster.form_with_sets(3, sets).await;
             None
         };
+        let load = ChaosLoad::default();
         let mut chaos = Self {
             seed_rng: SeededRng::new(plan.seed),
             rng: SeededRng::new(plan.seed),
-            load: ChaosLoad::default(),
+            witness: Witness::new(&cluster, load.use_log(), 0),
+            load,
             cluster,
             disks,
             dependencies,
@@ -203,7 +213,9 @@ impl ChaosRun {
             .await;
         chaos.print_progress(&format!("three nodes, {} engines", chaos.plan.engines));
         if chaos.plan.has_dependencies {
+            let from_ms = Clock::Steady.now();
             chaos.measure_baseline().await;
+            chaos.witness.note_fault_since(from_ms);
         }
         chaos
     }
@@ -221,9 +233,11 @@ impl ChaosRun {
             sleep_checkout_ttl(&self.cluster.settings).await;
             self.check_safety(&format!("before {fault_name}"));
         }
+        let from_ms = Clock::Steady.now();
         let must_keep_all_calls = self.inject(fault).await;
         *self.outcome.faults.entry(fault).or_default() += 1;
         let recovery_time = self.wait_for_recovery(&fault_name).await;
+        self.witness.note_fault_since(from_ms);
         self.print_progress(&format!(
             "{number:>3} {fault}: recovered after {:.1} s, {} calls run, {} in all",
             recovery_time.as_secs_f64(),
@@ -281,6 +295,9 @@ impl ChaosRun {
         sleep_checkout_ttl(&self.cluster.settings).await;
         self.check_safety("a lifetime after the last fault");
         self.assert_returns_to_standby().await;
+        if self.plan.judges_numbers {
+            self.judge_numbers().await;
+        }
         self.print_progress("the engines stop, and a node draws all units once more");
         self.load.stop().await;
         let timings = self.cluster.settings.timings;

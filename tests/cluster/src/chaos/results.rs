@@ -14,6 +14,7 @@ use leasehold_results::LayerResults;
 use super::backup::entitled_units;
 use super::{ChaosFault, ChaosOutcome, ChaosRun};
 use crate::http::{http_get, parse_metric};
+use crate::witness::Verdict;
 
 /// Metrics of nodes that count transitions, each with its name in the results.
 const COUNTERS: [(&str, &str); 5] = [
@@ -51,11 +52,13 @@ impl ChaosOutcome {
         self.slowest_recovery = self.slowest_recovery.max(other.slowest_recovery);
         self.max_checkout_wait = self.max_checkout_wait.max(other.max_checkout_wait);
         self.backup_use_time += other.backup_use_time;
+        self.verdicts.extend(other.verdicts);
     }
 
     /// The results of a run with `engine_count` engines. `command` is the command line of the run.
     #[must_use]
     pub fn results(&self, command: &str, engine_count: usize) -> LayerResults {
+        let rows = |count: fn(&Verdict) -> u64| self.verdicts.iter().map(count).sum::<u64>();
         let volume = BTreeMap::from([
             ("faults".to_owned(), self.faults.values().sum()),
             ("calls".to_owned(), self.calls as u64),
@@ -71,6 +74,12 @@ impl ChaosOutcome {
             ),
             ("ms for the slowest recovery".to_owned(), millis(self.slowest_recovery)),
             ("calls lost that the design does not protect".to_owned(), self.allowed_losses as u64),
+            ("rows of history judged".to_owned(), rows(|verdict| verdict.rows)),
+            ("rows with fully known use".to_owned(), rows(|verdict| verdict.known_rows)),
+            (
+                "rows with an exact count of callers".to_owned(),
+                rows(|verdict| verdict.went_without.exact_rows),
+            ),
         ]);
         LayerResults {
             volume,
@@ -137,7 +146,7 @@ fn millis(duration: Duration) -> u64 {
 
 /// What a run checks. It ends at the first failure, so all of this holds if there is a results
 /// file.
-const CHECKS: [&str; 8] = [
+const CHECKS: [&str; 10] = [
     "units in valid use by all engines <= units entitled, at every moment, after every fault",
     "while the backup set is on standby, units in valid use <= units of the production sets",
     "no running call loses its license while a majority lives or is back in time",
@@ -146,6 +155,8 @@ const CHECKS: [&str; 8] = [
     "with something broken around all nodes, a failover delays no new call 3 s more than without",
     "nodes show what is broken around them until it is repaired, and /livez stays 200",
     "at the end every unit of every feature can be taken out within T + TTL + 2 s",
+    "peaks in the history are within 2 % or one unit of the engines' own, or lower and marked",
+    "counts of callers and lost calls are right or marked, and exact in a minute without faults",
 ];
 /// The faults that no run injects. The results file lists them.
 const NOT_COVERED: [&str; 4] = [

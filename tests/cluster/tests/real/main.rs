@@ -68,5 +68,6 @@ mod usage;
 mod vendor_connectivity;
 mod vendor_proxy;
 mod wan;
+mod witness;
 mod wrong_address;
 mod wrong_clock;
