@@ -9,6 +9,7 @@
 
 use std::collections::BTreeMap;
 
+use leasehold_core::grantor::message::GrantorReport;
 use leasehold_core::id::PoolId;
 use leasehold_core::ledger::command::{ActionOutcome, AllocationAction, Command, CommandOutcome};
 use leasehold_core::ledger::{AllocationState, Ledger};
@@ -99,7 +100,7 @@ impl SimWorld {
             }
         }
         for (pool, units) in in_use {
-            let granted = status.report.pools.get_or_default(pool).in_use;
+            let granted = granted_units(&status.report, pool);
             if granted < units {
                 self.record_violation(format!(
                     "engines may use {units} units of pool {pool} granted by node {node}, which \
@@ -129,11 +130,11 @@ impl SimWorld {
         if !view.live || !knows_of_freezes || status.epoch != Some(view.newest_epoch) {
             return;
         }
-        for (pool, pool_use) in status.report.pools.iter() {
+        for (pool, _) in status.report.pools.iter() {
             let allocations = view.allocations.iter().filter(|allocation| allocation.pool == *pool);
             let units: u64 = allocations.map(|allocation| allocation.units.get()).sum();
-            if pool_use.in_use > units {
-                let granted = pool_use.in_use;
+            let granted = granted_units(&status.report, *pool);
+            if granted > units {
                 self.record_violation(format!(
                     "process {process} has granted {granted} units of pool {pool}, but holds only \
                      {units}"
@@ -173,8 +174,9 @@ impl SimWorld {
             let Some(process) = self.machines[machine].process else { continue };
             let status = self.processes[process].grantor.status();
             for (pool, pool_use) in status.report.pools.iter() {
-                *granted_by_pool.entry(*pool).or_default() += pool_use.in_use;
-                *held_by_pool.entry(*pool).or_default() += pool_use.in_use + pool_use.free;
+                let granted = granted_units(&status.report, *pool);
+                *granted_by_pool.entry(*pool).or_default() += granted;
+                *held_by_pool.entry(*pool).or_default() += granted + pool_use.free;
             }
         }
         for (pool, total) in self.raft.ledger.all_pool_totals() {
@@ -345,4 +347,9 @@ impl SimWorld {
         );
         (reserve + total.live.get()).saturating_sub(in_use)
     }
+}
+
+/// The units that a node grants to no other call: those in use, and those that it holds back.
+fn granted_units(report: &GrantorReport, pool: PoolId) -> u64 {
+    report.pools.get_or_default(pool).in_use + report.held_back.get(&pool).copied().unwrap_or(0)
 }

@@ -137,7 +137,10 @@ fn transcript(output: &CliOutput, normalize: impl Fn(&str) -> String) -> String 
 
 /// Sorts the rows of a table, because their order depends on which node leads.
 fn normalize_table(text: &str) -> String {
-    let mut rows: Vec<String> = text.lines().map(normalize_line).collect();
+    // The counts of callers follow a change by up to 20 s. Other tests check them.
+    let lines =
+        text.lines().map(|line| if line.starts_with("callers ") { "callers ..." } else { line });
+    let mut rows: Vec<String> = lines.map(normalize_line).collect();
     let is_table = rows.first().is_some_and(|head| head.starts_with(char::is_uppercase));
     if is_table {
         rows[1..].sort_unstable();

@@ -34,6 +34,8 @@ pub(super) struct NodeFeed {
     /// The node ran in this time and may have served, but its log no longer says.
     overflow_ms: Range<u64>,
     answered_at_ms: u64,
+    /// When the node was first polled, if nothing of it is recorded yet.
+    joined_at_ms: Option<u64>,
     /// The node runs older software, and its heartbeats say nothing about callers.
     pub(super) lacks_callers: bool,
     /// The last page was full.
@@ -74,6 +76,7 @@ impl NodeFeed {
             complete_until_ms: 0,
             overflow_ms: 0..0,
             answered_at_ms: now_ms,
+            joined_at_ms: recorded.is_none().then_some(now_ms),
             lacks_callers: false,
             has_more: false,
             was_heard: recorded.is_some(),
@@ -206,6 +209,13 @@ impl NodeFeed {
     /// Whether the node's state is known, and no entry before `until_ms` is missing.
     pub(super) fn is_known_until(&self, until_ms: u64) -> bool {
         self.is_open && until_ms <= self.complete_until_ms
+    }
+
+    /// Whether the node is a new member whose log begins after this time, so that it hides no call.
+    pub(super) fn joins_after(&self, at_ms: u64) -> bool {
+        let is_new =
+            self.joined_at_ms.is_some_and(|joined_ms| joined_ms.abs_diff(at_ms) <= MAX_SILENCE_MS);
+        is_new && !self.was_heard && self.fetched.is_some() && at_ms <= self.overflow_ms.start
     }
 
     /// Whether the node may have served at this time, although its log has lost the entries.

@@ -484,6 +484,9 @@ impl HistoryRecorder {
         let mut unknown_sites = BTreeSet::new();
         for (node, feed) in &mut self.feeds {
             let is_silent = silent.contains(node);
+            if is_silent && feed.joins_after(second * 1_000) {
+                continue;
+            }
             let was_heard = std::mem::replace(&mut feed.was_heard, !is_silent);
             if is_silent && (was_heard || roster.is_leased(*node)) {
                 state.mark_unseen_calls(&feed.site, expired_at_ms);
@@ -561,4 +564,39 @@ fn set_summed(sums: &mut UseSums, feed: &mut NodeFeed, is_summed: bool) {
 
 fn time_of_day_ms(now: Now) -> u64 {
     now.wall_ms.max(0).cast_unsigned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::roster::RosterMember;
+    use super::*;
+    use crate::activity::ActivityLog;
+    use crate::id::ProcessId;
+    use crate::time::Moment;
+
+    #[test]
+    fn a_node_that_joins_leaves_the_counts_exact_but_one_that_restarts_does_not() {
+        let now = |ms: u64| Now { steady: Moment(ms), wall_ms: ms.cast_signed() };
+        let mut recorder = HistoryRecorder::resume(MinuteRecord::default(), now(6_000_000));
+        let mut logs: BTreeMap<u8, ActivityLog> = BTreeMap::new();
+        // Node N runs the Nth of `processes`.
+        let mut is_exact_after = |now_ms, processes: &[u8]| {
+            let member = RosterMember { site: "east".parse().unwrap(), live_epoch: Some(Epoch(1)) };
+            let members = (1..=processes.len() as u64).map(|node| (NodeId(node), member.clone()));
+            let roster = ClusterRoster { members: members.collect(), ..ClusterRoster::default() };
+            for ((node, request), process) in
+                recorder.requests(now(now_ms), &roster).iter().zip(processes)
+            {
+                let log = logs.entry(*process).or_default();
+                let page = log.read(Moment(now_ms), ProcessId([*process; 16]), request);
+                recorder.add_page(*node, page, now_ms..now_ms);
+            }
+            recorder.advance(now(now_ms), &roster, &BTreeMap::new(), &BTreeSet::new());
+            recorder.state.health.is_exact(CallFailure::Denied)
+        };
+        assert!(is_exact_after(6_000_500, &[1]));
+        assert!(is_exact_after(6_002_500, &[1, 2]));
+        assert!(is_exact_after(6_004_500, &[1, 2]));
+        assert!(!is_exact_after(6_006_500, &[1, 3]));
+    }
 }
