@@ -109,13 +109,16 @@ fn judge_use(truth: &Truth, feature: &str, minute: &Minute<'_>, verdict: &mut Ve
     let least = if is_known { peak(&truth.uses, feature, &inner_ms) } else { 0 };
     let most = peak(&truth.uses, feature, &outer_ms);
     let peak_error = shown.abs_diff(shown.clamp(least, most));
-    if peak_error > (most / 50).max(1) {
+    let checkouts = truth.uses_until_checkin();
+    let allowed = shown.clamp(least, peak(&checkouts, feature, &outer_ms));
+    if shown.abs_diff(allowed) > (most / 50).max(1) {
         object(format!("peak {shown} with {known_s} s known, but engines held {most}"));
     }
     let shown = number(&row["unit_seconds"]);
     let used = unit_seconds(&truth.uses, feature, span_ms);
+    let allowed = shown.clamp(used, unit_seconds(&checkouts, feature, span_ms));
     // The history samples once a second, so a step of 150 units may be off by 150 unit seconds.
-    if (is_known || shown > used) && shown.abs_diff(used) > (used / 50).max(60).max(most) {
+    if (is_known || shown > used) && shown.abs_diff(allowed) > (used / 50).max(60).max(most) {
         object(format!("{shown} unit seconds with {known_s} s known, but engines held {used}"));
     }
     verdict.rows += 1;

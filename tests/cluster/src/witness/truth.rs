@@ -11,6 +11,8 @@ pub(super) const MINUTE_MS: u64 = 60_000;
 /// The cluster counts a caller once no node has granted its retries for 10 s. The rest is for
 /// rounding, and for a busy machine.
 pub(super) const DECISION_MS: u64 = 13_000;
+/// An engine waits this long for a node, before it sends its check-in to another.
+const REQUEST_TIMEOUT_MS: u64 = 2_000;
 
 #[derive(Debug, Default)]
 pub struct Truth {
@@ -53,6 +55,17 @@ impl Truth {
 
     pub(super) fn is_calm(&self, span_ms: &Range<u64>) -> bool {
         !self.faults.iter().any(|fault| overlap(span_ms, &(fault.span_ms.start..fault.settled_ms)))
+    }
+
+    /// The uses until their check-ins can have arrived. A node counts a call until then.
+    pub(super) fn uses_until_checkin(&self) -> Vec<UseInterval> {
+        let mut uses = self.uses.clone();
+        for used in &mut uses {
+            if self.faults.iter().any(|fault| fault.span_ms.contains(&used.until_ms)) {
+                used.until_ms += REQUEST_TIMEOUT_MS;
+            }
+        }
+        uses
     }
 
     /// How many of `calls` the history may count in `span_ms`. It counts a call when the cluster
