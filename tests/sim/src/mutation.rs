@@ -108,9 +108,9 @@ mutations! {
     ForwardingRecordDroppedAtOnce = ("the ledger forgets where a checkout has moved", 614),
     /// Checkout moves (ADR 12): the ledger forgets where merged units were while receipts still
     /// name that place.
-    MergeRecordDroppedAtOnce = ("the ledger forgets where merged units were", 115),
+    MergeRecordDroppedAtOnce = ("the ledger forgets where merged units were", 842),
     /// Reductions: a grantor keeps granting from a pool that has lost units in a reduction.
-    ReductionIgnored = ("a node ignores a reduction", 28),
+    ReductionIgnored = ("a node ignores a reduction", 32),
     /// Heartbeats of a node that receives no answers are committed.
     OneWayHeartbeatsCommitted = ("a node that receives no answers keeps its lease", 1030),
     /// Conservation: a grantor takes more units than the ledger has allocated to its node.
@@ -136,7 +136,7 @@ mutations! {
     /// Failover: no leader reports the time to the ledger's clock.
     LedgerClockStopped = ("the ledger's clock stops", 37),
     /// Failover: grantors keep granting from a backup set that is not needed any more.
-    DrainingSetGranted = ("a node keeps granting from a draining backup set", 37),
+    DrainingSetGranted = ("a node keeps granting from a draining backup set", 27),
     /// Failover: an outage also activates a backup set after the site has become healthy.
     ActiveForHealthySite = ("a backup set is activated for a healthy site", 2),
     /// Denials: a grantor takes its reasons from the license sets of the first entitlement.
@@ -145,7 +145,7 @@ mutations! {
     /// isolated.
     AutonomyEndsWithLease = ("an isolated node's autonomy ends with its lease", 23),
     /// Autonomy: the ledger shortens a promise before the node has confirmed that it knows.
-    AutonomyShortenedUnconfirmed = ("an autonomy is shortened before the node knows", 463),
+    AutonomyShortenedUnconfirmed = ("an autonomy is shortened before the node knows", 1371),
     /// Autonomy: nodes learn the promise that the ledger still waits for, and not the new, shorter
     /// one.
     OldAutonomySent = ("a node learns the old autonomy, not the shorter one", 311),

@@ -16,8 +16,8 @@ mod log;
 mod recent_calls;
 mod repeats;
 
+use core::net::IpAddr;
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 pub(crate) use log::ActivityLog;

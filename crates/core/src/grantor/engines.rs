@@ -4,8 +4,8 @@
 //! A *client* is the unit of limits: a certificate's name, an IPv4 address or an IPv6 network. It
 //! may stand for a whole fleet. Names and addresses are in no receipt, and not in the ledger.
 
+use core::net::IpAddr;
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 
 use crate::grantor::Grantor;
 use crate::id::{ClientId, EngineId, ShortText};

@@ -1,7 +1,7 @@
 //! Tests of what a grantor tells operators and the leader about calls: who holds units, which units
 //! are in use, and which calls it has failed.
 
-use std::net::IpAddr;
+use core::net::IpAddr;
 
 use super::harness::*;
 use crate::activity::{Activity, ActivityRequest, CallFailure, Evidence, StaleCopy};

@@ -5,7 +5,7 @@
 //! in the data directory and for the configured outputs (a file, journald, syslog). It never waits
 //! for those writers, except for a short flush when it stops.
 //!
-//! It also keeps [`copies`] of other nodes' entries, which [`replication`] sends and fetches. The
+//! It also keeps `copies` of other nodes' entries, which `replication` sends and fetches. The
 //! configured outputs get only this node's own entries.
 
 mod copies;

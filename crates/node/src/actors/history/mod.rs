@@ -2,7 +2,7 @@
 //!
 //! The leader's [`recorder`] broadcasts each minute's record. On every node, this actor stores the
 //! records (see [`archive`]) and answers operators' queries. A node that is new or was down copies
-//! its missing records from other nodes (see [`backfill`]).
+//! its missing records from other nodes (see `backfill`).
 //!
 //! A *block* is an hour of one-minute records, or a day of quarter-hour records. The *open minute*
 //! is the one that the leader is still recording.
