@@ -84,7 +84,27 @@ pub fn explain_parse_error(text: &str, offset: usize, error: &str) -> String {
         && ["usize", "u64", "u32"].iter().any(|kind| error.ends_with(kind));
     let number_hint =
         if is_quoted_number { "\nwrite a whole number without quotes, such as 5000" } else { "" };
-    explain_lookalikes(text, offset) + number_hint
+    explain_lookalikes(text, offset)
+        + number_hint
+        + &explain_digit_groups(text, offset).unwrap_or_default()
+}
+
+/// Returns a hint if the value at `offset` is a number with thousands separators, such as `1,000`.
+/// A parser takes that for a string without quotes, for a fraction, or for two values.
+fn explain_digit_groups(text: &str, offset: usize) -> Option<String> {
+    const SEPARATORS: [char; 7] = [',', '.', '\'', ' ', '\u{A0}', '\u{2019}', '\u{202F}'];
+    let value_start = text.get(..offset)?.rfind(['=', '\n'])?;
+    let value = text[value_start..].strip_prefix('=')?;
+    let is_other =
+        |character: char| !character.is_ascii_digit() && !SEPARATORS.contains(&character);
+    let number = value.trim_start().split(is_other).next()?.trim_end_matches(SEPARATORS);
+    let groups: Vec<&str> = number.split(SEPARATORS).collect();
+    let [first, .., last] = groups[..] else { return None };
+    let is_grouped = (1..=3).contains(&first.len()) && last.len() == 3;
+    // Groups in the middle have two digits in India.
+    (is_grouped && groups[1..].iter().all(|group| matches!(group.len(), 2 | 3))).then(|| {
+        format!("\nnumbers have no thousands separators: write {} for {number}", groups.concat())
+    })
 }
 
 /// Returns a hint if the line at `offset` has a character that looks like another one. Word
@@ -155,6 +175,21 @@ mod tests {
         assert_eq!(normalize_pem("\n-----BEGIN X-----  \r\nAA\n\n \n"), "-----BEGIN X-----\nAA\n");
         let error = "invalid type: string \"5\", expected usize";
         assert!(explain_parse_error("n = \"5\"", 4, error).contains("without quotes"));
+    }
+
+    #[test]
+    fn a_thousands_separator_is_named() {
+        for (text, offset) in [
+            ("units = 1,000\n", 8),
+            ("units=1.000", 6),
+            ("units = 1 000 # ports", 10),
+            ("asr = { units = 1,000, tier = 1 }", 21),
+        ] {
+            assert!(explain_parse_error(text, offset, "").contains("write 1000 for 1"), "{text}");
+        }
+        for text in ["units = 1.5", "units = 1000,", "units = 10.0.0.100", "a=1,000\nb"] {
+            assert_eq!(explain_parse_error(text, 8, ""), "", "{text}");
+        }
     }
 
     #[test]
