@@ -38,6 +38,7 @@ use super::development_probe::{Api, require_development_node};
 use super::fallback_connector::{
     CONNECT_ATTEMPT_TIMEOUT, FallbackConnector, LastTriedAddress, RESOLVER_TIMEOUT,
 };
+use super::files::home_path_parser;
 use super::profile::{Profile, ProfileOption, flag_or_profile, missing_key_failure};
 
 /// Where and how to reach a node.
@@ -58,12 +59,15 @@ pub(super) struct AdminOptions {
     profile: ProfileOption,
     /// The certificate authority of the node's certificate (PEM).
     #[arg(long, help_heading = CONNECTION_HEADING, env = "LEASEHOLD_CA", value_name = "FILE")]
+    #[arg(value_parser = home_path_parser())]
     ca: Option<PathBuf>,
     /// Your certificate (PEM). Its role `viewer`, `operator` or `admin` decides what you may do.
     #[arg(long, help_heading = CONNECTION_HEADING, env = "LEASEHOLD_CERT", value_name = "FILE")]
+    #[arg(value_parser = home_path_parser())]
     cert: Option<PathBuf>,
     /// The certificate's key (PEM).
     #[arg(long, help_heading = CONNECTION_HEADING, env = "LEASEHOLD_KEY", value_name = "FILE")]
+    #[arg(value_parser = home_path_parser())]
     key: Option<PathBuf>,
     /// Connects without encryption, to a node on this machine whose configuration allows that. A
     /// development node (`serve --dev`) needs neither this option nor certificates.

@@ -28,6 +28,7 @@ use tonic::Code;
 use super::admin::check_address;
 use super::development_probe::{Api, require_development_node};
 use super::fallback_connector::RESOLVER_TIMEOUT;
+use super::files::home_path_parser;
 use super::print::print_notice;
 use super::profile::{Profile, ProfileOption, flag_or_profile, missing_key_failure};
 use super::{Failure, Output};
@@ -63,12 +64,15 @@ pub(super) const DEFAULT_ENGINES_ADDRESS: &str = "127.0.0.1:7400";
 pub(super) struct EngineTlsOptions {
     /// The certificate authority of the node's certificate (PEM).
     #[arg(long, env = "LEASEHOLD_CA", value_name = "FILE")]
+    #[arg(value_parser = home_path_parser())]
     ca: Option<PathBuf>,
     /// A certificate with the role `engine` (PEM), for nodes that ask for one.
     #[arg(long, env = "LEASEHOLD_ENGINE_CERT", value_name = "FILE", requires = "key")]
+    #[arg(value_parser = home_path_parser())]
     cert: Option<PathBuf>,
     /// The certificate's key (PEM).
     #[arg(long, env = "LEASEHOLD_ENGINE_KEY", value_name = "FILE", requires = "cert")]
+    #[arg(value_parser = home_path_parser())]
     key: Option<PathBuf>,
 }
 

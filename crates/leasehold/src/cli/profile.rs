@@ -14,6 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::Failure;
 use super::admin::CONNECTION_HEADING;
+use super::files::expand_home;
 
 /// Names the profile that a command uses.
 #[derive(Clone, Debug, Default, Args)]
@@ -112,14 +113,15 @@ fn parse_profiles(file: &Path, text: &str) -> anyhow::Result<Profiles> {
     })
 }
 
-/// Reads a file of profiles. Relative paths in it are resolved against the file's folder.
+/// Reads a file of profiles. Relative paths in it are resolved against the file's folder, and `~`
+/// is the home directory.
 fn read_profiles(file: &Path) -> anyhow::Result<Profiles> {
     let mut profiles = parse_profiles(file, &read_text(file)?)?;
     let folder = file.parent().unwrap_or(Path::new(""));
     for profile in profiles.values_mut() {
         let Profile { ca, cert, key, engine_cert, engine_key, .. } = profile;
         for path in [ca, cert, key, engine_cert, engine_key].into_iter().flatten() {
-            *path = folder.join(&path);
+            *path = folder.join(expand_home(path.clone(), folder));
         }
     }
     Ok(profiles)
@@ -141,7 +143,7 @@ pub(super) fn user_folder() -> Option<PathBuf> {
     let env_path =
         |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let config = env_path("XDG_CONFIG_HOME").or_else(|| Some(env_path("HOME")?.join(".config")))?;
-    Some(config.join("leasehold"))
+    Some(expand_home(config, Path::new("")).join("leasehold"))
 }
 
 /// The text of `file` with one more profile. `None` if the file has that profile already.
@@ -192,13 +194,14 @@ mod tests {
         let file = home.path().join("profiles.toml");
         let text = "[test]\nplain_text = true\nengines = \"a:7400, b:7400\"\n\
                     [production]\nadmin = [\"a:7401\", \"b:7401\"]\n\
-                    ca = \"ca.pem\"\ncert = \"/keys/alice.pem\"\n";
+                    ca = \"ca.pem\"\ncert = \"/keys/alice.pem\"\nkey = \"~/certs/key.pem\"\n";
         std::fs::write(&file, text).unwrap();
         let profiles = read_profiles(&file).unwrap();
         let production = &profiles["production"];
         assert_eq!(production.admin, ["a:7401", "b:7401"]);
         assert_eq!(production.ca, Some(home.path().join("ca.pem")));
         assert_eq!(production.cert, Some("/keys/alice.pem".into()));
+        assert_eq!(production.key, std::env::home_dir().map(|home| home.join("certs/key.pem")));
         assert!(profiles["test"].plain_text);
         assert_eq!(profiles["test"].engines, ["a:7400", "b:7400"]);
     }

@@ -17,6 +17,7 @@ use serde::Serialize;
 use tempfile::TempDir;
 
 use super::engine::{DEFAULT_ENGINES_ADDRESS, FeatureArgument};
+use super::files::home_path_parser;
 use super::{Failure, Output};
 
 #[derive(Debug, Args)]
@@ -39,6 +40,7 @@ pub(super) struct DevelopmentOptions {
     /// With `--dev`: keeps the node's data in this directory. Otherwise the data is deleted when the
     /// node stops.
     #[arg(long, value_name = "DIR", conflicts_with = "config")]
+    #[arg(value_parser = home_path_parser())]
     data_dir: Option<PathBuf>,
     /// With `--dev`: the loopback address for engines. Operators get the next port, metrics the port
     /// plus 3, and the dashboard the port plus 4.
