@@ -31,6 +31,7 @@ use crate::service::orders::{
     commit_order, commit_with_retry, parse_order, refusal_status, wait_until_applied,
 };
 use crate::service::usage::ledger_with_journals;
+use crate::service::vendor_file::to_utf8;
 
 #[derive(Clone)]
 pub struct CloudService {
@@ -109,7 +110,7 @@ impl Cloud for CloudService {
     ) -> Result<Response<v1::InstallVendorKeysResponse>, Status> {
         let v1::InstallVendorKeysRequest { keys, reason } = request.get_ref();
         require_length("keys", keys.len(), KEY_SET_BYTES_MAX)?;
-        let envelope = keys.to_vec();
+        let envelope = to_utf8(keys);
         // The version of the parsing rules that all members support.
         let parser = self.context.consensus.read(|replica| replica.ledger.exchange_parser());
         let verified_keys = self

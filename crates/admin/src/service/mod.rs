@@ -29,6 +29,7 @@ pub mod recovery;
 pub(crate) mod status;
 mod timings;
 pub mod usage;
+mod vendor_file;
 pub(crate) mod warnings;
 mod what_if;
 
@@ -44,7 +45,7 @@ use leasehold_core::id::NodeId;
 use leasehold_core::ledger::Ledger;
 use leasehold_core::ledger::cloud::DAY_MS;
 use leasehold_core::ledger::command::{Command, CommandOutcome};
-use leasehold_core::limits::{ENTITLEMENT_BYTES_MAX, TRUSTED_KEYS_MAX};
+use leasehold_core::limits::TRUSTED_KEYS_MAX;
 use leasehold_core::time::Moment;
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::bootstrap::{BootstrapError, Bootstrapper};
@@ -61,6 +62,7 @@ use status::StatusSources;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
+use vendor_file::parse_envelope;
 
 /// How many events are buffered for one reader. A slow reader gets backpressure: the stream waits.
 const EVENTS_BUFFER_CAPACITY: usize = 64;
@@ -500,18 +502,6 @@ impl AdminService {
         let signer = keys.iter().find(|key| unverified.key_ids.contains(&key_id(key)));
         signer.map(|key| bytes::Bytes::copy_from_slice(key)).unwrap_or_default()
     }
-}
-
-/// Checks the size of the vendor's signed document, and copies it.
-fn parse_envelope(entitlement: &[u8]) -> Result<Vec<u8>, Status> {
-    if entitlement.is_empty() || entitlement.len() > ENTITLEMENT_BYTES_MAX {
-        return Err(Status::invalid_argument(format!(
-            "entitlement: {} bytes, expected 1 to {ENTITLEMENT_BYTES_MAX}; send the vendor's file as \
-             it is",
-            entitlement.len()
-        )));
-    }
-    Ok(entitlement.to_vec())
 }
 
 fn parse_trusted_keys(keys: &[bytes::Bytes]) -> Result<Vec<[u8; 32]>, Status> {
