@@ -14,6 +14,7 @@
 //! | [`exchange`] | the messages between a cluster and the vendor's License Nodes |
 //! | [`parsers`] | versions of the rules for reading a signed document |
 //! | [`dsse`] | how documents are signed |
+//! | [`spreadsheet`] | cells of CSV files |
 //!
 //! Without the feature `documents`, only the modules up to `file_text` exist: the SDK for engines
 //! needs no others.
@@ -39,3 +40,5 @@ pub mod names;
 #[cfg(feature = "documents")]
 pub mod parsers;
 pub mod sdk_contract;
+#[cfg(feature = "documents")]
+pub mod spreadsheet;

@@ -15,6 +15,7 @@ use leasehold_display::{
     history_lost_calls, history_went_without, known_call_count, new_table, render_table,
 };
 use leasehold_proto::v1;
+use leasehold_types::spreadsheet::text_cell;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
@@ -394,8 +395,8 @@ impl HistoryOutputRow {
         [
             self.from.clone(),
             self.until.clone(),
-            escape_for_spreadsheet(&self.feature),
-            self.site.as_deref().map(escape_for_spreadsheet).unwrap_or_default(),
+            text_cell(&self.feature),
+            self.site.as_deref().map(text_cell).unwrap_or_default(),
             self.known_s.to_string(),
             number(self.unit_seconds),
             number(self.peak),
@@ -409,34 +410,6 @@ impl HistoryOutputRow {
             self.lost_calls_exact.to_string(),
             number(self.without_service_s),
         ]
-    }
-}
-
-/// Escapes a name so that a spreadsheet leaves it unchanged. Names have only lower-case letters,
-/// digits and `-_.`, so CSV needs no quotes. But spreadsheets take `-a` for a formula, `007` and
-/// `1e5` for numbers, and `mar1` for a date. A leading apostrophe keeps such a name as text.
-fn escape_for_spreadsheet(name: &str) -> String {
-    const MONTHS: [&str; 12] = [
-        "january",
-        "february",
-        "march",
-        "april",
-        "may",
-        "june",
-        "july",
-        "august",
-        "september",
-        "october",
-        "november",
-        "december",
-    ];
-    let stem = name.trim_end_matches(|character: char| !character.is_ascii_lowercase());
-    let is_month = stem.len() > 2 && MONTHS.iter().any(|month| month.starts_with(stem));
-    let starts_with_letter = name.starts_with(|character: char| character.is_ascii_lowercase());
-    if starts_with_letter && !is_month && !["true", "false"].contains(&name) {
-        name.to_owned()
-    } else {
-        format!("'{name}")
     }
 }
 
@@ -552,15 +525,5 @@ mod tests {
         assert_eq!(range.to_api(from), "2026-10-25T02:00:00+01:00");
         assert!(range.require_same_in(&[hour(second_s)]).is_ok());
         assert!(range.require_same_in(&[hour(first_s)]).is_err());
-    }
-
-    #[test]
-    fn names_that_a_spreadsheet_would_change_are_marked_as_text() {
-        for name in ["asr.tier1", "market1", "east-1", "tts.emma", "e5"] {
-            assert_eq!(escape_for_spreadsheet(name), name);
-        }
-        for name in ["-a", "007", "1e5", "1.10", "dec24", "mar-1", "may", "true"] {
-            assert_eq!(escape_for_spreadsheet(name), format!("'{name}"));
-        }
     }
 }

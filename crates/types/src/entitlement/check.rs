@@ -69,7 +69,8 @@ fn check_customer(customer: &str) -> Result<(), InvalidEntitlement> {
 
 /// Whether a character is neither a control character nor an invisible one that reorders or splits
 /// the text after it.
-fn is_printable(character: char) -> bool {
+#[must_use]
+pub fn is_printable(character: char) -> bool {
     // The list: soft hyphen, zero-width characters and direction marks, line separators and
     // direction overrides, invisible formatting characters, byte order mark.
     !character.is_control()

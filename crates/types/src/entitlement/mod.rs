@@ -21,6 +21,7 @@ mod tests;
 
 use std::fmt;
 
+pub use check::is_printable;
 pub use ed25519_dalek::SigningKey;
 use serde::{Deserialize, Serialize};
 
