@@ -75,13 +75,15 @@ pub const SEALED_REPLY_BYTES_MAX: usize = 2 << 20;
 pub const REPORT_BYTES_MAX: usize = 720 << 10;
 pub const REPORT_ENVELOPE_BYTES_MAX: usize = SEALED_REPORT_BYTES_MAX - (8 << 10);
 /// A vendor that has lost data gets the current entitlement back in a report. A larger entitlement
-/// is left out, and the vendor's staff must enter the customer's orders again.
+/// is spread over several reports.
 pub const REPORTED_ENTITLEMENT_BYTES_MAX: usize = 64 << 10;
 /// Rows of usage in a report, of 230 bytes at most. Further rows follow with the next report.
 pub const REPORT_ROWS_MAX: usize = 2_500;
 /// Earlier series of usage totals that a cluster keeps and reports. Each restored copy of a cluster
 /// begins a new series.
 pub const EARLIER_SERIES_MAX: usize = 16;
+/// Versions of speech engines that a cluster keeps and reports. A fleet has a handful.
+pub const ENGINE_VERSIONS_MAX: usize = 64;
 /// URLs of License Nodes (the vendor's servers) that a cluster tries one after another.
 pub const CLOUD_URLS_MAX: usize = 8;
 /// The URL of a License Node.

@@ -183,7 +183,9 @@ fn reports() -> [Report; 3] {
         backup: Vec::new(),
         earlier: Vec::new(),
         days: Vec::new(),
+        engines: Vec::new(),
         entitlement: None,
+        entitlement_part: None,
         code: Some(ActivationCode::from_random_bytes([7; 15])),
     };
     let host = ReportedHost::new("debian", "12", "6.1.0-31-amd64", "x86_64", 16, 64 << 30);
@@ -202,7 +204,7 @@ fn reports() -> [Report; 3] {
         nodes: vec![ReportedNode { version: "0.1.0".to_owned().into(), host: Some(host) }],
         usage: usage.clone(),
         backup: vec![backup],
-        earlier: vec![EarlierSeries { series: Series(1), usage }],
+        earlier: vec![EarlierSeries { series: Series(1), usage, days: Vec::new() }],
         days: Vec::new(),
         entitlement: None,
         code: None,

@@ -170,6 +170,7 @@ impl ReportHandler {
         // the next `seq`. Servers of version 0.1 mistake the skipped number for a lost report.
         // `knows_replaced` tells the cluster that this server does not.
         reply.knows_replaced = report.replaces > 0;
+        reply.knows_earlier_days = report.has_earlier_days();
         // The usage of a retired cluster is recorded, but the cluster gets no updates.
         if verdict != ReportVerdict::Retired {
             clusters::update_from_report(transaction, report, verified.signer, via).await?;

@@ -349,7 +349,7 @@ pub(crate) async fn merge_usage(
             upsert.execute(&mut **transaction).await?;
         }
     }
-    for ReportedDay { day, usage } in &report.days {
+    for (series, ReportedDay { day, usage }) in report.days_by_series() {
         for row in usage {
             let upsert = sqlx::query(
                 "INSERT INTO days VALUES ($1, $2, $3, $4, $5, $6, $7, $8) \
@@ -359,7 +359,7 @@ pub(crate) async fn merge_usage(
                  cpa_results = CASE WHEN cpa_results > $8 THEN cpa_results ELSE $8 END",
             )
             .bind(report.cluster.to_string())
-            .bind(report.series.to_string())
+            .bind(series.to_string())
             .bind(day.map(|day| day.to_string()).unwrap_or_default())
             .bind(row.feature.as_str())
             .bind(row.kind.to_string())

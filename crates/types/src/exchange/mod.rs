@@ -34,8 +34,8 @@ pub use self::host::{BuildVersion, ReportedHost};
 pub use self::keys::{ExchangeKey, KeySet, KeySetError, KeyUse, NamedKey};
 pub use self::reply::{ReplyError, ReportVerdict, VendorReply};
 pub use self::report::{
-    BackupUse, EarlierSeries, Report, ReportError, ReportedDay, ReportedNode, ReportedUse,
-    SupportedFormats,
+    BackupUse, EarlierSeries, EntitlementPart, Report, ReportError, ReportedDay, ReportedEngine,
+    ReportedNode, ReportedUse, SupportedFormats,
 };
 use crate::parsers::ParserVersions;
 

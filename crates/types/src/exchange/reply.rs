@@ -43,6 +43,10 @@ pub struct VendorReply {
     /// Nodes of version 0.1 mistake that gap for lost reports, and never set this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub knows_replaced: bool,
+    /// The report has days of earlier series, and the vendor has stored them. License Nodes up to
+    /// version 0.2 skip those days, and never set this field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub knows_earlier_days: bool,
     /// The envelope of an entitlement that is newer than the cluster's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub entitlement: Option<String>,
@@ -106,6 +110,7 @@ impl VendorReply {
             verdict,
             has_forgotten: false,
             knows_replaced: false,
+            knows_earlier_days: false,
             entitlement: None,
             keys: None,
         }

@@ -18,7 +18,9 @@ use super::{ActivationCode, BuildVersion, PublicKey, ReportDigest, ReportedHost}
 use crate::date::Date;
 use crate::dsse::{DocumentType, DsseError};
 use crate::entitlement::SetKind;
-use crate::limits::{EARLIER_SERIES_MAX, REPORT_ENVELOPE_BYTES_MAX, REPORT_ROWS_MAX, SETS_MAX};
+use crate::limits::{
+    EARLIER_SERIES_MAX, ENGINE_VERSIONS_MAX, REPORT_ENVELOPE_BYTES_MAX, REPORT_ROWS_MAX, SETS_MAX,
+};
 use crate::names::{ClusterId, FeatureId, Series, SetName};
 
 const DOCUMENT: DocumentType = DocumentType {
@@ -63,8 +65,12 @@ pub struct Report {
     /// this, because the vendor's server may have lost the fact in a restore from a backup.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub retired: bool,
-    /// The order of the nodes has no meaning.
+    /// The order of the nodes has no meaning. A short report has a random sample of them.
     pub nodes: Vec<ReportedNode>,
+    /// The versions of the speech engines that were in use since the last accepted report. Short
+    /// reports each have a part of this list, and of `backup`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub engines: Vec<ReportedEngine>,
     /// The counts that have increased since the last accepted report, each with its present total.
     pub usage: Vec<ReportedUse>,
     pub backup: Vec<BackupUse>,
@@ -73,7 +79,7 @@ pub struct Report {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier: Vec<EarlierSeries>,
     /// Usage by day, for the current series. A day is listed, with its full counts, if they have
-    /// increased since the last accepted report.
+    /// increased since the last accepted report. Its rows may be spread over several reports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub days: Vec<ReportedDay>,
     /// The envelope of the entitlement in force. It is sent only after a reply has said that the
@@ -81,6 +87,9 @@ pub struct Report {
     /// sale.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub entitlement: Option<String>,
+    /// In place of `entitlement`, if the report has no room for all of it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub entitlement_part: Option<EntitlementPart>,
     /// The one-time code that enrolls the cluster. Only in the first report.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<ActivationCode>,
@@ -99,6 +108,22 @@ pub struct ReportedNode {
     pub version: BuildVersion,
     #[serde(flatten)]
     pub host: Option<ReportedHost>,
+}
+
+/// A version of the speech engine that is in use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReportedEngine {
+    pub version: BuildVersion,
+}
+
+/// A piece of the envelope of the entitlement with the report's `serial`. The pieces are sent in
+/// order, and [`Report::whole_entitlement`] joins them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EntitlementPart {
+    /// How many bytes of the envelope come before `text`.
+    pub offset: usize,
+    pub text: String,
+    pub is_last: bool,
 }
 
 /// The total count of a feature in its series.
@@ -137,6 +162,9 @@ pub struct EarlierSeries {
     #[serde(with = "crate::as_text")]
     pub series: Series,
     pub usage: Vec<ReportedUse>,
+    /// Like [`Report::days`]. The cluster repeats these until a reply has `knows_earlier_days`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub days: Vec<ReportedDay>,
 }
 
 /// Why a report can't be read.
@@ -182,7 +210,8 @@ impl Report {
         }
         let is_too_long = report.row_count() > REPORT_ROWS_MAX
             || report.earlier.len() > EARLIER_SERIES_MAX
-            || report.backup.len() > SETS_MAX;
+            || report.backup.len() > SETS_MAX
+            || report.engines.len() > ENGINE_VERSIONS_MAX;
         if is_too_long {
             return Err(ReportError::TooManyRows);
         }
@@ -195,10 +224,42 @@ impl Report {
         std::iter::once((self.series, &self.usage[..])).chain(earlier)
     }
 
+    /// Each day, with the series that it belongs to.
+    pub fn days_by_series(&self) -> impl Iterator<Item = (Series, &ReportedDay)> {
+        let earlier = self.earlier.iter().map(|earlier| (earlier.series, &earlier.days));
+        let all = std::iter::once((self.series, &self.days)).chain(earlier);
+        all.flat_map(|(series, days)| days.iter().map(move |day| (series, day)))
+    }
+
+    #[must_use]
+    pub fn has_earlier_days(&self) -> bool {
+        self.earlier.iter().any(|earlier| !earlier.days.is_empty())
+    }
+
+    /// The envelope of the entitlement that this report contains or completes, not yet verified.
+    /// `previous` are the cluster's reports before this one, the newest first.
+    #[must_use]
+    pub fn whole_entitlement(&self, previous: impl IntoIterator<Item = Self>) -> Option<String> {
+        let Some(last) = self.entitlement_part.as_ref().filter(|part| part.is_last) else {
+            return self.entitlement.clone();
+        };
+        let same_serial = previous.into_iter().filter(|report| report.serial == self.serial);
+        let mut parts = same_serial.filter_map(|report| report.entitlement_part);
+        let mut envelope = last.text.clone();
+        let mut missing_bytes = last.offset;
+        while missing_bytes > 0 {
+            // Parts overlap if a report has arrived, and was replaced by a shorter one anyway.
+            let part = parts.find(|part| part.offset < missing_bytes)?;
+            envelope.insert_str(0, part.text.get(..missing_bytes - part.offset)?);
+            missing_bytes = part.offset;
+        }
+        Some(envelope)
+    }
+
     /// The number of usage rows in all series and days.
     #[must_use]
     pub fn row_count(&self) -> usize {
-        let day_rows = self.days.iter().map(|day| day.usage.len()).sum::<usize>();
+        let day_rows = self.days_by_series().map(|(_, day)| day.usage.len()).sum::<usize>();
         self.usage_by_series().map(|(_, rows)| rows.len()).sum::<usize>() + day_rows
     }
 

@@ -130,11 +130,26 @@ fn a_report_has_these_fields_and_no_other() {
     collect_field_paths("", &serde_json::from_slice(&report.payload()).unwrap(), &mut paths);
     let expected = "backup[].activations backup[].active_seconds backup[].drills backup[].set cluster code \
                     earlier[].series earlier[].usage[].cpa_results earlier[].usage[].feature earlier[].usage[].kind \
-                    earlier[].usage[].recognitions earlier[].usage[].syntheses format from identity keys \
+                    earlier[].usage[].recognitions earlier[].usage[].syntheses engines[].version \
+                    format from identity keys \
                     nodes[].arch nodes[].cpus nodes[].kernel nodes[].memory_gib nodes[].os nodes[].os_version \
                     nodes[].version reads.entitlement reads.keys reply_key seq serial series test to \
                     usage[].cpa_results usage[].feature usage[].kind usage[].recognitions usage[].syntheses";
     assert_eq!(paths.join(" "), expected);
+}
+
+#[test]
+fn parts_of_an_entitlement_are_joined_only_if_none_is_missing() {
+    let part = |offset, text: &str| {
+        let part = EntitlementPart { offset, text: text.to_owned(), is_last: text.ends_with('f') };
+        Report { entitlement_part: Some(part), ..report() }
+    };
+    let last = part(4, "ef");
+    let overlapping = [part(2, "cde"), part(2, "cd"), report(), part(0, "ab")];
+    assert_eq!(last.whole_entitlement(overlapping).unwrap(), "abcdef");
+    assert_eq!(last.whole_entitlement([part(0, "ab")]), None);
+    assert_eq!(last.whole_entitlement([Report { serial: 1, ..part(0, "abcd") }]), None);
+    assert_eq!(part(0, "ab").whole_entitlement([]), None);
 }
 
 /// A License Node accepts the largest report, even if it is signed twice.
@@ -158,7 +173,8 @@ fn the_largest_report_fits() {
     let nodes = vec![report().nodes[0].clone(); 200];
     let earlier = Vec::new();
     let backup = vec![backup; 256];
-    let payload = Report { usage, nodes, backup, earlier, ..report() }.payload();
+    let engines = vec![report().engines[0]; crate::limits::ENGINE_VERSIONS_MAX];
+    let payload = Report { usage, nodes, engines, backup, earlier, ..report() }.payload();
     assert!(payload.len() <= crate::limits::REPORT_BYTES_MAX, "{} bytes", payload.len());
     let envelope = Report::sign(&payload, [&key(1), &key(2)]);
     assert_eq!(Report::verify(&envelope, &[public(&key(2))]), Ok(payload));
@@ -206,7 +222,7 @@ fn key_set(version: u64) -> KeySet {
     KeySet::new(version, signing.to_vec(), vec![DecryptionKey::from_seed(&[4; 32]).public()])
 }
 
-/// A sample report. It leaves out `replaces`, `retired`, `days` and `entitlement`, which are not
+/// A sample report. It leaves out `replaces`, `retired`, `days` and the entitlement, which are not
 /// serialized at their defaults.
 fn report() -> Report {
     let row = ReportedUse {
@@ -233,6 +249,7 @@ fn report() -> Report {
         test: true,
         retired: false,
         nodes: vec![ReportedNode { version: "0.1.0".to_owned().into(), host: Some(host) }],
+        engines: vec![ReportedEngine { version: "14.1.100".to_owned().into() }],
         usage: vec![row.clone()],
         backup: vec![BackupUse {
             set: "dr-east".parse().unwrap(),
@@ -240,9 +257,10 @@ fn report() -> Report {
             drills: 0,
             active_seconds: 3_600,
         }],
-        earlier: vec![EarlierSeries { series: Series(1), usage: vec![row] }],
+        earlier: vec![EarlierSeries { series: Series(1), usage: vec![row], days: Vec::new() }],
         days: Vec::new(),
         entitlement: None,
+        entitlement_part: None,
         code: Some(ActivationCode::from_random_bytes([7; 15])),
     }
 }

@@ -174,7 +174,9 @@ impl Ledger {
             backup: self.backup_uses().take(SETS_MAX).collect(),
             earlier,
             days,
+            engines: Vec::new(),
             entitlement: None,
+            entitlement_part: None,
             code: enrollment.and_then(|enrollment| enrollment.code),
         }
     }

@@ -63,7 +63,7 @@ impl Ledger {
         let earlier = self.usage().earlier.iter().map(|totals| {
             let usage: Vec<ReportedUse> = unreported_rows(totals).take(rows_left).collect();
             rows_left -= usage.len();
-            EarlierSeries { series: totals.series, usage }
+            EarlierSeries { series: totals.series, usage, days: Vec::new() }
         });
         let earlier = truncate_earlier_series(earlier.collect());
 
