@@ -56,6 +56,9 @@ machines: $(INSTALLED_PROGRAMS) ## Install, upgrade under load and remove the pa
 restored-vendor: test-programs ## Restore a License Node from last week's backup, while 100 clusters have newer data
 	$(STAGE) "a vendor is restored" $(SLOW_TESTS) --test real restored_vendor::
 
+office: test-programs ## Measure the vendor's lists and statements with 10,000 installations and a year of usage (5 GB of disk)
+	$(STAGE) "a large vendor" $(SLOW_TESTS) --test real vendor_office::scale:: --success-output immediate
+
 scale: tools ## Measure history and dashboard with 1,000 features on 100 simulated nodes
 	$(STAGE) "a large cluster" $(RELEASE_CARGO) test --locked --release --package leasehold-admin --lib \
 		scale:: -- --ignored --nocapture

@@ -10,6 +10,7 @@ use leasehold_types::limits::CONTACT_DAYS_MIN;
 use leasehold_types::names::ClusterId;
 use serde::Deserialize;
 
+use crate::calendar::today;
 use crate::file;
 
 /// Like an [`Entitlement`], except that some fields are optional: `cluster` defaults to
@@ -60,13 +61,6 @@ fn choose_cluster(
              the id, 32 hexadecimal digits"
         ),
     }
-}
-
-/// Returns today's date in UTC.
-pub(crate) fn today() -> anyhow::Result<Date> {
-    let today =
-        jiff::Timestamp::now().to_zoned_datetime(jiff::tz::TimeZone::UTC).date().to_string();
-    today.parse().context("this machine's clock is wrong: set issued in the file")
 }
 
 #[cfg(test)]

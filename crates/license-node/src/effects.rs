@@ -11,6 +11,9 @@ use std::fmt;
 use leasehold_types::entitlement::{Date, LicenseSet, SetKind};
 use leasehold_types::names::FeatureId;
 
+use crate::calendar::{add_days, days_between};
+use crate::issuer::{are_related, order_name};
+
 /// A gain or loss of units of one feature, on the days `from` to `to` (both inclusive).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct UnitChange {
@@ -85,6 +88,54 @@ pub(crate) fn unit_changes(
     changes
 }
 
+/// Returns one line for each thing that the customer loses at a renewal: units, or the days between
+/// the two terms. [`unit_changes`] shows only gains there, because nothing was sold for those days.
+pub(crate) fn renewal_losses(
+    before: &[LicenseSet],
+    after: &[LicenseSet],
+    today: Date,
+) -> Vec<String> {
+    let mut lines = BTreeSet::new();
+    for renewal in after.iter().filter(|set| !before.contains(set)) {
+        let first_day = renewal.starts.max(today);
+        let is_running = |old: &LicenseSet| {
+            old.name == renewal.name && (old.starts..=old.contract_end).contains(&today)
+        };
+        if before.iter().any(is_running) {
+            continue;
+        }
+        // The order may have replaced a set that has ended, so those are taken from `before`.
+        let ended = before.iter().filter(|set| set.contract_end < today).map(|set| (set, before));
+        let open = after.iter().filter(|set| set.contract_end >= today).map(|set| (set, after));
+        let previous = ended
+            .chain(open)
+            .filter(|(set, _)| set.contract_end < first_day && are_related(set, renewal))
+            .max_by_key(|(set, _)| (order_name(set) == order_name(renewal), set.contract_end));
+        let Some((previous, previous_sets)) = previous else { continue };
+        let LicenseSet { name, kind, contract_end: last_day, .. } = previous;
+        for feature in previous.features.iter().map(|line| &line.feature) {
+            let change = UnitChange {
+                kind: *kind,
+                feature: feature.clone(),
+                before: units_on_day(previous_sets, *kind, feature, *last_day),
+                after: units_on_day(after, *kind, feature, first_day),
+                from: first_day,
+                to: renewal.contract_end,
+            };
+            let is_listed = units_on_day(before, *kind, feature, first_day) >= change.before;
+            if change.after < change.before && !is_listed {
+                lines.insert(format!("{change}, compared with {last_day}"));
+            }
+        }
+        if *last_day >= today && days_between(*last_day, first_day) > 1 {
+            lines.insert(format!(
+                "gap    {name} ends on {last_day}, and its renewal starts on {first_day}"
+            ));
+        }
+    }
+    lines.into_iter().collect()
+}
+
 /// Sums the units of a feature over all sets of this kind that are in force on `day`.
 fn units_on_day(sets: &[LicenseSet], kind: SetKind, feature: &FeatureId, day: Date) -> u64 {
     let is_in_force =
@@ -93,8 +144,8 @@ fn units_on_day(sets: &[LicenseSet], kind: SetKind, feature: &FeatureId, day: Da
     entries.filter(|entry| entry.feature == *feature).map(|entry| entry.units).sum()
 }
 
-/// Returns one line for each change, other than units, of a set that exists before and after the
-/// order. These terms are compared:
+/// Returns one line for each change, other than units, of a set that the order changes or
+/// renews. These terms are compared:
 ///
 /// * the home site that the set is for ("floating" if the set is for all sites),
 /// * for a backup set, the sites whose outage activates it (`covers`),
@@ -103,7 +154,11 @@ fn units_on_day(sets: &[LicenseSet], kind: SetKind, feature: &FeatureId, day: Da
 pub(crate) fn describe_other_changes(before: &[LicenseSet], after: &[LicenseSet]) -> Vec<String> {
     let mut changes = Vec::new();
     for new in after {
-        let Some(old) = before.iter().find(|old| old.name == new.name) else { continue };
+        let is_renewed =
+            |old: &&LicenseSet| old.starts < new.starts && order_name(old) == order_name(new);
+        let renewed = || before.iter().filter(is_renewed).max_by_key(|old| old.starts);
+        let same = before.iter().find(|old| old.name == new.name);
+        let Some(old) = same.or_else(renewed) else { continue };
         let home = |set: &LicenseSet| match &set.home {
             Some(site) => format!("at home in {site}"),
             None => "floating".to_owned(),
@@ -163,18 +218,12 @@ fn closest_features(candidates: &BTreeSet<FeatureId>, feature: &FeatureId) -> Ve
 /// letter, or two swapped letters.
 const MAX_EDIT_DISTANCE: usize = 2;
 
-/// Returns the date `offset` days after `day`, or `None` if that date is out of range.
-fn add_days(day: Date, offset: i64) -> Option<Date> {
-    const DAY_MS: i64 = 86_400_000;
-    let days_since_epoch = i64::try_from(day.days_since_epoch()).ok()? + offset;
-    Date::from_unix_ms(days_since_epoch.checked_mul(DAY_MS)?)
-}
-
 #[cfg(test)]
 pub(crate) mod tests {
     use leasehold_types::entitlement::FeatureLine;
 
     use super::*;
+    use crate::issuer::{OrderChange, apply_order};
 
     pub(crate) fn license_set(
         name: &str,
@@ -237,6 +286,27 @@ pub(crate) mod tests {
             let actual: Vec<String> = actual.iter().map(ToString::to_string).collect();
             assert_eq!(actual, expected);
         }
+    }
+
+    #[test]
+    fn a_renewal_is_compared_with_the_term_before_it() {
+        let old = license_set("all", ("2026-01-01", "2026-12-31"), &[("cpa", 20), ("asr", 200)]);
+        let losses = |today: &str, starts, features| {
+            let (before, today) = ([old.clone()], today.parse().unwrap());
+            let order = [OrderChange::Put(license_set("all", (starts, "2027-12-31"), features))];
+            renewal_losses(&before, &apply_order(&before, &order, today).unwrap(), today)
+        };
+        let expected = [
+            "loses  asr: 200 → 150 units, 2027-01-01 to 2027-12-31, compared with 2026-12-31",
+            "loses  cpa: 20 → 0 units, 2027-01-01 to 2027-12-31, compared with 2026-12-31",
+        ];
+        for today in ["2026-12-01", "2027-01-01"] {
+            assert_eq!(losses(today, "2027-01-01", &[("asr", 150)]), expected, "{today}");
+        }
+        let more = &[("asr", 250), ("cpa", 20)];
+        assert!(losses("2026-12-01", "2027-01-01", more).is_empty());
+        let gap = "gap    all ends on 2026-12-31, and its renewal starts on 2027-01-04";
+        assert_eq!(losses("2026-12-01", "2027-01-04", more), [gap]);
     }
 
     #[test]

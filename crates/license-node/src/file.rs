@@ -13,26 +13,74 @@ use leasehold_types::entitlement::{Entitlement, EntitlementError};
 use leasehold_types::file_text;
 use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
 use serde::de::DeserializeOwned;
+use toml::de::{DeTable, DeValue};
 
-/// Reads a hand-written TOML file. A parse error comes with a hint, if there is one for it.
+/// Reads a hand-written TOML file.
 pub(crate) fn read_toml<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
-    let text = file_text::decode(&read(path, ENTITLEMENT_BYTES_MAX)?)
-        .with_context(|| format!("{} can't be read", path.display()))?;
-    toml::from_str(&text).map_err(|error| {
+    parse_toml(path, &read_text(path, ENTITLEMENT_BYTES_MAX)?)
+}
+
+/// Parses the `text` of the file `path`. An error comes with a hint, if there is one for it.
+pub(crate) fn parse_toml<T: DeserializeOwned>(path: &Path, text: &str) -> anyhow::Result<T> {
+    let parsed = DeTable::parse(text).and_then(|mut table| {
+        table.get_mut().iter_mut().for_each(|(_, value)| quote_dates(value.get_mut()));
+        T::deserialize(toml::Deserializer::from(table))
+    });
+    parsed.map_err(|mut error| {
+        error.set_input(Some(text));
         let error_offset = error.span().map_or(0, |span| span.start);
         let error = error.to_string().trim_end().to_owned();
-        let hint = file_text::explain_parse_error(&text, error_offset, &error);
+        let hint = file_text::explain_parse_error(text, error_offset, &error);
         anyhow::anyhow!("{} is not understood: {error}{hint}", path.display())
     })
 }
 
+/// Turns TOML's own dates into strings, so that a day needs no quotes.
+fn quote_dates(value: &mut DeValue<'_>) {
+    match value {
+        DeValue::Datetime(date) => *value = DeValue::String(date.to_string().into()),
+        DeValue::Array(items) => items.iter_mut().for_each(|item| quote_dates(item.get_mut())),
+        DeValue::Table(table) => table.iter_mut().for_each(|(_, item)| quote_dates(item.get_mut())),
+        DeValue::String(_) | DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_) => {}
+    }
+}
+
+/// Reads a JSON file that this program has written. `expected` says which, for the error.
+pub(crate) fn read_json<T: DeserializeOwned>(
+    path: &Path,
+    max_bytes: usize,
+    expected: &str,
+) -> anyhow::Result<T> {
+    serde_json::from_str(&read_text(path, max_bytes)?)
+        .with_context(|| format!("{} is not {expected}", path.display()))
+}
+
+/// Reads a text file in UTF-8 or UTF-16, with or without a byte order mark.
+pub(crate) fn read_text(path: &Path, max_bytes: usize) -> anyhow::Result<String> {
+    file_text::decode(&read(path, max_bytes)?)
+        .with_context(|| format!("{} can't be read", path.display()))
+}
+
+/// Reads a signed entitlement as a node does, in any encoding. Of a file that is too large, it reads
+/// only enough for the parser to say so.
+pub(crate) fn read_envelope(path: &Path) -> anyhow::Result<Vec<u8>> {
+    let utf_16_bytes_max = 2 * (ENTITLEMENT_BYTES_MAX + 1);
+    let bytes = read_start(path, utf_16_bytes_max + 2)?;
+    Ok(file_text::decode(&bytes).map_or(bytes, String::into_bytes))
+}
+
+fn read_start(path: &Path, length: usize) -> anyhow::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(path)
+        .and_then(|file| file.take(length as u64).read_to_end(&mut bytes))
+        .with_context(|| format!("cannot read {}", path.display()))?;
+    Ok(bytes)
+}
+
 /// Reads a file of at most `max_bytes` bytes.
 pub(crate) fn read(path: &Path, max_bytes: usize) -> anyhow::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
     // One byte beyond the limit is enough to detect a file that is too large.
-    File::open(path)
-        .and_then(|file| file.take(max_bytes as u64 + 1).read_to_end(&mut bytes))
-        .with_context(|| format!("cannot read {}", path.display()))?;
+    let bytes = read_start(path, max_bytes + 1)?;
     if bytes.len() > max_bytes {
         bail!("{} is too large: expected at most {max_bytes} bytes", path.display());
     }
@@ -136,12 +184,7 @@ pub(crate) fn open_parent_folder(path: &Path) -> anyhow::Result<File> {
 
 /// Whether the file is an entitlement, even in a newer format that this program can't read.
 fn is_envelope(path: &Path) -> anyhow::Result<bool> {
-    let size = fs::metadata(path).with_context(|| format!("cannot read {}", path.display()))?.len();
-    if size > ENTITLEMENT_BYTES_MAX as u64 {
-        return Ok(false);
-    }
-    let bytes = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
-    let decoded = Entitlement::decode_unverified(&bytes);
+    let decoded = Entitlement::decode_unverified(&read_envelope(path)?);
     Ok(decoded.is_ok() || matches!(decoded, Err(EntitlementError::NewerFormat { .. })))
 }
 

@@ -26,11 +26,15 @@
 //! Any order from 2027-03-03 on also drops the old set `main`, which by then has been expired for
 //! more than [`REPLACED_SET_RETENTION_DAYS`] (30).
 
-use anyhow::{Context, bail};
+use std::collections::BTreeSet;
+
+use anyhow::{Context, bail, ensure};
 use leasehold_types::entitlement::{Date, LicenseSet};
-use leasehold_types::limits::NAME_BYTES_MAX;
+use leasehold_types::limits::{NAME_BYTES_MAX, SETS_MAX};
 use leasehold_types::names::{FeatureId, SetName};
 use serde::{Deserialize, Serialize};
+
+use crate::calendar::add_days;
 
 /// One of the changes that an order makes. The database stores them as JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,14 +59,15 @@ pub(crate) enum OrderChange {
 /// phone calls, and calls that got their units from the old set may still be running.
 const REPLACED_SET_RETENTION_DAYS: u64 = 30;
 
-/// Returns the license sets after an order. The changes are applied in sequence. Afterwards,
-/// replaced sets whose retention period is over are dropped.
+/// Returns the license sets after an order. Whole sets are applied first, then the other changes
+/// in sequence. Afterwards, replaced sets whose retention period is over are dropped.
 pub(crate) fn apply_order(
     before: &[LicenseSet],
     changes: &[OrderChange],
     today: Date,
 ) -> anyhow::Result<Vec<LicenseSet>> {
     let mut sets = before.to_vec();
+    put_sets(&mut sets, changes, today)?;
     for change in changes {
         apply_change(&mut sets, change, today)?;
     }
@@ -77,13 +82,44 @@ pub(crate) fn apply_order(
     Ok(sets.iter().filter(|set| !is_obsolete(set)).cloned().collect())
 }
 
+/// Applies the whole sets of an order. Sets with the same name are the periods of one contract.
+fn put_sets(
+    sets: &mut Vec<LicenseSet>,
+    changes: &[OrderChange],
+    today: Date,
+) -> anyhow::Result<()> {
+    let mut ordered: Vec<&LicenseSet> = changes
+        .iter()
+        .filter_map(|change| if let OrderChange::Put(set) = change { Some(set) } else { None })
+        .collect();
+    let count = ordered.len();
+    ensure!(count <= SETS_MAX, "the order has {count} sets: expected at most {SETS_MAX}");
+    ordered.sort_by_key(|set| (&set.name, set.starts));
+    for periods in ordered.chunk_by(|one, other| one.name == other.name) {
+        // A contract's file may still have the periods that are over.
+        let first_open = periods.iter().position(|period| period.contract_end >= today);
+        let periods = &periods[first_open.unwrap_or(periods.len() - 1)..];
+        upsert_set(sets, periods[0], today);
+        for (earlier, later) in periods.iter().zip(&periods[1..]) {
+            ensure!(
+                later.starts > earlier.starts.max(today),
+                "the order has two sets called {} for {}: to add them up, give them different names",
+                later.name,
+                later.starts
+            );
+            add_successor(sets, later);
+        }
+    }
+    Ok(())
+}
+
 fn apply_change(
     sets: &mut Vec<LicenseSet>,
     change: &OrderChange,
     today: Date,
 ) -> anyhow::Result<()> {
     match change {
-        OrderChange::Put(set) => upsert_set(sets, set, today),
+        OrderChange::Put(_) => {}
         OrderChange::Remove(name) => {
             // Fails if there is no such set.
             find_sets(sets, name)?;
@@ -122,8 +158,8 @@ fn apply_change(
 
 /// Adds the `ordered` set, and shortens or removes the existing sets that its name refers to.
 ///
-/// * If one of them is in force today and `ordered` starts in the future, `ordered` becomes a
-///   successor. See order 1 in the module's example.
+/// * If `ordered` starts in the future, and one of them is in force today or has its whole term
+///   until then, `ordered` becomes a successor. See order 1 in the module's example.
 /// * Otherwise `ordered` replaces the existing sets at once. Only sets that start after the end of
 ///   `ordered` are kept. To continue the example: on 2027-03-10, `main` is ordered with 50 units
 ///   from 2027-03-01. The only set left is `main-2027-02-01`, which has 50 units and still starts
@@ -133,34 +169,57 @@ fn upsert_set(sets: &mut Vec<LicenseSet>, ordered: &LicenseSet, today: Date) {
     let set_in_force = sets
         .iter()
         .find(|set| has_ordered_name(set) && set.starts <= today && today <= set.contract_end);
-    let start_ms = i64::try_from(ordered.starts.start_ms()).unwrap_or(0);
-    let day_before_start = Date::from_unix_ms(start_ms - 1);
-
+    let precedes = |set: &LicenseSet| {
+        has_ordered_name(set) && today <= set.contract_end && set.contract_end < ordered.starts
+    };
+    if ordered.starts > today && (set_in_force.is_some() || sets.iter().any(precedes)) {
+        return add_successor(sets, ordered);
+    }
     let mut new_set = ordered.clone();
-    if set_in_force.is_some()
-        && ordered.starts > today
-        && let Some(day_before_start) = day_before_start
+    // If the set in force is a successor, the new set takes over its name, so that clusters see a
+    // changed set and not a different one. The start date must match that name.
+    if let Some(set_in_force) = set_in_force
+        && set_in_force.name != ordered.name
     {
-        new_set.name = successor_name(&ordered.name, ordered.starts);
-        // Successors that start on the same day or later are superseded. The earlier sets end on
-        // the day before at the latest.
-        sets.retain(|set| !has_ordered_name(set) || set.starts < ordered.starts);
-        for earlier_set in sets.iter_mut().filter(|set| has_ordered_name(set)) {
-            earlier_set.contract_end = earlier_set.contract_end.min(day_before_start);
-        }
-    } else {
-        // If the set in force is a successor, the new set takes over its name, so that clusters
-        // see a changed set and not a different one. The start date must match that name.
-        if let Some(set_in_force) = set_in_force
-            && set_in_force.name != ordered.name
-        {
-            new_set.name = set_in_force.name.clone();
-            new_set.starts = set_in_force.starts;
-        }
-        let starts_afterwards = |set: &LicenseSet| set.starts > ordered.contract_end.max(today);
-        sets.retain(|set| !has_ordered_name(set) || starts_afterwards(set));
+        new_set.name = set_in_force.name.clone();
+        new_set.starts = set_in_force.starts;
+    }
+    sets.retain(|set| !has_ordered_name(set) || set.starts > ordered.contract_end.max(today));
+    // A later period that was ordered first becomes the successor.
+    for later_set in sets.iter_mut().filter(|set| set.name == ordered.name) {
+        later_set.name = successor_name(&ordered.name, later_set.starts);
     }
     sets.push(new_set);
+}
+
+/// Adds a later period. It supersedes the periods that start during it, and the earlier ones end on
+/// the day before at the latest.
+fn add_successor(sets: &mut Vec<LicenseSet>, ordered: &LicenseSet) {
+    let has_ordered_name = |set: &LicenseSet| matches_order_name(set, &ordered.name);
+    let term = ordered.starts..=ordered.contract_end;
+    sets.retain(|set| !(has_ordered_name(set) && term.contains(&set.starts)));
+    let day_before = add_days(ordered.starts, -1).unwrap_or(ordered.starts);
+    for set in sets.iter_mut().filter(|set| has_ordered_name(set) && set.starts < ordered.starts) {
+        set.contract_end = set.contract_end.min(day_before);
+    }
+    let name = successor_name(&ordered.name, ordered.starts);
+    sets.push(LicenseSet { name, ..ordered.clone() });
+}
+
+/// Returns the name by which orders refer to a set: without the date of a successor.
+pub(crate) fn order_name(set: &LicenseSet) -> SetName {
+    let plain = set.name.as_str().strip_suffix(&format!("-{}", set.starts));
+    plain.and_then(|name| name.parse().ok()).unwrap_or_else(|| set.name.clone())
+}
+
+/// Whether one of two sets could renew the other: by their names, or by a feature in both.
+pub(crate) fn are_related(one: &LicenseSet, other: &LicenseSet) -> bool {
+    let shares_feature = || {
+        let features: BTreeSet<_> = one.features.iter().map(|line| &line.feature).collect();
+        other.features.iter().any(|line| features.contains(&line.feature))
+    };
+    one.kind == other.kind
+        && (order_name(one) == order_name(other) || (one.home == other.home && shares_feature()))
 }
 
 /// Whether `name` in an order refers to this set: the set has that name, or is a successor of it.
@@ -239,6 +298,32 @@ mod tests {
         for (changes, expected) in invalid_orders {
             let error = apply_order(&before, &changes, today).unwrap_err().to_string();
             assert!(error.contains(expected), "{expected}: {error}");
+        }
+    }
+
+    #[test]
+    fn all_periods_of_a_contract_are_sold_in_whatever_sequence_they_are_ordered() {
+        let year = |year: u64| {
+            let [starts, contract_end] =
+                ["01-01", "12-31"].map(|date| day(&format!("{year}-{date}")));
+            OrderChange::Put(LicenseSet { starts, contract_end, ..set("all", year) })
+        };
+        let sequences = [[2027, 2028, 2029], [2029, 2028, 2027], [2027, 2029, 2028]];
+        for today in ["2026-12-10", "2027-03-01"].map(day) {
+            for (years, sets_per_order) in
+                sequences.iter().flat_map(|years| [(years, 1), (years, 3)])
+            {
+                let place = |sets: Vec<_>, order| apply_order(&sets, order, today).unwrap();
+                let changes = years.map(year);
+                let mut sets = changes.chunks(sets_per_order).fold(Vec::new(), place);
+                sets.sort_by_key(|set| set.starts);
+                let sold = sets.iter().map(|set| format!("{} {}", set.name, set.contract_end));
+                let expected =
+                    ["all 2027-12-31", "all-2028-01-01 2028-12-31", "all-2029-01-01 2029-12-31"];
+                assert_eq!(sold.collect::<Vec<_>>(), expected, "{today}, {years:?}");
+            }
+            let error = apply_order(&[], &[year(2027), year(2027)], today).unwrap_err();
+            assert!(error.to_string().contains("two sets called all"), "{error}");
         }
     }
 

@@ -6,7 +6,10 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`serve`], [`service`] | the server, which answers the reports of clusters |
-//! | [`office`] | the commands of the vendor's staff: customers, orders, activation codes, usage |
+//! | [`commands`], [`office`] | the commands of the vendor's staff, and the operations behind them |
+//! | [`event`], [`notices`] | the audit trail, and what the staff is told |
+//! | [`billing`] | the arithmetic of monthly statements |
+//! | [`vault`] | the server's keys and their rotation |
 //! | [`store`] | the SQLite database that the server and the staff's commands share |
 //! | [`issuer`], [`effects`] | how an order changes licenses, and what is gained or lost |
 //! | [`keys`], [`sign`] | generating keys and signing entitlements by hand, on an offline machine |
@@ -18,16 +21,23 @@
 //! | 2 | invalid command line |
 //! | 3 | the command `silent` has found clusters that have stopped reporting |
 
+mod billing;
+mod calendar;
+mod commands;
 mod draft;
 mod effects;
+mod event;
 mod file;
 mod issuer;
 mod keys;
+mod notices;
 mod office;
 mod serve;
 mod service;
 mod sign;
 mod store;
+mod text;
+mod vault;
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -39,8 +49,8 @@ use leasehold_types::file_text::parse_output_path;
 use leasehold_types::names::ClusterId;
 use tokio::runtime::Runtime;
 
-use crate::office::setup::{self, SetupCommand};
-use crate::office::{LicenseNodeDir, OfficeCommand, OfficeOutcome};
+use crate::commands::setup::{self, SetupCommand};
+use crate::commands::{LicenseNodeDir, OfficeCommand, OfficeOutcome};
 use crate::serve::ServeOptions;
 
 const EXIT_CODE_SILENT_CLUSTERS: u8 = 3;
@@ -114,6 +124,10 @@ fn main() -> ExitCode {
 
 /// Prints an error, and returns its exit code.
 fn report_error(error: &anyhow::Error, stderr: &mut impl Write) -> ExitCode {
+    // A reader such as `head` has seen enough of a list.
+    if error.downcast_ref().map(std::io::Error::kind) == Some(std::io::ErrorKind::BrokenPipe) {
+        return ExitCode::FAILURE;
+    }
     // If standard error is closed too, the error can't be reported.
     let _ = stderr.write_all(format!("license-node: {error:#}\n").as_bytes());
     ExitCode::FAILURE
@@ -137,7 +151,7 @@ fn run(arguments: &Arguments, out: &mut impl Write) -> anyhow::Result<ExitCode> 
         }
         Command::Setup(command) => build_runtime()?.block_on(setup::run(folder, command, out))?,
         Command::Office(command) => {
-            let outcome = build_runtime()?.block_on(office::run(folder, command, out))?;
+            let outcome = build_runtime()?.block_on(commands::run(folder, command, out))?;
             if outcome == OfficeOutcome::SilentClustersFound {
                 return Ok(ExitCode::from(EXIT_CODE_SILENT_CLUSTERS));
             }

@@ -22,12 +22,14 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
-use crate::office::LicenseNodeDir;
+use crate::commands::LicenseNodeDir;
+use crate::notices::delivery;
 use crate::service::exchange::ReportHandler;
 use crate::service::http;
+use crate::service::monitor::Monitor;
 use crate::service::rate_limiter::ClientRateLimiter;
-use crate::service::silence::SilenceMonitor;
-use crate::service::vault::Vault;
+use crate::store::SERVER_ACTOR;
+use crate::vault::ActiveVault;
 
 /// SIGTERM and SIGINT stop the server, after it has answered the requests in progress.
 #[derive(Args, Debug)]
@@ -48,12 +50,17 @@ pub(crate) struct ServeOptions {
     /// Where Prometheus reads /metrics. Use a loopback address, such as 127.0.0.1:7501.
     #[arg(long, value_name = "ADDRESS")]
     metrics: Option<SocketAddr>,
+    /// A shell command that runs for each event, and again until it succeeds. It gets the event as
+    /// JSON on standard input. Its environment has EVENT_KIND, EVENT_NOTICE (true or false), and
+    /// EVENT_KEY, which is the same each time.
+    #[arg(long, value_name = "COMMAND")]
+    event_command: Option<String>,
     /// A shell command that runs for each cluster that becomes silent, and again until it succeeds.
     /// Its environment has CLUSTER, CUSTOMER, CONTACT, SILENT_DAYS, and NOTICE, which is the same
     /// each time.
     #[arg(long, value_name = "COMMAND")]
     notice_command: Option<String>,
-    /// A cluster counts as silent after this many hours without a report.
+    /// For --notice-command, a cluster counts as silent after this many hours without a report.
     #[arg(long, value_name = "HOURS", default_value_t = 168)]
     silent_after: u32,
     /// Accepts reports of test clusters, whose days are shorter.
@@ -75,10 +82,11 @@ pub(crate) async fn serve(
     let store = folder.open_store().await?;
     let report_handler = ReportHandler {
         store: store.clone(),
-        vault: Vault::load(&folder.keys_path())?,
+        vault: ActiveVault::open(folder.keys_path(), &store).await?,
+        actor: SERVER_ACTOR.to_owned(),
         accepts_test_clusters: options.accept_test_clusters,
     };
-    let silence_monitor = SilenceMonitor {
+    let monitor = Monitor {
         store: store.clone(),
         silent_after_s: i64::from(options.silent_after) * 3_600,
         notice_command: options.notice_command.clone(),
@@ -95,7 +103,9 @@ pub(crate) async fn serve(
     let (transport, via) = options.transport()?;
     let listener = Listener::bind(ListenerKind::Exchange, options.listen, transport, limits)?;
     tracing::info!(address = %listener.address(), via, "the License Node is listening for clusters");
-    let monitor_task = tokio::spawn(silence_monitor.run(stop.clone()));
+    let monitor_task = tokio::spawn(monitor.run(stop.clone()));
+    let deliver = |command| tokio::spawn(delivery::run(store.clone(), command, stop.clone()));
+    let delivery_task = options.event_command.clone().map(deliver);
     if let Some((listener, metrics_router)) = metrics_server {
         tokio::spawn(serve_http(listener, metrics_router, stop.clone()));
     }
@@ -103,6 +113,9 @@ pub(crate) async fn serve(
     let rate_limiter = ClientRateLimiter::with_trusted_proxies(&options.behind_proxy);
     serve_http(listener, http::router(report_handler, via, rate_limiter), stop).await;
     monitor_task.await.context("the search for silent clusters has failed")?;
+    if let Some(task) = delivery_task {
+        task.await.context("the delivery of events has failed")?;
+    }
     store.close().await;
     tracing::info!("the License Node has stopped in order");
     Ok(())
@@ -134,7 +147,7 @@ async fn watch_certificate_files(tls: std::sync::Arc<ServerTls>) {
 }
 
 /// File descriptors that connections may not use. They are reserved for the database, certificates
-/// and the notice command.
+/// and the operator's commands.
 const RESERVED_OPEN_FILES: usize = 64;
 
 /// Installs the Prometheus recorder. Returns the listener and the router that serve `/metrics`.
@@ -151,6 +164,10 @@ fn bind_metrics_server(
     metrics::describe_gauge!(
         "license_node_clusters_silent",
         "Clusters without a report for longer than --silent-after says."
+    );
+    metrics::describe_gauge!(
+        "license_node_events_undelivered",
+        "Events for which the event command has not succeeded yet."
     );
     metrics::describe_gauge!("leasehold_dependency_failing", "1 while the log can't be written.");
     leasehold_transport::describe_metrics();

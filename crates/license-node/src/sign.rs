@@ -4,15 +4,14 @@
 //! `sign` turns a TOML description into an envelope. `show` prints an envelope and verifies its
 //! signature.
 
-use std::fs::File;
-use std::io::{Read, Write};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use leasehold_types::entitlement::{Entitlement, LicenseSet, UnverifiedEntitlement, key_id};
-use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
 use leasehold_types::names::{ClusterId, SiteName};
 
+use crate::text::quoted;
 use crate::{draft, file, keys};
 
 /// Tells [`Entitlement::open`] not to require a minimum serial number.
@@ -60,7 +59,7 @@ pub(crate) fn show(
         .iter()
         .map(|path| keys::read_public(path).map(|key| key.to_bytes()))
         .collect::<anyhow::Result<Vec<_>>>()?;
-    let envelope = read_envelope(path)?;
+    let envelope = file::read_envelope(path)?;
     let file_context = || path.display().to_string();
     let UnverifiedEntitlement { entitlement, key_ids } =
         Entitlement::decode_unverified(&envelope).with_context(file_context)?;
@@ -78,22 +77,12 @@ pub(crate) fn show(
     Ok(())
 }
 
-/// Reads the file, but at most one byte more than an entitlement may have. That is enough to notice
-/// that a file is too large.
-fn read_envelope(path: &Path) -> anyhow::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    File::open(path)
-        .and_then(|file| file.take(ENTITLEMENT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes))
-        .with_context(|| format!("cannot read {}", path.display()))?;
-    Ok(bytes)
-}
-
 fn write_summary(entitlement: &Entitlement, out: &mut impl Write) -> anyhow::Result<()> {
     writeln!(out, "  cluster   {}", entitlement.cluster)?;
     writeln!(out, "  serial    {}, issued {}", entitlement.serial, entitlement.issued)?;
     // The name is printed in quotes, with control characters escaped, because it may come from an
     // untrusted file.
-    writeln!(out, "  customer  {:?}", entitlement.customer)?;
+    writeln!(out, "  customer  {}", quoted(&entitlement.customer))?;
     writeln!(out, "  contact   at least every {} days", entitlement.contact_days)?;
     for set in &entitlement.sets {
         write_set(set, out)?;
@@ -103,7 +92,7 @@ fn write_summary(entitlement: &Entitlement, out: &mut impl Write) -> anyhow::Res
 
 /// Prints one license set, a named bundle of features. Its autonomy is how long an isolated site
 /// may keep granting its licenses.
-fn write_set(set: &LicenseSet, out: &mut impl Write) -> anyhow::Result<()> {
+pub(crate) fn write_set(set: &LicenseSet, out: &mut impl Write) -> anyhow::Result<()> {
     writeln!(out, "\n  {} set {}, {}", set.kind, set.name, describe_sites(set))?;
     writeln!(
         out,

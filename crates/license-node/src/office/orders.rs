@@ -1,204 +1,208 @@
-//! The sales commands of the vendor's CLI: `license-node customer | installation | order | code`.
-//!
-//! A customer has installations, each of which runs as one cluster. Orders change the licenses of
-//! an installation. An activation code is a one-time secret with which a cluster enrolls for an
-//! installation. The SQL is in [`crate::store::sales`].
+//! Operations on orders. [`crate::issuer`] computes the license sets after an order, and
+//! [`crate::effects`] what the customer gains and loses. The cluster gets its new entitlement in the
+//! reply to its next report.
 
-use std::io::Write;
+use std::collections::BTreeSet;
 
-use clap::{Args, Subcommand};
-use leasehold_types::entitlement::Date;
+use anyhow::{Context, ensure};
+use leasehold_types::entitlement::{Date, Entitlement, LicenseSet};
 use leasehold_types::exchange::ActivationCode;
+use leasehold_types::names::{ClusterId, FeatureId};
 
-use super::Listing;
-use super::place_order::{self, OrderOptions};
-use crate::issuer::OrderChange;
-use crate::store::{DAY_S, VendorDatabase, now_s, sales};
-use crate::{draft, keys};
+use super::Office;
+use crate::calendar::today;
+use crate::effects::{describe_other_changes, new_features, renewal_losses, unit_changes};
+use crate::event::ClusterFlag;
+use crate::issuer::{self, OrderChange};
+use crate::store::codes::{self, CodeKind, DEFAULT_VALID_DAYS};
+use crate::store::sales::{self, Installation, NewOrder, Order};
+use crate::store::{Connection, WriteTransaction, clusters, flags};
+use crate::text::{check_name, join, quoted};
 
-#[derive(Subcommand)]
-pub(crate) enum CustomerCommand {
-    /// Adds a customer, or changes whom to call there.
-    Keep {
-        /// The customer's name, as entitlements show it.
-        name: String,
-        /// Whom to call, and how.
-        #[arg(long, value_name = "TEXT")]
-        contact: String,
-    },
-    /// Lists the customers.
-    List {
-        /// Prints JSON, for scripts.
-        #[arg(long)]
-        json: bool,
-    },
+pub(crate) struct OrderRequest {
+    /// The vendor's own order number, which must be unique.
+    pub(crate) reference: String,
+    pub(crate) changes: Vec<OrderChange>,
+    pub(crate) contact_days: Option<u32>,
+    /// The customer for whom the sets were written, if their file says that.
+    pub(crate) customer: Option<String>,
 }
 
-#[derive(Subcommand)]
-pub(crate) enum InstallationCommand {
-    /// Adds an installation, and prints its number. Orders and activation codes need the number.
-    Add {
-        /// The customer's name, as `license-node customer list` shows it.
-        #[arg(long, value_name = "NAME")]
-        customer: String,
-        /// The customer's name for the installation.
-        #[arg(default_value = "main")]
-        name: String,
-    },
-    /// Lists the installations, each with its cluster.
-    List {
-        /// Prints JSON, for scripts.
-        #[arg(long)]
-        json: bool,
-    },
+/// What an order would do. It has passed all checks.
+pub(crate) struct OrderPreview {
+    pub(crate) lines: Vec<String>,
+    plan: OrderPlan,
 }
 
-#[derive(Subcommand)]
-pub(crate) enum OrderCommand {
-    /// Places an order: sets from a file, more units, later dates.
-    Place(OrderOptions),
-    /// Lists the orders of an installation.
-    List {
-        /// The installation's number, as `license-node installation list` shows it.
+pub(crate) struct PlacedOrder {
+    pub(crate) serial: u64,
+    pub(crate) delivery: Delivery,
+}
+
+/// When the customer gets an order.
+pub(crate) enum Delivery {
+    NextReport(ClusterId),
+    /// The cluster has the flag `set back`.
+    Reconciliation(ClusterId),
+    Enrollment,
+    /// A legacy installation never changes. A new cluster gets the order, with this code.
+    Migration(ActivationCode),
+}
+
+/// The license sets of an installation before and after an order.
+pub(super) struct OrderPlan {
+    installation: Installation,
+    before: Vec<LicenseSet>,
+    after: Vec<LicenseSet>,
+    today: Date,
+}
+
+impl Office {
+    pub(crate) async fn orders(&self, installation: i64) -> anyhow::Result<Vec<Order>> {
+        sales::orders(&mut *self.store.read().await?, installation).await
+    }
+
+    pub(crate) async fn preview_order(
+        &self,
         installation: i64,
-        /// Prints JSON, for scripts.
-        #[arg(long)]
-        json: bool,
-    },
+        request: &OrderRequest,
+    ) -> anyhow::Result<OrderPreview> {
+        let mut snapshot = self.store.read().await?;
+        let plan = plan(&mut snapshot, installation, request).await?;
+        let lines = plan.describe(request.contact_days, &sales::features(&mut snapshot).await?);
+        Ok(OrderPreview { lines, plan })
+    }
+
+    /// Places an order. If a person has `confirmed` a preview, the order must still do exactly that.
+    /// Without one, it applies to the current sets, so that scripts can place orders concurrently.
+    pub(crate) async fn place_order(
+        &self,
+        installation: i64,
+        request: &OrderRequest,
+        confirmed: Option<&OrderPreview>,
+    ) -> anyhow::Result<PlacedOrder> {
+        let mut transaction = self.write().await?;
+        let (plan, serial) = store_order(&mut transaction, installation, request).await?;
+        ensure!(
+            confirmed.is_none_or(|seen| seen.plan.before == plan.before && seen.plan.after == plan.after),
+            "installation {installation} has changed meanwhile: place the order again"
+        );
+        let delivery = arrange_delivery(&mut transaction, &plan.installation).await?;
+        transaction.commit().await?;
+        Ok(PlacedOrder { serial, delivery })
+    }
 }
 
-#[derive(Args)]
-pub(crate) struct CodeOptions {
-    /// The installation's number, as `license-node installation list` shows it.
+/// Checks and stores an order. Returns what it does, and the serial of the new entitlement.
+pub(super) async fn store_order(
+    transaction: &mut WriteTransaction,
     installation: i64,
-    /// For how many days the code is valid.
-    #[arg(long, value_name = "DAYS", default_value_t = 30)]
-    days: u16,
+    request: &OrderRequest,
+) -> anyhow::Result<(OrderPlan, u64)> {
+    let plan = plan(transaction, installation, request).await?;
+    let order = NewOrder {
+        reference: &request.reference,
+        changes: &request.changes,
+        resulting_sets: &plan.after,
+        issued: plan.today,
+        contact_days: request.contact_days,
+    };
+    let serial = sales::place_order(transaction, &plan.installation, order).await?;
+    Ok((plan, serial))
 }
 
-pub(super) async fn run_customer_command(
-    store: &VendorDatabase,
-    command: &CustomerCommand,
-    out: &mut impl Write,
-) -> anyhow::Result<()> {
-    let mut transaction = store.begin().await?;
-    match command {
-        CustomerCommand::Keep { name, contact } => {
-            let id = sales::upsert_customer(&mut transaction, name, contact).await?;
-            transaction.commit().await?;
-            writeln!(out, "customer {id}: {name}")?;
-        }
-        CustomerCommand::List { json } => {
-            let mut listing = Listing::new(&["customer", "contact"]);
-            for (name, contact) in sales::customers(&mut transaction).await? {
-                listing.add_row([name.into(), contact.into()]);
-            }
-            // The transaction holds the database's write lock. End it before printing, so that a
-            // slow reader of the output can't keep the server from storing clusters' reports.
-            drop(transaction);
-            listing.write(*json, out)?;
-        }
+async fn plan(
+    connection: &mut Connection,
+    id: i64,
+    request: &OrderRequest,
+) -> anyhow::Result<OrderPlan> {
+    check_name("the reference", &request.reference)?;
+    sales::check_reference_is_free(connection, &request.reference).await?;
+    let installation = sales::installation(connection, id).await?;
+    // Releases up to 0.2.0 stored any name.
+    check_name("the customer's name", &installation.customer)
+        .context("run `license-node customer rename` first")?;
+    if let Some(customer) = &request.customer {
+        ensure!(
+            customer.trim().to_lowercase() == installation.customer.trim().to_lowercase(),
+            "the sets are for {}, but installation {id} belongs to {}: check the number, or correct \
+             `customer` in the file",
+            quoted(customer),
+            quoted(&installation.customer)
+        );
     }
-    Ok(())
+    let today = today()?;
+    // An entitlement needs a cluster id, so an id of zeros stands in until a cluster enrolls.
+    let cluster = installation.cluster.unwrap_or_default();
+    let current = sales::entitlement(connection, &installation, cluster).await?;
+    let next = Entitlement {
+        serial: current.serial + 1,
+        issued: today,
+        contact_days: request.contact_days.unwrap_or(current.contact_days),
+        sets: issuer::apply_order(&current.sets, &request.changes, today)?,
+        ..current
+    };
+    next.validate()?;
+    Ok(OrderPlan { installation, before: current.sets, after: next.sets, today })
 }
 
-pub(super) async fn run_installation_command(
-    store: &VendorDatabase,
-    command: &InstallationCommand,
-    out: &mut impl Write,
-) -> anyhow::Result<()> {
-    let mut transaction = store.begin().await?;
-    match command {
-        InstallationCommand::Add { customer, name } => {
-            let id =
-                sales::add_installation(&mut transaction, customer, name, draft::today()?).await?;
-            transaction.commit().await?;
-            writeln!(out, "installation {id}")?;
-        }
-        InstallationCommand::List { json } => {
-            let headers = &["installation", "customer", "name", "contact", "serial", "cluster"];
-            let mut listing = Listing::new(headers);
-            for installation in sales::installations(&mut transaction).await? {
-                let cluster = installation.cluster.map(|cluster| cluster.to_string());
-                listing.add_row([
-                    installation.id.into(),
-                    installation.customer.into(),
-                    installation.name.into(),
-                    installation.contact.into(),
-                    installation.serial.into(),
-                    cluster.into(),
-                ]);
-            }
-            drop(transaction);
-            listing.write(*json, out)?;
-        }
+async fn arrange_delivery(
+    transaction: &mut WriteTransaction,
+    installation: &Installation,
+) -> anyhow::Result<Delivery> {
+    if installation.legacy.is_some() {
+        let kind = CodeKind::Ordinary { valid_days: DEFAULT_VALID_DAYS };
+        return Ok(Delivery::Migration(codes::generate(transaction, installation.id, kind).await?));
     }
-    Ok(())
+    let clusters = clusters::of_installation(transaction, installation.id).await?;
+    let Some(cluster) = clusters.iter().find(|cluster| !cluster.is_retired) else {
+        return Ok(Delivery::Enrollment);
+    };
+    let flags = flags::of_cluster(transaction, cluster.id).await?;
+    Ok(if flags.contains(&ClusterFlag::DatabaseRolledBack) {
+        Delivery::Reconciliation(cluster.id)
+    } else {
+        Delivery::NextReport(cluster.id)
+    })
 }
 
-pub(super) async fn run_order_command(
-    store: &VendorDatabase,
-    command: &OrderCommand,
-    out: &mut impl Write,
-) -> anyhow::Result<()> {
-    let mut transaction = store.begin().await?;
-    match command {
-        OrderCommand::Place(options) => {
-            // `place` uses its own transactions, because it may wait for a confirmation.
-            drop(transaction);
-            place_order::place(store, options, out).await?;
+impl OrderPlan {
+    /// Returns the lines of the preview: what changes, and which features no customer has yet.
+    fn describe(
+        &self,
+        contact_days: Option<u32>,
+        existing_features: &BTreeSet<FeatureId>,
+    ) -> Vec<String> {
+        let Self { installation, before, after, today, .. } = self;
+        let mut lines = vec![format!("{}, {}:", installation.customer, installation.name)];
+        let gains_and_losses = unit_changes(before, after, *today);
+        lines.extend(gains_and_losses.iter().map(|change| format!("  {change}")));
+        lines.extend(renewal_losses(before, after, *today).iter().map(|loss| format!("  {loss}")));
+        lines.extend(
+            describe_other_changes(before, after).iter().map(|change| format!("  {change}")),
+        );
+        if let Some(days) = contact_days.filter(|days| *days != installation.contact_days) {
+            let before = installation.contact_days;
+            lines.push(format!("  days without contact to the vendor: {before} → {days}"));
         }
-        OrderCommand::List { installation, json } => {
-            let mut listing = Listing::new(&["serial", "placed_at", "reference", "changes"]);
-            for order in sales::orders(&mut transaction, *installation).await? {
-                let placed_at = jiff::Timestamp::from_second(order.placed_at)?.to_string();
-                let changes: Vec<String> = order.changes.iter().map(describe_change).collect();
-                let changes = changes.join(", ");
-                listing.add_row([
-                    order.serial.into(),
-                    placed_at.into(),
-                    order.reference.into(),
-                    changes.into(),
-                ]);
-            }
-            drop(transaction);
-            listing.write(*json, out)?;
+        let has_only_heading = lines.len() == 1;
+        if has_only_heading {
+            lines.push("  nothing changes".to_owned());
         }
+        if let Some(legacy) = &installation.legacy {
+            lines.push(format!("the legacy licenses of {legacy} stay as they are: to get this order, the customer must migrate"));
+        }
+        let (likely_typos, new): (Vec<_>, Vec<_>) = new_features(existing_features, after)
+            .into_iter()
+            .partition(|(_, similar)| !similar.is_empty());
+        for (feature, similar) in likely_typos {
+            let similar = join(&similar);
+            lines.push(format!("no customer has the feature {feature} yet. Similar: {similar}"));
+        }
+        if !new.is_empty() {
+            let new: Vec<FeatureId> = new.into_iter().map(|(feature, _)| feature).collect();
+            lines.push(format!("features that no customer has yet: {}", join(&new)));
+        }
+        lines
     }
-    Ok(())
-}
-
-/// Describes a change in a few words, for `order list`.
-fn describe_change(change: &OrderChange) -> String {
-    match change {
-        OrderChange::Put(set) => format!("set {} as given", set.name),
-        OrderChange::Remove(set) => format!("without set {set}"),
-        OrderChange::Units { set, feature, delta } => format!("{delta:+} {feature} in {set}"),
-        OrderChange::Renew { set, contract_end, maintenance_until } => {
-            let labeled = |label, date: &Option<Date>| date.map(|date| format!(" {label} {date}"));
-            let dates =
-                [labeled("until", contract_end), labeled("maintained until", maintenance_until)];
-            format!("{set}{}", dates.into_iter().flatten().collect::<String>())
-        }
-    }
-}
-
-/// Generates an activation code and prints it. The database stores only its digest, so the code
-/// can't be shown again.
-pub(super) async fn create_activation_code(
-    store: &VendorDatabase,
-    options: &CodeOptions,
-    out: &mut impl Write,
-) -> anyhow::Result<()> {
-    const CODE_RANDOM_BYTES: usize = 15;
-    let mut random = [0; CODE_RANDOM_BYTES];
-    random.copy_from_slice(&keys::random_bytes()?[..CODE_RANDOM_BYTES]);
-    let code = ActivationCode::from_random_bytes(random);
-    let mut transaction = store.begin().await?;
-    let installation = sales::installation(&mut transaction, options.installation).await?;
-    let expires_at = now_s() + i64::from(options.days) * DAY_S;
-    sales::add_code(&mut transaction, &code, installation.id, expires_at).await?;
-    transaction.commit().await?;
-    writeln!(out, "{code}")?;
-    Ok(())
 }

@@ -18,14 +18,17 @@
 
 use anyhow::{Context, anyhow};
 use leasehold_types::exchange::sealed::{SealedMessageKind, seal};
-use leasehold_types::exchange::{
-    ActivationCode, PublicKey, Report, ReportDigest, ReportVerdict, VendorReply,
-};
+use leasehold_types::exchange::{PublicKey, Report, ReportDigest, ReportVerdict, VendorReply};
 
-use super::vault::Vault;
-use crate::store::clusters::{self, ClusterFlag, ClusterRecord};
-use crate::store::sales::{self, Installation};
-use crate::store::{VendorDatabase, WriteTransaction, now_s, series, unknown_clusters};
+use super::enrollment::try_enroll;
+use super::entitlements::add_newer_entitlement;
+use crate::calendar::{now_s, today};
+use crate::event::{Activity, AsText, ClusterFlag};
+use crate::store::clusters::{self, ClusterRecord};
+use crate::store::{
+    VendorDatabase, WriteTransaction, events, flags, series, unknown_clusters, usage,
+};
+use crate::vault::{ActiveVault, UnknownKey, Vault};
 
 /// If a report doesn't mention the cluster's previous series, and that series has reported within
 /// this time, two running clusters are assumed to share one id.
@@ -33,16 +36,12 @@ const CLONE_DETECTION_WINDOW_S: i64 = 48 * 3_600;
 
 pub(crate) struct ReportHandler {
     pub(crate) store: VendorDatabase,
-    pub(crate) vault: Vault,
+    pub(crate) vault: ActiveVault,
+    /// Who passes the reports in, for their events.
+    pub(crate) actor: String,
     /// Whether to accept test clusters, whose days are shorter than real ones.
     pub(crate) accepts_test_clusters: bool,
 }
-
-/// The report is encrypted to a key that this server does not have. This is the only error whose
-/// reason is revealed to the sender, so that the cluster fetches the vendor's current public keys.
-#[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("encrypted to a key that this License Node does not have")]
-pub(crate) struct UnknownKey;
 
 /// The sender is not a customer's cluster, or the report was altered.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
@@ -77,10 +76,15 @@ impl ReportHandler {
         via: &str,
         random: [u8; 32],
     ) -> anyhow::Result<ExchangeResult> {
-        let envelope = self.vault.decrypt_report(sealed_report).context(ReportRejected)?;
+        let vault = self.vault.get(&self.store).await?;
+        let envelope = vault.decrypt_report(sealed_report);
+        if envelope.as_ref().is_err_and(anyhow::Error::is::<UnknownKey>) {
+            self.record_unknown_key().await?;
+        }
+        let envelope = envelope.context(ReportRejected)?;
         // The report is decoded before it is verified, because its cluster id selects the key.
         let unverified = Report::decode_unverified(&envelope).context(ReportRejected)?;
-        let mut transaction = self.store.begin().await?;
+        let mut transaction = self.store.write(&self.actor).await?;
         let stored_cluster = clusters::find(&mut transaction, unverified.cluster).await?;
         if stored_cluster.is_none() && unverified.code.is_none() {
             return Err(self.reject_unknown_cluster(transaction, &envelope, &unverified).await?);
@@ -99,23 +103,34 @@ impl ReportHandler {
             // A node that has lost its quorum can't commit a number. Its report only adds usage.
             _ if report.seq == Report::UNNUMBERED && report.code.is_none() => {
                 clusters::continue_series(&mut transaction, report).await?;
-                clusters::merge_usage(&mut transaction, report).await?;
+                usage::merge(&mut transaction, report).await?;
                 let reply = self.new_reply(&verified, ReportVerdict::Accepted);
-                (reply.verdict.as_str(), self.vault.sign_reply(&reply))
+                (reply.verdict.as_str(), vault.sign_reply(&reply))
             }
             // The stored reply is signed again, because the vendor may have rotated the signing key
             // since then.
-            Some(reply) => {
-                ("repeated", self.vault.sign_reply(&VendorReply::decode_unverified(&reply)?))
-            }
+            Some(reply) => ("repeated", vault.sign_reply(&VendorReply::decode_unverified(&reply)?)),
             None => {
-                self.process_new_report(&mut transaction, &verified, stored_cluster, via).await?
+                self.process_new_report(&mut transaction, &vault, &verified, stored_cluster, via)
+                    .await?
             }
         };
         transaction.commit().await?;
         let sealed_reply =
             seal(SealedMessageKind::Reply(digest), &signed_reply, &report.reply_key, random)?;
         Ok(ExchangeResult { sealed_reply, outcome, needs_reply: report.seq != Report::UNNUMBERED })
+    }
+
+    /// Leaves a trace of keys that this server may have lost, for the next rotation. Anyone can send
+    /// such a report, so only the first one of a day takes the write lock.
+    async fn record_unknown_key(&self) -> anyhow::Result<()> {
+        let key = format!("unknown_key/{}", today()?);
+        if events::exists(&mut *self.store.read().await?, &key).await? {
+            return Ok(());
+        }
+        let mut transaction = self.store.write(&self.actor).await?;
+        events::record_once(&mut transaction, &key, None, &Activity::UnknownKey {}).await?;
+        transaction.commit().await
     }
 
     /// Records a cluster that is not enrolled, and returns the rejection in `Ok`. `Err` means that
@@ -144,6 +159,7 @@ impl ReportHandler {
     async fn process_new_report(
         &self,
         transaction: &mut WriteTransaction,
+        vault: &Vault,
         verified: &VerifiedReport,
         stored_cluster: Option<ClusterRecord>,
         via: &str,
@@ -154,14 +170,13 @@ impl ReportHandler {
         {
             // The report is not stored, because its sender has no valid code.
             let reply = self.new_reply(verified, ReportVerdict::ActivationRefused);
-            return Ok(("activation_refused", self.vault.sign_reply(&reply)));
+            return Ok(("activation_refused", vault.sign_reply(&reply)));
         }
-        let cluster = clusters::find(transaction, report.cluster).await?;
-        let cluster = cluster.context("the cluster is missing in the database")?;
+        let cluster = clusters::get(transaction, report.cluster).await?;
         let (verdict, has_gap) = self
             .check_and_extend_series(transaction, report, &cluster, stored_cluster.is_some())
             .await?;
-        clusters::merge_usage(transaction, report).await?;
+        usage::merge(transaction, report).await?;
         let mut reply = self.new_reply(verified, verdict);
         // `has_forgotten` tells the cluster that this server has lost reports, so the cluster sends
         // all its counts again.
@@ -174,70 +189,12 @@ impl ReportHandler {
         // The usage of a retired cluster is recorded, but the cluster gets no updates.
         if verdict != ReportVerdict::Retired {
             clusters::update_from_report(transaction, report, verified.signer, via).await?;
-            reply.entitlement = self.newer_entitlement(transaction, report, &cluster).await?;
-            reply.keys = self.vault.key_set_newer_than(report.keys);
+            add_newer_entitlement(transaction, vault, report, &cluster, &mut reply).await?;
+            reply.keys = vault.key_set_newer_than(report.keys);
         }
-        let signed_reply = self.vault.sign_reply(&reply);
+        let signed_reply = vault.sign_reply(&reply);
         clusters::store_report(transaction, report, verified.digest, &signed_reply).await?;
         Ok((verdict.as_str(), signed_reply))
-    }
-
-    /// Returns a signed entitlement that is newer than the cluster's, if there is one.
-    ///
-    /// While [`ClusterFlag::DatabaseRolledBack`] is raised, the cluster gets none: the database may
-    /// be missing orders, and the cluster would lose their units.
-    async fn newer_entitlement(
-        &self,
-        transaction: &mut WriteTransaction,
-        report: &Report,
-        cluster: &ClusterRecord,
-    ) -> anyhow::Result<Option<String>> {
-        let mut installation = sales::installation(transaction, cluster.installation).await?;
-        let mut is_serial_lost =
-            sales::is_serial_lost(transaction, installation.id, report.serial).await?;
-        // After a restore from a backup, the cluster may have an entitlement that this database
-        // doesn't know. Its serial is then above the stored one, or in the range that the restore
-        // has marked as lost. Recover the orders from the report, or else flag the cluster.
-        let are_orders_missing = is_serial_lost || installation.serial < report.serial;
-        if are_orders_missing && self.recover_orders(transaction, report, &installation).await? {
-            installation = sales::installation(transaction, installation.id).await?;
-            is_serial_lost = false;
-        }
-        if installation.serial < report.serial || is_serial_lost {
-            clusters::raise_flag(transaction, cluster.id, ClusterFlag::DatabaseRolledBack).await?;
-        }
-        let flags = clusters::flags(transaction, cluster.id).await?;
-        let is_rolled_back =
-            flags.iter().any(|flag| flag == ClusterFlag::DatabaseRolledBack.as_str());
-        if is_rolled_back || installation.serial <= report.serial {
-            return Ok(None);
-        }
-        let entitlement = sales::entitlement(transaction, &installation, cluster.id).await?;
-        Ok(Some(self.vault.sign_entitlement(&entitlement)?))
-    }
-
-    /// Uses the entitlement in a report to recover the orders that this database lost in a restore.
-    /// A cluster attaches its entitlement after a reply with `has_forgotten`. Returns whether the
-    /// database has all orders of the installation again.
-    async fn recover_orders(
-        &self,
-        transaction: &mut WriteTransaction,
-        report: &Report,
-        installation: &Installation,
-    ) -> anyhow::Result<bool> {
-        let Some(envelope) = &report.entitlement else { return Ok(false) };
-        let Ok(entitlement) = self.vault.verify_own_entitlement(envelope, report.cluster) else {
-            return Ok(false);
-        };
-        if entitlement.serial != report.serial {
-            return Ok(false);
-        }
-        if !sales::recover_orders(transaction, installation, &entitlement).await? {
-            return Ok(false);
-        }
-        clusters::clear_flag(transaction, report.cluster, ClusterFlag::DatabaseRolledBack).await?;
-        tracing::info!(cluster = %report.cluster, "the cluster has a newer entitlement than this restored database: its orders were entered again");
-        Ok(true)
     }
 
     fn new_reply(&self, verified: &VerifiedReport, verdict: ReportVerdict) -> VendorReply {
@@ -279,7 +236,7 @@ impl ReportHandler {
         }
         // The staff has excluded this series from billing, but it is still in use.
         if series::is_unbilled(transaction, report).await? {
-            clusters::raise_flag(transaction, cluster.id, ClusterFlag::Unbilled).await?;
+            flags::raise(transaction, cluster, ClusterFlag::Unbilled).await?;
         }
         // A report names its series and the earlier ones. If the series of the last report is not
         // among them, the report may come from another cluster with the same id.
@@ -290,21 +247,23 @@ impl ReportHandler {
             if previous
                 .is_some_and(|previous| now_s() - previous.last_at < CLONE_DETECTION_WINDOW_S)
             {
-                clusters::raise_flag(transaction, cluster.id, ClusterFlag::Clone).await?;
+                flags::raise(transaction, cluster, ClusterFlag::Clone).await?;
             }
         }
         // A restore of this database may have lost the fact that the cluster is retired. A retired
         // cluster says so in each report, until it enrolls again with a new code.
         if report.retired && !cluster.is_retired {
             clusters::retire(transaction, cluster.id).await?;
-            tracing::warn!(cluster = %cluster.id, "another cluster had replaced this one before this database was restored: it is retired again");
+            let event = Activity::ClusterRetired { cluster: AsText(cluster.id) };
+            events::record(transaction, Some(cluster.installation), &event).await?;
         }
         if cluster.is_retired || report.retired {
+            flags::raise(transaction, cluster, ClusterFlag::RetiredButReporting).await?;
             return Ok((ReportVerdict::Retired, false));
         }
         if is_fork {
             clusters::close_series(transaction, cluster.id, report.series).await?;
-            clusters::raise_flag(transaction, cluster.id, ClusterFlag::Fork).await?;
+            flags::raise(transaction, cluster, ClusterFlag::Fork).await?;
             return Ok((ReportVerdict::Fork, false));
         }
         Ok((ReportVerdict::Accepted, has_gap))
@@ -345,34 +304,4 @@ fn verify_report(
          from before a change of that key, give them a new activation code",
         unverified.cluster
     )))
-}
-
-/// Enrolls a cluster if its activation code is valid, and returns whether it did.
-///
-/// A used code is always rejected, even for the same cluster. Enrolling resets the key that may
-/// sign the cluster's reports. So an attacker who finds the used code, along with the key that the
-/// cluster had back then, could otherwise enroll again and take the cluster's place.
-async fn try_enroll(
-    transaction: &mut WriteTransaction,
-    report: &Report,
-    code: &ActivationCode,
-    stored_cluster: Option<&ClusterRecord>,
-) -> anyhow::Result<bool> {
-    let Some(stored_code) = sales::find_code(transaction, code).await? else { return Ok(false) };
-    let is_for_other_installation =
-        stored_cluster.is_some_and(|cluster| cluster.installation != stored_code.installation);
-    if stored_code.is_used || stored_code.is_expired || is_for_other_installation {
-        return Ok(false);
-    }
-    sales::use_code(transaction, code, report.cluster).await?;
-    clusters::enroll(transaction, report, stored_code.installation).await?;
-    let installation = sales::installation(transaction, stored_code.installation).await?;
-    if let Some(replaced) =
-        sales::assign_cluster(transaction, &installation, report.cluster).await?
-    {
-        clusters::retire(transaction, replaced).await?;
-        tracing::info!(cluster = %replaced, by = %report.cluster, "another cluster has replaced this one, which is retired");
-    }
-    tracing::info!(cluster = %report.cluster, installation = installation.id, "a cluster has enrolled");
-    Ok(true)
 }

@@ -21,15 +21,20 @@ use leasehold_transport::{FairSemaphore, PeerInfo};
 use leasehold_types::exchange::{CONTENT_TYPE, EXCHANGE_PATH, KEYS_PATH};
 use leasehold_types::limits::SEALED_REPORT_BYTES_MAX;
 
-use super::exchange::{ExchangeResult, ReportHandler, ReportRejected, UnknownKey};
+use super::exchange::{ExchangeResult, ReportHandler, ReportRejected};
 use super::rate_limiter::ClientRateLimiter;
 use crate::keys;
+use crate::store::clusters::VIA_FILE;
+use crate::vault::UnknownKey;
 
 /// Long enough to upload a report of a megabyte over a slow link. A client that needs longer only
 /// ties up a connection.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of permits of the semaphore. A report takes a few milliseconds to process.
 const MAX_IN_FLIGHT_REQUESTS: usize = 64;
+
+/// With the value `file`, this header says that a person posts a report across an air gap.
+const VIA_HEADER: &str = "leasehold-via";
 
 /// What all requests share.
 struct ExchangeServerState {
@@ -113,7 +118,9 @@ async fn handle_exchange(
         return record_outcome("refused", bad_request_response().await);
     };
     let Ok(random) = keys::random_bytes() else { return record_outcome("failed", busy_response()) };
-    match state.report_handler.handle_report(&body, state.via, random).await {
+    let is_file = headers.get(VIA_HEADER).is_some_and(|via| via == VIA_FILE);
+    let via = if is_file { VIA_FILE } else { state.via };
+    match state.report_handler.handle_report(&body, via, random).await {
         Ok(ExchangeResult { sealed_reply, outcome, .. }) => {
             let content_type = [(header::CONTENT_TYPE, CONTENT_TYPE)];
             let mut response = (content_type, sealed_reply).into_response();
@@ -147,7 +154,13 @@ async fn handle_keys(State(state): State<Arc<ExchangeServerState>>, method: Meth
         return bad_request_response().await;
     }
     let content_type = [(header::CONTENT_TYPE, "application/json")];
-    (content_type, state.report_handler.vault.key_set().to_owned()).into_response()
+    match state.report_handler.vault.get(&state.report_handler.store).await {
+        Ok(vault) => (content_type, vault.key_set().to_owned()).into_response(),
+        Err(error) => {
+            tracing::error!(error = format!("{error:#}"), "the License Node can't read its keys");
+            busy_response()
+        }
+    }
 }
 
 /// Returns the error for all clients that are not a customer's cluster. It reveals nothing else.

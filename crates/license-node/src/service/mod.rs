@@ -7,14 +7,15 @@
 //!          ◀── sealed reply ──────────────────┘ └─ vault: the vendor's keys, in files
 //! ```
 //!
-//! [`rate_limiter`] throttles requests that are not new reports. [`silence`] is a background task
-//! that alerts the vendor when a cluster stops reporting.
+//! [`rate_limiter`] throttles requests that are not new reports. [`monitor`] is a background task
+//! that alerts the vendor when a cluster stops reporting, or a contract ends.
 //!
 //! The License Node only answers requests. It never opens a connection, and this program contains
 //! no HTTP client.
 
+mod enrollment;
+mod entitlements;
 pub(crate) mod exchange;
 pub(crate) mod http;
+pub(crate) mod monitor;
 pub(crate) mod rate_limiter;
-pub(crate) mod silence;
-pub(crate) mod vault;

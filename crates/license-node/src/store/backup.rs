@@ -4,7 +4,7 @@
 //! or the restored database is either complete or absent.
 //!
 //! A restored database is missing everything that happened after the backup. So a restore voids the
-//! unused activation codes (one-time secrets with which clusters enroll). It also skips ahead in
+//! unused activation codes, except for spare codes. It also skips ahead in
 //! the serial numbers of entitlements (signed lists of licenses), so that a new entitlement doesn't
 //! reuse the serial of a lost one.
 
@@ -14,11 +14,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use jiff::Timestamp;
-use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqliteSynchronous};
-use sqlx::{Connection as _, Row, SqliteConnection};
+use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions, SqliteSynchronous};
+use sqlx::{Connection as _, SqliteConnection};
 
 use super::identity::{self, path_with_suffix};
-use super::{VendorDatabase, migrations, now_s};
+use super::{VendorDatabase, WriteTransaction, codes, events, migrations, serials, statements};
+use crate::calendar::{Month, timestamp};
+use crate::event::Activity;
 use crate::file;
 
 /// The files that SQLite keeps next to a database.
@@ -31,6 +33,8 @@ pub(crate) struct DatabaseRestoreSummary {
     /// The order number (`reference`) and time of the newest order in the backup. Later orders are
     /// missing.
     pub(crate) newest_order: Option<(String, Timestamp)>,
+    /// Later statements are missing, so their usage would be billed again.
+    pub(crate) newest_statement: Option<Month>,
     /// The installations (customers' accounts, one for each cluster) whose unused activation code
     /// was voided.
     pub(crate) installations_with_voided_code: Vec<i64>,
@@ -57,7 +61,7 @@ impl VendorDatabase {
         // accepts a file that exists if it is empty.
         file::write_new(partial_path, b"", 0o600)?;
         let name = partial_path.to_str().context("the name of the file must be UTF-8")?;
-        sqlx::query("VACUUM INTO $1").bind(name).execute(&self.pool).await?;
+        sqlx::query("VACUUM INTO $1").bind(name).execute(&self.writer).await?;
         let mut copy = open_without_wal(partial_path).await?;
         // A distinct id lets `identity` detect a backup that was copied over the database by hand.
         identity::assign_new_id(&mut copy).await?;
@@ -68,7 +72,11 @@ impl VendorDatabase {
 
 /// Replaces the database at `path` by the backup `from`. The replaced database is preserved under
 /// another name.
-pub(crate) async fn restore(path: &Path, from: &Path) -> anyhow::Result<DatabaseRestoreSummary> {
+pub(crate) async fn restore(
+    path: &Path,
+    from: &Path,
+    actor: &str,
+) -> anyhow::Result<DatabaseRestoreSummary> {
     let is_same_file = fs::canonicalize(path)
         .is_ok_and(|canonical| fs::canonicalize(from).ok() == Some(canonical));
     ensure!(!is_same_file, "{} is the database itself: name a backup", from.display());
@@ -79,9 +87,8 @@ pub(crate) async fn restore(path: &Path, from: &Path) -> anyhow::Result<Database
         bail!("{} is in use: stop `license-node serve`, then try again", path.display());
     }
     let staged_path = path_with_suffix(path, ".restoring");
-    let staging_result = stage_backup(&staged_path, from).await;
-    let (newest_order, installations_with_voided_code) =
-        staging_result.inspect_err(|_| remove_with_side_files(&staged_path))?;
+    let staging_result = stage_backup(&staged_path, from, actor).await;
+    let summary = staging_result.inspect_err(|_| remove_with_side_files(&staged_path))?;
     // An administrator may run this, and the server may run as another user.
     let owner = folder.metadata()?;
     chown(&staged_path, Some(owner.uid()), Some(owner.gid()))
@@ -92,15 +99,15 @@ pub(crate) async fn restore(path: &Path, from: &Path) -> anyhow::Result<Database
     fs::rename(&staged_path, path)
         .with_context(|| format!("{} can't be replaced", path.display()))?;
     file::sync_parent_folder(path)?;
-    Ok(DatabaseRestoreSummary { previous_database, newest_order, installations_with_voided_code })
+    Ok(DatabaseRestoreSummary { previous_database, ..summary })
 }
 
-/// Copies the backup `from` to `staged_path`, checks it, and prepares it for use. Returns the
-/// newest order in it, and the installations that need a new activation code.
+/// Copies the backup `from` to `staged_path`, checks it, and prepares it for use.
 async fn stage_backup(
     staged_path: &Path,
     from: &Path,
-) -> anyhow::Result<(Option<(String, Timestamp)>, Vec<i64>)> {
+    actor: &str,
+) -> anyhow::Result<DatabaseRestoreSummary> {
     remove_with_side_files(staged_path);
     copy_private(from, staged_path)?;
     // A copy that was made without `license-node backup` may need its write-ahead log.
@@ -123,55 +130,35 @@ async fn stage_backup(
         sqlx::query_scalar(count_tables).fetch_one(&mut copy).await.with_context(invalid_backup)?;
     ensure!(table_count == 2, invalid_backup());
     migrations().run(&mut copy).await.with_context(invalid_backup)?;
-    let select_newest = "SELECT reference, placed_at FROM orders ORDER BY id DESC LIMIT 1";
-    let newest_row = sqlx::query(select_newest).fetch_optional(&mut copy).await?;
-    let newest_order = newest_row.map(|row| {
-        let placed_at = Timestamp::from_second(row.try_get("placed_at")?)?;
-        anyhow::Ok((row.try_get("reference")?, placed_at))
-    });
-    let installations_with_voided_code = void_codes_and_skip_serials(&mut copy).await?;
     identity::assign_new_id(&mut copy).await?;
     copy.close().await?;
+
+    let pool = SqlitePoolOptions::new().connect_lazy_with(options_without_wal(staged_path));
+    let transaction = WriteTransaction { transaction: pool.begin().await?, actor: actor.into() };
+    let summary = prepare_for_lost_changes(transaction).await;
+    pool.close().await;
     File::open(staged_path)?.sync_all()?;
-    Ok((newest_order.transpose()?, installations_with_voided_code))
+    summary
 }
 
-/// Protects a restored database against what may have happened after the backup. Returns the
-/// installations that had a valid, unused activation code.
-///
-/// For example, an installation has serial 7 in the backup, and is advanced to 350. The serials 8
-/// to 349 are recorded as lost. If its cluster then reports serial 9, the server knows that orders
-/// are missing.
-async fn void_codes_and_skip_serials(copy: &mut SqliteConnection) -> anyhow::Result<Vec<i64>> {
-    let mut transaction = copy.begin().await?;
-    // A code that is unused in the backup may have been used since. If it stayed valid, anyone who
-    // has stolen it could use it a second time.
-    let select_unused =
-        "SELECT DISTINCT installation FROM codes WHERE used_by IS NULL AND expires_at > $1";
-    let installations_with_voided_code =
-        sqlx::query_scalar(select_unused).bind(now_s()).fetch_all(&mut *transaction).await?;
-    sqlx::query("DELETE FROM codes WHERE used_by IS NULL").execute(&mut *transaction).await?;
-    // The next serials must be above those of lost orders. The jump is random, because the same
-    // backup may be restored twice. With a fixed jump, both restores would issue the same serials.
-    let skip_serials = "UPDATE installations SET serial = serial + 100 + abs(random() % 1000) \
-                   WHERE serial > 0 RETURNING id, serial";
-    let select_serials = "SELECT id, serial FROM installations WHERE serial > 0 ORDER BY id";
-    let old_serials = sqlx::query(select_serials).fetch_all(&mut *transaction).await?;
-    sqlx::query(skip_serials).fetch_all(&mut *transaction).await?;
-    for row in old_serials {
-        let installation: i64 = row.try_get("id")?;
-        let old_serial: i64 = row.try_get("serial")?;
-        // The lost serials lie strictly between the old serial (`above`) and the new one (`below`).
-        let record_lost_range = "INSERT INTO forgotten_serials (installation, above, below) \
-                     SELECT id, $2, serial FROM installations WHERE id = $1";
-        sqlx::query(record_lost_range)
-            .bind(installation)
-            .bind(old_serial)
-            .execute(&mut *transaction)
-            .await?;
-    }
+/// Protects a restored database against what may have happened after the backup.
+async fn prepare_for_lost_changes(
+    mut transaction: WriteTransaction,
+) -> anyhow::Result<DatabaseRestoreSummary> {
+    let query = sqlx::query_as("SELECT reference, placed_at FROM orders ORDER BY id DESC LIMIT 1");
+    let newest_order: Option<(String, i64)> = query.fetch_optional(&mut *transaction).await?;
+    let summary = DatabaseRestoreSummary {
+        previous_database: None,
+        newest_order: newest_order.map(|(reference, at)| (reference, timestamp(at))),
+        newest_statement: statements::newest_month(&mut transaction).await?,
+        // A code that is unused in the backup may have been used since. If it stayed valid, anyone
+        // who has stolen it could use it a second time.
+        installations_with_voided_code: codes::void_ordinary(&mut transaction).await?,
+    };
+    serials::skip_ahead(&mut transaction).await?;
+    events::record(&mut transaction, None, &Activity::DatabaseRestored {}).await?;
     transaction.commit().await?;
-    Ok(installations_with_voided_code)
+    Ok(summary)
 }
 
 /// Preserves the database at `path` as `PATH.before-TIME-N`, and returns that name. It uses a hard
@@ -221,11 +208,14 @@ fn is_busy(error: &anyhow::Error) -> bool {
 
 /// Opens a database without a write-ahead log, so that it is one file.
 async fn open_without_wal(path: &Path) -> anyhow::Result<SqliteConnection> {
-    let options = SqliteConnectOptions::new()
+    Ok(SqliteConnection::connect_with(&options_without_wal(path)).await?)
+}
+
+fn options_without_wal(path: &Path) -> SqliteConnectOptions {
+    SqliteConnectOptions::new()
         .filename(path)
         .journal_mode(SqliteJournalMode::Delete)
-        .synchronous(SqliteSynchronous::Extra);
-    Ok(SqliteConnection::connect_with(&options).await?)
+        .synchronous(SqliteSynchronous::Extra)
 }
 
 /// Copies a file so that no other user of this machine can read the copy.

@@ -1,19 +1,26 @@
-//! SQL queries on the vendor's database for customers' clusters: their keys and last contact, the
-//! usage reports that they send, the usage totals for billing, and flags for problems.
+//! SQL queries on the vendor's database for customers' clusters: their keys, their last contact,
+//! and the usage reports that they send.
 //!
-//! A cluster numbers its reports (`seq`) within a *series*, and its usage counts are cumulative
-//! within that series. `service/exchange.rs` writes these tables when a report arrives, and the
-//! commands in `office/reports.rs` list them. Times (`*_at`) are Unix seconds.
+//! A cluster numbers its reports (`seq`) within a *series*. `service/exchange.rs` writes these
+//! tables when a report arrives. Times (`*_at`) are Unix seconds.
 
-use leasehold_types::entitlement::SetKind;
-use leasehold_types::exchange::{
-    BackupUse, PublicKey, Report, ReportDigest, ReportedDay, ReportedUse,
-};
+use std::collections::BTreeSet;
+
+use anyhow::Context;
+use futures::TryStreamExt as _;
+use leasehold_types::exchange::{PublicKey, Report, ReportDigest};
 use leasehold_types::names::{ClusterId, Series};
-use sqlx::Row;
-use sqlx::sqlite::SqliteRow;
+use sqlx::{AssertSqlSafe, Row as _};
 
-use super::{WriteTransaction, from_sql_integer, now_s, to_sql_integer};
+use super::{Connection, Row, WriteTransaction, from_sql_integer, sales, to_sql_integer};
+use crate::calendar::{DAY_S, now_s};
+use crate::text::join;
+
+/// The value of [`ClusterRecord::last_via`] for a report that a person has carried.
+pub(crate) const VIA_FILE: &str = "file";
+
+/// Bounds the stored reports that one new report makes the server read.
+const ATTACHMENT_SEARCH_BYTES_MAX: usize = 32 << 20;
 
 /// A cluster that has enrolled, which means registered with the vendor for a customer's orders.
 #[derive(Clone, Debug)]
@@ -29,7 +36,10 @@ pub(crate) struct ClusterRecord {
     pub(crate) next_key: PublicKey,
     /// The series of the newest report.
     pub(crate) series: Series,
+    /// The time of the last report that counted as contact.
     pub(crate) last_contact_at: i64,
+    /// The time of the last report, even if the cluster was retired or had no quorum.
+    pub(crate) last_report_at: i64,
     /// How the last report arrived: `http`, `https` or `file`.
     pub(crate) last_via: String,
     /// The serial number of the entitlement (the signed list of licenses) that the cluster had at
@@ -37,6 +47,8 @@ pub(crate) struct ClusterRecord {
     pub(crate) reported_serial: u64,
     /// The software versions of the cluster's nodes.
     pub(crate) versions: String,
+    /// The versions of the speech engines in the week before the last contact.
+    pub(crate) engine_versions: String,
     /// Whether the vendor has been notified that this cluster has stopped reporting. The column is
     /// called `is_silent`.
     pub(crate) is_notice_sent: bool,
@@ -50,86 +62,78 @@ pub(crate) struct SeriesRecord {
     pub(crate) is_closed: bool,
 }
 
-/// A problem that the vendor's staff must resolve. `license-node cluster list` shows the flags.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ClusterFlag {
-    /// Two reports of a series had the same number. The cluster was copied, or restored to an
-    /// earlier state.
-    Fork,
-    /// Two clusters report under one id.
-    Clone,
-    /// A report has arrived in a series that is excluded from billing. The staff excludes a series
-    /// if it comes from a copy of the cluster on which the customer rehearsed a restore.
-    Unbilled,
-    /// A cluster has a newer entitlement than this database knows. The database was restored to an
-    /// earlier state. This flag is stored and shown as `set back`.
-    DatabaseRolledBack,
-}
-
-/// The reported usage of one feature at one cluster: speech recognitions, syntheses, and results of
-/// call progress analysis (CPA). Production sets and backup sets have separate rows (`usage.kind`).
-#[derive(Clone, Debug)]
-pub(crate) struct ClusterUsageRow {
-    pub(crate) cluster: ClusterId,
-    /// Empty if this is the usage of all days, or if the day is not known.
-    pub(crate) day: String,
-    pub(crate) usage: ReportedUse,
-}
-
-impl ClusterUsageRow {
-    fn has_same_key(&self, other: &Self) -> bool {
-        self.cluster == other.cluster
-            && self.day == other.day
-            && self.usage.feature == other.usage.feature
-            && self.usage.kind == other.usage.kind
-    }
-
-    fn add(&mut self, other: &ReportedUse) {
-        let total = &mut self.usage;
-        total.recognitions = total.recognitions.saturating_add(other.recognitions);
-        total.syntheses = total.syntheses.saturating_add(other.syntheses);
-        total.cpa_results = total.cpa_results.saturating_add(other.cpa_results);
-    }
-}
-
-impl ClusterFlag {
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Fork => "fork",
-            Self::Clone => "clone",
-            Self::Unbilled => "unbilled",
-            Self::DatabaseRolledBack => "set back",
-        }
-    }
-}
+const SELECT_CLUSTERS: &str = "SELECT clusters.*, \
+     (SELECT max(last_at) FROM series WHERE series.cluster = clusters.id) AS last_report_at, \
+     (SELECT coalesce(string_agg(version, ', ' ORDER BY version), '') FROM engine_versions \
+     WHERE engine_versions.cluster = clusters.id) AS engine_versions \
+     FROM clusters";
 
 pub(crate) async fn find(
-    transaction: &mut WriteTransaction,
+    connection: &mut Connection,
     id: ClusterId,
 ) -> anyhow::Result<Option<ClusterRecord>> {
-    let query = sqlx::query("SELECT * FROM clusters WHERE id = $1").bind(id.to_string());
-    query.fetch_optional(&mut **transaction).await?.as_ref().map(cluster_from_row).transpose()
+    let query = sqlx::query(AssertSqlSafe(format!("{SELECT_CLUSTERS} WHERE id = $1")));
+    let row = query.bind(id.to_string()).fetch_optional(connection).await?;
+    row.as_ref().map(cluster_from_row).transpose()
 }
 
-pub(crate) async fn list(transaction: &mut WriteTransaction) -> anyhow::Result<Vec<ClusterRecord>> {
-    let query = sqlx::query("SELECT * FROM clusters ORDER BY installation, is_retired, id");
-    query.fetch_all(&mut **transaction).await?.iter().map(cluster_from_row).collect()
+/// Like [`find`], but an unknown cluster is an error.
+pub(crate) async fn get(
+    connection: &mut Connection,
+    id: ClusterId,
+) -> anyhow::Result<ClusterRecord> {
+    let cluster = find(connection, id).await?;
+    cluster.with_context(|| format!("cluster {id} is not known: see `license-node cluster list`"))
 }
 
-/// Returns the clusters that are not retired and have not reported since `cutoff`, the oldest
-/// contact first.
-pub(crate) async fn silent_since(
-    transaction: &mut WriteTransaction,
+pub(crate) async fn list(connection: &mut Connection) -> anyhow::Result<Vec<ClusterRecord>> {
+    let sql = format!("{SELECT_CLUSTERS} ORDER BY installation, is_retired, id");
+    let rows = sqlx::query(AssertSqlSafe(sql)).fetch_all(connection).await?;
+    rows.iter().map(cluster_from_row).collect()
+}
+
+/// Returns the sorted ids of all clusters, or of those of one customer, who must exist.
+pub(crate) async fn ids(
+    connection: &mut Connection,
+    customer: Option<&str>,
+) -> anyhow::Result<Vec<ClusterId>> {
+    let query = match customer {
+        None => sqlx::query_scalar("SELECT id FROM clusters ORDER BY id"),
+        Some(name) => sqlx::query_scalar(
+            "SELECT id FROM clusters \
+             WHERE installation IN (SELECT id FROM installations WHERE customer = $1) ORDER BY id",
+        )
+        .bind(sales::customer_id(connection, name).await?),
+    };
+    let ids: Vec<String> = query.fetch_all(connection).await?;
+    ids.iter().map(|id| Ok(id.parse()?)).collect()
+}
+
+/// Returns the clusters that an installation has had, the current one first.
+pub(crate) async fn of_installation(
+    connection: &mut Connection,
+    installation: i64,
+) -> anyhow::Result<Vec<ClusterRecord>> {
+    let sql = format!(
+        "{SELECT_CLUSTERS} WHERE installation = $1 ORDER BY is_retired, last_contact_at DESC"
+    );
+    let rows = sqlx::query(AssertSqlSafe(sql)).bind(installation).fetch_all(connection).await?;
+    rows.iter().map(cluster_from_row).collect()
+}
+
+/// Returns the clusters without contact since `cutoff`, the oldest contact first.
+pub(crate) async fn without_contact_since(
+    connection: &mut Connection,
     cutoff: i64,
 ) -> anyhow::Result<Vec<ClusterRecord>> {
-    let query = sqlx::query(
-        "SELECT * FROM clusters WHERE is_retired = 0 AND last_contact_at < $1 ORDER BY last_contact_at",
-    );
-    query.bind(cutoff).fetch_all(&mut **transaction).await?.iter().map(cluster_from_row).collect()
+    let sql = format!("{SELECT_CLUSTERS} WHERE last_contact_at < $1 ORDER BY last_contact_at");
+    let rows = sqlx::query(AssertSqlSafe(sql)).bind(cutoff).fetch_all(connection).await?;
+    rows.iter().map(cluster_from_row).collect()
 }
 
-fn cluster_from_row(row: &SqliteRow) -> anyhow::Result<ClusterRecord> {
+fn cluster_from_row(row: &Row) -> anyhow::Result<ClusterRecord> {
     let text = |column: &str| row.try_get::<String, _>(column);
+    let last_contact_at = row.try_get("last_contact_at")?;
     Ok(ClusterRecord {
         id: text("id")?.parse()?,
         installation: row.try_get("installation")?,
@@ -137,10 +141,12 @@ fn cluster_from_row(row: &SqliteRow) -> anyhow::Result<ClusterRecord> {
         current_key: text("public_key")?.parse()?,
         next_key: text("next_key")?.parse()?,
         series: text("series")?.parse()?,
-        last_contact_at: row.try_get("last_contact_at")?,
+        last_contact_at,
+        last_report_at: row.try_get::<Option<i64>, _>("last_report_at")?.unwrap_or(last_contact_at),
         last_via: row.try_get("last_via")?,
         reported_serial: from_sql_integer(row.try_get("reported_serial")?),
         versions: row.try_get("versions")?,
+        engine_versions: row.try_get("engine_versions")?,
         is_notice_sent: row.try_get::<i64, _>("is_silent")? != 0,
     })
 }
@@ -169,12 +175,12 @@ pub(crate) async fn enroll(
     Ok(())
 }
 
-/// Marks a cluster as replaced by another one. Returns whether the cluster is known.
+/// Marks a cluster as replaced by another one. Returns false if it was retired before.
 pub(crate) async fn retire(
     transaction: &mut WriteTransaction,
     id: ClusterId,
 ) -> anyhow::Result<bool> {
-    let update = sqlx::query("UPDATE clusters SET is_retired = 1 WHERE id = $1");
+    let update = sqlx::query("UPDATE clusters SET is_retired = 1 WHERE id = $1 AND is_retired = 0");
     let result = update.bind(id.to_string()).execute(&mut **transaction).await?;
     Ok(result.rows_affected() > 0)
 }
@@ -187,13 +193,11 @@ pub(crate) async fn update_from_report(
     signer: PublicKey,
     via: &str,
 ) -> anyhow::Result<()> {
-    let mut versions: Vec<String> =
-        report.nodes.iter().map(|node| node.version.to_string()).collect();
-    versions.sort();
-    versions.dedup();
+    let versions: BTreeSet<_> = report.nodes.iter().map(|node| node.version.to_string()).collect();
     let update = sqlx::query(
         "UPDATE clusters SET public_key = $2, next_key = $3, series = $4, last_contact_at = $5, \
-         last_via = $6, reported_serial = $7, versions = $8, is_silent = 0 WHERE id = $1",
+         last_via = $6, reported_serial = $7, key_version = $8, is_silent = 0, \
+         versions = $9 WHERE id = $1",
     )
     .bind(report.cluster.to_string())
     .bind(signer.to_string())
@@ -202,19 +206,39 @@ pub(crate) async fn update_from_report(
     .bind(now_s())
     .bind(via)
     .bind(to_sql_integer(report.serial))
-    .bind(versions.join(", "));
+    .bind(to_sql_integer(report.keys))
+    .bind(join(versions));
     update.execute(&mut **transaction).await?;
+    merge_engine_versions(transaction, report).await
+}
+
+/// A short report has only some of the versions, so a version stays until it is missing for a week.
+async fn merge_engine_versions(
+    transaction: &mut WriteTransaction,
+    report: &Report,
+) -> anyhow::Result<()> {
+    let cluster = report.cluster.to_string();
+    for engine in &report.engines {
+        let upsert = sqlx::query(
+            "INSERT INTO engine_versions VALUES ($1, $2, $3) \
+             ON CONFLICT (cluster, version) DO UPDATE SET last_at = $3",
+        );
+        let upsert = upsert.bind(&cluster).bind(engine.version.to_string()).bind(now_s());
+        upsert.execute(&mut **transaction).await?;
+    }
+    let delete = sqlx::query("DELETE FROM engine_versions WHERE cluster = $1 AND last_at < $2");
+    delete.bind(&cluster).bind(now_s() - 7 * DAY_S).execute(&mut **transaction).await?;
     Ok(())
 }
 
 pub(crate) async fn find_series(
-    transaction: &mut WriteTransaction,
+    connection: &mut Connection,
     cluster: ClusterId,
     series: Series,
 ) -> anyhow::Result<Option<SeriesRecord>> {
     let row = sqlx::query("SELECT * FROM series WHERE cluster = $1 AND id = $2");
     let row = row.bind(cluster.to_string()).bind(series.to_string());
-    let Some(row) = row.fetch_optional(&mut **transaction).await? else { return Ok(None) };
+    let Some(row) = row.fetch_optional(connection).await? else { return Ok(None) };
     Ok(Some(SeriesRecord {
         last_seq: from_sql_integer(row.try_get("last_seq")?),
         last_at: row.try_get("last_at")?,
@@ -257,7 +281,7 @@ pub(crate) async fn close_series(
 
 /// Returns the stored reply, if exactly this report was received before.
 pub(crate) async fn stored_reply(
-    transaction: &mut WriteTransaction,
+    connection: &mut Connection,
     report: &Report,
     digest: ReportDigest,
 ) -> anyhow::Result<Option<Vec<u8>>> {
@@ -268,14 +292,14 @@ pub(crate) async fn stored_reply(
     .bind(report.series.to_string())
     .bind(to_sql_integer(report.seq))
     .bind(digest.to_string());
-    Ok(row.fetch_optional(&mut **transaction).await?.map(|row| row.try_get("reply")).transpose()?)
+    Ok(row.fetch_optional(connection).await?.map(|row| row.try_get("reply")).transpose()?)
 }
 
 /// Whether the next stored report has replaced this one. A cluster replaces a report by a shorter
 /// one if a proxy rejects it as too large. For example, `seq` 10 with `replaces` 2 replaces the
 /// reports 8 and 9.
 pub(crate) async fn was_replaced(
-    transaction: &mut WriteTransaction,
+    connection: &mut Connection,
     report: &Report,
 ) -> anyhow::Result<bool> {
     let query = sqlx::query(
@@ -284,7 +308,7 @@ pub(crate) async fn was_replaced(
     .bind(report.cluster.to_string())
     .bind(report.series.to_string())
     .bind(to_sql_integer(report.seq));
-    let Some(row) = query.fetch_optional(&mut **transaction).await? else { return Ok(false) };
+    let Some(row) = query.fetch_optional(connection).await? else { return Ok(false) };
     let next = Report::decode_payload(row.try_get("body")?)?;
     Ok(next.seq.saturating_sub(next.replaces) <= report.seq)
 }
@@ -312,198 +336,59 @@ pub(crate) async fn store_report(
     Ok(())
 }
 
-/// Returns the bodies of all reports of a cluster, the newest last.
-pub(crate) async fn report_bodies(
-    transaction: &mut WriteTransaction,
-    cluster: ClusterId,
-) -> anyhow::Result<Vec<Vec<u8>>> {
-    let rows = sqlx::query("SELECT body FROM reports WHERE cluster = $1 ORDER BY received_at, seq");
-    let rows = rows.bind(cluster.to_string()).fetch_all(&mut **transaction).await?;
-    rows.iter().map(|row| Ok(row.try_get("body")?)).collect()
-}
-
-/// Merges the counts of a report into the stored totals: by feature, by day, and by backup set.
-///
-/// The counts of a series are cumulative, so the merge takes the maximum and never the sum. That
-/// makes it idempotent, and independent of the order in which reports arrive.
-pub(crate) async fn merge_usage(
-    transaction: &mut WriteTransaction,
+/// Returns the envelope of the entitlement that a new report contains, or whose last part it has.
+pub(crate) async fn attached_entitlement(
+    connection: &mut Connection,
     report: &Report,
-) -> anyhow::Result<()> {
-    for (series, rows) in report.usage_by_series() {
-        for row in rows {
-            let upsert = sqlx::query(
-                "INSERT INTO usage VALUES ($1, $2, $3, $4, $5, $6, $7) \
-                 ON CONFLICT (cluster, series, feature, kind) DO UPDATE SET \
-                 recognitions = CASE WHEN recognitions > $5 THEN recognitions ELSE $5 END, \
-                 syntheses = CASE WHEN syntheses > $6 THEN syntheses ELSE $6 END, \
-                 cpa_results = CASE WHEN cpa_results > $7 THEN cpa_results ELSE $7 END",
-            )
-            .bind(report.cluster.to_string())
-            .bind(series.to_string())
-            .bind(row.feature.as_str())
-            .bind(row.kind.to_string())
-            .bind(to_sql_integer(row.recognitions))
-            .bind(to_sql_integer(row.syntheses))
-            .bind(to_sql_integer(row.cpa_results));
-            upsert.execute(&mut **transaction).await?;
+) -> anyhow::Result<Option<String>> {
+    let mut previous = Vec::new();
+    if report.entitlement_part.as_ref().is_some_and(|part| part.is_last) {
+        let query = sqlx::query(
+            "SELECT body FROM reports WHERE cluster = $1 AND series = $2 ORDER BY seq DESC",
+        );
+        let query = query.bind(report.cluster.to_string()).bind(report.series.to_string());
+        let mut rows = query.fetch(connection);
+        let mut read_bytes = 0;
+        while read_bytes < ATTACHMENT_SEARCH_BYTES_MAX
+            && let Some(row) = rows.try_next().await?
+        {
+            let body: &[u8] = row.try_get("body")?;
+            read_bytes += body.len();
+            let earlier = Report::decode_payload(body)?;
+            let is_first = earlier.entitlement_part.as_ref().is_some_and(|part| part.offset == 0);
+            previous.push(earlier);
+            if is_first {
+                break;
+            }
         }
     }
-    for (series, ReportedDay { day, usage }) in report.days_by_series() {
-        for row in usage {
-            let upsert = sqlx::query(
-                "INSERT INTO days VALUES ($1, $2, $3, $4, $5, $6, $7, $8) \
-                 ON CONFLICT (cluster, series, day, feature, kind) DO UPDATE SET \
-                 recognitions = CASE WHEN recognitions > $6 THEN recognitions ELSE $6 END, \
-                 syntheses = CASE WHEN syntheses > $7 THEN syntheses ELSE $7 END, \
-                 cpa_results = CASE WHEN cpa_results > $8 THEN cpa_results ELSE $8 END",
-            )
-            .bind(report.cluster.to_string())
-            .bind(series.to_string())
-            .bind(day.map(|day| day.to_string()).unwrap_or_default())
-            .bind(row.feature.as_str())
-            .bind(row.kind.to_string())
-            .bind(to_sql_integer(row.recognitions))
-            .bind(to_sql_integer(row.syntheses))
-            .bind(to_sql_integer(row.cpa_results));
-            upsert.execute(&mut **transaction).await?;
-        }
-    }
-    for backup in &report.backup {
-        let upsert = sqlx::query(
-            "INSERT INTO backup_use VALUES ($1, $2, $3, $4, $5) \
-             ON CONFLICT (cluster, name) DO UPDATE SET \
-             activations = CASE WHEN activations > $3 THEN activations ELSE $3 END, \
-             drills = CASE WHEN drills > $4 THEN drills ELSE $4 END, \
-             active_seconds = CASE WHEN active_seconds > $5 THEN active_seconds ELSE $5 END",
-        )
-        .bind(report.cluster.to_string())
-        .bind(backup.set.as_str())
-        .bind(to_sql_integer(backup.activations))
-        .bind(to_sql_integer(backup.drills))
-        .bind(to_sql_integer(backup.active_seconds));
-        upsert.execute(&mut **transaction).await?;
+    Ok(report.whole_entitlement(previous))
+}
+
+/// Calls `visit` with the body of each report of a cluster, the newest last.
+pub(crate) async fn for_each_report(
+    connection: &mut Connection,
+    cluster: ClusterId,
+    mut visit: impl FnMut(&[u8]) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let query =
+        sqlx::query("SELECT body FROM reports WHERE cluster = $1 ORDER BY received_at, seq");
+    let mut rows = query.bind(cluster.to_string()).fetch(connection);
+    while let Some(row) = rows.try_next().await? {
+        visit(row.try_get("body")?)?;
     }
     Ok(())
 }
 
-/// Returns the billed usage of each cluster by feature, summed over its series. With `by_day`, each
-/// day has its own rows. The table `rehearsals` lists the series that are excluded from billing.
-pub(crate) async fn usage(
-    transaction: &mut WriteTransaction,
-    by_day: bool,
-) -> anyhow::Result<Vec<ClusterUsageRow>> {
-    let query = sqlx::query(if by_day {
-        "SELECT * FROM days WHERE (cluster, series) NOT IN (SELECT cluster, series FROM rehearsals) \
-         ORDER BY cluster, day, feature, kind"
-    } else {
-        "SELECT *, '' AS day FROM usage \
-         WHERE (cluster, series) NOT IN (SELECT cluster, series FROM rehearsals) \
-         ORDER BY cluster, feature, kind"
-    });
-    let rows = query.fetch_all(&mut **transaction).await?;
-    // The series of a cluster are added up here and not in SQL. If a cluster reports absurd
-    // numbers, `sum()` would overflow and fail the query for all clusters.
-    let mut totals: Vec<ClusterUsageRow> = Vec::new();
-    for row in &rows {
-        let series_usage = usage_from_row(row)?;
-        // The rows are sorted, so those with the same key are adjacent.
-        match totals.last_mut() {
-            Some(total) if total.has_same_key(&series_usage) => total.add(&series_usage.usage),
-            _ => totals.push(series_usage),
-        }
-    }
-    Ok(totals)
-}
-
-fn usage_from_row(row: &SqliteRow) -> anyhow::Result<ClusterUsageRow> {
-    let text = |column: &str| row.try_get::<String, _>(column);
-    let number = |column: &str| row.try_get::<i64, _>(column).map(from_sql_integer);
-    let is_backup = text("kind")? == SetKind::Backup.to_string();
-    let usage = ReportedUse {
-        feature: text("feature")?.parse()?,
-        kind: if is_backup { SetKind::Backup } else { SetKind::Production },
-        recognitions: number("recognitions")?,
-        syntheses: number("syntheses")?,
-        cpa_results: number("cpa_results")?,
-    };
-    Ok(ClusterUsageRow { cluster: text("cluster")?.parse()?, day: text("day")?, usage })
-}
-
-/// Returns how often and for how long each cluster's backup sets were active. A backup set holds
-/// licenses that are only granted while a site is down. `drills` counts the activations that were
-/// exercises.
-pub(crate) async fn backup_use(
-    transaction: &mut WriteTransaction,
-) -> anyhow::Result<Vec<(ClusterId, BackupUse)>> {
-    let rows = sqlx::query("SELECT * FROM backup_use ORDER BY cluster, name");
-    let rows = rows.fetch_all(&mut **transaction).await?;
-    let by_cluster = rows.iter().map(|row| {
-        let number = |column: &str| row.try_get::<i64, _>(column).map(from_sql_integer);
-        let text = |column: &str| row.try_get::<String, _>(column);
-        let usage = BackupUse {
-            set: text("name")?.parse()?,
-            activations: number("activations")?,
-            drills: number("drills")?,
-            active_seconds: number("active_seconds")?,
-        };
-        Ok((text("cluster")?.parse()?, usage))
-    });
-    by_cluster.collect()
-}
-
-pub(crate) async fn raise_flag(
-    transaction: &mut WriteTransaction,
-    cluster: ClusterId,
-    flag: ClusterFlag,
-) -> anyhow::Result<()> {
-    let upsert = sqlx::query(
-        "INSERT INTO flags (cluster, kind, first_at, last_at) VALUES ($1, $2, $3, $3) \
-         ON CONFLICT (cluster, kind) DO UPDATE SET last_at = $3",
-    );
-    let upsert = upsert.bind(cluster.to_string()).bind(flag.as_str()).bind(now_s());
-    upsert.execute(&mut **transaction).await?;
-    tracing::warn!(%cluster, flag = flag.as_str(), "this cluster has a problem that you must solve: see `license-node cluster list`");
-    Ok(())
-}
-
-pub(crate) async fn flags(
-    transaction: &mut WriteTransaction,
-    cluster: ClusterId,
-) -> anyhow::Result<Vec<String>> {
-    let rows = sqlx::query("SELECT kind FROM flags WHERE cluster = $1 ORDER BY kind");
-    let rows = rows.bind(cluster.to_string()).fetch_all(&mut **transaction).await?;
-    rows.iter().map(|row| Ok(row.try_get("kind")?)).collect()
-}
-
-/// Clears one flag, because its reason is gone.
-pub(crate) async fn clear_flag(
-    transaction: &mut WriteTransaction,
-    cluster: ClusterId,
-    flag: ClusterFlag,
-) -> anyhow::Result<()> {
-    let delete = sqlx::query("DELETE FROM flags WHERE cluster = $1 AND kind = $2");
-    delete.bind(cluster.to_string()).bind(flag.as_str()).execute(&mut **transaction).await?;
-    Ok(())
-}
-
-/// Clears a cluster's flags, after the staff has resolved them.
-pub(crate) async fn clear_flags(
-    transaction: &mut WriteTransaction,
-    cluster: ClusterId,
-) -> anyhow::Result<()> {
-    let delete = sqlx::query("DELETE FROM flags WHERE cluster = $1").bind(cluster.to_string());
-    delete.execute(&mut **transaction).await?;
-    Ok(())
-}
-
-/// Records that the vendor has been notified of a cluster that stopped reporting. The cluster's
-/// next report resets this.
+/// Records that the notice command has run for a cluster's silence, unless the cluster has reported
+/// meanwhile. The cluster's next report resets this.
 pub(crate) async fn mark_notice_sent(
     transaction: &mut WriteTransaction,
-    cluster: ClusterId,
+    cluster: &ClusterRecord,
 ) -> anyhow::Result<()> {
-    let update = sqlx::query("UPDATE clusters SET is_silent = 1 WHERE id = $1");
-    update.bind(cluster.to_string()).execute(&mut **transaction).await?;
+    let update =
+        sqlx::query("UPDATE clusters SET is_silent = 1 WHERE id = $1 AND last_contact_at = $2");
+    let update = update.bind(cluster.id.to_string()).bind(cluster.last_contact_at);
+    update.execute(&mut **transaction).await?;
     Ok(())
 }

@@ -1,11 +1,12 @@
 //! Coordinates several instances of the vendor's server that share one database. The caller is
-//! `service/silence.rs`, which watches for clusters that have stopped reporting.
+//! `service/monitor.rs`, which watches for clusters that have stopped reporting.
 //!
 //! * A named job is a lock with an expiry, so only one instance runs the job in each interval.
 //! * Each instance records a heartbeat. A long gap between heartbeats is downtime, in which no
 //!   cluster could report. Downtimes are stored in the table `absences`.
 
-use super::{WriteTransaction, now_s};
+use super::{Connection, WriteTransaction};
+use crate::calendar::now_s;
 
 /// A gap between heartbeats that is longer than this is downtime. A running server records a
 /// heartbeat every minute.
@@ -54,21 +55,21 @@ pub(crate) async fn record_heartbeat(transaction: &mut WriteTransaction) -> anyh
 }
 
 /// Returns all downtimes, including one that is still going on.
-pub(crate) async fn downtimes(transaction: &mut WriteTransaction) -> anyhow::Result<Vec<Downtime>> {
+pub(crate) async fn downtimes(connection: &mut Connection) -> anyhow::Result<Vec<Downtime>> {
     let query = sqlx::query_as("SELECT began_at, ended_at FROM absences");
-    let rows: Vec<(i64, i64)> = query.fetch_all(&mut **transaction).await?;
+    let rows: Vec<(i64, i64)> = query.fetch_all(&mut *connection).await?;
     let mut downtimes: Vec<Downtime> =
         rows.into_iter().map(|(began_at, ended_at)| Downtime { began_at, ended_at }).collect();
-    downtimes.extend(current_downtime(transaction).await?);
+    downtimes.extend(current_downtime(connection).await?);
     Ok(downtimes)
 }
 
 /// Returns the time from the last heartbeat until now, if it is long enough to count as downtime.
-async fn current_downtime(transaction: &mut WriteTransaction) -> anyhow::Result<Option<Downtime>> {
+async fn current_downtime(connection: &mut Connection) -> anyhow::Result<Option<Downtime>> {
     // `present` is `HEARTBEAT_JOB`. Version 0.1 of the server records no heartbeats, so a run of
     // the daily job `silent` is treated as a heartbeat, too.
     let sql = "SELECT max(last_run) FROM jobs WHERE name IN ('present', 'silent')";
-    let last_heartbeat: Option<i64> = sqlx::query_scalar(sql).fetch_one(&mut **transaction).await?;
+    let last_heartbeat: Option<i64> = sqlx::query_scalar(sql).fetch_one(connection).await?;
     let now = now_s();
     match last_heartbeat {
         Some(began_at) if now - began_at > DOWNTIME_THRESHOLD_S => {

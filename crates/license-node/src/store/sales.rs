@@ -1,28 +1,25 @@
-//! SQL queries on the vendor's database for customers, installations, orders and activation codes.
+//! SQL queries on the vendor's database for customers, installations and orders.
 //!
 //! A customer has installations, each of which runs as one cluster at a time. An installation has
 //! license sets (named bundles of licenses), which orders change. The signed list of these sets is
-//! the *entitlement*, and its *serial* rises with each order. An activation code is a one-time
-//! secret with which a cluster enrolls for an installation, replacing the previous cluster.
-//!
-//! Restoring this database from a backup loses the orders placed since. So a restore skips ahead in
-//! each installation's serials, for example from 7 to 350, and records 8 to 349 as *lost serials*.
-//! The table `forgotten_serials` stores that range as "`above` 7 and `below` 350".
-//!
-//! The callers are the staff's commands in `office/`, and the report handler in `service/`.
+//! the *entitlement*, and its *serial* rises with each order.
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
+use futures::TryStreamExt as _;
 use leasehold_types::entitlement::{Date, Entitlement, FORMAT, LicenseSet};
-use leasehold_types::exchange::ActivationCode;
 use leasehold_types::limits::CONTACT_DAYS_MIN;
 use leasehold_types::names::{ClusterId, FeatureId};
-use sqlx::Row;
-use sqlx::sqlite::SqliteRow;
+use sqlx::Row as _;
 
-use super::{WriteTransaction, from_sql_integer, now_s, to_sql_integer};
+use super::{
+    Connection, Row, WriteTransaction, clusters, events, from_sql_integer, serials, to_sql_integer,
+};
+use crate::calendar::now_s;
+use crate::event::{Activity, AsText, Notice};
 use crate::issuer::OrderChange;
+use crate::text::quoted;
 
 /// What a customer runs as one cluster.
 #[derive(Clone, Debug)]
@@ -37,9 +34,17 @@ pub(crate) struct Installation {
     /// The serial of the newest entitlement, which rises with each order.
     pub(crate) serial: u64,
     /// The issue date of the newest entitlement.
-    issued: Date,
+    pub(crate) issued: Date,
     /// For how many days the cluster keeps granting licenses without contact to the vendor.
     pub(crate) contact_days: u32,
+    /// The reference in the vendor's former licensing system, until a cluster has enrolled.
+    pub(crate) legacy: Option<String>,
+    /// The newest serial that was sent in a reply, or that the cluster is known to have.
+    pub(crate) sent_serial: u64,
+    /// The newest serial that was written to a file.
+    pub(crate) exported_serial: u64,
+    /// The `contact_days` that the cluster has. A silent cluster gets no order that changes them.
+    pub(crate) sent_contact_days: u32,
 }
 
 /// An order as it is stored.
@@ -66,13 +71,6 @@ pub(crate) struct NewOrder<'a> {
     pub(crate) contact_days: Option<u32>,
 }
 
-/// An activation code that a cluster has sent and that this database knows.
-pub(crate) struct ActivationCodeRecord {
-    pub(crate) installation: i64,
-    pub(crate) is_expired: bool,
-    pub(crate) is_used: bool,
-}
-
 const SELECT_INSTALLATIONS: &str = "SELECT installations.*, customers.name AS customer_name, customers.contact \
      FROM installations JOIN customers ON customers.id = customer ";
 
@@ -86,15 +84,41 @@ pub(crate) async fn upsert_customer(
         "INSERT INTO customers (name, contact) VALUES ($1, $2) \
          ON CONFLICT (name) DO UPDATE SET contact = excluded.contact RETURNING id",
     );
-    Ok(upsert.bind(name).bind(contact).fetch_one(&mut **transaction).await?.try_get("id")?)
+    let row = upsert.bind(name).bind(contact).fetch_one(&mut **transaction).await?;
+    events::record(transaction, None, &Activity::CustomerSaved { customer: name.into() }).await?;
+    Ok(row.try_get("id")?)
+}
+
+pub(crate) async fn rename_customer(
+    transaction: &mut WriteTransaction,
+    from: &str,
+    to: &str,
+) -> anyhow::Result<()> {
+    let id = customer_id(transaction, from).await?;
+    let update = sqlx::query(
+        "UPDATE customers SET name = $2 \
+         WHERE id = $1 AND NOT EXISTS (SELECT 1 FROM customers WHERE name = $2)",
+    );
+    let result = update.bind(id).bind(to).execute(&mut **transaction).await?;
+    ensure!(result.rows_affected() > 0, "a customer is called {} already", quoted(to));
+    let event = Activity::CustomerRenamed { from: from.into(), to: to.into() };
+    events::record(transaction, None, &event).await
+}
+
+/// Fails if no customer has exactly this name.
+pub(crate) async fn customer_id(connection: &mut Connection, name: &str) -> anyhow::Result<i64> {
+    let query = sqlx::query_scalar("SELECT id FROM customers WHERE name = $1").bind(name);
+    query.fetch_optional(connection).await?.with_context(|| {
+        format!("no customer is called {}: see `license-node customer list`", quoted(name))
+    })
 }
 
 /// Returns the name of each customer, and whom to call there.
 pub(crate) async fn customers(
-    transaction: &mut WriteTransaction,
+    connection: &mut Connection,
 ) -> anyhow::Result<Vec<(String, String)>> {
     let rows = sqlx::query("SELECT name, contact FROM customers ORDER BY name");
-    let rows = rows.fetch_all(&mut **transaction).await?;
+    let rows = rows.fetch_all(connection).await?;
     rows.iter().map(|row| Ok((row.try_get("name")?, row.try_get("contact")?))).collect()
 }
 
@@ -102,49 +126,49 @@ pub(crate) async fn add_installation(
     transaction: &mut WriteTransaction,
     customer: &str,
     name: &str,
+    legacy: Option<&str>,
     today: Date,
 ) -> anyhow::Result<i64> {
-    let query = sqlx::query("SELECT id FROM customers WHERE name = $1").bind(customer);
-    let Some(customer_row) = query.fetch_optional(&mut **transaction).await? else {
-        bail!("no customer is called {customer:?}: see `license-node customer list`");
-    };
-    let customer_id: i64 = customer_row.try_get("id")?;
+    let customer_id = customer_id(transaction, customer).await?;
     let insert = sqlx::query(
-        "INSERT INTO installations (customer, name, serial, issued, contact_days) \
-         VALUES ($1, $2, 0, $3, $4) ON CONFLICT DO NOTHING RETURNING id",
+        "INSERT INTO installations (customer, name, serial, issued, contact_days, legacy) \
+         VALUES ($1, $2, 0, $3, $4, $5) ON CONFLICT DO NOTHING RETURNING id",
     )
     .bind(customer_id)
     .bind(name)
     .bind(today.to_string())
-    .bind(i64::from(CONTACT_DAYS_MIN));
+    .bind(i64::from(CONTACT_DAYS_MIN))
+    .bind(legacy);
     let Some(row) = insert.fetch_optional(&mut **transaction).await? else {
-        bail!("{customer} has an installation called {name:?} already");
+        bail!("{customer} has an installation called {} already", quoted(name));
     };
-    Ok(row.try_get("id")?)
+    let id = row.try_get("id")?;
+    let event = Activity::InstallationAdded { name: name.into(), legacy: legacy.map(Into::into) };
+    events::record(transaction, Some(id), &event).await?;
+    Ok(id)
 }
 
 pub(crate) async fn installations(
-    transaction: &mut WriteTransaction,
+    connection: &mut Connection,
 ) -> anyhow::Result<Vec<Installation>> {
     let query = format!("{SELECT_INSTALLATIONS} ORDER BY installations.id");
-    let rows = sqlx::query(sqlx::AssertSqlSafe(query)).fetch_all(&mut **transaction).await?;
+    let rows = sqlx::query(sqlx::AssertSqlSafe(query)).fetch_all(connection).await?;
     rows.iter().map(installation_from_row).collect()
 }
 
 pub(crate) async fn installation(
-    transaction: &mut WriteTransaction,
+    connection: &mut Connection,
     id: i64,
 ) -> anyhow::Result<Installation> {
     let query = format!("{SELECT_INSTALLATIONS} WHERE installations.id = $1");
-    let row =
-        sqlx::query(sqlx::AssertSqlSafe(query)).bind(id).fetch_optional(&mut **transaction).await?;
+    let row = sqlx::query(sqlx::AssertSqlSafe(query)).bind(id).fetch_optional(connection).await?;
     let row = row.with_context(|| {
         format!("there is no installation {id}: see `license-node installation list`")
     })?;
     installation_from_row(&row)
 }
 
-fn installation_from_row(row: &SqliteRow) -> anyhow::Result<Installation> {
+fn installation_from_row(row: &Row) -> anyhow::Result<Installation> {
     let cluster: Option<String> = row.try_get("cluster")?;
     let issued: String = row.try_get("issued")?;
     Ok(Installation {
@@ -156,23 +180,49 @@ fn installation_from_row(row: &SqliteRow) -> anyhow::Result<Installation> {
         serial: from_sql_integer(row.try_get("serial")?),
         issued: issued.parse()?,
         contact_days: row.try_get::<i64, _>("contact_days")?.try_into()?,
+        legacy: row.try_get("legacy")?,
+        sent_serial: from_sql_integer(row.try_get("sent_serial")?),
+        exported_serial: from_sql_integer(row.try_get("exported_serial")?),
+        sent_contact_days: row.try_get::<i64, _>("sent_contact_days")?.try_into()?,
     })
 }
 
 /// Returns the license sets of an installation. Each is stored as JSON in the column `terms`.
 pub(crate) async fn sets(
-    transaction: &mut WriteTransaction,
+    connection: &mut Connection,
     installation: i64,
 ) -> anyhow::Result<Vec<LicenseSet>> {
     let rows = sqlx::query("SELECT terms FROM sets WHERE installation = $1 ORDER BY name");
-    let rows = rows.bind(installation).fetch_all(&mut **transaction).await?;
+    let rows = rows.bind(installation).fetch_all(connection).await?;
     let sets = rows.iter().map(|row| Ok(serde_json::from_str(row.try_get("terms")?)?));
     sets.collect()
 }
 
+/// Calls `visit` with the number and the sets of each installation that has any.
+pub(crate) async fn for_each_contract(
+    connection: &mut Connection,
+    mut visit: impl FnMut(i64, Vec<LicenseSet>),
+) -> anyhow::Result<()> {
+    let query = sqlx::query("SELECT installation, terms FROM sets ORDER BY installation, name");
+    let mut rows = query.fetch(connection);
+    let mut current: Option<(i64, Vec<LicenseSet>)> = None;
+    while let Some(row) = rows.try_next().await? {
+        let installation = row.try_get("installation")?;
+        if let Some((complete, sets)) = current.take_if(|(id, _)| *id != installation) {
+            visit(complete, sets);
+        }
+        let (_, sets) = current.get_or_insert((installation, Vec::new()));
+        sets.push(serde_json::from_str(row.try_get("terms")?)?);
+    }
+    if let Some((installation, sets)) = current {
+        visit(installation, sets);
+    }
+    Ok(())
+}
+
 /// Returns the entitlement that `cluster` gets for an installation, after the newest order.
 pub(crate) async fn entitlement(
-    transaction: &mut WriteTransaction,
+    connection: &mut Connection,
     installation: &Installation,
     cluster: ClusterId,
 ) -> anyhow::Result<Entitlement> {
@@ -183,8 +233,18 @@ pub(crate) async fn entitlement(
         issued: installation.issued,
         customer: installation.customer.clone(),
         contact_days: installation.contact_days,
-        sets: sets(transaction, installation.id).await?,
+        sets: sets(connection, installation.id).await?,
     })
+}
+
+pub(crate) async fn check_reference_is_free(
+    connection: &mut Connection,
+    reference: &str,
+) -> anyhow::Result<()> {
+    let query = sqlx::query("SELECT id FROM orders WHERE reference = $1").bind(reference);
+    let is_free = query.fetch_optional(connection).await?.is_none();
+    ensure!(is_free, "there is an order {} already: an order is placed once", quoted(reference));
+    Ok(())
 }
 
 /// Stores an order, replaces the license sets of the installation, and increments its serial.
@@ -196,18 +256,18 @@ pub(crate) async fn place_order(
 ) -> anyhow::Result<u64> {
     let NewOrder { reference, changes, resulting_sets, issued, contact_days } = order;
     let serial = installation.serial + 1;
+    let contact_days = contact_days.unwrap_or(installation.contact_days);
     let insert = sqlx::query(
-        "INSERT INTO orders (installation, reference, changes, placed_at, serial) \
-         VALUES ($1, $2, $3, $4, $5) ON CONFLICT DO NOTHING",
+        "INSERT INTO orders (installation, reference, changes, placed_at, serial, terms_digest) \
+         VALUES ($1, $2, $3, $4, $5, $6)",
     )
     .bind(installation.id)
     .bind(reference)
     .bind(serde_json::to_string(changes)?)
     .bind(now_s())
-    .bind(to_sql_integer(serial));
-    if insert.execute(&mut **transaction).await?.rows_affected() == 0 {
-        bail!("there is an order {reference:?} already: an order is placed once");
-    }
+    .bind(to_sql_integer(serial))
+    .bind(serials::terms_digest(resulting_sets, contact_days)?);
+    insert.execute(&mut **transaction).await?;
     let delete = sqlx::query("DELETE FROM sets WHERE installation = $1").bind(installation.id);
     delete.execute(&mut **transaction).await?;
     for set in resulting_sets {
@@ -216,117 +276,33 @@ pub(crate) async fn place_order(
         let insert = insert.bind(installation.id).bind(set.name.as_str());
         insert.bind(serde_json::to_string(set)?).execute(&mut **transaction).await?;
     }
-    let contact_days = contact_days.unwrap_or(installation.contact_days);
-    set_serial(transaction, installation.id, serial).await?;
+    serials::set(transaction, installation.id, serial).await?;
     let update =
         sqlx::query("UPDATE installations SET issued = $2, contact_days = $3 WHERE id = $1");
     let update =
         update.bind(installation.id).bind(issued.to_string()).bind(i64::from(contact_days));
     update.execute(&mut **transaction).await?;
+    let event = Activity::OrderPlaced { reference: reference.into(), serial };
+    events::record(transaction, Some(installation.id), &event).await?;
     Ok(serial)
 }
 
-pub(crate) async fn set_serial(
-    transaction: &mut WriteTransaction,
-    installation: i64,
-    serial: u64,
-) -> anyhow::Result<()> {
-    let update = sqlx::query("UPDATE installations SET serial = $2 WHERE id = $1");
-    update.bind(installation).bind(to_sql_integer(serial)).execute(&mut **transaction).await?;
-    Ok(())
-}
-
-/// Whether `serial` is a lost serial. An entitlement with such a serial was issued after the
-/// backup, so its order is missing from this database.
-pub(crate) async fn is_serial_lost(
-    transaction: &mut WriteTransaction,
-    installation: i64,
-    serial: u64,
-) -> anyhow::Result<bool> {
-    let query = sqlx::query(
-        "SELECT 1 FROM forgotten_serials WHERE installation = $1 AND above < $2 AND $2 < below",
-    );
-    let row = query
-        .bind(installation)
-        .bind(to_sql_integer(serial))
-        .fetch_optional(&mut **transaction)
-        .await?;
-    Ok(row.is_some())
-}
-
-/// Records that this database has all orders of the installation again.
-pub(crate) async fn clear_lost_serials(
-    transaction: &mut WriteTransaction,
-    installation: i64,
-) -> anyhow::Result<()> {
-    let delete = sqlx::query("DELETE FROM forgotten_serials WHERE installation = $1");
-    delete.bind(installation).execute(&mut **transaction).await?;
-    Ok(())
-}
-
-/// Recovers the orders that were lost in a restore. `entitlement` is the one that a cluster got
-/// before the restore, and has sent back. All its sets are stored as one new order.
-///
-/// Returns false, and changes nothing, if the installation has an order with a higher serial. The
-/// staff must then resolve the conflict.
-pub(crate) async fn recover_orders(
-    transaction: &mut WriteTransaction,
-    installation: &Installation,
-    entitlement: &Entitlement,
-) -> anyhow::Result<bool> {
-    let newer_orders = sqlx::query("SELECT 1 FROM orders WHERE installation = $1 AND serial > $2");
-    let newer_orders = newer_orders.bind(installation.id).bind(to_sql_integer(entitlement.serial));
-    if newer_orders.fetch_optional(&mut **transaction).await?.is_some() {
-        return Ok(false);
-    }
-    let changes: Vec<OrderChange> =
-        entitlement.sets.iter().cloned().map(OrderChange::Put).collect();
-    // The order number says that this order replaces all orders up to that entitlement.
-    let reference =
-        format!("all until entitlement {} of cluster {}", entitlement.serial, entitlement.cluster);
-    let order = NewOrder {
-        reference: &reference,
-        changes: &changes,
-        resulting_sets: &entitlement.sets,
-        issued: entitlement.issued,
-        contact_days: Some(entitlement.contact_days),
-    };
-    // `place_order` adds 1, so the new serial is above both the cluster's and the stored one.
-    let serial = installation.serial.max(entitlement.serial);
-    let installation = Installation { serial, ..installation.clone() };
-    place_order(transaction, &installation, order).await?;
-    // Raise the lower bound of the lost range. If 8 to 349 were lost and 9 is recovered, 10 to 349
-    // stay lost: after the backup, another cluster may have replaced this one and received a later
-    // entitlement.
-    let shrink_lost_range = sqlx::query(
-        "UPDATE OR REPLACE forgotten_serials SET above = $2 WHERE installation = $1 AND above < $2 AND $2 < below",
-    );
-    shrink_lost_range
-        .bind(installation.id)
-        .bind(to_sql_integer(entitlement.serial))
-        .execute(&mut **transaction)
-        .await?;
-    Ok(true)
-}
-
 /// Returns the names of all features that customers have.
-pub(crate) async fn features(
-    transaction: &mut WriteTransaction,
-) -> anyhow::Result<BTreeSet<FeatureId>> {
+pub(crate) async fn features(connection: &mut Connection) -> anyhow::Result<BTreeSet<FeatureId>> {
     let mut features = BTreeSet::new();
-    for row in sqlx::query("SELECT terms FROM sets").fetch_all(&mut **transaction).await? {
-        let set: LicenseSet = serde_json::from_str(row.try_get("terms")?)?;
-        features.extend(set.features.into_iter().map(|entry| entry.feature));
-    }
+    for_each_contract(connection, |_, sets| {
+        features.extend(sets.into_iter().flat_map(|set| set.features).map(|line| line.feature));
+    })
+    .await?;
     Ok(features)
 }
 
 pub(crate) async fn orders(
-    transaction: &mut WriteTransaction,
+    connection: &mut Connection,
     installation: i64,
 ) -> anyhow::Result<Vec<Order>> {
     let rows = sqlx::query("SELECT * FROM orders WHERE installation = $1 ORDER BY id");
-    let rows = rows.bind(installation).fetch_all(&mut **transaction).await?;
+    let rows = rows.bind(installation).fetch_all(connection).await?;
     let orders = rows.iter().map(|row| {
         Ok(Order {
             reference: row.try_get("reference")?,
@@ -338,60 +314,27 @@ pub(crate) async fn orders(
     orders.collect()
 }
 
-/// Adds an activation code, and deletes the installation's unused codes. So the staff can revoke a
-/// leaked code by making a new one.
-pub(crate) async fn add_code(
-    transaction: &mut WriteTransaction,
-    code: &ActivationCode,
-    installation: i64,
-    expires_at: i64,
-) -> anyhow::Result<()> {
-    let delete_unused =
-        sqlx::query("DELETE FROM codes WHERE installation = $1 AND used_by IS NULL");
-    delete_unused.bind(installation).execute(&mut **transaction).await?;
-    let insert =
-        sqlx::query("INSERT INTO codes (digest, installation, expires_at) VALUES ($1, $2, $3)");
-    let insert = insert.bind(code_digest(code)).bind(installation).bind(expires_at);
-    insert.execute(&mut **transaction).await?;
-    Ok(())
-}
-
-pub(crate) async fn find_code(
-    transaction: &mut WriteTransaction,
-    code: &ActivationCode,
-) -> anyhow::Result<Option<ActivationCodeRecord>> {
-    let row = sqlx::query("SELECT * FROM codes WHERE digest = $1").bind(code_digest(code));
-    let Some(row) = row.fetch_optional(&mut **transaction).await? else { return Ok(None) };
-    let expires_at: i64 = row.try_get("expires_at")?;
-    Ok(Some(ActivationCodeRecord {
-        installation: row.try_get("installation")?,
-        is_expired: expires_at < now_s(),
-        is_used: row.try_get::<Option<String>, _>("used_by")?.is_some(),
-    }))
-}
-
-pub(crate) async fn use_code(
-    transaction: &mut WriteTransaction,
-    code: &ActivationCode,
-    cluster: ClusterId,
-) -> anyhow::Result<()> {
-    let update = sqlx::query("UPDATE codes SET used_by = $2 WHERE digest = $1");
-    update.bind(code_digest(code)).bind(cluster.to_string()).execute(&mut **transaction).await?;
-    Ok(())
-}
-
-/// Assigns an installation to this cluster. Returns the cluster that it replaces, if any.
+/// Assigns an installation to a cluster that enrolls. That ends its legacy state, and retires its
+/// previous cluster, which is returned.
 pub(crate) async fn assign_cluster(
     transaction: &mut WriteTransaction,
     installation: &Installation,
     cluster: ClusterId,
 ) -> anyhow::Result<Option<ClusterId>> {
-    let update = sqlx::query("UPDATE installations SET cluster = $2 WHERE id = $1");
-    update.bind(installation.id).bind(cluster.to_string()).execute(&mut **transaction).await?;
-    Ok(installation.cluster.filter(|previous| *previous != cluster))
-}
-
-/// Returns the digest of a code in hexadecimal. The database stores only this, never the code.
-fn code_digest(code: &ActivationCode) -> String {
-    code.digest().iter().map(|byte| format!("{byte:02x}")).collect()
+    let id = Some(installation.id);
+    let update = sqlx::query("UPDATE installations SET cluster = $2, legacy = NULL WHERE id = $1");
+    update.bind(id).bind(cluster.to_string()).execute(&mut **transaction).await?;
+    events::record(transaction, id, &Activity::ClusterEnrolled { cluster: AsText(cluster) })
+        .await?;
+    if let Some(legacy) = installation.legacy.clone() {
+        events::record(transaction, id, &Activity::LegacyMigrated { legacy }).await?;
+    }
+    let replaced = installation.cluster.filter(|previous| *previous != cluster);
+    if let Some(replaced) = replaced
+        && clusters::retire(transaction, replaced).await?
+    {
+        let notice = Notice::ClusterReplaced { cluster: AsText(replaced), by: AsText(cluster) };
+        events::record(transaction, id, &notice).await?;
+    }
+    Ok(replaced)
 }

@@ -10,7 +10,7 @@ use leasehold_types::exchange::Report;
 use leasehold_types::names::{ClusterId, Series};
 use sqlx::Row;
 
-use super::{WriteTransaction, from_sql_integer};
+use super::{Connection, WriteTransaction, from_sql_integer};
 
 /// A series with its usage counts, summed over all features.
 pub(crate) struct SeriesTotals {
@@ -27,7 +27,7 @@ pub(crate) struct SeriesTotals {
 
 /// Returns the series of a cluster, sorted by the time of their last report.
 pub(crate) async fn list_totals(
-    transaction: &mut WriteTransaction,
+    connection: &mut Connection,
     cluster: ClusterId,
 ) -> anyhow::Result<Vec<SeriesTotals>> {
     let rows = sqlx::query(
@@ -35,14 +35,14 @@ pub(crate) async fn list_totals(
          (cluster, id) IN (SELECT cluster, series FROM rehearsals) AS is_rehearsal \
          FROM series WHERE cluster = $1 ORDER BY last_at, id",
     );
-    let rows = rows.bind(cluster.to_string()).fetch_all(&mut **transaction).await?;
+    let rows = rows.bind(cluster.to_string()).fetch_all(&mut *connection).await?;
     let mut totals = Vec::new();
     for row in &rows {
         let id: String = row.try_get("id")?;
         // The counts are added up here and not in SQL, where an overflow would fail the query.
         let query = sqlx::query("SELECT * FROM usage WHERE cluster = $1 AND series = $2");
         let usage_rows =
-            query.bind(cluster.to_string()).bind(&id).fetch_all(&mut **transaction).await?;
+            query.bind(cluster.to_string()).bind(&id).fetch_all(&mut *connection).await?;
         let sum = |column: &str| -> anyhow::Result<u64> {
             usage_rows.iter().try_fold(0_u64, |sum, row| {
                 Ok(sum.saturating_add(from_sql_integer(row.try_get(column)?)))
@@ -87,10 +87,10 @@ pub(crate) async fn set_billed(
 
 /// Whether a report belongs to a series that is excluded from billing.
 pub(crate) async fn is_unbilled(
-    transaction: &mut WriteTransaction,
+    connection: &mut Connection,
     report: &Report,
 ) -> anyhow::Result<bool> {
     let query = sqlx::query("SELECT 1 FROM rehearsals WHERE cluster = $1 AND series = $2");
     let query = query.bind(report.cluster.to_string()).bind(report.series.to_string());
-    Ok(query.fetch_optional(&mut **transaction).await?.is_some())
+    Ok(query.fetch_optional(connection).await?.is_some())
 }

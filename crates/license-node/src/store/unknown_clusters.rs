@@ -9,7 +9,8 @@ use leasehold_types::exchange::Report;
 use leasehold_types::names::ClusterId;
 use sqlx::Row;
 
-use super::{WriteTransaction, from_sql_integer, now_s, to_sql_integer};
+use super::{Connection, WriteTransaction, from_sql_integer, to_sql_integer};
+use crate::calendar::now_s;
 
 /// The capacity of the list. The clusters that have reported least recently are evicted.
 const MAX_UNKNOWN_CLUSTERS: i64 = 1_000;
@@ -51,11 +52,9 @@ pub(crate) async fn record(
     Ok(())
 }
 
-pub(crate) async fn list(
-    transaction: &mut WriteTransaction,
-) -> anyhow::Result<Vec<UnknownClusterRecord>> {
+pub(crate) async fn list(connection: &mut Connection) -> anyhow::Result<Vec<UnknownClusterRecord>> {
     let rows = sqlx::query("SELECT * FROM strangers ORDER BY first_at, cluster");
-    let rows = rows.fetch_all(&mut **transaction).await?;
+    let rows = rows.fetch_all(connection).await?;
     let records = rows.iter().map(|row| {
         Ok(UnknownClusterRecord {
             id: row.try_get::<String, _>("cluster")?.parse()?,

@@ -1,128 +1,18 @@
 //! End-to-end tests of the vendor's back-office commands: orders, backups, restores and key
 //! rotation, also after a crash.
-//!
-//! Each test runs the real `license-node` binary in a temporary folder, through
-//! [`TestLicenseNode`]. The database and the keys are in its subfolder `node`.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use rustix::fs::{CWD, Mode, mkfifoat};
 use sqlx::{Connection as _, SqliteConnection};
-use tempfile::TempDir;
 
-/// A data folder of `license-node`. After `open`, it has one customer with installation 1, which is
-/// licensed for 200 units of the feature `asr.tier1` from 2026 to 2030.
-struct TestLicenseNode(TempDir);
-
-impl TestLicenseNode {
-    fn open() -> Self {
-        let node = Self(tempfile::tempdir().expect("a temporary folder"));
-        node.run(&["init"]);
-        node.run(&["customer", "keep", "Bank", "--contact", "Ada"]);
-        node.run(&["installation", "add", "--customer", "Bank"]);
-        node.place_order("first", "2026-01-01", "asr.tier1", "");
-        node
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.0.path().join(name)
-    }
-
-    fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_license-node"));
-        command.args(arguments).current_dir(self.0.path()).env("LICENSE_NODE_DIR", "office");
-        command.stdin(Stdio::null());
-        command
-    }
-
-    fn output(&self, arguments: &[&str]) -> Output {
-        self.command(arguments).output().expect("the program starts")
-    }
-
-    /// Runs a command that must succeed. Returns its standard output, then its standard error.
-    fn run(&self, arguments: &[&str]) -> String {
-        let output = self.output(arguments);
-        let printed = [output.stdout, output.stderr].concat();
-        let printed = String::from_utf8(printed).expect("text");
-        assert!(output.status.success(), "{arguments:?}: {printed}");
-        printed
-    }
-
-    /// Runs a command that must exit with code 1. Returns its standard error.
-    fn run_failing(&self, arguments: &[&str]) -> String {
-        let output = self.output(arguments);
-        assert_eq!(output.status.code(), Some(1), "{arguments:?}");
-        String::from_utf8(output.stderr).expect("text")
-    }
-
-    /// Runs a command on a terminal, where a person types `answer`. Returns what is on the screen.
-    fn run_on_terminal(&self, arguments: &[&str], answer: &str) -> String {
-        let shell_line = format!("{} {}", env!("CARGO_BIN_EXE_license-node"), arguments.join(" "));
-        // `script` runs a command on a pseudo-terminal.
-        let mut script = Command::new("script");
-        script.args(["--quiet", "--command", &shell_line, "/dev/null"]).current_dir(self.0.path());
-        script.env("LICENSE_NODE_DIR", "office").stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut terminal = script.spawn().expect("util-linux has `script`");
-        let mut keyboard = terminal.stdin.take().expect("it is piped");
-        writeln!(keyboard, "{answer}").expect("the terminal is there");
-        drop(keyboard);
-        let screen = terminal.wait_with_output().expect("the command ends").stdout;
-        String::from_utf8(screen).expect("text")
-    }
-
-    /// Orders the set `production` with 200 units of a feature. `file_prefix` is written at the top
-    /// of the order's TOML file.
-    fn place_order(
-        &self,
-        reference: &str,
-        starts: &str,
-        feature: &str,
-        file_prefix: &str,
-    ) -> String {
-        let dates = "contract_end = \"2030-12-31\"\nmaintenance_until = \"2030-12-31\"";
-        let set = format!(
-            "[[sets]]\nname = \"production\"\nkind = \"production\"\nstarts = \"{starts}\"\n{dates}\n\
-             features = [{{ feature = \"{feature}\", units = 200 }}]\n"
-        );
-        fs::write(self.path("order.toml"), format!("{file_prefix}{set}")).expect("a file");
-        self.run(&["order", "place", "1", "--reference", reference, "--sets", "order.toml"])
-    }
-
-    fn list_orders(&self) -> String {
-        self.run(&["order", "list", "1", "--json"])
-    }
-
-    fn serve(&self) -> ServerGuard {
-        self.start(self.command(&["serve", "--listen", "127.0.0.1:0"]))
-    }
-
-    /// Starts a server, and waits until its log says that it is listening.
-    fn start(&self, mut command: Command) -> ServerGuard {
-        let log = fs::File::create(self.path("log")).expect("a file");
-        let server = ServerGuard(command.stderr(log).spawn().expect("the program starts"));
-        let log = || fs::read_to_string(self.path("log")).expect("the log");
-        while !log().contains("listening for clusters") {
-            std::thread::yield_now();
-        }
-        server
-    }
-}
-
-/// A running server, which is killed when this is dropped.
-struct ServerGuard(Child);
-
-impl Drop for ServerGuard {
-    fn drop(&mut self) {
-        self.0.kill().expect("the server runs");
-        self.0.wait().expect("the server has ended");
-    }
-}
+use crate::fixture::TestLicenseNode;
 
 #[test]
 fn an_order_prints_gains_losses_and_ignored_keys() {

@@ -124,7 +124,11 @@ fn an_error_names_the_file_the_wrong_field_and_its_value() {
         ("serial = 1", "serial = 1\ncontact_days = 59", "in.toml: contact_days = 59 is too short"),
         ("Bank", "", "in.toml: customer has 0 characters: expected 1 to 120"),
         ("2026-11-25", "2026-02-30", "date `2026-02-30` is not valid: expected a day of the years"),
-        ("\"2026-01-01\"", "2026-01-01", "expected a day of the years 1970 to 9999 in quotes"),
+        (
+            "\"2026-01-01\"",
+            "2026-01-01T09:00:00",
+            "expected a day of the years 1970 to 9999 in quotes",
+        ),
         ("2030-12-31", "2025-12-31", "in.toml: set `all`: contract_end = 2025-12-31 is before"),
         (CLUSTER, "123", "in.toml: cluster: ClusterId `123` is not valid: expected 32 hex"),
         ("kind = \"production\"", "kind = \"spare\"", "unknown variant `spare`, expected `prod"),
@@ -195,7 +199,7 @@ fn wrong_arguments_end_with_an_exit_code_and_the_cause() {
         (
             1,
             vec!["show", "large.json"],
-            "large.json: 1048577 bytes are too many for an entitlement",
+            "large.json: 2097152 bytes are too many for an entitlement",
         ),
         (
             1,

@@ -3,7 +3,10 @@
 //! * `business`: orders, backups, restores, key rotation and the server.
 //! * `calendar`: the date arithmetic that license terms rely on.
 //! * `flow`: the offline commands `keygen`, `sign` and `show`.
+//! * `office`: names, support, events, statements, legacy installations and offline keys.
 
 mod business;
 mod calendar;
+mod fixture;
 mod flow;
+mod office;

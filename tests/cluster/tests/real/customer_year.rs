@@ -7,9 +7,7 @@
 //! were sold for that day. The cluster reports weekly, and some reports and replies are lost.
 
 use std::collections::BTreeMap;
-use std::process;
 
-use leasehold_cluster_tests::leasehold_program;
 use leasehold_core::analysis::explain::denial_reason;
 use leasehold_core::entitlement::Date;
 use leasehold_core::exchange::ReportVerdict;
@@ -72,17 +70,8 @@ fn set_toml(name: &str, year: &str, features: &[(&str, u64)]) -> String {
     )
 }
 
-fn date(text: &str) -> Date {
+pub(crate) fn date(text: &str) -> Date {
     text.parse().unwrap()
-}
-
-/// Runs `license-node` with its clock set to `day`.
-fn run_on(day: Date, vendor: &VendorFixture, arguments: &[&str]) {
-    let mut command = process::Command::new(leasehold_program().with_file_name("license-node"));
-    command.args(arguments).env("LICENSE_NODE_DIR", vendor.home().join("license-node"));
-    command.env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketime.so.1");
-    let output = command.env("FAKETIME", format!("@{day} 09:00:00")).output().unwrap();
-    assert!(output.status.success(), "{day}: {arguments:?}: {output:?}");
 }
 
 fn place_order(day: Date, vendor: &VendorFixture, sale: Sale) {
@@ -95,11 +84,8 @@ fn place_order(day: Date, vendor: &VendorFixture, sale: Sale) {
         Sale::Changes(changes) => changes.to_vec(),
     };
     let reference = format!("order of {day}");
-    run_on(
-        day,
-        vendor,
-        &[&["order", "place", "1", "--reference", &reference][..], &changes].concat(),
-    );
+    vendor
+        .run_on(day, &[&["order", "place", "1", "--reference", &reference][..], &changes].concat());
 }
 
 /// Admits node 2, which is the first one at the site west.

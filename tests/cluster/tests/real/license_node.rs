@@ -38,13 +38,13 @@ const FEATURE: &str = "cpa";
 pub(crate) struct LedgerOnlyCluster {
     pub(crate) ledger: Ledger,
     /// The source of bytes that a real cluster draws at random.
-    seed: u8,
+    pub(crate) seed: u8,
 }
 
 /// A License Node with an order of 20 units.
 pub(crate) struct VendorFixture {
     home: TempDir,
-    license_node: LicenseNode,
+    pub(crate) license_node: LicenseNode,
 }
 
 impl VendorFixture {
@@ -54,7 +54,10 @@ impl VendorFixture {
 
     pub(crate) fn new() -> Self {
         // In memory, if that is possible: on a disk, most of the time would go into syncs.
-        let home = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        Self::in_folder(tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap())
+    }
+
+    pub(crate) fn in_folder(home: TempDir) -> Self {
         let directory = home.path().join("license-node");
         let license_node =
             LicenseNode::prepare(&leasehold_program(), directory, Some(&signer())).unwrap();
@@ -67,14 +70,37 @@ impl VendorFixture {
         self.license_node.run(arguments).unwrap()
     }
 
+    pub(crate) fn json(&self, arguments: &[&str]) -> serde_json::Value {
+        serde_json::from_str(&self.run(&[arguments, &["--json"]].concat())).unwrap()
+    }
+
+    /// Runs `license-node` in [`Self::home`], with its clock set to noon of `day`.
+    pub(crate) fn run_on(&self, day: Date, arguments: &[&str]) -> String {
+        let mut command = process::Command::new(leasehold_program().with_file_name("license-node"));
+        command.args(arguments).env("LICENSE_NODE_DIR", "license-node").current_dir(self.home());
+        command.env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketime.so.1");
+        command.env("FAKETIME", format!("{day} 12:00:00")).env("TZ", "UTC");
+        let output = command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").output().unwrap();
+        assert!(output.status.success(), "{day}: {arguments:?}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// Changes the database behind the program's back.
+    pub(crate) fn execute_sql(&self, sql: &str) {
+        let script = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).executescript(sys.argv[2])";
+        let database = self.license_node.directory().join("license-node.db");
+        let status =
+            process::Command::new("python3").args(["-c", script]).arg(database).arg(sql).status();
+        assert!(status.unwrap().success());
+    }
+
     pub(crate) fn recognitions(&self) -> u64 {
         self.license_node.recognitions().unwrap().values().sum()
     }
 
     /// The warnings that `cluster list` shows for this cluster, such as `fork`.
     pub(crate) fn flags(&self, cluster: &LedgerOnlyCluster) -> String {
-        let listed = self.run(&["cluster", "list", "--json"]);
-        let listed: serde_json::Value = serde_json::from_str(&listed).unwrap();
+        let listed = self.json(&["cluster", "list"]);
         let clusters = listed.as_array().unwrap().iter();
         let matching = clusters.filter(|row| row["cluster"] == cluster.id().to_string());
         matching.map(|row| row["flags"].as_str().unwrap().to_owned()).collect()
@@ -137,20 +163,41 @@ impl LedgerOnlyCluster {
 
     /// Enrolls with a new activation code for `installation`, the vendor's record of a cluster.
     pub(crate) fn enroll_for(&mut self, vendor: &VendorFixture, installation: &str) {
-        let code = vendor.run(&["code", installation]).parse().unwrap();
+        self.enroll_with(vendor, &vendor.run(&["code", installation]));
+    }
+
+    pub(crate) fn enroll_with(&mut self, vendor: &VendorFixture, code: &str) {
+        let code = code.parse().unwrap();
         let identity = Secret(self.random_bytes().0);
         self.apply(Command::Cloud(CloudCommand::Enroll { urls: Vec::new(), code, identity }));
         self.install_vendor_keys(vendor);
     }
 
     /// Installs the vendor's newest keys.
-    fn install_vendor_keys(&mut self, vendor: &VendorFixture) {
+    pub(crate) fn install_vendor_keys(&mut self, vendor: &VendorFixture) {
         let envelope = std::fs::read(vendor.license_node.directory().join("keys/key-set.json"));
         let envelope = envelope.unwrap();
         if self.ledger.verify_newer_keys(&envelope, PARSER).is_ok() {
             let install = CloudCommand::InstallKeys { envelope, parser: PARSER };
             self.apply(Command::Cloud(install));
         }
+    }
+
+    /// The cluster's only node is restored from a backup, and announces that at its start.
+    pub(crate) fn restore(&mut self, backup: Ledger) {
+        self.ledger = backup;
+        let announcement = Announcement {
+            build: ShortText::from_text_lossy("0.1.0"),
+            level: SupportedLevels::THIS_BUILD.highest,
+            engine_address: None,
+            admin_address: None,
+            grants_licenses: true,
+            process: ProcessId([9; 16]),
+            provenance: Provenance::Restored,
+            host: None,
+            has_stale_start_flag: false,
+        };
+        self.apply(Command::Announce { node: NodeId(1), announcement });
     }
 
     /// Adds `count` recognitions to the usage totals.
@@ -310,20 +357,7 @@ fn a_restored_cluster_begins_new_totals_and_pays_for_no_usage_twice() {
     let backup = cluster.ledger.clone();
     cluster.add_recognitions(5);
     cluster.exchange(&vendor);
-    // The cluster's only node is restored from the backup, and announces that at its start.
-    cluster.ledger = backup;
-    let announcement = Announcement {
-        build: ShortText::from_text_lossy("0.1.0"),
-        level: SupportedLevels::THIS_BUILD.highest,
-        engine_address: None,
-        admin_address: None,
-        grants_licenses: true,
-        process: ProcessId([9; 16]),
-        provenance: Provenance::Restored,
-        host: None,
-        has_stale_start_flag: false,
-    };
-    cluster.apply(Command::Announce { node: NodeId(1), announcement });
+    cluster.restore(backup);
     cluster.add_recognitions(4);
     assert_eq!(cluster.exchange(&vendor), ReportVerdict::Accepted);
     assert_eq!(vendor.recognitions(), 19);

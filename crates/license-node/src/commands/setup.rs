@@ -1,20 +1,21 @@
-//! `license-node init | rotate-keys | restore`: the commands that create or replace files in the
+//! `license-node init | keys | restore`: the commands that create or replace files in the
 //! data folder of the vendor's server (the License Node). The folder holds the SQLite database and
 //! the keys. Customers' clusters trust one *root key*, which signs the *key set*: the versioned
 //! list of the server's other public keys.
 //!
 //! This file defines the options and prints the next steps for the operator. The work is done in
-//! [`crate::service::vault`] (keys) and [`crate::store::backup`] (database).
+//! [`crate::vault`] (keys) and [`crate::store::backup`] (database).
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 
-use super::LicenseNodeDir;
-use crate::service::vault::Vault;
+use super::keys::{self, KeysCommand, RotateOptions};
+use super::{LicenseNodeDir, current_user};
 use crate::store::VendorDatabase;
 use crate::store::backup::{self, DatabaseRestoreSummary};
+use crate::vault::{Vault, files};
 
 #[derive(Subcommand)]
 pub(crate) enum SetupCommand {
@@ -24,15 +25,11 @@ pub(crate) enum SetupCommand {
         #[arg(long, value_name = "FILE")]
         root: Option<PathBuf>,
     },
-    /// Makes a new key to which clusters encrypt their reports, and a key set with that key.
-    RotateKeys {
-        /// The root key, if you keep it outside of the License Node's folder, as you should.
-        #[arg(long, value_name = "FILE")]
-        root: Option<PathBuf>,
-        /// Also replaces the keys that sign entitlements and replies, if they were stolen or lost.
-        #[arg(long)]
-        signing: bool,
-    },
+    /// Changes the License Node's keys, while the root key stays on a machine without a network.
+    #[command(subcommand)]
+    Keys(KeysCommand),
+    /// Does the three steps of `keys` at once, with the root key on this machine.
+    RotateKeys(RotateOptions),
     /// Replaces the database by a backup, after checking it. Stop `serve` first. The database of
     /// before is kept.
     Restore {
@@ -48,16 +45,8 @@ pub(crate) async fn run(
 ) -> anyhow::Result<()> {
     match command {
         SetupCommand::Init { root } => init(folder, root.as_deref(), out).await,
-        SetupCommand::RotateKeys { root, signing } => {
-            let version = Vault::rotate(&folder.keys_path(), root.as_deref(), *signing)?;
-            writeln!(
-                out,
-                "key set {version} is in {}: restart `license-node serve`. Clusters that reach it \
-                 get the key set by themselves. Bring the file to all others",
-                folder.keys_path().join("key-set.json").display()
-            )?;
-            Ok(())
-        }
+        SetupCommand::Keys(command) => keys::run(folder, command, out).await,
+        SetupCommand::RotateKeys(options) => keys::rotate(folder, options, out).await,
         SetupCommand::Restore { from } => restore(folder, from, out).await,
     }
 }
@@ -65,8 +54,12 @@ pub(crate) async fn run(
 /// Restores the database from the backup `from`, and tells the operator what is left to do.
 async fn restore(folder: &LicenseNodeDir, from: &Path, out: &mut impl Write) -> anyhow::Result<()> {
     folder.create()?;
-    let DatabaseRestoreSummary { previous_database, newest_order, installations_with_voided_code } =
-        backup::restore(&folder.database_path(), from).await?;
+    let DatabaseRestoreSummary {
+        previous_database,
+        newest_order,
+        newest_statement,
+        installations_with_voided_code,
+    } = backup::restore(&folder.database_path(), from, &current_user()).await?;
     writeln!(out, "restored {} from {}", folder.database_path().display(), from.display())?;
     if let Some(previous_database) = previous_database {
         writeln!(out, "the database of before is now {}", previous_database.display())?;
@@ -77,6 +70,16 @@ async fn restore(folder: &LicenseNodeDir, from: &Path, out: &mut impl Write) -> 
         }
         None => writeln!(out, "it has no orders")?,
     }
+    let newest_statement = newest_statement.map_or_else(
+        || "it has no statements".to_owned(),
+        |month| format!("its newest statement is {month}"),
+    );
+    writeln!(
+        out,
+        "{newest_statement}: if you have closed a month since, run `license-node statement import`, \
+         or its usage is billed again"
+    )?;
+    writeln!(out, "spare codes are as in the backup: replace those that were made or used since")?;
     for installation in installations_with_voided_code {
         writeln!(
             out,
@@ -115,13 +118,15 @@ async fn init(
         database_path.display()
     );
     folder.create()?;
-    Vault::create(&folder.keys_path(), root)?;
-    VendorDatabase::create(&database_path).await?.close().await;
     let keys_folder = folder.keys_path();
+    files::create(&keys_folder, root)?;
+    let store = VendorDatabase::create(&database_path).await?;
+    // This stores the first key set.
+    Vault::open(&keys_folder, &store).await?;
+    store.close().await;
     writeln!(out, "made {}", folder.dir.display())?;
     if root.is_none() {
-        let public = keys_folder.join("root.public.pem");
-        let private = keys_folder.join("root.private.pem");
+        let [private, public] = files::root_paths(&keys_folder);
         writeln!(
             out,
             "clusters trust {}: `cluster.trust`, or `leasehold cluster init --trust`",

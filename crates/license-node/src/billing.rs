@@ -1,0 +1,189 @@
+//! The arithmetic of monthly statements. This module does no I/O.
+//!
+//! A statement bills the reported total, less the days after its month, less all earlier
+//! statements. So statements add up to the total, however late a report arrives. For example:
+//!
+//! | closed | total | days after it | billed before | `this month` | `earlier` |
+//! |---|--:|--:|--:|--:|--:|
+//! | January | 105 | 5 | 0 | 100 | |
+//! | February, after a late file with 7 for January | 312 | 0 | 100 | 205 | 7 |
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use leasehold_types::entitlement::SetKind;
+use leasehold_types::names::FeatureId;
+use serde::{Deserialize, Serialize};
+
+use crate::calendar::Month;
+
+/// Recognitions, syntheses and results of call progress analysis. A credit is negative.
+pub(crate) type Counts = [i64; 3];
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Statement {
+    pub(crate) month: Month,
+    /// The statement that this one continues.
+    pub(crate) previous: Option<Month>,
+    pub(crate) closed_at: Timestamp,
+    /// The month is still open, so the numbers may change.
+    #[serde(default, rename = "preview", skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_preview: bool,
+    /// If set, this is only one customer's part of the statement.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) customer: Option<String>,
+    pub(crate) rows: Vec<StatementRow>,
+    pub(crate) unreported: Vec<UnreportedCluster>,
+}
+
+/// Whom a row is about, with the names at the time of closing.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Account {
+    pub(crate) customer: String,
+    pub(crate) installation: i64,
+    pub(crate) name: String,
+    pub(crate) cluster: String,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct StatementRow {
+    #[serde(flatten)]
+    pub(crate) account: Account,
+    pub(crate) feature: FeatureId,
+    pub(crate) kind: SetKind,
+    pub(crate) period: Period,
+    pub(crate) recognitions: i64,
+    pub(crate) syntheses: i64,
+    pub(crate) cpa_results: i64,
+}
+
+/// A cluster that has not reported since the month ended, so some of its usage may come later.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct UnreportedCluster {
+    #[serde(flatten)]
+    pub(crate) account: Account,
+    pub(crate) last_report: Timestamp,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Period {
+    #[serde(rename = "this month")]
+    ThisMonth,
+    /// Late usage, usage without a day, and corrections of earlier statements.
+    #[serde(rename = "earlier")]
+    Earlier,
+}
+
+impl Period {
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::ThisMonth => "this month",
+            Self::Earlier => "earlier",
+        }
+    }
+}
+
+/// What one series of a cluster has reported for a feature.
+pub(crate) struct SeriesUsage {
+    pub(crate) feature: FeatureId,
+    pub(crate) kind: SetKind,
+    pub(crate) total: Counts,
+    pub(crate) in_month: Counts,
+    pub(crate) after_month: Counts,
+}
+
+/// The sum of statements, by cluster. Unlike the number of an installation, a cluster's id keeps
+/// its meaning when the database is restored.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct BilledTotals(BTreeMap<String, Vec<(FeatureId, SetKind, Counts)>>);
+
+impl BilledTotals {
+    pub(crate) fn add(&mut self, rows: &[StatementRow]) {
+        for rows in rows.chunk_by(|one, other| one.account.cluster == other.account.cluster) {
+            let billed = self.0.entry(rows[0].account.cluster.clone()).or_default();
+            let mut sums: BTreeMap<_, _> =
+                billed.drain(..).map(|(feature, kind, counts)| ((feature, kind), counts)).collect();
+            for row in rows {
+                let sum = sums.entry((row.feature.clone(), row.kind)).or_default();
+                *sum = plus(*sum, [row.recognitions, row.syntheses, row.cpa_results]);
+            }
+            billed.extend(sums.into_iter().map(|((feature, kind), sum)| (feature, kind, sum)));
+        }
+    }
+
+    /// Returns a cluster's rows of the next statement.
+    pub(crate) fn next_rows(
+        &self,
+        account: &Account,
+        usage: Vec<SeriesUsage>,
+    ) -> Vec<StatementRow> {
+        let mut sums = BTreeMap::<(FeatureId, SetKind), (Counts, Counts)>::new();
+        for SeriesUsage { feature, kind, total, in_month, after_month } in usage {
+            // The days of a copied cluster can add up to more than its total, which counts.
+            let due = minus(total, after_month).map(|count| count.max(0));
+            let in_month = std::array::from_fn(|index| in_month[index].min(due[index]));
+            let (this_month, earlier) = sums.entry((feature, kind)).or_default();
+            *this_month = plus(*this_month, in_month);
+            *earlier = plus(*earlier, minus(due, in_month));
+        }
+        for (feature, kind, billed) in self.0.get(&account.cluster).into_iter().flatten() {
+            let (_, earlier) = sums.entry((feature.clone(), *kind)).or_default();
+            *earlier = minus(*earlier, *billed);
+        }
+        let mut rows = Vec::new();
+        for ((feature, kind), (this_month, earlier)) in sums {
+            for (period, counts) in [(Period::ThisMonth, this_month), (Period::Earlier, earlier)] {
+                let [recognitions, syntheses, cpa_results] = counts;
+                rows.extend((counts != [0; 3]).then(|| StatementRow {
+                    account: account.clone(),
+                    feature: feature.clone(),
+                    kind,
+                    period,
+                    recognitions,
+                    syntheses,
+                    cpa_results,
+                }));
+            }
+        }
+        rows
+    }
+}
+
+/// Saturates, so that absurd numbers from one cluster can't fail the statement of all.
+fn plus(left: Counts, right: Counts) -> Counts {
+    std::array::from_fn(|index| left[index].saturating_add(right[index]))
+}
+
+fn minus(left: Counts, right: Counts) -> Counts {
+    std::array::from_fn(|index| left[index].saturating_sub(right[index]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Period::{Earlier, ThisMonth};
+    use super::*;
+
+    #[test]
+    fn each_statement_bills_what_the_earlier_ones_have_left() {
+        let [customer, name, cluster] = ["Bank", "main", "c"].map(String::from);
+        let account = Account { customer, installation: 1, name, cluster };
+        let mut billed = BilledTotals::default();
+        // Each series has its total, its days in the month, and its days after the month.
+        let mut close = |series: &[[i64; 3]]| {
+            let usage = series.iter().map(|numbers| {
+                let [total, in_month, after_month] = numbers.map(|count| [count, 0, 0]);
+                let feature = "cpa".parse().unwrap();
+                SeriesUsage { feature, kind: SetKind::Production, total, in_month, after_month }
+            });
+            let rows = billed.next_rows(&account, usage.collect());
+            billed.add(&rows);
+            rows.iter().map(|row| (row.period, row.recognitions)).collect::<Vec<_>>()
+        };
+        assert_eq!(close(&[[105, 100, 5]]), [(ThisMonth, 100)]);
+        assert_eq!(close(&[[312, 205, 0]]), [(ThisMonth, 205), (Earlier, 7)]);
+        assert_eq!(close(&[[312, 0, 0]]), []);
+        assert_eq!(close(&[[312, 0, 0], [10, 14, 0]]), [(ThisMonth, 10)], "days above the total");
+        assert_eq!(close(&[[312, 0, 0]]), [(Earlier, -10)], "a rehearsal is credited");
+    }
+}

@@ -1,0 +1,190 @@
+//! Operations on customers' clusters: lists of what they have reported, and repairs of their records.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, ensure};
+use leasehold_types::entitlement::Entitlement;
+use leasehold_types::exchange::BackupUse;
+use leasehold_types::names::{ClusterId, Series};
+
+use super::Office;
+use crate::event::{Activity, AsText, ClusterFlag};
+use crate::notices::silence::{self, SILENT_AFTER_S, Silence};
+use crate::store::clusters::{self, ClusterRecord};
+use crate::store::sales::{self, Installation};
+use crate::store::series::{self, SeriesTotals};
+use crate::store::unknown_clusters::{self, UnknownClusterRecord};
+use crate::store::usage::{self, UsageDetail, UsageRow};
+use crate::store::{Connection, events, flags, serials};
+
+pub(crate) struct ListedCluster {
+    pub(crate) cluster: ClusterRecord,
+    pub(crate) installation: Installation,
+    pub(crate) flags: Vec<ClusterFlag>,
+}
+
+impl Office {
+    pub(crate) async fn clusters(&self) -> anyhow::Result<Vec<ListedCluster>> {
+        list_clusters(&mut *self.store.read().await?).await
+    }
+
+    pub(crate) async fn silent_clusters(&self) -> anyhow::Result<Vec<Silence>> {
+        silence::silent_clusters(&mut *self.store.read().await?, SILENT_AFTER_S).await
+    }
+
+    pub(crate) async fn unknown_clusters(&self) -> anyhow::Result<Vec<UnknownClusterRecord>> {
+        unknown_clusters::list(&mut *self.store.read().await?).await
+    }
+
+    pub(crate) async fn series(&self, cluster: ClusterId) -> anyhow::Result<Vec<SeriesTotals>> {
+        series::list_totals(&mut *self.store.read().await?, cluster).await
+    }
+
+    /// Calls `visit` with the JSON of each report of a cluster, the newest last.
+    pub(crate) async fn for_each_report(
+        &self,
+        cluster: ClusterId,
+        visit: impl FnMut(&[u8]) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        clusters::for_each_report(&mut *self.store.read().await?, cluster, visit).await
+    }
+
+    /// Calls `visit` with the billed usage of each cluster, or of each cluster of one customer.
+    pub(crate) async fn for_each_usage(
+        &self,
+        customer: Option<&str>,
+        detail: UsageDetail,
+        mut visit: impl FnMut(ClusterId, Vec<UsageRow>) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let mut snapshot = self.store.read().await?;
+        for cluster in clusters::ids(&mut snapshot, customer).await? {
+            visit(cluster, usage::of_cluster(&mut snapshot, cluster, detail).await?)?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::for_each_usage`], for the activations of backup sets.
+    pub(crate) async fn for_each_backup_use(
+        &self,
+        customer: Option<&str>,
+        mut visit: impl FnMut(ClusterId, BackupUse) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let mut snapshot = self.store.read().await?;
+        for cluster in clusters::ids(&mut snapshot, customer).await? {
+            for backup_use in usage::of_backup_sets(&mut snapshot, cluster).await? {
+                visit(cluster, backup_use)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn retire(&self, cluster: ClusterId) -> anyhow::Result<()> {
+        let mut transaction = self.write().await?;
+        let installation = clusters::get(&mut transaction, cluster).await?.installation;
+        if clusters::retire(&mut transaction, cluster).await? {
+            let event = Activity::ClusterRetired { cluster: AsText(cluster) };
+            events::record(&mut transaction, Some(installation), &event).await?;
+        }
+        transaction.commit().await
+    }
+
+    /// Enrolls an unknown cluster without an activation code. Returns the cluster that it retires.
+    pub(crate) async fn adopt(
+        &self,
+        cluster: ClusterId,
+        installation: i64,
+    ) -> anyhow::Result<Option<ClusterId>> {
+        let mut transaction = self.write().await?;
+        let installation = sales::installation(&mut transaction, installation).await?;
+        ensure!(
+            unknown_clusters::adopt(&mut transaction, cluster, installation.id).await?,
+            "no unknown cluster {cluster} has reported: see `license-node cluster unknown`"
+        );
+        let replaced = sales::assign_cluster(&mut transaction, &installation, cluster).await?;
+        transaction.commit().await?;
+        Ok(replaced)
+    }
+
+    pub(crate) async fn set_billed(
+        &self,
+        cluster: ClusterId,
+        series: Series,
+        billed: bool,
+    ) -> anyhow::Result<()> {
+        let mut transaction = self.write().await?;
+        let installation = clusters::get(&mut transaction, cluster).await?.installation;
+        ensure!(
+            series::set_billed(&mut transaction, cluster, series, billed).await?,
+            "cluster {cluster} has no series {series}: see `license-node cluster series {cluster}`"
+        );
+        let event =
+            Activity::BillingChanged { cluster: AsText(cluster), series: AsText(series), billed };
+        events::record(&mut transaction, Some(installation), &event).await?;
+        transaction.commit().await
+    }
+
+    /// Clears a cluster's flags, after the staff has made sure that the database has all orders.
+    /// Returns the serial of the entitlement that the cluster gets for that reason, if any.
+    pub(crate) async fn reconcile(&self, cluster: ClusterId) -> anyhow::Result<Option<u64>> {
+        let mut transaction = self.write().await?;
+        let cluster = clusters::get(&mut transaction, cluster).await?;
+        let Installation { id, serial, .. } =
+            sales::installation(&mut transaction, cluster.installation).await?;
+        let flags = flags::of_cluster(&mut transaction, cluster.id).await?;
+        // The cluster's entitlement may differ from the stored one, even if their serials are equal.
+        // A cluster only installs a higher serial than its own, so the new one must be above both.
+        let new_serial = flags
+            .contains(&ClusterFlag::DatabaseRolledBack)
+            .then_some(cluster.reported_serial.max(serial) + 1);
+        if let Some(new_serial) = new_serial {
+            ensure!(
+                !sales::sets(&mut transaction, id).await?.is_empty(),
+                "installation {id} has no sets, and the cluster would lose its own: enter the orders"
+            );
+            serials::set(&mut transaction, id, new_serial).await?;
+            serials::mark_known(&mut transaction, id, cluster.reported_serial).await?;
+            serials::clear_lost(&mut transaction, id).await?;
+        }
+        for flag in flags {
+            flags::clear(&mut transaction, &cluster, flag).await?;
+        }
+        transaction.commit().await?;
+        Ok(new_serial)
+    }
+
+    /// Returns the newest entitlement of an installation, for the caller to sign and hand out.
+    pub(crate) async fn export_entitlement(&self, id: i64) -> anyhow::Result<Entitlement> {
+        let mut transaction = self.write().await?;
+        let installation = sales::installation(&mut transaction, id).await?;
+        ensure!(
+            installation.legacy.is_none(),
+            "installation {id} is a legacy installation, and no legacy license is issued: the \
+             customer must migrate, with a code from `license-node code {id}`"
+        );
+        let cluster = installation.cluster.with_context(|| {
+            format!("no cluster runs installation {id} yet: an entitlement names one")
+        })?;
+        let entitlement = sales::entitlement(&mut transaction, &installation, cluster).await?;
+        entitlement.validate()?;
+        serials::mark_exported(&mut transaction, id).await?;
+        let event = Activity::EntitlementExported { serial: entitlement.serial };
+        events::record(&mut transaction, Some(id), &event).await?;
+        transaction.commit().await?;
+        Ok(entitlement)
+    }
+}
+
+pub(super) async fn list_clusters(
+    connection: &mut Connection,
+) -> anyhow::Result<Vec<ListedCluster>> {
+    let installations = sales::installations(connection).await?;
+    let by_id: BTreeMap<_, _> = installations.into_iter().map(|each| (each.id, each)).collect();
+    let mut flags = flags::by_cluster(connection).await?;
+    let listed = clusters::list(connection).await?.into_iter().map(|cluster| {
+        let installation =
+            by_id.get(&cluster.installation).context("an installation is missing")?;
+        let flags = flags.remove(&cluster.id).unwrap_or_default();
+        Ok(ListedCluster { cluster, installation: installation.clone(), flags })
+    });
+    listed.collect()
+}

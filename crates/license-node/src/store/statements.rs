@@ -1,0 +1,94 @@
+//! Closed statements. Each is one JSON document, so that closing a month holds the write lock for
+//! a single insert. No query changes or deletes one.
+
+use anyhow::anyhow;
+use jiff::Timestamp;
+use sqlx::Row as _;
+
+use super::{Connection, WriteTransaction};
+use crate::billing::{BilledTotals, Statement};
+use crate::calendar::{Month, timestamp};
+
+pub(crate) struct StatementSummary {
+    pub(crate) month: Month,
+    pub(crate) closed_at: Timestamp,
+    pub(crate) row_count: i64,
+    pub(crate) unreported_count: i64,
+}
+
+/// A statement that is ready for [`add`]. Encoding takes time, so it happens before the lock.
+pub(crate) struct EncodedStatement {
+    summary: StatementSummary,
+    billed: String,
+    document: String,
+}
+
+impl EncodedStatement {
+    /// `billed` includes the statement.
+    pub(crate) fn new(statement: &Statement, billed: &BilledTotals) -> anyhow::Result<Self> {
+        let summary = StatementSummary {
+            month: statement.month,
+            closed_at: statement.closed_at,
+            row_count: statement.rows.len().try_into()?,
+            unreported_count: statement.unreported.len().try_into()?,
+        };
+        let billed = serde_json::to_string(billed)?;
+        Ok(Self { summary, billed, document: serde_json::to_string(statement)? })
+    }
+}
+
+pub(crate) async fn add(
+    transaction: &mut WriteTransaction,
+    statement: EncodedStatement,
+) -> anyhow::Result<()> {
+    let EncodedStatement { summary, billed, document } = statement;
+    let insert = sqlx::query("INSERT INTO statements VALUES ($1, $2, $3, $4, $5, $6)")
+        .bind(summary.month.to_string())
+        .bind(summary.closed_at.as_second())
+        .bind(summary.row_count)
+        .bind(summary.unreported_count)
+        .bind(billed)
+        .bind(document);
+    insert.execute(&mut **transaction).await?;
+    Ok(())
+}
+
+/// Returns all statements, the oldest first.
+pub(crate) async fn list(connection: &mut Connection) -> anyhow::Result<Vec<StatementSummary>> {
+    let query = sqlx::query(
+        "SELECT month, closed_at, row_count, unreported_count FROM statements ORDER BY month",
+    );
+    let rows = query.fetch_all(connection).await?;
+    let summaries = rows.iter().map(|row| {
+        let month: String = row.try_get("month")?;
+        Ok(StatementSummary {
+            month: month.parse().map_err(|error| anyhow!("statement {month}: {error}"))?,
+            closed_at: timestamp(row.try_get("closed_at")?),
+            row_count: row.try_get("row_count")?,
+            unreported_count: row.try_get("unreported_count")?,
+        })
+    });
+    summaries.collect()
+}
+
+pub(crate) async fn newest_month(connection: &mut Connection) -> anyhow::Result<Option<Month>> {
+    Ok(list(connection).await?.last().map(|summary| summary.month))
+}
+
+pub(crate) async fn find(
+    connection: &mut Connection,
+    month: Month,
+) -> anyhow::Result<Option<Statement>> {
+    let query = sqlx::query("SELECT document FROM statements WHERE month = $1");
+    let row = query.bind(month.to_string()).fetch_optional(connection).await?;
+    row.map(|row| Ok(serde_json::from_str(row.try_get("document")?)?)).transpose()
+}
+
+/// Returns the sum of all statements.
+pub(crate) async fn billed(connection: &mut Connection) -> anyhow::Result<BilledTotals> {
+    let query = sqlx::query("SELECT billed FROM statements ORDER BY month DESC LIMIT 1");
+    match query.fetch_optional(connection).await? {
+        Some(row) => Ok(serde_json::from_str(row.try_get("billed")?)?),
+        None => Ok(BilledTotals::default()),
+    }
+}
