@@ -206,7 +206,9 @@ fn reports() -> [Report; 3] {
         backup: vec![backup],
         earlier: vec![EarlierSeries { series: Series(1), usage, days: Vec::new() }],
         days: Vec::new(),
+        engines: Vec::new(),
         entitlement: None,
+        entitlement_part: None,
         code: None,
         ..first
     };
