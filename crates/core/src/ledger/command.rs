@@ -275,6 +275,7 @@ impl Command {
                 CloudCommand::InstallKeys { parser, .. }
                 | CloudCommand::ApplyReply { parser, .. } => (*parser, AnyNode, true),
                 CloudCommand::RecordFailures { .. } => (1, Leader, true),
+                CloudCommand::RecordEngineVersions { .. } => (3, AnyNode, false),
                 CloudCommand::Enroll { .. }
                 | CloudCommand::PrepareReport { .. }
                 | CloudCommand::Rekey { .. }

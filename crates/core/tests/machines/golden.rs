@@ -387,6 +387,8 @@ fn history_of_level_3() -> Vec<Command> {
         commands.push(Command::RecordOutage(ServiceOutage { from_s, until_s: from_s + 62 }));
     }
     commands.push(Command::AcknowledgeOutages { up_to: 1 });
+    let versions = ["14.1.100".to_owned().into()].into();
+    commands.push(Command::Cloud(CloudCommand::RecordEngineVersions { versions }));
     commands
 }
 

@@ -5,8 +5,10 @@
 //! All these types are stored or sent between nodes of different versions: add variants and fields,
 //! but never change existing ones.
 
+use std::collections::BTreeSet;
+
 pub use leasehold_types::exchange::ExchangeStep;
-use leasehold_types::exchange::{ActivationCode, PublicKey, ReportVerdict};
+use leasehold_types::exchange::{ActivationCode, BuildVersion, PublicKey, ReportVerdict};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{NodeId, Secret, ShortText, Url};
@@ -43,6 +45,8 @@ pub enum CloudCommand {
     /// No License Node could be reached, or none gave a valid answer.
     #[serde(rename = "NoteFailures")]
     RecordFailures { failures: Vec<FailedAttempt> },
+    /// A node has served speech engines of these versions. From format level 3 on.
+    RecordEngineVersions { versions: BTreeSet<BuildVersion> },
 }
 
 /// A failed attempt to exchange messages with a License Node.

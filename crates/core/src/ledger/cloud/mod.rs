@@ -14,7 +14,9 @@
 //! |---|---|
 //! | `command` | the commands, with their refusals and events |
 //! | `reports` | what a report says, how it is signed and encrypted, and what its reply changes |
-//! | `rows` | which usage a report has room for |
+//! | `rows` | which usage a report has room for, below format level 3 |
+//! | `pages` | what a report has room for, from format level 3 on |
+//! | `engine_versions` | the versions of the speech engines in use |
 //! | `contact` | how long the vendor has not answered, and when nodes stop granting |
 //! | `attempts` | which nodes could not reach the vendor, and which one tries next |
 //!
@@ -24,6 +26,8 @@
 mod attempts;
 pub mod command;
 mod contact;
+mod engine_versions;
+mod pages;
 mod reports;
 mod rows;
 #[cfg(test)]
@@ -33,6 +37,7 @@ use attempts::FailedAttemptTimes;
 use command::{CloudCommand, CloudEvent, CloudRefusal};
 use contact::VendorContact;
 pub use contact::{ContactAge, ContactState, DAY_MS};
+use engine_versions::EngineVersions;
 use leasehold_types::exchange::{
     ActivationCode, KeySet, KeyUse, PARSER, PARSERS, PublicKey, ReportVerdict,
 };
@@ -62,6 +67,8 @@ pub struct VendorState {
     /// Used only from format level 2 on (the cluster-wide version of the ledger's format).
     #[serde(default, skip_serializing_if = "is_default")]
     attempts: FailedAttemptTimes,
+    #[serde(default, skip_serializing_if = "is_default")]
+    engine_versions: EngineVersions,
 }
 
 /// The cluster's registration at the vendor. Its *identity* is the key that signs its reports.
@@ -241,6 +248,10 @@ impl Ledger {
             }
             CloudCommand::ApplyReply { reply, parser, next_series } => {
                 self.apply_reply(reply, *parser, *next_series)
+            }
+            CloudCommand::RecordEngineVersions { versions } => {
+                self.cloud.engine_versions.record(versions, self.clock_ms);
+                Ok(())
             }
             CloudCommand::RecordFailures { failures } => {
                 // Refuses the command if the cluster is not enrolled.

@@ -26,6 +26,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::attempts::FailedAttemptTimes;
 use super::command::{CloudCommand, CloudEvent, CloudRefusal, FailedAttempt};
+use super::pages::PageCursors;
 use super::rows::{ReportBacklog, SelectedRows, billed_rows, reduced_row_limit};
 use super::{Enrollment, check_parser_supported};
 use crate::entitlement::Date;
@@ -51,17 +52,17 @@ pub(super) struct ReportingState {
     pub(super) next_row: Option<FeatureId>,
     /// The last report had no room for the daily usage of all past days, or for all usage of
     /// earlier series. Used from format level 2 on (the cluster-wide version of the ledger's
-    /// format).
+    /// format). From level 3 on, it covers all parts of a report.
     #[serde(rename = "has_rest", default, skip_serializing_if = "is_default")]
-    has_backlog: bool,
+    pub(super) has_backlog: bool,
     /// The vendor has lost reports, so the next one includes the entitlement in force. From format
     /// level 2 on.
     #[serde(default, skip_serializing_if = "is_default")]
-    shows_entitlement: bool,
+    pub(super) shows_entitlement: bool,
     /// The row limit of reports, if an HTTP proxy has refused a longer report. It is lifted when
     /// the vendor has all usage. From format level 2 on.
     #[serde(default, skip_serializing_if = "is_default")]
-    rows_max: Option<usize>,
+    pub(super) rows_max: Option<usize>,
     #[serde(rename = "asked")]
     pub(super) exchange_requested_at: Option<u64>,
     #[serde(rename = "answered_ms")]
@@ -69,6 +70,9 @@ pub(super) struct ReportingState {
     /// The day of the last accepted report, by the leaders' calendar.
     accepted_on: Option<Date>,
     pub(super) exchanges: VecDeque<ExchangeRecord>,
+    /// From format level 3 on.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) cursors: PageCursors,
 }
 
 /// A report whose reply is not yet known.
@@ -119,6 +123,7 @@ impl ReportingState {
     fn defer_backlog(&mut self) {
         self.next_row = None;
         self.has_backlog = false;
+        self.cursors = PageCursors::default();
     }
 }
 
@@ -126,6 +131,9 @@ impl Ledger {
     /// What the next report would say, whether the cluster is enrolled or not.
     #[must_use]
     pub fn next_report(&self, seed: ReportSeed) -> Report {
+        if self.level >= Level(3) {
+            return self.next_page(seed, self.page_size());
+        }
         let ReportingState { next_row, rows_max, shows_entitlement, .. } = &self.cloud.reports;
         let rows_max = rows_max.unwrap_or(REPORT_ROWS_MAX);
         let entitlement = if *shows_entitlement { self.entitlement_for_report() } else { None };
@@ -142,12 +150,16 @@ impl Ledger {
     /// with `first_feature`.
     fn build_report(
         &self,
-        ReportSeed(seed): ReportSeed,
+        seed: ReportSeed,
         first_feature: Option<&FeatureId>,
         rows_max: usize,
     ) -> Report {
-        let enrollment = self.cloud.enrollment.as_ref();
         let SelectedRows { earlier, usage, days } = self.select_rows(first_feature, rows_max);
+        Report { usage, earlier, days, ..self.report_without_usage(seed) }
+    }
+
+    pub(super) fn report_without_usage(&self, ReportSeed(seed): ReportSeed) -> Report {
+        let enrollment = self.cloud.enrollment.as_ref();
         Report {
             format: Report::FORMAT,
             cluster: self.bootstrap_config().map(|config| config.cluster).unwrap_or_default(),
@@ -170,11 +182,11 @@ impl Ledger {
             test: self.day_ms() != super::DAY_MS,
             retired: enrollment.is_some_and(Enrollment::is_retired),
             nodes: self.shuffled_machines(&seed),
-            usage,
+            usage: Vec::new(),
             backup: self.backup_uses().take(SETS_MAX).collect(),
-            earlier,
-            days,
-            engines: Vec::new(),
+            earlier: Vec::new(),
+            days: Vec::new(),
+            engines: self.cloud.engine_versions.list(),
             entitlement: None,
             entitlement_part: None,
             code: enrollment.and_then(|enrollment| enrollment.code),
@@ -198,7 +210,7 @@ impl Ledger {
         machines.into_iter().take(MAX_NODES_PER_REPORT).map(|(_, machine)| machine).collect()
     }
 
-    fn backup_uses(&self) -> impl Iterator<Item = BackupUse> {
+    pub(super) fn backup_uses(&self) -> impl Iterator<Item = BackupUse> {
         self.activation_counts().into_iter().map(|(set, count)| BackupUse {
             set: set.clone(),
             activations: count.activations,
@@ -226,8 +238,14 @@ impl Ledger {
         let expected_code = enrollment.code;
         let next = self.cloud.reports.last_seq + 1;
         let replaced = self.cloud.pending_report();
-        let may_replace =
-            |pending: &PendingReport| self.level >= Level(2) && body.len() < pending.body.len();
+        // A smaller page may be longer, because usage has arrived since the refused one was built.
+        let is_smaller_page = || {
+            self.level >= Level(3)
+                && Report::decode_payload(body).is_ok_and(|report| report.replaces > 0)
+        };
+        let may_replace = |pending: &PendingReport| {
+            (self.level >= Level(2) && body.len() < pending.body.len()) || is_smaller_page()
+        };
         if seq != next || !replaced.is_none_or(may_replace) {
             return Err(CloudRefusal::OutOfSequence { next });
         }
@@ -241,14 +259,19 @@ impl Ledger {
         }
         // A proxy has refused the replaced report, so the following reports stay shorter, too.
         let rows_max = match replaced.and_then(PendingReport::parse) {
+            Some(too_long) if self.level >= Level(3) => Some(self.page_size().reduced(&too_long).0),
             Some(too_long) => Some(reduced_row_limit(too_long.row_count())),
             None => self.cloud.reports.rows_max,
         };
-        let ReportBacklog { next_feature, has_other_rows } = self.backlog_after(&report, rows_max);
+        // From level 3 on, the backlog depends on the reply.
+        if self.level < Level(3) {
+            let ReportBacklog { next_feature, has_other_rows } =
+                self.backlog_after(&report, rows_max);
+            self.cloud.reports.next_row = next_feature;
+            self.cloud.reports.has_backlog = has_other_rows;
+        }
         let prepared_ms = self.clock_ms;
         let reports = &mut self.cloud.reports;
-        reports.next_row = next_feature;
-        reports.has_backlog = has_other_rows;
         reports.last_seq = seq;
         reports.exchange_requested_at = None;
         reports.rows_max = rows_max;
@@ -270,13 +293,14 @@ impl Ledger {
             .verify_reply(pending, envelope)
             .map_err(|error| CloudRefusal::Reply { reason: error.to_string() })?;
         let report = pending.parse().ok_or(CloudRefusal::Malformed)?;
+        let prepared_ms = pending.prepared_ms;
         self.cloud.reports.pending_report = None;
         self.cloud.reports.last_reply_ms = Some(self.clock_ms);
         self.cloud.attempts = FailedAttemptTimes::default();
         self.record_verdict(reply.verdict);
-        if self.level >= Level(2)
-            && !matches!(reply.verdict, ReportVerdict::Accepted | ReportVerdict::Fork)
-        {
+        if matches!(reply.verdict, ReportVerdict::Accepted | ReportVerdict::Fork) {
+            self.cloud.engine_versions.drop_unused(&report.engines, prepared_ms);
+        } else if self.level >= Level(2) {
             // The vendor has rejected this report, so it is pointless to send the usage that did
             // not fit right away.
             self.cloud.reports.defer_backlog();
@@ -305,16 +329,21 @@ impl Ledger {
     /// and an entitlement. The versions of the rules for reading them (`parser` for the key set)
     /// come from the Raft log, so that all software versions get the same ledger.
     fn apply_accepted_reply(&mut self, report: &Report, reply: &VendorReply, parser: u32) {
-        self.mark_acknowledged(report);
+        self.acknowledge_totals(report);
         // `has_forgotten` means that the vendor has lost earlier reports. But a report that was
         // replaced by a shorter one also leaves a gap in the numbers, and vendor servers of version
         // 0.1 mistake that gap for a loss. So after a replacement, trust the flag only if the
         // server sets `knows_replaced`.
         let has_forgotten = reply.has_forgotten && (report.replaces == 0 || reply.knows_replaced);
+        if self.level >= Level(3) {
+            self.turn_page(report, reply, has_forgotten);
+        } else {
+            self.acknowledge_whole_days(report);
+            self.cloud.reports.shows_entitlement = has_forgotten && self.level >= Level(2);
+        }
         if has_forgotten {
             self.usage.reset_acknowledged();
         }
-        self.cloud.reports.shows_entitlement = has_forgotten && self.level >= Level(2);
         self.cloud.reports.accepted_on = report.to;
         if !self.has_report_backlog() {
             self.cloud.reports.rows_max = None;
@@ -352,8 +381,7 @@ impl Ledger {
         }
     }
 
-    /// Marks the usage in the report as acknowledged.
-    fn mark_acknowledged(&mut self, report: &Report) {
+    fn acknowledge_whole_days(&mut self, report: &Report) {
         if let Some(totals) = self.usage.totals_mut(report.series) {
             for reported in &report.days {
                 let day = totals.days.get_mut(reported.day);
@@ -363,6 +391,9 @@ impl Ledger {
                 }
             }
         }
+    }
+
+    fn acknowledge_totals(&mut self, report: &Report) {
         for (series, rows) in report.usage_by_series() {
             let Some(totals) = self.usage.totals_mut(series) else { continue };
             // A row contains totals. Only what exceeds the acknowledged counts is added.
@@ -403,13 +434,20 @@ impl Ledger {
         }
         let pending = self.cloud.pending_report()?;
         let refused = pending.parse()?;
-        let first_feature = refused.usage.first().map(|row| &row.feature);
-        let rows_max = reduced_row_limit(refused.row_count());
-        let report = self.build_report(ReportSeed(seed), first_feature, rows_max);
-        let report = Report { replaces: refused.replaces + 1, ..report };
+        let replaces = refused.replaces + 1;
+        let (report, is_shorter) = if self.level >= Level(3) {
+            let size = self.page_size().reduced(&refused);
+            (Report { replaces, ..self.next_page(ReportSeed(seed), size) }, size < self.page_size())
+        } else {
+            let first_feature = refused.usage.first().map(|row| &row.feature);
+            let rows_max = reduced_row_limit(refused.row_count());
+            let report =
+                Report { replaces, ..self.build_report(ReportSeed(seed), first_feature, rows_max) };
+            let is_shorter = report.payload().len() < pending.body.len();
+            (report, is_shorter)
+        };
         let seq = report.seq;
         let body = report.payload();
-        let is_shorter = body.len() < pending.body.len();
         is_shorter.then_some(CloudCommand::PrepareReport { seq, body, reply_seed: Secret(seed) })
     }
 
@@ -437,7 +475,7 @@ impl Ledger {
         let seq = Report::UNNUMBERED;
         // The seed of the content must not be the one that encrypts it.
         let content_seed = ReportSeed(Sha256::digest(seed.0).into());
-        let report = Report { seq, ..self.build_report(content_seed, None, REPORT_ROWS_MAX) };
+        let report = Report { seq, ..self.only_page(content_seed) };
         self.seal_report(seq, &report.payload(), seed)
     }
 

@@ -1,6 +1,6 @@
 //! Pagination of usage reports to the vendor: selects the rows that fit into one report, and finds
 //! out what is left over. If anything is, the next report follows at once. `reports.rs` calls this
-//! file.
+//! file below format level 3, and `pages` from that level on.
 //!
 //! A *row* is the counters of one feature in one kind of license set (production or backup). Only
 //! rows that the vendor has not acknowledged are sent. The running totals come first, because the
@@ -100,10 +100,7 @@ impl Ledger {
             return ReportBacklog::default();
         }
         let totals = &self.usage().totals;
-        let is_after_last_row = |row: &ReportedUse| {
-            last_row.is_none_or(|last| (&row.feature, row.kind) > (&last.feature, last.kind))
-        };
-        let next_feature = unreported_rows(totals).find(is_after_last_row).map(|row| row.feature);
+        let next_feature = self.feature_after(report);
         let mut days = finished_days(totals, report.to, rows_max.unwrap_or(REPORT_ROWS_MAX));
         let has_days_left =
             days.any(|finished| report.days.iter().all(|reported| reported.day != finished.day));
@@ -112,6 +109,13 @@ impl Ledger {
             unreported_rows(totals).count() > reported.map_or(0, |earlier| earlier.usage.len())
         });
         ReportBacklog { next_feature, has_other_rows: has_days_left || has_earlier_left }
+    }
+
+    /// The first feature with unacknowledged totals after those in `report`.
+    pub(super) fn feature_after(&self, report: &Report) -> Option<FeatureId> {
+        let last_row = report.usage.last().map(|last| (&last.feature, last.kind));
+        let mut rows = unreported_rows(&self.usage().totals);
+        rows.find(|row| Some((&row.feature, row.kind)) > last_row).map(|row| row.feature)
     }
 }
 
@@ -143,7 +147,7 @@ fn truncate_earlier_series(mut earlier: Vec<EarlierSeries>) -> Vec<EarlierSeries
 }
 
 /// The rows that have risen since the vendor acknowledged them, in the order of their features.
-fn unreported_rows(totals: &SeriesUsageTotals) -> impl Iterator<Item = ReportedUse> {
+pub(super) fn unreported_rows(totals: &SeriesUsageTotals) -> impl Iterator<Item = ReportedUse> {
     let has_risen = |(feature, kind, counts): &(&FeatureId, SetKind, &CounterValues)| {
         let acknowledged = totals.acknowledged.get(feature, *kind);
         REPORTED_COUNTERS.iter().any(|counter| counts.get(*counter) > acknowledged.get(*counter))
@@ -153,12 +157,15 @@ fn unreported_rows(totals: &SeriesUsageTotals) -> impl Iterator<Item = ReportedU
 }
 
 /// The days that the vendor has not acknowledged, the oldest first.
-fn unreported_days(totals: &SeriesUsageTotals) -> impl Iterator<Item = ReportedDay> {
+pub(super) fn unreported_days(totals: &SeriesUsageTotals) -> impl Iterator<Item = ReportedDay> {
     totals
         .days
         .iter()
         .filter(|(_, record)| !record.is_acknowledged)
-        .map(|(day, record)| ReportedDay { day, usage: billed_rows(&record.counted) })
+        .map(|(day, record)| {
+            let rows = billed_rows(&record.counted).into_iter();
+            ReportedDay { day, usage: rows.skip(record.acknowledged_rows).collect() }
+        })
         .filter(|day| !day.usage.is_empty())
 }
 

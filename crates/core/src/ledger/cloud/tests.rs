@@ -27,6 +27,8 @@ pub(crate) struct StubVendor {
     pub(crate) keys: Option<KeySet>,
     /// Whether the reply says that the vendor has lost earlier reports.
     pub(crate) has_forgotten: bool,
+    /// Whether the vendor stores the days of earlier series.
+    pub(crate) knows_earlier_days: bool,
 }
 
 pub(crate) const URL: &str = "https://licenses.example";
@@ -44,6 +46,7 @@ impl StubVendor {
             entitlement: None,
             keys: None,
             has_forgotten: false,
+            knows_earlier_days: true,
         }
     }
 
@@ -81,6 +84,7 @@ impl StubVendor {
         let Report { cluster, series, seq, reply_key, .. } = report;
         let mut reply = VendorReply::new(cluster, series, seq, digest, self.verdict);
         reply.has_forgotten = self.has_forgotten;
+        reply.knows_earlier_days = self.knows_earlier_days && report.has_earlier_days();
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
         reply.entitlement = self
             .entitlement

@@ -30,6 +30,17 @@ pub struct DayUsageRecord {
     /// The vendor has acknowledged all of this.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_acknowledged: bool,
+    /// How many of the first billed rows the vendor has, while the day is spread over several
+    /// reports. Always 0 below format level 3.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) acknowledged_rows: usize,
+}
+
+impl DayUsageRecord {
+    fn reset_acknowledged(&mut self) {
+        self.is_acknowledged = false;
+        self.acknowledged_rows = 0;
+    }
 }
 
 impl UsageByDay {
@@ -43,7 +54,7 @@ impl UsageByDay {
             None => &mut self.unknown,
         };
         record.counted.add_all(counted);
-        record.is_acknowledged = false;
+        record.reset_acknowledged();
         self.prune();
     }
 
@@ -76,7 +87,7 @@ impl UsageByDay {
     /// Marks all days to be reported again, because the vendor has lost what it had acknowledged.
     pub(crate) fn reset_acknowledged(&mut self) {
         let days = self.days.values_mut().map(Arc::make_mut).chain([&mut self.unknown]);
-        days.for_each(|day| day.is_acknowledged = false);
+        days.for_each(DayUsageRecord::reset_acknowledged);
     }
 }
 

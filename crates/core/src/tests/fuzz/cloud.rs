@@ -37,6 +37,10 @@ pub(super) fn command() -> impl Strategy<Value = CloudCommand> {
             let failure = FailedAttempt { node: NodeId(1), url, step: ExchangeStep::Tls, message };
             CloudCommand::RecordFailures { failures: vec![failure; count] }
         }),
+        1 => (0..100_u16).prop_map(|count| {
+            let versions = (0..count).map(|patch| format!("1.{count}.{patch}").into()).collect();
+            CloudCommand::RecordEngineVersions { versions }
+        }),
     ]
 }
 
@@ -65,6 +69,7 @@ pub(super) fn steer(ledger: &Ledger, command: &mut CloudCommand, choice: usize) 
             entitlement: Some(entitlement(serial.max(1), sets)),
             keys: Some(StubVendor::key_set(choice as u64 % 7 + 1)),
             has_forgotten: choice.is_multiple_of(5),
+            knows_earlier_days: choice.is_multiple_of(3),
         };
         let reply = vendor.reply_to(&sealed.bytes);
         if let Ok(apply_reply) = ledger.apply_reply_command(&reply, *next_series) {
