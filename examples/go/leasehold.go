@@ -33,6 +33,8 @@ type Settings struct {
 	CA, Certificate, Key string
 	// The contents of these three files, in place of their paths.
 	CAPEM, CertificatePEM, KeyPEM []byte
+	// Three numbers, such as 14.1.100, which the cluster reports to the vendor. Optional.
+	EngineVersion string
 }
 
 // Format prints the settings without the key, so that they are safe to log.
@@ -68,6 +70,7 @@ func Open(settings Settings) (*Client, error) {
 		C.lh_config_add_node(config, texts.of(address), texts.of(site))
 	}
 	C.lh_config_set_site(config, texts.of(settings.Site))
+	C.lh_config_set_engine_version(config, texts.of(settings.EngineVersion))
 	if settings.hasFiles() {
 		C.lh_config_set_tls(config, texts.of(settings.CA), texts.of(settings.Certificate), texts.of(settings.Key), nil)
 	}

@@ -20,6 +20,7 @@ const { addon } = require('./native');
  * @property {boolean} [learnsNodes] Whether to use the other nodes that these nodes name (true).
  * @property {string} [buildDate] `YYYY-MM-DD`. Licenses whose maintenance ended before it are not
  *   granted.
+ * @property {string} [engineVersion] Three numbers, such as `14.1.100`, for reports to the vendor.
  * @property {number} [connectMs] The time to connect (1000).
  * @property {number} [requestMs] The time for one request (2000).
  * @property {number} [checkoutMs] The time for all attempts of a checkout (5000).
@@ -250,7 +251,8 @@ class Client {
 
 /** @param {Omit<Settings, 'log'>} settings */
 function parseSettings(settings) {
-  const { nodes, site, ca, certificate, key, serverName, buildDate, ...others } = settings;
+  const { nodes, site, ca, certificate, key, serverName, buildDate, engineVersion, ...others } =
+    settings;
   const { learnsNodes = true, connectMs = 0, requestMs = 0, checkoutMs = 0, ...unknown } = others;
   refuse(unknown);
   if (typeof learnsNodes !== 'boolean') {
@@ -267,6 +269,7 @@ function parseSettings(settings) {
       serverName: optionalText('serverName', serverName),
     },
     buildDate: optionalText('buildDate', buildDate),
+    engineVersion: optionalText('engineVersion', engineVersion),
     learnsNodes,
     connectMs: whole('connectMs', connectMs),
     requestMs: whole('requestMs', requestMs),

@@ -11,7 +11,7 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::config::{ClientConfig, Deadlines, Endpoint, InvalidConfig, TlsSources};
-use crate::connection::random_bytes;
+use crate::connection::{SharedEngineVersion, random_bytes};
 use crate::error::CheckoutError;
 use crate::guard::{Guard, Release};
 use crate::machine::{CheckoutTerms, ClientMachine, MachineTimeouts};
@@ -29,6 +29,7 @@ use crate::task::{ClientRequest, ClientTask, MAILBOX_CAPACITY};
 pub struct Client {
     requests: mpsc::Sender<ClientRequest>,
     releases: mpsc::UnboundedSender<Release>,
+    engine_version: SharedEngineVersion,
 }
 
 /// Options of a checkout, in addition to its features.
@@ -103,10 +104,17 @@ impl Client {
         let timeouts = MachineTimeouts { call_ms, checkout_ms };
         let machine = ClientMachine::new(timeouts, router, first_request_id);
         let (requests, mailbox) = mpsc::channel(MAILBOX_CAPACITY);
+        let engine_version = nodes.engine_version();
         let task = ClientTask::new(machine, nodes, clock, observer, mailbox);
         let releases = task.release_sender();
         tokio::spawn(task.run());
-        Ok(Self { requests, releases })
+        Ok(Self { requests, releases, engine_version })
+    }
+
+    /// Gives the version of the speech engine, which the cluster reports to the vendor. It applies
+    /// to all clones of this client. Only the first call has an effect.
+    pub fn set_engine_version(&self, major: u16, minor: u16, patch: u16) {
+        self.engine_version.get_or_init(|| format!("{major}.{minor}.{patch}"));
     }
 
     /// Checks out all of `features`, or none of them. Each entry is a feature's name and how many

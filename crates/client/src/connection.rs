@@ -10,7 +10,8 @@
 
 use std::error::Error;
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use leasehold_proto::v1;
@@ -55,6 +56,7 @@ pub struct Connection {
     channel: Arc<Channel>,
     /// Why the node rejected this engine's certificate on the newest connection, if it did.
     last_rejection: LastCertificateRejection,
+    tls_port: Arc<TlsPortDetector>,
     connector: Connector,
     sender: SenderInfo,
 }
@@ -75,6 +77,16 @@ struct SenderInfo {
     sdk_version: String,
     /// The site where the engine runs. May be empty.
     site: String,
+    engine_version: SharedEngineVersion,
+}
+
+/// The version of the engine, which a client shares with all its connections.
+pub(crate) type SharedEngineVersion = Arc<OnceLock<String>>;
+
+/// Recognizes a TLS port by how plain-text requests fail.
+#[derive(Debug, Default)]
+struct TlsPortDetector {
+    has_seen_alert: AtomicBool,
 }
 
 /// The name under which a node's health service reports whether it grants new checkouts.
@@ -140,9 +152,11 @@ impl Connection {
         items: Vec<v1::CheckoutItem>,
         timeout_ms: u64,
     ) -> Result<Vec<v1::CheckoutAnswer>, CallError> {
-        let SenderInfo { engine_instance, sdk_version, site } = self.sender.clone();
+        let SenderInfo { engine_instance, sdk_version, site, engine_version } = self.sender.clone();
+        let engine_version = engine_version.get().cloned().unwrap_or_default();
         let engine_instance = engine_instance.into();
-        let request = v1::CheckoutRequest { items, engine_instance, sdk_version, site };
+        let request =
+            v1::CheckoutRequest { items, engine_instance, sdk_version, site, engine_version };
         let mut client = self.client.clone();
         let response_future = client.checkout(with_deadline(request, timeout_ms));
         Ok(self.await_response(timeout_ms, response_future).await?.answers)
@@ -156,9 +170,11 @@ impl Connection {
         &self,
         items: Vec<v1::RenewItem>,
     ) -> Result<Vec<v1::RenewAnswer>, CallError> {
-        let SenderInfo { engine_instance, sdk_version, site } = self.sender.clone();
+        let SenderInfo { engine_instance, sdk_version, site, engine_version } = self.sender.clone();
+        let engine_version = engine_version.get().cloned().unwrap_or_default();
         let engine_instance = engine_instance.into();
-        let request = v1::RenewRequest { items, engine_instance, sdk_version, site };
+        let request =
+            v1::RenewRequest { items, engine_instance, sdk_version, site, engine_version };
         let mut client = self.client.clone();
         let response_future = client.renew(with_deadline(request, self.call_ms));
         Ok(self.await_response(self.call_ms, response_future).await?.answers)
@@ -237,11 +253,7 @@ impl Connection {
 
     fn describe_failure(&self, status: &Status) -> String {
         let detail = describe_status(status, self.last_rejection.reason_for(status));
-        // A TLS port answers plain text with an alert, which HTTP/2 reads as a far too large frame.
-        let has_met_tls = ["frame with invalid size", "FRAME_SIZE_ERROR"]
-            .iter()
-            .any(|symptom| detail.contains(symptom));
-        if has_met_tls && !self.connector.is_encrypted() {
+        if !self.connector.is_encrypted() && self.tls_port.explains(status, &detail) {
             return "the node seems to expect TLS, but this client uses plain text: give it the \
                     certificate of the cluster's CA (`ca`)"
                 .to_owned();
@@ -257,7 +269,10 @@ impl Connection {
         response_future: impl Future<Output = Result<Response<Answer>, Status>>,
     ) -> Result<Answer, CallError> {
         match tokio::time::timeout(Duration::from_millis(timeout_ms), response_future).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
+            Ok(Ok(response)) => {
+                self.tls_port.reset();
+                Ok(response.into_inner())
+            }
             Ok(Err(status)) => Err(CallError {
                 address: self.address.clone(),
                 code: status.code(),
@@ -274,6 +289,25 @@ impl Connection {
     }
 }
 
+impl TlsPortDetector {
+    /// A TLS port answers plain text with an alert, which HTTP/2 reads as a far too large frame.
+    /// If the alert arrives before the request is sent, the request sees only a closed connection.
+    /// So an earlier alert counts until the port answers or can't be reached.
+    fn explains(&self, status: &Status, detail: &str) -> bool {
+        let symptoms = ["frame with invalid size", "FRAME_SIZE_ERROR"];
+        if symptoms.iter().any(|symptom| detail.contains(symptom)) {
+            self.has_seen_alert.store(true, Ordering::Relaxed);
+        } else if status.source().is_none() || was_never_connected(status) {
+            self.reset();
+        }
+        self.has_seen_alert.load(Ordering::Relaxed)
+    }
+
+    fn reset(&self) {
+        self.has_seen_alert.store(false, Ordering::Relaxed);
+    }
+}
+
 impl Dialer {
     pub(crate) fn new(
         config: &ClientConfig,
@@ -283,9 +317,14 @@ impl Dialer {
             engine_instance: random_bytes::<16>()?.to_vec(),
             sdk_version: env!("CARGO_PKG_VERSION").to_owned(),
             site: config.site.clone(),
+            engine_version: Arc::default(),
         };
         let connector = build_connector(tls)?;
         Ok(Self { connector, deadlines: config.deadlines, sender })
+    }
+
+    pub(crate) fn engine_version(&self) -> SharedEngineVersion {
+        Arc::clone(&self.sender.engine_version)
     }
 
     /// Prepares a connection. Nothing is sent yet.
@@ -307,6 +346,7 @@ impl Dialer {
             channel: Arc::new(channel.clone()),
             health: HealthClient::new(channel),
             last_rejection,
+            tls_port: Arc::default(),
             connector: self.connector.clone(),
             sender: self.sender.clone(),
         })
@@ -387,6 +427,17 @@ mod tests {
     use leasehold_transport::NO_FREE_CONNECTIONS;
 
     use super::*;
+
+    #[test]
+    fn a_tls_alert_explains_closed_connections_until_the_port_answers() {
+        let detector = TlsPortDetector::default();
+        let explains = |text: &str| detector.explains(&Status::from_error(text.into()), text);
+        assert!(!explains("connection closed"));
+        assert!(explains("frame with invalid size"));
+        assert!(explains("connection closed"));
+        assert!(!detector.explains(&Status::unavailable("no lease"), "no lease"));
+        assert!(!explains("connection closed"));
+    }
 
     #[test]
     fn a_request_that_hit_the_connection_limit_or_an_overloaded_node_was_not_executed() {

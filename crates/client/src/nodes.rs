@@ -10,7 +10,7 @@ use leasehold_proto::v1::EngineNode;
 use tokio::task::JoinSet;
 
 use crate::config::{ClientConfig, ENDPOINTS_MAX, InvalidConfig, TlsSources};
-use crate::connection::{CallError, Connection, Dialer};
+use crate::connection::{CallError, Connection, Dialer, SharedEngineVersion};
 
 /// How often the client asks for the list of nodes. At this rate, engines (the programs that use
 /// this client) find a new node within minutes, and a thousand engines cause little load.
@@ -59,6 +59,10 @@ impl NodeConnections {
             next_dns_refresh_ms: 0,
             list_requests: JoinSet::new(),
         })
+    }
+
+    pub(crate) fn engine_version(&self) -> SharedEngineVersion {
+        self.dialer.engine_version()
     }
 
     pub(crate) fn len(&self) -> usize {

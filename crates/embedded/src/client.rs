@@ -232,6 +232,7 @@ impl EmbeddedClientState {
     fn new(settings: &ClientSettings) -> Result<Arc<Self>, SdkError> {
         let config = settings.config()?;
         let tls = settings.tls()?;
+        let engine_version = settings.parse_engine_version()?;
         // The first reading calls `dlsym`, which takes the dynamic loader's lock. In a plug-in's
         // constructor this thread has that lock, and the I/O thread would wait for it.
         let _ = Clock::Steady.now();
@@ -242,6 +243,9 @@ impl EmbeddedClientState {
             Client::connect_with_tls(&config, tls, Clock::Steady, Some(Arc::clone(&events) as _))
                 .map_err(|error| SdkError::Invalid(error.to_string()))?
         };
+        if let Some([major, minor, patch]) = engine_version {
+            client.set_engine_version(major, minor, patch);
+        }
         let open = OpenClient {
             client,
             runtime,

@@ -26,6 +26,8 @@ pub struct ClientSettings {
     pub deadlines: Deadlines,
     /// The day on which the engine was built, `YYYY-MM-DD`.
     pub build_date: Option<String>,
+    /// The version of the engine for reports to the vendor, such as `14.1.100`.
+    pub engine_version: Option<String>,
 }
 
 impl Default for ClientSettings {
@@ -43,6 +45,7 @@ impl Default for ClientSettings {
             server_name: None,
             deadlines: Deadlines::default(),
             build_date: None,
+            engine_version: None,
         }
     }
 }
@@ -57,6 +60,7 @@ impl fmt::Debug for ClientSettings {
             .field("tls", &self.tls())
             .field("deadlines", &self.deadlines)
             .field("build_date", &self.build_date)
+            .field("engine_version", &self.engine_version)
             .finish()
     }
 }
@@ -83,6 +87,18 @@ impl ClientSettings {
             security: Security::Plain,
             deadlines: self.deadlines,
         })
+    }
+
+    pub(crate) fn parse_engine_version(&self) -> Result<Option<[u16; 3]>, SdkError> {
+        let Some(text) = &self.engine_version else { return Ok(None) };
+        let numbers: Option<Vec<u16>> = text.split('.').map(|part| part.parse().ok()).collect();
+        match numbers.as_deref() {
+            Some(&[major, minor, patch]) => Ok(Some([major, minor, patch])),
+            Some(_) | None => Err(invalid_settings_error(&format!(
+                "the engine version `{text}` is not valid: expected three numbers up to 65535, \
+                 such as 14.1.100"
+            ))),
+        }
     }
 
     /// The same settings for a forked child, which may change its working directory.
@@ -145,6 +161,18 @@ fn invalid_settings_error(text: &str) -> SdkError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_engine_version_is_three_numbers() {
+        let parse = |text: &str| {
+            let engine_version = Some(text.to_owned());
+            ClientSettings { engine_version, ..ClientSettings::default() }.parse_engine_version()
+        };
+        assert_eq!(parse("14.1.100").unwrap(), Some([14, 1, 100]));
+        for text in ["", "14.1", "10.0.0.7", "1.2.3-acme", "1.2.65536"] {
+            assert!(parse(text).is_err(), "{text}");
+        }
+    }
 
     #[test]
     fn incomplete_tls_settings_never_give_plain_text() {

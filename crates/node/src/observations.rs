@@ -3,9 +3,10 @@
 //! latency.
 //!
 //! Various parts of the node set these values. The grantor actor, which sends the heartbeats,
-//! copies them into its report with [`Observations::add_to_report`].
+//! copies them into its report with [`Observations::add_to_report`]. The versions of engines
+//! go to the ledger instead, through the vendor sync actor.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -14,6 +15,8 @@ use leasehold_core::id::{ShortText, SiteName};
 use leasehold_core::time::Moment;
 use leasehold_transport::RejectedClient;
 use leasehold_types::certificate::CertificateExpiry;
+use leasehold_types::exchange::BuildVersion;
+use leasehold_types::limits::ENGINE_VERSIONS_MAX;
 
 use crate::dependencies::Dependencies;
 
@@ -28,6 +31,8 @@ pub struct Observations {
 struct ObservationsInner {
     /// For each site (data center), when this node last got a request from an engine there.
     engine_sites: Mutex<BTreeMap<SiteName, Moment>>,
+    /// The versions that engines have given, until the ledger has them.
+    engine_versions: Mutex<BTreeSet<BuildVersion>>,
     /// The earliest expiry as Unix time, and the most urgent certificate.
     certificates: Mutex<(u64, Option<CertificateExpiry>)>,
     /// One message for each advertised address at which this node can't be reached.
@@ -44,6 +49,7 @@ impl Observations {
         Self {
             inner: Arc::new(ObservationsInner {
                 engine_sites,
+                engine_versions: Mutex::default(),
                 certificates: Mutex::default(),
                 wrong_addresses: Mutex::default(),
                 disk_sync_us: Mutex::default(),
@@ -73,6 +79,28 @@ impl Observations {
         {
             self.engine_sites().insert(site_name, now);
         }
+    }
+
+    /// Records the version in an engine's request, if it has one.
+    pub(crate) fn record_engine_version(&self, text: String) {
+        if text.is_empty() {
+            return;
+        }
+        let version = BuildVersion::from(text);
+        let mut versions = self.engine_versions();
+        if versions.len() < ENGINE_VERSIONS_MAX {
+            versions.insert(version);
+        }
+    }
+
+    /// Forgets the versions of engines that `is_in_ledger` accepts, and returns the others.
+    pub(crate) fn engine_versions_to_propose(
+        &self,
+        is_in_ledger: impl Fn(BuildVersion) -> bool,
+    ) -> BTreeSet<BuildVersion> {
+        let mut versions = self.engine_versions();
+        versions.retain(|version| !is_in_ledger(*version));
+        versions.clone()
     }
 
     /// Sets when the first of the node's certificates expires, and which one is the most urgent.
@@ -121,6 +149,10 @@ impl Observations {
         report.failing_dependencies = self.dependencies.report();
     }
 
+    fn engine_versions(&self) -> MutexGuard<'_, BTreeSet<BuildVersion>> {
+        self.inner.engine_versions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn engine_sites(&self) -> MutexGuard<'_, BTreeMap<SiteName, Moment>> {
         self.inner.engine_sites.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -129,6 +161,27 @@ impl Observations {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn engine_versions_wait_for_the_ledger_and_have_no_free_text() {
+        let observations = Observations::new("east".parse().unwrap(), Moment(0));
+        observations.record_engine_version(String::new());
+        let waiting = || observations.engine_versions_to_propose(|_| false);
+        assert!(waiting().is_empty());
+        for text in ["14.1.100", "1.2.3-acme", "10.0.0.7"] {
+            observations.record_engine_version(text.to_owned());
+        }
+        assert_eq!(
+            waiting().into_iter().map(String::from).collect::<Vec<_>>(),
+            ["other", "14.1.100"]
+        );
+        for patch in 0..100 {
+            observations.record_engine_version(format!("1.0.{patch}"));
+        }
+        assert_eq!(waiting().len(), ENGINE_VERSIONS_MAX);
+        observations.engine_versions_to_propose(|_| true);
+        assert!(waiting().is_empty());
+    }
 
     #[test]
     fn a_report_says_how_long_ago_engines_of_each_known_site_asked() {

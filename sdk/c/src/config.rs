@@ -143,6 +143,19 @@ unsafe extern "C" fn lh_config_set_build_date(config: Option<&mut Config>, date:
 }
 
 #[unsafe(no_mangle)]
+unsafe extern "C" fn lh_config_set_engine_version(
+    config: Option<&mut Config>,
+    version: *const c_char,
+) {
+    // SAFETY: the header requires NULL or a zero-terminated string.
+    let version = unsafe { c_str(version) };
+    apply_setter(config, |config| {
+        config.settings.engine_version = optional_string("version", version)?;
+        Ok(())
+    });
+}
+
+#[unsafe(no_mangle)]
 extern "C" fn lh_config_set_log(
     config: Option<&mut Config>,
     on_log: Option<OnLog>,

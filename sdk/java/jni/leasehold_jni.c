@@ -25,7 +25,8 @@
     X(abi_version) X(version) X(reason_name) \
     X(config_new) X(config_free) X(config_add_node) X(config_set_site) X(config_set_tls) \
     X(config_set_tls_pem) X(config_set_deadlines) X(config_set_learns_nodes) \
-    X(config_set_build_date) X(config_set_log) X(config_use_event_loop) \
+    X(config_set_build_date) X(config_set_engine_version) \
+    X(config_set_log) X(config_use_event_loop) \
     X(client_open) X(client_flush) X(client_close) X(client_free) X(client_counts) \
     X(client_dispatch) X(checkout) X(checkout_start) X(checkout_cancel) \
     X(license_is_valid) X(license_left_ms) X(license_watch) X(license_report) \
@@ -260,7 +261,7 @@ static void set_tls_pem(JNIEnv *env, lh_config *config, jobjectArray pems,
 NATIVE(jlong, open)
 (JNIEnv *env, jclass class, jobjectArray nodes, jobjectArray texts, jobjectArray pems,
  jboolean learns_nodes, jint connect_ms, jint request_ms, jint checkout_ms) {
-    enum { SITE, CA, CERTIFICATE, KEY, SERVER_NAME, BUILD_DATE, TEXTS };
+    enum { SITE, CA, CERTIFICATE, KEY, SERVER_NAME, BUILD_DATE, ENGINE_VERSION, TEXTS };
     lh_config *config = lh.config_new();
     for (jsize at = 0; at + 1 < (*env)->GetArrayLength(env, nodes); at += 2) {
         char *address = copy_at(env, nodes, at), *site = copy_at(env, nodes, at + 1);
@@ -277,6 +278,7 @@ NATIVE(jlong, open)
         lh.config_set_tls(config, text[CA], text[CERTIFICATE], text[KEY], text[SERVER_NAME]);
     }
     lh.config_set_build_date(config, text[BUILD_DATE]);
+    lh.config_set_engine_version(config, text[ENGINE_VERSION]);
     for (jsize at = 0; at < TEXTS; at++) free(text[at]);
     lh.config_set_learns_nodes(config, learns_nodes);
     lh.config_set_deadlines(config, (uint32_t)connect_ms, (uint32_t)request_ms,

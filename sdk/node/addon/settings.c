@@ -63,6 +63,9 @@ lh_config *new_config(napi_env env, napi_value settings) {
     char *build_date = get_string(env, get_field(env, settings, "buildDate"));
     lh_config_set_build_date(config, build_date);
     free(build_date);
+    char *engine_version = get_string(env, get_field(env, settings, "engineVersion"));
+    lh_config_set_engine_version(config, engine_version);
+    free(engine_version);
 
     bool learns_nodes = true;
     napi_get_value_bool(env, get_field(env, settings, "learnsNodes"), &learns_nodes);

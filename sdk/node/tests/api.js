@@ -199,4 +199,8 @@ describe('the SDK for Node.js', { timeout: 120000 }, () => {
       );
     }
   });
+
+  it('refuses an engine version that is not three numbers', () => {
+    assert.throws(() => new Client({ nodes: [address], engineVersion: '14.1' }), /three numbers/);
+  });
 });

@@ -102,6 +102,7 @@ class BaseClient:
         server_name: str | None = None,
         learns_nodes: bool = True,
         build_date: str | None = None,
+        engine_version: str | None = None,
         connect_timeout: float = 1.0,
         request_timeout: float = 2.0,
         checkout_timeout: float = 5.0,
@@ -116,6 +117,7 @@ class BaseClient:
         server_name: the name in the nodes' certificates, if it is not the host of their addresses.
         learns_nodes: whether the client also uses the other nodes that these nodes name.
         build_date: `YYYY-MM-DD`. Licenses whose maintenance ended before it are not granted.
+        engine_version: three numbers, such as `14.1.100`, which the cluster reports to the vendor.
         connect_timeout, request_timeout, checkout_timeout: the time to connect, for one request,
             and for all attempts of a checkout.
         """
@@ -128,7 +130,7 @@ class BaseClient:
             (path_or_pem(ca), path_or_pem(certificate), path_or_pem(key)),
             server_name,
             tuple(milliseconds(it) for it in (connect_timeout, request_timeout, checkout_timeout)),
-            build_date,
+            (build_date, engine_version),
         )
         self._native = unwrap(opened)
         self._checkout_timeout = checkout_timeout

@@ -91,6 +91,7 @@ enum Outcome<T> {
 #[pymethods]
 impl NativeClient {
     /// `tls` has the authority, the certificate and the key: each as a path, as PEM or as `None`.
+    /// `engine` has the build date and the version.
     #[staticmethod]
     fn open(
         nodes: &Bound<'_, PyList>,
@@ -99,7 +100,7 @@ impl NativeClient {
         tls: (Bound<'_, PyAny>, Bound<'_, PyAny>, Bound<'_, PyAny>),
         server_name: Option<String>,
         deadlines_ms: (u64, u64, u64),
-        build_date: Option<String>,
+        engine: (Option<String>, Option<String>),
     ) -> PyResult<Outcome<Self>> {
         let nodes = nodes
             .iter()
@@ -109,6 +110,7 @@ impl NativeClient {
         let (certificate, certificate_pem) = path_or_pem(&tls.1)?;
         let (key, key_pem) = path_or_pem(&tls.2)?;
         let (connect_ms, call_ms, checkout_ms) = deadlines_ms;
+        let (build_date, engine_version) = engine;
         let settings = ClientSettings {
             nodes,
             learns_nodes,
@@ -122,6 +124,7 @@ impl NativeClient {
             server_name,
             deadlines: Deadlines { connect_ms, call_ms, checkout_ms },
             build_date,
+            engine_version,
         };
         Ok(EmbeddedClient::open(&settings).map(|client| Self(Arc::new(client))).into())
     }

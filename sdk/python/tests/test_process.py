@@ -178,6 +178,12 @@ class Cancellation(unittest.TestCase):
         self.assertLess(time.monotonic() - began, 10)
 
 
+class Settings(unittest.TestCase):
+    def test_an_engine_version_is_three_numbers(self) -> None:
+        leasehold.Client(NODE, engine_version="14.1.100").close()
+        self.assertRaises(leasehold.Invalid, leasehold.Client, NODE, engine_version="14.1")
+
+
 class Certificates(unittest.TestCase):
     def setUp(self) -> None:
         folder = tempfile.TemporaryDirectory()

@@ -295,6 +295,7 @@ serial, keys, reads   serial of the entitlement, version of the vendor's keys, r
 format                format of the report
 from, to              days of the last accepted report and of this report
 nodes                 operating system, kernel, processors, memory and version of Leasehold
+engines               versions of the speech engines in use, if the engines give them
 usage                 totals by feature: recognitions, syntheses, results of call progress analysis
 days                  the same by day, for days that the vendor does not know yet
 backup                how often backup sets were active, and for how long
@@ -303,6 +304,7 @@ test                  only in a test cluster, whose days are shorter
 retired               only after the vendor has replaced this cluster by another one
 replaces              only after a proxy has refused longer reports: how many this one replaces
 entitlement           only after the vendor has lost data: the entitlement, as the vendor signed it
+entitlement_part      a piece of that entitlement, if one report has no room for all of it
 code                  only in the first report: the activation code
 
 Nothing else leaves the site: no address, user, call or time of day, and no name that the vendor

@@ -2,7 +2,7 @@
 //!
 //! The state machine decides when the cluster reports its usage to the vendor's server. This actor
 //! performs its effects: it sends the requests to the vendor, and proposes the resulting commands
-//! to the ledger (the Raft state machine).
+//! to the ledger (the Raft state machine). At every node, it also proposes the versions of engines.
 //!
 //! The [`VendorSync`] exists only while this node leads and has applied an entry of its own term.
 //! No failure of this actor ever stops Raft or the granting of licenses.
@@ -16,9 +16,10 @@ use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_clock::Clock;
 use leasehold_consensus::Leadership;
 use leasehold_core::id::{ShortText, Url};
+use leasehold_core::ledger::Level;
 use leasehold_core::ledger::cloud::ReportSeed;
-use leasehold_core::ledger::cloud::command::ExchangeStep;
-use leasehold_core::ledger::command::CommandOutcome;
+use leasehold_core::ledger::cloud::command::{CloudCommand, ExchangeStep};
+use leasehold_core::ledger::command::{Command, CommandOutcome};
 use leasehold_core::vendor_sync::VendorSync;
 use leasehold_core::vendor_sync::message::{VendorRequest, VendorRequestOutcome, VendorSyncEffect};
 use leasehold_host::run_on_new_thread;
@@ -37,6 +38,8 @@ use crate::random::random;
 const NO_RETRY_AFTER_MS: u64 = 0;
 /// The timeout for reading the CA certificates and the proxy password.
 const FILE_READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause after a proposal of engine versions, so that engines can't fill the log with them.
+const ENGINE_VERSIONS_PAUSE: Duration = Duration::from_secs(10);
 
 pub struct VendorSyncTask {
     clock: Clock,
@@ -45,6 +48,8 @@ pub struct VendorSyncTask {
     /// The term in which this node leads, and that term's state machine.
     leading: Option<(u64, VendorSync)>,
     completions: JoinSet<VendorSyncCompletion>,
+    /// At most one proposal of engine versions, with the pause after it.
+    version_proposal: JoinSet<()>,
     /// Ensures that only one thread at a time reads the CA and password files.
     file_read_lock: Arc<Mutex<()>>,
 }
@@ -64,6 +69,7 @@ impl VendorSyncTask {
             settings,
             leading: None,
             completions: JoinSet::new(),
+            version_proposal: JoinSet::new(),
             file_read_lock: Arc::default(),
         }
     }
@@ -77,6 +83,7 @@ impl VendorSyncTask {
         loop {
             self.tick()?;
             self.perform_effects();
+            self.propose_engine_versions();
             let now = now(&self.clock);
             tokio::select! {
                 biased;
@@ -86,6 +93,7 @@ impl VendorSyncTask {
                     self.on_leadership(&leadership.borrow_and_update().clone());
                 }
                 Some(completion) = self.completions.join_next() => self.on_completion(completion?)?,
+                Some(ended) = self.version_proposal.join_next() => ended?,
                 () = tokio::time::sleep_until(wake_at(now, VendorSync::next_wake(now))) => {}
             }
         }
@@ -109,6 +117,25 @@ impl VendorSyncTask {
         let seed = ReportSeed(random()?);
         self.context.consensus.read(|replica| vendor_sync.on_tick(now, replica, seed));
         Ok(())
+    }
+
+    /// Proposes the versions of this node's engines for the next report. Followers do this, too.
+    fn propose_engine_versions(&mut self) {
+        let NodeContext { consensus, observations, .. } = &self.context;
+        let (level, versions) = consensus.read(|replica| {
+            let is_in_ledger = |version| replica.ledger.has_recent_engine_version(version);
+            (replica.ledger.level(), observations.engine_versions_to_propose(is_in_ledger))
+        });
+        if versions.is_empty() || level < Level(3) || !self.version_proposal.is_empty() {
+            return;
+        }
+        let context = self.context.clone();
+        self.version_proposal.spawn(async move {
+            let command = Command::Cloud(CloudCommand::RecordEngineVersions { versions });
+            // After a failure, the ledger still lacks the versions, so they are proposed again.
+            let _ = context.propose(vec![command]).await;
+            tokio::time::sleep(ENGINE_VERSIONS_PAUSE).await;
+        });
     }
 
     fn perform_effects(&mut self) {

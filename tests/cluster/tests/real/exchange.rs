@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use leasehold_client::CheckoutError;
+use leasehold_client::{CheckoutError, Client};
 use leasehold_cluster_tests::{
     Cluster, ClusterSettings, EngineGroup, SOLD_UNITS, enroll, run_admin, run_cli, sleep_for,
     start_enrolled, wait_until,
@@ -221,6 +221,7 @@ async fn a_report_equals_the_sample_and_contains_no_names() {
     let proxy = VendorProxy::start(license_node.address()).await;
     run_admin(&mut cluster, 1, &["cloud", "endpoints", &proxy.url()]).await;
     report_recognitions(&mut cluster, 2, 7).await;
+    give_engine_version_to_follower(&mut cluster).await;
     wait_until("the totals are 7", TIMEOUT, async || {
         (aggregated_recognitions(&mut cluster, 1).await == 7).then_some(())
     })
@@ -246,6 +247,9 @@ async fn a_report_equals_the_sample_and_contains_no_names() {
     let reports = license_node.run(&["cluster", "reports", &id]).unwrap();
     assert!(reports.lines().any(|report| report == sample), "{sample}\nis none of\n{reports}");
     assert!(sample.contains(r#""recognitions":7"#), "{sample}");
+    assert!(sample.contains(REPORTED_ENGINES), "{sample}");
+    // The name of this field contains one of the canaries.
+    let reports = reports.replace(REPORTED_ENGINES, "");
 
     let host = std::fs::read_to_string("/etc/hostname").unwrap_or_default();
     // Canaries that must not leak to the vendor: parts of the names of nodes and sites, of
@@ -265,4 +269,21 @@ async fn a_report_equals_the_sample_and_contains_no_names() {
             assert!(!log.contains(secret), "{secret} is in the log of node {node}");
         }
     }
+}
+
+const REPORTED_ENGINES: &str = r#""engines":[{"version":"14.1.100"}]"#;
+
+async fn give_engine_version_to_follower(cluster: &mut Cluster) {
+    let leader = cluster.leader(1).await;
+    let follower = if leader == 1 { 2 } else { 1 };
+    let mut config = cluster.engine_config(&[follower], "");
+    config.learns_nodes = false;
+    let client = Client::connect(&config).unwrap();
+    client.set_engine_version(14, 1, 100);
+    client.checkout(CALL).await.unwrap().checkin().await.unwrap();
+    wait_until("the leader's sample has the engine's version", TIMEOUT, async || {
+        let sample = run_admin(cluster, leader, &["cloud", "sample", "--raw"]).await;
+        sample.contains(REPORTED_ENGINES).then_some(())
+    })
+    .await;
 }

@@ -128,6 +128,7 @@ impl Licensing for LicensingService {
         require_valid(request.items.len(), &request.engine_instance, &request.sdk_version)?;
         let client = named_client_of(&extensions, &request.engine_instance, request.sdk_version);
         self.record_engine_site(&request.site);
+        self.observations.record_engine_version(request.engine_version);
         let mut malformed = Vec::new();
         let items = request.items.into_iter().map(|item| {
             let request = RequestId(item.request_id[..].try_into().unwrap_or_default());
@@ -159,6 +160,7 @@ impl Licensing for LicensingService {
         let client = named_client_of(&extensions, &request.engine_instance, request.sdk_version);
         let bearer = bearer_of(&extensions);
         self.record_engine_site(&request.site);
+        self.observations.record_engine_version(request.engine_version);
         let reports = request.items.iter().map(|item| (&item.receipt, &item.usage[..]));
         let reports = ReportedItem::parse_all(reports, bearer);
         let items = request.items.into_iter().map(|item| parse_renewal(item, bearer)).collect();

@@ -172,6 +172,7 @@ public final class Client implements AutoCloseable {
         private byte[][] pems;
         private String serverName;
         private LocalDate buildDate;
+        private String engineVersion;
         private boolean learnsNodes = true;
         private int connectMs, requestMs, checkoutMs;
 
@@ -229,6 +230,12 @@ public final class Client implements AutoCloseable {
             return this;
         }
 
+        /** Three numbers, such as {@code 14.1.100}, which the cluster reports to the vendor. */
+        public Builder engineVersion(String engineVersion) {
+            this.engineVersion = engineVersion;
+            return this;
+        }
+
         /** Whether the client also uses the other nodes that these nodes name (true). */
         public Builder learnsNodes(boolean learnsNodes) {
             this.learnsNodes = learnsNodes;
@@ -248,7 +255,8 @@ public final class Client implements AutoCloseable {
 
         /** Does not wait: the client connects with its first checkout. */
         public Client open() {
-            byte[][] texts = Native.allBytes(site, ca, certificate, key, serverName, buildDate);
+            byte[][] texts = Native.allBytes(
+                    site, ca, certificate, key, serverName, buildDate, engineVersion);
             byte[][] addresses = Native.allBytes(nodes.toArray());
             long handle = Native.open(
                     addresses, texts, pems, learnsNodes, connectMs, requestMs, checkoutMs);

@@ -71,7 +71,7 @@ impl PlainEngine {
             }],
             engine_instance: self.instance.clone().into(),
             sdk_version: VERSION.to_owned(),
-            site: String::new(),
+            ..Default::default()
         };
         for _ in 0..ROUNDS {
             for mut node in self.nodes_in_order() {
@@ -128,7 +128,7 @@ impl PlainEngine {
                 }],
                 engine_instance: self.instance.clone().into(),
                 sdk_version: VERSION.to_owned(),
-                site: String::new(),
+                ..Default::default()
             };
             let response = in_time(node.renew(request)).await;
             let answer = response.and_then(|mut response| response.answers.pop()?.answer);
