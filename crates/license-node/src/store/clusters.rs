@@ -126,7 +126,7 @@ pub(crate) async fn without_contact_since(
     connection: &mut Connection,
     cutoff: i64,
 ) -> anyhow::Result<Vec<ClusterRecord>> {
-    let sql = format!("{SELECT_CLUSTERS} WHERE last_contact_at < $1 ORDER BY last_contact_at");
+    let sql = format!("{SELECT_CLUSTERS} WHERE last_contact_at <= $1 ORDER BY last_contact_at");
     let rows = sqlx::query(AssertSqlSafe(sql)).bind(cutoff).fetch_all(connection).await?;
     rows.iter().map(cluster_from_row).collect()
 }
