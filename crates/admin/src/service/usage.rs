@@ -72,19 +72,23 @@ impl Usage for UsageService {
             // Usage without a date is shown only if the request has no range.
             None => from.is_none() && to.is_none(),
         };
-        let days = self.context.consensus.read(|replica| {
-            let days =
-                replica.ledger.usage().totals.days.iter().filter(|(day, _)| is_in_range(*day));
-            let rows = days.flat_map(|(day, day_usage)| {
-                day_usage.counted.rows().map(move |(feature, kind, counts)| v1::UsageOfDay {
-                    day: day.map(|day| day.to_string()).unwrap_or_default(),
-                    feature: feature.to_string(),
-                    set_kind: wire_set_kind(kind).into(),
-                    counted: by_counter_name(counts),
-                })
-            });
-            rows.collect()
+        // The vendor bills all series, so the days from before a restore count, too.
+        let mut sums: BTreeMap<Option<Date>, UsageCounts> = BTreeMap::new();
+        self.context.consensus.read(|replica| {
+            let days = replica.ledger.usage().all_totals().flat_map(|totals| totals.days.iter());
+            for (day, record) in days.filter(|(day, _)| is_in_range(*day)) {
+                sums.entry(day).or_default().add_all(&record.counted);
+            }
         });
+        let rows = sums.iter().flat_map(|(day, counted)| {
+            counted.rows().map(move |(feature, kind, counts)| v1::UsageOfDay {
+                day: day.map(|day| day.to_string()).unwrap_or_default(),
+                feature: feature.to_string(),
+                set_kind: wire_set_kind(kind).into(),
+                counted: by_counter_name(counts),
+            })
+        });
+        let days = rows.collect();
         Ok(Response::new(v1::UsageByDayResponse { days }))
     }
 

@@ -52,6 +52,10 @@ async fn a_backup_is_restored_on_new_machines_and_nothing_is_granted_or_billed_t
     cluster.stop(4).await;
     cluster.draw_units(6, SOLD_UNITS.0, 4).await;
     assert_billed_once(&mut cluster, 6, &license_node, 78).await;
+    let days = run_admin(&mut cluster, 6, &["usage", "days", "--csv"]).await;
+    let counts = days.lines().filter_map(|line| line.split_once(",recognitions,"));
+    let sum: u64 = counts.map(|(_, count)| count.parse::<u64>().unwrap()).sum();
+    assert_eq!(sum, 5 + 3, "the days in the backup count, too: {days}");
     new_engines.stop().await;
     assert_none_lost(new_engines.use_log());
     assert_not_over_issued_together(&[old_engines.use_log(), new_engines.use_log()], &[SOLD_UNITS]);
