@@ -76,10 +76,10 @@ pub fn describe_recent_callers(callers: &v1::CallerStatus) -> String {
     if matches!(callers.condition(), CallerCondition::Unknown | CallerCondition::Unspecified) {
         return match callers.age_s {
             Some(age_s) => format!(
-                "what callers are told is not known: the newest counts are {} old",
+                "this node can't tell if callers get licenses: its newest counts are {} old",
                 format_seconds(age_s)
             ),
-            None => "what callers are told is not known: this node has received no counts yet"
+            None => "this node can't tell if callers get licenses: it has received no counts yet"
                 .to_owned(),
         };
     }
