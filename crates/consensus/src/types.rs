@@ -24,13 +24,20 @@ openraft::declare_raft_types!(
 /// The commands of one log entry. The leader limits the number of uncommitted entries. At the
 /// limit, new commands wait, and then go into the next entry together: see
 /// `node/src/actors/proposals.rs`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct CommandBatch(pub Vec<Command>);
 
 impl fmt::Display for CommandBatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} commands", self.0.len())
+    }
+}
+
+/// Commands may hold keys, and openraft prints entries in its log and its panics.
+impl fmt::Debug for CommandBatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
     }
 }
 
@@ -63,5 +70,18 @@ impl Default for Peer {
         let site = "nowhere".parse().unwrap();
         let name = "nobody".parse().unwrap();
         Self { address: String::new(), site, name, incarnation: Incarnation::default() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use leasehold_core::id::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn a_batch_does_not_print_its_commands() {
+        let batch = CommandBatch(vec![Command::Unfence { node: NodeId(1) }; 2]);
+        assert_eq!(format!("{batch:?}"), "2 commands");
     }
 }

@@ -20,15 +20,8 @@ where
         LogLevel::Debug => "debug",
         LogLevel::Trace => "trace",
     };
-    // At the level `trace`, libraries log everything, too. At other levels, they log only what
-    // `LIBRARY_LOG_FILTER` allows, because their messages help only to debug the libraries.
-    let filter = EnvFilter::new(match config.level {
-        LogLevel::Trace => level.to_owned(),
-        LogLevel::Error | LogLevel::Warn | LogLevel::Info | LogLevel::Debug => {
-            // A target is a prefix, so `leasehold` stands for all of our crates.
-            format!("{LIBRARY_LOG_FILTER},leasehold={level}")
-        }
-    });
+    // A target is a prefix, so `leasehold` stands for all of our crates.
+    let filter = EnvFilter::new(format!("{LIBRARY_LOG_FILTER},leasehold={level}"));
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(writer)
@@ -41,7 +34,8 @@ where
     }
 }
 
-/// The log levels of libraries.
+/// The log levels of libraries. No setting raises them, because libraries then print what passes
+/// through them, such as TLS handshakes, and we can't keep secrets out of that.
 ///
 /// Openraft is limited to errors, because it logs about ten warnings per second while a node is
 /// dead: one for each unanswered message. `leasehold_consensus` logs a dead node once instead.
