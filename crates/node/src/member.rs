@@ -20,6 +20,7 @@ use leasehold_proto::internal::v1::membership_server::MembershipServer;
 use leasehold_proto::internal::v1::steward_server::StewardServer;
 use leasehold_proto::internal::v1::survey_server::SurveyServer;
 use leasehold_storage::MembershipStore;
+use leasehold_transport::Pseudonyms;
 use leasehold_vendor_client::RejectedProxyCredentials;
 use tokio::sync::Mutex;
 use tonic::service::Routes;
@@ -58,6 +59,8 @@ pub struct MemberParts {
     pub directory: Arc<Mutex<dyn MembershipStore>>,
     /// `None`: operators found and join the cluster.
     pub formation: Option<Formation>,
+    /// How the listeners hide the names and addresses of engines. `None`: they don't.
+    pub pseudonyms: Option<Pseudonyms>,
 }
 
 /// The handles of a member's parts; cheap to clone.
@@ -96,6 +99,7 @@ impl Member {
             dialer,
             directory,
             formation,
+            pseudonyms,
         } = parts;
         let node = identity.config.node;
         // `lost_checkout_ttl_ms` is set only if this node was restored from a backup.
@@ -120,6 +124,7 @@ impl Member {
             history,
             peers: Peers::new(consensus.clone(), dialer.clone()),
             removal_signal: RemovalSignal::default(),
+            pseudonyms,
             observations: Observations::new(identity.config.site.clone(), Moment(clock.now())),
             calendar,
             formation,

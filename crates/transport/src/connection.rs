@@ -22,7 +22,7 @@ use tokio_rustls::TlsStream;
 use crate::listener::ConnectionPermit;
 use crate::listener::connection_state::ConnectionState;
 use crate::listener::server::{ServerTls, TlsServerSettings};
-use crate::{CertificateHolder, Identity};
+use crate::{CertificateHolder, Identity, Pseudonyms};
 
 /// A stream of bytes over TCP.
 #[derive(Debug)]
@@ -125,6 +125,15 @@ impl PeerInfo {
     #[must_use]
     pub fn client(&self) -> ClientId {
         self.client
+    }
+
+    /// Replaces the name and the address. The [`ClientId`] stays, because receipts are bound to it
+    /// and must be valid at every node.
+    pub(crate) fn pseudonymize(&mut self, pseudonyms: &Pseudonyms) {
+        self.address = pseudonyms.of_socket(self.address);
+        if let Some(identity) = self.identity.as_mut().map(Arc::make_mut) {
+            identity.name = identity.name.as_deref().map(|name| pseudonyms.of_name(name));
+        }
     }
 }
 

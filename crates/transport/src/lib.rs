@@ -36,7 +36,7 @@ pub use certificates::holder::CertificateHolder;
 pub use certificates::identity::{Identity, MalformedCertificate, Role};
 pub use certificates::issuer::{Callers, CertificateIssuer, IssuedCredentials};
 pub use certificates::pem::{parse_certificates, parse_private_keys};
-pub use certificates::source::{PemSource, redacted};
+pub use certificates::source::{PemSource, explain_tilde, redacted};
 pub use connection::{ClientCertificate, Connection, PeerInfo, Socket};
 pub use connector::diagnosis::{TlsFault, UnverifiedCertificate};
 pub use connector::peer::{PeerConnectError, PeerConnector, PeerMismatch};
@@ -51,6 +51,7 @@ pub use listener::framing::GrpcFrameTracker;
 pub use listener::http::{NO_FREE_CONNECTIONS, is_connection_limit_error, serve_grpc, serve_http};
 pub use listener::metering::MeteringLayer;
 pub use listener::open_files::{OpenFileBudget, raise_open_files_limit};
+pub use listener::pseudonyms::Pseudonyms;
 pub use listener::server::{ListenerKind, ServerTls};
 pub use listener::workers::build_runtime;
 pub use listener::{

@@ -9,11 +9,13 @@
 //! only what was seen, for use in other texts.
 
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use leasehold_types::exchange::{
     CONTENT_TYPE as SEALED_MEDIA_TYPE, EXCHANGE_PATH, ExchangeStep, KEYS_PATH,
 };
+use leasehold_types::file_text;
 use leasehold_types::limits::{KEY_SET_BYTES_MAX, SEALED_REPLY_BYTES_MAX};
 use leasehold_types::names::{ShortText, Url};
 use reqwest::header::{
@@ -126,11 +128,7 @@ impl VendorClient {
             builder = builder.tls_certs_only([]);
         }
         if let Some(path) = &settings.ca_file {
-            let unreadable = |source| CloudSettingsError::Unreadable { path: path.clone(), source };
-            let certificates = leasehold_transport::parse_certificates(
-                path,
-                &fs::read(path).map_err(unreadable)?,
-            )?;
+            let certificates = leasehold_transport::parse_certificates(path, &read_file(path)?)?;
             let ca_certificates = certificates.iter().map(|der| Certificate::from_der(der));
             let ca_certificates = ca_certificates.collect::<Result<Vec<_>, _>>()?;
             builder = if settings.ca_only {
@@ -144,9 +142,9 @@ impl VendorClient {
             let mut proxy = Proxy::all(address)?;
             if let (Some(user), Some(path)) = (&settings.proxy_user, &settings.proxy_password_file)
             {
-                let unreadable =
-                    |source| CloudSettingsError::Unreadable { path: path.clone(), source };
-                let password = fs::read_to_string(path).map_err(unreadable)?;
+                // The decoder's error would name a byte of the password.
+                let password = file_text::decode(&read_file(path)?)
+                    .map_err(|_| CloudSettingsError::PasswordEncoding { path: path.clone() })?;
                 let header = basic_auth_header(user, password.trim_end_matches(['\r', '\n']))
                     .map_err(|_| CloudSettingsError::InvalidPassword { path: path.clone() })?;
                 // Sending a wrong password again could lock the account.
@@ -383,4 +381,11 @@ async fn page_title_suffix(response: Response) -> String {
     let page = String::from_utf8_lossy(&page);
     let title = page.split_once("<title>").and_then(|(_, rest)| rest.split_once("</title>"));
     title.map(|(title, _)| format!(": “{}”", title.trim())).unwrap_or_default()
+}
+
+fn read_file(path: &Path) -> Result<Vec<u8>, CloudSettingsError> {
+    fs::read(path).map_err(|error| CloudSettingsError::Unreadable {
+        path: path.to_owned(),
+        source: leasehold_transport::explain_tilde(path, error),
+    })
 }

@@ -29,6 +29,12 @@ pub enum CloudSettingsError {
         "cloud.proxy = \"{proxy}\": expected http://HOST:PORT, such as http://proxy.example:3128"
     )]
     InvalidProxy { proxy: String },
+    /// This omits the URL, because it may have a password.
+    #[error(
+        "cloud.proxy has a user or password: expected http://HOST:PORT. Set cloud.proxy_user and \
+         cloud.proxy_password_file instead"
+    )]
+    CredentialsInProxy,
     #[error("cloud.proxy_user and cloud.proxy_password_file need each other, and cloud.proxy")]
     IncompleteProxyUser,
     #[error("cloud.ca_only needs the authorities to trust: name their file in cloud.ca_file")]
@@ -39,6 +45,8 @@ pub enum CloudSettingsError {
     RejectedPassword { path: PathBuf },
     #[error("cloud.proxy_user or the password in {} can't be sent to a proxy", path.display())]
     InvalidPassword { path: PathBuf },
+    #[error("{} is not in UTF-8 or UTF-16: save the file as UTF-8", path.display())]
+    PasswordEncoding { path: PathBuf },
     #[error(transparent)]
     InvalidCaFile(#[from] leasehold_transport::TlsError),
     #[error("the HTTP client can't be made from the settings in [cloud]")]
@@ -52,6 +60,9 @@ impl CloudSettings {
     /// # Errors
     /// For the first setting that is invalid.
     pub fn validate(&self) -> Result<(), CloudSettingsError> {
+        if self.proxy.as_ref().is_some_and(|proxy| proxy.contains('@')) {
+            return Err(CloudSettingsError::CredentialsInProxy);
+        }
         if let Some(proxy) = &self.proxy
             && !is_valid_proxy_url(proxy)
         {

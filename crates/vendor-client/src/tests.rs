@@ -73,7 +73,7 @@ async fn a_proxy_password_is_sent_verbatim_and_not_retried_after_a_rejection() {
     };
     let rejected_credentials = RejectedProxyCredentials::default();
     let url: Url = "http://licenses.example".parse().unwrap();
-    for text in ["blue%20sky\n", "green"] {
+    for text in ["\u{FEFF}blue%20sky\n", "green"] {
         std::fs::write(&password_file, text).unwrap();
         let client = VendorClient::new(&settings, &rejected_credentials).unwrap();
         let failure = client.exchange(&url, REPORT.to_vec()).await.unwrap_err();
@@ -82,7 +82,8 @@ async fn a_proxy_password_is_sent_verbatim_and_not_retried_after_a_rejection() {
         assert!(matches!(second_client, Err(CloudSettingsError::RejectedPassword { .. })));
     }
     std::fs::remove_file(&password_file).unwrap();
-    // The Base64 of `leasehold:blue%20sky`: the password was not percent-decoded.
+    // The Base64 of `leasehold:blue%20sky`: the password was not percent-decoded, and has lost the
+    // file's byte order mark.
     let expected_header = "proxy-authorization: basic bGVhc2Vob2xkOmJsdWUlMjBza3k=".to_lowercase();
     assert!(requests.await.unwrap()[0].contains(&expected_header));
 }
@@ -211,13 +212,14 @@ fn each_invalid_setting_is_rejected() {
     for good in ["http://proxy.example:3128", "http://[::1]:8080/"] {
         assert!(proxy(good).validate().is_ok(), "{good}");
     }
-    for bad in ["proxy:3128", "http://proxy", "http://proxy:0", "http://a@proxy:1", "socks5://p:1"]
-    {
+    for bad in ["proxy:3128", "http://proxy", "http://proxy:0", "socks5://p:1"] {
         assert!(
             matches!(proxy(bad).validate(), Err(CloudSettingsError::InvalidProxy { .. })),
             "{bad}"
         );
     }
+    let with_user = proxy("http://a@proxy:1").validate();
+    assert!(matches!(with_user, Err(CloudSettingsError::CredentialsInProxy)));
     let user = Some("leasehold".to_owned());
     let user_without_password = CloudSettings { proxy_user: user, ..proxy("http://proxy:1") };
     assert!(matches!(

@@ -118,6 +118,8 @@ timeZone: UTC
 log:
   level: info
   format: json
+  # Replaces the names and addresses of engines by pseudonyms, in all outputs of the nodes.
+  suppressSensitiveData: false
 # More host names for the nodes' certificates, such as that of a load balancer.
 extraHosts: []
 # More sections for each node.toml, except [node], [cluster], [http] and [log]. For example:

@@ -418,13 +418,12 @@ impl MemberProcess {
         .await?;
         let process = process_id(number);
         let recorder = directory.clone();
-        let was_restored = directory.is_restored();
         let identity = GrantorIdentity {
             config: GrantorConfig { node, site: peer.site.clone(), max_units_per_client: None },
             process,
             former_processes: directory.register_process(number),
             // No history changes the timings, so those in the backup are enough.
-            lost_checkout_ttl_ms: was_restored.then_some(0),
+            lost_checkout_ttl_ms: directory.is_restored().then_some(0),
             record_lease_opened: Arc::new(move |process| {
                 recorder.record_opened(process);
                 Box::pin(ready(()))
@@ -432,6 +431,7 @@ impl MemberProcess {
         };
         let directory = directory.clone();
         let parts = MemberParts {
+            pseudonyms: None,
             purpose: Purpose::Production,
             peer,
             identity,

@@ -36,6 +36,19 @@ fn assert_refused(arguments: &[&str], code: i32, expected_texts: &[&str]) {
 }
 
 #[test]
+fn a_tilde_in_a_variable_is_the_home_directory_or_is_explained() {
+    for (path, expected) in [("~/a.pem", "/nowhere/a.pem"), ("~bob/a.pem", "~ is not expanded")] {
+        for arguments in [["status", "--admin=127.0.0.1:1"], ["health", "--engines=127.0.0.1:1"]] {
+            let files =
+                ["LEASEHOLD_CA", "LEASEHOLD_CERT", "LEASEHOLD_KEY"].map(|name| (name, path));
+            let output = program().args(arguments).env("HOME", "/nowhere").envs(files).output();
+            let error = String::from_utf8(output.unwrap().stderr).unwrap();
+            assert!(error.contains(expected), "{arguments:?}: {error}");
+        }
+    }
+}
+
+#[test]
 fn a_command_that_fails_has_the_right_exit_code_and_names_the_cause() {
     let directory = tempfile::tempdir().unwrap();
     let path_of = |name: &str| directory.path().join(name).display().to_string();

@@ -29,6 +29,7 @@ use leasehold_core::ledger::command::{Command, CommandOutcome};
 use leasehold_core::usage::history::MinuteRecord;
 use leasehold_core::usage::journal::Journal;
 use leasehold_proto::v1;
+use leasehold_transport::Pseudonyms;
 use leasehold_vendor_client::RejectedProxyCredentials;
 use tonic::Status;
 
@@ -76,6 +77,8 @@ pub struct NodeContext {
     pub peers: Peers,
     pub(crate) removal_signal: RemovalSignal,
     pub observations: Observations,
+    /// How the listeners hide the names and addresses of engines. `None`: they don't.
+    pub(crate) pseudonyms: Option<Pseudonyms>,
     pub(crate) calendar: Calendar,
     /// `None`: the node has no list of members.
     pub formation: Option<Formation>,

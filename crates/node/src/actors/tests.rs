@@ -121,6 +121,7 @@ pub(crate) async fn single_member_with_idle_grantor(
     let calendar = Calendar::default();
     let purpose = crate::purpose::Purpose::Production;
     let parts = MemberParts {
+        pseudonyms: None,
         peer,
         identity,
         purpose,

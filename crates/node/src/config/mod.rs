@@ -121,6 +121,9 @@ pub struct SnapshotPolicy {
 pub struct LogConfig {
     pub level: LogLevel,
     pub format: LogFormat,
+    /// Whether pseudonyms replace the names and addresses of engines, in the log and all other
+    /// outputs.
+    pub suppress_sensitive_data: bool,
 }
 
 /// The least important events that are logged.
@@ -190,7 +193,7 @@ impl NodeConfig {
     ) -> Result<Self, InvalidConfig> {
         let file: ConfigFile = toml::from_str(text).map_err(|error| {
             let offset = error.span().map_or(0, |span| span.start);
-            let error = error.to_string().trim_end().to_owned();
+            let error = describe_syntax_error(text, offset, &error);
             let hint = file_text::explain_parse_error(text, offset, &error);
             let section = settings::misplaced_key_hint(&error).unwrap_or_default();
             InvalidConfig::Syntax(error + &hint + &section)
@@ -362,6 +365,18 @@ impl NodeConfig {
             listener.resolve_paths(directory);
         }
     }
+}
+
+/// The parser's message quotes the wrong line. This omits a line that may have a password, as a key
+/// or in a URL, because the message goes to the service's log.
+fn describe_syntax_error(text: &str, offset: usize, error: &toml::de::Error) -> String {
+    let before = text.get(..offset).unwrap_or_default();
+    let index = before.matches('\n').count();
+    let line = text.lines().nth(index).unwrap_or_default().to_lowercase();
+    if line.contains("pass") || line.contains('@') {
+        return format!("TOML parse error at line {}\n{}", index + 1, error.message());
+    }
+    error.to_string().trim_end().to_owned()
 }
 
 impl NodeSettings {

@@ -75,12 +75,13 @@ impl NodeConfig {
         snapshots.add("keep_entries", Some(keep_entries), Some(default.keep_entries));
         settings.extend(snapshots.settings);
 
-        let LogConfig { level, format } = self.log;
+        let LogConfig { level, format, suppress_sensitive_data } = self.log;
         let default = LogConfig::default();
         let mut log = SettingsSection::new("log");
         let quoted_lowercase = |value: &dyn fmt::Debug| quoted(format!("{value:?}").to_lowercase());
         log.add("level", Some(quoted_lowercase(&level)), Some(quoted_lowercase(&default.level)));
         log.add("format", Some(quoted_lowercase(&format)), Some(quoted_lowercase(&default.format)));
+        log.add("suppress_sensitive_data", Some(suppress_sensitive_data), Some(false));
         settings.extend(log.settings);
 
         let AuditConfig { file, journald, syslog } = &self.audit;

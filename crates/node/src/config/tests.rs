@@ -371,3 +371,23 @@ fn a_file_is_read_as_editors_save_it_or_the_error_names_the_character() {
         &["line 4", "U+201C: type a plain quote"],
     );
 }
+
+#[test]
+fn an_error_does_not_repeat_a_password() {
+    for (line, expected) in [
+        ("proxy_password = 'sesame'", "proxy_password_file"),
+        ("proxy = 'http://bob:sesame@proxy:3128'", "proxy_password_file"),
+        ("proxy = http://bob:sesame@proxy:3128", "line 13"),
+    ] {
+        let error = error_after_replacing("[http]", &format!("[cloud]\n{line}\n[http]"));
+        assert!(error.contains(expected) && !error.contains("sesame"), "{error}");
+    }
+}
+
+#[test]
+fn an_error_names_a_thousands_separator() {
+    for value in ["1,000", "1.000", "1 000", "1'000"] {
+        let error = error_after_replacing("id = 7", &format!("id = {value}"));
+        assert!(error.contains("write 1000 for"), "{error}");
+    }
+}

@@ -51,7 +51,7 @@ pub async fn local_response(
     let node_id = context.node.0;
     let holders = holdings.into_iter().filter_map(|((client, slot, feature), holding)| {
         let engine = engines.get(&slot).and_then(Option::as_ref);
-        is_requested_client(&request.client, client, engine).then(|| v1::Holder {
+        is_requested_client(context, &request.client, client, engine).then(|| v1::Holder {
             feature: feature.into(),
             site: site.clone(),
             node_id,
@@ -93,11 +93,22 @@ fn engine_holder(client: ClientId, engine: Option<&EngineProcess>) -> v1::Holder
     }
 }
 
-/// `wanted` is the name in a certificate, or the address of an engine with or without one.
-fn is_requested_client(wanted: &str, client: ClientId, engine: Option<&EngineProcess>) -> bool {
+/// `wanted` is the name in a certificate, or the address of an engine with or without one. It may
+/// also be the pseudonym of either.
+fn is_requested_client(
+    context: &NodeContext,
+    wanted: &str,
+    client: ClientId,
+    engine: Option<&EngineProcess>,
+) -> bool {
     match (wanted.parse::<IpAddr>(), engine) {
         _ if wanted.is_empty() => true,
-        (Ok(address), Some(engine)) => engine.key.address == address.to_canonical(),
+        (Ok(address), Some(engine)) => {
+            let pseudonym =
+                context.pseudonyms.as_ref().map(|pseudonyms| pseudonyms.of_address(address));
+            [Some(address.to_canonical()), pseudonym].contains(&Some(engine.key.address))
+        }
+        (Err(_), Some(engine)) if engine.name.as_str() == wanted => engine.key.client == client,
         _ => client == parse_client_id(wanted),
     }
 }

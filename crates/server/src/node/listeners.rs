@@ -25,7 +25,7 @@ use leasehold_node::member::Member;
 use leasehold_node::services::licensing::LicensingService;
 use leasehold_node::services::peers::peer_certificate;
 use leasehold_transport::{
-    Connector, FairSemaphore, Listener, ListenerKind, OpenFileBudget, RecentRejections,
+    Connector, FairSemaphore, Listener, ListenerKind, OpenFileBudget, Pseudonyms, RecentRejections,
     validate_revocation_file,
 };
 use leasehold_vendor_client::{RejectedProxyCredentials, VendorClient};
@@ -45,6 +45,8 @@ pub(super) struct Listeners {
     doctor: DoctorSettings,
     /// The configuration, as the dashboard shows it.
     settings: Vec<String>,
+    /// `None`: the node shows the names and addresses of engines.
+    pub(super) pseudonyms: Option<Pseudonyms>,
 }
 
 impl Listeners {
@@ -61,10 +63,15 @@ impl Listeners {
         let configured_limits =
             config.listeners().into_iter().map(|(kind, listener)| listener.limits(kind));
         let open_files = OpenFileBudget::divide(configured_limits, RESERVED_FILE_DESCRIPTORS);
+        let pseudonyms =
+            config.log.suppress_sensitive_data.then(Pseudonyms::generate).transpose()?;
         let mut bind = |kind, listener: &mut ListenerConfig| {
             let transport = listener.transport(kind, |tls| certificates.open(kind, tls))?;
             let limits = open_files.scale_limits(listener.limits(kind));
             let bound = Listener::bind(kind, listener.listen, transport, limits)?;
+            if let Some(pseudonyms) = &pseudonyms {
+                bound.use_pseudonyms(pseudonyms.clone());
+            }
             tracing::info!(listener = kind.as_str(), address = %bound.address(), "this node is listening");
             listener.listen = bound.address();
             Ok::<_, StartError>(bound)
@@ -90,6 +97,7 @@ impl Listeners {
             certificates: certificates.clone(),
             doctor,
             settings,
+            pseudonyms,
         };
         Ok((listeners, certificates, connector))
     }

@@ -149,7 +149,7 @@ impl Node {
         // Binding comes before anything is written: if a port is in use, the disk stays as it is.
         let (listeners, certificates, connector) = Listeners::bind(&mut config)?;
         let dialer = Dialer::Network(connector.clone());
-        let opened = open_state(&config, &mode, dialer).await?;
+        let opened = open_state(&config, &mode, dialer, listeners.pseudonyms.clone()).await?;
         let OpenedState { member_parts, directory, announcement } = opened;
         let clock = member_parts.clock.clone();
         let (member, mut tasks) = Member::new(member_parts);

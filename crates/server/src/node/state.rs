@@ -27,6 +27,7 @@ use leasehold_node::purpose::Purpose;
 use leasehold_node::random::random;
 use leasehold_node::recovery::prepare_start;
 use leasehold_storage::{DataDirectory, DirectoryOpenOptions, MembershipStore, RecoveryFlag};
+use leasehold_transport::Pseudonyms;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
@@ -44,6 +45,7 @@ pub(super) async fn open_state(
     config: &NodeConfig,
     mode: &StartMode,
     dialer: Dialer,
+    pseudonyms: Option<Pseudonyms>,
 ) -> Result<OpenedState, StartError> {
     let node = config.node.id();
     let process = ProcessId(random()?);
@@ -85,6 +87,7 @@ pub(super) async fn open_state(
     // The configuration was checked, so the time zone exists.
     let calendar = config.node.calendar().unwrap_or_default();
     let member_parts = MemberParts {
+        pseudonyms,
         peer,
         identity,
         purpose,

@@ -17,7 +17,7 @@ use crate::certificates::identity::Identity;
 use crate::certificates::issuer::{Callers, CertificateIssuer, IssuedCredentials};
 use crate::certificates::pem::parse_certificates;
 use crate::certificates::revocation::RevocationSet;
-use crate::certificates::source::{PemSource, may_be_secret, redacted};
+use crate::certificates::source::{PemSource, explain_tilde, may_be_secret, redacted};
 
 /// PEM files of a certificate's holder. Anyone who can read `key` can impersonate the holder, and
 /// anyone who can write `ca` decides whom the holder trusts.
@@ -321,7 +321,7 @@ fn read_file(file: &Path) -> Result<Vec<u8>, TlsError> {
         if may_be_secret(file) {
             TlsError::ContentsAsPath
         } else {
-            TlsError::Unreadable { file: file.to_owned(), source }
+            TlsError::Unreadable { file: file.to_owned(), source: explain_tilde(file, source) }
         }
     })
 }

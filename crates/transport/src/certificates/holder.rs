@@ -44,7 +44,7 @@ impl CertificateHolder {
         Self { subject: one_line(&subject), ..Self::from_fingerprint(der) }
     }
 
-    fn from_fingerprint(der: &[u8]) -> Self {
+    pub(crate) fn from_fingerprint(der: &[u8]) -> Self {
         let bytes: Vec<_> = Sha256::digest(der).iter().map(|byte| format!("{byte:02X}")).collect();
         Self {
             name: format!("sha256:{}", bytes[..FINGERPRINT_NAME_BYTES].concat()),

@@ -3,8 +3,8 @@
 //! Programs sometimes pass a key itself where its path is expected. So a path is printed only
 //! through [`redacted`], until a file has been read from it.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
+use std::{fmt, io};
 
 /// The source of certificates or of a key, in PEM or DER. Its `Debug` text has no secret.
 #[derive(Clone, PartialEq, Eq)]
@@ -28,6 +28,20 @@ impl fmt::Debug for PemSource {
 #[must_use]
 pub fn redacted(path: &Path) -> &Path {
     if may_be_secret(path) { Path::new("<redacted>") } else { path }
+}
+
+/// Adds a hint to the `error` of reading `path`, if the cause is a `~` that no shell has expanded. A
+/// folder may come before the `~`, because programs resolve relative paths.
+#[must_use]
+pub fn explain_tilde(path: &Path, error: io::Error) -> io::Error {
+    let has_tilde = path.iter().any(|part| part.to_string_lossy().starts_with('~'));
+    if !has_tilde || error.kind() != io::ErrorKind::NotFound {
+        return error;
+    }
+    io::Error::new(
+        error.kind(),
+        format!("{error}; ~ is not expanded here, so write the whole path"),
+    )
 }
 
 /// Parts of a key in PEM, as a JSON Web Key, and as a byte string that a program has printed.

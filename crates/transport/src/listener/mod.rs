@@ -23,6 +23,7 @@ mod handshakes;
 pub(crate) mod http;
 pub(crate) mod metering;
 pub(crate) mod open_files;
+pub(crate) mod pseudonyms;
 mod rejections;
 pub(crate) mod server;
 pub(crate) mod workers;
@@ -42,6 +43,7 @@ use http::reject_over_limit;
 use leasehold_host::Watchdog;
 use leasehold_types::names::ClientId;
 use metrics::Gauge;
+use pseudonyms::Pseudonyms;
 use rejections::{ConnectionRejection, RejectionLog};
 pub use rejections::{RecentRejections, RejectedClient, RejectionCallback};
 use rustls::ServerConfig;
@@ -227,6 +229,12 @@ impl Listener {
         Self { thread_watchdog: Some(watchdog), ..self }
     }
 
+    /// Replaces the names and addresses of engines by pseudonyms. That includes all rejected
+    /// clients, because each may be an engine at the wrong port. Only the first call has an effect.
+    pub fn use_pseudonyms(&self, pseudonyms: Pseudonyms) {
+        let _ = self.admission_control.rejections.pseudonyms.set(pseudonyms);
+    }
+
     /// The address that the listener is bound to.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
@@ -400,7 +408,12 @@ impl AdmissionControl {
             }
             Some(_) | None => None,
         };
-        let peer = PeerInfo { address, identity, certificate, client, connection_state };
+        let mut peer = PeerInfo { address, identity, certificate, client, connection_state };
+        if self.kind == ListenerKind::Engines
+            && let Some(pseudonyms) = self.rejections.pseudonyms.get()
+        {
+            peer.pseudonymize(pseudonyms);
+        }
         Some(Connection { stream, peer, verification, next_check, _permit: permit })
     }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use rustls::{CertificateError, Error};
 use tokio::time::Instant;
 
-use crate::{CertificateHolder, ListenerKind};
+use crate::{CertificateHolder, ListenerKind, Pseudonyms};
 
 /// Why a connection was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,6 +81,8 @@ pub(crate) struct RejectionLog {
     /// The newest rejection of each of the last addresses, the newest last.
     recent: Mutex<Vec<(Instant, RejectedClient)>>,
     pub(crate) on_logged: OnceLock<RejectionCallback>,
+    /// Set if names and addresses must appear in no output.
+    pub(crate) pseudonyms: OnceLock<Pseudonyms>,
 }
 
 impl std::fmt::Debug for RejectionLog {
@@ -103,6 +105,7 @@ impl RejectionLog {
             logged: Mutex::default(),
             recent: Mutex::default(),
             on_logged: OnceLock::new(),
+            pseudonyms: OnceLock::new(),
         }
     }
 
@@ -115,6 +118,25 @@ impl RejectionLog {
         peer: SocketAddr,
         rejection: &ConnectionRejection,
         certificate: Option<&[u8]>,
+    ) {
+        let Some(pseudonyms) = self.pseudonyms.get() else {
+            self.publish(peer, rejection, || certificate.map(CertificateHolder::of_rejected));
+            return;
+        };
+        // A certificate without the role `engine` may still be an engine's, and have its name.
+        let mut rejection = rejection.clone();
+        if let ConnectionRejection::WrongRole(reason) = &mut rejection {
+            "its certificate is not for this port".clone_into(reason);
+        }
+        let holder = || certificate.map(CertificateHolder::from_fingerprint);
+        self.publish(pseudonyms.of_socket(peer), &rejection, holder);
+    }
+
+    fn publish(
+        &self,
+        peer: SocketAddr,
+        rejection: &ConnectionRejection,
+        holder: impl FnOnce() -> Option<CertificateHolder>,
     ) {
         let listener = self.kind.as_str();
         let reason = rejection.label();
@@ -130,11 +152,7 @@ impl RejectionLog {
             // `unsaid` is the number of rejections of this address that were not logged.
             tracing::warn!(listener, %peer, reason, unsaid = suppressed, "connection refused: {rejection}");
             if let Some(on_logged) = self.on_logged.get() {
-                on_logged(
-                    peer,
-                    &rejection.to_string(),
-                    certificate.map(CertificateHolder::of_rejected),
-                );
+                on_logged(peer, &rejection.to_string(), holder());
             }
         }
     }
@@ -259,6 +277,16 @@ mod tests {
         assert_eq!(rejections.check_log_rate_limit(IpAddr::from([192, 0, 2, 2])), Some(0));
         tokio::time::advance(LOG_WINDOW).await;
         assert_eq!(rejections.check_log_rate_limit(address), Some(2));
+    }
+
+    #[test]
+    fn with_pseudonyms_a_certificate_with_a_mistyped_role_is_not_named() {
+        let rejections = Arc::new(RejectionLog::new(ListenerKind::Engines));
+        rejections.pseudonyms.set(Pseudonyms::generate().unwrap()).unwrap();
+        let rejection = ConnectionRejection::WrongRole("`ivr` (no role)".to_owned());
+        rejections.record(([192, 0, 2, 1], 1).into(), &rejection);
+        let listed = format!("{:?}", RecentRejections(rejections).list());
+        assert!(listed.contains("100::") && !listed.contains("ivr"), "{listed}");
     }
 
     #[tokio::test(start_paused = true)]

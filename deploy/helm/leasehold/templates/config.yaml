@@ -21,6 +21,9 @@ vendor.public.pem: {{ .Values.vendor.publicKey | quote }}
   [log]
   level = {{ $.Values.log.level | quote }}
   format = {{ $.Values.log.format | quote }}
+  {{- if $.Values.log.suppressSensitiveData }}
+  suppress_sensitive_data = true
+  {{- end }}
   {{- with $.Values.extraConfig }}
   {{- print "\n" . | nindent 2 }}
   {{- end }}

@@ -138,13 +138,17 @@ async fn the_name_of_a_client_is_in_no_report_no_log_and_no_file() {
         // A stop writes everything that is still in memory and has to be stored.
         cluster.stop(node).await;
     }
-    let (searched, found) = search_for_canary(&cluster.path(""), &cluster.path("certs"));
+    let (searched, found) = search_for_canary(CANARY, &cluster.path(""), &cluster.path("certs"));
     assert!(searched > 20 && found.is_empty(), "{searched} files, found in {found:?}");
 }
 
 /// Searches all files below `folder`, except for those in `excluded`. Returns the number of files
 /// searched, and the paths of those that contain the canary.
-fn search_for_canary(folder: &Path, excluded: &Path) -> (usize, Vec<String>) {
+pub(crate) fn search_for_canary(
+    canary: &str,
+    folder: &Path,
+    excluded: &Path,
+) -> (usize, Vec<String>) {
     let mut searched = 0;
     let mut found = Vec::new();
     let mut folders = vec![folder.to_owned()];
@@ -157,7 +161,7 @@ fn search_for_canary(folder: &Path, excluded: &Path) -> (usize, Vec<String>) {
                 }
             } else if let Ok(content) = std::fs::read(&path) {
                 searched += 1;
-                if content.windows(CANARY.len()).any(|part| part == CANARY.as_bytes()) {
+                if content.windows(canary.len()).any(|part| part == canary.as_bytes()) {
                     found.push(path.display().to_string());
                 }
             }
