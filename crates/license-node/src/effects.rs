@@ -5,7 +5,7 @@
 //! lost on which days, which other terms change, and which feature names look like typos.
 //! [`crate::issuer`] computes the new sets. This module does no I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use leasehold_types::entitlement::{Date, LicenseSet, SetKind};
@@ -23,6 +23,12 @@ pub(crate) struct UnitChange {
     after: u64,
     from: Date,
     to: Date,
+}
+
+impl UnitChange {
+    pub(crate) fn is_loss(&self) -> bool {
+        self.after < self.before
+    }
 }
 
 impl fmt::Display for UnitChange {
@@ -53,9 +59,9 @@ pub(crate) fn unit_changes(
     today: Date,
 ) -> Vec<UnitChange> {
     let all_sets = || sets_before.iter().chain(sets_after);
-    let features: BTreeSet<(SetKind, &FeatureId)> = all_sets()
-        .flat_map(|set| set.features.iter().map(|entry| (set.kind, &entry.feature)))
-        .collect();
+    let [units_before, units_after] = [sets_before, sets_after].map(UnitIndex::new);
+    let features: BTreeSet<_> =
+        units_before.0.keys().chain(units_after.0.keys()).copied().collect();
     // Units only change on the first day of a set, or on the day after its last day.
     let boundaries = all_sets().flat_map(|set| [Some(set.starts), add_days(set.contract_end, 1)]);
     let future_boundaries: BTreeSet<Date> =
@@ -65,8 +71,8 @@ pub(crate) fn unit_changes(
     let mut changes: Vec<UnitChange> = Vec::new();
     for (kind, feature) in features {
         for (index, from) in period_starts.iter().copied().enumerate() {
-            let before = units_on_day(sets_before, kind, feature, from);
-            let after = units_on_day(sets_after, kind, feature, from);
+            let before = units_before.on_day(kind, feature, from);
+            let after = units_after.on_day(kind, feature, from);
             if before == after {
                 continue;
             }
@@ -95,6 +101,7 @@ pub(crate) fn renewal_losses(
     after: &[LicenseSet],
     today: Date,
 ) -> Vec<String> {
+    let [units_before, units_after] = [before, after].map(UnitIndex::new);
     let mut lines = BTreeSet::new();
     for renewal in after.iter().filter(|set| !before.contains(set)) {
         let first_day = renewal.starts.max(today);
@@ -105,25 +112,27 @@ pub(crate) fn renewal_losses(
             continue;
         }
         // The order may have replaced a set that has ended, so those are taken from `before`.
-        let ended = before.iter().filter(|set| set.contract_end < today).map(|set| (set, before));
-        let open = after.iter().filter(|set| set.contract_end >= today).map(|set| (set, after));
+        let ended =
+            before.iter().filter(|set| set.contract_end < today).map(|set| (set, &units_before));
+        let open =
+            after.iter().filter(|set| set.contract_end >= today).map(|set| (set, &units_after));
         let previous = ended
             .chain(open)
             .filter(|(set, _)| set.contract_end < first_day && are_related(set, renewal))
             .max_by_key(|(set, _)| (order_name(set) == order_name(renewal), set.contract_end));
-        let Some((previous, previous_sets)) = previous else { continue };
+        let Some((previous, previous_units)) = previous else { continue };
         let LicenseSet { name, kind, contract_end: last_day, .. } = previous;
         for feature in previous.features.iter().map(|line| &line.feature) {
             let change = UnitChange {
                 kind: *kind,
                 feature: feature.clone(),
-                before: units_on_day(previous_sets, *kind, feature, *last_day),
-                after: units_on_day(after, *kind, feature, first_day),
+                before: previous_units.on_day(*kind, feature, *last_day),
+                after: units_after.on_day(*kind, feature, first_day),
                 from: first_day,
                 to: renewal.contract_end,
             };
-            let is_listed = units_on_day(before, *kind, feature, first_day) >= change.before;
-            if change.after < change.before && !is_listed {
+            let is_listed = units_before.on_day(*kind, feature, first_day) >= change.before;
+            if change.is_loss() && !is_listed {
                 lines.insert(format!("{change}, compared with {last_day}"));
             }
         }
@@ -136,12 +145,27 @@ pub(crate) fn renewal_losses(
     lines.into_iter().collect()
 }
 
-/// Sums the units of a feature over all sets of this kind that are in force on `day`.
-fn units_on_day(sets: &[LicenseSet], kind: SetKind, feature: &FeatureId, day: Date) -> u64 {
-    let is_in_force =
-        |set: &&LicenseSet| set.kind == kind && set.starts <= day && day <= set.contract_end;
-    let entries = sets.iter().filter(is_in_force).flat_map(|set| &set.features);
-    entries.filter(|entry| entry.feature == *feature).map(|entry| entry.units).sum()
+/// The sets that have each feature, with their units. Losses are computed under the write lock,
+/// which a scan of all sets for each feature and period would hold for too long.
+struct UnitIndex<'a>(BTreeMap<(SetKind, &'a FeatureId), Vec<(&'a LicenseSet, u64)>>);
+
+impl<'a> UnitIndex<'a> {
+    fn new(sets: &'a [LicenseSet]) -> Self {
+        let mut index = BTreeMap::<_, Vec<_>>::new();
+        for set in sets {
+            for line in &set.features {
+                index.entry((set.kind, &line.feature)).or_default().push((set, line.units));
+            }
+        }
+        Self(index)
+    }
+
+    /// Sums the units of a feature over all sets of this kind that are in force on `day`.
+    fn on_day(&self, kind: SetKind, feature: &'a FeatureId, day: Date) -> u64 {
+        let sets = self.0.get(&(kind, feature)).into_iter().flatten();
+        let in_force = sets.filter(|(set, _)| set.starts <= day && day <= set.contract_end);
+        in_force.map(|(_, units)| units).sum()
+    }
 }
 
 /// Returns one line for each change, other than units, of a set that the order changes or

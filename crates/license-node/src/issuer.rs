@@ -28,13 +28,15 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{bail, ensure};
 use leasehold_types::entitlement::{Date, LicenseSet};
 use leasehold_types::limits::{NAME_BYTES_MAX, SETS_MAX};
 use leasehold_types::names::{FeatureId, SetName};
 use serde::{Deserialize, Serialize};
 
 use crate::calendar::add_days;
+use crate::rejection::Rejecting as _;
+use crate::rejection::RejectionKind::Conflict;
 
 /// One of the changes that an order makes. The database stores them as JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,7 +69,7 @@ pub(crate) fn apply_order(
     today: Date,
 ) -> anyhow::Result<Vec<LicenseSet>> {
     let mut sets = before.to_vec();
-    put_sets(&mut sets, changes, today)?;
+    put_sets(&mut sets, changes, today).rejecting("sets")?;
     for change in changes {
         apply_change(&mut sets, change, today)?;
     }
@@ -122,11 +124,11 @@ fn apply_change(
         OrderChange::Put(_) => {}
         OrderChange::Remove(name) => {
             // Fails if there is no such set.
-            find_sets(sets, name)?;
+            find_sets(sets, name, "remove")?;
             sets.retain(|set| !matches_order_name(set, name));
         }
         OrderChange::Units { set: name, feature, delta } => {
-            let mut matching_sets = find_sets(sets, name)?;
+            let mut matching_sets = find_sets(sets, name, "units")?;
             // Expired sets stay as they are, unless all sets with this name have expired.
             if matching_sets.iter().any(|set| set.contract_end >= today) {
                 matching_sets.retain(|set| set.contract_end >= today);
@@ -134,16 +136,20 @@ fn apply_change(
             let entries = matching_sets.into_iter().flat_map(|set| &mut set.features);
             let entries: Vec<_> = entries.filter(|entry| entry.feature == *feature).collect();
             if entries.is_empty() {
-                bail!("set {name} has no {feature}: order the whole set with --sets");
+                let rejection = Conflict.of("units", format!("set {name} has no {feature}"));
+                bail!(rejection.hint("order the whole set with --sets"));
             }
             for entry in entries {
-                entry.units = entry.units.checked_add_signed(*delta).with_context(|| {
-                    format!("{feature} has {} units, so {delta:+} is impossible", entry.units)
+                entry.units = entry.units.checked_add_signed(*delta).ok_or_else(|| {
+                    let units = entry.units;
+                    let message =
+                        format!("{feature} has {units} units, so {delta:+} is impossible");
+                    Conflict.of("units", message)
                 })?;
             }
         }
         OrderChange::Renew { set: name, contract_end, maintenance_until } => {
-            let mut matching_sets = find_sets(sets, name)?;
+            let mut matching_sets = find_sets(sets, name, "renew")?;
             for set in &mut matching_sets {
                 set.maintenance_until = maintenance_until.unwrap_or(set.maintenance_until);
             }
@@ -236,14 +242,16 @@ fn successor_name(name: &SetName, starts: Date) -> SetName {
     format!("{prefix}{suffix}").parse().unwrap_or_else(|_| name.clone())
 }
 
-/// Returns the sets that `name` refers to in an order. Fails if there is none.
+/// Returns the sets that `name` refers to in an order's `field`. Fails if there is none.
 fn find_sets<'a>(
     sets: &'a mut [LicenseSet],
     name: &SetName,
+    field: &str,
 ) -> anyhow::Result<Vec<&'a mut LicenseSet>> {
     if !sets.iter().any(|set| matches_order_name(set, name)) {
         let names: Vec<&str> = sets.iter().map(|set| set.name.as_str()).collect();
-        bail!("there is no set {name}: there are [{}]", names.join(", "));
+        let message = format!("there is no set {name}: there are [{}]", names.join(", "));
+        bail!(Conflict.of(field, message));
     }
     Ok(sets.iter_mut().filter(|set| matches_order_name(set, name)).collect())
 }

@@ -25,6 +25,8 @@ pub(crate) fn check_name(field: &str, text: &str) -> anyhow::Result<()> {
 
 /// A contact may have several lines.
 pub(crate) fn check_contact(text: &str) -> anyhow::Result<()> {
+    // PostgreSQL can't store this character.
+    ensure!(!text.contains('\0'), "the contact has the invisible character U+0000: remove it");
     check_length("the contact", text, CONTACT_CHARACTERS_MAX)
 }
 

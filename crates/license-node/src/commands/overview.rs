@@ -5,10 +5,10 @@ use std::io::Write;
 use clap::Args;
 use leasehold_types::entitlement::LicenseSet;
 use serde::Serialize;
-use serde_json::{Value, json};
 
 use crate::calendar::timestamp;
 use crate::issuer::order_name;
+use crate::json::overview_json;
 use crate::notices::silence::Silence;
 use crate::office::Office;
 use crate::office::overview::InstallationOverview;
@@ -36,7 +36,7 @@ pub(super) async fn show(
     let id = office.find_installation(&options.installation).await?;
     let overview = office.overview(id).await?;
     if options.json {
-        writeln!(out, "{:#}", to_json(&overview))?;
+        writeln!(out, "{:#}", overview_json(&overview))?;
     } else if options.toml {
         write!(out, "{}", to_sets_file(&overview)?)?;
     } else {
@@ -99,38 +99,6 @@ fn write_text(overview: &InstallationOverview, out: &mut impl Write) -> anyhow::
         writeln!(out, "  {}  {}: {}", event.time, escape_unprintable(&event.actor), event.summary)?;
     }
     Ok(())
-}
-
-fn to_json(overview: &InstallationOverview) -> Value {
-    let installation = &overview.installation;
-    let clusters = overview.clusters.iter().map(|(Silence { cluster, left_days, .. }, flags)| {
-        json!({
-            "cluster": cluster.id.to_string(),
-            "retired": cluster.is_retired,
-            "last_contact": timestamp(cluster.last_contact_at),
-            "last_report": timestamp(cluster.last_report_at),
-            "via": cluster.last_via,
-            "left_days": left_days,
-            "serial": cluster.reported_serial,
-            "versions": cluster.versions,
-            "engine_versions": cluster.engine_versions,
-            "flags": flags,
-        })
-    });
-    json!({
-        "problems": overview.problems(),
-        "installation": installation.id,
-        "name": installation.name,
-        "customer": installation.customer,
-        "contact": installation.contact,
-        "legacy": installation.legacy,
-        "serial": installation.serial,
-        "contact_days": installation.contact_days,
-        "sets": overview.sets,
-        "clusters": clusters.collect::<Vec<_>>(),
-        "codes": overview.valid_codes,
-        "events": overview.recent_events,
-    })
 }
 
 /// The periods of a contract have the same name in this file, as in an order.

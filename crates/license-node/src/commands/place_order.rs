@@ -14,7 +14,7 @@ use serde::Deserialize;
 use crate::file;
 use crate::issuer::OrderChange;
 use crate::office::Office;
-use crate::office::orders::{Delivery, OrderRequest, PlacedOrder};
+use crate::office::orders::{Delivery, OrderConditions, OrderRequest, PlacedOrder};
 use crate::store::codes::DEFAULT_VALID_DAYS;
 use crate::text::escape_unprintable;
 
@@ -91,9 +91,10 @@ pub(super) async fn place(
         let is_confirmed = ["y", "yes"].contains(&answer.trim().to_lowercase().as_str());
         ensure!(is_confirmed, "the order was not placed");
     }
-    let confirmed = needs_confirmation.then_some(&preview);
-    let PlacedOrder { serial, delivery } =
-        office.place_order(options.installation, &request, confirmed).await?;
+    let fingerprint = needs_confirmation.then_some(preview.fingerprint.as_str());
+    let conditions = OrderConditions { fingerprint, accepts_losses: true, may_repeat: false };
+    let PlacedOrder { serial, delivery, .. } =
+        office.place_order(options.installation, &request, conditions).await?;
     let delivery = match delivery {
         Delivery::NextReport(cluster) => {
             format!("cluster {cluster} gets it with its next exchange")
@@ -103,7 +104,8 @@ pub(super) async fn place(
              `license-node cluster reconcile {cluster}`"
         ),
         Delivery::Enrollment => "the cluster that enrolls gets it".to_owned(),
-        Delivery::Migration(code) => format!(
+        Delivery::Migration(None) => "the customer must migrate".to_owned(),
+        Delivery::Migration(Some(code)) => format!(
             "the customer must migrate, as docs/migration.md says. This activation code is valid \
              for {DEFAULT_VALID_DAYS} days, and replaces any earlier one:\n{code}"
         ),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use leasehold_types::entitlement::Entitlement;
 use leasehold_types::exchange::BackupUse;
 use leasehold_types::names::{ClusterId, Series};
@@ -10,7 +10,9 @@ use leasehold_types::names::{ClusterId, Series};
 use super::Office;
 use crate::event::{Activity, AsText, ClusterFlag};
 use crate::notices::silence::{self, SILENT_AFTER_S, Silence};
-use crate::store::clusters::{self, ClusterRecord};
+use crate::paging::{ListPage, PageRequest};
+use crate::rejection::RejectionKind::{Conflict, NotFound};
+use crate::store::clusters::{self, ClusterFilter, ClusterRecord};
 use crate::store::sales::{self, Installation};
 use crate::store::series::{self, SeriesTotals};
 use crate::store::unknown_clusters::{self, UnknownClusterRecord};
@@ -23,9 +25,66 @@ pub(crate) struct ListedCluster {
     pub(crate) flags: Vec<ClusterFlag>,
 }
 
+pub(crate) struct ClusterDetails {
+    pub(crate) cluster: ClusterRecord,
+    pub(crate) flags: Vec<ClusterFlag>,
+    pub(crate) backup_sets: Vec<BackupUse>,
+}
+
+/// Each cluster takes a query. These two limits keep a page of usage well below 100 ms.
+const USAGE_PAGE_CLUSTERS_MAX: u16 = 100;
+const USAGE_PAGE_ROWS: usize = 1_000;
+
 impl Office {
     pub(crate) async fn clusters(&self) -> anyhow::Result<Vec<ListedCluster>> {
         list_clusters(&mut *self.store.read().await?).await
+    }
+
+    pub(crate) async fn cluster_page(
+        &self,
+        filter: ClusterFilter,
+        page: PageRequest<ClusterId>,
+    ) -> anyhow::Result<ListPage<(ClusterRecord, Vec<ClusterFlag>), ClusterId>> {
+        let mut snapshot = self.store.read().await?;
+        let ListPage { items, next } = clusters::page(&mut snapshot, filter, page).await?;
+        let mut flags = flags::by_cluster(&mut snapshot).await?;
+        let items = items.into_iter().map(|cluster| {
+            let flags = flags.remove(&cluster.id).unwrap_or_default();
+            (cluster, flags)
+        });
+        Ok(ListPage { items: items.collect(), next })
+    }
+
+    pub(crate) async fn cluster_details(&self, id: ClusterId) -> anyhow::Result<ClusterDetails> {
+        let mut snapshot = self.store.read().await?;
+        Ok(ClusterDetails {
+            cluster: clusters::get(&mut snapshot, id).await?,
+            flags: flags::of_cluster(&mut snapshot, id).await?,
+            backup_sets: usage::of_backup_sets(&mut snapshot, id).await?,
+        })
+    }
+
+    /// Returns clusters, each with all its billed usage. The page may be shorter than requested.
+    pub(crate) async fn usage_page(
+        &self,
+        filter: ClusterFilter,
+        detail: UsageDetail,
+        page: PageRequest<ClusterId>,
+    ) -> anyhow::Result<ListPage<(ClusterRecord, Vec<UsageRow>), ClusterId>> {
+        let page = PageRequest { limit: page.limit.min(USAGE_PAGE_CLUSTERS_MAX), ..page };
+        let mut snapshot = self.store.read().await?;
+        let clusters = clusters::page(&mut snapshot, filter, page).await?;
+        let mut items: Vec<(ClusterRecord, _)> = Vec::new();
+        let mut row_count = 0;
+        for cluster in clusters.items {
+            if row_count >= USAGE_PAGE_ROWS {
+                return Ok(ListPage { next: items.last().map(|(last, _)| last.id), items });
+            }
+            let rows = usage::of_cluster(&mut snapshot, cluster.id, detail).await?;
+            row_count += rows.len();
+            items.push((cluster, rows));
+        }
+        Ok(ListPage { items, next: clusters.next })
     }
 
     pub(crate) async fn silent_clusters(&self) -> anyhow::Result<Vec<Silence>> {
@@ -96,10 +155,10 @@ impl Office {
     ) -> anyhow::Result<Option<ClusterId>> {
         let mut transaction = self.write().await?;
         let installation = sales::installation(&mut transaction, installation).await?;
-        ensure!(
-            unknown_clusters::adopt(&mut transaction, cluster, installation.id).await?,
-            "no unknown cluster {cluster} has reported: see `license-node cluster unknown`"
-        );
+        if !unknown_clusters::adopt(&mut transaction, cluster, installation.id).await? {
+            let message = format!("no unknown cluster {cluster} has reported");
+            bail!(NotFound.of("cluster", message).see("cluster unknown"));
+        }
         let replaced = sales::assign_cluster(&mut transaction, &installation, cluster).await?;
         transaction.commit().await?;
         Ok(replaced)
@@ -113,10 +172,10 @@ impl Office {
     ) -> anyhow::Result<()> {
         let mut transaction = self.write().await?;
         let installation = clusters::get(&mut transaction, cluster).await?.installation;
-        ensure!(
-            series::set_billed(&mut transaction, cluster, series, billed).await?,
-            "cluster {cluster} has no series {series}: see `license-node cluster series {cluster}`"
-        );
+        if !series::set_billed(&mut transaction, cluster, series, billed).await? {
+            let message = format!("cluster {cluster} has no series {series}");
+            bail!(NotFound.of("series", message).see(&format!("cluster series {cluster}")));
+        }
         let event =
             Activity::BillingChanged { cluster: AsText(cluster), series: AsText(series), billed };
         events::record(&mut transaction, Some(installation), &event).await?;
@@ -137,10 +196,13 @@ impl Office {
             .contains(&ClusterFlag::DatabaseRolledBack)
             .then_some(cluster.reported_serial.max(serial) + 1);
         if let Some(new_serial) = new_serial {
-            ensure!(
-                !sales::sets(&mut transaction, id).await?.is_empty(),
-                "installation {id} has no sets, and the cluster would lose its own: enter the orders"
-            );
+            if sales::sets(&mut transaction, id).await?.is_empty() {
+                let message = format!(
+                    "installation {id} has no sets, and the cluster would lose its own: enter the \
+                     orders"
+                );
+                bail!(Conflict.of("cluster", message));
+            }
             serials::set(&mut transaction, id, new_serial).await?;
             serials::mark_known(&mut transaction, id, cluster.reported_serial).await?;
             serials::clear_lost(&mut transaction, id).await?;

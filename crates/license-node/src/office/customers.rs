@@ -7,9 +7,13 @@ use leasehold_types::names::ClusterId;
 use super::Office;
 use super::orders::{OrderRequest, store_order};
 use crate::calendar::today;
+use crate::paging::{ListPage, PageRequest};
+use crate::rejection::{Rejecting as _, Rejection};
 use crate::store::clusters::{self, ClusterRecord};
 use crate::store::codes::{self, CodeKind};
-use crate::store::sales::{self, Installation};
+use crate::store::sales::{
+    self, Customer, CustomerFilter, CustomerKey, Installation, InstallationFilter,
+};
 use crate::text::{check_contact, check_name, quoted};
 
 /// A new activation code. The database has only its digest, so it can't be shown again.
@@ -22,25 +26,85 @@ pub(crate) struct IssuedCode {
     pub(crate) had_spare_code: bool,
 }
 
+/// A field that is `None` stays as it is.
+pub(crate) struct CustomerChange {
+    pub(crate) name: Option<String>,
+    pub(crate) contact: Option<String>,
+    /// `Some(None)` removes the id.
+    pub(crate) external_id: Option<Option<String>>,
+}
+
 /// An error lists at most this many installations to choose from.
 const CHOICES_MAX: usize = 20;
 
 impl Office {
     /// Adds a customer, or changes the contact of a known one. Returns the customer's number.
     pub(crate) async fn save_customer(&self, name: &str, contact: &str) -> anyhow::Result<i64> {
-        check_name("the customer's name", name)?;
-        check_contact(contact)?;
+        check_customer(Some(name), Some(contact), None)?;
         let mut transaction = self.write().await?;
         let id = sales::upsert_customer(&mut transaction, name, contact).await?;
         transaction.commit().await?;
         Ok(id)
     }
 
-    pub(crate) async fn rename_customer(&self, from: &str, to: &str) -> anyhow::Result<()> {
-        check_name("the new name", to)?;
+    /// Fails if the name or the external id is in use.
+    pub(crate) async fn add_customer(
+        &self,
+        name: &str,
+        contact: &str,
+        external_id: Option<&str>,
+    ) -> anyhow::Result<Customer> {
+        check_customer(Some(name), Some(contact), external_id)?;
         let mut transaction = self.write().await?;
-        sales::rename_customer(&mut transaction, from, to).await?;
+        sales::check_customer_name_is_free(&mut transaction, name).await?;
+        let customer =
+            sales::upsert_linked_customer(&mut transaction, name, contact, external_id).await?;
+        transaction.commit().await?;
+        Ok(customer)
+    }
+
+    /// Values that are stored already raise no event, so a CRM may send all of them each night.
+    pub(crate) async fn change_customer(
+        &self,
+        id: i64,
+        change: CustomerChange,
+    ) -> anyhow::Result<Customer> {
+        let external_id = change.external_id.as_ref().map(Option::as_deref);
+        check_customer(change.name.as_deref(), change.contact.as_deref(), external_id.flatten())?;
+        let mut transaction = self.write().await?;
+        let old = sales::customer(&mut transaction, CustomerKey::Id(id)).await?;
+        let name = change.name.as_deref().unwrap_or(&old.name);
+        let contact = change.contact.as_deref().unwrap_or(&old.contact);
+        let external_id = external_id.unwrap_or(old.external_id.as_deref());
+        if name != old.name {
+            sales::rename_customer(&mut transaction, &old, name).await?;
+        }
+        if contact != old.contact || external_id != old.external_id.as_deref() {
+            sales::upsert_linked_customer(&mut transaction, name, contact, external_id).await?;
+        }
+        let customer = sales::customer(&mut transaction, CustomerKey::Id(id)).await?;
+        transaction.commit().await?;
+        Ok(customer)
+    }
+
+    pub(crate) async fn rename_customer(&self, from: &str, to: &str) -> anyhow::Result<()> {
+        check_name("the new name", to).rejecting("name")?;
+        let mut transaction = self.write().await?;
+        let customer = sales::customer(&mut transaction, CustomerKey::Name(from)).await?;
+        sales::rename_customer(&mut transaction, &customer, to).await?;
         transaction.commit().await
+    }
+
+    pub(crate) async fn customer(&self, id: i64) -> anyhow::Result<Customer> {
+        sales::customer(&mut *self.store.read().await?, CustomerKey::Id(id)).await
+    }
+
+    pub(crate) async fn customer_page(
+        &self,
+        filter: CustomerFilter,
+        page: PageRequest<i64>,
+    ) -> anyhow::Result<ListPage<Customer, i64>> {
+        sales::customer_page(&mut *self.store.read().await?, filter, page).await
     }
 
     /// Returns the name of each customer, and whom to call there.
@@ -56,16 +120,36 @@ impl Office {
         name: &str,
         legacy: Option<&OrderRequest>,
     ) -> anyhow::Result<i64> {
-        check_name("the installation's name", name)?;
-        let reference = legacy.map(|order| order.reference.as_str());
+        Ok(self.add_installation_for(CustomerKey::Name(customer), name, legacy).await?.id)
+    }
+
+    /// Like [`Self::add_installation`], but also finds the customer by number.
+    pub(crate) async fn add_installation_for(
+        &self,
+        customer: CustomerKey<'_>,
+        name: &str,
+        legacy: Option<&OrderRequest>,
+    ) -> anyhow::Result<Installation> {
+        check_name("the installation's name", name).rejecting("name")?;
+        let reference = legacy.map(OrderRequest::checked_reference).transpose()?;
         let mut transaction = self.write().await?;
+        let customer = sales::customer(&mut transaction, customer).await?;
         let id =
-            sales::add_installation(&mut transaction, customer, name, reference, today()?).await?;
+            sales::add_installation(&mut transaction, &customer, name, reference, today()?).await?;
         if let Some(order) = legacy {
             store_order(&mut transaction, id, order).await?;
         }
+        let installation = sales::installation(&mut transaction, id).await?;
         transaction.commit().await?;
-        Ok(id)
+        Ok(installation)
+    }
+
+    pub(crate) async fn installation_page(
+        &self,
+        filter: InstallationFilter,
+        page: PageRequest<i64>,
+    ) -> anyhow::Result<ListPage<Installation, i64>> {
+        sales::installation_page(&mut *self.store.read().await?, filter, page).await
     }
 
     pub(crate) async fn installations(&self) -> anyhow::Result<Vec<Installation>> {
@@ -125,4 +209,15 @@ impl Office {
             had_spare_code: earlier.iter().any(|code| code.is_spare),
         })
     }
+}
+
+/// Checks the values that are given.
+fn check_customer(
+    name: Option<&str>,
+    contact: Option<&str>,
+    external_id: Option<&str>,
+) -> Result<(), Rejection> {
+    name.map_or(Ok(()), |name| check_name("the customer's name", name)).rejecting("name")?;
+    contact.map_or(Ok(()), check_contact).rejecting("contact")?;
+    external_id.map_or(Ok(()), |id| check_name("the external id", id)).rejecting("external_id")
 }

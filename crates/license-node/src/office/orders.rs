@@ -4,20 +4,24 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, ensure};
-use leasehold_types::entitlement::{Date, Entitlement, LicenseSet};
+use anyhow::{bail, ensure};
+use leasehold_types::entitlement::{Date, Entitlement, InvalidEntitlement, LicenseSet};
 use leasehold_types::exchange::ActivationCode;
 use leasehold_types::names::{ClusterId, FeatureId};
+use sha2::{Digest as _, Sha256};
 
 use super::Office;
 use crate::calendar::today;
 use crate::effects::{describe_other_changes, new_features, renewal_losses, unit_changes};
 use crate::event::ClusterFlag;
 use crate::issuer::{self, OrderChange};
+use crate::paging::{ListPage, PageRequest};
+use crate::rejection::RejectionKind::{Conflict, Invalid};
+use crate::rejection::{Rejecting as _, Rejection};
 use crate::store::codes::{self, CodeKind, DEFAULT_VALID_DAYS};
 use crate::store::sales::{self, Installation, NewOrder, Order};
 use crate::store::{Connection, WriteTransaction, clusters, flags};
-use crate::text::{check_name, join, quoted};
+use crate::text::{check_name, hex, join, quoted};
 
 pub(crate) struct OrderRequest {
     /// The vendor's own order number, which must be unique.
@@ -31,12 +35,29 @@ pub(crate) struct OrderRequest {
 /// What an order would do. It has passed all checks.
 pub(crate) struct OrderPreview {
     pub(crate) lines: Vec<String>,
-    plan: OrderPlan,
+    /// Those of the lines that take units away.
+    pub(crate) losses: Vec<String>,
+    /// A digest of what the installation has before and after the order.
+    pub(crate) fingerprint: String,
+    /// The sets after the order.
+    pub(crate) sets: Vec<LicenseSet>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct OrderConditions<'a> {
+    /// If a person has confirmed a preview, the order must still do exactly that. Without one, it
+    /// applies to the current sets, so that scripts can place orders concurrently.
+    pub(crate) fingerprint: Option<&'a str>,
+    pub(crate) accepts_losses: bool,
+    /// Whether an order that was placed before gets its first result, instead of an error.
+    pub(crate) may_repeat: bool,
 }
 
 pub(crate) struct PlacedOrder {
     pub(crate) serial: u64,
     pub(crate) delivery: Delivery,
+    /// The order was placed before, and nothing has changed now.
+    pub(crate) is_repeat: bool,
 }
 
 /// When the customer gets an order.
@@ -46,7 +67,8 @@ pub(crate) enum Delivery {
     Reconciliation(ClusterId),
     Enrollment,
     /// A legacy installation never changes. A new cluster gets the order, with this code.
-    Migration(ActivationCode),
+    /// A repeated order lacks the code, because codes are not stored.
+    Migration(Option<ActivationCode>),
 }
 
 /// The license sets of an installation before and after an order.
@@ -54,12 +76,23 @@ pub(super) struct OrderPlan {
     installation: Installation,
     before: Vec<LicenseSet>,
     after: Vec<LicenseSet>,
+    contact_days_after: u32,
     today: Date,
 }
 
 impl Office {
     pub(crate) async fn orders(&self, installation: i64) -> anyhow::Result<Vec<Order>> {
         sales::orders(&mut *self.store.read().await?, installation).await
+    }
+
+    pub(crate) async fn order_page(
+        &self,
+        installation: i64,
+        page: PageRequest<i64>,
+    ) -> anyhow::Result<ListPage<Order, i64>> {
+        let mut snapshot = self.store.read().await?;
+        let installation = sales::installation(&mut snapshot, installation).await?;
+        sales::order_page(&mut snapshot, installation.id, page).await
     }
 
     pub(crate) async fn preview_order(
@@ -69,27 +102,120 @@ impl Office {
     ) -> anyhow::Result<OrderPreview> {
         let mut snapshot = self.store.read().await?;
         let plan = plan(&mut snapshot, installation, request).await?;
-        let lines = plan.describe(request.contact_days, &sales::features(&mut snapshot).await?);
-        Ok(OrderPreview { lines, plan })
+        let lines = plan.describe(&sales::features(&mut snapshot).await?);
+        Ok(OrderPreview {
+            lines,
+            losses: plan.losses(),
+            fingerprint: plan.fingerprint()?,
+            sets: plan.after,
+        })
     }
 
-    /// Places an order. If a person has `confirmed` a preview, the order must still do exactly that.
-    /// Without one, it applies to the current sets, so that scripts can place orders concurrently.
     pub(crate) async fn place_order(
         &self,
         installation: i64,
         request: &OrderRequest,
-        confirmed: Option<&OrderPreview>,
+        conditions: OrderConditions<'_>,
     ) -> anyhow::Result<PlacedOrder> {
+        let reference = request.checked_reference()?;
         let mut transaction = self.write().await?;
+        if conditions.may_repeat
+            && let Some(first) = sales::find_order(&mut transaction, reference).await?
+            && let Some((delivery, cluster)) = &first.delivery
+        {
+            request.check_repeats(installation, &first)?;
+            let delivery = Delivery::from_parts(delivery, *cluster)?;
+            return Ok(PlacedOrder { serial: first.serial, delivery, is_repeat: true });
+        }
         let (plan, serial) = store_order(&mut transaction, installation, request).await?;
-        ensure!(
-            confirmed.is_none_or(|seen| seen.plan.before == plan.before && seen.plan.after == plan.after),
-            "installation {installation} has changed meanwhile: place the order again"
-        );
+        plan.check(conditions)?;
         let delivery = arrange_delivery(&mut transaction, &plan.installation).await?;
+        sales::set_delivery(&mut transaction, reference, delivery.to_parts()).await?;
         transaction.commit().await?;
-        Ok(PlacedOrder { serial, delivery })
+        Ok(PlacedOrder { serial, delivery, is_repeat: false })
+    }
+}
+
+impl OrderRequest {
+    pub(super) fn checked_reference(&self) -> Result<&str, Rejection> {
+        check_name("the reference", &self.reference).rejecting("reference")?;
+        Ok(&self.reference)
+    }
+
+    fn check_repeats(&self, installation: i64, first: &Order) -> Result<(), Rejection> {
+        let difference = if first.installation != installation {
+            format!("for installation {}", first.installation)
+        } else if first.changes != self.changes || first.contact_days != self.contact_days {
+            "with other content".to_owned()
+        } else {
+            return Ok(());
+        };
+        let order = quoted(&self.reference);
+        let message =
+            format!("there is an order {order} already, {difference}: use a new reference");
+        Err(Conflict.of("reference", message))
+    }
+
+    fn check_customer(&self, installation: &Installation) -> Result<(), Rejection> {
+        // Releases up to 0.2.0 stored any name.
+        check_name("the customer's name", &installation.customer).map_err(|error| {
+            Conflict
+                .of("customer", error.to_string())
+                .hint("run `license-node customer rename` first")
+        })?;
+        if let Some(customer) = &self.customer
+            && customer.trim().to_lowercase() != installation.customer.trim().to_lowercase()
+        {
+            let message = format!(
+                "the sets are for {}, but installation {} belongs to {}: check the number, or \
+                 correct `customer` in the file",
+                quoted(customer),
+                installation.id,
+                quoted(&installation.customer)
+            );
+            return Err(Conflict.of("sets", message));
+        }
+        Ok(())
+    }
+
+    /// Returns the part of the order that has made its entitlement invalid.
+    fn field_of(&self, error: &InvalidEntitlement) -> &'static str {
+        if matches!(error, InvalidEntitlement::ContactDays { .. }) {
+            return "contact_days";
+        }
+        let field = self.changes.iter().find_map(|change| match change {
+            OrderChange::Units { feature: changed, .. } => {
+                matches!(error, InvalidEntitlement::Units { feature, .. } if feature == changed)
+                    .then_some("units")
+            }
+            OrderChange::Renew { .. } => {
+                matches!(error, InvalidEntitlement::EndBeforeStart { .. }).then_some("renew")
+            }
+            OrderChange::Put(_) | OrderChange::Remove(_) => None,
+        });
+        field.unwrap_or("sets")
+    }
+}
+
+impl Delivery {
+    /// The name under which the database and the API have it, and its cluster.
+    pub(crate) fn to_parts(&self) -> (&'static str, Option<ClusterId>) {
+        match self {
+            Self::NextReport(cluster) => ("next_report", Some(*cluster)),
+            Self::Reconciliation(cluster) => ("reconciliation", Some(*cluster)),
+            Self::Enrollment => ("enrollment", None),
+            Self::Migration(_) => ("migration", None),
+        }
+    }
+
+    fn from_parts(name: &str, cluster: Option<ClusterId>) -> anyhow::Result<Self> {
+        Ok(match (name, cluster) {
+            ("next_report", Some(cluster)) => Self::NextReport(cluster),
+            ("reconciliation", Some(cluster)) => Self::Reconciliation(cluster),
+            ("enrollment", None) => Self::Enrollment,
+            ("migration", None) => Self::Migration(None),
+            (other, _) => bail!("an order has the unknown delivery {other}"),
+        })
     }
 }
 
@@ -116,21 +242,14 @@ async fn plan(
     id: i64,
     request: &OrderRequest,
 ) -> anyhow::Result<OrderPlan> {
-    check_name("the reference", &request.reference)?;
-    sales::check_reference_is_free(connection, &request.reference).await?;
-    let installation = sales::installation(connection, id).await?;
-    // Releases up to 0.2.0 stored any name.
-    check_name("the customer's name", &installation.customer)
-        .context("run `license-node customer rename` first")?;
-    if let Some(customer) = &request.customer {
-        ensure!(
-            customer.trim().to_lowercase() == installation.customer.trim().to_lowercase(),
-            "the sets are for {}, but installation {id} belongs to {}: check the number, or correct \
-             `customer` in the file",
-            quoted(customer),
-            quoted(&installation.customer)
-        );
+    let reference = request.checked_reference()?;
+    if sales::find_order(connection, reference).await?.is_some() {
+        let message =
+            format!("there is an order {} already: an order is placed once", quoted(reference));
+        bail!(Conflict.of("reference", message));
     }
+    let installation = sales::installation(connection, id).await?;
+    request.check_customer(&installation)?;
     let today = today()?;
     // An entitlement needs a cluster id, so an id of zeros stands in until a cluster enrolls.
     let cluster = installation.cluster.unwrap_or_default();
@@ -142,8 +261,14 @@ async fn plan(
         sets: issuer::apply_order(&current.sets, &request.changes, today)?,
         ..current
     };
-    next.validate()?;
-    Ok(OrderPlan { installation, before: current.sets, after: next.sets, today })
+    next.validate().map_err(|error| Invalid.of(request.field_of(&error), error.to_string()))?;
+    Ok(OrderPlan {
+        installation,
+        before: current.sets,
+        after: next.sets,
+        contact_days_after: next.contact_days,
+        today,
+    })
 }
 
 async fn arrange_delivery(
@@ -152,7 +277,8 @@ async fn arrange_delivery(
 ) -> anyhow::Result<Delivery> {
     if installation.legacy.is_some() {
         let kind = CodeKind::Ordinary { valid_days: DEFAULT_VALID_DAYS };
-        return Ok(Delivery::Migration(codes::generate(transaction, installation.id, kind).await?));
+        let code = codes::generate(transaction, installation.id, kind).await?;
+        return Ok(Delivery::Migration(Some(code)));
     }
     let clusters = clusters::of_installation(transaction, installation.id).await?;
     let Some(cluster) = clusters.iter().find(|cluster| !cluster.is_retired) else {
@@ -167,13 +293,41 @@ async fn arrange_delivery(
 }
 
 impl OrderPlan {
+    fn check(&self, conditions: OrderConditions<'_>) -> anyhow::Result<()> {
+        if let Some(seen) = conditions.fingerprint {
+            let id = self.installation.id;
+            let message = format!(
+                "installation {id} has changed meanwhile, or the preview was of another order: \
+                 look at a new preview, and place the order again"
+            );
+            ensure!(seen == self.fingerprint()?, Conflict.of("fingerprint", message));
+        }
+        if !conditions.accepts_losses
+            && let [first, others @ ..] = &self.losses()[..]
+        {
+            let more = if others.is_empty() { "" } else { "; the preview lists more" };
+            let message =
+                format!("the order takes units away, so you must accept its losses: {first}{more}");
+            bail!(Conflict.of("accept_losses", message));
+        }
+        Ok(())
+    }
+
+    fn fingerprint(&self) -> anyhow::Result<String> {
+        let Self { installation, before, after, contact_days_after, .. } = self;
+        let terms = (installation.id, before, installation.contact_days, after, contact_days_after);
+        Ok(hex(&Sha256::digest(serde_json::to_vec(&terms)?)))
+    }
+
+    fn losses(&self) -> Vec<String> {
+        let changes = unit_changes(&self.before, &self.after, self.today);
+        let losses = changes.iter().filter(|change| change.is_loss()).map(ToString::to_string);
+        losses.chain(renewal_losses(&self.before, &self.after, self.today)).collect()
+    }
+
     /// Returns the lines of the preview: what changes, and which features no customer has yet.
-    fn describe(
-        &self,
-        contact_days: Option<u32>,
-        existing_features: &BTreeSet<FeatureId>,
-    ) -> Vec<String> {
-        let Self { installation, before, after, today, .. } = self;
+    fn describe(&self, existing_features: &BTreeSet<FeatureId>) -> Vec<String> {
+        let Self { installation, before, after, contact_days_after: days, today } = self;
         let mut lines = vec![format!("{}, {}:", installation.customer, installation.name)];
         let gains_and_losses = unit_changes(before, after, *today);
         lines.extend(gains_and_losses.iter().map(|change| format!("  {change}")));
@@ -181,7 +335,7 @@ impl OrderPlan {
         lines.extend(
             describe_other_changes(before, after).iter().map(|change| format!("  {change}")),
         );
-        if let Some(days) = contact_days.filter(|days| *days != installation.contact_days) {
+        if *days != installation.contact_days {
             let before = installation.contact_days;
             lines.push(format!("  days without contact to the vendor: {before} → {days}"));
         }

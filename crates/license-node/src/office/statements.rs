@@ -5,13 +5,14 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, ensure};
+use anyhow::{bail, ensure};
 
 use super::Office;
 use super::clusters::{ListedCluster, list_clusters};
 use crate::billing::{Account, BilledTotals, Statement, UnreportedCluster};
 use crate::calendar::{Month, day_of, now_s, timestamp, today};
 use crate::event::Activity;
+use crate::rejection::RejectionKind::{Conflict, NotFound};
 use crate::store::statements::{self, EncodedStatement, StatementSummary};
 use crate::store::{Connection, clusters, events, sales, usage};
 
@@ -27,9 +28,9 @@ impl Office {
         customer: Option<&str>,
     ) -> anyhow::Result<Statement> {
         let mut snapshot = self.store.read().await?;
-        let mut statement = statements::find(&mut snapshot, month)
-            .await?
-            .with_context(|| format!("{month} is not closed: see `license-node statement list`"))?;
+        let mut statement = statements::find(&mut snapshot, month).await?.ok_or_else(|| {
+            NotFound.of("month", format!("{month} is not closed")).see("statement list")
+        })?;
         if customer.is_some() {
             // The customer may have been renamed since, so its clusters select the rows.
             let clusters = clusters::ids(&mut snapshot, customer).await?;
@@ -50,7 +51,7 @@ impl Office {
     pub(crate) async fn close_statement(&self, month: Month) -> anyhow::Result<Statement> {
         ensure!(
             today()? > month.last_day,
-            "{month} has not ended yet (UTC), so it can't be closed"
+            Conflict.of("month", format!("{month} has not ended yet (UTC), so it can't be closed"))
         );
         let (statement, billed) = compute(&mut *self.store.read().await?, month).await?;
         let event = Activity::StatementClosed { month, imported: false };
@@ -139,22 +140,26 @@ async fn check_continues(connection: &mut Connection, statement: &Statement) -> 
     let Statement { month, previous, .. } = *statement;
     let newest = statements::newest_month(connection).await?;
     if let Some(newest) = newest {
-        ensure!(
-            month > newest,
-            "the months until {newest} are closed, and never change: see `license-node statement show {newest}`"
-        );
+        if month <= newest {
+            let message = format!("the months until {newest} are closed, and never change");
+            bail!(Conflict.of("month", message).see(&format!("statement show {newest}")));
+        }
         let next = newest.next().unwrap_or(month);
-        ensure!(
-            month == next,
-            "{next} is not closed: close it first, or import its statement if a restore has lost it"
-        );
+        if month != next {
+            let message = format!(
+                "{next} is not closed: close it first, or import its statement if a restore has \
+                 lost it"
+            );
+            bail!(Conflict.of("month", message));
+        }
     }
-    let name = |month: Option<Month>| month.map_or_else(|| "none".to_owned(), String::from);
-    ensure!(
-        previous == newest,
-        "the statement before {month} is {}, but the newest one here is {}",
-        name(previous),
-        name(newest)
-    );
+    if previous != newest {
+        let [previous, newest] =
+            [previous, newest].map(|month| month.map_or_else(|| "none".to_owned(), String::from));
+        let message = format!(
+            "the statement before {month} is {previous}, but the newest one here is {newest}"
+        );
+        bail!(Conflict.of("month", message));
+    }
     Ok(())
 }

@@ -23,8 +23,9 @@ const MAX_TRACKED_ADDRESSES: usize = 100_000;
 const WINDOW_LENGTH: Duration = Duration::from_secs(60);
 const FORWARDED_FOR: &str = "x-forwarded-for";
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct ClientRateLimiter {
+    requests_per_minute: u32,
     /// The reverse proxies whose `X-Forwarded-For` header is trusted.
     trusted_proxies: Vec<IpAddr>,
     window: Mutex<RateLimitWindow>,
@@ -41,7 +42,19 @@ struct RateLimitWindow {
 impl ClientRateLimiter {
     pub(crate) fn with_trusted_proxies(proxies: &[IpAddr]) -> Self {
         let trusted_proxies = proxies.iter().map(IpAddr::to_canonical).collect();
-        Self { trusted_proxies, window: Mutex::default() }
+        Self { trusted_proxies, ..Self::per_minute(MAX_REQUESTS_PER_MINUTE) }
+    }
+
+    /// A limiter for clients that the caller identifies, such as the tokens of the API.
+    pub(crate) fn per_minute(requests_per_minute: u32) -> Self {
+        Self { requests_per_minute, trusted_proxies: Vec::new(), window: Mutex::default() }
+    }
+
+    /// Counts a request, and returns whether it is within the limit.
+    pub(crate) fn admit(&self, client: ClientId, now: Instant) -> bool {
+        let is_allowed = self.is_allowed(client, now);
+        self.record_request(client, now);
+        is_allowed
     }
 
     /// Returns the client that has sent a request. Behind a trusted proxy, this is the address in
@@ -76,7 +89,7 @@ impl ClientRateLimiter {
         if window.is_expired(now) {
             return true;
         }
-        window.requests.get(&client).is_none_or(|count| *count < MAX_REQUESTS_PER_MINUTE)
+        window.requests.get(&client).is_none_or(|count| *count < self.requests_per_minute)
     }
 
     /// Counts a request against the client's limit. Starts a new window if the last one expired.
@@ -110,7 +123,7 @@ mod tests {
 
     #[test]
     fn the_addresses_of_one_ipv6_network_share_one_rate_limit() {
-        let limiter = ClientRateLimiter::default();
+        let limiter = ClientRateLimiter::with_trusted_proxies(&[]);
         let start = Instant::now();
         let address = |text: &str| ClientId::from_address(text.parse().unwrap());
         for host in 0..MAX_REQUESTS_PER_MINUTE {

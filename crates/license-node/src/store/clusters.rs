@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::Context;
 use futures::TryStreamExt as _;
 use leasehold_types::exchange::{PublicKey, Report, ReportDigest};
 use leasehold_types::names::{ClusterId, Series};
@@ -14,6 +13,8 @@ use sqlx::{AssertSqlSafe, Row as _};
 
 use super::{Connection, Row, WriteTransaction, from_sql_integer, sales, to_sql_integer};
 use crate::calendar::{DAY_S, now_s};
+use crate::paging::{ListPage, PageRequest};
+use crate::rejection::RejectionKind::NotFound;
 use crate::text::join;
 
 /// The value of [`ClusterRecord::last_via`] for a report that a person has carried.
@@ -54,6 +55,11 @@ pub(crate) struct ClusterRecord {
     pub(crate) is_notice_sent: bool,
 }
 
+pub(crate) struct ClusterFilter {
+    pub(crate) customer: Option<i64>,
+    pub(crate) installation: Option<i64>,
+}
+
 /// The stored state of a series, which is an unbroken sequence of reports.
 pub(crate) struct SeriesRecord {
     pub(crate) last_seq: u64,
@@ -83,13 +89,39 @@ pub(crate) async fn get(
     id: ClusterId,
 ) -> anyhow::Result<ClusterRecord> {
     let cluster = find(connection, id).await?;
-    cluster.with_context(|| format!("cluster {id} is not known: see `license-node cluster list`"))
+    let missing =
+        || NotFound.of("cluster", format!("cluster {id} is not known")).see("cluster list");
+    Ok(cluster.ok_or_else(missing)?)
 }
 
 pub(crate) async fn list(connection: &mut Connection) -> anyhow::Result<Vec<ClusterRecord>> {
     let sql = format!("{SELECT_CLUSTERS} ORDER BY installation, is_retired, id");
     let rows = sqlx::query(AssertSqlSafe(sql)).fetch_all(connection).await?;
     rows.iter().map(cluster_from_row).collect()
+}
+
+pub(crate) async fn page(
+    connection: &mut Connection,
+    filter: ClusterFilter,
+    page: PageRequest<ClusterId>,
+) -> anyhow::Result<ListPage<ClusterRecord, ClusterId>> {
+    // Unlike `$2 IS NULL OR …`, these conditions can use an index.
+    let of_installation = filter.installation.map_or("$2 IS NULL", |_| "installation = $2");
+    let of_customer = match filter.customer {
+        Some(_) => "installation IN (SELECT id FROM installations WHERE customer = $3)",
+        None => "$3 IS NULL",
+    };
+    let query = sqlx::query(AssertSqlSafe(format!(
+        "{SELECT_CLUSTERS} WHERE id > $1 AND {of_installation} AND {of_customer} \
+         ORDER BY id LIMIT $4"
+    )))
+    .bind(page.after.map(|id| id.to_string()).unwrap_or_default())
+    .bind(filter.installation)
+    .bind(filter.customer)
+    .bind(page.sql_limit());
+    let rows = query.fetch_all(connection).await?;
+    let clusters = rows.iter().map(cluster_from_row).collect::<anyhow::Result<_>>()?;
+    Ok(page.cut(clusters, |cluster| cluster.id))
 }
 
 /// Returns the sorted ids of all clusters, or of those of one customer, who must exist.
@@ -103,7 +135,7 @@ pub(crate) async fn ids(
             "SELECT id FROM clusters \
              WHERE installation IN (SELECT id FROM installations WHERE customer = $1) ORDER BY id",
         )
-        .bind(sales::customer_id(connection, name).await?),
+        .bind(sales::customer(connection, sales::CustomerKey::Name(name)).await?.id),
     };
     let ids: Vec<String> = query.fetch_all(connection).await?;
     ids.iter().map(|id| Ok(id.parse()?)).collect()
@@ -254,7 +286,7 @@ pub(crate) async fn continue_series(
     let upsert = sqlx::query(
         "INSERT INTO series (cluster, id, last_seq, last_at, is_closed) VALUES ($1, $2, $3, $4, 0) \
          ON CONFLICT (cluster, id) DO UPDATE SET last_at = $4, \
-         last_seq = CASE WHEN last_seq > $3 THEN last_seq ELSE $3 END",
+         last_seq = CASE WHEN series.last_seq > $3 THEN series.last_seq ELSE $3 END",
     )
     .bind(report.cluster.to_string())
     .bind(report.series.to_string())

@@ -6,11 +6,12 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{bail, ensure};
 use futures::TryStreamExt as _;
 use leasehold_types::entitlement::{Date, Entitlement, FORMAT, LicenseSet};
 use leasehold_types::limits::CONTACT_DAYS_MIN;
 use leasehold_types::names::{ClusterId, FeatureId};
+use serde::Serialize;
 use sqlx::Row as _;
 
 use super::{
@@ -19,13 +20,44 @@ use super::{
 use crate::calendar::now_s;
 use crate::event::{Activity, AsText, Notice};
 use crate::issuer::OrderChange;
+use crate::paging::{ListPage, PageRequest};
+use crate::rejection::RejectionKind::{Conflict, NotFound};
 use crate::text::quoted;
+
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Customer {
+    pub(crate) id: i64,
+    pub(crate) name: String,
+    pub(crate) contact: String,
+    /// The customer's id in the vendor's CRM.
+    pub(crate) external_id: Option<String>,
+}
+
+/// People refer to a customer by name, and programs by number.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum CustomerKey<'a> {
+    Id(i64),
+    Name(&'a str),
+}
+
+pub(crate) struct CustomerFilter {
+    pub(crate) name: Option<String>,
+    pub(crate) external_id: Option<String>,
+}
+
+pub(crate) struct InstallationFilter {
+    pub(crate) customer: Option<i64>,
+    pub(crate) only_legacy: bool,
+}
 
 /// What a customer runs as one cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Installation {
     pub(crate) id: i64,
+    pub(crate) customer_id: i64,
     pub(crate) customer: String,
+    /// See [`Customer::external_id`].
+    pub(crate) external_id: Option<String>,
     /// Whom to call at the customer, and how.
     pub(crate) contact: String,
     pub(crate) name: String,
@@ -50,9 +82,14 @@ pub(crate) struct Installation {
 /// An order as it is stored.
 #[derive(Clone, Debug)]
 pub(crate) struct Order {
+    id: i64,
+    pub(crate) installation: i64,
     /// The vendor's own order number, which is unique.
     pub(crate) reference: String,
     pub(crate) changes: Vec<OrderChange>,
+    pub(crate) contact_days: Option<u32>,
+    /// What [`set_delivery`] has stored.
+    pub(crate) delivery: Option<(String, Option<ClusterId>)>,
     pub(crate) placed_at: i64,
     /// The serial of the entitlement that resulted from the order.
     pub(crate) serial: u64,
@@ -71,7 +108,8 @@ pub(crate) struct NewOrder<'a> {
     pub(crate) contact_days: Option<u32>,
 }
 
-const SELECT_INSTALLATIONS: &str = "SELECT installations.*, customers.name AS customer_name, customers.contact \
+const SELECT_INSTALLATIONS: &str = "SELECT installations.*, customers.name AS customer_name, \
+     customers.contact, customers.external_id \
      FROM installations JOIN customers ON customers.id = customer ";
 
 /// Adds a customer, or changes the contact of a known one.
@@ -91,25 +129,92 @@ pub(crate) async fn upsert_customer(
 
 pub(crate) async fn rename_customer(
     transaction: &mut WriteTransaction,
-    from: &str,
+    customer: &Customer,
     to: &str,
 ) -> anyhow::Result<()> {
-    let id = customer_id(transaction, from).await?;
-    let update = sqlx::query(
-        "UPDATE customers SET name = $2 \
-         WHERE id = $1 AND NOT EXISTS (SELECT 1 FROM customers WHERE name = $2)",
-    );
-    let result = update.bind(id).bind(to).execute(&mut **transaction).await?;
-    ensure!(result.rows_affected() > 0, "a customer is called {} already", quoted(to));
-    let event = Activity::CustomerRenamed { from: from.into(), to: to.into() };
+    check_customer_name_is_free(transaction, to).await?;
+    let update = sqlx::query("UPDATE customers SET name = $2 WHERE id = $1");
+    update.bind(customer.id).bind(to).execute(&mut **transaction).await?;
+    let event = Activity::CustomerRenamed { from: customer.name.clone(), to: to.into() };
     events::record(transaction, None, &event).await
 }
 
-/// Fails if no customer has exactly this name.
-pub(crate) async fn customer_id(connection: &mut Connection, name: &str) -> anyhow::Result<i64> {
-    let query = sqlx::query_scalar("SELECT id FROM customers WHERE name = $1").bind(name);
-    query.fetch_optional(connection).await?.with_context(|| {
-        format!("no customer is called {}: see `license-node customer list`", quoted(name))
+pub(crate) async fn check_customer_name_is_free(
+    connection: &mut Connection,
+    name: &str,
+) -> anyhow::Result<()> {
+    let query = sqlx::query("SELECT id FROM customers WHERE name = $1").bind(name);
+    ensure!(
+        query.fetch_optional(connection).await?.is_none(),
+        Conflict.of("name", format!("a customer is called {} already", quoted(name)))
+    );
+    Ok(())
+}
+
+/// Like [`upsert_customer`], but also sets or clears the external id.
+pub(crate) async fn upsert_linked_customer(
+    transaction: &mut WriteTransaction,
+    name: &str,
+    contact: &str,
+    external_id: Option<&str>,
+) -> anyhow::Result<Customer> {
+    let query = sqlx::query("SELECT name FROM customers WHERE external_id = $1 AND name <> $2");
+    let other = query.bind(external_id).bind(name).fetch_optional(&mut **transaction).await?;
+    if let Some(other) = other {
+        let message = format!("{} has this external id already", quoted(other.try_get("name")?));
+        bail!(Conflict.of("external_id", message));
+    }
+    let id = upsert_customer(transaction, name, contact).await?;
+    let update = sqlx::query("UPDATE customers SET external_id = $2 WHERE id = $1");
+    update.bind(id).bind(external_id).execute(&mut **transaction).await?;
+    customer(transaction, CustomerKey::Id(id)).await
+}
+
+pub(crate) async fn customer(
+    connection: &mut Connection,
+    key: CustomerKey<'_>,
+) -> anyhow::Result<Customer> {
+    let (query, missing) = match key {
+        CustomerKey::Id(id) => (
+            sqlx::query("SELECT * FROM customers WHERE id = $1").bind(id),
+            NotFound.of("customer_id", format!("there is no customer {id}")),
+        ),
+        CustomerKey::Name(name) => {
+            let missing =
+                NotFound.of("customer", format!("no customer is called {}", quoted(name)));
+            // PostgreSQL fails a query with this character.
+            ensure!(!name.contains('\0'), missing);
+            (sqlx::query("SELECT * FROM customers WHERE name = $1").bind(name), missing)
+        }
+    };
+    let row = query.fetch_optional(connection).await?;
+    customer_from_row(&row.ok_or_else(|| missing.see("customer list"))?)
+}
+
+pub(crate) async fn customer_page(
+    connection: &mut Connection,
+    filter: CustomerFilter,
+    page: PageRequest<i64>,
+) -> anyhow::Result<ListPage<Customer, i64>> {
+    let query = sqlx::query(
+        "SELECT * FROM customers WHERE id > $1 AND ($2 IS NULL OR name = $2) \
+         AND ($3 IS NULL OR external_id = $3) ORDER BY id LIMIT $4",
+    )
+    .bind(page.after.unwrap_or(0))
+    .bind(filter.name)
+    .bind(filter.external_id)
+    .bind(page.sql_limit());
+    let rows = query.fetch_all(connection).await?;
+    let customers = rows.iter().map(customer_from_row).collect::<anyhow::Result<_>>()?;
+    Ok(page.cut(customers, |customer| customer.id))
+}
+
+fn customer_from_row(row: &Row) -> anyhow::Result<Customer> {
+    Ok(Customer {
+        id: row.try_get("id")?,
+        name: row.try_get("name")?,
+        contact: row.try_get("contact")?,
+        external_id: row.try_get("external_id")?,
     })
 }
 
@@ -124,23 +229,24 @@ pub(crate) async fn customers(
 
 pub(crate) async fn add_installation(
     transaction: &mut WriteTransaction,
-    customer: &str,
+    customer: &Customer,
     name: &str,
     legacy: Option<&str>,
     today: Date,
 ) -> anyhow::Result<i64> {
-    let customer_id = customer_id(transaction, customer).await?;
     let insert = sqlx::query(
         "INSERT INTO installations (customer, name, serial, issued, contact_days, legacy) \
          VALUES ($1, $2, 0, $3, $4, $5) ON CONFLICT DO NOTHING RETURNING id",
     )
-    .bind(customer_id)
+    .bind(customer.id)
     .bind(name)
     .bind(today.to_string())
     .bind(i64::from(CONTACT_DAYS_MIN))
     .bind(legacy);
     let Some(row) = insert.fetch_optional(&mut **transaction).await? else {
-        bail!("{customer} has an installation called {} already", quoted(name));
+        let message =
+            format!("{} has an installation called {} already", customer.name, quoted(name));
+        bail!(Conflict.of("name", message));
     };
     let id = row.try_get("id")?;
     let event = Activity::InstallationAdded { name: name.into(), legacy: legacy.map(Into::into) };
@@ -156,14 +262,34 @@ pub(crate) async fn installations(
     rows.iter().map(installation_from_row).collect()
 }
 
+pub(crate) async fn installation_page(
+    connection: &mut Connection,
+    filter: InstallationFilter,
+    page: PageRequest<i64>,
+) -> anyhow::Result<ListPage<Installation, i64>> {
+    let query = sqlx::query(sqlx::AssertSqlSafe(format!(
+        "{SELECT_INSTALLATIONS} WHERE installations.id > $1 AND ($2 IS NULL OR customer = $2) \
+         AND ($3 = 0 OR legacy IS NOT NULL) ORDER BY installations.id LIMIT $4"
+    )))
+    .bind(page.after.unwrap_or(0))
+    .bind(filter.customer)
+    .bind(i64::from(filter.only_legacy))
+    .bind(page.sql_limit());
+    let rows = query.fetch_all(connection).await?;
+    let installations = rows.iter().map(installation_from_row).collect::<anyhow::Result<_>>()?;
+    Ok(page.cut(installations, |installation| installation.id))
+}
+
 pub(crate) async fn installation(
     connection: &mut Connection,
     id: i64,
 ) -> anyhow::Result<Installation> {
     let query = format!("{SELECT_INSTALLATIONS} WHERE installations.id = $1");
     let row = sqlx::query(sqlx::AssertSqlSafe(query)).bind(id).fetch_optional(connection).await?;
-    let row = row.with_context(|| {
-        format!("there is no installation {id}: see `license-node installation list`")
+    let row = row.ok_or_else(|| {
+        NotFound
+            .of("installation", format!("there is no installation {id}"))
+            .see("installation list")
     })?;
     installation_from_row(&row)
 }
@@ -173,7 +299,9 @@ fn installation_from_row(row: &Row) -> anyhow::Result<Installation> {
     let issued: String = row.try_get("issued")?;
     Ok(Installation {
         id: row.try_get("id")?,
+        customer_id: row.try_get("customer")?,
         customer: row.try_get("customer_name")?,
+        external_id: row.try_get("external_id")?,
         contact: row.try_get("contact")?,
         name: row.try_get("name")?,
         cluster: cluster.map(|id| id.parse()).transpose()?,
@@ -237,14 +365,12 @@ pub(crate) async fn entitlement(
     })
 }
 
-pub(crate) async fn check_reference_is_free(
+pub(crate) async fn find_order(
     connection: &mut Connection,
     reference: &str,
-) -> anyhow::Result<()> {
-    let query = sqlx::query("SELECT id FROM orders WHERE reference = $1").bind(reference);
-    let is_free = query.fetch_optional(connection).await?.is_none();
-    ensure!(is_free, "there is an order {} already: an order is placed once", quoted(reference));
-    Ok(())
+) -> anyhow::Result<Option<Order>> {
+    let query = sqlx::query("SELECT * FROM orders WHERE reference = $1").bind(reference);
+    query.fetch_optional(connection).await?.as_ref().map(order_from_row).transpose()
 }
 
 /// Stores an order, replaces the license sets of the installation, and increments its serial.
@@ -258,15 +384,16 @@ pub(crate) async fn place_order(
     let serial = installation.serial + 1;
     let contact_days = contact_days.unwrap_or(installation.contact_days);
     let insert = sqlx::query(
-        "INSERT INTO orders (installation, reference, changes, placed_at, serial, terms_digest) \
-         VALUES ($1, $2, $3, $4, $5, $6)",
+        "INSERT INTO orders (installation, reference, changes, placed_at, serial, terms_digest, \
+         contact_days) VALUES ($1, $2, $3, $4, $5, $6, $7)",
     )
     .bind(installation.id)
     .bind(reference)
     .bind(serde_json::to_string(changes)?)
     .bind(now_s())
     .bind(to_sql_integer(serial))
-    .bind(serials::terms_digest(resulting_sets, contact_days)?);
+    .bind(serials::terms_digest(resulting_sets, contact_days)?)
+    .bind(order.contact_days.map(i64::from));
     insert.execute(&mut **transaction).await?;
     let delete = sqlx::query("DELETE FROM sets WHERE installation = $1").bind(installation.id);
     delete.execute(&mut **transaction).await?;
@@ -276,6 +403,7 @@ pub(crate) async fn place_order(
         let insert = insert.bind(installation.id).bind(set.name.as_str());
         insert.bind(serde_json::to_string(set)?).execute(&mut **transaction).await?;
     }
+    index_features(transaction, installation.id, resulting_sets).await?;
     serials::set(transaction, installation.id, serial).await?;
     let update =
         sqlx::query("UPDATE installations SET issued = $2, contact_days = $3 WHERE id = $1");
@@ -287,14 +415,45 @@ pub(crate) async fn place_order(
     Ok(serial)
 }
 
+/// Stores how an order reaches the customer, so that a retry gets the same answer.
+pub(crate) async fn set_delivery(
+    transaction: &mut WriteTransaction,
+    reference: &str,
+    (delivery, cluster): (&str, Option<ClusterId>),
+) -> anyhow::Result<()> {
+    let update =
+        sqlx::query("UPDATE orders SET delivery = $2, delivery_cluster = $3 WHERE reference = $1");
+    let update = update.bind(reference).bind(delivery).bind(cluster.map(|id| id.to_string()));
+    update.execute(&mut **transaction).await?;
+    Ok(())
+}
+
+/// Writes only the differences, because most orders keep all features.
+async fn index_features(
+    transaction: &mut WriteTransaction,
+    installation: i64,
+    sets: &[LicenseSet],
+) -> anyhow::Result<()> {
+    let query = sqlx::query_scalar("SELECT feature FROM sold_features WHERE installation = $1");
+    let before = BTreeSet::from_iter(query.bind(installation).fetch_all(&mut **transaction).await?);
+    let after: BTreeSet<String> =
+        sets.iter().flat_map(|set| &set.features).map(|line| line.feature.to_string()).collect();
+    for feature in before.symmetric_difference(&after) {
+        let change = sqlx::query(if after.contains(feature) {
+            "INSERT INTO sold_features (feature, installation) VALUES ($1, $2)"
+        } else {
+            "DELETE FROM sold_features WHERE feature = $1 AND installation = $2"
+        });
+        change.bind(feature).bind(installation).execute(&mut **transaction).await?;
+    }
+    Ok(())
+}
+
 /// Returns the names of all features that customers have.
 pub(crate) async fn features(connection: &mut Connection) -> anyhow::Result<BTreeSet<FeatureId>> {
-    let mut features = BTreeSet::new();
-    for_each_contract(connection, |_, sets| {
-        features.extend(sets.into_iter().flat_map(|set| set.features).map(|line| line.feature));
-    })
-    .await?;
-    Ok(features)
+    let query = sqlx::query_scalar("SELECT DISTINCT feature FROM sold_features");
+    let names: Vec<String> = query.fetch_all(connection).await?;
+    names.iter().map(|name| Ok(name.parse()?)).collect()
 }
 
 pub(crate) async fn orders(
@@ -303,15 +462,38 @@ pub(crate) async fn orders(
 ) -> anyhow::Result<Vec<Order>> {
     let rows = sqlx::query("SELECT * FROM orders WHERE installation = $1 ORDER BY id");
     let rows = rows.bind(installation).fetch_all(connection).await?;
-    let orders = rows.iter().map(|row| {
-        Ok(Order {
-            reference: row.try_get("reference")?,
-            changes: serde_json::from_str(row.try_get("changes")?)?,
-            placed_at: row.try_get("placed_at")?,
-            serial: from_sql_integer(row.try_get("serial")?),
-        })
-    });
-    orders.collect()
+    rows.iter().map(order_from_row).collect()
+}
+
+pub(crate) async fn order_page(
+    connection: &mut Connection,
+    installation: i64,
+    page: PageRequest<i64>,
+) -> anyhow::Result<ListPage<Order, i64>> {
+    let query = sqlx::query(
+        "SELECT * FROM orders WHERE installation = $1 AND id > $2 ORDER BY id LIMIT $3",
+    );
+    let query = query.bind(installation).bind(page.after.unwrap_or(0)).bind(page.sql_limit());
+    let rows = query.fetch_all(connection).await?;
+    let orders = rows.iter().map(order_from_row).collect::<anyhow::Result<_>>()?;
+    Ok(page.cut(orders, |order| order.id))
+}
+
+fn order_from_row(row: &Row) -> anyhow::Result<Order> {
+    let contact_days: Option<i64> = row.try_get("contact_days")?;
+    let delivery: Option<String> = row.try_get("delivery")?;
+    let cluster: Option<String> = row.try_get("delivery_cluster")?;
+    let cluster = cluster.map(|id| id.parse()).transpose()?;
+    Ok(Order {
+        id: row.try_get("id")?,
+        installation: row.try_get("installation")?,
+        reference: row.try_get("reference")?,
+        changes: serde_json::from_str(row.try_get("changes")?)?,
+        contact_days: contact_days.map(u32::try_from).transpose()?,
+        delivery: delivery.map(|delivery| (delivery, cluster)),
+        placed_at: row.try_get("placed_at")?,
+        serial: from_sql_integer(row.try_get("serial")?),
+    })
 }
 
 /// Assigns an installation to a cluster that enrolls. That ends its legacy state, and retires its
