@@ -8,12 +8,12 @@ use leasehold_display::{
     describe_caller_window, describe_harmed_calls, describe_outage, describe_present_outage,
     describe_recent_callers, format_count, harmed_calls_advice, to_sentence,
 };
+use leasehold_pages::{Button, Concern, Tone};
 use leasehold_proto::v1::{self, CallerCondition};
 
 use crate::changes::OperatorAction;
 use crate::overview::ClusterOverview;
 use crate::pages::PageContext;
-use crate::view::{Button, Concern, Tone};
 
 /// The limit for causes of lost calls, for causes of denials, and for outages. More would hide the
 /// concerns about nodes, which often explain them.

@@ -15,14 +15,13 @@ use leasehold_display::{
     EXHAUSTED_ADVICE, format_count, format_list, format_rough_duration, format_us_as_ms,
     to_sentence,
 };
+use leasehold_pages::{Button, Concern, Tone, build_url};
 use leasehold_proto::v1::{self, LeaseState, WarningKind, WarningSeverity};
 
 use crate::callers;
 use crate::changes::OperatorAction;
 use crate::overview::{ClusterOverview, FeatureAvailability};
 use crate::pages::{PageContext, feature_url, node_url};
-use crate::query::build_url;
-use crate::view::{Button, Concern, Tone};
 
 /// A disk sync that takes this long is slow. A commit waits for the disk, and heartbeats wait for
 /// commits, so heartbeats begin to be late.

@@ -10,8 +10,7 @@
 //! own. An operator requests a sign-in link with a client certificate. The dashboard then sends all
 //! requests of that session with the identity and role of this certificate.
 //!
-//! Pages are data (`view`), and only the templates write HTML. They escape every text, so user
-//! input can't become markup.
+//! Pages are data, which [`leasehold_pages`] turns into HTML.
 
 mod api;
 mod callers;
@@ -20,7 +19,6 @@ mod concerns;
 mod live;
 mod overview;
 mod pages;
-mod query;
 mod server;
 mod sessions;
 mod view;

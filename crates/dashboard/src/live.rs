@@ -16,14 +16,13 @@ use axum::http::request::Parts;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{Html, IntoResponse};
 use futures::stream::{self, StreamExt};
+use leasehold_pages::{LiveFragment, PageQuery};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep};
 
 use crate::overview::ClusterOverview;
 use crate::pages::{self, PageContext};
-use crate::query::PageQuery;
 use crate::server::{DashboardServer, HandlerResult, SignedInUser, parse_query};
-use crate::view::LiveFragment;
 
 /// Nodes report their statistics to the leader once a second, so nothing changes faster.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);

@@ -13,13 +13,13 @@ use leasehold_display::{
     configured_time_zone, describe_present_outage, describe_recent_callers, format_count,
     format_list, format_local_time, format_rough_duration, to_sentence,
 };
+use leasehold_pages::{Headline, Tone};
 use leasehold_proto::v1::{self, CallerCondition, LeaseState};
 use tokio::time::Instant;
 use tonic::Status;
 
 use crate::api::InProcessApi;
 use crate::callers::harm_sentence;
-use crate::view::{Headline, Tone};
 
 pub(crate) struct ClusterOverview {
     pub(crate) status: v1::StatusResponse,

@@ -7,20 +7,20 @@
 //! CSRF token. Each request that fails these checks is recorded in the audit trail.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use askama::Template;
 use axum::Router;
-use axum::body::{Body, to_bytes};
+use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::header::{CONTENT_TYPE, COOKIE, HOST, ORIGIN, SET_COOKIE};
+use axum::http::StatusCode;
+use axum::http::header::{CONTENT_TYPE, SET_COOKIE};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::middleware::map_response;
-use axum::response::{Html, IntoResponse, Redirect, Response};
+use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{get, post};
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use leasehold_pages::http::{self, MAX_QUERY_BYTES, html_response, is_same_origin};
+use leasehold_pages::{
+    Block, Form, HtmlDocument, LiveFragment, Page, PageFrame, PageQuery, Section, build_url,
+};
 use leasehold_proto::v1;
 use leasehold_transport::PeerInfo;
 use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
@@ -30,37 +30,17 @@ use crate::changes::{self, OperatorActionOutcome};
 use crate::live::{self, PageStreams};
 use crate::overview::ClusterOverview;
 use crate::pages::{self, MENU, PageContext};
-use crate::query::{PageQuery, build_url};
 use crate::sessions::{Session, UserIdentity};
-use crate::view::{Block, Form, HtmlDocument, LiveFragment, Page, PageFrame, Section};
+use crate::view::result_section;
 use crate::{DashboardBackend, LINK_LIFETIME};
 
-/// Pages load nothing from elsewhere, run no inline code, and can't be framed or cached.
-const SECURITY_HEADERS: [(&str, &str); 5] = [
-    (
-        "content-security-policy",
-        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
-         connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'; \
-         require-trusted-types-for 'script'; trusted-types leasehold",
-    ),
-    ("cross-origin-opener-policy", "same-origin"),
-    // With `no-referrer`, browsers would send `Origin: null` with forms, and `is_same_origin` would
-    // reject them.
-    ("referrer-policy", "same-origin"),
-    ("x-content-type-options", "nosniff"),
-    ("cache-control", "no-store"),
-];
 /// Fits the largest form: an entitlement (the vendor's license file) in Base64, and a few short
 /// fields.
 const MAX_FORM_BYTES: usize = 2 * ENTITLEMENT_BYTES_MAX;
 /// The sign-in form contains only the link's secret.
 const MAX_SIGN_IN_BYTES: usize = 1_024;
-/// Enough for the largest form on a slow connection.
-const FORM_READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// No page produces a longer query. The limit also bounds the size of a page, because each of its
-/// links repeats the query.
-const MAX_QUERY_BYTES: usize = 2_048;
 
+const PRODUCT: &str = "Leasehold";
 const HOW_TO_SIGN_IN: &str =
     "Run `leasehold dashboard` in a terminal, and open the link that it prints.";
 
@@ -97,13 +77,11 @@ impl IntoResponse for RejectionResponse {
 
 /// All routes. Each request must have a [`PeerInfo`] in its extensions.
 pub fn router(backend: DashboardBackend) -> Router {
-    let asset = |content_type: &'static str, text: &'static str| {
-        get(([(CONTENT_TYPE, content_type)], text))
-    };
-    Router::new()
-        .route("/style.css", asset("text/css; charset=utf-8", include_str!("../assets/style.css")))
-        .route("/live.js", asset("text/javascript", include_str!("../assets/live.js")))
-        .route("/icon.svg", asset("image/svg+xml", include_str!("../assets/icon.svg")))
+    http::assets()
+        .route(
+            "/live.js",
+            get(([(CONTENT_TYPE, "text/javascript")], include_str!("../assets/live.js"))),
+        )
         .route("/live", get(live::stream_page))
         .route("/sign-in", get(show_sign_in).post(sign_in))
         .route("/sign-out", post(sign_out))
@@ -111,12 +89,7 @@ pub fn router(backend: DashboardBackend) -> Router {
         .route("/preview", post(preview_upload))
         .route("/diagnose", post(run_diagnostics))
         .fallback(get(show_page))
-        .layer(map_response(async |mut response: Response| {
-            for (name, value) in SECURITY_HEADERS {
-                response.headers_mut().insert(name, HeaderValue::from_static(value));
-            }
-            response
-        }))
+        .layer(map_response(http::add_security_headers))
         .with_state(Arc::new(DashboardServer { backend, streams: PageStreams::default() }))
 }
 
@@ -222,10 +195,8 @@ async fn run_diagnostics(
     match user.api.diagnostics().run_diagnostics(request).await {
         Ok(_) => Ok(Redirect::to("/diagnostics").into_response()),
         Err(status) => {
-            let page = Page::new(
-                "Diagnostics",
-                [Section::from_result("The checks did not run", Err(status))],
-            );
+            let page =
+                Page::new("Diagnostics", [result_section("The checks did not run", Err(status))]);
             Ok(render_with_menu(&server.page_context(&user, form).await?, &page, None))
         }
     }
@@ -238,14 +209,7 @@ impl DashboardServer {
     /// Finds the session that the request's cookie names.
     pub(crate) fn authenticate(&self, head: &Parts) -> Result<SignedInUser, RejectionResponse> {
         let cookie_name = self.cookie_name();
-        let cookie_headers =
-            head.headers.get_all(COOKIE).iter().filter_map(|header| header.to_str().ok());
-        let cookies = cookie_headers
-            .flat_map(|header| header.split(';'))
-            .filter_map(|cookie| cookie.trim().split_once('='));
-        let mut secrets =
-            cookies.filter(|(name, _)| *name == cookie_name).map(|(_, secret)| secret);
-        let valid_session = secrets
+        let valid_session = http::cookies(&head.headers, &cookie_name)
             .find_map(|secret| Some((self.backend.sessions.find(secret)?, secret.to_owned())));
         let Some((session, session_secret)) = valid_session else {
             let what = "You are not signed in at this node, or your session has ended.";
@@ -374,18 +338,6 @@ pub(crate) fn parse_query(head: &Parts) -> Result<PageQuery, RejectionResponse> 
     Ok(PageQuery::parse(head.uri.path(), fields.as_bytes()))
 }
 
-/// Whether a page of this dashboard has sent the request: `Origin` must match `Host`, and
-/// `Sec-Fetch-Site` must agree if the browser sends it.
-fn is_same_origin(headers: &HeaderMap) -> bool {
-    let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    let origin =
-        header(ORIGIN.as_str()).and_then(|url| url.split_once("://")).map(|(_, host)| host);
-    origin.is_some()
-        && origin == header(HOST.as_str())
-        && header("sec-fetch-site").is_none_or(|site| site == "same-origin")
-}
-
-/// Reads a URL-encoded or multipart form. The content of a file becomes a field in Base64.
 async fn read_form(
     head: &Parts,
     body: Body,
@@ -396,25 +348,7 @@ async fn read_form(
         let advice = "An entitlement has at most 1 MiB. Go back, and check the file.";
         RejectionResponse::new(StatusCode::BAD_REQUEST, "Refused", what, advice)
     };
-    let read = tokio::time::timeout(FORM_READ_TIMEOUT, to_bytes(body, max_bytes)).await;
-    let bytes = read.ok().and_then(Result::ok).ok_or_else(unreadable)?;
-    let content_type =
-        head.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let Ok(boundary) = multer::parse_boundary(content_type) else {
-        // Without a multipart boundary, the form is URL-encoded.
-        return Ok(PageQuery::parse(head.uri.path(), &bytes));
-    };
-    let mut parts = multer::Multipart::new(Body::from(bytes).into_data_stream(), boundary);
-    let mut form = PageQuery::from_url(head.uri.path());
-    while let Some(part) = parts.next_field().await.map_err(|_| unreadable())? {
-        let name = part.name().unwrap_or_default().to_owned();
-        let text = match part.file_name() {
-            Some(_) => part.bytes().await.map(|file| URL_SAFE_NO_PAD.encode(file)),
-            None => part.text().await,
-        };
-        form.set(&name, text.map_err(|_| unreadable())?);
-    }
-    Ok(form)
+    http::read_form(head, body, max_bytes).await.ok_or_else(unreadable)
 }
 
 /// Renders a page for a signed-in user. `stream` is the URL of its live updates, if it has any.
@@ -422,51 +356,28 @@ fn render_with_menu(context: &PageContext, page: &Page, stream: Option<String>) 
     let Session { user, csrf_token, .. } = &*context.session;
     let frame = PageFrame {
         who: format!("{} ({})", user.name(), user.role().as_str()),
-        csrf_token,
+        csrf_token: Some(csrf_token),
         // Takes the flash message, so that it is shown only once.
         notice: context.session.replace_notice(None),
         menu: &MENU,
         path: &context.query.path,
     };
     let live = LiveFragment { headline: Some(context.overview.headline()), page };
-    html_response(StatusCode::OK, &HtmlDocument { live, stream, frame: Some(frame) })
+    html_response(
+        StatusCode::OK,
+        &HtmlDocument { product: PRODUCT, live, stream, frame: Some(frame) },
+    )
 }
 
 /// Renders a page that reveals nothing about the cluster, so it needs no session.
 fn render_without_menu(status: StatusCode, page: &Page) -> Response {
     html_response(
         status,
-        &HtmlDocument { live: LiveFragment { headline: None, page }, stream: None, frame: None },
+        &HtmlDocument {
+            product: PRODUCT,
+            live: LiveFragment { headline: None, page },
+            stream: None,
+            frame: None,
+        },
     )
-}
-
-fn html_response(status: StatusCode, document: &HtmlDocument<'_>) -> Response {
-    match document.render() {
-        Ok(text) => (status, Html(text)).into_response(),
-        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_form_of_the_same_host_and_port_is_accepted() {
-        for (origin, site, is_accepted) in [
-            (Some("https://east:7404"), Some("same-origin"), true),
-            (Some("https://east:7404"), None, true),
-            (Some("https://east:7404"), Some("same-site"), false),
-            (Some("https://east:8080"), None, false),
-            (Some("null"), None, false),
-            (None, None, false),
-        ] {
-            let headers =
-                [("host", Some("east:7404")), ("origin", origin), ("sec-fetch-site", site)];
-            let headers = headers.into_iter().filter_map(|(name, value)| {
-                Some((name.parse().unwrap(), HeaderValue::from_static(value?)))
-            });
-            assert_eq!(is_same_origin(&headers.collect()), is_accepted, "{origin:?} {site:?}");
-        }
-    }
 }

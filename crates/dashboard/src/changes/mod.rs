@@ -9,13 +9,13 @@ pub(crate) mod preview;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use leasehold_pages::{PageQuery, build_url};
 use leasehold_proto::v1;
 use tonic::Status;
 
 use crate::api::InProcessApi;
 use crate::overview::ClusterOverview;
 use crate::pages::PageContext;
-use crate::query::{PageQuery, build_url};
 
 /// A change to the cluster or to this node. [`OperatorAction::form_fields`] encodes it for a URL or
 /// a form.

@@ -11,14 +11,15 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use leasehold_display::{format_count, format_duration, format_list, to_sentence};
+use leasehold_pages::{
+    Block, Button, Cell, Form, FormField, Input, Page, ROWS_PER_PAGE, Section, Table, Tone,
+};
 use leasehold_proto::v1::{self, Departure};
 use tonic::Status;
 
 use super::{OperatorAction, decode_upload};
 use crate::pages::PageContext;
-use crate::view::{
-    Block, Button, Cell, Form, FormField, Input, Page, ROWS_PER_PAGE, Section, Table, Tone,
-};
+use crate::view::{failure_block, result_section, seconds_cell};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -28,7 +29,7 @@ pub(crate) async fn page(context: &PageContext, failure: Option<Status>) -> Page
         return Page::failure("No such change", "This address names no change.", "Use the menu.");
     };
     let mut sections: Vec<Section> =
-        failure.map(|status| Section::from_result("Not done", Err(status))).into_iter().collect();
+        failure.map(|status| result_section("Not done", Err(status))).into_iter().collect();
     let cancel_button = Block::Buttons(vec![Button::link("Cancel", action.result_page())]);
     let mut blocks = vec![Block::text(describe_action(&action))];
     let effects = Box::pin(preview_effects(context, &action)).await;
@@ -36,7 +37,7 @@ pub(crate) async fn page(context: &PageContext, failure: Option<Status>) -> Page
     // a preview. Any other error of the dry run blocks the action.
     let may_proceed =
         effects.as_ref().err().is_none_or(|status| status.code() == tonic::Code::Unavailable);
-    blocks.extend(effects.unwrap_or_else(|status| vec![Block::failure(&status)]));
+    blocks.extend(effects.unwrap_or_else(|status| vec![failure_block(&status)]));
     sections.push(Section::new("What it will do", blocks));
     sections.push(match context.missing_role(action.rpc_method()) {
         _ if !may_proceed => Section::new("This is not possible now", [cancel_button]),
@@ -234,7 +235,7 @@ async fn open_outage_blocks(context: &PageContext, up_to: u64) -> Result<Vec<Blo
         [
             outage.number.into(),
             context.time_cell(outage.from_unix_s.saturating_mul(1_000)),
-            Cell::seconds(outage.until_unix_s.abs_diff(outage.from_unix_s)),
+            seconds_cell(outage.until_unix_s.abs_diff(outage.from_unix_s)),
         ]
     });
     let table = Table::new("outages", &["Outage", "From", "#No service"], rows)

@@ -6,11 +6,12 @@ use leasehold_display::{
     DenialTotals, describe_denied_caller, describe_expectation, describe_last_answer,
     describe_obstacle, describe_reason, format_list, reason_name, to_sentence,
 };
+use leasehold_pages::{Block, Cell, Concern, FormField, Input, Page, Section, Table, Tone};
 use leasehold_proto::v1::{self, DeniedCaller};
 use tonic::Status;
 
 use super::{JUST_FETCHED_TEXT, PageContext, inexact_count_note, or_dash};
-use crate::view::{Block, Cell, Concern, FormField, Input, Page, Section, Table, Tone};
+use crate::view::{calls_cell, failure_block, result_section};
 
 /// Each node returns up to this many denials, so a higher limit is expensive in a large cluster.
 const MAX_DENIALS_SHOWN: u32 = 100;
@@ -26,13 +27,13 @@ pub(super) async fn page(context: &PageContext) -> Page {
     let mut blocks = vec![context.query_form(fields, "Explain")];
     if !text("feature").is_empty() {
         blocks.extend(
-            explain_blocks(context).await.unwrap_or_else(|status| vec![Block::failure(&status)]),
+            explain_blocks(context).await.unwrap_or_else(|status| vec![failure_block(&status)]),
         );
     }
     let explanation = Section::new("What would a checkout be told now?", blocks);
     let lists = list_sections(context).await;
     let mut sections =
-        lists.unwrap_or_else(|status| vec![Section::from_result("Last denials", Err(status))]);
+        lists.unwrap_or_else(|status| vec![result_section("Last denials", Err(status))]);
     // A user who has asked for an explanation should not have to scroll past the lists.
     let position = if text("feature").is_empty() { sections.len() } else { 0 };
     sections.insert(position, explanation);
@@ -137,8 +138,8 @@ async fn list_sections(context: &PageContext) -> Result<Vec<Section>, Status> {
 
 fn total_blocks(totals: DenialTotals) -> Vec<Block> {
     let mut blocks = vec![Block::Facts(vec![
-        ("Lost calls", totals.lost_calls.into()),
-        ("Went without", totals.went_without.into()),
+        ("Lost calls", calls_cell(totals.lost_calls)),
+        ("Went without", calls_cell(totals.went_without)),
         ("Got it soon after", totals.got_it_later.into()),
         ("Not decided yet", totals.undecided.into()),
         ("Outcome not known", totals.unknown.into()),

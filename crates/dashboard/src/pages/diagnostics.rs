@@ -10,11 +10,12 @@ use leasehold_display::{
     diagnostic_result_name, diagnostic_step_label, diagnostic_step_name, format_list,
     format_rough_duration, format_us_as_ms, ms_since, to_sentence,
 };
+use leasehold_pages::{Block, Button, Cell, Concern, FormField, Input, Page, Section, Table, Tone};
 use leasehold_proto::v1::{self, DiagnosticResult, DiagnosticStepKind};
 use tonic::{Code, Status};
 
 use super::{PageContext, or_dash};
-use crate::view::{Block, Button, Cell, Concern, FormField, Input, Page, Section, Table, Tone};
+use crate::view::result_section;
 
 /// Limits the list of failures. A dead site in a large cluster breaks thousands of paths, all for
 /// the same reason.
@@ -43,9 +44,9 @@ pub(super) async fn page(context: &PageContext) -> Page {
             sections
                 .push(Section::new("Results", [Block::text("This node has run no check yet.")]));
         }
-        Err(status) => sections.push(Section::from_result("Results", Err(status))),
+        Err(status) => sections.push(result_section("Results", Err(status))),
     }
-    sections.push(Section::from_result("Earlier runs", earlier_runs_blocks(context).await));
+    sections.push(result_section("Earlier runs", earlier_runs_blocks(context).await));
     Page::new("Diagnostics", sections)
 }
 
@@ -61,7 +62,10 @@ fn start_run_blocks(context: &PageContext) -> Vec<Block> {
             let from = FormField::new("from", "From", "all", Input::Choice(choices));
             Block::Form(context.post_form("/diagnose", vec![from], submit))
         }
-        missing_role => Block::Buttons(vec![Button { missing_role, ..Button::link(submit, "") }]),
+        Some(role) => Block::Buttons(vec![Button {
+            missing_role: Some(role.as_str()),
+            ..Button::link(submit, "")
+        }]),
     };
     vec![Block::text(text), start, Block::command("doctor --all")]
 }

@@ -6,12 +6,13 @@ use leasehold_display::{
     CALL_AGE_NOTE, UNLISTED_CALLS_NOTE, format_engine_instance, format_rough_duration, ms_since,
     to_sentence,
 };
+use leasehold_pages::{Block, Cell, FormField, Input, Page, ROWS_PER_PAGE, Section, Table, Tone};
 use leasehold_proto::v1;
 use tonic::Status;
 
 use super::{JUST_FETCHED_TEXT, PageContext, feature_cell, or_dash};
 use crate::concerns::rejection_advice;
-use crate::view::{Block, Cell, FormField, Input, Page, ROWS_PER_PAGE, Section, Table, Tone};
+use crate::view::failure_block;
 
 pub(super) async fn page(context: &PageContext) -> Page {
     let text = |name| context.query.text(name);
@@ -40,7 +41,7 @@ pub(super) async fn page(context: &PageContext) -> Page {
             blocks.extend(holder_blocks);
             blocks.push(Block::command("who --by engine"));
         }
-        Err(status) => blocks.push(Block::failure(&status)),
+        Err(status) => blocks.push(failure_block(&status)),
     }
     let sections = [
         Section::new("Who holds licenses", blocks).with_age(JUST_FETCHED_TEXT),

@@ -4,11 +4,12 @@
 use leasehold_display::{
     audit_user_label, describe_audit_action, describe_audit_result, to_sentence,
 };
+use leasehold_pages::{Block, Cell, Page, Table, Tone};
 use leasehold_proto::v1::{self, AuditResult};
 use tonic::Status;
 
 use super::{JUST_FETCHED_TEXT, PageContext, or_dash};
-use crate::view::{Block, Cell, Page, Section, Table, Tone};
+use crate::view::result_section;
 
 /// Each node returns up to this many entries, so a higher limit is expensive in a large cluster.
 const MAX_AUDIT_ENTRIES_SHOWN: u32 = 100;
@@ -17,9 +18,9 @@ pub(super) async fn page(context: &PageContext) -> Page {
     let events = context.fetch_events().await;
     let events =
         events.map(|events| vec![events_table(context, events.iter()), Block::command("events")]);
-    let audit = Section::from_result("Audit trail", audit_blocks(context).await)
-        .with_age(JUST_FETCHED_TEXT);
-    Page::new("Events and audit", [Section::from_result("Events", events), audit])
+    let audit =
+        result_section("Audit trail", audit_blocks(context).await).with_age(JUST_FETCHED_TEXT);
+    Page::new("Events and audit", [result_section("Events", events), audit])
 }
 
 pub(super) fn events_table<'a>(

@@ -11,6 +11,7 @@ use std::cmp::Reverse;
 use leasehold_display::{
     format_rough_duration, history_lost_calls, history_went_without, ms_since,
 };
+use leasehold_pages::{Block, Button, Cell, Page, Section, Table, Tone, build_url};
 use leasehold_proto::v1::{self, HistoryStep};
 use tonic::Status;
 
@@ -19,8 +20,7 @@ use super::{
 };
 use crate::changes::OperatorAction;
 use crate::overview::FeatureAvailability;
-use crate::query::build_url;
-use crate::view::{Block, Button, Cell, Page, Section, Table, Tone, sparkline};
+use crate::view::{calls_cell, result_section, seconds_cell, sparkline};
 
 pub(super) async fn list_page(context: &PageContext) -> Page {
     let table =
@@ -99,8 +99,7 @@ pub(super) async fn detail_page(context: &PageContext) -> Option<Page> {
         Button::link("Usage over time", build_url("/usage", &[("feature", name)])),
     ]);
     let history = last_day_section(context, name).await;
-    let history =
-        history.unwrap_or_else(|status| Section::from_result(LAST_DAY_HEADING, Err(status)));
+    let history = history.unwrap_or_else(|status| result_section(LAST_DAY_HEADING, Err(status)));
     let now = Section::new("Now", [facts, pools_table(context, name), links]);
     let sections = [now].into_iter().chain(holder_sections(context, name).await).chain([history]);
     Some(Page::new(format!("Feature {name}"), sections))
@@ -113,10 +112,10 @@ async fn last_day_section(context: &PageContext, feature: &str) -> Result<Sectio
     let history = fetch(HistoryStep::Quarter).await?;
     let sums = fetch(HistoryStep::Unspecified).await?;
     let total = sums.feature_rows(feature).first().copied();
-    let without_service = total.and_then(|total| total.without_service_s).map(Cell::seconds);
+    let without_service = total.and_then(|total| total.without_service_s).map(seconds_cell);
     let mut blocks = vec![Block::Facts(vec![
-        ("Lost calls", total.and_then(history_lost_calls).into()),
-        ("Went without", total.and_then(history_went_without).into()),
+        ("Lost calls", total.and_then(history_lost_calls).map(calls_cell).into()),
+        ("Went without", total.and_then(history_went_without).map(calls_cell).into()),
         ("No service", Cell::from(without_service).warn_if_any()),
     ])];
     blocks.extend(inexact_count_note(sums.call_counts()));
@@ -173,7 +172,7 @@ async fn holder_sections(context: &PageContext, feature: &str) -> Vec<Section> {
     };
     let (response, holder_blocks) = match engines::fetch_holders(context, request).await {
         Ok(holders) => holders,
-        Err(status) => return vec![Section::from_result("Who holds it", Err(status))],
+        Err(status) => return vec![result_section("Who holds it", Err(status))],
     };
     let is_first_page = Table::requested_page("holders", &context.query) == 0;
     let is_exhausted =

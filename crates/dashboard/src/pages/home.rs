@@ -2,10 +2,11 @@
 //! figures of the cluster, and the features that are closest to running out of license units.
 
 use leasehold_display::{describe_caller_window, format_rough_duration};
+use leasehold_pages::{Block, Cell, Page, Section};
 use leasehold_proto::v1;
 
 use super::{PageContext, features, inexact_count_note, nodes};
-use crate::view::{Block, Cell, Page, Section};
+use crate::view::calls_cell;
 use crate::{callers, concerns};
 
 /// More concerns would hide the rest of the page. The worst ones come first.
@@ -46,8 +47,8 @@ fn callers_section(callers: &v1::CallerStatus) -> Section {
     let lost_calls = known.and_then(|known| known.lost_license);
     let went_without = known.and_then(|known| known.went_without);
     let facts = Block::Facts(vec![
-        ("Lost calls", lost_calls.into()),
-        ("Went without", went_without.into()),
+        ("Lost calls", lost_calls.map(calls_cell).into()),
+        ("Went without", went_without.map(calls_cell).into()),
         ("Checkouts granted", known.map(|known| known.granted).into()),
     ]);
     let note = inexact_count_note(lost_calls.into_iter().chain(went_without));

@@ -24,6 +24,9 @@ use leasehold_display::{
     INEXACT_COUNT_NOTE, format_distinct_minute, format_list, history_lost_calls,
     history_went_without, to_sentence,
 };
+use leasehold_pages::{
+    Block, Button, Cell, Form, FormField, Page, PageQuery, Table, Tone, build_url,
+};
 use leasehold_proto::v1;
 use leasehold_transport::Role;
 use tonic::Status;
@@ -32,10 +35,9 @@ use crate::DashboardBackend;
 use crate::api::InProcessApi;
 use crate::changes::OperatorAction;
 use crate::overview::ClusterOverview;
-use crate::query::{PageQuery, build_url};
 use crate::server::SignedInUser;
 use crate::sessions::Session;
-use crate::view::{Block, Button, Cell, Chart, Form, FormField, Page, Table, Tone};
+use crate::view::{history_chart, seconds_cell};
 
 /// The path and title of each page in the menu.
 pub(crate) const MENU: [(&str, &str); 11] = [
@@ -121,7 +123,7 @@ impl PageContext {
         Button {
             label,
             href: action.preview_url(),
-            missing_role: self.missing_role(action.rpc_method()),
+            missing_role: self.missing_role(action.rpc_method()).map(Role::as_str),
         }
     }
 
@@ -232,7 +234,7 @@ impl FeatureHistory {
         let rows = self.outages.iter().rev().map(|outage| {
             [
                 context.time_cell(outage.from_unix_s.saturating_mul(1_000)),
-                Cell::seconds(outage.until_unix_s.abs_diff(outage.from_unix_s)).warn_if_any(),
+                seconds_cell(outage.until_unix_s.abs_diff(outage.from_unix_s)).warn_if_any(),
             ]
         });
         let table = Table::new("outages", &["Outage from", "#No service"], rows);
@@ -243,7 +245,7 @@ impl FeatureHistory {
         let availability = context.overview.features.get(feature);
         let entitled = availability.map_or(0, |availability| availability.entitled);
         let title = format!("{feature} in use");
-        Block::Chart(Chart::new(title, &self.feature_rows(feature), entitled, |unix_s| {
+        Block::Chart(history_chart(title, &self.feature_rows(feature), entitled, |unix_s| {
             self.format_time(unix_s)
         }))
     }

@@ -6,12 +6,13 @@
 //! a node, which ends its lease, or *drain* a site, which stops new grants there.
 
 use leasehold_display::{SiteState, format_us_as_ms, lease_state_label, node_role_label};
+use leasehold_pages::{Block, Cell, Page, Section, Table, Tone};
 use leasehold_proto::v1::{self, LeaseState};
 
 use super::{PageContext, events, or_dash};
 use crate::changes::OperatorAction;
 use crate::concerns::{self, SLOW_SYNC_US};
-use crate::view::{Block, Cell, Page, Section, Table, Tone};
+use crate::view::{result_section, time_ago_cell};
 
 pub(super) fn list_page(context: &PageContext) -> Page {
     let rows = context.overview.nodes().map(|node| {
@@ -124,7 +125,7 @@ pub(super) async fn detail_page(context: &PageContext) -> Option<Page> {
     let sections = [
         Section::new("Now", now),
         Section::new("Addresses", [addresses]),
-        Section::from_result("Events", events),
+        result_section("Events", events),
     ];
     Some(Page::new(format!("Node {}", node.name), sections))
 }
@@ -176,7 +177,7 @@ fn lease_cell(context: &PageContext, node: &v1::NodeStatus) -> Cell {
 }
 
 fn heartbeat_cell(node: &v1::NodeStatus) -> Cell {
-    node.last_beat_ms_ago.map(Cell::time_ago).into()
+    node.last_beat_ms_ago.map(time_ago_cell).into()
 }
 
 fn disk_sync_cell(node: &v1::NodeStatus) -> Cell {

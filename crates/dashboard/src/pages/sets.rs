@@ -8,13 +8,14 @@
 use leasehold_display::{
     format_duration, format_list, format_rough_duration, set_kind_label, set_state_label,
 };
+use leasehold_pages::{Block, Cell, FormField, Input, Page, Section, Table, Tone};
 use leasehold_proto::v1::{self, SetKind, SetState};
 use tonic::Status;
 
 use super::{PageContext, or_dash};
 use crate::changes::OperatorAction;
 use crate::changes::preview::what_if_blocks;
-use crate::view::{Block, Cell, FormField, Input, Page, Section, Table, Tone};
+use crate::view::{result_section, time_ago_cell};
 
 pub(super) async fn page(context: &PageContext) -> Page {
     let sections = [
@@ -22,8 +23,8 @@ pub(super) async fn page(context: &PageContext) -> Page {
             "Backup sets",
             [backup_sets_table(context), Block::command("failover status")],
         ),
-        Section::from_result("If a site fails", site_failure_blocks(context).await),
-        Section::from_result("All sets", all_sets_blocks(context).await),
+        result_section("If a site fails", site_failure_blocks(context).await),
+        result_section("All sets", all_sets_blocks(context).await),
         Section::new("When backup sets were in use", [episodes_table(context)]),
     ];
     Page::new("License sets and failover", sections)
@@ -151,7 +152,7 @@ fn episodes_table(context: &PageContext) -> Block {
             episode.peak.iter().map(|entry| format!("{} {}", entry.units, entry.feature));
         [
             (&episode.set).into(),
-            Cell::time_ago(episode.began_ms_ago),
+            time_ago_cell(episode.began_ms_ago),
             Cell::with_sort_key(duration, episode.for_ms),
             if episode.drill { "yes" } else { "no" }.into(),
             or_dash(&format_list(peak_units)),

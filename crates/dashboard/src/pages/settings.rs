@@ -3,11 +3,12 @@
 //! that a session can be ended here.
 
 use leasehold_display::ms_since;
+use leasehold_pages::{Block, Cell, Page, Section, Table, Tone};
 use leasehold_proto::v1;
 
 use super::{PageContext, or_dash};
 use crate::changes::OperatorAction;
-use crate::view::{Block, Cell, Page, Section, Table, Tone};
+use crate::view::{result_section, time_ago_cell};
 
 pub(super) async fn page(context: &PageContext) -> Page {
     let mut sections = vec![Section::new("Timings of the cluster", timings_blocks(context))];
@@ -23,7 +24,7 @@ pub(super) async fn page(context: &PageContext) -> Page {
                 Section::new("Configuration of this node", configuration),
             ]);
         }
-        Err(status) => sections.push(Section::from_result("This node", Err(status))),
+        Err(status) => sections.push(result_section("This node", Err(status))),
     }
     Page::new("Settings", sections)
 }
@@ -93,8 +94,8 @@ fn sessions_table(context: &PageContext, sessions: &[v1::DashboardSession]) -> B
             or_dash(&session.who),
             (&session.role).into(),
             (&session.address).into(),
-            Cell::time_ago(session.began_ms_ago),
-            Cell::time_ago(session.used_ms_ago),
+            time_ago_cell(session.began_ms_ago),
+            time_ago_cell(session.used_ms_ago),
             end_button,
         ]
     });

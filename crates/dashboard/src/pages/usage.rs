@@ -11,14 +11,14 @@ use std::collections::BTreeMap;
 use leasehold_display::{
     format_enum_name, format_tenths, history_lost_calls, history_went_without,
 };
+use leasehold_pages::{Block, Button, Cell, FormField, Input, Page, Section, Table, build_url};
 use leasehold_proto::v1::{self, HistoryStep};
 use tonic::Status;
 
 use super::{
     DAY_S, FeatureHistory, JUST_FETCHED_TEXT, PageContext, feature_cell, inexact_count_note,
 };
-use crate::query::build_url;
-use crate::view::{Block, Button, Cell, FormField, Input, Page, Section, Table};
+use crate::view::{calls_cell, result_section, seconds_cell};
 
 /// A time range that the user can choose.
 #[derive(Clone, Copy)]
@@ -53,7 +53,7 @@ pub(super) async fn page(context: &PageContext) -> Page {
     if context.query.text("show") == "billed" {
         return Page::new(
             "Billed usage",
-            [Section::from_result("Totals", billed_usage_blocks(context).await)
+            [result_section("Totals", billed_usage_blocks(context).await)
                 .with_age(JUST_FETCHED_TEXT)],
         );
     }
@@ -77,7 +77,7 @@ pub(super) async fn page(context: &PageContext) -> Page {
     let heading = format!("Use in the {label}");
     sections.push(match usage {
         Ok((history, blocks)) => Section::new(heading, blocks).with_age(history.freshness_text()),
-        Err(status) => Section::from_result(heading, Err(status)),
+        Err(status) => result_section(heading, Err(status)),
     });
     Page::new("Usage", sections)
 }
@@ -194,9 +194,9 @@ fn usage_cells(history: &FeatureHistory, row: &v1::HistoryRow) -> [Cell; USAGE_C
         used.filter(|used| used.peak > 0).map(|used| history.time_cell(used.peak_unix_s)).into(),
         average_tenths.map(|tenths| Cell::with_sort_key(format_tenths(tenths), tenths)).into(),
         used.map(|used| used.waiting).into(),
-        history_lost_calls(row).into(),
-        history_went_without(row).into(),
-        Cell::from(row.without_service_s.map(Cell::seconds)).warn_if_any(),
+        history_lost_calls(row).map(calls_cell).into(),
+        history_went_without(row).map(calls_cell).into(),
+        Cell::from(row.without_service_s.map(seconds_cell)).warn_if_any(),
         Cell::with_sort_key(format!("{known_percent} %"), known_percent),
     ]
 }

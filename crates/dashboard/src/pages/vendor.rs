@@ -5,23 +5,24 @@
 //! too long. The page shows the entitlement, the state of that contact, and the exact report.
 
 use leasehold_display::{contact_state_label, format_count, format_list, format_rough_duration};
+use leasehold_pages::{Block, Button, Cell, Form, FormField, Input, Page, Section, Table, Tone};
 use leasehold_proto::v1::{self, ContactState};
 use tonic::Status;
 
 use super::{PageContext, or_dash};
 use crate::changes::OperatorAction;
-use crate::view::{Block, Button, Cell, Form, FormField, Input, Page, Section, Table, Tone};
+use crate::view::{failure_block, result_section};
 
 /// A longer report gets a page of its own. A report about a thousand features has 100 kB or more.
 const MAX_INLINE_REPORT_BYTES: usize = 16_000;
 
 pub(super) async fn page(context: &PageContext) -> Page {
-    let report = Section::from_result("Exactly what is sent", report_blocks(context).await);
+    let report = result_section("Exactly what is sent", report_blocks(context).await);
     if context.query.text("show") == "report" {
         return Page::new("Report to the vendor", [report]);
     }
     let mut entitlement =
-        entitlement_blocks(context).await.unwrap_or_else(|status| vec![Block::failure(&status)]);
+        entitlement_blocks(context).await.unwrap_or_else(|status| vec![failure_block(&status)]);
     entitlement.push(upload_form(context));
     let sections = [
         Section::new("Entitlement", entitlement),

@@ -5,15 +5,18 @@
 
 use std::collections::BTreeMap;
 
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+
 /// The path of a request, and the fields of its query string or form.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct PageQuery {
-    pub(crate) path: String,
+pub struct PageQuery {
+    pub path: String,
     fields: BTreeMap<String, String>,
 }
 
 impl PageQuery {
-    pub(crate) fn parse(path: &str, fields: &[u8]) -> Self {
+    pub fn parse(path: &str, fields: &[u8]) -> Self {
         Self {
             path: path.to_owned(),
             fields: form_urlencoded::parse(fields).into_owned().collect(),
@@ -21,33 +24,42 @@ impl PageQuery {
     }
 
     /// Reads a path with its fields, such as `/feature?name=cpa`.
-    pub(crate) fn from_url(url: &str) -> Self {
+    pub fn from_url(url: &str) -> Self {
         let (path, fields) = url.split_once('?').unwrap_or((url, ""));
         Self::parse(path, fields.as_bytes())
     }
 
     /// A field without the spaces around it. Empty if it is missing.
-    pub(crate) fn text(&self, name: &str) -> &str {
+    pub fn text(&self, name: &str) -> &str {
         self.fields.get(name).map_or("", |text| text.trim())
     }
 
     /// Parses a field as a number. Returns 0 if the field is missing or is not a number.
-    pub(crate) fn number(&self, name: &str) -> u64 {
+    pub fn number(&self, name: &str) -> u64 {
         self.text(name).parse().unwrap_or(0)
     }
 
-    pub(crate) fn set(&mut self, name: &str, text: String) {
+    pub fn has(&self, name: &str) -> bool {
+        self.fields.contains_key(name)
+    }
+
+    /// The content of an uploaded file. Empty if it is missing.
+    pub fn file(&self, name: &str) -> Vec<u8> {
+        URL_SAFE_NO_PAD.decode(self.text(name)).unwrap_or_default()
+    }
+
+    pub fn set(&mut self, name: &str, text: String) {
         self.fields.insert(name.to_owned(), text);
     }
 
     /// All fields whose names are not in `excluded`.
-    pub(crate) fn fields_except(&self, excluded: &[&str]) -> Vec<(String, String)> {
+    pub fn fields_except(&self, excluded: &[&str]) -> Vec<(String, String)> {
         let fields = self.fields.iter().filter(|(name, _)| !excluded.contains(&name.as_str()));
         fields.map(|(name, text)| (name.clone(), text.clone())).collect()
     }
 
     /// The same URL, with some fields changed.
-    pub(crate) fn url_with(&self, changed: &[(&str, &str)]) -> String {
+    pub fn url_with(&self, changed: &[(&str, &str)]) -> String {
         let mut fields: BTreeMap<&str, &str> =
             self.fields.iter().map(|(name, text)| (&**name, &**text)).collect();
         fields.extend(changed.iter().copied());
@@ -56,7 +68,7 @@ impl PageQuery {
 }
 
 /// Builds a URL from a path and query fields. Omits fields with an empty value.
-pub(crate) fn build_url(path: &str, fields: &[(&str, &str)]) -> String {
+pub fn build_url(path: &str, fields: &[(&str, &str)]) -> String {
     let fields = fields.iter().filter(|(_, text)| !text.is_empty());
     let fields = form_urlencoded::Serializer::new(String::new()).extend_pairs(fields).finish();
     if fields.is_empty() { path.to_owned() } else { format!("{path}?{fields}") }

@@ -11,16 +11,16 @@ use super::{Cell, Form, FormField, Input};
 use crate::query::PageQuery;
 
 /// With this many rows, a table takes about 30 kB.
-pub(crate) const ROWS_PER_PAGE: usize = 50;
+pub const ROWS_PER_PAGE: usize = 50;
 /// A table with fewer rows can be read at a glance, and gets no filter.
 const MIN_ROWS_FOR_FILTER: usize = 12;
 
 #[derive(Debug)]
-pub(crate) struct Table {
+pub struct Table {
     /// The table's name for screen readers. It is also the prefix of its fields in the URL.
     pub(super) name: &'static str,
     pub(super) headers: Vec<ColumnHeader>,
-    pub(crate) rows: Vec<Vec<Cell>>,
+    pub rows: Vec<Vec<Cell>>,
     /// The text that is shown instead of the table if it has no rows.
     pub(super) empty: &'static str,
     pub(super) filter: Option<Form>,
@@ -40,13 +40,14 @@ pub(super) struct ColumnHeader {
 #[derive(Debug)]
 pub(super) struct Pagination {
     pub(super) text: String,
+    pub(super) first: Option<String>,
     pub(super) previous: Option<String>,
     pub(super) next: Option<String>,
 }
 
 impl Table {
     /// A table that shows all its rows. A header that begins with `#` marks a numeric column.
-    pub(crate) fn new<R: Into<Vec<Cell>>>(
+    pub fn new<R: Into<Vec<Cell>>>(
         name: &'static str,
         headers: &[&str],
         rows: impl IntoIterator<Item = R>,
@@ -56,12 +57,12 @@ impl Table {
         Self { name, headers, rows, empty: "None.", filter: None, pages: None }
     }
 
-    pub(crate) fn with_empty_text(self, empty: &'static str) -> Self {
+    pub fn with_empty_text(self, empty: &'static str) -> Self {
         Self { empty, ..self }
     }
 
     /// Filters and sorts the rows as the URL says, and keeps only the rows of the requested page.
-    pub(crate) fn apply_query(mut self, query: &PageQuery) -> Self {
+    pub fn apply_query(mut self, query: &PageQuery) -> Self {
         self.filter(query);
         self.sort(query);
         let total_rows = self.rows.len();
@@ -73,32 +74,54 @@ impl Table {
     }
 
     /// The page of a table that the URL asks for. The result counts from 0, and the URL from 1.
-    pub(crate) fn requested_page(name: &str, query: &PageQuery) -> usize {
+    pub fn requested_page(name: &str, query: &PageQuery) -> usize {
         let page = query.number(&format!("{name}.page")).saturating_sub(1);
         u16::try_from(page).unwrap_or(u16::MAX).into()
     }
 
     /// Adds the links to other pages. The table must contain only the rows of `page`.
-    pub(crate) fn with_pagination(
-        mut self,
-        query: &PageQuery,
-        page: usize,
-        total_rows: usize,
-    ) -> Self {
+    pub fn with_pagination(mut self, query: &PageQuery, page: usize, total_rows: usize) -> Self {
         let link =
             |page: usize| query.url_with(&[(&self.query_key("page"), &(page + 1).to_string())]);
         let first = page * ROWS_PER_PAGE;
         let end = first + self.rows.len();
         self.pages = (self.rows.len() < total_rows).then(|| Pagination {
             text: format!("Rows {} to {end} of {total_rows}", first + 1),
+            first: None,
             previous: page.checked_sub(1).map(link),
             next: (end < total_rows).then(|| link(page + 1)),
         });
         self
     }
 
+    /// Adds the links for a list whose length is not known. The URL's field `NAME.from` says where
+    /// a page begins, and `next` is its value for the next page.
+    pub fn with_cursor(mut self, query: &PageQuery, next: Option<i64>) -> Self {
+        let link = |from: &str| query.url_with(&[(&self.query_key("from"), from)]);
+        let first = (Self::requested_cursor(self.name, query) > 0).then(|| link(""));
+        let next = next.map(|from| link(&from.to_string()));
+        let text = if next.is_some() { "There are more." } else { "These are the last." };
+        self.pages = (first.is_some() || next.is_some()).then(|| Pagination {
+            text: text.to_owned(),
+            first,
+            previous: None,
+            next,
+        });
+        self
+    }
+
+    /// Whether the table has no rows, and no filter or link that leads to any.
+    pub fn is_blank(&self) -> bool {
+        self.rows.is_empty() && self.filter.is_none() && self.pages.is_none()
+    }
+
+    /// The cursor in the URL, which is 0 for the first page.
+    pub fn requested_cursor(name: &str, query: &PageQuery) -> i64 {
+        u32::try_from(query.number(&format!("{name}.from"))).unwrap_or(u32::MAX).into()
+    }
+
     /// Adds a column after pagination, so that its cells are computed only for the shown rows.
-    pub(crate) fn add_column(&mut self, label: &str, cell: impl Fn(&[Cell]) -> Cell) {
+    pub fn add_column(&mut self, label: &str, cell: impl Fn(&[Cell]) -> Cell) {
         self.headers.push(ColumnHeader::new(label));
         self.rows.iter_mut().for_each(|row| row.push(cell(row)));
     }

@@ -1,0 +1,366 @@
+//! The view model. A [`Page`] has [`Section`]s, and a section has [`Block`]s, such
+//! as tables, charts and forms. The code of a page builds these values, and the Askama templates in
+//! `templates/` turn them into escaped HTML.
+
+pub mod chart;
+mod table;
+
+use askama::Template;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use chart::Chart;
+pub use table::{ROWS_PER_PAGE, Table};
+
+#[derive(Debug, Default)]
+pub struct Page {
+    pub title: String,
+    pub sections: Vec<Section>,
+}
+
+#[derive(Debug)]
+pub struct Section {
+    heading: String,
+    /// A note that says how old the section's data is. With `None`, the data is as old as the
+    /// page's [`Headline`] says.
+    age: Option<String>,
+    blocks: Vec<Block>,
+}
+
+#[derive(Debug)]
+pub enum Block {
+    Text(String),
+    /// A footnote to the block above it.
+    Note(String),
+    Concerns(Vec<Concern>),
+    /// Names and their values.
+    Facts(Vec<(&'static str, Cell)>),
+    Table(Table),
+    Chart(Chart),
+    Form(Form),
+    Buttons(Vec<Button>),
+    /// Text that is shown exactly as it is.
+    Verbatim(String),
+    /// The `leasehold` command that shows the same data in a terminal.
+    Command(String),
+    /// A button that saves a file, whose content is part of the page.
+    Download {
+        label: &'static str,
+        file_name: String,
+        base64: String,
+    },
+}
+
+/// Something that the user should know, and what to do about it.
+#[derive(Clone, Debug)]
+pub struct Concern {
+    pub tone: Tone,
+    pub what: String,
+    pub advice: String,
+    pub buttons: Vec<Button>,
+}
+
+/// The severity of a state. Each tone has a color and a shape, and is always shown with a text.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Tone {
+    #[default]
+    Plain,
+    Good,
+    Warn,
+    Bad,
+}
+
+/// A link to a page, or to the preview of an action.
+#[derive(Clone, Debug)]
+pub struct Button {
+    pub label: String,
+    pub href: String,
+    /// The role that the action requires, if the user lacks it. The button then says so, and its
+    /// preview has no form.
+    pub missing_role: Option<&'static str>,
+}
+
+/// A value in a table, or in a list of facts.
+#[derive(Clone, Debug, Default)]
+pub struct Cell {
+    pub text: String,
+    /// What the cell is sorted by, instead of its text.
+    sort_key: Option<u64>,
+    tone: Tone,
+    href: Option<String>,
+    /// If set, the cell has a bar that is filled to this percentage.
+    percent: Option<u64>,
+    /// The SVG path of a small chart.
+    sparkline: Option<String>,
+    buttons: Vec<Button>,
+}
+
+#[derive(Debug, Default)]
+pub struct Form {
+    pub action: String,
+    /// The secret that a POST form sends: the session's CSRF token, or the secret of a sign-in
+    /// link. `None` makes it a GET form.
+    pub token: Option<String>,
+    /// The names and values of hidden fields.
+    pub hidden: Vec<(String, String)>,
+    pub fields: Vec<FormField>,
+    pub submit: String,
+}
+
+#[derive(Debug)]
+pub struct FormField {
+    pub name: String,
+    pub label: String,
+    pub value: String,
+    pub input: Input,
+    /// Why the value was rejected.
+    error: Option<String>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Input {
+    Optional,
+    Required,
+    File,
+    Date,
+    /// A text of several lines.
+    Lines,
+    /// A checkbox that the user must select. It sends `yes`.
+    Consent,
+    /// Values and their labels.
+    Choice(Vec<(String, String)>),
+}
+
+/// The part of a page that live updates replace.
+#[derive(Template)]
+#[template(path = "live.html")]
+pub struct LiveFragment<'a> {
+    /// `None` if the user is not signed in.
+    pub headline: Option<Headline>,
+    pub page: &'a Page,
+}
+
+/// The top of a page: whether phone calls get licenses, and how old the data is.
+pub struct Headline {
+    pub tone: Tone,
+    pub sentence: String,
+    /// Which node answered, and how old its numbers are.
+    pub source: String,
+    /// When the node answered. `live.js` shows this time if the updates stop.
+    pub time: String,
+    /// Whether the node was started with `serve --dev`.
+    pub is_development: bool,
+}
+
+/// A whole document.
+#[derive(Template)]
+#[template(path = "document.html")]
+pub struct HtmlDocument<'a> {
+    /// The name in the header and the title.
+    pub product: &'a str,
+    pub live: LiveFragment<'a>,
+    /// The URL of the page's live updates. `None` if the page is static.
+    pub stream: Option<String>,
+    pub frame: Option<PageFrame<'a>>,
+}
+
+/// The header and the menu around the pages of a signed-in user.
+pub struct PageFrame<'a> {
+    /// The user's name and role.
+    pub who: String,
+    /// For the button that signs out. `None` if the user has no session to end.
+    pub csrf_token: Option<&'a str>,
+    /// A flash message with the result of the user's last action.
+    pub notice: Option<String>,
+    /// The path and title of each page in the menu.
+    pub menu: &'a [(&'a str, &'a str)],
+    pub path: &'a str,
+}
+
+impl Page {
+    pub fn new(title: impl Into<String>, sections: impl IntoIterator<Item = Section>) -> Self {
+        Self { title: title.into(), sections: sections.into_iter().collect() }
+    }
+
+    /// Shows `error` at the form field called `name`. Returns its label, if the page has the field.
+    pub fn mark_field(&mut self, name: &str, error: &str) -> Option<String> {
+        let blocks = self.sections.iter_mut().flat_map(|section| &mut section.blocks);
+        let forms = blocks
+            .filter_map(|block| if let Block::Form(form) = block { Some(form) } else { None });
+        let field = forms.flat_map(|form| &mut form.fields).find(|field| field.name == name)?;
+        field.error = Some(error.to_owned());
+        Some(field.label.clone())
+    }
+
+    /// A page that says only what went wrong.
+    pub fn failure(title: &str, what: &str, advice: &str) -> Self {
+        let concern = Concern::new(Tone::Bad, what, advice);
+        Self::new(title, [Section::new("What happened", [Block::Concerns(vec![concern])])])
+    }
+}
+
+impl Section {
+    pub fn new(heading: impl Into<String>, blocks: impl IntoIterator<Item = Block>) -> Self {
+        Self { heading: heading.into(), age: None, blocks: blocks.into_iter().collect() }
+    }
+
+    pub fn with_age(self, age: impl Into<String>) -> Self {
+        Self { age: Some(age.into()), ..self }
+    }
+
+    /// The HTML id, made from the heading. It is the anchor for links, and lets `live.js` match the
+    /// section between two updates.
+    fn id(&self) -> String {
+        let words = self.heading.split(|character: char| !character.is_ascii_alphanumeric());
+        words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join("-").to_lowercase()
+    }
+}
+
+impl Block {
+    pub fn text(text: impl Into<String>) -> Self {
+        Self::Text(text.into())
+    }
+
+    pub fn command(arguments: impl AsRef<str>) -> Self {
+        Self::Command(format!("leasehold {}", arguments.as_ref()))
+    }
+
+    pub fn notice(tone: Tone, what: impl Into<String>) -> Self {
+        Self::Concerns(vec![Concern::new(tone, what, "")])
+    }
+
+    pub fn download(label: &'static str, file_name: String, content: &[u8]) -> Self {
+        Self::Download { label, file_name, base64: STANDARD.encode(content) }
+    }
+}
+
+impl Concern {
+    pub fn new(tone: Tone, what: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self { tone, what: what.into(), advice: advice.into(), buttons: Vec::new() }
+    }
+
+    pub fn with_buttons(mut self, buttons: impl IntoIterator<Item = Button>) -> Self {
+        self.buttons.extend(buttons);
+        self
+    }
+}
+
+impl Tone {
+    fn class(self) -> &'static str {
+        match self {
+            Self::Plain => "plain",
+            Self::Good => "good",
+            Self::Warn => "warn",
+            Self::Bad => "bad",
+        }
+    }
+
+    fn label(self) -> &'static str {
+        match self {
+            Self::Plain => "Note",
+            Self::Good => "Good",
+            Self::Warn => "Warning",
+            Self::Bad => "Problem",
+        }
+    }
+}
+
+impl Button {
+    pub fn link(label: impl Into<String>, href: impl Into<String>) -> Self {
+        Self { label: label.into(), href: href.into(), missing_role: None }
+    }
+}
+
+impl Cell {
+    /// A text that is sorted as a number, such as a duration.
+    pub fn with_sort_key(text: impl Into<String>, number: u64) -> Self {
+        Self { text: text.into(), sort_key: Some(number), ..Self::default() }
+    }
+
+    /// A share, as a bar and in percent.
+    pub fn percentage(part: u64, whole: u64) -> Self {
+        let percent = part.saturating_mul(100).checked_div(whole);
+        let Some(percent) = percent else { return Self::unknown() };
+        Self { percent: Some(percent), ..Self::with_sort_key(format!("{percent} %"), percent) }
+    }
+
+    /// A time that is sorted as an instant, because local times repeat when summer time ends.
+    pub fn time(text: String, unix_time: i64) -> Self {
+        Self::with_sort_key(text, u64::try_from(unix_time).unwrap_or(0))
+    }
+
+    pub fn unknown() -> Self {
+        "–".into()
+    }
+
+    pub fn buttons(buttons: impl IntoIterator<Item = Button>) -> Self {
+        Self { buttons: buttons.into_iter().collect(), ..Self::default() }
+    }
+
+    pub fn with_tone(self, tone: Tone) -> Self {
+        Self { tone, ..self }
+    }
+
+    /// Marks the cell as a warning if its number is not 0.
+    pub fn warn_if_any(self) -> Self {
+        let tone =
+            if self.sort_key.is_some_and(|number| number > 0) { Tone::Warn } else { Tone::Plain };
+        self.with_tone(tone)
+    }
+
+    pub fn with_link(self, href: impl Into<String>) -> Self {
+        Self { href: Some(href.into()), ..self }
+    }
+
+    pub fn with_sparkline(self, path: String) -> Self {
+        Self { sparkline: Some(path), ..self }
+    }
+}
+
+impl From<String> for Cell {
+    fn from(text: String) -> Self {
+        Self { text, ..Self::default() }
+    }
+}
+
+impl From<&String> for Cell {
+    fn from(text: &String) -> Self {
+        text.clone().into()
+    }
+}
+
+impl From<&str> for Cell {
+    fn from(text: &str) -> Self {
+        text.to_owned().into()
+    }
+}
+
+impl From<u64> for Cell {
+    fn from(number: u64) -> Self {
+        Self::with_sort_key(number.to_string(), number)
+    }
+}
+
+/// An unknown value is shown as a dash, never as 0.
+impl<T: Into<Cell>> From<Option<T>> for Cell {
+    fn from(value: Option<T>) -> Self {
+        value.map_or_else(Self::unknown, Into::into)
+    }
+}
+
+impl Form {
+    fn has_file(&self) -> bool {
+        self.fields.iter().any(|field| field.input == Input::File)
+    }
+}
+
+impl FormField {
+    pub fn new(name: &str, label: impl Into<String>, value: &str, input: Input) -> Self {
+        Self {
+            name: name.to_owned(),
+            label: label.into(),
+            value: value.to_owned(),
+            input,
+            error: None,
+        }
+    }
+}
