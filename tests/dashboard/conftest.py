@@ -18,6 +18,8 @@ expect.set_options(timeout=PATIENCE_S * 1000)
 class Person:
     """A browser that has signed in at a node. It notes console messages and foreign requests."""
 
+    START_PAGE = "Overview"
+
     def __init__(self, browser, node, holder, proxy, **options):
         self.proxy = proxy
         self.context = browser.new_context(**options)
@@ -31,7 +33,7 @@ class Person:
         self.page = self.context.new_page()
         self.page.goto(self.link)
         self.press("Sign in")
-        expect(self.page.get_by_role("heading", name="Overview")).to_be_visible()
+        expect(self.page.get_by_role("heading", name=self.START_PAGE)).to_be_visible()
 
     def note_request(self, request):
         if not request.url.startswith(self.origin + "/"):

@@ -22,10 +22,11 @@ http {{
     uwsgi_temp_path uwsgi;
     scgi_temp_path scgi;
     proxy_cache_path cache keys_zone=pages:1m;
+    upstream pages {{ {servers} }}
     server {{
-        listen {host}:{port};
+        listen {host}:{port} {tls};
         location / {{
-            proxy_pass http://{upstream};
+            proxy_pass http://pages;
             proxy_set_header Host $http_host;
             {directives}
         }}
@@ -35,9 +36,14 @@ http {{
 
 
 class Proxy:
-    def __init__(self, node):
+    def __init__(self, node, upstreams=None, has_tls=False):
+        """With `upstreams`, it serves these in turn, instead of the node's dashboard."""
         self.node, self.folder = node, node.folder / "nginx"
-        self.url = f"http://{node.host}:{PORT}"
+        self.upstreams = upstreams or [node.address("dashboard")]
+        self.url = f"{'https' if has_tls else 'http'}://{node.host}:{PORT}"
+        files = node.cluster.certificates / node.name
+        tls = f"ssl; ssl_certificate {files}.pem; ssl_certificate_key {files}-key.pem"
+        self.tls = tls if has_tls else ""
         self.process = None
         self.folder.mkdir(exist_ok=True)
 
@@ -46,9 +52,9 @@ class Proxy:
         self.stop()
         program = shutil.which("nginx") or shutil.which("nginx", path="/usr/sbin")
         assert program, "nginx is not installed: run `scripts/setup test`"
-        upstream = self.node.address("dashboard")
+        servers = " ".join(f"server {address};" for address in self.upstreams)
         text = CONFIGURATION.format(
-            host=self.node.host, port=PORT, upstream=upstream, directives=directives
+            host=self.node.host, port=PORT, tls=self.tls, servers=servers, directives=directives
         )
         (self.folder / "nginx.conf").write_text(text)
         command = [program, "-p", self.folder, "-e", "error.log", "-c", "nginx.conf"]

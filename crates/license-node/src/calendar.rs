@@ -48,7 +48,7 @@ pub(crate) struct Month {
 }
 
 impl Month {
-    fn of(day: Date) -> Option<Self> {
+    pub(crate) fn of(day: Date) -> Option<Self> {
         day.to_string().rsplit_once('-')?.0.parse().ok()
     }
 

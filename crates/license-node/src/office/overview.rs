@@ -31,7 +31,7 @@ pub(crate) struct InstallationOverview {
 
 /// The most urgent comes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Urgency {
+pub(crate) enum Urgency {
     /// The customer lacks licenses now.
     Outage,
     /// The customer will lack licenses, or be billed wrongly.
@@ -68,6 +68,10 @@ impl Office {
 impl InstallationOverview {
     /// Returns what is wrong, the most urgent first.
     pub(crate) fn problems(&self) -> Vec<String> {
+        self.ranked_problems().into_iter().map(|(_, text)| text).collect()
+    }
+
+    pub(crate) fn ranked_problems(&self) -> Vec<(Urgency, String)> {
         let mut problems = self.contract_problems();
         problems.extend(self.enrollment_problems());
         if self.sets.iter().any(|set| set.contract_end >= self.today) {
@@ -79,7 +83,7 @@ impl InstallationOverview {
         }
         problems.extend(self.undelivered_order().map(|text| (Urgency::Risk, text)));
         problems.sort_by_key(|(urgency, _)| *urgency);
-        problems.into_iter().map(|(_, text)| text).collect()
+        problems
     }
 
     fn contract_problems(&self) -> Vec<(Urgency, String)> {

@@ -1,0 +1,340 @@
+"""The License Node's pages, as the vendor's sales, support and billing use them."""
+
+import concurrent.futures
+import contextlib
+import json
+
+import pytest
+from cluster import Cluster, in_days, license_sets
+from office import PORTS, ROLES, Office, Staff, hidden
+from test_pages import TYPED
+
+LOOKS = {
+    "wide": {},
+    "phone": {"color_scheme": "dark", "viewport": {"width": 375, "height": 700}},
+}
+
+
+@contextlib.contextmanager
+def running_office(folder):
+    with contextlib.ExitStack() as stack:
+        cluster = Cluster(folder, 1)
+        stack.callback(cluster.end)
+        cluster.form()
+        office = Office(cluster)
+        stack.callback(office.proxy.stop)
+        office.start()
+        yield office
+
+
+@pytest.fixture
+def office(tmp_path):
+    with running_office(tmp_path) as office:
+        yield office
+
+
+@pytest.fixture(scope="module")
+def bank(tmp_path_factory):
+    """An office in which installation 1 has licenses. The tests without a browser share it."""
+    with running_office(tmp_path_factory.mktemp("bank")) as office:
+        add_bank(office)
+        yield office
+
+
+def add_bank(office):
+    sets = office.folder / "sets.toml"
+    sets.write_text(license_sets(end="2098-12-31"))
+    office.command("customer", "keep", "Ärzte Bank", "--contact", "none")
+    office.command("installation", "add", "--customer", "Ärzte Bank")
+    office.command("order", "place", 1, "--reference", "first", "--sets", sets)
+
+
+@pytest.fixture
+def staff(browser, office):
+    people = []
+
+    def sign_in(role, look=None):
+        options = LOOKS.get(look, {}) | {"ignore_https_errors": True}
+        people.append(Staff(browser, office, role, office.proxy, **options))
+        people[-1].look = look
+        return people[-1]
+
+    yield sign_in
+    for person in people:
+        person.context.close()
+        assert person.foreign == []
+        assert [it for it in person.messages if "responded with a status of 4" not in it] == []
+
+
+@pytest.mark.parametrize("look", [None, *(pytest.param(it, marks=pytest.mark.full) for it in LOOKS)])
+def test_a_sale_reaches_a_real_cluster_and_is_billed(office, staff, look):
+    node, sales = office.cluster.nodes[0], staff("sales", look)
+    [cookie] = sales.context.cookies()
+    assert cookie["secure"] and cookie["httpOnly"]
+    code = sell(sales)
+    support = staff("support", look)
+    enroll_by_files(support, node, code)
+    office.cluster.engine(node, "asr.tier1=200").die()
+
+    sales.open("/code", id=1)
+    sales.examine("code-warning", f"Cluster {office.cluster.id} runs this installation")
+    sales.field("The code may retire").evaluate("box => box.required = false")
+    sales.press("Make the code")
+    sales.sees("Nothing was changed")
+    month = add_history(office)
+    support.go_to("Attention")
+    for section in ["#silent-clusters", "#flagged-clusters", "#contracts-that-end"]:
+        support.sees(TYPED, within=section)
+    support.examine("attention", "fork")
+    support.fill({"Name": office.cluster.id[:8]}, "Search")
+    support.follow("main")
+    support.sees(TYPED, within="#clusters")
+    support.examine("installation", "Recognitions per day")
+    support.follow("fork")
+    support.examine("flags", "was copied")
+    support.field("The cause").check()
+    support.press("Clear the flags")
+    support.go_to("Events")
+    support.examine("events", "Cleared the flag")
+
+    close_month(office, staff("billing", look), month)
+    assert [it for it in office.events() if it[1] != "signed_in"] == [
+        ("sales", "customer_saved"),
+        ("sales", "installation_added"),
+        ("sales", "order_placed"),
+        ("sales", "code_made"),
+        ("support", "cluster_enrolled"),
+        ("support", "report_file_answered"),
+        ("support", "flag_cleared"),
+        ("billing", "statement_closed"),
+    ]
+
+
+def sell(sales):
+    sales.go_to("Customers")
+    sales.fill({"Customer's name": "x" * 121, "Contact": "</textarea>" + TYPED}, "Add the customer")
+    sales.is_rejected("Customer's name", "x" * 121, "at most 120")
+    sales.examine("search", "No customer")
+    sales.fill({"Customer's name": TYPED}, "Add the customer")
+    sales.examine("customer", "</textarea>" + TYPED)
+    sales.press("Add the installation")
+    sales.follow("Place an order")
+    sales.follow("New set")
+    dates = {"Last day": in_days(40), "Maintenance": in_days(40)}
+    sales.fill({"Order reference": TYPED, "Features": "asr.tier1 2oo"} | dates, "Preview")
+    sales.is_rejected("Features", "asr.tier1 2oo", "whole number")
+    sales.examine("order", "New set")
+    sales.fill({"Features": "asr.tier1 200\ntts.emma\t100"}, "Preview")
+    sales.examine("preview", "asr.tier1: 0 → 200 units")
+    sales.press("Place the order")
+    sales.follow("Make an activation code")
+    sales.press("Make the code")
+    code = sales.page.locator("pre").inner_text()
+    sales.page.reload()
+    sales.sees("A code was made since")
+    return code
+
+
+def enroll_by_files(support, node, code):
+    support.open("/installation", id=1)
+    node.command("cloud", "enroll", code)
+    node.command("cloud", "keys", support.download("Download the key set"))
+    node.command("cloud", "export", node.folder / "report")
+    for file, text in [("node.toml", "not a valid report"), ("report", "Download the reply")]:
+        support.field("Report file").set_input_files(node.folder / file)
+        support.press("Answer the report")
+        support.sees(text)
+    support.examine("reply", node.cluster.id)
+    node.command("cloud", "import", support.download("Download the reply"))
+
+
+def add_history(office):
+    """Gives the cluster usage, a flag and nine days of silence. Returns the last month."""
+    days = "".join(
+        f"INSERT INTO days SELECT id, series, '{in_days(-ago)}', 'asr.tier1', 'production', "
+        f"{900 + ago % 7 * 130}, 0, 0 FROM clusters;"
+        for ago in range(9, 70)
+    )
+    versions = TYPED.replace("'", "''")
+    office.sql(f"""{days}
+        INSERT INTO usage SELECT cluster, series, feature, kind, sum(recognitions), 0, 0 FROM days
+            GROUP BY 1, 2, 3, 4;
+        INSERT INTO flags SELECT id, 'fork', last_contact_at, last_contact_at FROM clusters;
+        UPDATE series SET last_at = last_at - 9 * 86400;
+        UPDATE clusters SET last_contact_at = last_contact_at - 9 * 86400, last_via = 'http',
+            versions = '{versions}';""")
+    return f"{in_days(-in_days(0).day):%Y-%m}"
+
+
+def close_month(office, billing, month):
+    billing.go_to("Statements")
+    billing.press("Preview")
+    billing.examine("statement", TYPED)
+    billing.field("I know").check()
+    billing.press(f"Close {month}")
+    billing.go_to("Statements")
+    billing.examine("statements", month)
+    printed = [office.command("statement", "show", month, it) for it in ["--csv", "--json"]]
+    assert billing.download("CSV").read_text().strip() == printed[0]
+    assert json.loads(billing.download("JSON").read_text()) == json.loads(printed[1])
+
+
+@pytest.mark.full
+def test_each_kind_of_order_reaches_a_cluster_that_enrolls_online(office, staff):
+    add_bank(office)
+    sales = staff("sales", "wide")
+    next_term = {"Last day": "2099-12-31", "Maintenance": "2099-12-31", "Features": "asr.tier2 3"}
+    for kind, fields, effect, is_loss in [
+        ("More or fewer units", {"asr.tier2": "+3"}, "4 → 7", False),
+        ("Renew", {"Last day": "2099-06-30"}, "0 → 7", False),
+        ("Change features", {"Features": "asr.tier2 7\ncpa 5"}, "cpa: 0 → 5", False),
+        ("Renew with other units", next_term, "7 → 3", True),
+        ("Remove", {}, "7 → 0", True),
+        ("Days without contact", {"Days": 90}, "60 → 90", False),
+    ]:
+        sales.open("/order", id=1)
+        sales.examine("order-kinds", "New set")
+        sales.follow(kind)
+        sales.fill({"Order reference": kind} | fields, "Preview")
+        sales.press("Back to the form")
+        sales.examine(f"form-{kind}".replace(" ", "-"), kind)
+        sales.press("Preview")
+        sales.examine(f"preview-{kind}".replace(" ", "-"), effect)
+        if is_loss:
+            sales.field("I accept").check()
+        sales.press("Place the order")
+        sales.examine("placed", f"Order {kind} is placed")
+
+    wrong = license_sets().replace("units = 100", "unit = 300").strip()
+    (office.folder / "wrong.toml").write_text(wrong)
+    sales.open("/order", id=1, what="file")
+    sales.field("Sets file").set_input_files(office.folder / "wrong.toml")
+    sales.fill({"Order reference": "file"}, "Preview")
+    sales.is_rejected("Text of the sets file", wrong, "unknown field `unit`")
+    sales.examine("sets-file", "line 8")
+    sales.fill({"Text of": wrong.replace("unit =", "units =")}, "Preview")
+    sales.press("Place the order")
+
+    node, support = office.cluster.nodes[0], staff("support", "wide")
+    support.open("/installation", id=1)
+    support.follow("Make a spare code")
+    support.press("Make the code")
+    support.examine("code", "Copy the code")
+    code = support.page.locator("pre").inner_text()
+    node.command("cloud", "enroll", "--url", f"http://{office.cluster.vendor_address}", code)
+    office.cluster.engine(node, "asr.tier1=300")
+    support.press("Sign out")
+    support.examine("signed-out", "You have signed out")
+    support.page.goto(support.link)
+    support.examine("sign-in", "Your link works once")
+    support.press("Sign in")
+    support.examine("refused", "The link is used")
+
+
+def at_both_servers(request):
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        return list(pool.map(request, PORTS * 2))
+
+
+def test_an_order_is_placed_once_and_only_as_it_was_shown(bank):
+    cookie, token = bank.session("sales")
+
+    def submit(form, port=PORTS[0]):
+        return bank.request("/order", form, port=port, Cookie=cookie)
+
+    fewer = {"token": token, "id": 1, "what": "units", "set": "production", "reference": "fewer"}
+    for typed in ["20", "-101", "-100", "+1.5"]:
+        assert 'name="units:asr.tier1" aria-invalid' in submit(fewer | {"units:asr.tier1": typed}).text
+    fewer["units:asr.tier1"] = "-20"
+    fewer["fingerprint"] = hidden(submit(fewer), "fingerprint")
+    assert "Nothing was changed" in submit(fewer).text
+    fewer["accept_losses"] = "yes"
+    answers = at_both_servers(lambda port: submit(fewer, port).text)
+    assert sorted("was placed already" in it for it in answers) == [False, True, True, True]
+    assert submit(fewer | {"reference": "stale"}).status == 409
+    assert bank.events().count(("sales", "order_placed")) == 1
+
+
+def test_each_form_needs_its_role(bank):
+    forms = dict.fromkeys(["/search", "/customer", "/order"], ("sales",))
+    forms |= dict.fromkeys(["/installation", "/flags"], ("support",))
+    forms |= {"/code": ("sales", "support"), "/statement": ("billing",)}
+    sessions = {role: bank.session(role) for role in ROLES}
+    before = bank.events()
+    for role, (cookie, token) in sessions.items():
+        for path, roles in forms.items():
+            status = bank.request(path, {"token": token, "id": 1}, Cookie=cookie).status
+            assert status == (400 if role in roles else 403), (role, path)
+    for path in forms.keys() - {"/flags"}:
+        page = bank.request(f"{path}?id=1&what=new&month=2020-01", user="viewer")
+        assert page.status == 200 and 'method="post"' not in page.text.split("<main")[1], path
+    assert bank.events() == before
+
+
+def test_a_form_needs_its_origin_and_token_with_both_ways_to_sign_in(bank):
+    _, other_token = bank.session("sales")
+    for way, who in [("link", {"Cookie": bank.session("sales")[0]}), ("proxy", {"user": "Sales"})]:
+        form = {"name": way, "token": hidden(bank.request("/search", **who), "token")}
+        assert bank.request("/search", form, Origin="https://other.example", **who).status == 403
+        for token in ["", other_token]:
+            assert bank.request("/search", form | {"token": token}, **who).status == 403
+        assert bank.request("/search", form, port=PORTS[1], **who).status == 303
+        assert bank.request("/search", form, **who).status == 409
+
+
+def test_the_identity_header_counts_only_from_the_proxy_and_for_known_people(bank):
+    assert bank.request("/", user="viewer").status == 200
+    assert bank.request("/", user="stranger").status == 403
+    forwarded = {"X-Forwarded-For": bank.identity_proxy}
+    assert bank.request("/", user="viewer", source=bank.host, **forwarded).status == 401
+
+
+def test_a_link_works_once_and_sessions_end(bank):
+    bank.command("person", "add", "Ann", "--role", "viewer")
+    link, old_link = (bank.link("ann", bank.proxy.url).split("=")[1] for _ in range(2))
+    assert bank.request(f"/sign-in?link={link}").status == 200
+    assert bank.request("/", Cookie=f"license-node={link}").status == 401
+    statuses = at_both_servers(lambda port: bank.request("/sign-in", {"token": link}, port=port).status)
+    assert sorted(statuses) == [303, 403, 403, 403]
+
+    cookie, token = bank.session("ann")
+    bank.request("/sign-out", {"token": token}, port=PORTS[1], Cookie=cookie)
+    assert bank.request("/", Cookie=cookie).status == 401
+    cookie, _ = bank.session("ann")
+    bank.sql("UPDATE sign_ins SET expires_at = expires_at - 3600")
+    assert bank.request("/sign-in", {"token": old_link}).status == 403
+    bank.command("person", "add", "ann", "--role", "billing")
+    assert "ann (billing)" in bank.request("/", Cookie=cookie).text
+    bank.command("person", "remove", "ann")
+    assert bank.request("/", Cookie=cookie).status == 401
+
+
+def test_search_ignores_case_and_has_pages(bank):
+    for text, is_found in [("%C3%A4rzte+BANK", True), ("first", True), ("1", True), ("%25", False)]:
+        assert ("Ärzte" in bank.request(f"/search?q={text}", user="viewer").text) == is_found, text
+    rows = ", ".join(f"('Shop {it}', '')" for it in range(30))
+    bank.sql(f"INSERT INTO customers (name, contact) VALUES {rows}")
+    for start, count in [(0, 25), (25, 5)]:
+        page = bank.request(f"/search?q=shop&installations.from={start}", user="viewer").text
+        assert (page.count(">Shop "), "Next installations" in page) == (count, start == 0)
+
+
+def test_bad_addresses_and_large_forms_are_rejected(bank):
+    for path, status in [
+        ("/installation?id=x", 400),
+        ("/installation?id=99", 404),
+        ("/order?id=1&what=units&set=none", 404),
+        ("/statement?month=May", 400),
+        ("/search?q=%00", 400),
+        ("/search?q=" + "x" * 2048, 414),
+        ("/none", 404),
+    ]:
+        assert bank.request(path, user="viewer").status == status, path
+    assert bank.request("/search", {"name": "x" * 1040 * 1024}, user="sales").status == 413
+
+
+@pytest.mark.full
+def test_people_and_failed_sign_ins_have_rate_limits(office):
+    assert [office.request("/none", user="viewer").status for _ in range(601)][-2:] == [404, 429]
+    assert [office.request("/sign-in", {"token": "x"}).status for _ in range(61)][-2:] == [403, 429]
+    assert office.request("/", user="sales").status == 200
