@@ -70,6 +70,8 @@ test: test-tools ## Run the tests, as CI does (ARGS=partitions runs those with t
 		--package leasehold-client --package leasehold-features
 	$(STAGE) "tests" env LEASEHOLD_SIM_SEEDS=$(TEST_SEEDS) NEXTEST_TEST_THREADS=$(TEST_THREADS) \
 		scripts/test-tools scripts/nextest --workspace $(ARGS)
+	$(STAGE) "the License Node's tests on PostgreSQL" scripts/with-postgres \
+		scripts/nextest --workspace --profile postgres --run-ignored all --no-tests pass $(ARGS)
 
 lint: ## Formatting, clippy, crate arrows, shape, docs, dependencies: all without a warning
 	$(STAGE) "tools" scripts/setup lint

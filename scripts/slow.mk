@@ -56,8 +56,16 @@ machines: $(INSTALLED_PROGRAMS) ## Install, upgrade under load and remove the pa
 restored-vendor: test-programs ## Restore a License Node from last week's backup, while 100 clusters have newer data
 	$(STAGE) "a vendor is restored" $(SLOW_TESTS) --test real restored_vendor::
 
-office: test-programs ## Measure the vendor's lists and statements with 10,000 installations and a year of usage (5 GB of disk)
-	$(STAGE) "a large vendor" $(SLOW_TESTS) --test real vendor_office::scale:: --success-output immediate
+office: test-packages test-programs ## Measure reports, pages, lists and statements with 10,000 installations, on both databases (12 GB of disk)
+	$(STAGE) "a large vendor" scripts/with-postgres --durable $(MEASURED_TESTS) --test real vendor_office::scale:: \
+		--config profile.dev.package.leasehold-license-node.opt-level=2
+
+license-nodes: test-packages test-programs ## Three License Nodes behind nginx through faults, and a move that is killed at each step
+	$(STAGE) "three servers" scripts/with-postgres --durable $(MEASURED_TESTS) --test real vendor_office::three_servers::
+	$(STAGE) "killed moves" scripts/with-postgres $(SLOW_TESTS) --test commands postgres::slow_
+
+office-api: test-packages programs ## Fuzz the License Node's API with schemathesis, and sell licenses with a generated client
+	$(STAGE) "the vendor's API" tests/office-api/run --all
 
 scale: tools ## Measure history and dashboard with 1,000 features on 100 simulated nodes
 	$(STAGE) "a large cluster" $(RELEASE_CARGO) test --locked --release --package leasehold-admin --lib \
@@ -79,6 +87,12 @@ upgrade: test-programs ## From the newest release to this version and back, whil
 	$(STAGE) "programs of the release" scripts/released-programs
 	$(STAGE) "upgrades" env LEASEHOLD_UPGRADES=$(UPGRADES) LEASEHOLD_RELEASED="$$(scripts/released-programs)" \
 		$(MEASURED_TESTS) --test real upgrade:: backups::a_cluster_of_the_newest_release
+
+vendor-chart: $(if $(PROGRAMS),,build) ## The License Node's image and chart on a real Kubernetes, with both databases, as root (PROGRAMS=DIR)
+	$(STAGE) "the License Node's chart" tests/install/kubernetes/run license-node
+
+vendor-package: $(if $(PROGRAMS),,build) ## The License Node's packages under systemd, with PostgreSQL and its alerts, as root (PROGRAMS=DIR)
+	$(STAGE) "the License Node's packages" tests/install/machines/run license-node
 
 scenes: test-packages test-programs ## Compare history, denials and who with what engines saw, in eight scenes; part of `make chaos`
 	$(STAGE) "the witness" $(SLOW_TESTS) --test real witness:: --success-output immediate

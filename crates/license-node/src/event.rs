@@ -45,9 +45,18 @@ pub(crate) enum Activity {
     FlagCleared { cluster: Cluster, flag: String },
     BillingChanged { cluster: Cluster, series: AsText<Series>, billed: bool },
     StatementClosed { month: Month, imported: bool },
+    PersonSaved { person: String, role: &'static str },
+    PersonRemoved { person: String },
+    LinkMade { person: String },
+    SignedIn {},
+    SignedOut {},
+    ReportFileAnswered { cluster: Cluster, outcome: &'static str },
+    TokenAdded { name: String, role: &'static str },
+    TokenRevoked { name: String },
     KeysActivated { version: u64 },
     UnknownKey {},
     DatabaseRestored {},
+    DatabaseMoved { to: String },
 }
 
 /// An event on which the vendor's staff must act.
@@ -181,10 +190,21 @@ impl fmt::Display for Activity {
             Self::StatementClosed { month, imported } => {
                 format!("{} statement {month}", if *imported { "imported" } else { "closed" })
             }
+            Self::PersonSaved { person, role } => format!("gave {person} the role {role}"),
+            Self::PersonRemoved { person } => format!("removed person {person}"),
+            Self::LinkMade { person } => format!("made a sign-in link for {person}"),
+            Self::SignedIn {} => "signed in".to_owned(),
+            Self::SignedOut {} => "signed out".to_owned(),
+            Self::ReportFileAnswered { cluster, outcome } => {
+                format!("answered a report file of cluster {cluster}: {outcome}")
+            }
+            Self::TokenAdded { name, role } => format!("added {role} token {}", quoted(name)),
+            Self::TokenRevoked { name } => format!("revoked token {}", quoted(name)),
             Self::KeysActivated { version } => format!("activated key set {version}"),
             Self::UnknownKey {} => {
                 "refused a report that is encrypted to an unknown key".to_owned()
             }
+            Self::DatabaseMoved { to } => format!("moved the database to {to}"),
             Self::DatabaseRestored {} => "restored the database from a backup".to_owned(),
         })
     }

@@ -5,7 +5,7 @@
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Read as _, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::Path;
 
 use anyhow::{Context, bail};
@@ -159,6 +159,7 @@ pub(crate) fn restrict_to_owner(path: &Path) {
     if mode & GROUP_AND_OTHER_BITS != 0
         && let Err(error) =
             fs::set_permissions(path, Permissions::from_mode(mode & !GROUP_AND_OTHER_BITS))
+        && error.kind() != io::ErrorKind::ReadOnlyFilesystem
     {
         tracing::warn!(
             path = %path.display(), %error,
@@ -166,6 +167,16 @@ pub(crate) fn restrict_to_owner(path: &Path) {
              License Node, or make sure that only this user can reach it"
         );
     }
+}
+
+/// Gives a new file to the server's user, if the superuser has made it.
+pub(crate) fn give_to_folder_owner(path: &Path) -> anyhow::Result<()> {
+    if !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    let owner = open_parent_folder(path)?.metadata()?;
+    chown(path, Some(owner.uid()), Some(owner.gid()))
+        .with_context(|| format!("{} can't be given to its user", path.display()))
 }
 
 /// Fsyncs the parent folder, so that the name of a new or renamed file survives a power failure.

@@ -21,6 +21,7 @@
 //! | 2 | invalid command line |
 //! | 3 | the command `silent` has found clusters that have stopped reporting |
 
+mod access;
 mod billing;
 mod calendar;
 mod commands;
@@ -29,12 +30,17 @@ mod effects;
 mod event;
 mod file;
 mod issuer;
+mod json;
 mod keys;
 mod notices;
 mod office;
+mod paging;
+mod portal;
+mod rejection;
 mod serve;
 mod service;
 mod sign;
+mod statement_csv;
 mod store;
 mod text;
 mod vault;

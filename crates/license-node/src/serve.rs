@@ -2,11 +2,13 @@
 //!
 //! Customers' clusters send usage reports to this server, and get their entitlements (signed lists
 //! of licenses) in reply. This file wires up the parts in [`crate::service`]: the HTTP listener for
-//! clusters and the monitor for clusters that stop reporting. It also sets up metrics and logging.
+//! clusters and the background tasks. It also sets up the staff's listener, metrics and logging.
 
 use std::io::IsTerminal;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context;
 use axum::Router;
@@ -19,16 +21,18 @@ use leasehold_transport::{
 };
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
 use crate::commands::LicenseNodeDir;
 use crate::notices::delivery;
+use crate::portal::{Portal, PortalOptions};
 use crate::service::exchange::ReportHandler;
-use crate::service::http;
 use crate::service::monitor::Monitor;
 use crate::service::rate_limiter::ClientRateLimiter;
-use crate::store::SERVER_ACTOR;
+use crate::service::{health, http};
+use crate::store::{VendorDatabase, is_unavailable};
 use crate::vault::ActiveVault;
 
 /// SIGTERM and SIGINT stop the server, after it has answered the requests in progress.
@@ -47,7 +51,8 @@ pub(crate) struct ServeOptions {
     /// The certificate authorities that the server checks its certificate with at the start (PEM).
     #[arg(long, value_name = "FILE", default_value = "/etc/ssl/certs/ca-certificates.crt")]
     tls_ca: PathBuf,
-    /// Where Prometheus reads /metrics. Use a loopback address, such as 127.0.0.1:7501.
+    /// Where Prometheus reads /metrics, and a load balancer /readyz. Use a loopback or private
+    /// address, such as 127.0.0.1:7501.
     #[arg(long, value_name = "ADDRESS")]
     metrics: Option<SocketAddr>,
     /// A shell command that runs for each event, and again until it succeeds. It gets the event as
@@ -70,6 +75,8 @@ pub(crate) struct ServeOptions {
     /// who sent a request. May be repeated.
     #[arg(long, value_name = "IP")]
     behind_proxy: Vec<IpAddr>,
+    #[command(flatten)]
+    portal: PortalOptions,
 }
 
 /// Runs the server until it receives SIGTERM or SIGINT.
@@ -79,54 +86,111 @@ pub(crate) async fn serve(
     log: &LogQueue,
 ) -> anyhow::Result<()> {
     let stop = CancellationToken::new();
-    let store = folder.open_store().await?;
-    let report_handler = ReportHandler {
+    tokio::spawn(stop_on_signal(stop.clone())?);
+    let Some(store) = stop.run_until_cancelled(wait_for_database(folder)).await.transpose()? else {
+        return Ok(());
+    };
+    let reports = Arc::new(ReportHandler {
         store: store.clone(),
         vault: ActiveVault::open(folder.keys_path(), &store).await?,
-        actor: SERVER_ACTOR.to_owned(),
         accepts_test_clusters: options.accept_test_clusters,
+    });
+    // The process's limit on open files is divided between the listeners, so that connections to
+    // one port can't use it up.
+    let kinds = [ListenerKind::Exchange, ListenerKind::Http].into_iter();
+    let kinds = kinds.chain(options.portal.office.map(|_| ListenerKind::Dashboard));
+    let open_files =
+        OpenFileBudget::divide(kinds.map(ListenerLimits::for_kind), RESERVED_OPEN_FILES);
+    // Reports are encrypted themselves, and metrics name no customer. The staff's listener is checked.
+    let bind = |kind, address, transport| {
+        Listener::bind_anywhere(
+            kind,
+            address,
+            transport,
+            open_files.scale_limits(ListenerLimits::for_kind(kind)),
+        )
     };
-    let monitor = Monitor {
-        store: store.clone(),
-        silent_after_s: i64::from(options.silent_after) * 3_600,
-        notice_command: options.notice_command.clone(),
-    };
-    // The process's limit on open files is divided between the listener for clusters (`Exchange`)
-    // and the one for metrics (`Http`), so that connections to the metrics port can't use it up.
-    let default_limits = [ListenerKind::Exchange, ListenerKind::Http].map(ListenerLimits::for_kind);
-    let open_files = OpenFileBudget::divide(default_limits, RESERVED_OPEN_FILES);
-    let [limits, metrics_limits] = default_limits.map(|limits| open_files.scale_limits(limits));
-    let metrics_server = options
-        .metrics
-        .map(|address| bind_metrics_server(address, metrics_limits, log.clone()))
-        .transpose()?;
-    let (transport, via) = options.transport()?;
-    let listener = Listener::bind(ListenerKind::Exchange, options.listen, transport, limits)?;
+    let mut tasks = JoinSet::new();
+    let staff_store = store.with_own_readers();
+    if let Some(address) = options.metrics {
+        let listener = bind(ListenerKind::Http, address, Transport::PlainText)?;
+        let router =
+            metrics_router(log.clone())?.merge(health::start(reports.clone(), stop.clone()));
+        tokio::spawn(serve_http(listener, router, stop.clone()));
+    }
+    if let Some(address) = options.portal.office {
+        let tls = options.portal.tls_files()?;
+        let listener = bind(
+            ListenerKind::Dashboard,
+            address,
+            options.transport(ListenerKind::Dashboard, tls)?,
+        )?;
+        tracing::info!(address = %listener.address(), "the License Node is listening for staff");
+        let portal = Portal {
+            store: staff_store.clone(),
+            reports: reports.clone(),
+            proxies: options.behind_proxy.clone(),
+            is_encrypted: tls.is_some(),
+        };
+        tasks.spawn(serve_http(listener, portal.router(&options.portal), stop.clone()));
+    }
+    let tls = options.tls_certificate.as_ref().zip(options.tls_key.as_ref());
+    let via = if tls.is_some() { "https" } else { "http" };
+    let listener = bind(
+        ListenerKind::Exchange,
+        options.listen,
+        options.transport(ListenerKind::Exchange, tls)?,
+    )?;
     tracing::info!(address = %listener.address(), via, "the License Node is listening for clusters");
-    let monitor_task = tokio::spawn(monitor.run(stop.clone()));
-    let deliver = |command| tokio::spawn(delivery::run(store.clone(), command, stop.clone()));
-    let delivery_task = options.event_command.clone().map(deliver);
-    if let Some((listener, metrics_router)) = metrics_server {
-        tokio::spawn(serve_http(listener, metrics_router, stop.clone()));
-    }
-    tokio::spawn(stop_on_signal(stop.clone())?);
+    options.start_background_tasks(&mut tasks, &store, &stop);
     let rate_limiter = ClientRateLimiter::with_trusted_proxies(&options.behind_proxy);
-    serve_http(listener, http::router(report_handler, via, rate_limiter), stop).await;
-    monitor_task.await.context("the search for silent clusters has failed")?;
-    if let Some(task) = delivery_task {
-        task.await.context("the delivery of events has failed")?;
-    }
+    serve_http(listener, http::router(reports, via, rate_limiter), stop).await;
+    tasks.join_all().await;
+    staff_store.close().await;
     store.close().await;
     tracing::info!("the License Node has stopped in order");
     Ok(())
 }
 
+/// After a power failure, the server may start before its database.
+async fn wait_for_database(folder: &LicenseNodeDir) -> anyhow::Result<VendorDatabase> {
+    const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+    loop {
+        match folder.open_store().await {
+            Err(error) if is_unavailable(&error) => {
+                tracing::warn!(error = format!("{error:#}"), "waiting for the database");
+            }
+            result => return result,
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
 impl ServeOptions {
-    /// Returns the transport, and its name for the log and the database.
-    fn transport(&self) -> anyhow::Result<(Transport, &'static str)> {
-        let (Some(certificate), Some(key)) = (&self.tls_certificate, &self.tls_key) else {
-            return Ok((Transport::PlainText, "http"));
+    fn start_background_tasks(
+        &self,
+        tasks: &mut JoinSet<()>,
+        store: &VendorDatabase,
+        stop: &CancellationToken,
+    ) {
+        let monitor = Monitor {
+            store: store.clone(),
+            silent_after_s: i64::from(self.silent_after) * 3_600,
+            notice_command: self.notice_command.clone(),
         };
+        tasks.spawn(monitor.run(stop.clone()));
+        if let Some(command) = self.event_command.clone() {
+            tasks.spawn(delivery::run(store.clone(), command, stop.clone()));
+        }
+    }
+
+    /// `tls` has the files of the certificate and its key.
+    fn transport(
+        &self,
+        kind: ListenerKind,
+        tls: Option<(&PathBuf, &PathBuf)>,
+    ) -> anyhow::Result<Transport> {
+        let Some((certificate, key)) = tls else { return Ok(Transport::PlainText) };
         let files = TlsFiles {
             ca: self.tls_ca.clone(),
             certificate: certificate.clone(),
@@ -134,15 +198,15 @@ impl ServeOptions {
             revoked: None,
         };
         let requires_client_certificate = false;
-        let tls = ServerTls::open(ListenerKind::Exchange, files, requires_client_certificate)?;
+        let tls = ServerTls::open(kind, files, requires_client_certificate)?;
         tokio::spawn(watch_certificate_files(tls.clone()));
-        Ok((Transport::Tls(tls), "https"))
+        Ok(Transport::Tls(tls))
     }
 }
 
 /// Reads the certificate again when its files change, so that a renewed certificate needs no
 /// restart.
-async fn watch_certificate_files(tls: std::sync::Arc<ServerTls>) {
+async fn watch_certificate_files(tls: Arc<ServerTls>) {
     tls.credentials().watch_files(CancellationToken::new()).await;
 }
 
@@ -150,12 +214,8 @@ async fn watch_certificate_files(tls: std::sync::Arc<ServerTls>) {
 /// and the operator's commands.
 const RESERVED_OPEN_FILES: usize = 64;
 
-/// Installs the Prometheus recorder. Returns the listener and the router that serve `/metrics`.
-fn bind_metrics_server(
-    address: SocketAddr,
-    limits: ListenerLimits,
-    log: LogQueue,
-) -> anyhow::Result<(Listener, Router)> {
+/// Installs the Prometheus recorder, and returns the router that serves `/metrics`.
+fn metrics_router(log: LogQueue) -> anyhow::Result<Router> {
     let handle = PrometheusBuilder::new().install_recorder().context("metrics can't be kept")?;
     metrics::describe_counter!(
         "license_node_exchanges_total",
@@ -169,16 +229,32 @@ fn bind_metrics_server(
         "license_node_events_undelivered",
         "Events for which the event command has not succeeded yet."
     );
+    metrics::describe_counter!(
+        "license_node_event_deliveries_total",
+        "Runs of the event command, by outcome."
+    );
+    metrics::describe_counter!(
+        "license_node_office_requests_total",
+        "Requests for the API and the pages, by HTTP status."
+    );
+    metrics::describe_gauge!("license_node_clusters_flagged", "Clusters with a flag.");
+    metrics::describe_gauge!("license_node_ready", "0 while this check of /readyz fails.");
     metrics::describe_gauge!("leasehold_dependency_failing", "1 while the log can't be written.");
     leasehold_transport::describe_metrics();
-    let listener = Listener::bind(ListenerKind::Http, address, Transport::PlainText, limits)?;
+    // An alert sees the first failure only if its counter was there before.
+    for outcome in http::OUTCOMES {
+        metrics::counter!("license_node_exchanges_total", "outcome" => outcome).increment(0);
+    }
+    for status in ["500", "503"] {
+        metrics::counter!("license_node_office_requests_total", "status" => status).increment(0);
+    }
     let render_metrics = get(move || {
         log.publish_metrics();
         metrics::gauge!("leasehold_dependency_failing", "dependency" => "log")
             .set(f64::from(u8::from(log.health().failure().is_some())));
         std::future::ready(handle.render())
     });
-    Ok((listener, Router::new().route("/metrics", render_metrics)))
+    Ok(Router::new().route("/metrics", render_metrics))
 }
 
 /// Installs the signal handlers. Returns a future that cancels `stop` on SIGTERM or SIGINT.

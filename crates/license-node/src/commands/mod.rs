@@ -6,10 +6,12 @@ mod events;
 mod keys;
 mod listing;
 mod overview;
+mod people;
 mod place_order;
 mod sales;
 pub(crate) mod setup;
 mod statements;
+mod tokens;
 mod usage;
 
 use std::io::Write;
@@ -22,7 +24,7 @@ use crate::office::Office;
 use crate::store::VendorDatabase;
 
 /// The folder with the vendor's database and keys.
-#[derive(Args, Debug)]
+#[derive(Args)]
 pub(crate) struct LicenseNodeDir {
     /// The License Node's folder: its database and its keys.
     #[arg(
@@ -33,15 +35,21 @@ pub(crate) struct LicenseNodeDir {
         default_value = "/var/lib/license-node"
     )]
     pub(crate) dir: PathBuf,
+    /// A PostgreSQL database to use instead of SQLite: `postgres://USER@HOST/NAME`. By default, the
+    /// URL in the file DIR/database-url, if there is one.
+    #[arg(
+        long,
+        global = true,
+        value_name = "URL",
+        env = "LICENSE_NODE_DATABASE",
+        hide_env_values = true
+    )]
+    database: Option<String>,
 }
 
 impl LicenseNodeDir {
     pub(crate) fn keys_path(&self) -> PathBuf {
         self.dir.join("keys")
-    }
-
-    pub(crate) fn database_path(&self) -> PathBuf {
-        self.dir.join("license-node.db")
     }
 
     /// Creates the folder if it is missing. Only the system account that runs this program may
@@ -51,7 +59,7 @@ impl LicenseNodeDir {
     }
 
     pub(crate) async fn open_store(&self) -> anyhow::Result<VendorDatabase> {
-        VendorDatabase::open(&self.database_path()).await
+        VendorDatabase::open(&self.dir, self.database.as_deref()).await
     }
 
     /// Opens the database, runs `work`, and closes the database even if that fails.
@@ -101,6 +109,14 @@ pub(crate) enum OfficeCommand {
     /// Lists who changed what, and the notices on which you must act.
     #[command(subcommand)]
     Event(events::EventCommand),
+    /// Adds, lists and revokes the tokens with which your systems use the HTTP API.
+    #[command(subcommand)]
+    Token(tokens::TokenCommand),
+    /// Adds, lists and removes the people who may use the pages.
+    #[command(subcommand)]
+    Person(people::PersonCommand),
+    /// Prints a one-time link that signs a person in to the pages.
+    Link(people::LinkOptions),
     /// Lists clusters that have sent no report for a week. Exit code 3: there are some.
     Silent(listing::ListOptions),
     /// Copies the database, as it is now, to a file. The keys are not in it: copy their folder.
@@ -153,6 +169,9 @@ async fn dispatch(
         OfficeCommand::Usage(options) => usage::list(office, options, out).await?,
         OfficeCommand::Statement(command) => statements::run(office, command, out).await?,
         OfficeCommand::Event(command) => events::run(office, command, out).await?,
+        OfficeCommand::Person(command) => people::run(office, command, out).await?,
+        OfficeCommand::Link(options) => people::print_link(office, options, out).await?,
+        OfficeCommand::Token(command) => tokens::run(office, command, out).await?,
         OfficeCommand::Silent(options) => return clusters::list_silent(office, options, out).await,
         OfficeCommand::Backup { to } => {
             office.store.back_up(to).await?;

@@ -1,4 +1,4 @@
-//! `license-node init | keys | restore`: the commands that create or replace files in the
+//! `license-node init | keys | restore | move`: the commands that create or replace files in the
 //! data folder of the vendor's server (the License Node). The folder holds the SQLite database and
 //! the keys. Customers' clusters trust one *root key*, which signs the *key set*: the versioned
 //! list of the server's other public keys.
@@ -9,12 +9,15 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
+use anyhow::ensure;
 use clap::Subcommand;
 
 use super::keys::{self, KeysCommand, RotateOptions};
 use super::{LicenseNodeDir, current_user};
 use crate::store::VendorDatabase;
 use crate::store::backup::{self, DatabaseRestoreSummary};
+use crate::store::location::{Location, url_path};
+use crate::store::transfer::{self, MoveSummary};
 use crate::vault::{Vault, files};
 
 #[derive(Subcommand)]
@@ -24,6 +27,9 @@ pub(crate) enum SetupCommand {
         /// Your own root key, which signs key sets. Without this option, a new key is made.
         #[arg(long, value_name = "FILE")]
         root: Option<PathBuf>,
+        /// Makes only what is missing, and succeeds if nothing is.
+        #[arg(long)]
+        if_needed: bool,
     },
     /// Changes the License Node's keys, while the root key stays on a machine without a network.
     #[command(subcommand)]
@@ -36,6 +42,15 @@ pub(crate) enum SetupCommand {
         /// The file that `license-node backup` wrote.
         from: PathBuf,
     },
+    /// Says that the database went back in time without `restore`, such as by a failover to an
+    /// asynchronous replica or a volume snapshot. It then takes the same precautions.
+    Restored,
+    /// Moves all data from SQLite to an empty PostgreSQL database, or back. Stop `serve` first.
+    Move {
+        /// The URL of the PostgreSQL database, or `sqlite`.
+        #[arg(long, value_name = "URL")]
+        to: String,
+    },
 }
 
 pub(crate) async fn run(
@@ -44,23 +59,64 @@ pub(crate) async fn run(
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
     match command {
-        SetupCommand::Init { root } => init(folder, root.as_deref(), out).await,
+        SetupCommand::Init { root, if_needed } => {
+            init(folder, root.as_deref(), *if_needed, out).await
+        }
         SetupCommand::Keys(command) => keys::run(folder, command, out).await,
         SetupCommand::RotateKeys(options) => keys::rotate(folder, options, out).await,
         SetupCommand::Restore { from } => restore(folder, from, out).await,
+        SetupCommand::Restored => {
+            let summary = folder.with_office(async |office| {
+                backup::prepare_for_lost_changes(office.store.write(&office.actor).await?).await
+            });
+            write_restore_summary(folder, summary.await?, out)
+        }
+        SetupCommand::Move { to } => move_database(folder, to, out).await,
     }
 }
 
-/// Restores the database from the backup `from`, and tells the operator what is left to do.
+async fn move_database(
+    folder: &LicenseNodeDir,
+    to: &str,
+    out: &mut impl Write,
+) -> anyhow::Result<()> {
+    let to = (!to.eq_ignore_ascii_case("sqlite")).then(|| to.parse()).transpose()?;
+    let url = folder.database.as_deref();
+    let MoveSummary { target, rows } =
+        transfer::move_database(&folder.dir, url, &folder.keys_path(), to, &current_user()).await?;
+    match rows {
+        Some(rows) => writeln!(out, "moved {rows} rows to {target}, and compared them")?,
+        None => writeln!(out, "the data is in {target} already")?,
+    }
+    let next_step = match target {
+        Location::Postgres(_) => {
+            format!("for another server, copy {} and the keys", url_path(&folder.dir).display())
+        }
+        Location::Sqlite(_) => "remove any --database or LICENSE_NODE_DATABASE".to_owned(),
+    };
+    Ok(writeln!(out, "the former database serves nobody. Start `license-node serve`; {next_step}")?)
+}
+
 async fn restore(folder: &LicenseNodeDir, from: &Path, out: &mut impl Write) -> anyhow::Result<()> {
     folder.create()?;
+    let url = folder.database.as_deref();
+    let summary = backup::restore(&folder.dir, url, from, &current_user()).await?;
+    writeln!(out, "restored {} from {}", Location::resolve(&folder.dir, url)?, from.display())?;
+    write_restore_summary(folder, summary, out)
+}
+
+/// Tells the operator what is left to do.
+fn write_restore_summary(
+    folder: &LicenseNodeDir,
+    summary: DatabaseRestoreSummary,
+    out: &mut impl Write,
+) -> anyhow::Result<()> {
     let DatabaseRestoreSummary {
         previous_database,
         newest_order,
         newest_statement,
         installations_with_voided_code,
-    } = backup::restore(&folder.database_path(), from, &current_user()).await?;
-    writeln!(out, "restored {} from {}", folder.database_path().display(), from.display())?;
+    } = summary;
     if let Some(previous_database) = previous_database {
         writeln!(out, "the database of before is now {}", previous_database.display())?;
     }
@@ -79,7 +135,10 @@ async fn restore(folder: &LicenseNodeDir, from: &Path, out: &mut impl Write) -> 
         "{newest_statement}: if you have closed a month since, run `license-node statement import`, \
          or its usage is billed again"
     )?;
-    writeln!(out, "spare codes are as in the backup: replace those that were made or used since")?;
+    writeln!(
+        out,
+        "spare codes, tokens and people are as in the backup: repeat any later change of them"
+    )?;
     for installation in installations_with_voided_code {
         writeln!(
             out,
@@ -109,21 +168,34 @@ async fn restore(folder: &LicenseNodeDir, from: &Path, out: &mut impl Write) -> 
 async fn init(
     folder: &LicenseNodeDir,
     root: Option<&Path>,
+    if_needed: bool,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
-    let database_path = folder.database_path();
-    anyhow::ensure!(
-        !database_path.exists(),
-        "{} exists already: choose another --dir",
-        database_path.display()
-    );
-    folder.create()?;
     let keys_folder = folder.keys_path();
-    files::create(&keys_folder, root)?;
-    let store = VendorDatabase::create(&database_path).await?;
+    let had_keys = files::key_set_path(&keys_folder).exists();
+    ensure!(
+        if_needed || !had_keys,
+        "{} exists already: choose another --dir",
+        keys_folder.display()
+    );
+    let root_key = root.map(crate::keys::read_private).transpose()?;
+    folder.create()?;
+    let store = VendorDatabase::create(&folder.dir, folder.database.as_deref()).await?;
+    if !had_keys {
+        ensure!(
+            !store.has_data().await?,
+            "{} has data already: copy its keys to {}, or choose another database",
+            store.location(),
+            keys_folder.display()
+        );
+        files::create(&keys_folder, root_key)?;
+    }
     // This stores the first key set.
     Vault::open(&keys_folder, &store).await?;
     store.close().await;
+    if had_keys {
+        return Ok(writeln!(out, "the database and the keys are ready")?);
+    }
     writeln!(out, "made {}", folder.dir.display())?;
     if root.is_none() {
         let [private, public] = files::root_paths(&keys_folder);

@@ -19,11 +19,13 @@
 use anyhow::{Context, anyhow};
 use leasehold_types::exchange::sealed::{SealedMessageKind, seal};
 use leasehold_types::exchange::{PublicKey, Report, ReportDigest, ReportVerdict, VendorReply};
+use leasehold_types::names::ClusterId;
 
 use super::enrollment::try_enroll;
 use super::entitlements::add_newer_entitlement;
 use crate::calendar::{now_s, today};
 use crate::event::{Activity, AsText, ClusterFlag};
+use crate::keys::random_bytes;
 use crate::store::clusters::{self, ClusterRecord};
 use crate::store::{
     VendorDatabase, WriteTransaction, events, flags, series, unknown_clusters, usage,
@@ -37,8 +39,6 @@ const CLONE_DETECTION_WINDOW_S: i64 = 48 * 3_600;
 pub(crate) struct ReportHandler {
     pub(crate) store: VendorDatabase,
     pub(crate) vault: ActiveVault,
-    /// Who passes the reports in, for their events.
-    pub(crate) actor: String,
     /// Whether to accept test clusters, whose days are shorter than real ones.
     pub(crate) accepts_test_clusters: bool,
 }
@@ -50,6 +50,7 @@ pub(crate) struct ReportRejected;
 
 /// An encrypted reply, and the result for metrics and logs.
 pub(crate) struct ExchangeResult {
+    pub(crate) cluster: ClusterId,
     pub(crate) sealed_reply: Vec<u8>,
     pub(crate) outcome: &'static str,
     /// Whether the cluster can use the reply.
@@ -65,7 +66,7 @@ struct VerifiedReport {
 
 impl ReportHandler {
     /// Answers an encrypted report. `via` says how the report arrived: `http`, `https` or `file`.
-    /// `random` is for the encryption of the reply.
+    /// `actor` is who passes it in, for its events.
     ///
     /// # Errors
     /// [`UnknownKey`] and [`ReportRejected`] are the sender's fault. Any other error is an internal
@@ -74,17 +75,17 @@ impl ReportHandler {
         &self,
         sealed_report: &[u8],
         via: &str,
-        random: [u8; 32],
+        actor: &str,
     ) -> anyhow::Result<ExchangeResult> {
         let vault = self.vault.get(&self.store).await?;
         let envelope = vault.decrypt_report(sealed_report);
         if envelope.as_ref().is_err_and(anyhow::Error::is::<UnknownKey>) {
-            self.record_unknown_key().await?;
+            self.record_unknown_key(actor).await?;
         }
         let envelope = envelope.context(ReportRejected)?;
         // The report is decoded before it is verified, because its cluster id selects the key.
         let unverified = Report::decode_unverified(&envelope).context(ReportRejected)?;
-        let mut transaction = self.store.write(&self.actor).await?;
+        let mut transaction = self.store.write(actor).await?;
         let stored_cluster = clusters::find(&mut transaction, unverified.cluster).await?;
         if stored_cluster.is_none() && unverified.code.is_none() {
             return Err(self.reject_unknown_cluster(transaction, &envelope, &unverified).await?);
@@ -116,19 +117,28 @@ impl ReportHandler {
             }
         };
         transaction.commit().await?;
-        let sealed_reply =
-            seal(SealedMessageKind::Reply(digest), &signed_reply, &report.reply_key, random)?;
-        Ok(ExchangeResult { sealed_reply, outcome, needs_reply: report.seq != Report::UNNUMBERED })
+        let sealed_reply = seal(
+            SealedMessageKind::Reply(digest),
+            &signed_reply,
+            &report.reply_key,
+            random_bytes()?,
+        )?;
+        Ok(ExchangeResult {
+            cluster: report.cluster,
+            sealed_reply,
+            outcome,
+            needs_reply: report.seq != Report::UNNUMBERED,
+        })
     }
 
     /// Leaves a trace of keys that this server may have lost, for the next rotation. Anyone can send
     /// such a report, so only the first one of a day takes the write lock.
-    async fn record_unknown_key(&self) -> anyhow::Result<()> {
+    async fn record_unknown_key(&self, actor: &str) -> anyhow::Result<()> {
         let key = format!("unknown_key/{}", today()?);
         if events::exists(&mut *self.store.read().await?, &key).await? {
             return Ok(());
         }
-        let mut transaction = self.store.write(&self.actor).await?;
+        let mut transaction = self.store.write(actor).await?;
         events::record_once(&mut transaction, &key, None, &Activity::UnknownKey {}).await?;
         transaction.commit().await
     }

@@ -23,8 +23,8 @@ use leasehold_types::limits::SEALED_REPORT_BYTES_MAX;
 
 use super::exchange::{ExchangeResult, ReportHandler, ReportRejected};
 use super::rate_limiter::ClientRateLimiter;
-use crate::keys;
 use crate::store::clusters::VIA_FILE;
+use crate::store::{SERVER_ACTOR, with_deadline};
 use crate::vault::UnknownKey;
 
 /// Long enough to upload a report of a megabyte over a slow link. A client that needs longer only
@@ -36,9 +36,23 @@ const MAX_IN_FLIGHT_REQUESTS: usize = 64;
 /// With the value `file`, this header says that a person posts a report across an air gap.
 const VIA_HEADER: &str = "leasehold-via";
 
+/// The values of the label `outcome` of `license_node_exchanges_total`.
+pub(crate) const OUTCOMES: [&str; 10] = [
+    "accepted",
+    "repeated",
+    "fork",
+    "retired",
+    "activation_refused",
+    "unknown_key",
+    "refused",
+    "limited",
+    "overloaded",
+    "failed",
+];
+
 /// What all requests share.
 struct ExchangeServerState {
-    report_handler: ReportHandler,
+    report_handler: Arc<ReportHandler>,
     rate_limiter: ClientRateLimiter,
     /// Each request in flight holds one of [`MAX_IN_FLIGHT_REQUESTS`] permits. The semaphore is
     /// fair: a client gets at most half of the permits that other clients don't hold.
@@ -54,7 +68,7 @@ struct ExchangeServerState {
 struct RateLimitExemption;
 
 pub(crate) fn router(
-    report_handler: ReportHandler,
+    report_handler: Arc<ReportHandler>,
     via: &'static str,
     rate_limiter: ClientRateLimiter,
 ) -> Router {
@@ -95,7 +109,10 @@ async fn enforce_limits(
         Err(_elapsed) => record_outcome("refused", bad_request_response().await),
     };
     // The request is counted afterwards, because only the handler knows whether it is exempt.
-    if response.extensions().get::<RateLimitExemption>().is_none() {
+    // The server's own failures don't count, so that clusters are served as soon as it recovers.
+    if response.extensions().get::<RateLimitExemption>().is_none()
+        && !response.status().is_server_error()
+    {
         state.rate_limiter.record_request(client, Instant::now());
     }
     response
@@ -117,10 +134,9 @@ async fn handle_exchange(
     let Ok(body) = body else {
         return record_outcome("refused", bad_request_response().await);
     };
-    let Ok(random) = keys::random_bytes() else { return record_outcome("failed", busy_response()) };
     let is_file = headers.get(VIA_HEADER).is_some_and(|via| via == VIA_FILE);
     let via = if is_file { VIA_FILE } else { state.via };
-    match state.report_handler.handle_report(&body, via, random).await {
+    match with_deadline(state.report_handler.handle_report(&body, via, SERVER_ACTOR)).await {
         Ok(ExchangeResult { sealed_reply, outcome, .. }) => {
             let content_type = [(header::CONTENT_TYPE, CONTENT_TYPE)];
             let mut response = (content_type, sealed_reply).into_response();
@@ -154,7 +170,7 @@ async fn handle_keys(State(state): State<Arc<ExchangeServerState>>, method: Meth
         return bad_request_response().await;
     }
     let content_type = [(header::CONTENT_TYPE, "application/json")];
-    match state.report_handler.vault.get(&state.report_handler.store).await {
+    match with_deadline(state.report_handler.vault.get(&state.report_handler.store)).await {
         Ok(vault) => (content_type, vault.key_set().to_owned()).into_response(),
         Err(error) => {
             tracing::error!(error = format!("{error:#}"), "the License Node can't read its keys");

@@ -10,12 +10,13 @@
 //! [`rate_limiter`] throttles requests that are not new reports. [`monitor`] is a background task
 //! that alerts the vendor when a cluster stops reporting, or a contract ends.
 //!
-//! The License Node only answers requests. It never opens a connection, and this program contains
-//! no HTTP client.
+//! The License Node only answers requests. It connects to nothing but its database, and this
+//! program contains no HTTP client.
 
 mod enrollment;
 mod entitlements;
 pub(crate) mod exchange;
+pub(crate) mod health;
 pub(crate) mod http;
 pub(crate) mod monitor;
 pub(crate) mod rate_limiter;

@@ -5,15 +5,18 @@
 
 use std::time::Duration;
 
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use crate::calendar::DAY_S;
 use crate::notices::silence::{Silence, silent_clusters};
 use crate::notices::{self, shell};
-use crate::store::{SERVER_ACTOR, VendorDatabase, clusters, events, jobs};
+use crate::store::{SERVER_ACTOR, VendorDatabase, clusters, events, flags, jobs};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// A check starts no notice command after [`CHECK_INTERVAL`], and a command ends within a minute. So
+/// only a database that went dark makes it take this long.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(180);
 
 pub(crate) struct Monitor {
     pub(crate) store: VendorDatabase,
@@ -34,7 +37,8 @@ impl Monitor {
                 () = stop.cancelled() => return,
                 _ = interval.tick() => {}
             }
-            if let Err(error) = self.check_clusters(&stop).await {
+            let checked = tokio::time::timeout(CHECK_TIMEOUT, self.check_clusters(&stop)).await;
+            if let Err(error) = checked.unwrap_or_else(|elapsed| Err(elapsed.into())) {
                 tracing::error!(
                     error = format!("{error:#}"),
                     "the License Node can't look for silent clusters: it tries again in a minute"
@@ -56,7 +60,9 @@ impl Monitor {
         let mut snapshot = self.store.read().await?;
         let silent_clusters = silent_clusters(&mut snapshot, self.silent_after_s).await?;
         let undelivered = events::count_undelivered(&mut snapshot).await?;
+        let flagged = flags::count_clusters(&mut snapshot).await?;
         drop(snapshot);
+        metrics::gauge!("license_node_clusters_flagged").set(flagged as f64);
         metrics::gauge!("license_node_events_undelivered").set(undelivered as f64);
         metrics::gauge!("license_node_clusters_silent").set(silent_clusters.len() as f64);
         if is_daily_log_due {
@@ -64,8 +70,9 @@ impl Monitor {
                 log_silence(silent);
             }
         }
+        let began = Instant::now();
         for silent in silent_clusters.iter().filter(|silent| !silent.cluster.is_notice_sent) {
-            if stop.is_cancelled() {
+            if stop.is_cancelled() || began.elapsed() > CHECK_INTERVAL {
                 return Ok(());
             }
             self.send_notice(silent, is_daily_log_due).await?;
@@ -78,9 +85,6 @@ impl Monitor {
     async fn send_notice(&self, silent: &Silence, is_already_logged: bool) -> anyhow::Result<()> {
         let job = format!("notice {}", silent.cluster.id);
         let mut transaction = self.store.write(SERVER_ACTOR).await?;
-        // A gap of over ten minutes between heartbeats is recorded as downtime. Each notice command
-        // may take a minute, so one heartbeat per poll is not enough if many commands hang.
-        jobs::record_heartbeat(&mut transaction).await?;
         // Since the search, the cluster may have reported, or another server may have sent this.
         let cluster = clusters::get(&mut transaction, silent.cluster.id).await?;
         let is_due =
@@ -144,7 +148,7 @@ mod tests {
 
     /// Makes a database with one cluster, which has not reported for eight days.
     async fn database_with_silent_cluster(path: &std::path::Path) -> VendorDatabase {
-        let store = VendorDatabase::create(path).await.expect("a new database");
+        let store = VendorDatabase::for_test(path).await;
         let mut transaction = store.write(SERVER_ACTOR).await.expect("a transaction");
         sales::upsert_customer(&mut transaction, "Bank", "Ada").await.expect("a customer");
         let today = today().expect("a date");
@@ -170,7 +174,7 @@ mod tests {
     #[tokio::test]
     async fn a_notice_is_retried_until_its_command_succeeds_and_is_not_sent_again() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let store = database_with_silent_cluster(&temp_dir.path().join("test.db")).await;
+        let store = database_with_silent_cluster(temp_dir.path()).await;
         let folder = temp_dir.path().display();
         let notice = format!("cd {folder} && test -e ready && echo \"$CUSTOMER $NOTICE\" >>told");
         let monitor = Monitor {
@@ -203,7 +207,7 @@ mod tests {
     #[tokio::test]
     async fn two_servers_that_have_found_the_same_silence_send_one_notice() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let store = database_with_silent_cluster(&temp_dir.path().join("test.db")).await;
+        let store = database_with_silent_cluster(temp_dir.path()).await;
         let told = temp_dir.path().join("told");
         let notice_command = Some(format!("echo $CUSTOMER >>{}", told.display()));
         let found = [silences(&store).await, silences(&store).await];
@@ -217,7 +221,7 @@ mod tests {
     #[tokio::test]
     async fn neither_downtime_nor_an_order_that_cannot_arrive_delays_the_last_notice() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let store = database_with_silent_cluster(&temp_dir.path().join("test.db")).await;
+        let store = database_with_silent_cluster(temp_dir.path()).await;
         let last_contact_at = now_s() - 50 * DAY_S;
         execute_sql(&store, "UPDATE clusters SET last_contact_at = $1", last_contact_at).await;
         execute_sql(&store, "INSERT INTO jobs VALUES ('present', $1)", last_contact_at).await;
@@ -232,7 +236,7 @@ mod tests {
     #[tokio::test]
     async fn server_downtime_does_not_count_as_silence() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let store = database_with_silent_cluster(&temp_dir.path().join("test.db")).await;
+        let store = database_with_silent_cluster(temp_dir.path()).await;
         let monitor =
             Monitor { store: store.clone(), silent_after_s: 7 * DAY_S, notice_command: None };
         let silent_count = async || silences(&store).await.len();

@@ -1,6 +1,7 @@
-//! Backup and restore of the vendor's SQLite database, for `license-node backup | restore`.
+//! Backup and restore of the vendor's database. A backup is a SQLite file, also for PostgreSQL.
 //!
-//! Both prepare a temporary file and then rename it. So wherever the program is killed, the backup
+//! Both prepare a temporary file and then rename it, or copy it in one transaction.
+//! So wherever the program is killed, the backup
 //! or the restored database is either complete or absent.
 //!
 //! A restored database is missing everything that happened after the backup. So a restore voids the
@@ -8,17 +9,22 @@
 //! the serial numbers of entitlements (signed lists of licenses), so that a new entitlement doesn't
 //! reuse the serial of a lost one.
 
-use std::fs::{self, File, OpenOptions, TryLockError};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, chown};
+use std::fs::{self, File, OpenOptions};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use jiff::Timestamp;
-use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions, SqliteSynchronous};
-use sqlx::{Connection as _, SqliteConnection};
+use sqlx::Connection as _;
 
+use super::copy::copy_all;
 use super::identity::{self, path_with_suffix};
-use super::{VendorDatabase, WriteTransaction, codes, events, migrations, serials, statements};
+use super::location::{self, Location, sqlite_path};
+use super::sqlite::{self, open_without_wal};
+use super::{
+    Connection, VendorDatabase, WriteTransaction, codes, events, fences, migrations, serials,
+    statements, transfer,
+};
 use crate::calendar::{Month, timestamp};
 use crate::event::Activity;
 use crate::file;
@@ -57,6 +63,9 @@ impl VendorDatabase {
     }
 
     async fn copy_to(&self, partial_path: &Path) -> anyhow::Result<()> {
+        if let Location::Postgres(_) = self.location {
+            return export_to_file(&mut *self.read().await?, partial_path).await.map(drop);
+        }
         // The file is created here, so that no other user of this machine can read it. SQLite
         // accepts a file that exists if it is empty.
         file::write_new(partial_path, b"", 0o600)?;
@@ -70,36 +79,80 @@ impl VendorDatabase {
     }
 }
 
-/// Replaces the database at `path` by the backup `from`. The replaced database is preserved under
-/// another name.
+/// Writes the content of PostgreSQL to a new SQLite file, and returns the number of rows.
+pub(super) async fn export_to_file(source: &mut Connection, path: &Path) -> anyhow::Result<u64> {
+    remove_with_side_files(path);
+    file::write_new(path, b"", 0o600)?;
+    let mut copy = open_without_wal(path).await?;
+    migrations::run(&mut copy).await?;
+    identity::assign_new_id(&mut copy).await?;
+    let mut transaction = copy.begin().await?;
+    let rows = copy_all(source, &mut transaction).await?;
+    transaction.commit().await?;
+    copy.close().await?;
+    Ok(rows)
+}
+
+/// Replaces the database by the backup `from`. The replaced data is preserved in `folder`.
 pub(crate) async fn restore(
-    path: &Path,
+    folder: &Path,
+    url: Option<&str>,
     from: &Path,
     actor: &str,
 ) -> anyhow::Result<DatabaseRestoreSummary> {
-    let is_same_file = fs::canonicalize(path)
+    let _lock = location::lock_exclusive(folder)?;
+    transfer::settle(folder).await?;
+    let location = Location::resolve(folder, url)?;
+    let path = sqlite_path(folder);
+    let is_same_file = fs::canonicalize(&path)
         .is_ok_and(|canonical| fs::canonicalize(from).ok() == Some(canonical));
     ensure!(!is_same_file, "{} is the database itself: name a backup", from.display());
-    // Each `license-node` process that uses the database holds a shared lock on the database's
-    // folder. So the exclusive lock is only available if no such process runs.
-    let folder = file::open_parent_folder(path)?;
-    if let Err(TryLockError::WouldBlock) = folder.try_lock() {
-        bail!("{} is in use: stop `license-node serve`, then try again", path.display());
-    }
-    let staged_path = path_with_suffix(path, ".restoring");
-    let staging_result = stage_backup(&staged_path, from, actor).await;
-    let summary = staging_result.inspect_err(|_| remove_with_side_files(&staged_path))?;
-    // An administrator may run this, and the server may run as another user.
-    let owner = folder.metadata()?;
-    chown(&staged_path, Some(owner.uid()), Some(owner.gid()))
-        .with_context(|| format!("{} can't be given to its user", staged_path.display()))?;
-    let previous_database = preserve_previous_database(path)
-        .await
-        .inspect_err(|_| remove_with_side_files(&staged_path))?;
-    fs::rename(&staged_path, path)
+    let staged_path = path_with_suffix(&path, ".restoring");
+    let restored = async {
+        let summary = stage_backup(&staged_path, from, actor).await?;
+        let previous_database = match location {
+            Location::Sqlite(_) => replace_file(&path, &staged_path).await?,
+            Location::Postgres(_) => replace_tables(location, &path, &staged_path, actor).await?,
+        };
+        Ok(DatabaseRestoreSummary { previous_database, ..summary })
+    };
+    let summary = restored.await;
+    remove_with_side_files(&staged_path);
+    summary
+}
+
+/// Returns where the replaced database is preserved.
+async fn replace_file(path: &Path, staged_path: &Path) -> anyhow::Result<Option<PathBuf>> {
+    file::give_to_folder_owner(staged_path)?;
+    let previous_database = preserve_previous_database(path).await?;
+    fs::rename(staged_path, path)
         .with_context(|| format!("{} can't be replaced", path.display()))?;
     file::sync_parent_folder(path)?;
-    Ok(DatabaseRestoreSummary { previous_database, ..summary })
+    Ok(previous_database)
+}
+
+/// Like [`replace_file`], for PostgreSQL. The replaced data is preserved next to `path`.
+async fn replace_tables(
+    location: Location,
+    path: &Path,
+    staged_path: &Path,
+    actor: &str,
+) -> anyhow::Result<Option<PathBuf>> {
+    let database = VendorDatabase::connect(location, true).await?;
+    let previous_database = database.has_data().await?.then(|| preserved_path(path)).transpose()?;
+    let mut transaction = database.write(actor).await?;
+    if let Some(previous_database) = &previous_database {
+        let partial_path = path_with_suffix(path, ".part");
+        export_to_file(&mut transaction, &partial_path).await?;
+        fs::rename(partial_path, previous_database)?;
+        file::sync_parent_folder(path)?;
+    }
+    let mut staged = open_without_wal(staged_path).await?;
+    copy_all(&mut staged, &mut transaction).await?;
+    staged.close().await?;
+    transaction.commit().await?;
+    database.close().await;
+    Ok(previous_database)
 }
 
 /// Copies the backup `from` to `staged_path`, checks it, and prepares it for use.
@@ -129,11 +182,13 @@ async fn stage_backup(
     let table_count: i64 =
         sqlx::query_scalar(count_tables).fetch_one(&mut copy).await.with_context(invalid_backup)?;
     ensure!(table_count == 2, invalid_backup());
-    migrations().run(&mut copy).await.with_context(invalid_backup)?;
+    migrations::run(&mut copy).await.with_context(invalid_backup)?;
+    // The file that a move has left behind is a backup, too.
+    fences::remove(&mut copy).await?;
     identity::assign_new_id(&mut copy).await?;
     copy.close().await?;
 
-    let pool = SqlitePoolOptions::new().connect_lazy_with(options_without_wal(staged_path));
+    let pool = sqlite::pool_options(1).connect_lazy_with(sqlite::options(staged_path)?);
     let transaction = WriteTransaction { transaction: pool.begin().await?, actor: actor.into() };
     let summary = prepare_for_lost_changes(transaction).await;
     pool.close().await;
@@ -142,7 +197,7 @@ async fn stage_backup(
 }
 
 /// Protects a restored database against what may have happened after the backup.
-async fn prepare_for_lost_changes(
+pub(crate) async fn prepare_for_lost_changes(
     mut transaction: WriteTransaction,
 ) -> anyhow::Result<DatabaseRestoreSummary> {
     let query = sqlx::query_as("SELECT reference, placed_at FROM orders ORDER BY id DESC LIMIT 1");
@@ -156,6 +211,7 @@ async fn prepare_for_lost_changes(
         installations_with_voided_code: codes::void_ordinary(&mut transaction).await?,
     };
     serials::skip_ahead(&mut transaction).await?;
+    super::people::end_all_sign_ins(&mut transaction).await?;
     events::record(&mut transaction, None, &Activity::DatabaseRestored {}).await?;
     transaction.commit().await?;
     Ok(summary)
@@ -163,7 +219,7 @@ async fn prepare_for_lost_changes(
 
 /// Preserves the database at `path` as `PATH.before-TIME-N`, and returns that name. It uses a hard
 /// link if possible, so that the database also stays at `path` until it is replaced.
-async fn preserve_previous_database(path: &Path) -> anyhow::Result<Option<PathBuf>> {
+pub(super) async fn preserve_previous_database(path: &Path) -> anyhow::Result<Option<PathBuf>> {
     if !path.exists() {
         return Ok(None);
     }
@@ -180,11 +236,7 @@ async fn preserve_previous_database(path: &Path) -> anyhow::Result<Option<PathBu
             Err(_) => {}
         }
     }
-    let timestamp = Timestamp::now().strftime("%Y-%m-%dT%H-%M-%S");
-    let candidates =
-        (1..).map(|number| path_with_suffix(path, &format!(".before-{timestamp}-{number}")));
-    let preserved_path =
-        candidates.into_iter().find(|name| !name.exists()).context("no name is free")?;
+    let preserved_path = preserved_path(path)?;
     for suffix in SIDE_FILES {
         let from = path_with_suffix(path, suffix);
         let to = path_with_suffix(&preserved_path, suffix);
@@ -199,23 +251,18 @@ async fn preserve_previous_database(path: &Path) -> anyhow::Result<Option<PathBu
     Ok(Some(preserved_path))
 }
 
+fn preserved_path(path: &Path) -> anyhow::Result<PathBuf> {
+    let timestamp = Timestamp::now().strftime("%Y-%m-%dT%H-%M-%S");
+    let mut names =
+        (1..).map(|number| path_with_suffix(path, &format!(".before-{timestamp}-{number}")));
+    names.find(|name| !name.exists()).context("no name is free")
+}
+
 /// Whether SQLite has failed because another program has locked the database.
 fn is_busy(error: &anyhow::Error) -> bool {
     const SQLITE_BUSY: &str = "5";
     let error = error.downcast_ref().and_then(sqlx::Error::as_database_error);
     error.and_then(|error| error.code()).is_some_and(|code| code == SQLITE_BUSY)
-}
-
-/// Opens a database without a write-ahead log, so that it is one file.
-async fn open_without_wal(path: &Path) -> anyhow::Result<SqliteConnection> {
-    Ok(SqliteConnection::connect_with(&options_without_wal(path)).await?)
-}
-
-fn options_without_wal(path: &Path) -> SqliteConnectOptions {
-    SqliteConnectOptions::new()
-        .filename(path)
-        .journal_mode(SqliteJournalMode::Delete)
-        .synchronous(SqliteSynchronous::Extra)
 }
 
 /// Copies a file so that no other user of this machine can read the copy.

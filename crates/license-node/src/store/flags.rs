@@ -51,6 +51,12 @@ pub(crate) async fn of_cluster(
     Ok(names.iter().filter_map(|name| ClusterFlag::from_name(name)).collect())
 }
 
+pub(crate) async fn count_clusters(connection: &mut Connection) -> anyhow::Result<i64> {
+    Ok(sqlx::query_scalar("SELECT count(DISTINCT cluster) FROM flags")
+        .fetch_one(connection)
+        .await?)
+}
+
 pub(crate) async fn by_cluster(
     connection: &mut Connection,
 ) -> anyhow::Result<BTreeMap<ClusterId, Vec<ClusterFlag>>> {

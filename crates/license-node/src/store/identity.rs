@@ -16,9 +16,9 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::bail;
-use sqlx::sqlite::SqlitePool;
-use sqlx::{AssertSqlSafe, SqliteConnection};
+use sqlx::AssertSqlSafe;
 
+use super::Connection;
 use crate::{file, keys};
 
 /// Where SQLite stores the value that `PRAGMA user_version` sets: bytes 60 to 63 of the file.
@@ -50,11 +50,11 @@ pub(super) fn check_wal_matches(path: &Path) -> anyhow::Result<Option<u32>> {
 pub(super) async fn record_id(
     path: &Path,
     existing_id: Option<u32>,
-    pool: &SqlitePool,
+    connection: &mut Connection,
 ) -> anyhow::Result<()> {
     let id = match existing_id {
         Some(id) => Some(id),
-        None => assign_id(pool).await?,
+        None => assign_id(connection).await?,
     };
     if let Some(id) = id
         && read_recorded_id(path) != Some(id)
@@ -66,17 +66,17 @@ pub(super) async fn record_id(
 
 /// Gives the database an id, and returns it. Returns `None` if another program blocks the
 /// checkpoint, because the id may then not be in the database file yet.
-async fn assign_id(pool: &SqlitePool) -> anyhow::Result<Option<u32>> {
-    sqlx::query(AssertSqlSafe(new_id_statement()?)).execute(pool).await?;
+async fn assign_id(connection: &mut Connection) -> anyhow::Result<Option<u32>> {
+    sqlx::query(AssertSqlSafe(new_id_statement()?)).execute(&mut *connection).await?;
     // The id is only in the WAL until a checkpoint writes it to the database file.
-    let is_busy: bool =
-        sqlx::query_scalar("PRAGMA wal_checkpoint(TRUNCATE)").fetch_one(pool).await?;
-    let id = sqlx::query_scalar("PRAGMA user_version").fetch_one(pool).await?;
-    Ok((!is_busy).then_some(id))
+    let is_busy: i64 =
+        sqlx::query_scalar("PRAGMA wal_checkpoint(TRUNCATE)").fetch_one(&mut *connection).await?;
+    let id: i64 = sqlx::query_scalar("PRAGMA user_version").fetch_one(&mut *connection).await?;
+    Ok((is_busy == 0).then_some(id.try_into()?))
 }
 
 /// Gives a copy of a database its own id.
-pub(super) async fn assign_new_id(copy: &mut SqliteConnection) -> anyhow::Result<()> {
+pub(super) async fn assign_new_id(copy: &mut Connection) -> anyhow::Result<()> {
     sqlx::query(AssertSqlSafe(new_id_statement()?)).execute(copy).await?;
     Ok(())
 }
@@ -122,12 +122,12 @@ mod tests {
     #[tokio::test]
     async fn a_new_or_existing_database_stays_locked_while_it_is_open_and_backed_up() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let path = temp_dir.path().canonicalize().unwrap().join("test.db");
-        let store = VendorDatabase::create(&path).await.unwrap();
+        let path = temp_dir.path().canonicalize().unwrap().join("license-node.db");
+        let store = VendorDatabase::create(temp_dir.path(), None).await.unwrap();
         assert!(is_locked(&path));
         store.close().await;
         assert_eq!(read_recorded_id(&path), Some(read_database_id(&path).unwrap()));
-        let store = VendorDatabase::open(&path).await.unwrap();
+        let store = VendorDatabase::open(temp_dir.path(), None).await.unwrap();
         store.back_up(&temp_dir.path().join("backup.db")).await.unwrap();
         assert!(is_locked(&path));
     }

@@ -30,7 +30,7 @@ pub(crate) async fn try_lock(
 ) -> anyhow::Result<bool> {
     let upsert = sqlx::query(
         "INSERT INTO jobs (name, last_run) VALUES ($1, $2) \
-         ON CONFLICT (name) DO UPDATE SET last_run = $2 WHERE last_run <= $2 - $3",
+         ON CONFLICT (name) DO UPDATE SET last_run = $2 WHERE jobs.last_run <= $2 - $3",
     );
     let upsert = upsert.bind(name).bind(now_s()).bind(interval_s);
     let result = upsert.execute(&mut **transaction).await?;

@@ -1,11 +1,12 @@
-//! The data access layer of `license-node`: one SQLite database in WAL mode, shared by the vendor's
-//! server and the staff's commands. This file opens it, runs the migrations, and begins
-//! transactions. The submodules hold the queries.
+//! The data access layer of `license-node`: one database, shared by the vendor's servers and the
+//! staff's commands. This file opens it and begins transactions. The submodules hold the queries,
+//! which run on SQLite and PostgreSQL alike, and so use only `i64`, text and bytes.
 //!
 //! | file | content |
 //! |---|---|
-//! | `*.sql` | the migrations that create the tables |
-//! | [`backup`] | backups and restores |
+//! | [`location`], [`sqlite`], [`postgres`] | where the database is, and how to connect |
+//! | [`migrations`], `*.sql` | the tables |
+//! | [`backup`], [`transfer`], [`copy`], [`fences`] | backups, restores and moves |
 //! | [`identity`] | detects a database that was copied over another one |
 //! | [`sales`] | customers, their installations and orders |
 //! | [`serials`] | which entitlements have left this database, and which it has lost |
@@ -16,6 +17,7 @@
 //! | [`events`] | the audit trail and the queue of notices |
 //! | [`key_sets`] | the signed lists of the vendor's public keys |
 //! | [`unknown_clusters`] | clusters that report without being enrolled |
+//! | [`people`], [`search`] | who may use the pages, and the lists on them |
 //! | [`jobs`] | jobs that only one of several server instances runs |
 //!
 //! Changes that belong together are one transaction, and nothing is cached in memory between two
@@ -24,53 +26,56 @@
 //!
 //! Queries that only read take a [`Connection`], so they run in both kinds of transactions. Queries
 //! that write take a [`WriteTransaction`], and record the event of their change in it.
-//!
-//! While no process uses the database, it is one file. After a process was killed, SQLite's
-//! write-ahead log remains next to it. If a backup is then copied over the database file, that log
-//! would corrupt the backup. [`identity`] detects this case.
 
 pub(crate) mod backup;
 pub(crate) mod clusters;
 pub(crate) mod codes;
+mod copy;
 pub(crate) mod events;
+mod fences;
 pub(crate) mod flags;
 mod identity;
 pub(crate) mod jobs;
 pub(crate) mod key_sets;
+pub(crate) mod location;
+mod migrations;
+pub(crate) mod people;
+mod postgres;
 pub(crate) mod sales;
+pub(crate) mod search;
 pub(crate) mod serials;
 pub(crate) mod series;
+mod sqlite;
 pub(crate) mod statements;
+pub(crate) mod tokens;
+pub(crate) mod transfer;
 pub(crate) mod unknown_clusters;
 pub(crate) mod usage;
 
-use std::fs::{File, TryLockError};
+use std::fs::File;
 use std::ops::{Deref, DerefMut};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
-use sqlx::migrate::{Migration, MigrationType, Migrator};
-use sqlx::sqlite::{
-    SqliteConnectOptions, SqliteJournalMode, SqlitePool, SqlitePoolOptions, SqliteSynchronous,
-};
-use sqlx::{SqlSafeStr, Sqlite, Transaction};
+use anyhow::{Context, ensure};
+use sqlx::{Any, AnyPool, Transaction};
 
+use self::location::Location;
 use crate::file;
 
-pub(crate) type Connection = sqlx::SqliteConnection;
-type Row = sqlx::sqlite::SqliteRow;
+pub(crate) type Connection = sqlx::AnyConnection;
+type Row = sqlx::any::AnyRow;
 
 /// A consistent view of the database. It delays no writer, however long it lasts.
-pub(crate) type Snapshot = Transaction<'static, Sqlite>;
+pub(crate) type Snapshot = Transaction<'static, Any>;
 
 /// The actor of changes that the program makes by itself, or because of a report.
 pub(crate) const SERVER_ACTOR: &str = "server";
 
 /// A transaction that may write. Other programs can only read until it ends.
 pub(crate) struct WriteTransaction {
-    transaction: Transaction<'static, Sqlite>,
+    transaction: Transaction<'static, Any>,
     /// Who makes the changes, for their events.
     actor: String,
 }
@@ -97,141 +102,152 @@ impl DerefMut for WriteTransaction {
 
 #[derive(Clone, Debug)]
 pub(crate) struct VendorDatabase {
-    writer: SqlitePool,
-    readers: SqlitePool,
-    path: PathBuf,
-    /// Locked while the database is in use, so that `restore` does not replace it.
-    _folder_lock: Arc<File>,
+    /// One connection, because there is one write lock. Tasks wait for it in the pool's queue.
+    writer: AnyPool,
+    readers: AnyPool,
+    location: Location,
+    /// Locked while the database is in use, so that `restore` and `move` don't replace it.
+    _folder_lock: Option<Arc<File>>,
 }
 
-/// How long to wait while another program writes. Each write takes some milliseconds.
-const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
-/// One connection, because SQLite allows one writer at a time. Tasks then wait in the pool's queue
-/// instead of in SQLite's retry loop.
-const WRITERS: u32 = 1;
-/// A server's two background tasks leave one connection for reports.
-const READERS: u32 = 3;
-/// How long to wait in the pool's queue. Even with `BUSY_TIMEOUT` added, this is well below the
-/// 30 s timeout of an HTTP request. So if another program locks the database, the transaction fails
-/// first, and the server can still tell the cluster to retry.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
+/// A server's three background tasks leave one of these for reports.
+const READERS: u32 = 4;
+/// See [`with_deadline`]. It is below the 30 s of an HTTP request, so that the server can still
+/// tell the sender to retry.
+const DEADLINE: Duration = Duration::from_secs(22);
 
 impl VendorDatabase {
-    /// Creates the database, which must not exist yet.
-    pub(crate) async fn create(path: &Path) -> anyhow::Result<Self> {
-        if path.exists() {
-            bail!("{} exists already: choose another --dir", path.display());
-        }
-        let folder_lock = lock_folder_shared(path)?;
-        // SQLite accepts an empty file, and gives its own files the permissions of the database.
-        file::write_new(path, b"", 0o600)?;
-        Self::connect(path, folder_lock).await
+    /// Opens the database that [`Location::resolve`] names, and brings its tables up to date.
+    pub(crate) async fn open(folder: &Path, url: Option<&str>) -> anyhow::Result<Self> {
+        let (location, _folder_lock) = locate(folder, url).await?;
+        Ok(Self { _folder_lock, ..Self::connect_in_service(location).await? })
     }
 
-    /// Opens the database and brings its tables up to date.
-    pub(crate) async fn open(path: &Path) -> anyhow::Result<Self> {
-        if !path.exists() {
-            bail!("{} does not exist: run `license-node init` first", path.display());
-        }
-        restrict_database_files(path);
-        Self::connect(path, lock_folder_shared(path)?).await
+    /// Like [`Self::open`], but creates the SQLite file and the tables if they are missing.
+    pub(crate) async fn create(folder: &Path, url: Option<&str>) -> anyhow::Result<Self> {
+        let (location, _folder_lock) = locate(folder, url).await?;
+        let database = Self { _folder_lock, ..Self::connect(location, true).await? };
+        database.check_in_service().await?;
+        Ok(database)
     }
 
-    async fn connect(path: &Path, folder_lock: File) -> anyhow::Result<Self> {
-        let database_id = identity::check_wal_matches(path)?;
-        let options = SqliteConnectOptions::new()
-            .filename(path)
-            .journal_mode(SqliteJournalMode::Wal)
-            .synchronous(SqliteSynchronous::Full)
-            .foreign_keys(true)
-            .busy_timeout(BUSY_TIMEOUT);
-        // A connection is never replaced, because a new one needs a thread and three file
-        // descriptors, which may not be available then. The pool's health check is off because a
-        // request that is canceled during the check would close the connection.
-        let pool = |size| {
-            SqlitePoolOptions::new()
-                .max_connections(size)
-                .acquire_timeout(QUEUE_TIMEOUT)
-                .idle_timeout(None)
-                .max_lifetime(None)
-                .test_before_acquire(false)
+    async fn connect_in_service(location: Location) -> anyhow::Result<Self> {
+        let database = Self::connect(location, false).await?;
+        database.check_in_service().await?;
+        // A move that was killed early leaves empty tables behind.
+        let is_ready =
+            matches!(database.location, Location::Sqlite(_)) || database.has_data().await?;
+        ensure!(is_ready, "{} is empty: {FILL_ADVICE}", database.location);
+        Ok(database)
+    }
+
+    async fn connect(location: Location, may_create: bool) -> anyhow::Result<Self> {
+        let (writer, readers) = match &location {
+            Location::Sqlite(path) => {
+                if !path.exists() {
+                    ensure!(may_create, "{location} does not exist: run `license-node init` first");
+                    // SQLite accepts an empty file, and gives its own files the same permissions.
+                    file::write_new(path, b"", 0o600)?;
+                }
+                (sqlite::open_writer(path).await?, sqlite::readers(path, READERS)?)
+            }
+            Location::Postgres(url) => {
+                ensure!(url.migrate(may_create).await?, "{url} is empty: {FILL_ADVICE}");
+                (url.pool(1), url.pool(READERS))
+            }
         };
-        let writer = pool(WRITERS).connect_with(options.clone()).await;
-        let writer = writer.with_context(|| format!("{} can't be opened", path.display()))?;
-        let migration_result = migrations().run(&writer).await;
-        migration_result
-            .with_context(|| format!("{} is no database of this program", path.display()))?;
-        identity::record_id(path, database_id, &writer).await?;
-        let readers = pool(READERS).connect_lazy_with(options.pragma("query_only", "ON"));
-        Ok(Self { writer, readers, path: path.to_owned(), _folder_lock: Arc::new(folder_lock) })
+        Ok(Self { writer, readers, location, _folder_lock: None })
     }
 
-    /// Closes the database. If no other program has it open, only the database file remains.
+    /// Closes the database. If no other program has a SQLite file open, only that file remains.
     pub(crate) async fn close(self) {
         self.readers.close().await;
         self.writer.close().await;
     }
 
+    /// Returns the same database with read connections of its own, so that long lists can't take
+    /// those that reports need.
+    pub(crate) fn with_own_readers(&self) -> Self {
+        let options = self.readers.connect_options().as_ref().clone();
+        Self { readers: self.readers.options().clone().connect_lazy_with(options), ..self.clone() }
+    }
+
+    pub(crate) fn location(&self) -> &Location {
+        &self.location
+    }
+
+    pub(crate) async fn has_data(&self) -> anyhow::Result<bool> {
+        let query =
+            sqlx::query("SELECT version FROM key_sets UNION ALL SELECT id FROM customers LIMIT 1");
+        Ok(query.fetch_optional(&mut *self.read().await?).await?.is_some())
+    }
+
+    /// Fails if the database doesn't answer, or a move has taken it out of service.
+    pub(crate) async fn check_in_service(&self) -> anyhow::Result<()> {
+        let result = fences::check(&mut *self.read().await?).await;
+        result.with_context(|| format!("{} can't be used", self.location))
+    }
+
     pub(crate) async fn read(&self) -> anyhow::Result<Snapshot> {
-        let result = self.readers.begin().await;
-        result.with_context(|| format!("{} can't be read", self.path.display()))
+        let begin = match self.location {
+            Location::Sqlite(_) => sqlite::BEGIN_READ,
+            Location::Postgres(_) => postgres::BEGIN_READ,
+        };
+        let result = self.readers.begin_with(begin).await;
+        result.with_context(|| format!("{} can't be read", self.location))
     }
 
     /// Begins a transaction. Nothing else can write until it is committed or dropped.
     pub(crate) async fn write(&self, actor: &str) -> anyhow::Result<WriteTransaction> {
-        let result = self.writer.begin_with("BEGIN IMMEDIATE").await;
-        let transaction =
-            result.with_context(|| format!("{} can't be written", self.path.display()))?;
+        let mut transaction = self.write_despite_fence(actor).await?;
+        let result = fences::check(&mut transaction).await;
+        result.with_context(|| format!("{} can't be written", self.location))?;
+        Ok(transaction)
+    }
+
+    async fn write_despite_fence(&self, actor: &str) -> anyhow::Result<WriteTransaction> {
+        let begin = match self.location {
+            Location::Sqlite(_) => sqlite::BEGIN_WRITE,
+            Location::Postgres(_) => postgres::BEGIN_WRITE,
+        };
+        let result = self.writer.begin_with(begin).await;
+        let transaction = result.with_context(|| format!("{} can't be written", self.location))?;
         Ok(WriteTransaction { transaction, actor: actor.to_owned() })
     }
 }
 
-/// Makes the database files accessible only to their owner, because an earlier release may have
-/// left them readable by other users. This includes SQLite's side files, such as the write-ahead
-/// log, and the old databases that `license-node restore` has kept.
-fn restrict_database_files(path: &Path) {
-    let database_name = path.file_name().unwrap_or_default().as_encoded_bytes();
-    // This is best effort: a folder or an entry that can't be read is skipped.
-    let entries = std::fs::read_dir(path.with_file_name(".")).into_iter().flatten().flatten();
-    for entry in
-        entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(database_name))
+const FILL_ADVICE: &str = "run `license-node init`, `move` or `restore` first";
+
+/// Returns where the database is, after settling a move that was killed, and the folder's lock.
+async fn locate(folder: &Path, url: Option<&str>) -> anyhow::Result<(Location, Option<Arc<File>>)> {
+    if transfer::is_unsettled(folder)
+        && let Ok(_lock) = location::lock_exclusive(folder)
     {
-        file::restrict_to_owner(&entry.path());
+        transfer::settle(folder).await?;
     }
-    file::restrict_to_owner(&identity::id_file_path(path));
+    let lock = location::lock_shared(folder)?;
+    Ok((Location::resolve(folder, url)?, lock.map(Arc::new)))
 }
 
-/// Takes a shared lock on the folder of the database, until the returned file is closed. A restore
-/// needs the exclusive lock, so it can't replace a database that is in use.
-fn lock_folder_shared(path: &Path) -> anyhow::Result<File> {
-    let folder = file::open_parent_folder(path)?;
-    match folder.try_lock_shared() {
-        Err(TryLockError::WouldBlock) => {
-            bail!("{} is being restored: try again in a minute", path.display())
-        }
-        // Some network file systems have no locks. There, only the operator can make sure that no
-        // database in use is replaced.
-        Ok(()) | Err(TryLockError::Error(_)) => Ok(folder),
-    }
+/// Bounds a server's work on the database, because a query to a host that went dark never ends.
+pub(crate) async fn with_deadline<T>(
+    work: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    tokio::time::timeout(DEADLINE, work).await.context("the database doesn't answer")?
 }
 
-/// Returns the migrations, which make the tables or change them. A released migration never
-/// changes, not even in its comments, because each database stores its checksum and rejects
-/// another text. A later change needs a further migration.
-fn migrations() -> Migrator {
-    let steps = [
-        ("the tables", include_str!("schema.sql")),
-        ("usage by day", include_str!("days.sql")),
-        // `absences` is the table of the server's downtimes.
-        ("restores and absences", include_str!("restores.sql")),
-        ("events, statements and key sets", include_str!("office.sql")),
-    ];
-    // Each migration runs in a transaction.
-    let no_tx = false;
-    let migration = |(version, (name, sql)): (i64, (&'static str, &'static str))| {
-        Migration::new(version, name.into(), MigrationType::Simple, sql.into_sql_str(), no_tx)
+/// Whether the database is away or busy, so that the same request may succeed later.
+pub(crate) fn is_unavailable(error: &anyhow::Error) -> bool {
+    use sqlx::Error::{Io, PoolClosed, PoolTimedOut, Protocol};
+    let Some(error) = error.downcast_ref::<sqlx::Error>() else {
+        return error.is::<tokio::time::error::Elapsed>() || error.is::<fences::Fence>();
     };
-    Migrator::with_migrations((1..).zip(steps).map(migration).collect())
+    let Some(error) = error.as_database_error() else {
+        return matches!(error, Io(_) | Protocol(_) | PoolTimedOut | PoolClosed);
+    };
+    let is_sqlite = error.try_downcast_ref::<sqlx::sqlite::SqliteError>().is_some();
+    let is_transient = if is_sqlite { sqlite::is_transient } else { postgres::is_transient };
+    error.code().is_some_and(|code| is_transient(&code))
 }
 
 /// Converts a number for SQL, which has only signed numbers. A number that is too large becomes the
@@ -246,30 +262,13 @@ pub(crate) fn from_sql_integer(number: i64) -> u64 {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::task::{Context, Waker};
-
-    use super::*;
-
-    #[tokio::test]
-    async fn the_connection_outlasts_idle_times_and_canceled_requests() {
-        let temp_dir = tempfile::tempdir().unwrap();
-        let store = VendorDatabase::create(&temp_dir.path().join("test.db")).await.unwrap();
-        let options = store.writer.options();
-        assert_eq!((options.get_idle_timeout(), options.get_max_lifetime()), (None, None));
-        // A temporary table exists only in this connection, so it is gone if that is replaced.
-        sqlx::query("CREATE TEMP TABLE mark (it)").execute(&store.writer).await.unwrap();
-        for _ in 0..20 {
-            while store.writer.num_idle() == 0 {
-                tokio::task::yield_now().await;
-            }
-            // Cancels a request: polls `write` once, and drops it.
-            drop(
-                Box::pin(store.write(SERVER_ACTOR))
-                    .as_mut()
-                    .poll(&mut Context::from_waker(Waker::noop())),
-            );
-            sqlx::query("SELECT * FROM mark").execute(&store.writer).await.unwrap();
-        }
+impl VendorDatabase {
+    /// An empty database: in PostgreSQL under `scripts/with-postgres`, and otherwise in `folder`.
+    pub(crate) async fn for_test(folder: &Path) -> Self {
+        let url = std::env::var("LICENSE_NODE_TEST_NEW_DATABASE").ok().map(|program| {
+            let output = std::process::Command::new(program).output().expect("a new database");
+            String::from_utf8(output.stdout).expect("its URL")
+        });
+        Self::create(folder, url.as_deref()).await.expect("a new database")
     }
 }

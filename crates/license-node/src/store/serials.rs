@@ -93,7 +93,7 @@ pub(crate) async fn recover_orders(
     // stay lost: after the backup, another cluster may have replaced this one and received a later
     // entitlement.
     let shrink_lost_range = sqlx::query(
-        "UPDATE OR REPLACE forgotten_serials SET above = $2 WHERE installation = $1 AND above < $2 AND $2 < below",
+        "UPDATE forgotten_serials SET above = $2 WHERE installation = $1 AND above < $2 AND $2 < below",
     );
     shrink_lost_range
         .bind(installation.id)

@@ -32,7 +32,7 @@ pub(crate) async fn list_totals(
 ) -> anyhow::Result<Vec<SeriesTotals>> {
     let rows = sqlx::query(
         "SELECT id, last_at, \
-         (cluster, id) IN (SELECT cluster, series FROM rehearsals) AS is_rehearsal \
+         (SELECT count(*) FROM rehearsals WHERE cluster = $1 AND rehearsals.series = id) AS is_rehearsal \
          FROM series WHERE cluster = $1 ORDER BY last_at, id",
     );
     let rows = rows.bind(cluster.to_string()).fetch_all(&mut *connection).await?;
@@ -73,7 +73,7 @@ pub(crate) async fn set_billed(
     let statement = sqlx::query(if is_billed {
         "DELETE FROM rehearsals WHERE cluster = $1 AND series = $2"
     } else {
-        "INSERT OR IGNORE INTO rehearsals VALUES ($1, $2)"
+        "INSERT INTO rehearsals VALUES ($1, $2) ON CONFLICT DO NOTHING"
     });
     if series_exists {
         statement

@@ -35,7 +35,7 @@ pub(crate) async fn record(
     let upsert = sqlx::query(
         "INSERT INTO strangers (cluster, public_key, series, serial, first_at, last_at) \
          VALUES ($1, $2, $3, $4, $5, $5) ON CONFLICT (cluster) DO UPDATE SET \
-         serial = $4, last_at = $5 WHERE public_key = $2",
+         serial = $4, last_at = $5 WHERE strangers.public_key = $2",
     )
     .bind(report.cluster.to_string())
     .bind(report.identity.to_string())
@@ -43,10 +43,9 @@ pub(crate) async fn record(
     .bind(to_sql_integer(report.serial))
     .bind(now_s());
     upsert.execute(&mut **transaction).await?;
-    // `LIMIT -1` means no limit, so this deletes all rows after the newest `$1`.
     let evict = sqlx::query(
-        "DELETE FROM strangers WHERE cluster IN \
-         (SELECT cluster FROM strangers ORDER BY last_at DESC LIMIT -1 OFFSET $1)",
+        "DELETE FROM strangers WHERE cluster NOT IN \
+         (SELECT cluster FROM strangers ORDER BY last_at DESC LIMIT $1)",
     );
     evict.bind(MAX_UNKNOWN_CLUSTERS).execute(&mut **transaction).await?;
     Ok(())

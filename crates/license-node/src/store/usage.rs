@@ -3,6 +3,7 @@
 //!
 //! Each query reads one cluster, so that a list of all needs no more memory than the largest one.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use leasehold_types::entitlement::SetKind;
@@ -23,8 +24,23 @@ pub(crate) struct UsageRow {
 }
 
 impl UsageRow {
-    fn key(&self) -> (&str, &FeatureId, SetKind) {
-        (&self.day, &self.usage.feature, self.usage.kind)
+    fn parse(text: &str) -> anyhow::Result<Self> {
+        let mut fields = text.split(' ');
+        let mut next = || fields.next().unwrap_or_default();
+        let day = next().to_owned();
+        let usage = ReportedUse {
+            feature: next().parse()?,
+            kind: parse_kind(next()),
+            recognitions: next().parse()?,
+            syntheses: next().parse()?,
+            cpa_results: next().parse()?,
+        };
+        Ok(Self { day, usage })
+    }
+
+    /// Lists have `backup` before `production`.
+    fn key(&self) -> (&str, &FeatureId, Reverse<SetKind>) {
+        (&self.day, &self.usage.feature, Reverse(self.usage.kind))
     }
 
     fn combine(&mut self, other: &Self, operation: fn(u64, u64) -> u64) {
@@ -62,9 +78,9 @@ pub(crate) async fn merge(
             let upsert = sqlx::query(
                 "INSERT INTO usage VALUES ($1, $2, $3, $4, $5, $6, $7) \
                  ON CONFLICT (cluster, series, feature, kind) DO UPDATE SET \
-                 recognitions = CASE WHEN recognitions > $5 THEN recognitions ELSE $5 END, \
-                 syntheses = CASE WHEN syntheses > $6 THEN syntheses ELSE $6 END, \
-                 cpa_results = CASE WHEN cpa_results > $7 THEN cpa_results ELSE $7 END",
+                 recognitions = CASE WHEN usage.recognitions > $5 THEN usage.recognitions ELSE $5 END, \
+                 syntheses = CASE WHEN usage.syntheses > $6 THEN usage.syntheses ELSE $6 END, \
+                 cpa_results = CASE WHEN usage.cpa_results > $7 THEN usage.cpa_results ELSE $7 END",
             )
             .bind(report.cluster.to_string())
             .bind(series.to_string())
@@ -81,9 +97,9 @@ pub(crate) async fn merge(
             let upsert = sqlx::query(
                 "INSERT INTO days VALUES ($1, $2, $3, $4, $5, $6, $7, $8) \
                  ON CONFLICT (cluster, series, day, feature, kind) DO UPDATE SET \
-                 recognitions = CASE WHEN recognitions > $6 THEN recognitions ELSE $6 END, \
-                 syntheses = CASE WHEN syntheses > $7 THEN syntheses ELSE $7 END, \
-                 cpa_results = CASE WHEN cpa_results > $8 THEN cpa_results ELSE $8 END",
+                 recognitions = CASE WHEN days.recognitions > $6 THEN days.recognitions ELSE $6 END, \
+                 syntheses = CASE WHEN days.syntheses > $7 THEN days.syntheses ELSE $7 END, \
+                 cpa_results = CASE WHEN days.cpa_results > $8 THEN days.cpa_results ELSE $8 END",
             )
             .bind(report.cluster.to_string())
             .bind(series.to_string())
@@ -100,9 +116,9 @@ pub(crate) async fn merge(
         let upsert = sqlx::query(
             "INSERT INTO backup_use VALUES ($1, $2, $3, $4, $5) \
              ON CONFLICT (cluster, name) DO UPDATE SET \
-             activations = CASE WHEN activations > $3 THEN activations ELSE $3 END, \
-             drills = CASE WHEN drills > $4 THEN drills ELSE $4 END, \
-             active_seconds = CASE WHEN active_seconds > $5 THEN active_seconds ELSE $5 END",
+             activations = CASE WHEN backup_use.activations > $3 THEN backup_use.activations ELSE $3 END, \
+             drills = CASE WHEN backup_use.drills > $4 THEN backup_use.drills ELSE $4 END, \
+             active_seconds = CASE WHEN backup_use.active_seconds > $5 THEN backup_use.active_seconds ELSE $5 END",
         )
         .bind(report.cluster.to_string())
         .bind(backup.set.as_str())
@@ -144,32 +160,31 @@ async fn stored_rows(
     cluster: ClusterId,
     detail: UsageDetail,
 ) -> anyhow::Result<Vec<UsageRow>> {
-    let source = match detail {
-        UsageDetail::Totals => "'' AS day FROM usage WHERE".to_owned(),
-        UsageDetail::AllDays => "day FROM days WHERE day > '' AND".to_owned(),
+    let (day, source) = match detail {
+        UsageDetail::Totals => ("''", "usage WHERE".to_owned()),
+        UsageDetail::AllDays => ("day", "days WHERE day > '' AND".to_owned()),
         UsageDetail::DaysOf(Month { first_day, last_day }) => {
-            format!("day FROM days WHERE day BETWEEN '{first_day}' AND '{last_day}' AND")
+            ("day", format!("days WHERE day BETWEEN '{first_day}' AND '{last_day}' AND"))
         }
     };
-    let query = sqlx::query(AssertSqlSafe(format!(
-        "SELECT feature, kind, recognitions, syntheses, cpa_results, {source} \
-         {BILLED_ROWS_OF_CLUSTER} ORDER BY day, feature, kind"
+    // All rows come as one text, because sqlx needs several times as long for a row as the query.
+    let query = sqlx::query_scalar(AssertSqlSafe(format!(
+        "SELECT coalesce(string_agg({day} || ' ' || feature || ' ' || kind || ' ' || recognitions \
+         || ' ' || syntheses || ' ' || cpa_results, ';'), '') FROM {source} {BILLED_ROWS_OF_CLUSTER}"
     )));
-    let mut sums: Vec<UsageRow> = Vec::new();
-    for row in query.bind(cluster.to_string()).fetch_all(connection).await? {
-        let day: String = row.try_get("day")?;
-        let feature = row.try_get::<&str, _>("feature")?.parse()?;
-        let kind = parse_kind(row.try_get("kind")?);
-        let [recognitions, syntheses, cpa_results] = counts(&row)?.map(from_sql_integer);
-        let usage = ReportedUse { feature, kind, recognitions, syntheses, cpa_results };
-        let row = UsageRow { day, usage };
-        // The rows of several series with the same key are adjacent.
-        match sums.last_mut() {
-            Some(sum) if sum.key() == row.key() => sum.combine(&row, u64::saturating_add),
-            _ => sums.push(row),
+    let text: String = query.bind(cluster.to_string()).fetch_one(connection).await?;
+    let mut rows =
+        text.split_terminator(';').map(UsageRow::parse).collect::<anyhow::Result<Vec<_>>>()?;
+    rows.sort_by(|one, other| one.key().cmp(&other.key()));
+    // Adds up the series.
+    rows.dedup_by(|row, sum| {
+        let is_same = row.key() == sum.key();
+        if is_same {
+            sum.combine(row, u64::saturating_add);
         }
-    }
-    Ok(sums)
+        is_same
+    });
+    Ok(rows)
 }
 
 /// Returns what the statement of `month` needs to know of a cluster.
@@ -179,7 +194,7 @@ pub(crate) async fn for_statement(
     month: Month,
 ) -> anyhow::Result<Vec<SeriesUsage>> {
     let sums = COUNTERS.map(|name| {
-        format!("sum(CASE WHEN {name} < {DAY_COUNT_MAX} THEN {name} ELSE 0 END) AS {name}")
+        format!("CAST(sum(CASE WHEN {name} < {DAY_COUNT_MAX} THEN {name} ELSE 0 END) AS BIGINT) AS {name}")
     });
     let query = sqlx::query(AssertSqlSafe(format!(
         "SELECT series, feature, kind, CASE WHEN day > $3 THEN 'after' ELSE 'in' END AS part, {} \

@@ -15,8 +15,6 @@
 //! | `NAME-new.*.pem` | a *staged* signing key, which no active key set lists yet |
 
 use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
@@ -41,11 +39,11 @@ pub(crate) fn root_paths(folder: &Path) -> [PathBuf; 2] {
 }
 
 /// Generates all keys and the first key set. If `root` is given, it is used as the root key.
-pub(crate) fn create(folder: &Path, root: Option<&Path>) -> anyhow::Result<()> {
+pub(crate) fn create(folder: &Path, root: Option<SigningKey>) -> anyhow::Result<()> {
     const VERSION: u64 = 1;
     file::make_private_folder(folder)?;
     let root = match root {
-        Some(root) => keys::read_private(root)?,
+        Some(root) => root,
         None => keys::generate_pair(folder, ROOT_KEY_NAME)?,
     };
     let signing_keys = generate_signing_keys(folder, str::to_owned)?;
@@ -60,6 +58,10 @@ pub(super) fn lock(folder: &Path) -> anyhow::Result<File> {
     // Some network file systems have no locks.
     let _ = lock.lock();
     Ok(lock)
+}
+
+pub(super) fn is_writable(folder: &Path) -> bool {
+    rustix::fs::access(folder, rustix::fs::Access::WRITE_OK).is_ok()
 }
 
 /// Returns `None` if the vendor keeps the root's public key elsewhere.
@@ -101,26 +103,31 @@ pub(super) fn generate_exchange_key(folder: &Path, version: u64) -> anyhow::Resu
 
 /// Makes new files durable and readable for the server, which may run as another user.
 pub(super) fn commit_new_files(folder: &Path) -> anyhow::Result<()> {
-    chown_to_folder_owner(folder)?;
+    for entry in fs::read_dir(folder)? {
+        let path = entry?.path();
+        // The root key stays with its creator, because the server doesn't use it.
+        if path != private_path(folder, ROOT_KEY_NAME) {
+            file::give_to_folder_owner(&path)?;
+        }
+    }
     file::sync_parent_folder(&key_set_path(folder))
 }
 
-/// Returns the keys that sign entitlements and replies.
+/// Returns the keys that sign entitlements and replies. In a read-only folder, they stay staged.
 pub(super) fn read_signing_keys(
     folder: &Path,
     key_set: &KeySet,
 ) -> anyhow::Result<[SigningKey; 2]> {
-    let [issuer, reply] =
-        SIGNING_KEYS.map(|(name, used_for)| read_listed_key(folder, name, used_for, key_set));
+    let [issuer, reply] = SIGNING_KEYS.map(|(name, used_for)| {
+        read_listed_key(folder, &staged_key_name(name), used_for, key_set)
+            .or_else(|_| read_listed_key(folder, name, used_for, key_set))
+    });
     Ok([issuer?, reply?])
 }
 
 /// Whether the folder has all private keys of a key set, staged or not.
 pub(super) fn has_private_keys(folder: &Path, key_set: &KeySet) -> anyhow::Result<bool> {
-    let has_signing_keys = SIGNING_KEYS.into_iter().all(|(name, used_for)| {
-        let is_listed = |name: &str| read_listed_key(folder, name, used_for, key_set).is_ok();
-        is_listed(name) || is_listed(&staged_key_name(name))
-    });
+    let has_signing_keys = read_signing_keys(folder, key_set).is_ok();
     let is_exchange_key = |key: &DecryptionKey| Some(key.public()) == key_set.exchange_key();
     Ok(has_signing_keys && read_decryption_keys(folder)?.iter().any(is_exchange_key))
 }
@@ -172,26 +179,6 @@ fn promote_file(staged: &Path, current: &Path, archived: &Path) -> anyhow::Resul
 /// Returns the name that a new signing key has until it is promoted.
 fn staged_key_name(name: &str) -> String {
     format!("{name}-new")
-}
-
-/// Transfers the key files to the owner of `folder`. Only the superuser may do that, so "permission
-/// denied" is ignored. The root key stays with its creator, because the server doesn't use it.
-fn chown_to_folder_owner(folder: &Path) -> anyhow::Result<()> {
-    let error_context = || format!("the keys in {} can't be given to their user", folder.display());
-    let owner = fs::metadata(folder).with_context(error_context)?;
-    for entry in fs::read_dir(folder).with_context(error_context)? {
-        let path = entry.with_context(error_context)?.path();
-        if path == private_path(folder, ROOT_KEY_NAME) {
-            continue;
-        }
-        match chown(path, Some(owner.uid()), Some(owner.gid())) {
-            Err(error) if error.kind() != io::ErrorKind::PermissionDenied => {
-                return Err(error).with_context(error_context);
-            }
-            Ok(()) | Err(_) => {}
-        }
-    }
-    Ok(())
 }
 
 fn private_path(folder: &Path, name: &str) -> PathBuf {

@@ -119,11 +119,14 @@ impl Vault {
         };
         let _lock = files::lock(folder).with_context(keys_missing)?;
         file::restrict_to_owner(folder);
-        files::promote_staged_keys(folder, keys)?;
+        let is_writable = files::is_writable(folder);
+        if is_writable {
+            files::promote_staged_keys(folder, keys)?;
+        }
         let [entitlement_key, reply_key] =
             files::read_signing_keys(folder, keys).with_context(keys_missing)?;
         ensure!(files::has_private_keys(folder, keys)?, keys_missing());
-        if !is_in_file {
+        if is_writable && !is_in_file {
             file::replace(&files::key_set_path(folder), key_set.envelope.as_bytes())?;
             files::commit_new_files(folder)?;
         }

@@ -76,7 +76,7 @@ fn units_order_arguments<'a>(reference: &'a str, units: &str) -> [&'a str; 7] {
 
 #[test]
 fn a_backup_can_be_restored_after_a_kill_but_not_while_the_server_runs() {
-    let node = TestLicenseNode::open();
+    let node = TestLicenseNode::open_sqlite();
     let expected = node.list_orders();
     node.run(&["backup", "backup.db"]);
     assert!(node.run_failing(&["backup", "backup.db"]).contains("exists already"));
@@ -109,7 +109,7 @@ fn a_backup_can_be_restored_after_a_kill_but_not_while_the_server_runs() {
 
 #[tokio::test]
 async fn a_database_that_another_program_has_open_is_not_replaced() {
-    let node = TestLicenseNode::open();
+    let node = TestLicenseNode::open_sqlite();
     node.run(&["backup", "backup.db"]);
     let database = node.path("office/license-node.db");
     let mut other = SqliteConnection::connect(database.to_str().unwrap()).await.unwrap();
@@ -193,7 +193,7 @@ fn other_users_can_read_neither_new_files_nor_those_of_an_earlier_release() {
 
 #[test]
 fn an_export_that_waits_for_its_keys_does_not_block_the_database() {
-    let node = TestLicenseNode::open();
+    let node = TestLicenseNode::open_sqlite();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let path = node.path("office/license-node.db");
         let mut database = SqliteConnection::connect(path.to_str().unwrap()).await.unwrap();

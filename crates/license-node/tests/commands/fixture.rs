@@ -6,6 +6,8 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 
+use serde_json::Value;
+use sqlx::{AnyConnection, Connection as _};
 use tempfile::TempDir;
 
 /// A data folder of `license-node`. After `open`, it has one customer with installation 1, which is
@@ -13,8 +15,22 @@ use tempfile::TempDir;
 pub(crate) struct TestLicenseNode(pub(crate) TempDir);
 
 impl TestLicenseNode {
+    /// The database is PostgreSQL under `scripts/with-postgres`, and otherwise SQLite.
     pub(crate) fn open() -> Self {
+        Self::open_at(new_postgres_database())
+    }
+
+    /// For a test of the database's file.
+    pub(crate) fn open_sqlite() -> Self {
+        Self::open_at(None)
+    }
+
+    fn open_at(url: Option<String>) -> Self {
         let node = Self(tempfile::tempdir().expect("a temporary folder"));
+        if let Some(url) = url {
+            fs::create_dir(node.path("office")).expect("a folder");
+            node.write("office/database-url", url);
+        }
         node.run(&["init"]);
         node.run(&["customer", "keep", "Bank", "--contact", "Ada"]);
         node.run(&["installation", "add", "--customer", "Bank"]);
@@ -86,6 +102,43 @@ impl TestLicenseNode {
         self.run(&["order", "place", "1", "--reference", reference, "--sets", "order.toml"])
     }
 
+    pub(crate) fn type_in(&self, line: &str) -> String {
+        self.run(&words(line))
+    }
+
+    pub(crate) fn json(&self, line: &str) -> Value {
+        serde_json::from_str(&self.type_in(&format!("{line} --json"))).expect("JSON")
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_refuses(&self, line: &str, expected: &str) {
+        let error = self.run_failing(&words(line));
+        assert!(error.contains(expected), "{line}: {error}");
+    }
+
+    pub(crate) fn shell(&self, line: &str) {
+        let status = Command::new("sh").args(["-ec", line]).current_dir(self.path("")).status();
+        assert!(status.expect("a shell").success(), "{line}");
+    }
+
+    pub(crate) fn write(&self, name: &str, content: impl AsRef<[u8]>) {
+        fs::write(self.path(name), content).expect("a file");
+    }
+
+    pub(crate) fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.path(name)).unwrap_or_default()
+    }
+
+    pub(crate) async fn execute(&self, sql: &'static str) -> AnyConnection {
+        sqlx::any::install_default_drivers();
+        let url = fs::read_to_string(self.path("office/database-url")).unwrap_or_else(|_| {
+            format!("sqlite:{}", self.path("office/license-node.db").display())
+        });
+        let mut connection = AnyConnection::connect(url.trim()).await.expect("the database");
+        sqlx::raw_sql(sql).execute(&mut connection).await.expect("valid SQL");
+        connection
+    }
+
     pub(crate) fn list_orders(&self) -> String {
         self.run(&["order", "list", "1", "--json"])
     }
@@ -97,13 +150,26 @@ impl TestLicenseNode {
     /// Starts a server, and waits until its log says that it is listening.
     pub(crate) fn start(&self, mut command: Command) -> ServerGuard {
         let log = fs::File::create(self.path("log")).expect("a file");
-        let server = ServerGuard(command.stderr(log).spawn().expect("the program starts"));
+        let mut server = ServerGuard(command.stderr(log).spawn().expect("the program starts"));
         let log = || fs::read_to_string(self.path("log")).expect("the log");
         while !log().contains("listening for clusters") {
+            assert!(server.0.try_wait().expect("a process").is_none(), "{}", log());
             std::thread::yield_now();
         }
         server
     }
+}
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+/// Returns the URL of an empty database, under `scripts/with-postgres`.
+pub(crate) fn new_postgres_database() -> Option<String> {
+    let program = std::env::var("LICENSE_NODE_TEST_NEW_DATABASE").ok()?;
+    let output = Command::new(program).output().expect("the program starts");
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).ok()
 }
 
 /// A running server, which is killed when this is dropped.

@@ -4,9 +4,11 @@
 //! * `calendar`: the date arithmetic that license terms rely on.
 //! * `flow`: the offline commands `keygen`, `sign` and `show`.
 //! * `office`: names, support, events, statements, legacy installations and offline keys.
+//! * `postgres`: moves, backups and outages of PostgreSQL.
 
 mod business;
 mod calendar;
 mod fixture;
 mod flow;
 mod office;
+mod postgres;

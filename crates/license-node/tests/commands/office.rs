@@ -3,53 +3,13 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use sqlx::{Connection as _, SqliteConnection};
 
-use crate::fixture::TestLicenseNode;
-
-fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
-}
+use crate::fixture::{TestLicenseNode, new_postgres_database};
 
 impl TestLicenseNode {
-    fn type_in(&self, line: &str) -> String {
-        self.run(&words(line))
-    }
-
-    fn json(&self, line: &str) -> Value {
-        serde_json::from_str(&self.type_in(&format!("{line} --json"))).expect("JSON")
-    }
-
-    #[track_caller]
-    fn assert_refuses(&self, line: &str, expected: &str) {
-        let error = self.run_failing(&words(line));
-        assert!(error.contains(expected), "{line}: {error}");
-    }
-
-    fn shell(&self, line: &str) {
-        let status = Command::new("sh").args(["-ec", line]).current_dir(self.path("")).status();
-        assert!(status.expect("a shell").success(), "{line}");
-    }
-
-    fn write(&self, name: &str, content: impl AsRef<[u8]>) {
-        fs::write(self.path(name), content).expect("a file");
-    }
-
-    fn read(&self, name: &str) -> String {
-        fs::read_to_string(self.path(name)).unwrap_or_default()
-    }
-
-    async fn execute(&self, sql: &'static str) -> SqliteConnection {
-        let path = self.path("office/license-node.db").display().to_string();
-        let mut connection = SqliteConnection::connect(&path).await.expect("the database");
-        sqlx::raw_sql(sql).execute(&mut connection).await.expect("valid SQL");
-        connection
-    }
-
     /// The folder of each release, with two customers and their usage.
     fn of_releases() -> impl Iterator<Item = Self> {
         let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/releases");
@@ -60,6 +20,9 @@ impl TestLicenseNode {
                 "tar -xf '{}' license-node; mv license-node office",
                 archive.display()
             ));
+            if let Some(url) = new_postgres_database() {
+                node.run(&["move", "--to", &url]);
+            }
             node
         })
     }
@@ -77,7 +40,7 @@ async fn names_are_checked_when_they_are_entered_and_a_stored_bad_one_can_be_cha
     node.assert_refuses("order place 1 --reference PO\r --contact-days 70", "a line break");
     node.assert_refuses("installation add --customer Mu\u{308}ller", "\"Mu\u{308}ller\"");
 
-    let _database = node.execute("UPDATE customers SET name = 'A' || char(9)").await;
+    let _database = node.execute("UPDATE customers SET name = 'A\t'").await;
     let order = "order place 1 --reference PO --contact-days 70";
     node.assert_refuses(order, "customer rename");
     node.type_in("customer rename A\t A");
@@ -126,7 +89,13 @@ fn files_work_as_people_save_and_type_them() {
 async fn lists_and_previews_need_no_write_lock() {
     let node = TestLicenseNode::open();
     node.type_in("statement close 2026-01");
-    let _writer = node.execute("BEGIN IMMEDIATE").await;
+    let is_postgres = node.path("office/database-url").exists();
+    let lock = if is_postgres {
+        "DO 'BEGIN PERFORM pg_advisory_lock(7500); END'"
+    } else {
+        "BEGIN IMMEDIATE"
+    };
+    let _writer = node.execute(lock).await;
     for line in [
         "customer list",
         "installation list",

@@ -199,6 +199,20 @@ impl Listener {
         if matches!(transport, Transport::PlainText) && !may_be_plain {
             return Err(BindError::PlainTextBeyondLoopback { listener, address });
         }
+        Self::bind_anywhere(kind, address, transport, limits)
+    }
+
+    /// Like [`Listener::bind`], but allows plain text on any address, for content without secrets.
+    ///
+    /// # Errors
+    /// If the address can't be bound.
+    pub fn bind_anywhere(
+        kind: ListenerKind,
+        address: SocketAddr,
+        transport: Transport,
+        limits: ListenerLimits,
+    ) -> Result<Self, BindError> {
+        let listener = kind.as_str();
         let bound = listen(address).and_then(|socket| Ok((socket.local_addr()?, socket)));
         let (address, socket) = bound.map_err(|source| {
             if source.kind() == io::ErrorKind::AddrInUse {

@@ -47,6 +47,12 @@ pub(crate) struct VendorFixture {
     pub(crate) license_node: LicenseNode,
 }
 
+/// Returns the URL of an empty database, under `scripts/with-postgres`.
+pub(crate) fn new_postgres_database() -> Option<String> {
+    let program = std::env::var("LICENSE_NODE_TEST_NEW_DATABASE").ok()?;
+    Some(String::from_utf8(process::Command::new(program).output().unwrap().stdout).unwrap())
+}
+
 impl VendorFixture {
     pub(crate) fn home(&self) -> &Path {
         self.home.path()
@@ -54,11 +60,16 @@ impl VendorFixture {
 
     pub(crate) fn new() -> Self {
         // In memory, if that is possible: on a disk, most of the time would go into syncs.
-        Self::in_folder(tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap())
+        let home = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        Self::in_folder(home, new_postgres_database())
     }
 
-    pub(crate) fn in_folder(home: TempDir) -> Self {
+    pub(crate) fn in_folder(home: TempDir, postgres_url: Option<String>) -> Self {
         let directory = home.path().join("license-node");
+        if let Some(url) = postgres_url {
+            std::fs::create_dir(&directory).unwrap();
+            std::fs::write(directory.join("database-url"), url).unwrap();
+        }
         let license_node =
             LicenseNode::prepare(&leasehold_program(), directory, Some(&signer())).unwrap();
         let vendor = Self { home, license_node };
@@ -85,13 +96,24 @@ impl VendorFixture {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Changes the database behind the program's back.
-    pub(crate) fn execute_sql(&self, sql: &str) {
+    pub(crate) fn postgres_url(&self) -> Option<String> {
+        let url = std::fs::read_to_string(self.license_node.directory().join("database-url"));
+        url.ok().map(|url| url.trim().to_owned())
+    }
+
+    /// Uses the database behind the program's back. Only PostgreSQL returns rows.
+    pub(crate) fn execute_sql(&self, sql: &str) -> String {
         let script = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).executescript(sys.argv[2])";
-        let database = self.license_node.directory().join("license-node.db");
-        let status =
-            process::Command::new("python3").args(["-c", script]).arg(database).arg(sql).status();
-        assert!(status.unwrap().success());
+        let file = self.license_node.directory().join("license-node.db");
+        let output = match self.postgres_url() {
+            Some(url) => process::Command::new("psql").args([&url, "-XAtc", sql]).output(),
+            None => {
+                process::Command::new("python3").args(["-c", script]).arg(file).arg(sql).output()
+            }
+        };
+        let output = output.unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
     }
 
     pub(crate) fn recognitions(&self) -> u64 {

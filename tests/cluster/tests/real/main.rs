@@ -37,6 +37,7 @@ mod members;
 mod mixed_versions;
 mod node_ids;
 mod nodejs_engine;
+mod office_api;
 mod one_node;
 mod operator_output;
 mod operators;

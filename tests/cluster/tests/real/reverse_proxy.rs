@@ -94,14 +94,26 @@ async fn start_nginx(
     max_body_size: &str,
 ) -> ProxyProcess {
     let address = free_address().unwrap();
+    let server = format!(
+        "server {{\n  listen {address};\n  client_max_body_size {max_body_size};\n\
+         location / {{\n   proxy_pass http://{license_node};\n\
+         proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;\n  }}\n }}"
+    );
+    start_nginx_with(nginx_dir, address, &server).await
+}
+
+/// `servers` are the blocks of the configuration, one of which listens at `address`.
+pub(crate) async fn start_nginx_with(
+    nginx_dir: &Path,
+    address: SocketAddr,
+    servers: &str,
+) -> ProxyProcess {
     fs::create_dir_all(nginx_dir).unwrap();
     let config = format!(
         "daemon off;\nmaster_process off;\npid nginx.pid;\nerror_log error.log;\nevents {{}}\n\
          http {{\n access_log access.log;\n client_body_temp_path bodies;\n proxy_temp_path answers;\n\
          fastcgi_temp_path fastcgi;\n uwsgi_temp_path uwsgi;\n scgi_temp_path scgi;\n\
-         server {{\n  listen {address};\n  client_max_body_size {max_body_size};\n\
-         location / {{\n   proxy_pass http://{license_node};\n\
-         proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;\n  }}\n }}\n}}\n"
+         {servers}\n}}\n"
     );
     fs::write(nginx_dir.join("nginx.conf"), config).unwrap();
     let mut nginx = Command::new("nginx");

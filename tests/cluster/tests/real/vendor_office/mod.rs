@@ -1,7 +1,9 @@
 //! What the vendor's staff sees and does when clusters are replaced, migrated or ahead of the
 //! database. The tests run the real `license-node`, and judge by what the clusters' ledgers get.
 
+mod http;
 mod scale;
+mod three_servers;
 mod year;
 
 use std::fs;
@@ -43,10 +45,25 @@ impl VendorFixture {
 
     fn take_volume_snapshot(&self) {
         self.shell("cp -a license-node snapshot");
+if let Some(url) = self.postgres_url() { self.shell(&format!("pg_dump --clean --no-sync --file dump {url}")); }
     }
 
     fn roll_back_volume(&self) {
         self.shell("rm -r license-node; mv snapshot license-node");
+if let Some(url) = self.postgres_url() { self.shell(&format!("psql -Xq1 -v ON_ERROR_STOP=1 -o /dev/null --file dump {url}")); }
+    }
+
+    /// Returns clusters for installation 1 and for new installations.
+    fn enroll_clusters(&self, count: u8) -> Vec<LedgerOnlyCluster> {
+        let enroll = |number: u8| {
+            let mut cluster = LedgerOnlyCluster::bootstrap(number);
+            let add = ["installation", "add", "--customer", "For testing", &number.to_string()];
+            let installation = if number == 1 { "1".to_owned() } else { self.run(&add) };
+            cluster.enroll_for(self, installation.trim_start_matches("installation "));
+            assert_eq!(cluster.exchange(self), Accepted);
+            cluster
+        };
+        (1..=count).map(enroll).collect()
     }
 
     fn rotate_keys(&self) {

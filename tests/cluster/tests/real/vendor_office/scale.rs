@@ -1,18 +1,36 @@
-//! A benchmark of the staff's lists and statements with 10,000 installations and a year of usage,
-//! while a cluster sends reports to the server. `docs/performance.md` quotes the results.
+//! A benchmark with 10,000 installations and a year of usage, on SQLite and then on PostgreSQL:
+//! reports, pages, lists and statements. `docs/performance.md` quotes the results.
 
+use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use leasehold_cluster_tests::leasehold_program;
+use leasehold_local_cluster::ports::free_address;
 
-use crate::license_node::{LedgerOnlyCluster, VendorFixture, post_report};
+use super::http::{post_report, request};
+use crate::license_node::{LedgerOnlyCluster, VendorFixture, new_postgres_database};
 
 const SECONDS_MAX: f64 = 5.0;
 const MEGABYTES_MAX: f64 = 200.0;
 /// A tenth of the time for which a report waits for the write lock.
 const REPORT_TIME_MAX: Duration = Duration::from_millis(500);
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
+
+const REPORTS_PER_SECOND_MIN: f64 = 50.0;
+const PAGE_TIME_MAX: Duration = Duration::from_millis(100);
+
+const PAGES: [&str; 9] = [
+    "/",
+    "/search?q=customer+50",
+    "/installation?id=5000",
+    "/order?id=5000",
+    "/statements",
+    "/statement?month=2025-12",
+    "/events",
+    "/api/v1/installations",
+    "/api/v1/clusters",
+];
 
 /// Its 14.6 million rows are 3 GB of text, so only its memory has a limit.
 const WHOLE_YEAR: &str = "usage --by-day --json";
@@ -21,7 +39,7 @@ const COMMANDS: [&str; 17] = [
     "installation list",
     "installation show 'Customer 5000'",
     "order list 5000",
-    "order place 5000 --reference more --units all:cpa=+1",
+    "order place 5000 --reference $$ --units all:cpa=+1",
     "cluster list",
     "silent || test $? = 3",
     "event list --after 0 --json",
@@ -43,12 +61,70 @@ subprocess.run(sys.argv[1], shell=True, check=True, stdout=subprocess.DEVNULL)
 print([time.monotonic() - start, resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss * 1024e-6])";
 
 #[tokio::test]
-#[ignore = "takes some minutes: make slow T=office"]
-async fn lists_and_statements_of_a_large_vendor_are_quick_and_delay_no_report() {
-    let mut vendor = VendorFixture::in_folder(tempfile::tempdir().unwrap());
-    let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
+#[ignore = "takes a quarter of an hour: make slow T=office"]
+async fn a_large_vendor_is_served_quickly_on_both_databases() {
+    let mut vendor = VendorFixture::in_folder(tempfile::tempdir().unwrap(), None);
+    LedgerOnlyCluster::enrolled(9, &vendor);
     vendor.execute_sql(include_str!("scale.sql"));
-    vendor.license_node.start(&[]).await.unwrap();
+    vendor.run(&["person", "add", "bench", "--role", "sales"]);
+    let token = vendor.run(&["token", "add", "bench", "--role", "viewer"]);
+    let mut clusters = vendor.enroll_clusters(4);
+    let office = free_address().unwrap();
+    let options = [&format!("--office={office}"), "--identity-header=X-User", "--identity-proxy=127.0.0.1"];
+    let mut above_limits = Vec::new();
+    for target in std::iter::once("sqlite".to_owned()).chain(new_postgres_database()) {
+        vendor.execute_sql("DELETE FROM statements");
+        let began = Instant::now();
+        println!("\n{}, after {:.0?}", vendor.run(&["move", "--to", &target]), began.elapsed());
+        vendor.license_node.start(&options).await.unwrap();
+        above_limits.extend(measure_commands(&vendor, &mut clusters[1]).await);
+        above_limits.extend(measure_pages(office, &token));
+        above_limits.extend(measure_reports(vendor.license_node.address(), &mut clusters));
+        vendor.license_node.kill();
+    }
+    assert!(above_limits.is_empty(), "{above_limits:?}");
+}
+
+/// Like the other measurements, returns what is beyond its limit.
+fn measure_reports(address: SocketAddr, clusters: &mut [LedgerOnlyCluster]) -> Option<&'static str> {
+    const REPORTS: usize = 1_000;
+    let reports_per_cluster = REPORTS / clusters.len();
+    let began = Instant::now();
+    std::thread::scope(|scope| {
+        for cluster in clusters {
+            scope.spawn(move || {
+                for _ in 0..reports_per_cluster {
+                    cluster.add_recognitions(1);
+                    let reply = post_report(address, 0, &cluster.export_report());
+                    cluster.import_reply(&reply.unwrap());
+                }
+            });
+        }
+    });
+    let rate = REPORTS as f64 / began.elapsed().as_secs_f64();
+    println!("{rate:.0} reports a second");
+    (rate < REPORTS_PER_SECOND_MIN).then_some("reports")
+}
+
+fn measure_pages(office: SocketAddr, token: &str) -> Vec<&'static str> {
+    let headers = format!("X-User: bench\r\nAuthorization: Bearer {token}\r\n");
+    println!("| page | median of 11, ms |");
+    let is_slow = |page: &&str| {
+        let mut times = [(); 11].map(|()| {
+            let began = Instant::now();
+            let (status, _) = request(office, &format!("GET {page}"), &headers, b"").unwrap();
+            assert_eq!(status, 200, "{page}");
+            began.elapsed()
+        });
+        times.sort();
+        println!("| `{page}` | {} |", times[5].as_millis());
+        times[5] > PAGE_TIME_MAX
+    };
+    PAGES.into_iter().filter(is_slow).collect()
+}
+
+/// Runs each command while a cluster reports.
+async fn measure_commands(vendor: &VendorFixture, cluster: &mut LedgerOnlyCluster) -> Vec<&'static str> {
     let program = leasehold_program().with_file_name("license-node");
     let mut above_limits = Vec::new();
     println!("| command | s | MB | slowest report, ms |");
@@ -63,7 +139,7 @@ async fn lists_and_statements_of_a_large_vendor_are_quick_and_delay_no_report() 
             reports.tick().await;
             let report = cluster.export_report();
             let sent_at = Instant::now();
-            let reply = post_report(&vendor, vendor.license_node.address(), &report);
+            let reply = post_report(vendor.license_node.address(), 0, &report);
             slowest = slowest.max(sent_at.elapsed());
             cluster.import_reply(&reply.expect(line));
         }
@@ -75,5 +151,5 @@ async fn lists_and_statements_of_a_large_vendor_are_quick_and_delay_no_report() 
             above_limits.push(line);
         }
     }
-    assert!(above_limits.is_empty(), "{above_limits:?}");
+    above_limits
 }

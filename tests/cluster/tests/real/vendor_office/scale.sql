@@ -10,10 +10,11 @@ CREATE TEMP TABLE n AS
 CREATE TEMP TABLE features AS SELECT column1 AS feature FROM (VALUES ('asr.tier1'), ('asr.tier2'), ('cpa'), ('tts.emma'));
 CREATE TEMP TABLE year AS SELECT date('2025-01-01', (i - 2) || ' days') AS day FROM n WHERE i < 367;
 
-INSERT INTO customers SELECT i, 'Customer ' || i, 'operations@customer-' || i || '.example' FROM n;
+INSERT INTO customers (id, name, contact) SELECT i, 'Customer ' || i, 'operations@customer-' || i || '.example' FROM n;
 INSERT INTO installations (id, customer, name, cluster, serial, sent_serial, issued, contact_days)
     SELECT i, i, 'main', cluster, 1, 1, '2025-01-01', 60 FROM n;
 INSERT INTO sets SELECT i, name, terms FROM n, sets;
+INSERT INTO sold_features SELECT feature, i FROM n, features;
 INSERT INTO orders (installation, reference, changes, placed_at, serial) SELECT i, 'PO-' || i, changes, placed_at, 1 FROM n, orders;
 INSERT INTO events (key, happened_at, actor, kind, is_notice, installation, summary, details, occurrences)
     SELECT key || i, happened_at, actor, kind, is_notice, i, summary, details, 1 FROM n, events;

@@ -91,12 +91,6 @@ impl Year {
             statements: BTreeMap::new(),
             rehearsal_series: String::new(),
         };
-        // A server's clock can't jump by weeks without that counting as downtime. So all reports
-        // are passed as files, and this marks those of Dialer and Trial as sent by HTTP.
-        year.vendor.execute_sql(
-            "CREATE TRIGGER by_http AFTER UPDATE OF last_contact_at ON clusters BEGIN \
-             UPDATE clusters SET last_via = 'http' WHERE installation > 3; END",
-        );
         // The fixture's own contract ends by the real calendar.
         year.vendor.execute_sql("DELETE FROM sets");
         for (number, customer) in (2..).zip(CUSTOMERS) {
@@ -187,6 +181,11 @@ impl Year {
         let is_online = |name| name == "Bank" || (name != "Clinic" && !(10..18).contains(&week));
         for customer in CUSTOMERS.into_iter().filter(|name| is_active(name) && is_online(*name)) {
             self.report(customer);
+        }
+        // A server's clock can't jump by weeks without that counting as downtime. So all reports
+        // are passed as files, and this marks the last ones of Trial and Dialer as sent by HTTP.
+        if [3, 9].contains(&week) {
+            self.vendor.execute_sql("UPDATE clusters SET last_via = 'http' WHERE installation > 3");
         }
         let deliver = ["event", "deliver", "! $EVENT_NOTICE || cat >>tickets"];
         let (vendor, day) = (&self.vendor, self.day);

@@ -1,0 +1,167 @@
+//! Connections to PostgreSQL.
+//!
+//! All writes take one advisory lock, as they take SQLite's one write lock. So both databases allow
+//! the same interleavings, and events are numbered in the sequence of their commits.
+//!
+//! sqlx has neither TCP keepalive nor timeouts for queries. A connection to a host that went dark
+//! would stay in the pool for good, so the pool pings with a timeout before and after each use.
+
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, ensure};
+use futures::future::BoxFuture;
+use sqlx::any::{AnyConnectOptions, AnyPoolOptions, install_default_drivers};
+use sqlx::{AnyPool, ConnectOptions as _, Connection as _};
+
+use super::{Connection, migrations};
+
+/// The timeouts keep a frozen server from blocking the others. The lock's number is arbitrary.
+pub(super) const BEGIN_WRITE: &str = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE; \
+     SET LOCAL lock_timeout = '5s'; SET LOCAL idle_in_transaction_session_timeout = '10s'; \
+     SELECT pg_advisory_xact_lock(7500)";
+/// A person may page through a list, but a forgotten snapshot must not hold up `VACUUM` for good.
+pub(super) const BEGIN_READ: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; \
+     SET LOCAL idle_in_transaction_session_timeout = '1h'";
+/// For a transaction that waits while another database is read or written.
+pub(super) const ALLOW_LONG_PAUSES: &str = "SET LOCAL idle_in_transaction_session_timeout = '1h'";
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a request waits for a connection, while the pool retries.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
+/// New connections follow a host name that has moved to another primary.
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
+
+/// sqlx would ignore any other parameter, and log its value.
+const PARAMETERS: [&str; 12] = [
+    "sslmode",
+    "sslrootcert",
+    "sslcert",
+    "sslkey",
+    "host",
+    "hostaddr",
+    "port",
+    "dbname",
+    "user",
+    "password",
+    "application_name",
+    "options",
+];
+
+/// `Display`, `Debug` and the errors of parsing never show the password.
+#[derive(Clone)]
+pub(crate) struct PostgresUrl(AnyConnectOptions);
+
+impl FromStr for PostgresUrl {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> anyhow::Result<Self> {
+        const EXPECTED: &str = "the database's URL must look like postgres://USER:PASSWORD@HOST/NAME, \
+             with one host. In a password, write %2F for /, %3F for ? and %23 for #";
+        let options: AnyConnectOptions = text.trim().parse().map_err(|_| anyhow!(EXPECTED))?;
+        let url = &options.database_url;
+        // With an unescaped character, the rest of a password would count as another part.
+        let is_plain =
+            url.fragment().is_none() && !url.path().contains('@') && !url.cannot_be_a_base();
+        ensure!(["postgres", "postgresql"].contains(&url.scheme()) && is_plain, EXPECTED);
+        ensure!(
+            url.query_pairs().all(|(name, _)| PARAMETERS.contains(&&*name)),
+            "the database's URL may have only these parameters: {}",
+            PARAMETERS.join(", ")
+        );
+        Ok(Self(options))
+    }
+}
+
+impl fmt::Display for PostgresUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut url = self.0.database_url.clone();
+        // This fails only for a URL that can have no password.
+        let _ = url.set_password(None);
+        url.set_query(None);
+        url.fmt(f)
+    }
+}
+
+impl fmt::Debug for PostgresUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl PostgresUrl {
+    pub(super) fn with_password(&self) -> &str {
+        self.0.database_url.as_str()
+    }
+
+    /// Brings the tables up to date. Returns false if there are none, unless it `may_create` them.
+    ///
+    /// This doesn't use a pool, which would hide the cause of a failure behind its timeout.
+    pub(super) async fn migrate(&self, may_create: bool) -> anyhow::Result<bool> {
+        install_default_drivers();
+        let connect =
+            async { anyhow::Ok(tokio::time::timeout(CONNECT_TIMEOUT, self.0.connect()).await??) };
+        let mut connection = connect.await.with_context(|| format!("can't connect to {self}"))?;
+        let query = sqlx::query_as(
+            "SELECT current_setting('server_encoding'), to_regclass('_sqlx_migrations') IS NOT NULL",
+        );
+        let (encoding, has_tables): (String, bool) = query.fetch_one(&mut connection).await?;
+        ensure!(
+            encoding == "UTF8",
+            "{self} has the encoding {encoding}: create it with `createdb -E UTF8 -T template0`"
+        );
+        if has_tables || may_create {
+            let result = migrations::run(&mut connection).await;
+            result.with_context(|| format!("the tables of {self} can't be made or upgraded"))?;
+        }
+        connection.close().await?;
+        Ok(has_tables || may_create)
+    }
+
+    pub(super) fn pool(&self, size: u32) -> AnyPool {
+        AnyPoolOptions::new()
+            .max_connections(size)
+            .acquire_timeout(QUEUE_TIMEOUT)
+            .max_lifetime(CONNECTION_LIFETIME)
+            .test_before_acquire(false)
+            .before_acquire(|connection, _| ping(connection))
+            .after_release(|connection, _| ping(connection))
+            .connect_lazy_with(self.0.clone())
+    }
+}
+
+/// On an error, the pool drops the connection without waiting for the server.
+fn ping(connection: &mut Connection) -> BoxFuture<'_, sqlx::Result<bool>> {
+    Box::pin(async move {
+        let answer = tokio::time::timeout(PING_TIMEOUT, connection.ping()).await;
+        answer.map_err(std::io::Error::from)?.map(|()| true)
+    })
+}
+
+pub(super) fn is_postgres(connection: &Connection) -> bool {
+    connection.backend_name() == <sqlx::Postgres as sqlx::Database>::NAME
+}
+
+/// Whether a SQLSTATE means that a retry may succeed. These are the classes for connections (08),
+/// read-only standbys (0A, 25), conflicts (40), resources (53), locks (55) and shutdowns (57).
+pub(super) fn is_transient(code: &str) -> bool {
+    ["08", "0A", "25", "40", "53", "55", "57"].iter().any(|class| code.starts_with(class))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_message_has_the_password() {
+        for password in ["secret", "secret/x", "1/secret", "1#secret", "1?secret", "a@secret"] {
+            let parsed = format!("postgres://ln:{password}@db/ln").parse::<PostgresUrl>();
+            let shown = parsed.map_or_else(|error| format!("{error:#}"), |url| format!("{url:?}"));
+            assert!(!shown.contains("secret"), "{shown}");
+        }
+        let url: PostgresUrl = "postgres://ln@db/ln?password=secret\r\n".parse().unwrap();
+        assert_eq!(url.to_string(), "postgres://ln@db/ln");
+    }
+}
