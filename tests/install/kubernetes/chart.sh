@@ -151,7 +151,7 @@ restore_backup() { # CLUSTER
 }
 
 upgrade() { # OPTION...
-    helm upgrade leasehold "$chart" --reset-then-reuse-values "$@" >/dev/null
+    helm upgrade "${release:-leasehold}" "$chart" --reset-then-reuse-values "$@" >/dev/null
 }
 
 await_enroll_job() {

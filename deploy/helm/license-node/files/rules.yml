@@ -1,0 +1,1 @@
+../../../prometheus/license-node-rules.yml
