@@ -85,7 +85,7 @@ def test_an_order_is_placed_once_and_each_retry_gets_the_first_answer(node, inst
         answers = list(pool.map(lambda _: node.send("POST", path, body), range(8)))
     node.add_cluster(node.get(installation)["id"])
     assert node.post(path, order(units=units(1)))["delivery"] == "next_report"
-    answers.append(node.send("POST", path, body | {"remove": [], "accept_losses": True}))
+    answers.append(node.send("POST", path, body | {"remove": [], "units": units(5.0)}))
     assert {(it.status_code, it.text) for it in answers} == {(201, answers[0].text)}
     assert sum("Idempotent-Replayed" not in it.headers for it in answers) == 1
     for other in [{"units": units(6)}, {"contact_days": 90}]:
@@ -164,6 +164,7 @@ def test_bad_input_gets_an_error_with_its_field_and_changes_nothing(node, instal
         (orders, order(sets=[license_set(-1)]), 400, "sets[0].features[0].units"),
         (orders, order(units=[{"set": "a", "delta": 1}]), 400, "units[0].feature"),
         (orders, order(units=units(1, feature="cpa")), 409, "units"),
+        (orders, order(units=units(1.5)), 400, "units[0].delta"),
         (orders, order(units=units(-201)), 409, "units"),
         (orders, order(units=units(2**63 - 1)), 422, "units"),
         (orders, order(renew=[{"set": "production"}]), 422, "renew[0]"),
@@ -183,6 +184,9 @@ def test_bad_input_gets_an_error_with_its_field_and_changes_nothing(node, instal
     ]:
         assert node.fail("GET" if body is None else "POST", path, body) == tuple(expected), path
     assert node.fail("POST", "/customers", data={"name": "a"}) == (415, None)
+    for text, field in [('{"name": "a", "name": "b"}', "name"), ('{"name": "a"} {}', None)]:
+        as_json = {"Content-Type": "application/json"}
+        assert node.fail("POST", "/customers", data=text, headers=as_json) == (400, field)
     for month in ["2025-01", "2025-06", "2999-01"]:
         assert node.fail("POST", "/statements", {"month": month}, "billing") == (409, "month")
     assert changes(node) == before

@@ -1,6 +1,7 @@
-"""The long tests: other people's tools work from the OpenAPI file, and a token hits its limit."""
+"""The long tests: a generated client, the rate limit, a database outage, and schemathesis."""
 
 import importlib
+import os
 import pathlib
 import subprocess
 
@@ -64,8 +65,23 @@ def test_a_token_over_its_rate_must_wait_and_others_need_not(node):
     node.get("/customers/1")
 
 
+@pytest.mark.parametrize("node", ["postgres"], indirect=True)
+def test_an_order_gets_503_while_the_database_is_away_and_its_retry_works(node, installation):
+    pg_ctl = os.environ["LICENSE_NODE_TEST_PG_CTL"]
+    request = ("POST", f"{installation}/orders", order(units=units(1)))
+    subprocess.run([pg_ctl, "stop"], check=True)
+    try:
+        answer = node.send(*request)
+    finally:
+        subprocess.run([pg_ctl, "start"], check=True)
+    assert (answer.status_code, answer.headers["Retry-After"]) == (503, "5")
+    until("the server has recovered", lambda: node.send(*request).ok)
+    assert node.get(installation)["serial"] == 2
+
+
 @pytest.mark.parametrize("role", ["sales", "support", "billing"])
-def test_schemathesis_finds_nothing(node, role, tmp_path):
+def test_schemathesis_finds_nothing(node, role, tmp_path, monkeypatch):
+    monkeypatch.setenv("CLUSTER", node.cluster)
     config = pathlib.Path(__file__).with_name("schemathesis.toml")
     command = ["schemathesis", "--config-file", config, "run", OPENAPI_FILE, "--url", node.url]
     command += ["--checks", "all", "--header", f"Authorization: Bearer {node.tokens[role]}"]

@@ -136,8 +136,8 @@ fn apply_change(
             let entries = matching_sets.into_iter().flat_map(|set| &mut set.features);
             let entries: Vec<_> = entries.filter(|entry| entry.feature == *feature).collect();
             if entries.is_empty() {
-                let rejection = Conflict.of("units", format!("set {name} has no {feature}"));
-                bail!(rejection.hint("order the whole set with --sets"));
+                let message = format!("set {name} has no {feature}, so order the whole set");
+                bail!(Conflict.of("units", message).hint("use --sets"));
             }
             for entry in entries {
                 entry.units = entry.units.checked_add_signed(*delta).ok_or_else(|| {

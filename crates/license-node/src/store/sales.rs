@@ -520,3 +520,26 @@ pub(crate) async fn assign_cluster(
     }
     Ok(replaced)
 }
+
+#[cfg(test)]
+mod tests {
+    use sqlx::{Connection as _, SqliteConnection};
+
+    use crate::effects::tests::license_set;
+
+    #[tokio::test]
+    async fn the_migration_indexes_the_features_of_older_orders() {
+        let mut database = SqliteConnection::connect("sqlite::memory:").await.unwrap();
+        let old_tables = concat!(include_str!("schema.sql"), "PRAGMA foreign_keys = OFF;");
+        sqlx::raw_sql(old_tables).execute(&mut database).await.unwrap();
+        for (name, feature) in [("feature", "asr.en_us-2"), ("spare", "feature")] {
+            let set = license_set(name, ("2026-01-01", "2026-12-31"), &[(feature, 1), ("cpa", 2)]);
+            let insert = sqlx::query("INSERT INTO sets VALUES (1, $1, $2)").bind(name);
+            insert.bind(serde_json::to_string(&set).unwrap()).execute(&mut database).await.unwrap();
+        }
+        sqlx::raw_sql(include_str!("api.sql")).execute(&mut database).await.unwrap();
+        let query = sqlx::query_scalar("SELECT feature FROM sold_features ORDER BY feature");
+        let features: Vec<String> = query.fetch_all(&mut database).await.unwrap();
+        assert_eq!(features, ["asr.en_us-2", "cpa", "feature"]);
+    }
+}

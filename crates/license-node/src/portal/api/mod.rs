@@ -4,6 +4,7 @@
 //! Each request passes [`gate`], which checks its token, rate and role. [`request`] parses it, a
 //! handler calls the office, and [`error`] turns any failure into JSON.
 
+mod body;
 mod clusters;
 mod customers;
 mod error;

@@ -101,15 +101,7 @@ impl ApiRequest {
             let message = "expected the header `Content-Type: application/json`";
             return Err(ErrorCode::UnsupportedMediaType.with(message));
         }
-        // serde would also fill a struct from an array.
-        if !self.body.trim_ascii_start().starts_with(b"{") {
-            return Err(ErrorCode::Malformed.with("expected a JSON object as the body"));
-        }
-        let mut parser = serde_json::Deserializer::from_slice(&self.body);
-        let value = serde_path_to_error::deserialize(&mut parser)
-            .map_err(|error| json_error(&error.path().to_string(), error.inner()))?;
-        parser.end().map_err(|error| json_error("", &error))?;
-        Ok(value)
+        super::body::parse(&self.body)
     }
 }
 
@@ -146,18 +138,4 @@ async fn read_parameters(
         }
     }
     Ok(parameters)
-}
-
-/// `path` is where the parser was, such as `sets[0].starts`, or `.` at the top.
-fn json_error(path: &str, error: &serde_json::Error) -> ApiError {
-    let message = error.to_string();
-    // For these two errors, the path ends at the object, and only the text has the field.
-    let member = ["missing field `", "duplicate field `"]
-        .iter()
-        .find_map(|start| message.strip_prefix(start)?.split('`').next());
-    let field = format!("{path}.{}", member.unwrap_or_default());
-    match field.trim_matches(['.', '?']) {
-        "" => ErrorCode::Malformed.with(format!("the body is not valid: {message}")),
-        field => ApiError::malformed(field, message),
-    }
 }
