@@ -151,7 +151,7 @@ impl BilledTotals {
 }
 
 /// Saturates, so that absurd numbers from one cluster can't fail the statement of all.
-fn plus(left: Counts, right: Counts) -> Counts {
+pub(crate) fn plus(left: Counts, right: Counts) -> Counts {
     std::array::from_fn(|index| left[index].saturating_add(right[index]))
 }
 

@@ -116,6 +116,9 @@ impl Office {
         mut visit: impl FnMut(ClusterId, Vec<UsageRow>) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let mut snapshot = self.store.read().await?;
+        if customer.is_none() {
+            return usage::for_each_cluster(&mut snapshot, detail, visit).await;
+        }
         for cluster in clusters::ids(&mut snapshot, customer).await? {
             visit(cluster, usage::of_cluster(&mut snapshot, cluster, detail).await?)?;
         }

@@ -108,6 +108,7 @@ async fn compute(
     };
     check_continues(snapshot, &statement).await?;
     let billed = statements::billed(snapshot).await?;
+    let mut usage = usage::for_statement(snapshot, month).await?;
     let mut clusters = list_clusters(snapshot).await?;
     clusters.sort_by(|one, other| one.installation.customer.cmp(&other.installation.customer));
     for ListedCluster { cluster, installation, .. } in clusters {
@@ -117,7 +118,7 @@ async fn compute(
             name: installation.name,
             cluster: cluster.id.to_string(),
         };
-        let usage = usage::for_statement(snapshot, cluster.id, month).await?;
+        let usage = usage.remove(&account.cluster).unwrap_or_default();
         statement.rows.extend(billed.next_rows(&account, usage));
 
         let last_report_day = day_of(cluster.last_report_at)?;

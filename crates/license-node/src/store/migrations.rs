@@ -9,7 +9,7 @@ use sqlx::{AssertSqlSafe, SqlSafeStr as _};
 use super::Connection;
 use super::postgres::is_postgres;
 
-const STEPS: [(&str, &str); 7] = [
+const STEPS: [(&str, &str); 8] = [
     ("the tables", include_str!("schema.sql")),
     ("usage by day", include_str!("days.sql")),
     // `absences` is the table of the server's downtimes.
@@ -18,6 +18,7 @@ const STEPS: [(&str, &str); 7] = [
     ("fences", include_str!("fences.sql")),
     ("the API", include_str!("api.sql")),
     ("people and sessions", include_str!("people.sql")),
+    ("usage by month", include_str!("months.sql")),
 ];
 
 /// These are part of the checksums in PostgreSQL. With the collation, text sorts as in SQLite.

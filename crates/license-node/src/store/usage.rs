@@ -1,18 +1,20 @@
-//! The usage that clusters have reported: totals and days of each series, and the use of backup
+//! The usage that clusters have reported: totals, days and months of each series, and the use of backup
 //! sets. The table `rehearsals` lists the series that are excluded from billing.
 //!
-//! Each query reads one cluster, so that a list of all needs no more memory than the largest one.
+//! Lists get the rows of a cluster as one text, because sqlx needs several times as long for a row
+//! as the database. They stream, so their memory doesn't grow with the number of clusters.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use futures::TryStreamExt as _;
 use leasehold_types::entitlement::SetKind;
 use leasehold_types::exchange::{BackupUse, Report, ReportedDay, ReportedUse};
 use leasehold_types::names::{ClusterId, FeatureId};
 use sqlx::{AssertSqlSafe, Row as _};
 
 use super::{Connection, Row, WriteTransaction, from_sql_integer, to_sql_integer};
-use crate::billing::{Counts, SeriesUsage};
+use crate::billing::{Counts, SeriesUsage, plus};
 use crate::calendar::Month;
 
 /// The billed usage of one feature in one kind of set, summed over the series of a cluster.
@@ -27,7 +29,6 @@ impl UsageRow {
     fn parse(text: &str) -> anyhow::Result<Self> {
         let mut fields = text.split(' ');
         let mut next = || fields.next().unwrap_or_default();
-        let day = next().to_owned();
         let usage = ReportedUse {
             feature: next().parse()?,
             kind: parse_kind(next()),
@@ -35,7 +36,7 @@ impl UsageRow {
             syntheses: next().parse()?,
             cpa_results: next().parse()?,
         };
-        Ok(Self { day, usage })
+        Ok(Self { day: next().to_owned(), usage })
     }
 
     /// Lists have `backup` before `production`.
@@ -58,12 +59,6 @@ pub(crate) enum UsageDetail {
     AllDays,
     DaysOf(Month),
 }
-
-const COUNTERS: [&str; 3] = ["recognitions", "syntheses", "cpa_results"];
-const BILLED_ROWS_OF_CLUSTER: &str =
-    "cluster = $1 AND series NOT IN (SELECT series FROM rehearsals WHERE cluster = $1)";
-/// No real day has this count. Sums leave larger ones out, because an overflow fails the query.
-const DAY_COUNT_MAX: i64 = 1 << 40;
 
 /// Merges the counts of a report into the stored totals: by feature, by day, and by backup set.
 ///
@@ -92,7 +87,29 @@ pub(crate) async fn merge(
             upsert.execute(&mut **transaction).await?;
         }
     }
+    merge_days(transaction, report).await?;
+    for backup in &report.backup {
+        let upsert = sqlx::query(
+            "INSERT INTO backup_use VALUES ($1, $2, $3, $4, $5) \
+             ON CONFLICT (cluster, name) DO UPDATE SET \
+             activations = CASE WHEN backup_use.activations > $3 THEN backup_use.activations ELSE $3 END, \
+             drills = CASE WHEN backup_use.drills > $4 THEN backup_use.drills ELSE $4 END, \
+             active_seconds = CASE WHEN backup_use.active_seconds > $5 THEN backup_use.active_seconds ELSE $5 END",
+        )
+        .bind(report.cluster.to_string())
+        .bind(backup.set.as_str())
+        .bind(to_sql_integer(backup.activations))
+        .bind(to_sql_integer(backup.drills))
+        .bind(to_sql_integer(backup.active_seconds));
+        upsert.execute(&mut **transaction).await?;
+    }
+    Ok(())
+}
+
+async fn merge_days(transaction: &mut WriteTransaction, report: &Report) -> anyhow::Result<()> {
+    let mut months = BTreeSet::new();
     for (series, ReportedDay { day, usage }) in report.days_by_series() {
+        months.extend(day.and_then(Month::of).map(|month| (series, month)));
         for row in usage {
             let upsert = sqlx::query(
                 "INSERT INTO days VALUES ($1, $2, $3, $4, $5, $6, $7, $8) \
@@ -112,19 +129,23 @@ pub(crate) async fn merge(
             upsert.execute(&mut **transaction).await?;
         }
     }
-    for backup in &report.backup {
+    for (series, month) in months {
+        // See `months.sql`.
         let upsert = sqlx::query(
-            "INSERT INTO backup_use VALUES ($1, $2, $3, $4, $5) \
-             ON CONFLICT (cluster, name) DO UPDATE SET \
-             activations = CASE WHEN backup_use.activations > $3 THEN backup_use.activations ELSE $3 END, \
-             drills = CASE WHEN backup_use.drills > $4 THEN backup_use.drills ELSE $4 END, \
-             active_seconds = CASE WHEN backup_use.active_seconds > $5 THEN backup_use.active_seconds ELSE $5 END",
+            "INSERT INTO months SELECT $3, cluster, series, feature, kind, \
+             sum(recognitions), sum(syntheses), sum(cpa_results) FROM days \
+             WHERE cluster = $1 AND series = $2 AND day BETWEEN $4 AND $5 \
+             AND recognitions < 1e15 AND syntheses < 1e15 AND cpa_results < 1e15 \
+             GROUP BY cluster, series, feature, kind \
+             ON CONFLICT (month, cluster, series, feature, kind) DO UPDATE SET \
+             recognitions = excluded.recognitions, syntheses = excluded.syntheses, \
+             cpa_results = excluded.cpa_results",
         )
         .bind(report.cluster.to_string())
-        .bind(backup.set.as_str())
-        .bind(to_sql_integer(backup.activations))
-        .bind(to_sql_integer(backup.drills))
-        .bind(to_sql_integer(backup.active_seconds));
+        .bind(series.to_string())
+        .bind(month.to_string())
+        .bind(month.first_day.to_string())
+        .bind(month.last_day.to_string());
         upsert.execute(&mut **transaction).await?;
     }
     Ok(())
@@ -136,12 +157,51 @@ pub(crate) async fn of_cluster(
     cluster: ClusterId,
     detail: UsageDetail,
 ) -> anyhow::Result<Vec<UsageRow>> {
-    let rows = stored_rows(connection, cluster, detail).await?;
+    let query = sqlx::query(AssertSqlSafe(format!("{} WHERE id = $1", select_usage(detail))));
+    usage_from_row(&query.bind(cluster.to_string()).fetch_one(connection).await?, detail)
+}
+
+/// Calls `visit` with the result of [`of_cluster`] for all clusters, sorted by their ids.
+pub(crate) async fn for_each_cluster(
+    connection: &mut Connection,
+    detail: UsageDetail,
+    mut visit: impl FnMut(ClusterId, Vec<UsageRow>) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let query = sqlx::query(AssertSqlSafe(format!("{} ORDER BY id", select_usage(detail))));
+    let mut rows = query.fetch(connection);
+    while let Some(row) = rows.try_next().await? {
+        visit(row.try_get::<&str, _>("id")?.parse()?, usage_from_row(&row, detail)?)?;
+    }
+    Ok(())
+}
+
+fn select_usage(detail: UsageDetail) -> String {
+    let as_text = |day: &str, source: &str| {
+        format!(
+            "(SELECT coalesce(string_agg(concat_ws(' ', feature, kind, recognitions, syntheses, \
+             cpa_results, {day}), ';'), '') FROM {source} cluster = clusters.id \
+             AND (cluster, series) NOT IN (SELECT cluster, series FROM rehearsals))"
+        )
+    };
+    let totals = as_text("''", "usage WHERE");
+    let days = |condition: &str| as_text("day", &format!("days WHERE {condition} AND"));
+    let columns = match detail {
+        UsageDetail::Totals => format!("{totals} AS listed"),
+        UsageDetail::AllDays => format!("{} AS listed, {totals} AS totals", days("day > ''")),
+        UsageDetail::DaysOf(Month { first_day, last_day }) => {
+            days(&format!("day BETWEEN '{first_day}' AND '{last_day}'")) + " AS listed"
+        }
+    };
+    format!("SELECT id, {columns} FROM clusters")
+}
+
+fn usage_from_row(row: &Row, detail: UsageDetail) -> anyhow::Result<Vec<UsageRow>> {
+    let rows = sum_over_series(row.try_get("listed")?)?;
     if detail != UsageDetail::AllDays {
         return Ok(rows);
     }
     // The unknown day gets all that the known days lack, so that the days add up to the totals.
-    let totals = stored_rows(connection, cluster, UsageDetail::Totals).await?;
+    let totals = sum_over_series(row.try_get("totals")?)?;
     let key = |row: &UsageRow| (row.usage.feature.clone(), row.usage.kind);
     let mut undated: BTreeMap<_, _> = totals.into_iter().map(|row| (key(&row), row)).collect();
     for row in &rows {
@@ -155,28 +215,10 @@ pub(crate) async fn of_cluster(
     Ok(undated.into_values().filter(has_counts).chain(rows).collect())
 }
 
-async fn stored_rows(
-    connection: &mut Connection,
-    cluster: ClusterId,
-    detail: UsageDetail,
-) -> anyhow::Result<Vec<UsageRow>> {
-    let (day, source) = match detail {
-        UsageDetail::Totals => ("''", "usage WHERE".to_owned()),
-        UsageDetail::AllDays => ("day", "days WHERE day > '' AND".to_owned()),
-        UsageDetail::DaysOf(Month { first_day, last_day }) => {
-            ("day", format!("days WHERE day BETWEEN '{first_day}' AND '{last_day}' AND"))
-        }
-    };
-    // All rows come as one text, because sqlx needs several times as long for a row as the query.
-    let query = sqlx::query_scalar(AssertSqlSafe(format!(
-        "SELECT coalesce(string_agg({day} || ' ' || feature || ' ' || kind || ' ' || recognitions \
-         || ' ' || syntheses || ' ' || cpa_results, ';'), '') FROM {source} {BILLED_ROWS_OF_CLUSTER}"
-    )));
-    let text: String = query.bind(cluster.to_string()).fetch_one(connection).await?;
+fn sum_over_series(text: &str) -> anyhow::Result<Vec<UsageRow>> {
     let mut rows =
         text.split_terminator(';').map(UsageRow::parse).collect::<anyhow::Result<Vec<_>>>()?;
     rows.sort_by(|one, other| one.key().cmp(&other.key()));
-    // Adds up the series.
     rows.dedup_by(|row, sum| {
         let is_same = row.key() == sum.key();
         if is_same {
@@ -187,42 +229,50 @@ async fn stored_rows(
     Ok(rows)
 }
 
-/// Returns what the statement of `month` needs to know of a cluster.
+/// Returns what the statement of `month` needs to know, by the id of the cluster.
 pub(crate) async fn for_statement(
     connection: &mut Connection,
-    cluster: ClusterId,
     month: Month,
-) -> anyhow::Result<Vec<SeriesUsage>> {
-    let sums = COUNTERS.map(|name| {
-        format!("CAST(sum(CASE WHEN {name} < {DAY_COUNT_MAX} THEN {name} ELSE 0 END) AS BIGINT) AS {name}")
-    });
-    let query = sqlx::query(AssertSqlSafe(format!(
-        "SELECT series, feature, kind, CASE WHEN day > $3 THEN 'after' ELSE 'in' END AS part, {} \
-         FROM days WHERE day >= $2 AND {BILLED_ROWS_OF_CLUSTER} GROUP BY feature, part, kind, series \
-         UNION ALL SELECT series, feature, kind, 'total', recognitions, syntheses, cpa_results \
-         FROM usage WHERE {BILLED_ROWS_OF_CLUSTER}",
-        sums.join(", ")
-    )))
-    .bind(cluster.to_string())
-    .bind(month.first_day.to_string())
-    .bind(month.last_day.to_string());
-    let rows = query.fetch_all(connection).await?;
-    let mut parts = BTreeMap::<[&str; 3], [Counts; 3]>::new();
-    for row in &rows {
-        let key = [row.try_get("series")?, row.try_get("feature")?, row.try_get("kind")?];
+) -> anyhow::Result<BTreeMap<String, Vec<SeriesUsage>>> {
+    // A total has the empty month.
+    let query = sqlx::query(
+        "SELECT * FROM (SELECT '' AS month, usage.* FROM usage \
+         UNION ALL SELECT * FROM months WHERE month >= $1) AS parts \
+         WHERE (cluster, series) NOT IN (SELECT cluster, series FROM rehearsals)",
+    );
+    let month = month.to_string();
+    let mut rows = query.bind(&month).fetch(connection);
+    let mut parts = BTreeMap::<[String; 4], [Counts; 3]>::new();
+    while let Some(row) = rows.try_next().await? {
+        let key = [
+            row.try_get("cluster")?,
+            row.try_get("series")?,
+            row.try_get("feature")?,
+            row.try_get("kind")?,
+        ];
         let [total, in_month, after_month] = parts.entry(key).or_default();
-        let part = match row.try_get("part")? {
-            "in" => in_month,
-            "after" => after_month,
-            _ => total,
+        let sum = match row.try_get("month")? {
+            "" => total,
+            own if own == month => in_month,
+            _ => after_month,
         };
-        *part = counts(row)?;
+        *sum = plus(
+            *sum,
+            [row.try_get("recognitions")?, row.try_get("syntheses")?, row.try_get("cpa_results")?],
+        );
     }
-    let usage = parts.into_iter().map(|([_, feature, kind], [total, in_month, after_month])| {
-        let kind = parse_kind(kind);
-        Ok(SeriesUsage { feature: feature.parse()?, kind, total, in_month, after_month })
-    });
-    usage.collect()
+    let mut by_cluster = BTreeMap::<_, Vec<_>>::new();
+    for ([cluster, _, feature, kind], [total, in_month, after_month]) in parts {
+        let (feature, kind) = (feature.parse()?, parse_kind(&kind));
+        by_cluster.entry(cluster).or_default().push(SeriesUsage {
+            feature,
+            kind,
+            total,
+            in_month,
+            after_month,
+        });
+    }
+    Ok(by_cluster)
 }
 
 /// Returns how often and for how long a cluster's backup sets were active.
@@ -242,11 +292,6 @@ pub(crate) async fn of_backup_sets(
         })
     });
     uses.collect()
-}
-
-fn counts(row: &Row) -> anyhow::Result<Counts> {
-    let [recognitions, syntheses, cpa_results] = COUNTERS.map(|column| row.try_get(column));
-    Ok([recognitions?, syntheses?, cpa_results?])
 }
 
 fn parse_kind(text: &str) -> SetKind {

@@ -25,5 +25,7 @@ INSERT INTO series SELECT cluster, series, 365, last_at, 0 FROM n;
 INSERT INTO backup_use SELECT cluster, 'standby', 2, 1, 600 FROM n;
 INSERT INTO usage SELECT cluster, series, feature, 'production', 365 * i, 0, 0 FROM n, features;
 INSERT INTO days SELECT cluster, series, day, feature, 'production', i, 0, 0 FROM year CROSS JOIN n CROSS JOIN features;
+INSERT INTO months SELECT month, cluster, series, feature, 'production', i * days, 0, 0
+    FROM (SELECT substr(day, 1, 7) AS month, count(*) AS days FROM year GROUP BY 1) CROSS JOIN n CROSS JOIN features;
 COMMIT;
 PRAGMA journal_mode = WAL;
