@@ -18,13 +18,13 @@ use leasehold_types::names::{ClusterId, Series};
 use super::listing::{ListOptions, Listing};
 use super::{LicenseNodeDir, OfficeOutcome};
 use crate::calendar::timestamp;
+use crate::file;
 use crate::office::Office;
 use crate::office::clusters::ListedCluster;
 use crate::service::exchange::ReportHandler;
 use crate::store::clusters::VIA_FILE;
 use crate::text::join;
 use crate::vault::{ActiveVault, Vault};
-use crate::{file, keys};
 
 #[derive(Subcommand)]
 pub(crate) enum ClusterCommand {
@@ -250,12 +250,11 @@ pub(super) async fn answer_report_file(
     let report_handler = ReportHandler {
         store: office.store.clone(),
         vault: ActiveVault::open(folder.keys_path(), &office.store).await?,
-        actor: office.actor.clone(),
         accepts_test_clusters: options.accept_test_clusters,
     };
     let input = options.input.display();
     let sealed_report = file::read(&options.input, SEALED_REPORT_BYTES_MAX)?;
-    let reply = report_handler.handle_report(&sealed_report, VIA_FILE, keys::random_bytes()?).await;
+    let reply = report_handler.handle_report(&sealed_report, VIA_FILE, &office.actor).await;
     let reply = reply.with_context(|| input.to_string())?;
     if !reply.needs_reply {
         writeln!(out, "{}: the cluster has lost its quorum, and needs no reply", reply.outcome)?;

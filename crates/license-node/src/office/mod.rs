@@ -10,13 +10,18 @@
 //! | [`orders`] | the preview of an order, and placing it |
 //! | [`clusters`] | clusters, their usage, and repairs of their records |
 //! | [`overview`] | all that a support call needs |
+//! | [`people`], [`report_files`] | who may use the pages, and what they have uploaded |
 //! | [`statements`] | closing a month |
+//! | [`tokens`] | the tokens of the API |
 
 pub(crate) mod clusters;
 pub(crate) mod customers;
 pub(crate) mod orders;
 pub(crate) mod overview;
+mod people;
+mod report_files;
 pub(crate) mod statements;
+pub(crate) mod tokens;
 
 use crate::store::events::{self, EventFilter, EventRecord};
 use crate::store::{VendorDatabase, WriteTransaction};
