@@ -66,7 +66,9 @@ def staff(browser, office):
         assert [it for it in person.messages if "responded with a status of 4" not in it] == []
 
 
-@pytest.mark.parametrize("look", [None, *(pytest.param(it, marks=pytest.mark.full) for it in LOOKS)])
+@pytest.mark.parametrize(
+    "look", [None, *(pytest.param(it, marks=pytest.mark.full) for it in LOOKS)]
+)
 def test_a_sale_reaches_a_real_cluster_and_is_billed(office, staff, look):
     node, sales = office.cluster.nodes[0], staff("sales", look)
     [cookie] = sales.context.cookies()
@@ -244,7 +246,9 @@ def test_an_order_is_placed_once_and_only_as_it_was_shown(bank):
 
     fewer = {"token": token, "id": 1, "what": "units", "set": "production", "reference": "fewer"}
     for typed in ["20", "-101", "-100", "+1.5"]:
-        assert 'name="units:asr.tier1" aria-invalid' in submit(fewer | {"units:asr.tier1": typed}).text
+        assert (
+            'name="units:asr.tier1" aria-invalid' in submit(fewer | {"units:asr.tier1": typed}).text
+        )
     fewer["units:asr.tier1"] = "-20"
     fewer["fingerprint"] = hidden(submit(fewer), "fingerprint")
     assert "Nothing was changed" in submit(fewer).text
@@ -294,7 +298,9 @@ def test_a_link_works_once_and_sessions_end(bank):
     link, old_link = (bank.link("ann", bank.proxy.url).split("=")[1] for _ in range(2))
     assert bank.request(f"/sign-in?link={link}").status == 200
     assert bank.request("/", Cookie=f"license-node={link}").status == 401
-    statuses = at_both_servers(lambda port: bank.request("/sign-in", {"token": link}, port=port).status)
+    statuses = at_both_servers(
+        lambda port: bank.request("/sign-in", {"token": link}, port=port).status
+    )
     assert sorted(statuses) == [303, 403, 403, 403]
 
     cookie, token = bank.session("ann")
@@ -319,17 +325,27 @@ def test_search_ignores_case_and_has_pages(bank):
         assert (page.count(">Shop "), "Next installations" in page) == (count, start == 0)
 
 
+def test_a_contract_needs_attention_until_it_has_a_successor(bank):
+    bank.command("installation", "add", "--customer", "Ärzte Bank", "trial")
+    successor = license_sets().replace("2020-01-01", str(in_days(21)))
+    for name, sets in [("ends", license_sets(end=in_days(20))), ("renewed", successor)]:
+        (bank.folder / name).write_text(sets)
+        bank.command("order", "place", 2, "--reference", name, "--sets", bank.folder / name)
+        assert ("Ärzte Bank, trial" in bank.request("/", user="viewer").text) == (name == "ends")
+
+
 def test_bad_addresses_and_large_forms_are_rejected(bank):
     for path, status in [
         ("/installation?id=x", 400),
         ("/installation?id=99", 404),
         ("/order?id=1&what=units&set=none", 404),
-        ("/statement?month=May", 400),
         ("/search?q=%00", 400),
         ("/search?q=" + "x" * 2048, 414),
         ("/none", 404),
     ]:
         assert bank.request(path, user="viewer").status == status, path
+    month = bank.request("/statement?month=May", user="viewer")
+    assert month.status == 400 and 'aria-invalid="true" value="May"' in month.text
     assert bank.request("/search", {"name": "x" * 1040 * 1024}, user="sales").status == 413
 
 

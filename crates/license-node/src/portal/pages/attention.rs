@@ -128,14 +128,19 @@ async fn unknown_table(
         .apply_query(&visit.fields))
 }
 
+/// Bounds the time of the page if thousands of sets end, and nearly all are renewed.
+const CONTRACTS_READ_MAX: i64 = 400;
+
 /// SQL doesn't know which sets have a successor, so this reads on until the page is full.
 async fn contracts_table(visit: &Visit, snapshot: &mut Connection) -> anyhow::Result<Table> {
     let today = today()?;
     let days = [-RECENT_DAYS, FIRST_NOTICE_DAYS].map(|days| add_days(today, days).unwrap_or(today));
     let mut rows = Vec::new();
-    let mut next = Some(visit.offset("contracts"));
+    let first = visit.offset("contracts");
+    let mut next = Some(first);
     while let Some(offset) = next
         && rows.len() < PAGE_ROWS
+        && offset < first + CONTRACTS_READ_MAX
     {
         let ends = search::contract_ends(snapshot, days, offset).await?;
         next = ends.next;
@@ -154,7 +159,9 @@ async fn contracts_table(visit: &Visit, snapshot: &mut Connection) -> anyhow::Re
         }
     }
     let headers = ["Installation", "Sets", "Last day", "#Days left"];
-    Ok(Table::new("contracts", &headers, rows).with_cursor(&visit.fields, next))
+    let table = Table::new("contracts", &headers, rows)
+        .with_empty_text("The contracts of this page are all renewed.");
+    Ok(table.with_cursor(&visit.fields, next))
 }
 
 pub(super) fn days_left_cell(days: i64) -> Cell {

@@ -25,9 +25,15 @@ pub(super) fn task_page(
     heading: &str,
     mut blocks: Vec<Block>,
 ) -> Page {
-    let back = Button::link("Back to the installation", installation_url(installation.id));
-    blocks.push(Block::Buttons(vec![back]));
+    blocks.push(back_button(installation));
     Page::new(installation_title(installation), [Section::new(heading, blocks)])
+}
+
+pub(super) fn back_button(installation: &Installation) -> Block {
+    Block::Buttons(vec![Button::link(
+        "Back to the installation",
+        installation_url(installation.id),
+    )])
 }
 
 pub(super) fn installation_cell(label: &InstallationLabel) -> Cell {

@@ -101,7 +101,7 @@ fn customer_fields(visit: &Visit, name: &str, external_id: &str, contact: &str) 
     vec![
         visit.field("name", "Customer's name", name, Input::Required),
         visit.field("external_id", "External id (optional)", external_id, Input::Optional),
-        visit.field("contact", "Contact: whom to call if reports stop", contact, Input::Lines),
+        visit.field("contact", "Contact (whom to call if reports stop)", contact, Input::Lines),
     ]
 }
 

@@ -78,7 +78,7 @@ pub(super) fn sets_table(sets: &[LicenseSet]) -> anyhow::Result<Table> {
         } else if set.starts > today {
             Cell::from("future")
         } else {
-            Cell::from("in force").with_tone(Tone::Good)
+            Cell::from("in\u{a0}force").with_tone(Tone::Good)
         };
         let kind = [
             Some(set.kind.to_string()),

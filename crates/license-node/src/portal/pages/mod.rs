@@ -136,7 +136,11 @@ impl PageServer {
             "/statements" => statements::list_page(visit).await?,
             "/statement" | "/statement.csv" | "/statement.json" => {
                 let _turn = self.statement_turn.lock().await;
-                return statements::show(visit).await;
+                let rejection: Rejection = match statements::show(visit).await {
+                    Ok(answer) => return Ok(answer),
+                    Err(error) => error.downcast()?,
+                };
+                return Ok(show_rejection(visit, statements::list_page(visit).await?, &rejection));
             }
             _ => return Err(refuse(StatusCode::NOT_FOUND, "There is no such page. Use the menu.")),
         }))
@@ -175,18 +179,24 @@ impl PageServer {
             Err(error) => error.downcast()?,
         };
         visit.fields.set(support::REPORT_FIELD, String::new());
-        let Answer::Page(mut page) = self.show(visit).await? else { return Err(rejection.into()) };
-        let message = sentence(&rejection.message);
-        let text = match page.mark_field(&rejection.field, &message) {
-            Some(label) => {
-                format!("Check “{label}”. {}", message.lines().next().unwrap_or_default())
-            }
-            None => message,
-        };
-        page.sections
-            .insert(0, Section::new("Nothing was changed", [Block::notice(Tone::Bad, text)]));
-        Ok(Answer::Other(render(status_of(&rejection), &page, Some(visit))))
+        let Answer::Page(page) = self.show(visit).await? else { return Err(rejection.into()) };
+        Ok(show_rejection(visit, page, &rejection))
     }
+}
+
+/// Shows the reason at the top of the page, and at its field.
+fn show_rejection(visit: &Visit, mut page: Page, rejection: &Rejection) -> Answer {
+    let message = sentence(&rejection.message);
+    let text = match page.mark_field(&rejection.field, &message) {
+        Some(label) => {
+            // A label may end with a hint in parentheses.
+            let name = label.split(" (").next().unwrap_or_default();
+            format!("Check “{name}”. {}", message.lines().next().unwrap_or_default())
+        }
+        None => message,
+    };
+    page.sections.insert(0, Section::new("Nothing was changed", [Block::notice(Tone::Bad, text)]));
+    Answer::Other(render(status_of(rejection), &page, Some(visit)))
 }
 
 /// Returns the query of a GET, or the form of a same-origin POST.

@@ -234,7 +234,7 @@ fn set_fields(
         field("kind", "Kind", |set| set.kind.to_string(), kinds),
         field(
             "features",
-            "Features and units, one on each line, such as: asr.tier1 200",
+            "Features and units (one on each line, such as: asr.tier1 200)",
             features,
             Input::Lines,
         ),

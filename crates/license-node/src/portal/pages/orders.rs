@@ -10,7 +10,7 @@ use leasehold_pages::{
 };
 use leasehold_types::entitlement::LicenseSet;
 
-use super::cells::{installation_title, sentence, task_page};
+use super::cells::{back_button, installation_title, sentence, task_page};
 use super::installation::sets_table;
 use super::order_forms::{OrderKind, locate_rejection};
 use super::visit::{Answer, Visit};
@@ -39,7 +39,8 @@ pub(super) async fn page(visit: &Visit) -> anyhow::Result<Page> {
     } else {
         choice_page(&installation, &sets)
     };
-    page.sections.push(Section::new("Current licenses", [Block::Table(sets_table(&sets)?)]));
+    let current = [Block::Table(sets_table(&sets)?), back_button(&installation)];
+    page.sections.push(Section::new("Current licenses", current));
     Ok(page)
 }
 

@@ -45,7 +45,7 @@ pub(super) async fn list_page(visit: &Visit) -> anyhow::Result<Page> {
             count_cell(summary.unreported_count),
         ]
     });
-    let headers = ["Month", "Closed", "Download", "#Rows", "#Clusters not reported"];
+    let headers = ["Month", "Closed", "Files", "#Rows", "#Clusters not reported"];
     let table = Table::new("months", &headers, rows).apply_query(&visit.fields);
     Ok(Page::new(
         "Statements",
@@ -136,7 +136,7 @@ fn page(visit: &Visit, statement: &Statement) -> anyhow::Result<Page> {
         } else {
             Block::Text(format!("{month} has not ended yet (UTC)."))
         };
-        sections.insert(1, Section::new("Close the month", [block]));
+        sections.push(Section::new("Close the month", [block]));
     }
     Ok(Page::new(format!("Statement {month}"), sections))
 }
@@ -178,7 +178,10 @@ fn account_cell(Account { customer, installation, name, .. }: &Account) -> Cell 
 }
 
 fn downloads(month: Month) -> [Button; 2] {
-    [Button::link("CSV", url(".csv", month)), Button::link("JSON", url(".json", month))]
+    [
+        Button::link("Download CSV", url(".csv", month)),
+        Button::link("Download JSON", url(".json", month)),
+    ]
 }
 
 fn url(extension: &str, month: Month) -> String {
