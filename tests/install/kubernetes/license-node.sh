@@ -105,7 +105,7 @@ back_up_vendor() {
     kubectl create job backup --from cronjob/license-node-backup >/dev/null
     kubectl wait --for=condition=Complete job/backup --timeout 2m >/dev/null
     kubectl delete job backup >/dev/null
-    mv "$(folder_of_claim license-node-backups)/day-$(date --utc +%d).db" copy.db
+    mv "$(folder_of_claim license-node-backups)"/day-??.db copy.db
     mentions "its newest order is PO-1" license-node --dir restored restore copy.db || fail "the backup lacks the order"
 }
 
@@ -158,7 +158,8 @@ lose_postgres() {
 
 restore_into_new_release() {
     step "two servers set up an empty database at once, and then get the backup"
-    helm uninstall license-node --wait --cascade foreground --timeout 2m >/dev/null
+    helm uninstall license-node >/dev/null
+    kubectl wait --for=delete pod --selector app.kubernetes.io/component=server --timeout 2m >/dev/null
     # This fails unless both were kept.
     kubectl delete pvc license-node-data license-node-backups --timeout 2m >/dev/null
     helm install license-node "$chart" "${values[@]}" --wait --timeout 3m \
