@@ -172,6 +172,8 @@ def close_month(office, billing, month):
     billing.go_to("Statements")
     billing.press("Preview")
     billing.examine("statement", TYPED)
+    billing.fill({"Customer": "nobody"}, "Filter")
+    billing.sees("None.", within="#usage")
     billing.field("I know").check()
     billing.press(f"Close {month}")
     billing.go_to("Statements")

@@ -1,5 +1,5 @@
 //! The pages for the vendor's sales, support and billing. They need no script, and a server keeps
-//! nothing between two requests except its rate limits.
+//! nothing between two requests except its rate limits and one closed statement.
 //!
 //! A form is posted to the path of its page. If the change is rejected, the same function builds the
 //! page again from the posted fields, so it shows what was typed. Pages read from the store, and make
@@ -36,9 +36,9 @@ use leasehold_pages::{
 use leasehold_types::limits::SEALED_REPORT_BYTES_MAX;
 use leasehold_types::names::ClientId;
 pub(super) use sign_in::SignInOptions;
-use tokio::sync::Mutex;
 
 use self::cells::sentence;
+use self::statements::StatementLoader;
 use self::visit::{Answer, Visit};
 use super::Portal;
 use crate::access::Permission;
@@ -62,8 +62,7 @@ struct PageServer {
     sign_in: SignInOptions,
     failed_sign_ins: ClientRateLimiter,
     requests: ClientRateLimiter,
-    /// A statement takes much memory, and may hold a connection for seconds. So they take turns.
-    statement_turn: Mutex<()>,
+    statements: StatementLoader,
 }
 
 /// Ends a request before it reaches a page.
@@ -81,7 +80,7 @@ pub(super) fn router(portal: Portal, options: &SignInOptions) -> Router {
         portal,
         sign_in: options.clone(),
         requests: ClientRateLimiter::per_minute(REQUESTS_PER_MINUTE),
-        statement_turn: Mutex::default(),
+        statements: StatementLoader::default(),
     };
     http::assets()
         .fallback(handle_request)
@@ -135,8 +134,7 @@ impl PageServer {
             "/key-set.json" => return support::key_set(visit).await,
             "/statements" => statements::list_page(visit).await?,
             "/statement" | "/statement.csv" | "/statement.json" => {
-                let _turn = self.statement_turn.lock().await;
-                let rejection: Rejection = match statements::show(visit).await {
+                let rejection: Rejection = match statements::show(visit, &self.statements).await {
                     Ok(answer) => return Ok(answer),
                     Err(error) => error.downcast()?,
                 };
@@ -158,10 +156,7 @@ impl PageServer {
             "/order" => orders::submit(visit.require(Sell)?).await,
             "/code" => codes::make(visit.require(MakeCodes)?).await,
             "/flags" => support::clear_flags(visit.require(ServeClusters)?).await,
-            "/statement" => {
-                let _turn = self.statement_turn.lock().await;
-                statements::close(visit.require(CloseMonths)?).await
-            }
+            "/statement" => statements::close(visit.require(CloseMonths)?, &self.statements).await,
             _ => Err(refuse(StatusCode::NOT_FOUND, "There is no such form.")),
         }
     }

@@ -1,17 +1,49 @@
 //! Monthly statements: their list, the preview of the open month, closing it, and downloads.
 
+use std::sync::Arc;
+
 use anyhow::Context;
 use leasehold_pages::{
-    Block, Button, Cell, Concern, Form, FormField, Input, Page, Section, Table, Tone,
+    Block, Button, Cell, Concern, Form, FormField, Input, Page, ROWS_PER_PAGE, Section, Table, Tone,
 };
+use tokio::sync::Mutex;
 
 use super::cells::{count_cell, installation_url, text_cell, time_cell};
 use super::usage::previous_month;
 use super::visit::{Answer, Visit};
 use crate::access::Permission::CloseMonths;
-use crate::billing::{Account, Statement};
+use crate::billing::{Account, Statement, StatementRow, UnreportedCluster};
 use crate::calendar::{Month, today};
+use crate::office::Office;
 use crate::statement_csv::write_csv;
+
+/// Bounds what statements cost a server.
+#[derive(Default)]
+pub(super) struct StatementLoader {
+    /// Computing a statement holds a connection for a second or more, so requests take turns.
+    turn: Mutex<()>,
+    /// The closed statement that was read last. Parsing it again for each page would be slow.
+    cached: Mutex<Option<Arc<Statement>>>,
+}
+
+impl StatementLoader {
+    async fn load(&self, office: &Office, month: Month) -> anyhow::Result<Arc<Statement>> {
+        let closed = office.statements().await?;
+        let Some(summary) = closed.iter().find(|summary| summary.month == month) else {
+            let _turn = self.turn.lock().await;
+            return Ok(Arc::new(office.preview_statement(month).await?));
+        };
+        let mut cached = self.cached.lock().await;
+        // After a failover that lost a statement, its month may have been closed again.
+        if let Some(statement) = &*cached
+            && (statement.month, statement.closed_at) == (month, summary.closed_at)
+        {
+            return Ok(Arc::clone(statement));
+        }
+        let statement = Arc::new(office.statement(month, None).await?);
+        Ok(Arc::clone(cached.insert(statement)))
+    }
+}
 
 /// A section for the start page, if the month after the newest statement has ended.
 pub(super) async fn reminder(visit: &Visit) -> anyhow::Result<Option<Section>> {
@@ -57,15 +89,10 @@ pub(super) async fn list_page(visit: &Visit) -> anyhow::Result<Page> {
 }
 
 /// A closed statement or the preview of an open one, as a page or a file.
-pub(super) async fn show(visit: &Visit) -> anyhow::Result<Answer> {
+pub(super) async fn show(visit: &Visit, loader: &StatementLoader) -> anyhow::Result<Answer> {
     let month: Month = visit.parse("month")?;
-    let office = &visit.office;
-    let is_closed = office.statements().await?.iter().any(|summary| summary.month == month);
-    let (statement, name) = if is_closed {
-        (office.statement(month, None).await?, format!("statement-{month}"))
-    } else {
-        (office.preview_statement(month).await?, format!("preview-{month}"))
-    };
+    let statement = loader.load(&visit.office, month).await?;
+    let name = format!("{}-{month}", if statement.is_preview { "preview" } else { "statement" });
     Ok(match visit.fields.path.as_str() {
         "/statement.csv" => {
             let mut csv = Vec::new();
@@ -73,14 +100,15 @@ pub(super) async fn show(visit: &Visit) -> anyhow::Result<Answer> {
             Answer::file(&(name + ".csv"), "text/csv; charset=utf-8", csv)
         }
         "/statement.json" => {
-            Answer::file(&(name + ".json"), "application/json", serde_json::to_vec(&statement)?)
+            Answer::file(&(name + ".json"), "application/json", serde_json::to_vec(&*statement)?)
         }
         _ => Answer::Page(page(visit, &statement)?),
     })
 }
 
-pub(super) async fn close(visit: &Visit) -> anyhow::Result<Answer> {
+pub(super) async fn close(visit: &Visit, loader: &StatementLoader) -> anyhow::Result<Answer> {
     visit.check_consent("final")?;
+    let _turn = loader.turn.lock().await;
     let statement = visit.office.close_statement(visit.parse("month")?).await?;
     Ok(Answer::saved(&url("", statement.month)))
 }
@@ -103,20 +131,22 @@ fn page(visit: &Visit, statement: &Statement) -> anyhow::Result<Page> {
         Section::new("Usage", usage_blocks(visit, statement)),
     ];
     if !statement.unreported.is_empty() {
-        let rows = statement.unreported.iter().map(|row| {
+        let cells = |row: &UnreportedCluster| {
             [
                 account_cell(&row.account),
                 Cell::from(&row.account.cluster),
                 time_cell(row.last_report.as_second()),
             ]
-        });
-        let table = Table::new("clusters", &["Installation", "Cluster", "Last report"], rows);
+        };
+        let headers = ["Installation", "Cluster", "Last report"];
+        let rows = of_customer(visit, &statement.unreported, |row| &row.account);
+        let table = paged_table(visit, "clusters", &headers, &rows, cells);
         let note = Block::Note(
             "Usage that comes after the month is closed is in the next statement.".into(),
         );
         sections.push(Section::new(
             "No report since the end of the month",
-            [note, Block::Table(table.apply_query(&visit.fields))],
+            [note, Block::Table(table)],
         ));
     }
     if statement.is_preview {
@@ -142,7 +172,7 @@ fn page(visit: &Visit, statement: &Statement) -> anyhow::Result<Page> {
 }
 
 fn usage_blocks(visit: &Visit, statement: &Statement) -> Vec<Block> {
-    let rows = statement.rows.iter().map(|row| {
+    let cells = |row: &StatementRow| {
         [
             account_cell(&row.account),
             row.feature.as_str().into(),
@@ -152,7 +182,7 @@ fn usage_blocks(visit: &Visit, statement: &Statement) -> Vec<Block> {
             count_cell(row.syntheses),
             count_cell(row.cpa_results),
         ]
-    });
+    };
     let headers = [
         "Installation",
         "Feature",
@@ -167,10 +197,38 @@ fn usage_blocks(visit: &Visit, statement: &Statement) -> Vec<Block> {
     } else {
         "This is the first statement, so “earlier” is all older usage, even if you have billed it."
     };
-    vec![
-        Block::Note(note.into()),
-        Block::Table(Table::new("rows", &headers, rows).apply_query(&visit.fields)),
-    ]
+    let filter = Form {
+        action: "/statement".into(),
+        hidden: vec![("month".into(), statement.month.to_string())],
+        fields: vec![visit.field("customer", "Customer", "", Input::Optional)],
+        submit: "Filter".into(),
+        token: None,
+    };
+    let rows = of_customer(visit, &statement.rows, |row| &row.account);
+    let table = paged_table(visit, "rows", &headers, &rows, cells);
+    vec![Block::Note(note.into()), Block::Form(filter), Block::Table(table)]
+}
+
+/// The rows whose customer's name contains the filter's text.
+fn of_customer<'a, R>(visit: &Visit, rows: &'a [R], account: fn(&R) -> &Account) -> Vec<&'a R> {
+    let text = visit.fields.text("customer").to_lowercase();
+    rows.iter()
+        .filter(|row| text.is_empty() || account(row).customer.to_lowercase().contains(&text))
+        .collect()
+}
+
+/// Makes cells only for the rows that are shown.
+fn paged_table<R, const COLUMNS: usize>(
+    visit: &Visit,
+    name: &'static str,
+    headers: &[&str; COLUMNS],
+    rows: &[&R],
+    cells: impl Fn(&R) -> [Cell; COLUMNS],
+) -> Table {
+    let last_page = rows.len().saturating_sub(1) / ROWS_PER_PAGE;
+    let page = Table::requested_page(name, &visit.fields).min(last_page);
+    let shown = rows[page * ROWS_PER_PAGE..].iter().take(ROWS_PER_PAGE).copied().map(cells);
+    Table::new(name, headers, shown).with_pagination(&visit.fields, page, rows.len())
 }
 
 fn account_cell(Account { customer, installation, name, .. }: &Account) -> Cell {
