@@ -220,11 +220,17 @@ pub(crate) fn new_features(
         ordered_sets.iter().flat_map(|set| set.features.iter().map(|entry| &entry.feature));
     let new_features: BTreeSet<&FeatureId> =
         ordered_features.filter(|feature| !existing_features.contains(*feature)).collect();
+    let hints = new_features.iter().take(TYPO_SEARCHES_MAX);
+    let mut hints = hints.map(|feature| closest_features(existing_features, feature));
     new_features
-        .into_iter()
-        .map(|feature| (feature.clone(), closest_features(existing_features, feature)))
+        .iter()
+        .map(|&feature| (feature.clone(), hints.next().unwrap_or_default()))
         .collect()
 }
+
+/// Further new features are listed without similar names. To compare 1,000 new features with 1,000
+/// existing ones would block a thread of the server for seconds.
+const TYPO_SEARCHES_MAX: usize = 32;
 
 /// Returns the candidates with the smallest edit distance to `feature`, or none if that distance
 /// exceeds [`MAX_EDIT_DISTANCE`].

@@ -135,7 +135,8 @@ impl Office {
         let mut transaction = self.write().await?;
         let customer = sales::customer(&mut transaction, customer).await?;
         let id =
-            sales::add_installation(&mut transaction, &customer, name, reference, today()?).await?;
+            sales::add_installation(&mut transaction, &customer.name, name, reference, today()?)
+                .await?;
         if let Some(order) = legacy {
             store_order(&mut transaction, id, order).await?;
         }

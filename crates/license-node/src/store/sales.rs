@@ -229,11 +229,12 @@ pub(crate) async fn customers(
 
 pub(crate) async fn add_installation(
     transaction: &mut WriteTransaction,
-    customer: &Customer,
+    customer_name: &str,
     name: &str,
     legacy: Option<&str>,
     today: Date,
 ) -> anyhow::Result<i64> {
+    let customer = customer(transaction, CustomerKey::Name(customer_name)).await?;
     let insert = sqlx::query(
         "INSERT INTO installations (customer, name, serial, issued, contact_days, legacy) \
          VALUES ($1, $2, 0, $3, $4, $5) ON CONFLICT DO NOTHING RETURNING id",
