@@ -75,8 +75,12 @@ impl Portal {
 
 /// The listener's limit on connections bounds the requests in flight, and this bounds their time.
 async fn bound_and_count(request: Request, next: middleware::Next) -> Response {
+    let is_api = request.uri().path().starts_with("/api/");
     let response = tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await;
     let response = response.unwrap_or_else(|_| {
+        if is_api {
+            return api::unavailable();
+        }
         let text = "The request took too long, and may or may not have had its effect.\n";
         (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "5")], text).into_response()
     });
