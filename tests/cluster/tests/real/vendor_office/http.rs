@@ -6,9 +6,16 @@ use std::net::{SocketAddr, TcpStream};
 use leasehold_core::exchange::{CONTENT_TYPE, EXCHANGE_PATH};
 
 /// Returns the status and the body, or `None` if the connection fails. Each header ends in CRLF.
-pub(super) fn request(address: SocketAddr, method_and_path: &str, headers: &str, body: &[u8]) -> Option<(u16, Vec<u8>)> {
+pub(super) fn request(
+    address: SocketAddr,
+    method_and_path: &str,
+    headers: &str,
+    body: &[u8],
+) -> Option<(u16, Vec<u8>)> {
     let length = body.len();
-    let head = format!("{method_and_path} HTTP/1.0\r\nHost: {address}\r\nContent-Length: {length}\r\n{headers}\r\n");
+    let head = format!(
+        "{method_and_path} HTTP/1.0\r\nHost: {address}\r\nContent-Length: {length}\r\n{headers}\r\n"
+    );
     let mut stream = TcpStream::connect(address).ok()?;
     stream.write_all(&[head.as_bytes(), body].concat()).ok()?;
     let mut response = Vec::new();
@@ -19,7 +26,8 @@ pub(super) fn request(address: SocketAddr, method_and_path: &str, headers: &str,
 
 /// Returns the reply. `sender` selects the address in `X-Forwarded-For`.
 pub(super) fn post_report(address: SocketAddr, sender: u64, report: &[u8]) -> Option<Vec<u8>> {
-    let headers = format!("Content-Type: {CONTENT_TYPE}\r\nX-Forwarded-For: 192.0.2.{}\r\n", sender % 256);
+    let headers =
+        format!("Content-Type: {CONTENT_TYPE}\r\nX-Forwarded-For: 192.0.2.{}\r\n", sender % 256);
     let (status, reply) = request(address, &format!("POST {EXCHANGE_PATH}"), &headers, report)?;
     assert!([200, 502, 503, 504].contains(&status), "{status}");
     (status == 200).then_some(reply)

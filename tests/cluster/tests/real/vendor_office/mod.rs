@@ -45,12 +45,16 @@ impl VendorFixture {
 
     fn take_volume_snapshot(&self) {
         self.shell("cp -a license-node snapshot");
-if let Some(url) = self.postgres_url() { self.shell(&format!("pg_dump --clean --no-sync --file dump {url}")); }
+        if let Some(url) = self.postgres_url() {
+            self.shell(&format!("pg_dump --clean --no-sync --file dump {url}"));
+        }
     }
 
     fn roll_back_volume(&self) {
         self.shell("rm -r license-node; mv snapshot license-node");
-if let Some(url) = self.postgres_url() { self.shell(&format!("psql -Xq1 -v ON_ERROR_STOP=1 -o /dev/null --file dump {url}")); }
+        if let Some(url) = self.postgres_url() {
+            self.shell(&format!("psql -Xq1 -v ON_ERROR_STOP=1 -o /dev/null --file dump {url}"));
+        }
     }
 
     /// Returns clusters for installation 1 and for new installations.

@@ -70,7 +70,8 @@ async fn a_large_vendor_is_served_quickly_on_both_databases() {
     let token = vendor.run(&["token", "add", "bench", "--role", "viewer"]);
     let mut clusters = vendor.enroll_clusters(4);
     let office = free_address().unwrap();
-    let options = [&format!("--office={office}"), "--identity-header=X-User", "--identity-proxy=127.0.0.1"];
+    let options =
+        [&format!("--office={office}"), "--identity-header=X-User", "--identity-proxy=127.0.0.1"];
     let mut above_limits = Vec::new();
     for target in std::iter::once("sqlite".to_owned()).chain(new_postgres_database()) {
         vendor.execute_sql("DELETE FROM statements");
@@ -86,7 +87,10 @@ async fn a_large_vendor_is_served_quickly_on_both_databases() {
 }
 
 /// Like the other measurements, returns what is beyond its limit.
-fn measure_reports(address: SocketAddr, clusters: &mut [LedgerOnlyCluster]) -> Option<&'static str> {
+fn measure_reports(
+    address: SocketAddr,
+    clusters: &mut [LedgerOnlyCluster],
+) -> Option<&'static str> {
     const REPORTS: usize = 1_000;
     let reports_per_cluster = REPORTS / clusters.len();
     let began = Instant::now();
@@ -124,7 +128,10 @@ fn measure_pages(office: SocketAddr, token: &str) -> Vec<&'static str> {
 }
 
 /// Runs each command while a cluster reports.
-async fn measure_commands(vendor: &VendorFixture, cluster: &mut LedgerOnlyCluster) -> Vec<&'static str> {
+async fn measure_commands(
+    vendor: &VendorFixture,
+    cluster: &mut LedgerOnlyCluster,
+) -> Vec<&'static str> {
     let program = leasehold_program().with_file_name("license-node");
     let mut above_limits = Vec::new();
     println!("| command | s | MB | slowest report, ms |");

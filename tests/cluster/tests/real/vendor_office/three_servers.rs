@@ -48,10 +48,20 @@ impl Load {
         let head = format!("Authorization: Bearer {token}\r\nContent-Type: application/json\r\n");
         for number in (0..).take_while(|_| !self.must_stop.load(SeqCst)) {
             let units = json!([{ "set": "all", "feature": "cpa", "delta": 1 }]);
-            let order = json!({ "reference": format!("{seller}-{number}"), "units": units }).to_string();
+            let order =
+                json!({ "reference": format!("{seller}-{number}"), "units": units }).to_string();
             retry("an order", || {
-                let (status, body) = request(office, "POST /api/v1/installations/1/orders", &head, order.as_bytes())?;
-                assert!([201, 429, 502, 503, 504].contains(&status), "{status}: {}", String::from_utf8_lossy(&body));
+                let (status, body) = request(
+                    office,
+                    "POST /api/v1/installations/1/orders",
+                    &head,
+                    order.as_bytes(),
+                )?;
+                assert!(
+                    [201, 429, 502, 503, 504].contains(&status),
+                    "{status}: {}",
+                    String::from_utf8_lossy(&body)
+                );
                 (status == 201).then_some(())
             });
             self.orders.fetch_add(1, SeqCst);
@@ -77,7 +87,8 @@ impl Load {
 
     fn wait_for_progress(&self, after: &str) {
         let began = Instant::now();
-        for (counter, before) in [&self.orders, &self.reports].map(|each| (each, each.load(SeqCst))) {
+        for (counter, before) in [&self.orders, &self.reports].map(|each| (each, each.load(SeqCst)))
+        {
             retry(after, || (counter.load(SeqCst) > before + 30).then_some(()));
         }
         println!("{after}: 30 more orders and reports took {:.1?}", began.elapsed());
@@ -109,7 +120,8 @@ fn inject_faults(vendor: &VendorFixture, servers: &mut [NodeProcess], load: &Loa
 
 /// The balancing of `docs/license-node-ha.md`, with a shorter timeout.
 fn balance(name: &str, listen: SocketAddr, servers: [SocketAddr; 3]) -> String {
-    let servers = servers.map(|address| format!("server {address} max_fails=1 fail_timeout=5s;")).concat();
+    let servers =
+        servers.map(|address| format!("server {address} max_fails=1 fail_timeout=5s;")).concat();
     format!(
         "upstream {name} {{ {servers} }} server {{ listen {listen}; location / {{ \
          proxy_pass http://{name}; proxy_read_timeout 2s; \
@@ -152,16 +164,21 @@ async fn through_faults_no_order_is_lost_nothing_is_billed_twice_and_each_event_
     });
 
     let events = retry("all events are delivered", || {
-        let is_done = vendor.execute_sql("SELECT pg_sleep(1); SELECT count(due_at) FROM events").trim() == "0";
+        let is_done =
+            vendor.execute_sql("SELECT pg_sleep(1); SELECT count(due_at) FROM events").trim()
+                == "0";
         is_done.then(|| vendor.json(&["event", "list", "--after", "0"]))
     });
-    let keys: BTreeSet<_> = events.as_array().unwrap().iter().map(|event| event["key"].as_str().unwrap()).collect();
+    let keys: BTreeSet<_> =
+        events.as_array().unwrap().iter().map(|event| event["key"].as_str().unwrap()).collect();
     let delivered = fs::read_to_string(delivered).unwrap();
     assert_eq!(delivered.lines().collect::<BTreeSet<_>>(), keys);
 
     // The open connections go dark, as after a failover to another host.
-    let backends = vendor.execute_sql("SELECT pid FROM pg_stat_activity WHERE application_name LIKE 'server-%'");
-    let signal = |name: &str| Command::new("kill").arg(name).args(backends.lines()).status().unwrap();
+    let backends = vendor
+        .execute_sql("SELECT pid FROM pg_stat_activity WHERE application_name LIKE 'server-%'");
+    let signal =
+        |name: &str| Command::new("kill").arg(name).args(backends.lines()).status().unwrap();
     signal("-STOP");
     let report = clusters[0].export_report();
     let reply = retry("new connections", || post_report(exchange, 0, &report));
@@ -173,5 +190,8 @@ async fn through_faults_no_order_is_lost_nothing_is_billed_twice_and_each_event_
     assert_eq!(vendor.recognitions(), reports);
     assert_eq!(vendor.notices(), [""; 0]);
     let repeats = delivered.lines().count() - keys.len();
-    println!("{orders} orders, {reports} reports, {} events, {repeats} delivered twice", keys.len());
+    println!(
+        "{orders} orders, {reports} reports, {} events, {repeats} delivered twice",
+        keys.len()
+    );
 }
