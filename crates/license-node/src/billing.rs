@@ -88,6 +88,7 @@ impl Period {
 pub(crate) struct SeriesUsage {
     pub(crate) feature: FeatureId,
     pub(crate) kind: SetKind,
+    pub(crate) is_rehearsal: bool,
     pub(crate) total: Counts,
     pub(crate) in_month: Counts,
     pub(crate) after_month: Counts,
@@ -118,21 +119,27 @@ impl BilledTotals {
         account: &Account,
         usage: Vec<SeriesUsage>,
     ) -> Vec<StatementRow> {
-        let mut sums = BTreeMap::<(FeatureId, SetKind), (Counts, Counts)>::new();
-        for SeriesUsage { feature, kind, total, in_month, after_month } in usage {
+        let mut sums = BTreeMap::<(FeatureId, SetKind), [Counts; 3]>::new();
+        for SeriesUsage { feature, kind, is_rehearsal, total, in_month, after_month } in usage {
+            let [this_month, earlier, reported] = sums.entry((feature, kind)).or_default();
+
             // The days of a copied cluster can add up to more than its total, which counts.
             let due = minus(total, after_month).map(|count| count.max(0));
-            let in_month = std::array::from_fn(|index| in_month[index].min(due[index]));
-            let (this_month, earlier) = sums.entry((feature, kind)).or_default();
+            let in_month = lower(in_month, due);
+            *reported = plus(*reported, due);
+            if is_rehearsal {
+                continue;
+            }
             *this_month = plus(*this_month, in_month);
             *earlier = plus(*earlier, minus(due, in_month));
         }
         for (feature, kind, billed) in self.0.get(&account.cluster).into_iter().flatten() {
-            let (_, earlier) = sums.entry((feature.clone(), *kind)).or_default();
-            *earlier = minus(*earlier, *billed);
+            let [_, earlier, reported] = sums.entry((feature.clone(), *kind)).or_default();
+            // A restored database may lack usage that was billed. That is no reason for a credit.
+            *earlier = minus(*earlier, lower(*billed, *reported));
         }
         let mut rows = Vec::new();
-        for ((feature, kind), (this_month, earlier)) in sums {
+        for ((feature, kind), [this_month, earlier, _]) in sums {
             for (period, counts) in [(Period::ThisMonth, this_month), (Period::Earlier, earlier)] {
                 let [recognitions, syntheses, cpa_results] = counts;
                 rows.extend((counts != [0; 3]).then(|| StatementRow {
@@ -155,6 +162,10 @@ pub(crate) fn plus(left: Counts, right: Counts) -> Counts {
     std::array::from_fn(|index| left[index].saturating_add(right[index]))
 }
 
+fn lower(left: Counts, right: Counts) -> Counts {
+    std::array::from_fn(|index| left[index].min(right[index]))
+}
+
 fn minus(left: Counts, right: Counts) -> Counts {
     std::array::from_fn(|index| left[index].saturating_sub(right[index]))
 }
@@ -169,12 +180,20 @@ mod tests {
         let [customer, name, cluster] = ["Bank", "main", "c"].map(String::from);
         let account = Account { customer, installation: 1, name, cluster };
         let mut billed = BilledTotals::default();
-        // Each series has its total, its days in the month, and its days after the month.
+        // Each series has its total, its days in the month, and its days after the month. A
+        // negative total marks a rehearsal.
         let mut close = |series: &[[i64; 3]]| {
             let usage = series.iter().map(|numbers| {
-                let [total, in_month, after_month] = numbers.map(|count| [count, 0, 0]);
+                let [total, in_month, after_month] = numbers.map(|count| [count.abs(), 0, 0]);
                 let feature = "cpa".parse().unwrap();
-                SeriesUsage { feature, kind: SetKind::Production, total, in_month, after_month }
+                SeriesUsage {
+                    feature,
+                    kind: SetKind::Production,
+                    is_rehearsal: numbers[0] < 0,
+                    total,
+                    in_month,
+                    after_month,
+                }
             });
             let rows = billed.next_rows(&account, usage.collect());
             billed.add(&rows);
@@ -184,6 +203,7 @@ mod tests {
         assert_eq!(close(&[[312, 205, 0]]), [(ThisMonth, 205), (Earlier, 7)]);
         assert_eq!(close(&[[312, 0, 0]]), []);
         assert_eq!(close(&[[312, 0, 0], [10, 14, 0]]), [(ThisMonth, 10)], "days above the total");
-        assert_eq!(close(&[[312, 0, 0]]), [(Earlier, -10)], "a rehearsal is credited");
+        assert_eq!(close(&[[200, 0, 0]]), [], "a restore has lost usage");
+        assert_eq!(close(&[[312, 0, 0], [-10, 0, 0]]), [(Earlier, -10)], "a rehearsal is credited");
     }
 }

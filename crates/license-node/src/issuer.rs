@@ -34,7 +34,7 @@ use leasehold_types::limits::{NAME_BYTES_MAX, SETS_MAX};
 use leasehold_types::names::{FeatureId, SetName};
 use serde::{Deserialize, Serialize};
 
-use crate::calendar::add_days;
+use crate::calendar::{add_days, days_between};
 use crate::rejection::Rejecting as _;
 use crate::rejection::RejectionKind::Conflict;
 
@@ -60,6 +60,9 @@ pub(crate) enum OrderChange {
 /// How many days an expired set is retained after a successor has replaced it. The licenses are for
 /// phone calls, and calls that got their units from the old set may still be running.
 const REPLACED_SET_RETENTION_DAYS: u64 = 30;
+
+/// Two terms that share at most this many days follow each other.
+pub(crate) const RENEWAL_OVERLAP_DAYS_MAX: i64 = 31;
 
 /// Returns the license sets after an order. Whole sets are applied first, then the other changes
 /// in sequence. Afterwards, replaced sets whose retention period is over are dropped.
@@ -101,6 +104,9 @@ fn put_sets(
         // A contract's file may still have the periods that are over.
         let first_open = periods.iter().position(|period| period.contract_end >= today);
         let periods = &periods[first_open.unwrap_or(periods.len() - 1)..];
+        for period in periods {
+            trim_neighbors(sets, period, today);
+        }
         upsert_set(sets, periods[0], today);
         for (earlier, later) in periods.iter().zip(&periods[1..]) {
             ensure!(
@@ -196,6 +202,25 @@ fn upsert_set(sets: &mut Vec<LicenseSet>, ordered: &LicenseSet, today: Date) {
         later_set.name = successor_name(&ordered.name, later_set.starts);
     }
     sets.push(new_set);
+}
+
+/// Shortens the future periods that `ordered` overlaps only at their edge, so they aren't replaced.
+fn trim_neighbors(sets: &mut [LicenseSet], ordered: &LicenseSet, today: Date) {
+    let overlaps = |earlier: &LicenseSet, later: &LicenseSet| {
+        (0..RENEWAL_OVERLAP_DAYS_MAX).contains(&days_between(later.starts, earlier.contract_end))
+            && earlier.starts < later.starts
+            && earlier.contract_end < later.contract_end
+    };
+    for set in
+        sets.iter_mut().filter(|set| set.starts > today && matches_order_name(set, &ordered.name))
+    {
+        if overlaps(set, ordered) {
+            set.contract_end = add_days(ordered.starts, -1).unwrap_or(set.contract_end);
+        } else if overlaps(ordered, set) {
+            set.starts = add_days(ordered.contract_end, 1).unwrap_or(set.starts);
+            set.name = successor_name(&ordered.name, set.starts);
+        }
+    }
 }
 
 /// Adds a later period. It supersedes the periods that start during it, and the earlier ones end on
@@ -332,6 +357,24 @@ mod tests {
             }
             let error = apply_order(&[], &[year(2027), year(2027)], today).unwrap_err();
             assert!(error.to_string().contains("two sets called all"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_short_overlap_costs_the_other_period_only_those_days() {
+        let [first, second] =
+            [("2027-02-01", "2028-02-01"), ("2028-02-01", "2029-01-31")].map(|term| {
+                [OrderChange::Put(effects::tests::license_set("all", term, &[("cpa", 1)]))]
+            });
+        for (orders, expected) in [
+            ([&first, &second], ["2027-02-01 2028-01-31", "2028-02-01 2029-01-31"]),
+            ([&second, &first], ["2028-02-02 2029-01-31", "2027-02-01 2028-02-01"]),
+        ] {
+            let sets = orders.iter().fold(Vec::new(), |sets, order| {
+                apply_order(&sets, *order, day("2026-12-10")).unwrap()
+            });
+            let terms = sets.iter().map(|set| format!("{} {}", set.starts, set.contract_end));
+            assert_eq!(terms.collect::<Vec<_>>(), expected);
         }
     }
 

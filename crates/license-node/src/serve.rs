@@ -103,12 +103,8 @@ pub(crate) async fn serve(
         OpenFileBudget::divide(kinds.map(ListenerLimits::for_kind), RESERVED_OPEN_FILES);
     // Reports are encrypted themselves, and metrics name no customer. The staff's listener is checked.
     let bind = |kind, address, transport| {
-        Listener::bind_anywhere(
-            kind,
-            address,
-            transport,
-            open_files.scale_limits(ListenerLimits::for_kind(kind)),
-        )
+        let limits = open_files.scale_limits(ListenerLimits::for_kind(kind));
+        Listener::bind_anywhere(kind, address, transport, limits)
     };
     let mut tasks = JoinSet::new();
     let staff_store = store.with_own_readers();
@@ -120,11 +116,8 @@ pub(crate) async fn serve(
     }
     if let Some(address) = options.portal.office {
         let tls = options.portal.tls_files()?;
-        let listener = bind(
-            ListenerKind::Dashboard,
-            address,
-            options.transport(ListenerKind::Dashboard, tls)?,
-        )?;
+        let transport = options.transport(ListenerKind::Dashboard, tls)?;
+        let listener = bind(ListenerKind::Dashboard, address, transport)?;
         tracing::info!(address = %listener.address(), "the License Node is listening for staff");
         let portal = Portal {
             store: staff_store.clone(),
@@ -136,11 +129,8 @@ pub(crate) async fn serve(
     }
     let tls = options.tls_certificate.as_ref().zip(options.tls_key.as_ref());
     let via = if tls.is_some() { "https" } else { "http" };
-    let listener = bind(
-        ListenerKind::Exchange,
-        options.listen,
-        options.transport(ListenerKind::Exchange, tls)?,
-    )?;
+    let transport = options.transport(ListenerKind::Exchange, tls)?;
+    let listener = bind(ListenerKind::Exchange, options.listen, transport)?;
     tracing::info!(address = %listener.address(), via, "the License Node is listening for clusters");
     options.start_background_tasks(&mut tasks, &store, &stop);
     let rate_limiter = ClientRateLimiter::with_trusted_proxies(&options.behind_proxy);

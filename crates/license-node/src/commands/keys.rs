@@ -73,6 +73,7 @@ pub(crate) async fn run(
                 .await?;
             file::write_new(path, &serde_json::to_vec_pretty(&request)?, 0o644)?;
             writeln!(out, "prepared {}", describe(&request)?)?;
+            write_copy_advice(&keys_folder, out)?;
             writeln!(
                 out,
                 "bring {} to the root key, and run `license-node keys sign` there",
@@ -126,7 +127,13 @@ pub(crate) async fn rotate(
                 .await
         })
         .await?;
-    write_activated(version, &keys_folder, out)
+    write_activated(version, &keys_folder, out)?;
+    write_copy_advice(&keys_folder, out)
+}
+
+fn write_copy_advice(keys_folder: &Path, out: &mut impl Write) -> anyhow::Result<()> {
+    let folder = keys_folder.display();
+    Ok(writeln!(out, "copy {folder} to any other servers now, because they need the new keys")?)
 }
 
 fn ensure_new(path: &Path) -> anyhow::Result<()> {

@@ -137,7 +137,7 @@ fn write_restore_summary(
     )?;
     writeln!(
         out,
-        "spare codes, tokens and people are as in the backup: repeat any later change of them"
+        "spare codes, rehearsals, tokens and people are as in the backup: repeat any later change of them"
     )?;
     for installation in installations_with_voided_code {
         writeln!(
@@ -175,15 +175,16 @@ async fn init(
     let had_keys = files::key_set_path(&keys_folder).exists();
     ensure!(
         if_needed || !had_keys,
-        "{} exists already: choose another --dir",
+        "{} exists already: choose another --dir, or run `license-node restore` if only the database is lost",
         keys_folder.display()
     );
     let root_key = root.map(crate::keys::read_private).transpose()?;
     folder.create()?;
     let store = VendorDatabase::create(&folder.dir, folder.database.as_deref()).await?;
+    let had_data = store.has_data().await?;
     if !had_keys {
         ensure!(
-            !store.has_data().await?,
+            !had_data,
             "{} has data already: copy its keys to {}, or choose another database",
             store.location(),
             keys_folder.display()
@@ -194,7 +195,8 @@ async fn init(
     Vault::open(&keys_folder, &store).await?;
     store.close().await;
     if had_keys {
-        return Ok(writeln!(out, "the database and the keys are ready")?);
+        let state = if had_data { "ready" } else { "ready; the database is new and empty" };
+        return Ok(writeln!(out, "the database and the keys are {state}")?);
     }
     writeln!(out, "made {}", folder.dir.display())?;
     if root.is_none() {

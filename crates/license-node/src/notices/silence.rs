@@ -52,9 +52,7 @@ impl Silence {
             return None;
         }
         if left_days <= LAST_NOTICE_DAYS {
-            // An exported entitlement may extend the days, and then needs another last notice.
-            let stage = format!("last-of-{}", self.installation.sent_contact_days);
-            return Some((Notice::LicensesStop { cluster, left_days, retired }, stage));
+            return Some((Notice::LicensesStop { cluster, left_days, retired }, "last".to_owned()));
         }
         // Weeks between two files are normal.
         if retired || self.cluster.last_via == VIA_FILE {

@@ -229,8 +229,17 @@ impl Office {
         let cluster = installation.cluster.with_context(|| {
             format!("no cluster runs installation {id} yet: an entitlement names one")
         })?;
+        ensure!(
+            !flags::of_cluster(&mut transaction, cluster)
+                .await?
+                .contains(&ClusterFlag::DatabaseRolledBack),
+            "the cluster has the flag `set back`, so this file could take units away: enter the \
+             missing orders, and run `license-node cluster reconcile {cluster}`"
+        );
         let entitlement = sales::entitlement(&mut transaction, &installation, cluster).await?;
         entitlement.validate()?;
+        let days = installation.contact_days.min(installation.sent_contact_days);
+        serials::set_contact_days(&mut transaction, id, days).await?;
         serials::mark_exported(&mut transaction, id).await?;
         let event = Activity::EntitlementExported { serial: entitlement.serial };
         events::record(&mut transaction, Some(id), &event).await?;

@@ -168,9 +168,19 @@ impl InstallationOverview {
         let (silence, flags) = self.clusters.first()?;
         let can_arrive =
             !silence.cluster.is_retired && !flags.contains(&ClusterFlag::DatabaseRolledBack);
-        (can_arrive && serial > sent_serial.max(exported_serial)).then(|| {
-            let fix = if silence.cluster.last_via == clusters::VIA_FILE { "export" } else { "sync" };
-            format!("order {order} waits for the cluster's next report: the customer can run `leasehold cloud {fix}`")
+        let uses_files = silence.cluster.last_via == clusters::VIA_FILE;
+        if serial > sent_serial.max(exported_serial) {
+            let fix = if uses_files { "export" } else { "sync" };
+            return can_arrive.then(|| {
+                format!(
+                    "order {order} waits for the cluster's next report: the customer can run \
+                     `leasehold cloud {fix}`"
+                )
+            });
+        }
+        let has_older = (1..*serial).contains(&silence.cluster.reported_serial);
+        (can_arrive && has_older && (uses_files || serial > sent_serial)).then(|| {
+            format!("order {order} was sent as a file, and no report has confirmed it yet")
         })
     }
 }

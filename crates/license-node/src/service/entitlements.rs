@@ -44,6 +44,12 @@ pub(super) async fn add_newer_entitlement(
     serials::mark_known(transaction, installation.id, report.serial).await?;
 
     let installation = sales::installation(transaction, installation.id).await?;
+    // The reply may never arrive, so more days count only if the cluster has no older entitlement.
+    let Installation { contact_days, sent_contact_days, .. } = installation;
+    let has_older = (1..installation.serial).contains(&report.serial);
+    if contact_days < sent_contact_days || (contact_days > sent_contact_days && !has_older) {
+        serials::set_contact_days(transaction, installation.id, contact_days).await?;
+    }
     if installation.serial > report.serial {
         let entitlement = sales::entitlement(transaction, &installation, cluster.id).await?;
         reply.entitlement = Some(vault.sign_entitlement(&entitlement)?);

@@ -8,6 +8,10 @@ pub(crate) async fn active(connection: &mut Connection) -> anyhow::Result<Option
     Ok(query.fetch_optional(connection).await?)
 }
 
+pub(crate) async fn all(connection: &mut Connection) -> anyhow::Result<Vec<String>> {
+    Ok(sqlx::query_scalar("SELECT envelope FROM key_sets").fetch_all(connection).await?)
+}
+
 /// Stores a key set, unless one with this version exists.
 pub(crate) async fn add(
     transaction: &mut WriteTransaction,

@@ -4,7 +4,7 @@
 //! checksum and rejects another text. A later change needs a further migration.
 
 use sqlx::migrate::{Migration, MigrationType, Migrator};
-use sqlx::{AssertSqlSafe, SqlSafeStr as _};
+use sqlx::{AssertSqlSafe, Connection as _, SqlSafeStr as _};
 
 use super::Connection;
 use super::postgres::is_postgres;
@@ -48,7 +48,13 @@ pub(super) async fn run(connection: &mut Connection) -> anyhow::Result<()> {
     let applied: Vec<Vec<u8>> = query.fetch_all(&mut *connection).await.unwrap_or_default();
     if !migrator.iter().map(|migration| &*migration.checksum).eq(applied.iter().map(Vec::as_slice))
     {
-        migrator.run(connection).await?;
+        if is_postgres(connection) {
+            return Ok(migrator.run(connection).await?);
+        }
+        // In SQLite, the migrator has no lock against a second process.
+        let mut transaction = connection.begin_with(super::sqlite::BEGIN_WRITE).await?;
+        migrator.run(&mut *transaction).await?;
+        transaction.commit().await?;
     }
     Ok(())
 }

@@ -145,7 +145,10 @@ impl VendorDatabase {
         let (writer, readers) = match &location {
             Location::Sqlite(path) => {
                 if !path.exists() {
-                    ensure!(may_create, "{location} does not exist: run `license-node init` first");
+                    ensure!(
+                        may_create,
+                        "{location} does not exist: run `license-node init` first, or `restore` if it is lost"
+                    );
                     // SQLite accepts an empty file, and gives its own files the same permissions.
                     file::write_new(path, b"", 0o600)?;
                 }
@@ -216,7 +219,8 @@ impl VendorDatabase {
     }
 }
 
-const FILL_ADVICE: &str = "run `license-node init`, `move` or `restore` first";
+const FILL_ADVICE: &str =
+    "run `license-node init` or `restore` first, or name it only in `move --to`";
 
 /// Returns where the database is, after settling a move that was killed, and the folder's lock.
 async fn locate(folder: &Path, url: Option<&str>) -> anyhow::Result<(Location, Option<Arc<File>>)> {

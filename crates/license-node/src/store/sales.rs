@@ -75,7 +75,7 @@ pub(crate) struct Installation {
     pub(crate) sent_serial: u64,
     /// The newest serial that was written to a file.
     pub(crate) exported_serial: u64,
-    /// The `contact_days` that the cluster has. A silent cluster gets no order that changes them.
+    /// The `contact_days` that the cluster has at least. A silent cluster gets no order that changes them.
     pub(crate) sent_contact_days: u32,
 }
 

@@ -61,13 +61,8 @@ pub(crate) async fn recover_orders(
     installation: &Installation,
     entitlement: &Entitlement,
 ) -> anyhow::Result<bool> {
-    // A lost serial is above all orders of the backup. Any other one says nothing about the orders
-    // that this database has not sent.
-    let included_serial = if is_lost(transaction, installation.id, entitlement.serial).await? {
-        entitlement.serial
-    } else {
-        installation.sent_serial
-    };
+    // An order that this database has not sent may be from after it went back, whatever its serial.
+    let included_serial = installation.sent_serial.min(entitlement.serial);
     let newer_orders = sqlx::query("SELECT 1 FROM orders WHERE installation = $1 AND serial > $2");
     let newer_orders = newer_orders.bind(installation.id).bind(to_sql_integer(included_serial));
     if newer_orders.fetch_optional(&mut **transaction).await?.is_some() {
@@ -120,11 +115,19 @@ pub(crate) async fn mark_sent(
     transaction: &mut WriteTransaction,
     installation: i64,
 ) -> anyhow::Result<()> {
-    let update = sqlx::query(
-        "UPDATE installations SET sent_serial = serial, sent_contact_days = contact_days \
-         WHERE id = $1",
-    );
+    let update = sqlx::query("UPDATE installations SET sent_serial = serial WHERE id = $1");
     update.bind(installation).execute(&mut **transaction).await?;
+    Ok(())
+}
+
+/// Records for how many days without contact the cluster grants at least.
+pub(crate) async fn set_contact_days(
+    transaction: &mut WriteTransaction,
+    installation: i64,
+    days: u32,
+) -> anyhow::Result<()> {
+    let update = sqlx::query("UPDATE installations SET sent_contact_days = $2 WHERE id = $1");
+    update.bind(installation).bind(i64::from(days)).execute(&mut **transaction).await?;
     Ok(())
 }
 
@@ -133,10 +136,7 @@ pub(crate) async fn mark_exported(
     transaction: &mut WriteTransaction,
     installation: i64,
 ) -> anyhow::Result<()> {
-    let update = sqlx::query(
-        "UPDATE installations SET exported_serial = serial, sent_contact_days = contact_days \
-         WHERE id = $1",
-    );
+    let update = sqlx::query("UPDATE installations SET exported_serial = serial WHERE id = $1");
     update.bind(installation).execute(&mut **transaction).await?;
     Ok(())
 }

@@ -30,7 +30,9 @@ pub(super) async fn open_writer(path: &Path) -> anyhow::Result<AnyPool> {
     let pragmas = sqlx::raw_sql("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL");
     pragmas.execute(&mut *connection).await.with_context(cannot_open)?;
     let migrated = migrations::run(&mut connection).await;
-    migrated.with_context(|| format!("{} is no database of this program", path.display()))?;
+    migrated.with_context(|| {
+        format!("{} can't be upgraded, or is no database of this program", path.display())
+    })?;
     identity::record_id(path, database_id, &mut connection).await?;
     Ok(writer)
 }

@@ -234,11 +234,12 @@ pub(crate) async fn for_statement(
     connection: &mut Connection,
     month: Month,
 ) -> anyhow::Result<BTreeMap<String, Vec<SeriesUsage>>> {
+    let query = sqlx::query_as("SELECT cluster, series FROM rehearsals");
+    let rehearsals: BTreeSet<(String, String)> =
+        query.fetch_all(&mut *connection).await?.into_iter().collect();
     // A total has the empty month.
     let query = sqlx::query(
-        "SELECT * FROM (SELECT '' AS month, usage.* FROM usage \
-         UNION ALL SELECT * FROM months WHERE month >= $1) AS parts \
-         WHERE (cluster, series) NOT IN (SELECT cluster, series FROM rehearsals)",
+        "SELECT '' AS month, usage.* FROM usage UNION ALL SELECT * FROM months WHERE month >= $1",
     );
     let month = month.to_string();
     let mut rows = query.bind(&month).fetch(connection);
@@ -262,9 +263,11 @@ pub(crate) async fn for_statement(
         );
     }
     let mut by_cluster = BTreeMap::<_, Vec<_>>::new();
-    for ([cluster, _, feature, kind], [total, in_month, after_month]) in parts {
+    for ([cluster, series, feature, kind], [total, in_month, after_month]) in parts {
         let (feature, kind) = (feature.parse()?, parse_kind(&kind));
+        let is_rehearsal = rehearsals.contains(&(cluster.clone(), series));
         by_cluster.entry(cluster).or_default().push(SeriesUsage {
+            is_rehearsal,
             feature,
             kind,
             total,

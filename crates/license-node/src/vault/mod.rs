@@ -69,7 +69,17 @@ impl SignedKeySet {
             Self::decode(envelope).with_context(|| format!("{} is damaged", path.display()))
         });
         let stored = key_sets::active(&mut *store.read().await?).await?;
-        match (in_file.transpose()?, stored.map(Self::decode).transpose()?) {
+        let in_file = in_file.transpose()?;
+        if let Some(in_file) = in_file.as_ref().filter(|_| stored.is_some()) {
+            let known = key_sets::all(&mut *store.read().await?).await?;
+            ensure!(
+                known.iter().any(|envelope| signer_id(envelope) == signer_id(&in_file.envelope)),
+                "{} has another root key than {}: use the keys that belong to this database",
+                folder.display(),
+                store.location()
+            );
+        }
+        match (in_file, stored.map(Self::decode).transpose()?) {
             (None, None) => bail!("{} is missing: copy the folder of keys back", path.display()),
             (None, Some(stored)) => Ok((stored, false)),
             (Some(in_file), Some(stored)) if stored.keys.version >= in_file.keys.version => {
@@ -84,6 +94,11 @@ impl SignedKeySet {
             }
         }
     }
+}
+
+/// The id of the root key, as an envelope states it. That is enough to notice a mix-up of folders.
+fn signer_id(envelope: &str) -> Option<serde_json::Value> {
+    envelope.parse::<serde_json::Value>().ok()?.pointer("/signatures/0/keyid").cloned()
 }
 
 impl ActiveVault {

@@ -231,6 +231,10 @@ fn keys_from_an_older_copy_serve_no_cluster_and_reuse_no_version() {
     node.shell("cp -a office/keys copy");
     node.type_in("rotate-keys --signing");
     node.shell("rm -r office/keys; mv copy office/keys");
+    node.type_in("--dir other init");
+    node.type_in("backup backup.db");
+    node.type_in("--dir other restore backup.db");
+    node.assert_refuses("--dir other rotate-keys --signing", "has another root key");
     node.assert_refuses("export 1 --out x", "lacks the keys of key set 2");
     node.assert_refuses("rotate-keys", "replace them with --signing");
     assert!(node.type_in("rotate-keys --signing").contains("key set 3 is active"));

@@ -12,6 +12,7 @@ use std::process::Command;
 use leasehold_cluster_tests::leasehold_program;
 use leasehold_core::exchange::ReportVerdict::{Accepted, ActivationRefused, Retired};
 use leasehold_core::exchange::{CONTENT_TYPE, EXCHANGE_PATH};
+use leasehold_local_cluster::vendor::production_set;
 
 use crate::customer_year::date;
 use crate::license_node::{
@@ -98,7 +99,40 @@ fn support_sees_that_a_lab_has_replaced_production() {
 
     production.enroll_for(&vendor, "1");
     assert_eq!(production.exchange(&vendor), Accepted);
+    assert!(vendor.first_line("1").ends_with("no report has confirmed it yet"));
+    production.exchange(&vendor);
     assert_eq!(vendor.first_line("1"), "no problem is known");
+}
+
+#[test]
+fn more_days_without_contact_count_only_when_the_cluster_has_them() {
+    let vendor = VendorFixture::new();
+    let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
+    vendor.run(&["order", "place", "1", "--reference", "days", "--contact-days", "365"]);
+    for expected in [60, 365] {
+        cluster.exchange(&vendor);
+        assert_eq!(
+            vendor.json(&["installation", "show", "1"])["clusters"][0]["left_days"],
+            expected
+        );
+    }
+}
+
+#[test]
+fn a_lost_order_comes_back_even_if_it_needs_several_reports() {
+    let vendor = VendorFixture::new();
+    let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
+    let backup = vendor.back_up();
+    let voices: Vec<String> = (0..200).map(|number| format!("tts.{number:040}")).collect();
+    let set = |name| production_set(name, None, voices.iter().map(|voice| (&**voice, 1))).unwrap();
+    vendor.license_node.order_sets("large", &["a", "b", "c", "d", "e"].map(set)).unwrap();
+    cluster.exchange(&vendor);
+    vendor.run(&["restore", &backup]);
+    for expected in ["set back", "set back", ""] {
+        cluster.exchange(&vendor);
+        assert_eq!(vendor.flags(&cluster), expected);
+    }
+    assert_eq!(entitled_units(&cluster), 1_020);
 }
 
 #[test]
@@ -150,7 +184,8 @@ fn a_legacy_installation_gets_a_change_only_by_migrating() {
 #[test]
 fn after_a_volume_snapshot_no_order_is_lost_without_a_flag() {
     // The units of the orders before the snapshot, after it, and after the rollback.
-    let cases: [[&[u64]; 3]; 5] = [
+    let cases: [[&[u64]; 3]; 6] = [
+        [&[], &[1, 2], &[16]],
         [&[], &[1], &[4]],
         [&[], &[1, 2], &[4]],
         [&[], &[1], &[4, 8]],
@@ -168,12 +203,18 @@ fn after_a_volume_snapshot_no_order_is_lost_without_a_flag() {
         let units_before = entitled_units(&cluster);
         vendor.roll_back_volume();
         order_all(new);
+        // In this case, an operator notices the rollback, but only after the order.
+        if new == [16] {
+            vendor.run(&["restored"]);
+        }
         for _ in 0..2 {
             cluster.exchange(&vendor);
         }
         if !lost.is_empty() && !new.is_empty() {
             assert_eq!(vendor.flags(&cluster), "set back", "{case:?}");
             assert_eq!(entitled_units(&cluster), units_before, "{case:?}");
+            let file = vendor.home().join("exported").display().to_string();
+            vendor.license_node.run(&["export", "1", "--out", &file]).expect_err("it is flagged");
             order_all(lost);
             vendor.run(&["cluster", "reconcile", &cluster.id().to_string()]);
             cluster.exchange(&vendor);

@@ -23,7 +23,7 @@ const PAGE_TIME_MAX: Duration = Duration::from_millis(100);
 const PAGES: [&str; 9] = [
     "/",
     "/search?q=customer+50",
-    "/installation?id=5000",
+    "/installation?id=5000&until=2025-12",
     "/order?id=5000",
     "/statements",
     "/statement?month=2025-12",
