@@ -5,8 +5,10 @@
 use std::collections::BTreeSet;
 
 use anyhow::{bail, ensure};
+use ed25519_dalek::SigningKey;
 use leasehold_types::entitlement::{Date, Entitlement, InvalidEntitlement, LicenseSet};
 use leasehold_types::exchange::ActivationCode;
+use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
 use leasehold_types::names::{ClusterId, FeatureId};
 use sha2::{Digest as _, Sha256};
 
@@ -262,6 +264,14 @@ async fn plan(
         ..current
     };
     next.validate().map_err(|error| Invalid.of(request.field_of(&error), error.to_string()))?;
+    // The size doesn't depend on the key.
+    let bytes = next.sign(&SigningKey::from_bytes(&[0; 32])).len();
+    if bytes > ENTITLEMENT_BYTES_MAX {
+        let message = format!(
+            "the entitlement would have {bytes} bytes: clusters accept {ENTITLEMENT_BYTES_MAX}"
+        );
+        return Err(Invalid.of("sets", message).into());
+    }
     Ok(OrderPlan {
         installation,
         before: current.sets,
