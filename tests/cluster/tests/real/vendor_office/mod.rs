@@ -64,7 +64,10 @@ impl VendorFixture {
             let mut cluster = LedgerOnlyCluster::bootstrap(number);
             let add = ["installation", "add", "--customer", "For testing", &number.to_string()];
             let installation = if number == 1 { "1".to_owned() } else { self.run(&add) };
-            cluster.enroll_for(self, installation.trim_start_matches("installation "));
+            let installation = installation.trim_start_matches("installation ");
+            let sets = format!("--sets={}/order.toml", self.license_node.directory().display());
+            self.run(&["order", "place", installation, "--reference", installation, &sets]);
+            cluster.enroll_for(self, installation);
             assert_eq!(cluster.exchange(self), Accepted);
             cluster
         };

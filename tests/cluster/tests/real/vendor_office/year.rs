@@ -101,6 +101,7 @@ impl Year {
             let mut cluster = LedgerOnlyCluster::bootstrap(number);
             cluster.enroll_with(&year.vendor, year.run(&format!("code {number}")).trim());
             year.clusters.insert(customer, cluster);
+            year.report(customer);
         }
         year
     }
