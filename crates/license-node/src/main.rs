@@ -74,7 +74,7 @@ struct Arguments {
 #[derive(Subcommand)]
 enum Command {
     /// Answers the reports of clusters until Ctrl-C or SIGTERM stops it.
-    Serve(ServeOptions),
+    Serve(Box<ServeOptions>),
     #[command(flatten)]
     Setup(SetupCommand),
     #[command(flatten)]

@@ -86,7 +86,7 @@ async fn move_database(
         transfer::move_database(&folder.dir, url, &folder.keys_path(), to, &current_user()).await?;
     match rows {
         Some(rows) => writeln!(out, "moved {rows} rows to {target}, and compared them")?,
-        None => writeln!(out, "the data is in {target} already")?,
+        None => return Ok(writeln!(out, "the data is in {target} already")?),
     }
     let next_step = match target {
         Location::Postgres(_) => {
