@@ -106,7 +106,7 @@ mod tests {
             ..Default::default()
         };
         let mut overview = ClusterOverview::from_status(v1::StatusResponse::default());
-        assert!(recent_concerns(&overview)[0].what.contains("is not known"));
+        assert!(recent_concerns(&overview)[0].what.contains("can't tell"));
         overview.callers = v1::CallerStatus {
             condition: CallerCondition::Failing.into(),
             harmed: [vec![lost; 19], vec![denied]].concat(),

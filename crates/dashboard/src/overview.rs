@@ -372,7 +372,7 @@ mod tests {
             (CallerCondition::Failing, None, Tone::Bad, "(NOT_ENTITLED)"),
             (CallerCondition::Failing, Some(7), Tone::Bad, "to grant a license for 7s"),
             (CallerCondition::Recovered, None, Tone::Warn, "(client ivr-2)"),
-            (CallerCondition::Unknown, None, Tone::Warn, "is not known"),
+            (CallerCondition::Unknown, None, Tone::Warn, "can't tell"),
         ] {
             let mut overview = ClusterOverview::from_status(healthy_status());
             overview.callers = v1::CallerStatus {
