@@ -7,7 +7,7 @@
 //! |---|---|
 //! | [`serve`], [`service`] | the server, which answers the reports of clusters |
 //! | [`commands`], [`office`] | the commands of the vendor's staff, and the operations behind them |
-//! | [`event`], [`notices`] | the audit trail, and what the staff is told |
+//! | [`event`], [`notices`] | the audit trail, and notices for the staff |
 //! | [`billing`] | the arithmetic of monthly statements |
 //! | [`vault`] | the server's keys and their rotation |
 //! | [`store`] | the SQLite database that the server and the staff's commands share |

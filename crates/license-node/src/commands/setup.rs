@@ -94,7 +94,10 @@ async fn move_database(
         }
         Location::Sqlite(_) => "remove any --database or LICENSE_NODE_DATABASE".to_owned(),
     };
-    Ok(writeln!(out, "the former database serves nobody. Start `license-node serve`; {next_step}")?)
+    Ok(writeln!(
+        out,
+        "the former database is out of service. Start `license-node serve`; {next_step}"
+    )?)
 }
 
 async fn restore(folder: &LicenseNodeDir, from: &Path, out: &mut impl Write) -> anyhow::Result<()> {

@@ -51,7 +51,7 @@ CREATE INDEX codes_by_installation ON codes (installation);
 -- The installation's reference in the vendor's former licensing system.
 ALTER TABLE installations ADD COLUMN legacy TEXT;
 -- The newest entitlements that have left this database, in a reply and as a file, and the days without contact that the
--- last one allows.
+-- cluster has at least.
 ALTER TABLE installations ADD COLUMN sent_serial BIGINT NOT NULL DEFAULT 0;
 ALTER TABLE installations ADD COLUMN exported_serial BIGINT NOT NULL DEFAULT 0;
 ALTER TABLE installations ADD COLUMN sent_contact_days BIGINT NOT NULL DEFAULT 60;

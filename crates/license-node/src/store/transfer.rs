@@ -2,7 +2,7 @@
 //! killed, exactly one of the databases serves afterward, with all the data.
 //!
 //! 1. Take the source's write lock, and keep it until step 4.
-//! 2. Copy all tables into a target that serves nobody: PostgreSQL behind a [`Fence`], or a SQLite
+//! 2. Copy all tables into a target that is out of service: PostgreSQL behind a [`Fence`], or a SQLite
 //!    file with a temporary name.
 //! 3. Write the *intent*, a file with PostgreSQL's URL.
 //! 4. Fence the source. **This is the commit point.**

@@ -27,7 +27,8 @@ fn parse_object(body: &[u8]) -> Result<Value, ApiError> {
         return Err(ErrorCode::Malformed.with("expected a JSON object as the body"));
     }
     let mut parser = serde_json::Deserializer::from_slice(body);
-    let Normalized(value) = serde_path_to_error::deserialize(&mut parser).map_err(field_error)?;
+    let NormalizedJson(value) =
+        serde_path_to_error::deserialize(&mut parser).map_err(field_error)?;
     parser.end().map_err(|error| syntax_error(&error))?;
     Ok(value)
 }
@@ -53,9 +54,9 @@ fn field_error(error: serde_path_to_error::Error<serde_json::Error>) -> ApiError
 }
 
 /// JSON whose whole numbers are integers, and that had no field twice.
-struct Normalized(Value);
+struct NormalizedJson(Value);
 
-impl<'de> Deserialize<'de> for Normalized {
+impl<'de> Deserialize<'de> for NormalizedJson {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(Normalizer).map(Self)
     }
@@ -97,7 +98,7 @@ impl<'de> Visitor<'de> for Normalizer {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut source: A) -> Result<Value, A::Error> {
         let mut items = Vec::new();
-        while let Some(Normalized(item)) = source.next_element()? {
+        while let Some(NormalizedJson(item)) = source.next_element()? {
             items.push(item);
         }
         Ok(Value::Array(items))
@@ -105,7 +106,7 @@ impl<'de> Visitor<'de> for Normalizer {
 
     fn visit_map<A: MapAccess<'de>>(self, mut source: A) -> Result<Value, A::Error> {
         let mut fields = Map::new();
-        while let Some((name, Normalized(value))) = source.next_entry::<String, _>()? {
+        while let Some((name, NormalizedJson(value))) = source.next_entry::<String, _>()? {
             if fields.contains_key(&name) {
                 return Err(de::Error::custom(format!("duplicate field `{name}`")));
             }
