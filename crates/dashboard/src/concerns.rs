@@ -278,6 +278,7 @@ pub(crate) fn rejection_advice(rejected: &v1::RejectedEngines) -> &'static str {
         "refused_by_client" => {
             "Give these engines the authority that issued this node's certificate."
         }
+        "no_proof" => "Get the cluster certificate from the vendor.",
         "not_tls" => "Turn on TLS in these engines.",
         "too_many_connections" => "Raise connections_max in the section [engines] of this node.",
         _ => "Check the network between these engines and this node.",

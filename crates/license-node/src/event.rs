@@ -37,6 +37,7 @@ pub(crate) enum Activity {
     InstallationAdded { name: String, legacy: Option<String> },
     OrderPlaced { reference: String, serial: u64 },
     EntitlementExported { serial: u64 },
+    ClusterCertified { cluster: AsText<ClusterId>, proof_key: String },
     CodeMade { spare: bool },
     UnknownCode { cluster: Cluster },
     ClusterEnrolled { cluster: Cluster },
@@ -169,6 +170,7 @@ impl fmt::Display for Activity {
             Self::OrderPlaced { reference, serial } => {
                 format!("placed order {}: entitlement {serial}", quoted(reference))
             }
+            Self::ClusterCertified { cluster, .. } => format!("certified cluster {}", cluster.0),
             Self::EntitlementExported { serial } => format!("exported entitlement {serial}"),
             Self::CodeMade { spare: true } => "made a spare code".to_owned(),
             Self::CodeMade { spare: false } => "made an activation code".to_owned(),

@@ -55,6 +55,7 @@ use leasehold_types::file_text::parse_output_path;
 use leasehold_types::names::ClusterId;
 use tokio::runtime::Runtime;
 
+use crate::commands::certify::{self, CertifyOptions};
 use crate::commands::setup::{self, SetupCommand};
 use crate::commands::{LicenseNodeDir, OfficeCommand, OfficeOutcome};
 use crate::serve::ServeOptions;
@@ -112,6 +113,9 @@ enum Command {
         #[arg(long, value_name = "HEX")]
         cluster: Option<ClusterId>,
     },
+    /// Signs the certificate with which a cluster proves to your engines that you license it.
+    /// Enrolled clusters get theirs automatically.
+    Certify(CertifyOptions),
     /// Prints a signed entitlement, and checks whether a trusted key signed it.
     Show {
         /// The signed entitlement.
@@ -173,6 +177,9 @@ fn run(arguments: &Arguments, out: &mut impl Write) -> anyhow::Result<ExitCode> 
         Command::Keygen { out: folder, name } => keys::keygen(folder, name, out)?,
         Command::Sign { key, input, out: envelope, cluster } => {
             sign::sign(key, input, envelope, *cluster, out)?;
+        }
+        Command::Certify(options) => {
+            build_runtime()?.block_on(certify::run(folder, options, out))?
         }
         Command::Show { file, trust } => sign::show(file, trust, out)?,
     }

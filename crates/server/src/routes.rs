@@ -14,6 +14,7 @@ use leasehold_admin::doctor::service::DoctorService;
 use leasehold_admin::monitor::LICENSING_SERVICE;
 use leasehold_admin::service::AdminService;
 use leasehold_admin::service::audit::AuditService;
+use leasehold_admin::service::certification::CertificationService;
 use leasehold_admin::service::cloud::CloudService;
 use leasehold_admin::service::dashboard::DashboardService;
 use leasehold_admin::service::engines::EnginesService;
@@ -27,6 +28,7 @@ use leasehold_node::services::licensing::LicensingService;
 use leasehold_proto::FILE_DESCRIPTOR_SET;
 use leasehold_proto::v1::admin_server::AdminServer;
 use leasehold_proto::v1::audit_server::AuditServer;
+use leasehold_proto::v1::certification_server::CertificationServer;
 use leasehold_proto::v1::cloud_server::CloudServer;
 use leasehold_proto::v1::dashboard_server::DashboardServer;
 use leasehold_proto::v1::diagnostics_server::DiagnosticsServer;
@@ -36,6 +38,7 @@ use leasehold_proto::v1::failures_server::FailuresServer;
 use leasehold_proto::v1::history_server::HistoryServer;
 use leasehold_proto::v1::licensing_server::LicensingServer;
 use leasehold_proto::v1::recovery_server::RecoveryServer;
+use leasehold_proto::v1::start_check_server::StartCheckServer;
 use leasehold_proto::v1::usage_server::UsageServer;
 use leasehold_transport::{Listener, MeteringLayer, serve_grpc, serve_http};
 use tonic::body::Body;
@@ -47,6 +50,7 @@ use tower::util::MapResponseLayer;
 use tower::{Layer, Service, ServiceBuilder};
 
 const FAILURES_SERVICE: &str = "leasehold.v1.Failures";
+const START_CHECK_SERVICE: &str = "leasehold.v1.StartCheck";
 const HEALTH_SERVICE: &str = "grpc.health.v1.Health";
 const REFLECTION_SERVICES: [&str; 2] =
     ["grpc.reflection.v1.ServerReflection", "grpc.reflection.v1alpha.ServerReflection"];
@@ -59,11 +63,14 @@ pub(crate) async fn serve_engines<H: Health>(
 ) -> Result<(), BoxError> {
     let failures =
         FailuresServer::new(licensing.clone()).max_decoding_message_size(ENGINE_REQUEST_BYTES_MAX);
+    let start_check = StartCheckServer::new(licensing.clone())
+        .max_decoding_message_size(ENGINE_REQUEST_BYTES_MAX);
     let licensing =
         LicensingServer::new(licensing).max_decoding_message_size(ENGINE_REQUEST_BYTES_MAX);
-    let services = [LICENSING_SERVICE, FAILURES_SERVICE, HEALTH_SERVICE];
+    let services = [LICENSING_SERVICE, FAILURES_SERVICE, START_CHECK_SERVICE, HEALTH_SERVICE];
     let router = Routes::new(health)
         .add_service(failures)
+        .add_service(start_check)
         .add_service(reflection(&services).build_v1()?)
         .add_service(reflection(&services).build_v1alpha()?)
         .prepare();
@@ -109,6 +116,9 @@ impl OperatorsApi {
             .add_service(AuditServer::new(AuditService { context: context.clone() }))
             .add_service(EnginesServer::new(EnginesService { context: context.clone() }))
             .add_service(HistoryServer::new(HistoryService { context: context.clone() }))
+            .add_service(CertificationServer::new(CertificationService {
+                context: context.clone(),
+            }))
             .add_service(CloudServer::new(CloudService { clock, context }))
             .add_service(DashboardServer::new(dashboard))
             .add_service(DiagnosticsServer::new(doctor))

@@ -27,6 +27,7 @@ mod certificates;
 mod connection;
 mod connector;
 mod listener;
+mod proof;
 
 use std::sync::Arc;
 
@@ -58,6 +59,7 @@ pub use listener::{
     BindError, IncomingConnections, Listener, ListenerLimits, RecentRejections, RejectedClient,
     RejectionCallback,
 };
+pub use proof::FrameSource;
 
 /// The log target of the code that the client SDK also uses. Programs that use the SDK may have it
 /// in their log filters, so it must not change.

@@ -15,6 +15,8 @@ use crate::exchange::{
     VendorReply,
 };
 use crate::names::{ClusterId, Series, Url};
+use crate::proof::tests::{BINDING, valid_frame, vendor_keys};
+use crate::proof::{ClusterCertificate, FRAME_BYTES_MAX, VendorKeys, body_length};
 
 const CLUSTER: ClusterId = ClusterId([1; 16]);
 const DIGEST: ReportDigest = ReportDigest([2; 32]);
@@ -105,8 +107,23 @@ proptest! {
         prop_assert!(VendorReply::open(&bytes, &[public(1)], CLUSTER, DIGEST).is_err());
         prop_assert!(KeySet::open(&bytes, &[public(1)], 0).is_err());
         prop_assert!(Entitlement::open(&bytes, &[public(1)], CLUSTER, None).is_err());
+        prop_assert!(vendor_keys().verify(&bytes, &BINDING).is_err());
+        prop_assert!(ClusterCertificate::parse(&bytes).is_err());
+        prop_assert!(VendorKeys::parse(&[&bytes]).is_err() || bytes.len() == 32);
         let text = String::from_utf8_lossy(&bytes);
         prop_assert!(text.parse::<ActivationCode>().is_err() && text.parse::<Url>().is_err());
+    }
+
+    #[test]
+    fn an_altered_frame_proves_no_other_cluster_or_connection(mutations in mutation_strategy()) {
+        let frame = apply_mutations(&valid_frame(), &mutations);
+        let (header, body) = frame.split_first_chunk().unwrap();
+        prop_assert!(body_length(*header).unwrap_or(0) <= FRAME_BYTES_MAX);
+        match vendor_keys().verify(body, &BINDING) {
+            Ok(cluster) => prop_assert_eq!(cluster, CLUSTER),
+            Err(error) => prop_assert!(!error.to_string().contains(char::is_control)),
+        }
+        prop_assert!(vendor_keys().verify(body, &[0; 32]).is_err());
     }
 
     #[test]

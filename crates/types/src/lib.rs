@@ -12,33 +12,25 @@
 //! | [`date`] | calendar dates, as used in contracts |
 //! | [`entitlement`] | the vendor-signed document that says what a cluster may grant |
 //! | [`exchange`] | the messages between a cluster and the vendor's License Nodes |
+//! | [`proof`] | how a node proves to an engine that the vendor licenses its cluster |
 //! | [`parsers`] | versions of the rules for reading a signed document |
 //! | [`dsse`] | how documents are signed |
 //! | [`spreadsheet`] | cells of CSV files |
 //!
-//! Without the feature `documents`, only the modules up to `file_text` exist: the SDK for engines
-//! needs no others.
-//!
 //! Nothing here reads a clock, makes a random number or waits.
 
-#[cfg(feature = "documents")]
 mod as_text;
 pub mod certificate;
-#[cfg(feature = "documents")]
 pub mod date;
-#[cfg(feature = "documents")]
 pub mod dsse;
-#[cfg(feature = "documents")]
 pub mod entitlement;
-#[cfg(feature = "documents")]
 pub mod exchange;
 pub mod file_text;
-#[cfg(all(test, feature = "documents"))]
+#[cfg(all(test, feature = "sealing"))]
 mod fuzz;
 pub mod limits;
 pub mod names;
-#[cfg(feature = "documents")]
 pub mod parsers;
+pub mod proof;
 pub mod sdk_contract;
-#[cfg(feature = "documents")]
 pub mod spreadsheet;

@@ -61,6 +61,8 @@ pub const ENTITLEMENT_BYTES_MAX: usize = 1 << 20;
 pub const SERIALS_SKIPPED_MAX: u64 = 1_000_000;
 /// The envelope of a vendor's key set, which has some dozens of keys.
 pub const KEY_SET_BYTES_MAX: usize = 64 << 10;
+/// A cluster certificate with its key set. With the most keys possible, it has a quarter of this.
+pub const CLUSTER_CERTIFICATE_BYTES_MAX: usize = 32 << 10;
 /// How far a key set's version may be above the former one, for the same reason as
 /// [`SERIALS_SKIPPED_MAX`].
 pub const KEY_SETS_SKIPPED_MAX: u64 = 1_000;

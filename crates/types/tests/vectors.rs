@@ -186,6 +186,7 @@ fn reports() -> [Report; 3] {
         engines: Vec::new(),
         entitlement: None,
         entitlement_part: None,
+        proof_key: None,
         code: Some(ActivationCode::from_random_bytes([7; 15])),
     };
     let host = ReportedHost::new("debian", "12", "6.1.0-31-amd64", "x86_64", 16, 64 << 30);
@@ -209,6 +210,7 @@ fn reports() -> [Report; 3] {
         engines: Vec::new(),
         entitlement: None,
         entitlement_part: None,
+        proof_key: None,
         code: None,
         ..first
     };

@@ -31,6 +31,7 @@ const REQUIRED_ROLES: &[(&str, Role)] = &[
     ("/leasehold.v1.Admin/AcknowledgeOutages", Operator),
     ("/leasehold.v1.Admin/RaiseLevel", Admin),
     ("/leasehold.v1.Audit/ListAudit", Viewer),
+    ("/leasehold.v1.Certification/InstallClusterCertificate", Admin),
     // The `Cloud` service manages the cluster's connection to the vendor.
     ("/leasehold.v1.Cloud/Enrol", Admin),
     ("/leasehold.v1.Cloud/CloudStatus", Viewer),
@@ -70,9 +71,10 @@ const REQUIRED_ROLES: &[(&str, Role)] = &[
 ];
 
 /// The gRPC services of the operators' API.
-pub const ADMIN_SERVICES: [&str; 10] = [
+pub const ADMIN_SERVICES: [&str; 11] = [
     "leasehold.v1.Admin",
     "leasehold.v1.Audit",
+    "leasehold.v1.Certification",
     "leasehold.v1.Cloud",
     "leasehold.v1.Dashboard",
     "leasehold.v1.Diagnostics",

@@ -174,6 +174,7 @@ impl PeerCheck<'_> {
                 ConnectorError::BadAddress { .. }
                 | ConnectorError::Unreachable { .. }
                 | ConnectorError::Lookup(_)
+                | ConnectorError::Proof { .. }
                 | ConnectorError::TimedOut { .. },
             )
             | PeerConnectError::WrongPeer(_) => self.wrong_address_finding(&error.to_string()),

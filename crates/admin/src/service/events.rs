@@ -214,6 +214,9 @@ fn cloud_event(event: &CloudEvent) -> KindAndText {
         CloudEvent::KeysInstalled { version } => {
             ("cloud.keys", format!("the vendor's key set {version} is in force"))
         }
+        CloudEvent::CertificateInstalled => {
+            ("cloud.certificate", "the vendor's certificate for this cluster is installed".to_owned())
+        }
         CloudEvent::Refused { reason } => {
             ("cloud.refused", format!("what the vendor sent can't be used: {reason}"))
         }

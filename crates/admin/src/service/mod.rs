@@ -11,6 +11,7 @@
 
 pub mod audit;
 pub(crate) mod callers;
+pub mod certification;
 pub(crate) mod clocks;
 pub mod cloud;
 pub mod dashboard;

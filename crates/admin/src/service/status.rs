@@ -201,6 +201,7 @@ pub(crate) fn status_from_replica(
         removed_units_free_in_ms: removed_units_free_at.map(|at| at.since(sources.now)),
         warnings: Vec::new(),
         typed_warnings: Vec::new(),
+        certificate: super::certification::certificate_status(ledger),
         is_development: sources.purpose == Purpose::Development,
         counted_by_cluster_id: bytes::Bytes::new(),
         waiting_for: String::new(),

@@ -27,6 +27,7 @@
 //! | `calls::merging` | when the units of a checkout that moved here join the node's own |
 //! | `queue::{wait_queue, denial}` | which request is next; when and why one is denied |
 //! | `observer`, `engines`, `calls::holders`, `dry_run` | what operators see of calls |
+//! | `start_check` | which features an engine is told that it may use |
 //! | `lease::{renewal, local_lease}` | when the lease is opened and renewed, and when it ends |
 //! | `lease::granting_right` | which units may be granted at this moment |
 //! | `lease::freshness` | whether the catalog is recent enough for a final denial |
@@ -48,6 +49,7 @@ pub mod message;
 mod metering;
 mod observer;
 mod queue;
+mod start_check;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -76,6 +78,7 @@ use message::{
 use metering::{CheckinDeduplicator, UsageMeter};
 pub use observer::ReportedFailure;
 use queue::wait_queue::WaitQueue;
+pub use start_check::{NodeOffer, SiteFeatures};
 pub use status::{FeatureCounters, GrantorCounters, GrantorStatus};
 use units::headroom::HeadroomState;
 use units::operation_queue::OperationQueue;

@@ -276,6 +276,7 @@ impl Command {
                 | CloudCommand::ApplyReply { parser, .. } => (*parser, AnyNode, true),
                 CloudCommand::RecordFailures { .. } => (1, Leader, true),
                 CloudCommand::RecordEngineVersions { .. } => (3, AnyNode, false),
+                CloudCommand::InstallCertificate { .. } => (3, AnyNode, true),
                 CloudCommand::Enroll { .. }
                 | CloudCommand::PrepareReport { .. }
                 | CloudCommand::Rekey { .. }
@@ -363,7 +364,7 @@ pub struct OperatorOrder {
 }
 
 /// The settings of a new cluster, chosen by the node that bootstraps it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BootstrapConfig {
     pub cluster: ClusterId,
     pub timings: Timings,
@@ -376,6 +377,17 @@ pub struct BootstrapConfig {
     /// How long a day lasts when the ledger counts the days since the vendor's last answer. Less
     /// than a real day in test clusters.
     pub contact_day_ms: u64,
+}
+
+/// Hides the receipt key, from which the proof key is derived.
+impl std::fmt::Debug for BootstrapConfig {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("BootstrapConfig")
+            .field("cluster", &self.cluster)
+            .field("timings", &self.timings)
+            .field("level", &self.level)
+            .finish_non_exhaustive()
+    }
 }
 
 /// A heartbeat, by which a node renews its lease.

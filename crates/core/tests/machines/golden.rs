@@ -39,6 +39,7 @@ use leasehold_core::usage::{
     CounterValues, EngineReport, Segment, Series, UsageCounter, UsageCounts,
 };
 use leasehold_types::exchange::{ActivationCode, PublicKey};
+use leasehold_types::proof::{ClusterCertificate, ProofKey};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -389,6 +390,11 @@ fn history_of_level_3() -> Vec<Command> {
     commands.push(Command::AcknowledgeOutages { up_to: 1 });
     let versions = ["14.1.100".to_owned().into()].into();
     commands.push(Command::Cloud(CloudCommand::RecordEngineVersions { versions }));
+    let proof_key = ProofKey::derive(&[3; 32]).public();
+    let issued =
+        ClusterCertificate::issue(CLUSTER, proof_key, &SigningKey::from_bytes(&[7; 32]), None);
+    let certificate = issued.to_text().into();
+    commands.push(Command::Cloud(CloudCommand::InstallCertificate { certificate }));
     commands
 }
 

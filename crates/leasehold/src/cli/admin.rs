@@ -18,6 +18,7 @@ use clap::builder::BoolishValueParser;
 use leasehold_proto::internal::v1::own_backup_client::OwnBackupClient;
 use leasehold_proto::v1::admin_client::AdminClient;
 use leasehold_proto::v1::audit_client::AuditClient;
+use leasehold_proto::v1::certification_client::CertificationClient;
 use leasehold_proto::v1::cloud_client::CloudClient;
 use leasehold_proto::v1::dashboard_client::DashboardClient;
 use leasehold_proto::v1::diagnostics_client::DiagnosticsClient;
@@ -233,6 +234,10 @@ impl AdminTarget {
     #[must_use]
     pub(super) fn own_backup(&self) -> OwnBackupClient<Channel> {
         OwnBackupClient::new(self.channel.clone()).max_decoding_message_size(MAX_BACKUP_BYTES)
+    }
+
+    pub(super) fn certification(&self) -> CertificationClient<Channel> {
+        CertificationClient::new(self.channel.clone())
     }
 
     /// Returns a client for one request. All clients share the connection.

@@ -16,10 +16,10 @@ use clap::{Args, Subcommand};
 use leasehold_display::{contact_state_name, format_timestamp, new_table, render_table};
 use leasehold_proto::v1;
 use leasehold_types::entitlement::key_id;
-use leasehold_types::limits::SEALED_REPLY_BYTES_MAX;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
+use super::files::read_vendor_file;
 use super::leaderless::LeaderCheck;
 use super::print::write_stdout;
 use super::{AdminTarget, Exit, Failure, Output};
@@ -150,7 +150,7 @@ pub(super) async fn run(command: CloudCommand, output: Output) -> Result<(), Fai
         }
         CloudCommand::Keys(options) => {
             let target = options.connection.target().await?;
-            let keys = options.read()?.into();
+            let keys = read_vendor_file(&options.file)?.into();
             let request = v1::InstallVendorKeysRequest { keys, reason: String::new() };
             let installed = target.call(target.cloud().install_vendor_keys(request)).await?;
             print_done(output, &format!("the vendor's key set {} is in force", installed.version))
@@ -305,6 +305,7 @@ retired               only after the vendor has replaced this cluster by another
 replaces              only after a proxy has refused longer reports: how many this one replaces
 entitlement           only after the vendor has lost data: the entitlement, as the vendor signed it
 entitlement_part      a piece of that entitlement, if one report has no room for all of it
+proof_key             only until the cluster has its certificate: the public key to certify
 code                  only in the first report: the activation code
 
 Nothing else leaves the site: no address, user, call or time of day, and no name that the vendor
@@ -336,7 +337,7 @@ async fn export(options: &FileOptions, output: Output) -> Result<(), Failure> {
 
 async fn import(options: &FileOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target().await?;
-    let request = v1::ImportReplyRequest { sealed: options.read()?.into() };
+    let request = v1::ImportReplyRequest { sealed: read_vendor_file(&options.file)?.into() };
     let verdict = target.call(target.cloud().import_reply(request)).await?.verdict;
     if is_accepted(&verdict) {
         return print_vendor_status(&target, output).await;
@@ -347,22 +348,6 @@ async fn import(options: &FileOptions, output: Output) -> Result<(), Failure> {
 
 fn print_done(output: Output, message: &str) -> Result<(), Failure> {
     output.print(&DoneOutput { done: message.to_owned() }, |done| format!("{}\n", done.done))
-}
-
-impl FileOptions {
-    fn read(&self) -> anyhow::Result<Vec<u8>> {
-        let unreadable = || format!("{} can't be read", self.file.display());
-        let length = std::fs::metadata(&self.file).with_context(unreadable)?.len();
-        // The file is an encrypted (sealed) reply, or a set of the vendor's public keys. One limit
-        // fits both, because a key set is smaller than the largest reply.
-        let max_bytes = SEALED_REPLY_BYTES_MAX as u64;
-        anyhow::ensure!(
-            length <= max_bytes,
-            "{} has {length} bytes: a file of the vendor has at most {max_bytes}",
-            self.file.display()
-        );
-        std::fs::read(&self.file).with_context(unreadable)
-    }
 }
 
 /// The output of `cloud status`.

@@ -18,6 +18,7 @@ use serde::Serialize;
 use tonic::transport::Channel;
 
 use super::admin::{AdminOptions, BOOTSTRAP_TIMEOUT, check_address};
+use super::certificate::{self, CertificateOptions};
 use super::leaderless::LeaderCheck;
 use super::print::{hex, print_notice};
 use super::{AdminTarget, Failure, Output};
@@ -35,6 +36,9 @@ pub(super) enum ClusterCommand {
     /// Shows the cluster's format level, which rises a day after all nodes were upgraded. After
     /// that, no node can go back to its former version.
     Level(LevelOptions),
+    /// Shows whether the vendor has certified this cluster, and how to get the certificate. Engines
+    /// that verify their vendor need it.
+    Certificate(CertificateOptions),
 }
 
 #[derive(Debug, Args)]
@@ -129,6 +133,7 @@ pub(super) async fn run(command: ClusterCommand, output: Output) -> Result<(), F
             output.print(&joined, |joined| format!("joined cluster {}\n", joined.cluster))
         }
         ClusterCommand::Timings(options) => show_or_set_timings(&options, output).await,
+        ClusterCommand::Certificate(options) => certificate::run(options, output).await,
         ClusterCommand::Level(options) => show_or_raise_level(&options, output).await,
     }
 }

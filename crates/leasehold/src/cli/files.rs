@@ -1,5 +1,5 @@
-//! Writes files that must not be lost or half written: backups, keys and profiles. Also expands the
-//! `~` in paths that no shell has seen.
+//! Writes files that must not be lost or half written: backups, keys and profiles. Also reads the
+//! vendor's files, and expands the `~` in paths that no shell has seen.
 
 use std::fs::{File, Permissions};
 use std::io::{self, Write};
@@ -8,6 +8,19 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::builder::{PathBufValueParser, TypedValueParser};
+use leasehold_types::limits::SEALED_REPLY_BYTES_MAX;
+
+/// Reads an encrypted reply, a key set or a cluster certificate. A reply can be the largest.
+pub(super) fn read_vendor_file(path: &Path) -> anyhow::Result<Vec<u8>> {
+    let unreadable = || format!("{} can't be read", path.display());
+    let length = std::fs::metadata(path).with_context(unreadable)?.len();
+    anyhow::ensure!(
+        length <= SEALED_REPLY_BYTES_MAX as u64,
+        "{} has {length} bytes: a file of the vendor has at most {SEALED_REPLY_BYTES_MAX}",
+        path.display()
+    );
+    std::fs::read(path).with_context(unreadable)
+}
 
 /// Replaces a leading `~` by the home directory. `directory` is where relative paths start. If it has
 /// a folder named `~`, the path means that folder.

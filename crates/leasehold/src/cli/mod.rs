@@ -12,6 +12,7 @@ mod audit;
 mod backup;
 mod bench;
 mod callers;
+mod certificate;
 mod certs;
 mod cloud;
 mod cluster;

@@ -19,6 +19,7 @@ use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::callers::CallersOutput;
+use super::certificate::CertificateState;
 use super::leaderless::LeaderCheck;
 use super::print::{hex, non_empty};
 
@@ -53,6 +54,8 @@ pub(super) struct ClusterStatus {
     applied_index: u64,
     /// The serial number of the vendor's signed list of licenses. `null` if none is installed.
     entitlement_serial: Option<u64>,
+    /// The vendor's certificate for this cluster. `null` without a cluster, and at older nodes.
+    certificate: Option<CertificateState>,
     /// The version of the data formats that all nodes can read. `null` if it is not known.
     format_level: Option<u32>,
     /// The nodes that need an upgrade before the level can rise. Empty if no node is upgraded yet.
@@ -220,6 +223,7 @@ impl From<v1::StatusResponse> for ClusterStatus {
             term: status.term,
             applied_index: status.applied_index,
             entitlement_serial: Some(status.entitlement_serial).filter(|serial| *serial > 0),
+            certificate: status.certificate.as_ref().map(CertificateState::from),
             cluster_wide: status.cluster_wide,
             figures_age_ms: status.figures_age_ms,
             closed_for_ms: status.closed_for_ms,
@@ -335,12 +339,15 @@ pub(super) fn text(status: &ClusterStatus) -> String {
         Some(serial) => format!("serial {serial}"),
         None => "none: install one with `leasehold entitlement install FILE`".to_owned(),
     };
+    // A development node has no vendor.
+    let certificate = status.certificate.as_ref().filter(|_| !status.development);
+    let certificate = certificate.map(CertificateState::line).unwrap_or_default();
     let purpose = if status.development { ", for development only" } else { "" };
     format!(
         "{}cluster      {cluster}{purpose}\n\
          leader       {leader}\n\
          entitlement  {entitlement}\n\
-         {level}answer of    node {node} (version {version}), applied index {}\n\
+         {certificate}{level}answer of    node {node} (version {version}), applied index {}\n\
          figures      {}\n\
          {}\n{}\n{}\n{}",
         status.callers.text,

@@ -245,6 +245,11 @@ fn example_status() -> v1::StatusResponse {
         term: 2,
         applied_index: 31,
         entitlement_serial: 6,
+        certificate: Some(v1::ClusterCertificateStatus {
+            proof_key: vec![0xcd; 32].into(),
+            founding_keys: vec![vec![1; 32].into()],
+            ..Default::default()
+        }),
         software_version: "0.1.0".to_owned(),
         format_level: 1,
         warnings: vec!["the contract of set main ends after 2026-12-31: 13 days left".to_owned()],

@@ -1,6 +1,7 @@
 //! The commands of the vendor's staff. They parse options, call the [`Office`], and print its
 //! results. They work directly on the database, even while the server runs.
 
+pub(crate) mod certify;
 mod clusters;
 mod events;
 mod keys;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context, bail, ensure};
 use leasehold_types::entitlement::Entitlement;
 use leasehold_types::exchange::BackupUse;
+use leasehold_types::exchange::PublicKey;
 use leasehold_types::names::{ClusterId, Series};
 
 use super::Office;
@@ -245,6 +246,21 @@ impl Office {
         events::record(&mut transaction, Some(id), &event).await?;
         transaction.commit().await?;
         Ok(entitlement)
+    }
+
+    /// Records who has certified a cluster by hand, because a certificate can't be revoked.
+    pub(crate) async fn record_certificate(
+        &self,
+        id: ClusterId,
+        proof_key: PublicKey,
+    ) -> anyhow::Result<()> {
+        let mut transaction = self.write().await?;
+        let installation =
+            clusters::find(&mut transaction, id).await?.map(|known| known.installation);
+        let event =
+            Activity::ClusterCertified { cluster: AsText(id), proof_key: proof_key.to_string() };
+        events::record(&mut transaction, installation, &event).await?;
+        transaction.commit().await
     }
 }
 

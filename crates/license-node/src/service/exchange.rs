@@ -201,6 +201,8 @@ impl ReportHandler {
             clusters::update_from_report(transaction, report, verified.signer, via).await?;
             add_newer_entitlement(transaction, vault, report, &cluster, &mut reply).await?;
             reply.keys = vault.key_set_newer_than(report.keys);
+            reply.certificate =
+                report.proof_key.map(|key| vault.certify(report.cluster, key).to_text());
         }
         let signed_reply = vault.sign_reply(&reply);
         clusters::store_report(transaction, report, verified.digest, &signed_reply).await?;

@@ -20,9 +20,10 @@ use leasehold_types::entitlement::Entitlement;
 use leasehold_types::exchange::sealed::{
     DecryptionKey, RecipientKeyId, SealedMessageKind, recipient_of,
 };
-use leasehold_types::exchange::{KeySet, VendorReply};
+use leasehold_types::exchange::{KeySet, PublicKey, VendorReply};
 use leasehold_types::limits::KEY_SET_BYTES_MAX;
 use leasehold_types::names::ClusterId;
+use leasehold_types::proof::ClusterCertificate;
 use tokio::sync::Mutex;
 
 use crate::file;
@@ -195,5 +196,10 @@ impl Vault {
     pub(crate) fn sign_entitlement(&self, entitlement: &Entitlement) -> anyhow::Result<String> {
         entitlement.validate()?;
         Ok(String::from_utf8(entitlement.sign(&self.entitlement_key))?)
+    }
+
+    pub(crate) fn certify(&self, cluster: ClusterId, proof_key: PublicKey) -> ClusterCertificate {
+        let key_set = self.key_set.envelope.as_bytes();
+        ClusterCertificate::issue(cluster, proof_key, &self.entitlement_key, Some(key_set))
     }
 }

@@ -6,6 +6,7 @@
 //! certificates and other files without starting anything.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use leasehold_actor::{run_on_dedicated_pool, run_on_dedicated_thread};
 use leasehold_admin::doctor::service::DoctorService;
@@ -140,11 +141,15 @@ impl Listeners {
             })
         });
         let licensing = LicensingService::new(member.context.clone(), clock.clone());
+        let consensus = member.context.consensus.clone();
+        let engines = self.engines.with_proof(Arc::new(move |binding| {
+            Some(consensus.read(|replica| replica.ledger.prover())?.frame(binding))
+        }));
         // Engines are served on dedicated threads, so that even many engines can't starve Raft or
         // the renewal of the node's lease.
         let watchdog = stages.watchdog.clone();
         stages.services.spawn("engines", |stop| {
-            let listener = self.engines.with_own_threads(watchdog.clone());
+            let listener = engines.with_own_threads(watchdog.clone());
             let server = routes::serve_engines(listener, licensing, health, stop);
             run_on_dedicated_thread("engines-accept", watchdog.watch("engines", server))
         });

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use leasehold_host::{ConnectFailure, LookupError, Resolver};
+use leasehold_types::proof::{ALPN_PROTOCOL, ProofError, VendorKeys};
 use rustls::client::WebPkiServerVerifier;
 use rustls::pki_types::{InvalidDnsNameError, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
@@ -37,6 +38,7 @@ use crate::certificates::files::{CredentialPaths, TlsError};
 use crate::certificates::material::{OwnCertificate, TlsMaterial};
 use crate::certificates::revocation::RevocationSet;
 use crate::connection::Socket;
+use crate::proof::{self, ProofFailure};
 use crate::{TlsFault, crypto_provider};
 
 /// How long a new connection waits for the certificate files, before it uses their last contents.
@@ -70,6 +72,8 @@ struct ClientTls {
 struct TlsClientSettings {
     config: Arc<ClientConfig>,
     revoked: Arc<RevocationSet>,
+    /// With these, the other side must prove that the vendor licenses its cluster.
+    vendor_keys: Option<VendorKeys>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -99,6 +103,8 @@ pub enum ConnectorError {
         certificate.display()
     )]
     Expired { certificate: PathBuf, until: String },
+    #[error("{host}:{port} has not proved that the vendor licenses its cluster: {source}")]
+    Proof { host: String, port: u16, source: ProofError },
 }
 
 impl ConnectorError {
@@ -139,7 +145,19 @@ impl Connector {
         label: &'static str,
         credentials: &Arc<Credentials>,
     ) -> Result<Self, TlsError> {
-        Self::new_tls(true, label, credentials)
+        Self::new_tls(true, label, credentials, None)
+    }
+
+    /// Like [`Connector::from_credentials`], for an engine that uses only nodes of its vendor.
+    ///
+    /// # Errors
+    /// If the files can't be used now.
+    pub fn requiring_proof(
+        label: &'static str,
+        credentials: &Arc<Credentials>,
+        vendor_keys: VendorKeys,
+    ) -> Result<Self, TlsError> {
+        Self::new_tls(true, label, credentials, Some(vendor_keys))
     }
 
     /// Like [`Connector::from_credentials`], for a client that presents no certificate.
@@ -150,18 +168,27 @@ impl Connector {
         label: &'static str,
         credentials: &Arc<Credentials>,
     ) -> Result<Self, TlsError> {
-        Self::new_tls(false, label, credentials)
+        Self::new_tls(false, label, credentials, None)
     }
 
     fn new_tls(
         presents_certificate: bool,
         label: &'static str,
         credentials: &Arc<Credentials>,
+        vendor_keys: Option<VendorKeys>,
     ) -> Result<Self, TlsError> {
         let settings = credentials.register_config(label, move |material| {
             let own = if presents_certificate { material.own.as_ref() } else { None };
-            let config = Arc::new(client_config(material, own)?);
-            Ok(TlsClientSettings { config, revoked: Arc::clone(&material.revoked) })
+            let mut config = client_config(material, own)?;
+            // `h2` stays, so that an older node completes the handshake and the error can name it.
+            if vendor_keys.is_some() {
+                config.alpn_protocols.insert(0, ALPN_PROTOCOL.to_vec());
+            }
+            Ok(TlsClientSettings {
+                config: Arc::new(config),
+                revoked: Arc::clone(&material.revoked),
+                vendor_keys: vendor_keys.clone(),
+            })
         });
         let tls = Some(ClientTls { settings: Arc::new(settings?), server_name: None });
         Ok(Self { tls, ..Self::plain_text() })
@@ -263,12 +290,14 @@ impl Connector {
                     return Err(ConnectorError::Expired { certificate, until });
                 }
                 let current = settings.get();
-                let connector = TlsConnector::from(Arc::clone(&current.config));
-                let handshake = connector.connect(server_name.clone().unwrap_or(host_name), tcp);
-                let to_error = |source| ConnectorError::Handshake { host, port, source };
-                let checked =
-                    Box::pin(handshake).await.and_then(|stream| current.reject_revoked(stream));
-                Socket::Tls(Box::new(checked.map_err(to_error)?.into()))
+                let handshake = current.connect(server_name.clone().unwrap_or(host_name), tcp);
+                let stream = Box::pin(handshake).await.map_err(|failure| match failure {
+                    ProofFailure::Connection(source) => {
+                        ConnectorError::Handshake { host, port, source }
+                    }
+                    ProofFailure::Refused(source) => ConnectorError::Proof { host, port, source },
+                })?;
+                Socket::Tls(Box::new(stream.into()))
             }
         };
         Ok(stream)
@@ -284,6 +313,20 @@ fn host_and_port(uri: &Uri) -> Result<(String, u16), ConnectorError> {
 }
 
 impl TlsClientSettings {
+    async fn connect(
+        &self,
+        server_name: ServerName<'static>,
+        tcp: TcpStream,
+    ) -> Result<TlsStream<TcpStream>, ProofFailure> {
+        let handshake = TlsConnector::from(Arc::clone(&self.config)).connect(server_name, tcp);
+        let checked = handshake.await.and_then(|stream| self.reject_revoked(stream));
+        let mut stream = checked.map_err(ProofFailure::Connection)?;
+        if let Some(vendor_keys) = &self.vendor_keys {
+            proof::receive(&mut stream, vendor_keys).await?;
+        }
+        Ok(stream)
+    }
+
     /// Rejects the other side if its certificate was revoked.
     fn reject_revoked(&self, stream: TlsStream<TcpStream>) -> io::Result<TlsStream<TcpStream>> {
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();

@@ -5,6 +5,7 @@
 //!
 //! 1. It gets a handshake slot. At the limit, it may evict a handshake whose client has stalled.
 //! 2. It completes the TLS handshake within a timeout. That verifies the client's certificate.
+//!    An engine that verifies its vendor also gets the node's proof.
 //! 3. It gets a connection slot. If the client has its full share, it gets an error response.
 //! 4. It is passed to the HTTP server through [`IncomingConnections`].
 //!
@@ -58,6 +59,7 @@ use workers::{ListenerWorkers, WorkerBalancer};
 
 use crate::certificates::identity::certificate_expiry;
 use crate::connection::{ClientVerification, Socket};
+use crate::proof::{FrameSource, ProofSender};
 use crate::{Connection, Identity, ListenerKind, PeerInfo, Role, Transport};
 
 /// How long, and how many bytes, a rejected client may still send before the node closes the
@@ -137,6 +139,7 @@ struct AdmissionControl {
     rejections: Arc<RejectionLog>,
     open_connections: Gauge,
     kind: ListenerKind,
+    proof: ProofSender,
 }
 
 /// Connections that the kernel may complete before the node accepts them. All engines of a large
@@ -232,6 +235,7 @@ impl Listener {
             rejections: Arc::new(RejectionLog::new(kind)),
             open_connections,
             kind,
+            proof: ProofSender::default(),
         };
         Ok(Self { socket: Arc::new(socket), address, admission_control, thread_watchdog: None })
     }
@@ -241,6 +245,13 @@ impl Listener {
     #[must_use]
     pub fn with_own_threads(self, watchdog: Watchdog) -> Self {
         Self { thread_watchdog: Some(watchdog), ..self }
+    }
+
+    /// Sends a frame from `source` to each engine that verifies its vendor.
+    #[must_use]
+    pub fn with_proof(mut self, source: FrameSource) -> Self {
+        self.admission_control.proof = ProofSender(Some(source));
+        self
     }
 
     /// Replaces the names and addresses of engines by pseudonyms. That includes all rejected
@@ -476,12 +487,16 @@ impl AdmissionControl {
                 }
             };
             let accepted = started.into_stream(config).into_fallible().await;
-            accepted.map_err(|(error, stream)| {
+            let mut stream = accepted.map_err(|(error, stream)| {
                 (
                     ConnectionRejection::from_handshake_error(&error, take_role_rejection()),
                     Some(stream),
                 )
-            })
+            })?;
+            match self.proof.send(&mut stream).await {
+                Ok(()) => Ok(stream),
+                Err(failure) => Err((failure.into(), Some(stream.into_inner().0))),
+            }
         };
         let handshake = ROLE_REJECTION.scope(RefCell::new(None), handshake);
         // Boxed, because the state of a handshake takes kilobytes and this future is moved around.

@@ -9,9 +9,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
+use leasehold_types::proof::ProofError;
 use rustls::{CertificateError, Error};
 use tokio::time::Instant;
 
+use crate::proof::ProofFailure;
 use crate::{CertificateHolder, ListenerKind, Pseudonyms};
 
 /// Why a connection was rejected.
@@ -32,6 +34,8 @@ pub(crate) enum ConnectionRejection {
     /// Most likely, the client does not trust this node's certificate.
     RejectedByClient(String),
     HandshakeFailed(String),
+    /// The engine verifies its vendor, and the node can give it no proof.
+    NoProof(ProofError),
 }
 
 /// After a rejection was logged, further rejections of the same address are only counted for this
@@ -239,6 +243,16 @@ impl ConnectionRejection {
             Self::BadCertificate(_) => "bad_certificate",
             Self::RejectedByClient(_) => "refused_by_client",
             Self::HandshakeFailed(_) => "handshake_failed",
+            Self::NoProof(_) => "no_proof",
+        }
+    }
+}
+
+impl From<ProofFailure> for ConnectionRejection {
+    fn from(failure: ProofFailure) -> Self {
+        match failure {
+            ProofFailure::Connection(_) => Self::Disconnected,
+            ProofFailure::Refused(error) => Self::NoProof(error),
         }
     }
 }
@@ -259,6 +273,7 @@ impl std::fmt::Display for ConnectionRejection {
                 write!(f, "the client does not accept this node's certificate: {error}")
             }
             Self::HandshakeFailed(error) => write!(f, "the TLS handshake failed: {error}"),
+            Self::NoProof(error) => write!(f, "the engine verifies its vendor, but {error}"),
         }
     }
 }

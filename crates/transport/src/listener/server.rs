@@ -7,6 +7,7 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
+use leasehold_types::proof::ALPN_PROTOCOL;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -100,9 +101,9 @@ impl ListenerKind {
 
     fn alpn_protocols(self) -> Vec<Vec<u8>> {
         match self {
-            ListenerKind::Engines | ListenerKind::Admin | ListenerKind::Peers => {
-                vec![b"h2".to_vec()]
-            }
+            // rustls chooses the first of these that the client offers.
+            ListenerKind::Engines => vec![ALPN_PROTOCOL.to_vec(), b"h2".to_vec()],
+            ListenerKind::Admin | ListenerKind::Peers => vec![b"h2".to_vec()],
             ListenerKind::Http | ListenerKind::Dashboard | ListenerKind::Exchange => {
                 vec![b"http/1.1".to_vec()]
             }

@@ -22,8 +22,9 @@ mod host;
 mod keys;
 mod reply;
 mod report;
+#[cfg(feature = "sealing")]
 pub mod sealed;
-#[cfg(test)]
+#[cfg(all(test, feature = "sealing"))]
 mod tests;
 
 use serde::{Deserialize, Serialize};

@@ -53,6 +53,9 @@ pub struct VendorReply {
     /// The envelope of a key set that is newer than the cluster's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keys: Option<String>,
+    /// The [cluster certificate](crate::proof::ClusterCertificate) for the report's `proof_key`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<String>,
 }
 
 /// What the vendor decided about a report.
@@ -113,6 +116,7 @@ impl VendorReply {
             knows_earlier_days: false,
             entitlement: None,
             keys: None,
+            certificate: None,
         }
     }
 

@@ -93,6 +93,9 @@ pub struct Report {
     /// The one-time code that enrolls the cluster. Only in the first report.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<ActivationCode>,
+    /// The key for which the cluster requests a [certificate](crate::proof), until it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proof_key: Option<PublicKey>,
 }
 
 /// The newest version of each document that the cluster reads.

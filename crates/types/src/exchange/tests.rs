@@ -261,6 +261,7 @@ fn report() -> Report {
         days: Vec::new(),
         entitlement: None,
         entitlement_part: None,
+        proof_key: None,
         code: Some(ActivationCode::from_random_bytes([7; 15])),
     }
 }

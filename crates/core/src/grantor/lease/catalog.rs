@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use crate::entitlement::{Date, SetKind};
 use crate::grantor::message::CheckoutLifetime;
 use crate::grantor::units::pool_directory::PoolDirectory;
-use crate::id::{FeatureId, PoolId, SiteName};
+use crate::id::{ClusterId, FeatureId, PoolId, SiteName};
 use crate::ledger::{Catalog, PoolSpec};
 use crate::receipt::ReceiptKeyring;
 use crate::time::{Moment, Timings};
@@ -43,6 +43,11 @@ impl CatalogCache {
     /// The catalog's version. 0: no catalog is known yet.
     pub(crate) fn version(&self) -> u64 {
         self.catalog.version
+    }
+
+    /// `None`: no catalog is known yet.
+    pub(crate) fn cluster(&self) -> Option<ClusterId> {
+        (self.version() > 0).then_some(self.catalog.cluster)
     }
 
     /// Whether a newer catalog is known to exist. The leader's responses state the current catalog

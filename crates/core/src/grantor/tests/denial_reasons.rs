@@ -16,7 +16,7 @@ use proptest::test_runner::TestRunner;
 
 use super::harness::*;
 use crate::analysis::explain;
-use crate::entitlement::LicenseSet;
+use crate::entitlement::{Date, LicenseSet};
 use crate::grantor::message::{DenialKind, GrantorResponse};
 use crate::ledger::command::Command;
 use crate::ledger::tests::fixture::*;
@@ -79,6 +79,21 @@ fn each_denial_agrees_with_the_ledger() {
     }
 }
 
+/// The denial that an engine expects after a start check, even if all units are free.
+fn predict_denial(
+    fixture: &mut GrantorFixture,
+    build: Option<Date>,
+    units: u64,
+) -> Option<DenialKind> {
+    match fixture.grantor.start_check(fixture.now(), build).features {
+        Err(denial) => Some(denial.reason),
+        Ok(features) if features.usable.iter().any(|feature| feature.units >= units) => None,
+        Ok(features) => Some(
+            features.unavailable.first().map_or(DenialKind::NotEntitled, |denial| denial.reason),
+        ),
+    }
+}
+
 /// Asks for units, and compares the answer with the ledger. Returns the reason of a denial.
 fn check_case(sets: &[LicenseSetCase], request: &CheckoutRequestCase) -> Option<DenialKind> {
     let license_sets = sets
@@ -116,8 +131,15 @@ fn check_case(sets: &[LicenseSetCase], request: &CheckoutRequestCase) -> Option<
     }
     let lines = item.lines.clone();
     let build = item.engine_build;
+    let predicted = predict_denial(&mut fixture, build, request.units);
     let ticket = fixture.submit(item);
     fixture.advance(500);
+    if let Some(GrantorResponse::Denied(denial)) = fixture.answer(ticket) {
+        let predicted = predicted.unwrap_or(DenialKind::Exhausted);
+        assert_eq!(predicted, denial.reason, "{sets:?} {request:?}");
+    } else {
+        assert_eq!(predicted, None, "{sets:?} {request:?}");
+    }
     let ledger = &fixture.replica.ledger;
     let east = "east".parse().unwrap();
     match fixture.answer(ticket) {

@@ -72,6 +72,36 @@ fn an_isolated_grantor_grants_only_units_with_an_autonomy_until_that_ends() {
     assert_eq!(fixture.expect_denial(ticket), plain_denial(DenialKind::CutOff));
 }
 
+#[test]
+fn the_start_check_of_an_isolated_grantor_lists_only_features_with_an_autonomy() {
+    let mut fixture = home_fixture();
+    fixture.is_connected = false;
+    fixture.advance(AFTER_LEASE_MS);
+    let features = fixture.grantor.start_check(fixture.now(), None).features.unwrap();
+    assert!(features.is_provisional);
+    assert_eq!(features.usable, checkout_item(0, &[("cpa", 10)]).lines);
+    let [denial] = &features.unavailable[..] else { panic!("{features:?}") };
+    assert_eq!((denial.reason, &denial.feature), (DenialKind::CutOff, &"asr.tier1".parse().ok()));
+}
+
+/// Engines with vendor keys cut every lifetime to 24 hours.
+#[test]
+fn no_lifetime_exceeds_24_hours_even_with_an_autonomy() {
+    const DAY_MS: u64 = 86_400_000;
+    let mut fixture = home_fixture();
+    let receipt = fixture.expect_granted(1, &[("cpa", 1)]);
+    fixture.is_connected = false;
+    fixture.advance(AFTER_LEASE_MS);
+    let mut timings = fixture.timings();
+    assert_eq!(fixture.expect_renewed(&receipt).ttl_ms, timings.checkout_ttl_ms);
+    timings.clock_drift_ppm = 1;
+    assert_eq!(timings.ttl_for_engine(DAY_MS), DAY_MS);
+    timings.checkout_ttl_ms = DAY_MS;
+    assert!(timings.validate().is_ok());
+    timings.checkout_ttl_ms += 1;
+    assert!(timings.validate().is_err());
+}
+
 /// The views of its own ledger tell an isolated grantor which pools are overdrawn (have more units
 /// allocated than entitled), even while an operation is unanswered. Regression: after a smaller
 /// entitlement was installed, the grantor had returned a unit, but the answer was lost. The grantor

@@ -20,6 +20,7 @@ mod queue;
 mod running_calls;
 mod simulator_regressions;
 mod stale_catalog;
+mod start_check;
 mod switch_pool;
 mod timing_changes;
 mod usage;

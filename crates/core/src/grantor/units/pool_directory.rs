@@ -88,6 +88,15 @@ impl PoolDirectory {
         }
     }
 
+    pub(crate) fn has_entitlement(&self) -> bool {
+        self.has_entitlement
+    }
+
+    /// The features that this site may use, now or at other times, ordered by name.
+    pub(crate) fn features(&self) -> impl Iterator<Item = &FeatureId> {
+        self.features.keys()
+    }
+
     /// Whether any new checkout can be granted at this site, if units are free.
     pub(crate) fn grants_anything(&self) -> bool {
         self.has_open_pool && !self.has_contact_lapsed

@@ -47,6 +47,8 @@ pub enum CloudCommand {
     RecordFailures { failures: Vec<FailedAttempt> },
     /// A node has served speech engines of these versions. From format level 3 on.
     RecordEngineVersions { versions: BTreeSet<BuildVersion> },
+    /// Installs the cluster certificate from the vendor's file. From format level 3 on.
+    InstallCertificate { certificate: Vec<u8> },
 }
 
 /// A failed attempt to exchange messages with a License Node.
@@ -92,6 +94,8 @@ pub enum CloudRefusal {
          or write a report to a file with `leasehold cloud export FILE`"
     )]
     NoUrl,
+    #[error("{reason}")]
+    Certificate { reason: String },
 }
 
 /// Events of the connection to the vendor.
@@ -108,7 +112,7 @@ pub enum CloudEvent {
     UrlsChanged { urls: Vec<Url> },
     /// The cluster uses a newer key set of the vendor.
     KeysInstalled { version: u64 },
-    /// An entitlement (the signed list of licenses) or a key set in a valid reply can't be used.
+    /// An entitlement, a key set or a cluster certificate in a valid reply can't be used.
     Refused { reason: ShortText },
     /// The cluster has a new identity: another key signs its reports.
     IdentityChanged { identity: PublicKey },
@@ -119,4 +123,6 @@ pub enum CloudEvent {
     ContactLapsed,
     /// Nodes may grant licenses again.
     ContactRestored,
+    /// Nodes can prove to engines that the vendor licenses the cluster. From format level 3 on.
+    CertificateInstalled,
 }

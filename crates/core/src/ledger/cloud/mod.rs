@@ -17,6 +17,7 @@
 //! | `rows` | which usage a report has room for, below format level 3 |
 //! | `pages` | what a report has room for, from format level 3 on |
 //! | `engine_versions` | the versions of the speech engines in use |
+//! | `certificate` | the vendor's certificate for this cluster, which engines verify |
 //! | `contact` | how long the vendor has not answered, and when nodes stop granting |
 //! | `attempts` | which nodes could not reach the vendor, and which one tries next |
 //!
@@ -24,6 +25,7 @@
 //! failed attempts are recorded, for people to see.
 
 mod attempts;
+mod certificate;
 pub mod command;
 mod contact;
 mod engine_versions;
@@ -34,6 +36,7 @@ mod rows;
 pub(crate) mod tests;
 
 use attempts::FailedAttemptTimes;
+pub use certificate::CERTIFICATE_LEVEL;
 use command::{CloudCommand, CloudEvent, CloudRefusal};
 use contact::VendorContact;
 pub use contact::{ContactAge, ContactState, DAY_MS};
@@ -41,6 +44,7 @@ use engine_versions::EngineVersions;
 use leasehold_types::exchange::{
     ActivationCode, KeySet, KeyUse, PARSER, PARSERS, PublicKey, ReportVerdict,
 };
+use leasehold_types::proof::ClusterCertificate;
 use reports::ReportingState;
 pub use reports::{ExchangeOutcome, ExchangeRecord, PendingReport, ReportSeed, SealedReport};
 use serde::{Deserialize, Serialize};
@@ -69,6 +73,8 @@ pub struct VendorState {
     attempts: FailedAttemptTimes,
     #[serde(default, skip_serializing_if = "is_default")]
     engine_versions: EngineVersions,
+    #[serde(default, skip_serializing_if = "is_default")]
+    certificate: Option<ClusterCertificate>,
 }
 
 /// The cluster's registration at the vendor. Its *identity* is the key that signs its reports.
@@ -183,8 +189,8 @@ impl VendorState {
         self.reports.last_seq
     }
 
-    /// Whether `self` may be a later state than `before`: no number is lower, and a report with the
-    /// same number has the same content.
+    /// Whether `self` may be a later state than `before`: no number is lower, a certificate stays,
+    /// and a report with the same number has the same content.
     pub(super) fn is_valid_successor_of(&self, before: &Self) -> bool {
         let keys_version = |state: &Self| state.keys.as_ref().map_or(0, |keys| keys.version);
         let is_report_valid = match (self.pending_report(), before.pending_report()) {
@@ -194,6 +200,7 @@ impl VendorState {
         is_report_valid
             && self.last_seq() >= before.last_seq()
             && keys_version(self) >= keys_version(before)
+            && (self.certificate.is_some() || before.certificate.is_none())
     }
 
     /// When the vendor last answered a report, on the ledger's clock.
@@ -252,6 +259,9 @@ impl Ledger {
             CloudCommand::RecordEngineVersions { versions } => {
                 self.cloud.engine_versions.record(versions, self.clock_ms);
                 Ok(())
+            }
+            CloudCommand::InstallCertificate { certificate } => {
+                self.install_certificate(certificate)
             }
             CloudCommand::RecordFailures { failures } => {
                 // Refuses the command if the cluster is not enrolled.

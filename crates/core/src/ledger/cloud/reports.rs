@@ -28,7 +28,7 @@ use super::attempts::FailedAttemptTimes;
 use super::command::{CloudCommand, CloudEvent, CloudRefusal, FailedAttempt};
 use super::pages::PageCursors;
 use super::rows::{ReportBacklog, SelectedRows, billed_rows, reduced_row_limit};
-use super::{Enrollment, check_parser_supported};
+use super::{CERTIFICATE_LEVEL, Enrollment, check_parser_supported};
 use crate::entitlement::Date;
 use crate::id::{FeatureId, NodeId, Secret};
 use crate::ledger::event::EventKind;
@@ -190,6 +190,7 @@ impl Ledger {
             entitlement: None,
             entitlement_part: None,
             code: enrollment.and_then(|enrollment| enrollment.code),
+            proof_key: self.key_to_certify(),
         }
     }
 
@@ -376,6 +377,12 @@ impl Ledger {
         if let Some(entitlement) = &reply.entitlement
             && let Err(refusal) =
                 self.install_entitlement(entitlement.as_bytes(), self.entitlement_parser())
+        {
+            self.record_rejected_document(&refusal.to_string());
+        }
+        if let Some(certificate) = &reply.certificate
+            && self.level >= CERTIFICATE_LEVEL
+            && let Err(refusal) = self.install_certificate(certificate.as_bytes())
         {
             self.record_rejected_document(&refusal.to_string());
         }

@@ -91,6 +91,11 @@ impl StubVendor {
             .as_ref()
             .map(|document| text(document.sign(&signer(ENTITLEMENT_SIGNER))));
         reply.keys = self.keys.as_ref().map(|keys| text(keys.sign(&vendor_key())));
+        reply.certificate = report.proof_key.map(|key| {
+            let keys = Self::key_set(1).sign(&vendor_key());
+            ClusterCertificate::issue(cluster, key, &signer(ENTITLEMENT_SIGNER), Some(&keys))
+                .to_text()
+        });
         let envelope = reply.sign(&signer(REPLY_SIGNER));
         seal(SealedMessageKind::Reply(digest), &envelope, &reply_key, [9; 32]).unwrap()
     }
@@ -137,7 +142,7 @@ pub(crate) fn ledger_with_usage_of(features: &[String]) -> Ledger {
 }
 
 /// Prepares one report, sends it, and applies the reply. Returns what the vendor has read.
-fn run_exchange(ledger: &mut Ledger, vendor: &StubVendor) -> Report {
+pub(super) fn run_exchange(ledger: &mut Ledger, vendor: &StubVendor) -> Report {
     let prepare = ledger.next_report_command(ReportSeed([5; 32]));
     apply_ok(ledger, &Command::Cloud(prepare));
     let sealed = ledger.sealed_report(ReportSeed([6; 32])).unwrap();
@@ -148,7 +153,7 @@ fn run_exchange(ledger: &mut Ledger, vendor: &StubVendor) -> Report {
 }
 
 /// Why the ledger refuses the command. Also checks that the command changes nothing.
-fn expect_refusal(ledger: &mut Ledger, command: CloudCommand) -> CloudRefusal {
+pub(super) fn expect_refusal(ledger: &mut Ledger, command: CloudCommand) -> CloudRefusal {
     let mut after = ledger.clone();
     let outcome = after.apply(&Command::Cloud(command));
     let CommandOutcome::Refused(CommandRefusal::Cloud(refusal)) = outcome else {

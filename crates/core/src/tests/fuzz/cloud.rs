@@ -28,6 +28,7 @@ pub(super) fn command() -> impl Strategy<Value = CloudCommand> {
         4 => (0..5_u64, body.clone(), any::<[u8; 32]>()).prop_map(|(seq, body, seed)| {
             CloudCommand::PrepareReport { seq, body, reply_seed: Secret(seed) }
         }),
+        1 => body.clone().prop_map(|certificate| CloudCommand::InstallCertificate { certificate }),
         4 => (body, 0..3_u32, any::<u64>()).prop_map(|(reply, parser, next)| {
             CloudCommand::ApplyReply { reply, parser, next_series: Series(next) }
         }),

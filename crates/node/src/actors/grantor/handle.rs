@@ -26,7 +26,7 @@ use leasehold_core::grantor::message::{
     HandOverOutcome, Recall,
 };
 use leasehold_core::grantor::{
-    CheckoutPage, DryRun, EngineProcess, EngineSlot, GrantorStatus, ReportedFailure,
+    CheckoutPage, DryRun, EngineProcess, EngineSlot, GrantorStatus, NodeOffer, ReportedFailure,
 };
 use leasehold_core::id::{CheckoutId, ClientId, EngineId, NodeId, PoolId};
 use leasehold_core::ledger::command::Command;
@@ -56,6 +56,9 @@ const MAX_CALLER_BATCHES: usize = 3;
 /// Engines are looked up in chunks of this size, because engines' requests wait during a
 /// lookup. One chunk takes a fraction of a millisecond.
 const MAX_ENGINES_PER_REQUEST: usize = 500;
+/// A start check counts as this many items in flight, because it examines every feature of the
+/// site. So checks can fill at most a quarter of the mailbox.
+const ITEMS_PER_START_CHECK: usize = 64;
 
 #[derive(Debug)]
 pub(crate) enum GrantorRequest {
@@ -104,6 +107,11 @@ pub(crate) enum GrantorRequest {
     ReadActivity {
         request: ActivityRequest,
         reply: ReplyTo<ActivityPage>,
+    },
+    StartCheck {
+        build: Option<Date>,
+        permit: FairPermit,
+        reply: ReplyTo<NodeOffer>,
     },
     DryRun {
         requested: FeatureUnits,
@@ -472,6 +480,20 @@ impl GrantorHandle {
             reply,
         })
         .await
+    }
+
+    /// Returns the features that an engine with this build date may use, without granting anything.
+    ///
+    /// # Errors
+    /// Overloaded, stopped, or no answer in time.
+    pub async fn start_check(
+        &self,
+        client: ClientId,
+        build: Option<Date>,
+    ) -> Result<NodeOffer, AskError> {
+        let permit = self.reserve_items(client, ITEMS_PER_START_CHECK)?;
+        let request = |reply| GrantorRequest::StartCheck { build, permit, reply };
+        self.ask_actor_thread(REQUEST_TIMEOUT, request).await
     }
 
     /// Returns the grantor's state at this moment. If the grantor is too busy to answer, this is

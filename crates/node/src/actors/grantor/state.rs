@@ -183,6 +183,10 @@ impl GrantorState {
             GrantorRequest::ReadActivity { request, reply } => {
                 reply.send(self.grantor.read_activity(now(&self.clock), self.process, request));
             }
+            GrantorRequest::StartCheck { build, permit, reply } => {
+                reply.send(self.grantor.start_check(now(&self.clock), build));
+                drop(permit);
+            }
             GrantorRequest::DryRun { requested, build, client, reply } => {
                 reply.send(self.grantor.dry_run(now(&self.clock), &requested, build, client));
             }

@@ -18,6 +18,7 @@
 mod failures;
 mod parse;
 mod reports;
+mod start_check;
 #[cfg(test)]
 mod tests;
 

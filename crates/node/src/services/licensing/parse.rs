@@ -87,15 +87,7 @@ pub(crate) fn parse_checkout_item(
 ) -> Result<CheckoutItem, Denial> {
     let request = <[u8; 16]>::try_from(&item.request_id[..]);
     let request = request.map_err(|_| InvalidRequestField::new("request_id", "16 random bytes"))?;
-    let engine_build = match item.engine_build_date.as_str() {
-        "" => None,
-        text => {
-            let day = text.parse::<Date>();
-            Some(day.map_err(|_| {
-                InvalidRequestField::new("engine_build_date", "a day such as 2026-11-25")
-            })?)
-        }
-    };
+    let engine_build = parse_build_date(&item.engine_build_date)?;
     // Each line asks for units of one feature.
     let lines = item.lines.into_iter().enumerate().map(|(index, line)| {
         let feature = line.feature.parse::<FeatureId>();
@@ -113,6 +105,15 @@ pub(crate) fn parse_checkout_item(
         wait_ms: item.wait_ms,
         engine_build,
     })
+}
+
+/// `None` if the engine has sent no date.
+pub(crate) fn parse_build_date(text: &str) -> Result<Option<Date>, InvalidRequestField> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let invalid = |_| InvalidRequestField::new("engine_build_date", "a day such as 2026-11-25");
+    text.parse::<Date>().map(Some).map_err(invalid)
 }
 
 /// Reads one renewal. `age_ms` is the receipt's age. `overrun_ms` is how long the engine has used
@@ -218,7 +219,7 @@ fn into_denial(answer: GrantorResponse) -> Denial {
     }
 }
 
-fn wire_denial(denial: Denial) -> v1::Denied {
+pub(crate) fn wire_denial(denial: Denial) -> v1::Denied {
     v1::Denied {
         reason: wire_reason(denial.reason).into(),
         retry_after_ms: denial.retry_after_ms,
