@@ -131,6 +131,7 @@ def check_reflection(channel):
         "grpc.reflection.v1alpha.ServerReflection",
         "leasehold.v1.Failures",
         "leasehold.v1.Licensing",
+        "leasehold.v1.StartCheck",
     ]
     check(services == listed, "reflection lists the services of the port", services)
     pool = DescriptorPool(database)

@@ -7,12 +7,14 @@ use std::sync::Arc;
 
 use leasehold_clock::Clock;
 use leasehold_proto::v1::CheckoutLine;
+use leasehold_types::proof::VendorKeys;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::check::ClusterCheck;
 use crate::config::{ClientConfig, Deadlines, Endpoint, InvalidConfig, TlsSources};
 use crate::connection::{SharedEngineVersion, random_bytes};
-use crate::error::CheckoutError;
+use crate::error::{CheckError, CheckoutError, ConnectError};
 use crate::guard::{Guard, Release};
 use crate::machine::{CheckoutTerms, ClientMachine, MachineTimeouts};
 use crate::nodes::NodeConnections;
@@ -90,8 +92,46 @@ impl Client {
         clock: Clock,
         observer: Option<Arc<dyn Observer>>,
     ) -> Result<Self, InvalidConfig> {
+        Self::start(config, tls.or_else(|| config.security.tls_sources()), None, clock, observer)
+    }
+
+    /// Like [`Client::connect`], but the client uses only nodes that prove that the vendor with
+    /// these public keys licenses their cluster. Any other node counts as unreachable. The client
+    /// also cuts each granted lifetime to 24 hours, the most that a node can grant.
+    ///
+    /// # Errors
+    /// Like [`Client::connect`], and if `config` asks for plain text.
+    pub fn connect_trusting(
+        config: &ClientConfig,
+        vendor_keys: VendorKeys,
+    ) -> Result<Self, ConnectError> {
+        Self::connect_trusting_with(config, vendor_keys, None, Clock::default(), None)
+    }
+
+    /// Like [`Client::connect_trusting`], with the arguments of [`Client::connect_with_tls`].
+    ///
+    /// # Errors
+    /// Like [`Client::connect_trusting`].
+    pub fn connect_trusting_with(
+        config: &ClientConfig,
+        vendor_keys: VendorKeys,
+        tls: Option<TlsSources>,
+        clock: Clock,
+        observer: Option<Arc<dyn Observer>>,
+    ) -> Result<Self, ConnectError> {
+        let tls = tls.or_else(|| config.security.tls_sources()).ok_or(ConnectError::PlainText)?;
+        Ok(Self::start(config, Some(tls), Some(vendor_keys), clock, observer)?)
+    }
+
+    fn start(
+        config: &ClientConfig,
+        tls: Option<TlsSources>,
+        vendor_keys: Option<VendorKeys>,
+        clock: Clock,
+        observer: Option<Arc<dyn Observer>>,
+    ) -> Result<Self, InvalidConfig> {
         config.validate()?;
-        let nodes = NodeConnections::new(config, tls.or_else(|| config.security.tls_sources()))?;
+        let nodes = NodeConnections::new(config, tls, vendor_keys)?;
         let is_own_site = |node: &Endpoint| !config.site.is_empty() && node.site == config.site;
         let is_same_site: Vec<bool> = config.endpoints.iter().map(is_own_site).collect();
         let Deadlines { call_ms, checkout_ms, .. } = config.deadlines;
@@ -115,6 +155,28 @@ impl Client {
     /// to all clones of this client. Only the first call has an effect.
     pub fn set_engine_version(&self, major: u16, minor: u16, patch: u16) {
         self.engine_version.get_or_init(|| format!("{major}.{minor}.{patch}"));
+    }
+
+    /// Asks whether the engine reaches a cluster, and which features it may use there. This takes
+    /// no license. Like a checkout, it tries the nodes of the engine's site first, and lasts at
+    /// most [`Deadlines::checkout_ms`]. Await it on a tokio runtime.
+    ///
+    /// # Errors
+    /// If no node answered in time, the nodes grant nothing now, or their release is too old.
+    pub async fn check(&self) -> Result<ClusterCheck, CheckError> {
+        self.check_for_build("").await
+    }
+
+    /// Like [`Client::check`], for an engine that checks out with this
+    /// [`build_date`](CheckoutOptions::build_date). An empty date is not checked.
+    ///
+    /// # Errors
+    /// Like [`Client::check`].
+    pub async fn check_for_build(&self, build_date: &str) -> Result<ClusterCheck, CheckError> {
+        let (reply, plan) = oneshot::channel();
+        let request = ClientRequest::PlanCheck { reply };
+        self.requests.send(request).await.map_err(|_| CheckError::Stopped)?;
+        plan.await.map_err(|_| CheckError::Stopped)?.run(build_date).await
     }
 
     /// Checks out all of `features`, or none of them. Each entry is a feature's name and how many

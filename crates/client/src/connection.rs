@@ -9,6 +9,7 @@
 //! again without the risk that they are billed twice.
 
 use std::error::Error;
+use std::fmt;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -17,10 +18,12 @@ use std::time::Duration;
 use leasehold_proto::v1;
 use leasehold_proto::v1::failures_client::FailuresClient;
 use leasehold_proto::v1::licensing_client::LicensingClient;
+use leasehold_proto::v1::start_check_client::StartCheckClient;
 use leasehold_transport::{
-    CertificateRejection, Connector, Credentials, LastCertificateRejection,
+    CertificateRejection, Connector, ConnectorError, Credentials, LastCertificateRejection,
     is_connection_limit_error, redacted, was_never_connected,
 };
+use leasehold_types::proof::VendorKeys;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 use tonic_health::pb::HealthCheckRequest;
@@ -29,10 +32,10 @@ use tonic_health::pb::health_client::HealthClient;
 
 use crate::config::{ClientConfig, Deadlines, InvalidConfig, TlsSources};
 use crate::machine::FailureReport;
+use crate::trust::{NodeTrust, limit_grant, limit_renewal};
 
 /// A request that failed, so that none of its items has an answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{address}: {detail}")]
 pub struct CallError {
     /// `host:port` of the node.
     pub address: String,
@@ -42,6 +45,16 @@ pub struct CallError {
     /// request because it is overloaded.
     pub was_not_done: bool,
     pub detail: String,
+}
+
+impl fmt::Display for CallError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The text of a failed proof begins with the address.
+        if !self.detail.starts_with(&self.address) {
+            write!(f, "{}: ", self.address)?;
+        }
+        f.write_str(&self.detail)
+    }
 }
 
 /// A connection to one node. It opens with the first request, and again after it was lost.
@@ -57,6 +70,8 @@ pub struct Connection {
     /// Why the node rejected this engine's certificate on the newest connection, if it did.
     last_rejection: LastCertificateRejection,
     tls_port: Arc<TlsPortDetector>,
+    /// `None` if the client has no vendor keys.
+    trust: Option<Arc<NodeTrust>>,
     connector: Connector,
     sender: SenderInfo,
 }
@@ -65,7 +80,8 @@ pub struct Connection {
 #[derive(Clone, Debug)]
 pub(crate) struct Dialer {
     connector: Connector,
-    deadlines: Deadlines,
+    requires_proof: bool,
+    pub(crate) deadlines: Deadlines,
     sender: SenderInfo,
 }
 
@@ -107,7 +123,7 @@ impl Connection {
     /// If a setting is wrong or a TLS file can't be used.
     pub fn to_all(config: &ClientConfig) -> Result<Vec<Self>, InvalidConfig> {
         config.validate()?;
-        let dialer = Dialer::new(config, config.security.tls_sources())?;
+        let dialer = Dialer::new(config, config.security.tls_sources(), None)?;
         config.endpoints.iter().map(|endpoint| dialer.dial(&endpoint.address)).collect()
     }
 
@@ -115,6 +131,10 @@ impl Connection {
     #[must_use]
     pub fn address(&self) -> &str {
         &self.address
+    }
+
+    pub(crate) fn trust(&self) -> Option<&NodeTrust> {
+        self.trust.as_deref()
     }
 
     /// Waits until the resolver has answered for the node's host name, or has given up. A tool that
@@ -159,7 +179,11 @@ impl Connection {
             v1::CheckoutRequest { items, engine_instance, sdk_version, site, engine_version };
         let mut client = self.client.clone();
         let response_future = client.checkout(with_deadline(request, timeout_ms));
-        Ok(self.await_response(timeout_ms, response_future).await?.answers)
+        let mut answers = self.await_response(timeout_ms, response_future).await?.answers;
+        if self.trust.is_some() {
+            answers.iter_mut().for_each(limit_grant);
+        }
+        Ok(answers)
     }
 
     /// Renews checkouts. If another node granted a checkout, this node tries to take it over.
@@ -177,7 +201,11 @@ impl Connection {
             v1::RenewRequest { items, engine_instance, sdk_version, site, engine_version };
         let mut client = self.client.clone();
         let response_future = client.renew(with_deadline(request, self.call_ms));
-        Ok(self.await_response(self.call_ms, response_future).await?.answers)
+        let mut answers = self.await_response(self.call_ms, response_future).await?.answers;
+        if self.trust.is_some() {
+            answers.iter_mut().for_each(limit_renewal);
+        }
+        Ok(answers)
     }
 
     /// Checks in.
@@ -227,6 +255,16 @@ impl Connection {
         self.await_response(self.call_ms, response_future).await.map(drop)
     }
 
+    pub(crate) async fn check_cluster(
+        &self,
+        engine_build_date: String,
+    ) -> Result<v1::CheckClusterResponse, CallError> {
+        let request = v1::CheckClusterRequest { engine_build_date };
+        let mut client = StartCheckClient::new(Channel::clone(&self.channel));
+        let response_future = client.check_cluster(with_deadline(request, self.call_ms));
+        self.await_response(self.call_ms, response_future).await
+    }
+
     /// Returns the nodes that serve engines, as far as this node knows them.
     ///
     /// # Errors
@@ -252,6 +290,9 @@ impl Connection {
     }
 
     fn describe_failure(&self, status: &Status) -> String {
+        if let Some(error @ ConnectorError::Proof { .. }) = connector_error(status) {
+            return error.to_string();
+        }
         let detail = describe_status(status, self.last_rejection.reason_for(status));
         if !self.connector.is_encrypted() && self.tls_port.explains(status, &detail) {
             return "the node seems to expect TLS, but this client uses plain text: give it the \
@@ -268,7 +309,14 @@ impl Connection {
         timeout_ms: u64,
         response_future: impl Future<Output = Result<Response<Answer>, Status>>,
     ) -> Result<Answer, CallError> {
-        match tokio::time::timeout(Duration::from_millis(timeout_ms), response_future).await {
+        let result = tokio::time::timeout(Duration::from_millis(timeout_ms), response_future).await;
+        if let (Some(trust), Ok(result)) = (&self.trust, &result) {
+            match result {
+                Ok(_) => trust.on_answer(),
+                Err(status) => trust.on_error(status),
+            }
+        }
+        match result {
             Ok(Ok(response)) => {
                 self.tls_port.reset();
                 Ok(response.into_inner())
@@ -312,6 +360,7 @@ impl Dialer {
     pub(crate) fn new(
         config: &ClientConfig,
         tls: Option<TlsSources>,
+        vendor_keys: Option<VendorKeys>,
     ) -> Result<Self, InvalidConfig> {
         let sender = SenderInfo {
             engine_instance: random_bytes::<16>()?.to_vec(),
@@ -319,8 +368,9 @@ impl Dialer {
             site: config.site.clone(),
             engine_version: Arc::default(),
         };
-        let connector = build_connector(tls)?;
-        Ok(Self { connector, deadlines: config.deadlines, sender })
+        let requires_proof = vendor_keys.is_some();
+        let connector = build_connector(tls, vendor_keys)?;
+        Ok(Self { connector, requires_proof, deadlines: config.deadlines, sender })
     }
 
     pub(crate) fn engine_version(&self) -> SharedEngineVersion {
@@ -347,19 +397,27 @@ impl Dialer {
             health: HealthClient::new(channel),
             last_rejection,
             tls_port: Arc::default(),
+            trust: self.requires_proof.then(Arc::default),
             connector: self.connector.clone(),
             sender: self.sender.clone(),
         })
     }
 }
 
-fn build_connector(tls: Option<TlsSources>) -> Result<Connector, InvalidConfig> {
+/// Callers pass `vendor_keys` only together with `tls`.
+fn build_connector(
+    tls: Option<TlsSources>,
+    vendor_keys: Option<VendorKeys>,
+) -> Result<Connector, InvalidConfig> {
     let Some(TlsSources { ca, identity, server_name }) = tls else {
         return Ok(Connector::plain_text());
     };
     let metrics_label = "engine";
     let credentials = Credentials::from_sources(ca, identity)?;
-    let connector = Connector::from_credentials(metrics_label, &credentials)?;
+    let connector = match vendor_keys {
+        Some(keys) => Connector::requiring_proof(metrics_label, &credentials, keys)?,
+        None => Connector::from_credentials(metrics_label, &credentials)?,
+    };
     let Some(name) = server_name else { return Ok(connector) };
     connector.with_server_name(&name).map_err(|_| {
         // The name follows the key in the arguments of some SDKs, so it may be the key.
@@ -416,6 +474,11 @@ fn describe_status(status: &Status, rejection: Option<CertificateRejection>) -> 
         }
     }
     text
+}
+
+/// Why no connection was made for a request, if that is how it failed.
+pub(crate) fn connector_error(status: &Status) -> Option<&ConnectorError> {
+    causes(status).find_map(|cause| cause.downcast_ref())
 }
 
 fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {

@@ -1,4 +1,4 @@
-//! The SDK's error types: why a checkout, a check-in or a usage report failed.
+//! The SDK's error types: why a start, a checkout, a check-in or a usage report failed.
 //!
 //! A [`Denial`] is a definite "no" from a node, with a reason. `Unavailable` means that no node
 //! answered in time.
@@ -6,6 +6,8 @@
 use std::fmt;
 
 use leasehold_proto::v1::{Denied, Reason};
+
+use crate::config::InvalidConfig;
 
 /// A node's definite answer that it granted nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -108,6 +110,40 @@ fn describe_reason(denial: &Denial) -> &'static str {
     }
 }
 
+/// Why a client with vendor keys can't start.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ConnectError {
+    #[error(transparent)]
+    Config(#[from] InvalidConfig),
+    #[error(
+        "vendor keys need TLS, because a node can't prove its vendor in plain text: give the \
+         client the certificate of the cluster's CA (`ca`)"
+    )]
+    PlainText,
+}
+
+/// Why a start check failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum CheckError {
+    /// The client reaches the cluster, but every checkout would get this denial now.
+    #[error("the cluster would deny every checkout: {0}")]
+    Denied(Denial),
+    /// No node answered before the deadline. `last` describes the last failed attempt, and a failed
+    /// proof of the vendor if there was one.
+    #[error("no license server gave an answer in {tried_for_ms} ms; the last error: {last}")]
+    Unavailable { tried_for_ms: u64, last: String },
+    /// The client reaches a node of release 0.1 or 0.2, and no newer one that grants licenses.
+    #[error(
+        "the node at {address} answers, but its release is too old for the start check: upgrade \
+         the cluster, or check out without the check"
+    )]
+    Unsupported { address: String },
+    #[error("the client has been stopped")]
+    Stopped,
+}
+
 /// Why a checkout failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CheckoutError {
@@ -115,7 +151,8 @@ pub enum CheckoutError {
     /// its deadline, and this is the last denial.
     #[error("checkout denied: {0}")]
     Denied(Denial),
-    /// No node answered before the deadline. `last` describes the last failed attempt.
+    /// No node answered before the deadline. `last` describes the last failed attempt, and a failed
+    /// proof of the vendor if there was one.
     #[error("no license server gave an answer in {tried_for_ms} ms; the last error: {last}")]
     Unavailable { tried_for_ms: u64, last: String },
     /// Too many checkouts of this client are waiting already. `most` is the limit.

@@ -34,11 +34,14 @@
 //!   client asks a second node within a few round trips, and keeps the first grant.
 //! * Equal checkouts that begin at the same moment share a request. Renewals never wait behind
 //!   checkouts.
+//! * With vendor keys ([`Client::connect_trusting`]), the client sends requests only to nodes that
+//!   have proved that the vendor licenses their cluster.
 //!
 //! The client does not stop an engine whose license has expired. The engine may finish the running
 //! phone call, and must start nothing new with that license.
 
 pub mod book;
+mod check;
 mod client;
 mod config;
 mod connection;
@@ -52,17 +55,20 @@ mod observer;
 mod pending;
 mod router;
 mod task;
+mod trust;
 mod usage;
 
+pub use check::{ClusterCheck, UsableFeature};
 pub use client::{CheckoutOptions, Client, ClientStatus};
 pub use config::{
     ClientConfig, Deadlines, Endpoint, InvalidConfig, Security, TlsFiles, TlsSources,
 };
 pub use connection::{CallError, Connection, new_request_id};
-pub use error::{CheckinError, CheckoutError, Denial, UnknownFeature};
+pub use error::{CheckError, CheckinError, CheckoutError, ConnectError, Denial, UnknownFeature};
 pub use guard::{Guard, GuardProbe, GuardState};
 pub use leasehold_proto::v1::Reason;
 pub use leasehold_transport::PemSource;
+pub use leasehold_types::proof::{InvalidVendorKeys, VendorKeys};
 pub use observer::{Observer, Use};
 pub use usage::Usage;
 

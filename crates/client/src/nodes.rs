@@ -7,10 +7,13 @@
 use std::collections::BTreeSet;
 
 use leasehold_proto::v1::EngineNode;
+use leasehold_types::proof::VendorKeys;
 use tokio::task::JoinSet;
 
+use crate::check::CheckPlan;
 use crate::config::{ClientConfig, ENDPOINTS_MAX, InvalidConfig, TlsSources};
 use crate::connection::{CallError, Connection, Dialer, SharedEngineVersion};
+use crate::trust::add_proof_failure;
 
 /// How often the client asks for the list of nodes. At this rate, engines (the programs that use
 /// this client) find a new node within minutes, and a thousand engines cause little load.
@@ -46,8 +49,9 @@ impl NodeConnections {
     pub(crate) fn new(
         config: &ClientConfig,
         tls: Option<TlsSources>,
+        vendor_keys: Option<VendorKeys>,
     ) -> Result<Self, InvalidConfig> {
-        let dialer = Dialer::new(config, tls)?;
+        let dialer = Dialer::new(config, tls, vendor_keys)?;
         let addresses = config.endpoints.iter().map(|endpoint| endpoint.address.clone());
         let connections = config.endpoints.iter().map(|endpoint| dialer.dial(&endpoint.address));
         Ok(Self {
@@ -67,6 +71,17 @@ impl NodeConnections {
 
     pub(crate) fn len(&self) -> usize {
         self.connections.len()
+    }
+
+    /// Prepares a start check that asks the nodes in this order.
+    pub(crate) fn plan_check(&self, order: &[usize]) -> CheckPlan {
+        let nodes = order.iter().filter_map(|node| self.connections.get(*node).cloned()).collect();
+        CheckPlan { nodes, site: self.site.clone(), timeout_ms: self.dialer.deadlines.checkout_ms }
+    }
+
+    /// Makes the text of an error name a node's failed proof of its vendor, if there is one.
+    pub(crate) fn add_proof_failure(&self, last_error: &mut String) {
+        add_proof_failure(last_error, &self.connections);
     }
 
     /// Returns the connection to a node for a request. If it is time to update the list of nodes,

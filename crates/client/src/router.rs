@@ -169,6 +169,11 @@ impl Router {
         site.iter().copied()
     }
 
+    /// All nodes, the best first.
+    pub(crate) fn order(&self) -> &[NodeIndex] {
+        &self.order
+    }
+
     pub(crate) fn node_count(&self) -> usize {
         self.nodes.len()
     }

@@ -20,6 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tonic::Code;
 
+use crate::check::CheckPlan;
 use crate::client::ClientStatus;
 use crate::connection::{CallError, Connection};
 use crate::error::{CheckinError, CheckoutError};
@@ -47,6 +48,7 @@ const INPUTS_PER_TURN_MAX: usize = 512;
 #[derive(Debug)]
 pub(crate) enum ClientRequest {
     Checkout { terms: CheckoutTerms, reply: CheckoutReply },
+    PlanCheck { reply: oneshot::Sender<CheckPlan> },
     Flush { reply: oneshot::Sender<bool> },
     Status { reply: oneshot::Sender<ClientStatus> },
 }
@@ -224,6 +226,9 @@ impl ClientTask {
     fn handle_request(&mut self, request: ClientRequest) {
         match request {
             ClientRequest::Checkout { terms, reply } => self.start_checkout(terms, reply),
+            ClientRequest::PlanCheck { reply } => {
+                let _ = reply.send(self.nodes.plan_check(self.machine.node_order()));
+            }
             ClientRequest::Flush { reply } => {
                 // Guards that were released before the flush may still be in their own channel.
                 for _ in 0..self.releases.len() {
@@ -314,7 +319,10 @@ impl ClientTask {
                     self.notify_observer(&Use::Lapsed { guard: key, at_ms: since_ms });
                 }
             }
-            ClientNotice::Refused { key, error } => {
+            ClientNotice::Refused { key, mut error } => {
+                if let CheckoutError::Unavailable { last, .. } = &mut error {
+                    self.nodes.add_proof_failure(last);
+                }
                 if let Some(reply) =
                     self.guards.remove(&key).and_then(|entry| entry.checkout_waiter)
                 {

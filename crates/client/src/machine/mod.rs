@@ -48,7 +48,7 @@ mod session;
 mod silence;
 #[cfg(test)]
 mod tests;
-mod verdict;
+pub(crate) mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -229,6 +229,11 @@ impl ClientMachine {
             outgoing_rpcs: Vec::new(),
             notices: Vec::new(),
         }
+    }
+
+    /// All nodes, the best first.
+    pub(crate) fn node_order(&self) -> &[NodeIndex] {
+        self.router.order()
     }
 
     /// Adds a node and returns its index. `is_same_site` says whether it is in the engine's site.

@@ -2,7 +2,9 @@
 #![allow(clippy::unwrap_used)] // clippy.toml allows it in tests, but not in their support.
 
 mod calls;
+mod check;
 mod released;
 mod released_book;
 mod support;
 mod tls;
+mod trust;

@@ -4,15 +4,19 @@
 //! change it with `update_script`, and wait for requests with `wait_until`. The node keeps no
 //! checkouts: it renews and checks in any receipt.
 
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use leasehold_client::{Client, ClientConfig, Deadlines, Endpoint, Observer, Security, Use};
 use leasehold_clock::Clock;
 use leasehold_proto::v1::licensing_server::{Licensing, LicensingServer};
+use leasehold_proto::v1::start_check_server::{StartCheck, StartCheckServer};
 use leasehold_proto::v1::*;
+use leasehold_transport::{Listener, serve_grpc};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_stream::wrappers::TcpListenerStream;
+use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
@@ -34,6 +38,10 @@ pub(crate) struct FakeNodeScript {
     pub(crate) reports: Vec<ReportRequest>,
     /// The addresses that the node lists if an engine asks for the cluster's nodes.
     pub(crate) listed_nodes: Vec<String>,
+    /// The node acts like one of release 0.2.
+    pub(crate) lacks_start_check: bool,
+    pub(crate) is_provisional: bool,
+    pub(crate) check_count: usize,
 }
 
 #[derive(Clone)]
@@ -55,13 +63,31 @@ impl FakeNode {
         valid_for_ms: u64,
     ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let script = FakeNodeScript { valid_for_ms, ..FakeNodeScript::default() };
-        let node = Self { address, name, script: Arc::new(watch::Sender::new(script)) };
-        let service = LicensingServer::new(node.clone());
-        let server = server.add_service(service);
+        let node = Self::new(listener.local_addr().unwrap(), name, valid_for_ms);
+        let server = server.add_routes(node.routes());
         tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
         node
+    }
+
+    /// Starts a node behind the listener of a real one, which can prove its vendor.
+    pub(crate) fn start_with_listener(
+        listener: Listener,
+        name: &'static str,
+        valid_for_ms: u64,
+    ) -> Self {
+        let node = Self::new(listener.address(), name, valid_for_ms);
+        tokio::spawn(serve_grpc(listener, node.routes(), Default::default()));
+        node
+    }
+
+    fn new(address: SocketAddr, name: &'static str, valid_for_ms: u64) -> Self {
+        let script = FakeNodeScript { valid_for_ms, ..FakeNodeScript::default() };
+        Self { address: address.to_string(), name, script: Arc::new(watch::Sender::new(script)) }
+    }
+
+    fn routes(&self) -> Routes {
+        Routes::new(LicensingServer::new(self.clone()))
+            .add_service(StartCheckServer::new(self.clone()))
     }
 
     pub(crate) fn update_script(&self, change: impl FnOnce(&mut FakeNodeScript)) {
@@ -180,6 +206,27 @@ impl Licensing for FakeNode {
         let nodes = self.script_if_up()?.listed_nodes.into_iter();
         let nodes = nodes.map(|address| EngineNode { address, site: String::new() }).collect();
         Ok(Response::new(ListNodesResponse { nodes, ..ListNodesResponse::default() }))
+    }
+}
+
+#[tonic::async_trait]
+impl StartCheck for FakeNode {
+    async fn check_cluster(
+        &self,
+        _request: Request<CheckClusterRequest>,
+    ) -> Result<Response<CheckClusterResponse>, Status> {
+        let script = self.script_if_up()?;
+        self.update_script(|script| script.check_count += 1);
+        if script.lacks_start_check {
+            return Err(Status::unimplemented(""));
+        }
+        Ok(Response::new(CheckClusterResponse {
+            site: self.name.to_owned(),
+            denied: script.denies.map(Self::denied),
+            features: vec![UsableFeature { name: "cpa".to_owned(), units: 10 }],
+            is_provisional: script.is_provisional,
+            ..CheckClusterResponse::default()
+        }))
     }
 }
 

@@ -11,14 +11,14 @@ use crate::support::{FakeNode, config};
 
 type SelfSignedCa = CertifiedIssuer<'static, KeyPair>;
 
-fn new_ca() -> SelfSignedCa {
+pub(crate) fn new_ca() -> SelfSignedCa {
     let mut params = CertificateParams::new(Vec::new()).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
 /// Returns a certificate for `name` and its key, both as PEM.
-fn issue_certificate(ca: &SelfSignedCa, name: &str) -> (String, String) {
+pub(crate) fn issue_certificate(ca: &SelfSignedCa, name: &str) -> (String, String) {
     let key = KeyPair::generate().unwrap();
     let params = CertificateParams::new([name.to_owned()]).unwrap();
     (params.signed_by(&key, ca).unwrap().pem(), key.serialize_pem())
@@ -33,7 +33,7 @@ async fn start_tls_node(ca: &SelfSignedCa) -> FakeNode {
     FakeNode::start_with_server(Server::builder().tls_config(tls).unwrap(), "a", 30_000).await
 }
 
-fn write_tls_files(
+pub(crate) fn write_tls_files(
     directory: &Path,
     ca: &SelfSignedCa,
     engine: Option<(String, String)>,
