@@ -15,6 +15,8 @@ use leasehold_local_cluster::use_log::{FailedCall, UseLog};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use crate::certified::vendor_keys;
+
 /// A group of simulated engines, with the log of their calls.
 #[derive(Debug)]
 pub struct EngineGroup {
@@ -24,6 +26,7 @@ pub struct EngineGroup {
     waits: CheckoutWaits,
     stop: watch::Sender<bool>,
     tasks: JoinSet<()>,
+    verifies_vendor: bool,
 }
 
 /// The errors of failed checkouts, each with its time in ms on the engines' clock. Cheap to clone.
@@ -61,7 +64,14 @@ impl EngineGroup {
             waits: CheckoutWaits::default(),
             stop,
             tasks: JoinSet::new(),
+            verifies_vendor: false,
         }
+    }
+
+    /// A group whose engines have the vendor's key, and so use only certified clusters.
+    #[must_use]
+    pub fn verifying_vendor() -> Self {
+        Self { verifies_vendor: true, ..Self::new() }
     }
 
     /// An empty group that shares this group's use log, errors and waits. It is for engines that
@@ -73,6 +83,7 @@ impl EngineGroup {
             next_engine_id: Arc::clone(&self.next_engine_id),
             errors: self.errors.clone(),
             waits: self.waits.clone(),
+            verifies_vendor: self.verifies_vendor,
             ..Self::new()
         }
     }
@@ -99,6 +110,17 @@ impl EngineGroup {
     #[must_use]
     pub fn client(&self, config: &ClientConfig) -> Client {
         let observer = self.use_log.observer(self.next_engine_id.fetch_add(1, Ordering::Relaxed));
+        if self.verifies_vendor {
+            let keys = vendor_keys();
+            return Client::connect_trusting_with(
+                config,
+                keys,
+                None,
+                Clock::Steady,
+                Some(observer),
+            )
+            .expect("a valid configuration with TLS");
+        }
         Client::connect_with(config, Clock::Steady, Some(observer)).expect("a valid configuration")
     }
 

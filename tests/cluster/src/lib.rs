@@ -17,6 +17,7 @@
 //! [`witness`] compares the numbers that operators see with the use log.
 
 mod assertions;
+mod certified;
 pub mod chaos;
 mod cli;
 mod clients;

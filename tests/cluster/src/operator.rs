@@ -37,7 +37,16 @@ impl Cluster {
     /// # Panics
     /// If the node rejects the request.
     pub async fn bootstrap(&mut self) {
-        let trusted_keys = vec![vendor_key().verifying_key().to_bytes().to_vec().into()];
+        self.bootstrap_trusting(&[vendor_key()]).await;
+    }
+
+    /// Like [`Cluster::bootstrap`], with these founding keys.
+    ///
+    /// # Panics
+    /// If the node rejects the request.
+    pub async fn bootstrap_trusting(&mut self, keys: &[SigningKey]) {
+        let trusted_keys =
+            keys.iter().map(|key| key.verifying_key().to_bytes().to_vec().into()).collect();
         let timings = Some(self.settings.proto_timings());
         let reason = "a test".to_owned();
         let contact_day_ms = self.settings.contact_day_ms;

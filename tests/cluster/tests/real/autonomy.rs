@@ -8,7 +8,7 @@
 
 use std::time::{Duration, Instant};
 
-use leasehold_client::{CheckoutError, Reason};
+use leasehold_client::{CheckoutError, Reason, Security};
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::{
     CallPattern, Cluster, ClusterSettings, EngineGroup, NetworkMode, assert_no_loss_or_over_issue,
@@ -31,6 +31,8 @@ const LONG_CALLS: CallPattern = CallPattern {
 };
 /// Calls that begin and end all the time.
 const SHORT_CALLS: CallPattern = CallPattern { duration_range_ms: (200, 2_000), ..LONG_CALLS };
+/// The party of the home site's engines in the mesh.
+const ENGINES: u64 = 100;
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -79,6 +81,7 @@ struct AutonomyFixture {
 impl AutonomyFixture {
     async fn new(settings: ClusterSettings, autonomy: Duration, units: u64) -> Self {
         let mut cluster = Cluster::start(settings, 3, &[("cpa", 5)]).await;
+        cluster.certify().await;
         let leader = cluster.leader(1).await;
         let home_node = next_node(leader);
         let home_set =
@@ -112,10 +115,17 @@ impl AutonomyFixture {
     /// Cuts the site off for less than its autonomy. Its node must deny nothing, lose no call, and
     /// keep its lease when the site is back.
     async fn survive_partition(&mut self, partition_time: Duration, calls: usize) {
-        let mut engines = EngineGroup::new();
-        let use_log = engines.use_log().clone();
         let site = format!("site-{}", self.home_node);
-        let config = self.cluster.engine_config(&[self.home_node], &site);
+        let mut config = self.cluster.engine_config(&[self.home_node], &site);
+        let mut engines = match config.security {
+            Security::Plain => EngineGroup::new(),
+            Security::Tls(_) => {
+                config =
+                    self.cluster.engine_config_for_party(ENGINES, &[self.home_node], &site).await;
+                EngineGroup::verifying_vendor()
+            }
+        };
+        let use_log = engines.use_log().clone();
         // Spread the long calls over about 100 engines at most.
         let long_calls = CallPattern {
             concurrent_calls: LONG_CALLS.concurrent_calls.max(calls / 100),
@@ -135,6 +145,11 @@ impl AutonomyFixture {
         .await;
         let output = run_cli(&mut self.cluster, self.home_node, "admin", &["status"]).await;
         assert!(output.stdout.contains("alone, for "), "{output:?}");
+        // The node proves its vendor on new connections and answers a check, both without a leader.
+        self.cluster.mesh().route(ENGINES, self.home_node).reset();
+        let check = engines.client(&config).check().await.unwrap();
+        assert!(check.is_provisional, "{check:?}");
+        assert!(check.has_feature(FEATURE) && !check.has_feature("cpa"), "{check:?}");
         sleep_for(partition_time).await;
         assert!(use_log.calls_running(Clock::Steady.now()) >= calls, "running calls were lost");
         assert!(use_log.calls_started() > calls_before + 10, "no new calls have begun");

@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
+use leasehold_client::CheckError;
 use leasehold_cluster_tests::{
     CallPattern, CliOutput, Cluster, ClusterSettings, EngineGroup, SOLD_UNITS, assert_none_lost,
     assert_not_over_issued, assert_not_over_issued_together, leasehold_program, run_admin, run_cli,
@@ -27,7 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 async fn a_backup_is_restored_on_new_machines_and_nothing_is_granted_or_billed_twice() {
     let settings = ClusterSettings { max_node_id: 6, ..ClusterSettings::quick() };
     let (mut cluster, license_node) = start_enrolled(settings, 3, &[]).await;
-    let old_engines = start_calls(&mut cluster, &[1, 2, 3]);
+    let old_engines = start_calls(EngineGroup::verifying_vendor(), &mut cluster, &[1, 2, 3]);
     wait_for_running_calls(old_engines.use_log(), LARGE_CALLS.concurrent_calls, TIMEOUT).await;
     report_and_restart(&mut cluster, 3, 5).await;
     assert_billed_once(&mut cluster, 1, &license_node, 5).await;
@@ -40,7 +41,8 @@ async fn a_backup_is_restored_on_new_machines_and_nothing_is_granted_or_billed_t
     (1..=3).for_each(|node| cluster.kill_9(node));
     restore(&mut cluster, 4, &backup).await.assert_exit(0, "Start node 4");
     (4..=6).for_each(|node| cluster.start_node(node));
-    let mut new_engines = start_calls(&mut cluster, &[4, 5, 6]);
+    // The backup has the certificate and the proof key.
+    let mut new_engines = start_calls(EngineGroup::verifying_vendor(), &mut cluster, &[4, 5, 6]);
     cluster.join(5, 4).await;
     cluster.join(6, 4).await;
     run_line(&mut cluster, 4, "status").await.assert_exit(0, "grant licenses again in");
@@ -138,6 +140,11 @@ async fn a_backup_from_before_a_rekey_needs_a_new_activation_code_and_both_sides
     cluster.start_node(2);
     cluster.leader(2).await;
 
+    // The vendor rejects this cluster's reports, so the certificate can only be the backup's.
+    let client = EngineGroup::verifying_vendor().client(&cluster.engine_config(&[2], ""));
+    // An invalid date gets its answer at once, although the restored node grants nothing yet.
+    let answer = client.check_for_build("never").await;
+    assert!(matches!(answer, Err(CheckError::Denied(_))), "{answer:?}");
     run_line(&mut cluster, 2, "cloud sync").await.assert_exit(1, "get a new activation code");
     run_line(&mut cluster, 2, "cloud status").await.assert_exit(0, "get a new activation code");
     wait_until("the vendor's log names the remedy", TIMEOUT, async || {
@@ -163,7 +170,7 @@ async fn a_cluster_of_the_newest_release_is_upgraded_saved_and_restored() {
     let mut cluster = Cluster::prepare(ClusterSettings::quick());
     cluster.set_program(&Path::new(&released).join("leasehold"));
     cluster.form(3, &[SOLD_UNITS]).await;
-    let mut engines = start_calls(&mut cluster, &[1, 2, 3, 4]);
+    let mut engines = start_calls(EngineGroup::new(), &mut cluster, &[1, 2, 3, 4]);
     wait_for_running_calls(engines.use_log(), LARGE_CALLS.concurrent_calls, TIMEOUT).await;
     let too_early = format!("backup save {}", cluster.path("backup").display());
     run_line(&mut cluster, 1, &too_early).await.assert_exit(1, "as new as this program");
@@ -189,8 +196,7 @@ async fn a_cluster_of_the_newest_release_is_upgraded_saved_and_restored() {
     assert_not_over_issued(engines.use_log(), &[SOLD_UNITS]);
 }
 
-fn start_calls(cluster: &mut Cluster, nodes: &[u64]) -> EngineGroup {
-    let mut engines = EngineGroup::new();
+fn start_calls(mut engines: EngineGroup, cluster: &mut Cluster, nodes: &[u64]) -> EngineGroup {
     engines.add(1, &cluster.engine_config(nodes, ""), LARGE_CALLS);
     engines
 }

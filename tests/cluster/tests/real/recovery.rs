@@ -3,6 +3,7 @@
 //!
 //! Engines request more units than there are, so a unit that is granted twice shows in their use
 //! logs. The tests under load put each node into a network namespace, which needs root.
+//! Their engines verify the vendor, so survivors must prove it again after each restart.
 
 use std::time::{Duration, Instant};
 
@@ -108,6 +109,7 @@ async fn start_two_sites() -> Cluster {
         sets.push(LicenseSet { autonomy_s: Some(4 * 3_600), ..set });
     }
     cluster.form(4, &ENTITLED).await;
+    cluster.certify().await;
     cluster.install_sets(sets).await;
     for (_, [first, second]) in [EAST, WEST] {
         wait_until("the site's nodes hold all units of its set", TIMEOUT, async || {
@@ -122,7 +124,7 @@ async fn start_two_sites() -> Cluster {
 
 /// Starts ten long calls and some short ones, of engines that know only the nodes of their site.
 async fn start_calls(cluster: &mut Cluster, (site, nodes): (&str, [u64; 2])) -> EngineGroup {
-    let mut engines = EngineGroup::new();
+    let mut engines = EngineGroup::verifying_vendor();
     for node in nodes {
         // Each node has calls, whichever node an engine would prefer.
         engines.add(1, &cluster.engine_config(&[node], site), LONG_CALLS);
@@ -188,7 +190,8 @@ async fn rebuild_under_load(settings: ClusterSettings, options: &str) -> Duratio
     let network_mode = NetworkMode::Namespaces;
     let settings = ClusterSettings { network_mode, max_node_id: 3, ..settings };
     let mut cluster = Cluster::start(settings, 3, &ENTITLED).await;
-    let mut engines = EngineGroup::new();
+    cluster.certify().await;
+    let mut engines = EngineGroup::verifying_vendor();
     let use_log = engines.use_log().clone();
     for node in 1..=3 {
         let config = cluster.engine_config(&[1, 2, 3], &format!("site-{node}"));

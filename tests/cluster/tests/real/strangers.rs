@@ -14,6 +14,7 @@ use leasehold_proto::internal::v1::membership_client::MembershipClient;
 use leasehold_proto::internal::v1::raft_client::RaftClient;
 use leasehold_proto::v1;
 use leasehold_proto::v1::admin_client::AdminClient;
+use leasehold_proto::v1::start_check_client::StartCheckClient;
 use leasehold_transport::{Identity, Role};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -75,6 +76,9 @@ async fn certificates_that_are_expired_or_of_another_authority_are_refused() {
         let identity = tonic::transport::Identity::from_pem(issued.certificate, issued.key);
         let tls =
             ClientTlsConfig::new().ca_certificate(Certificate::from_pem(&ca)).identity(identity);
+        let mut engine = StartCheckClient::new(channel(ports.engines, tls.clone()));
+        let response = engine.check_cluster(v1::CheckClusterRequest::default()).await;
+        response.expect_err("a rejected client learns nothing of the features");
         let response =
             AdminClient::new(channel(ports.admin, tls)).status(v1::StatusRequest {}).await;
         response.expect_err("the certificate is invalid");

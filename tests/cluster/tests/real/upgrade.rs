@@ -1,6 +1,8 @@
 //! A rolling upgrade from the newest release to the current build, with a rollback. It covers a
 //! cluster and the vendor's License Node, while engines with the SDKs of both versions make calls.
 //! No call may be lost, and no usage billed twice.
+//!
+//! After an upgrade, a cluster also gets the certificate for engines that verify their vendor.
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -9,15 +11,18 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use leasehold_client::{Observer as _, Use};
+use leasehold_client::{CheckError, Observer as _, Use};
 use leasehold_cluster_tests::{
-    Cluster, ClusterSettings, assert_no_loss_or_over_issue, leasehold_program, run_admin,
-    vendor_key, wait_for_started_calls, wait_until,
+    Cluster, ClusterSettings, EngineGroup, SOLD_UNITS, assert_no_loss_or_over_issue, enroll,
+    leasehold_program, run_admin, sleep_checkout_ttl, vendor_key, wait_for_started_calls,
+    wait_until,
 };
 use leasehold_local_cluster::license_node::LicenseNode;
 use leasehold_local_cluster::use_log::UseLog;
 use leasehold_local_cluster::vendor::production_set;
 use serde_json::Value;
+
+use crate::vendor_proof::{NO_CERTIFICATE, NO_PROOF, assert_passes, assert_refused};
 
 const FEATURE: &str = "asr.tier1";
 /// The engines of each version request a few more than half of these units.
@@ -97,6 +102,89 @@ async fn an_upgrade_and_a_rollback_lose_no_call_and_bill_nothing_twice() {
         (1..=performed).contains(&billed),
         "{billed} recognitions are billed, {performed} were done"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_of_the_newest_release_has_no_start_check_and_no_proof() {
+    let Some(released) = std::env::var_os("LEASEHOLD_RELEASED").map(PathBuf::from) else {
+        return println!("skipped: run it by `make test`, in a clone with history");
+    };
+    let mut cluster = start_released(&released, 1).await;
+    let config = cluster.engine_config(&[1], "");
+    let address = config.endpoints[0].address.clone();
+    let check = EngineGroup::new().client(&config).check().await;
+    assert_eq!(check, Err(CheckError::Unsupported { address }));
+    assert_refused(&config, NO_PROOF).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes a minute: make slow T=upgrade"]
+async fn a_cluster_with_files_is_upgraded_and_certified_while_old_engines_call() {
+    let released = released_programs();
+    let mut cluster = start_released(&released, 3).await;
+    upgrade_and_certify(&released, &mut cluster, async |cluster| cluster.certify().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes a minute: make slow T=upgrade"]
+async fn an_enrolled_cluster_is_upgraded_and_certified_while_old_engines_call() {
+    let released = released_programs();
+    let mut cluster = start_released(&released, 3).await;
+    let folder = cluster.path("license-node");
+    let old_program = released.join("leasehold");
+    let mut vendor =
+        LicenseNode::prepare(&old_program, folder.clone(), Some(&vendor_key())).unwrap();
+    vendor.order_sets("PO-1", &[production_set("all", None, [SOLD_UNITS]).unwrap()]).unwrap();
+    vendor.start(&[]).await.unwrap();
+    enroll(&mut cluster, &vendor).await;
+    upgrade_and_certify(&released, &mut cluster, async |cluster| {
+        // The old License Node accepts the report, and ignores its request for a certificate.
+        run_admin(cluster, 1, &["cloud", "sync"]).await;
+        assert_refused(&cluster.engine_config(&[1], ""), NO_CERTIFICATE).await;
+        vendor.kill();
+        vendor = LicenseNode::new(vendor.address(), &leasehold_program(), folder).unwrap();
+        vendor.start(&[]).await.unwrap();
+        run_admin(cluster, 1, &["cloud", "sync"]).await;
+    })
+    .await;
+}
+
+fn released_programs() -> PathBuf {
+    std::env::var_os("LEASEHOLD_RELEASED").expect("set by `make slow T=upgrade`").into()
+}
+
+async fn start_released(released: &Path, node_count: u64) -> Cluster {
+    let mut cluster = Cluster::prepare(ClusterSettings::standard());
+    cluster.set_program(&released.join("leasehold"));
+    cluster.form(node_count, &[SOLD_UNITS]).await;
+    cluster
+}
+
+/// Upgrades all nodes, raises the format level and runs `certify`, while an engine of the release
+/// makes calls. Engines with the vendor's key must use the cluster only after that.
+async fn upgrade_and_certify(
+    released: &Path,
+    cluster: &mut Cluster,
+    certify: impl AsyncFnOnce(&mut Cluster),
+) {
+    let use_log = Arc::new(UseLog::default());
+    let old_engine = EngineProgram::start(released, 0, cluster, &use_log);
+    for id in 1..=3 {
+        restart(cluster, id, &leasehold_program(), &use_log).await;
+    }
+    assert_refused(&cluster.engine_config(&[1, 2, 3], ""), NO_CERTIFICATE).await;
+    run_admin(cluster, 1, &["cluster", "level", "--raise"]).await;
+    certify(cluster).await;
+    for id in 1..=3 {
+        // This makes the old engine connect to a certified node, too.
+        restart(cluster, id, &leasehold_program(), &use_log).await;
+        let config = cluster.engine_config(&[id], "");
+        assert_passes(cluster, &config).await;
+    }
+    sleep_checkout_ttl(&ClusterSettings::standard()).await;
+    old_engine.stop();
+    println!("{} calls of the old engine, {} lost", use_log.calls_started(), use_log.calls_lost());
+    assert_no_loss_or_over_issue(&use_log, &[SOLD_UNITS]);
 }
 
 /// Restarts node `id` with this version, once some new calls have begun.
