@@ -33,6 +33,9 @@ type Settings struct {
 	CA, Certificate, Key string
 	// The contents of these three files, in place of their paths.
 	CAPEM, CertificatePEM, KeyPEM []byte
+	// The contents of 1 to 16 public key files, compiled in with go:embed. Unless this is nil, the
+	// client uses only nodes that prove that this vendor licenses their cluster. This needs TLS.
+	VendorKeys [][]byte
 	// Three numbers, such as 14.1.100, which the cluster reports to the vendor. Optional.
 	EngineVersion string
 }
@@ -44,6 +47,14 @@ func (s Settings) Format(to fmt.State, _ rune) {
 
 func (s Settings) hasFiles() bool { return s.CA+s.Certificate+s.Key != "" }
 func (s Settings) hasPEM() bool   { return s.CAPEM != nil || s.CertificatePEM != nil || s.KeyPEM != nil }
+
+// ClusterCheck is the result of Check.
+type ClusterCheck struct {
+	Address, ClusterID, Site string   // Those of the node that answered.
+	IsVendorVerified         bool     // False only if the client has no vendor keys.
+	Features                 []string // What this engine may use there. All units may be in use.
+	IsProvisional            bool     // The node has no recent contact with a leader, so Features may change.
+}
 
 // Client is for the whole process. Any goroutine may use it, also after Close.
 type Client struct {
@@ -61,6 +72,9 @@ type License struct {
 func Open(settings Settings) (*Client, error) {
 	if settings.hasFiles() && settings.hasPEM() {
 		return nil, &Error{Status: "INVALID", Reason: "UNSPECIFIED", Text: "give the certificates and the key either as files or as PEM"}
+	}
+	if settings.VendorKeys != nil && len(settings.VendorKeys) == 0 {
+		return nil, &Error{Status: "INVALID", Reason: "UNSPECIFIED", Text: "VendorKeys is empty: expected 1 to 16 keys"}
 	}
 	var texts cTexts
 	defer texts.free()
@@ -80,12 +94,38 @@ func Open(settings Settings) (*Client, error) {
 		key, keySize := cBytes(settings.KeyPEM)
 		C.lh_config_set_tls_pem(config, ca, caSize, certificate, certificateSize, key, keySize, nil)
 	}
+	for _, vendorKey := range settings.VendorKeys {
+		key, keySize := cBytes(vendorKey)
+		C.lh_config_add_vendor_key(config, key, keySize)
+	}
 	var client Client
 	var failure C.lh_error
 	if C.lh_client_open(config, &client.handle, &failure) != C.LH_OK {
 		return nil, errorOf(&failure)
 	}
 	return &client, nil
+}
+
+// Check asks whether the client reaches a cluster, and which features it may use. It takes no license.
+func (c *Client) Check() (*ClusterCheck, error) {
+	defer runtime.KeepAlive(c)
+	var answer *C.lh_check
+	var failure C.lh_error
+	if C.lh_client_check(c.handle, &answer, &failure) != C.LH_OK {
+		return nil, errorOf(&failure)
+	}
+	defer C.lh_check_free(answer)
+	result := ClusterCheck{
+		Address:          C.GoString(answer.address),
+		ClusterID:        C.GoString(answer.cluster_id),
+		Site:             C.GoString(answer.site),
+		IsVendorVerified: bool(answer.is_vendor_verified),
+		IsProvisional:    bool(answer.is_provisional),
+	}
+	for _, feature := range unsafe.Slice(answer.features, answer.feature_count) {
+		result.Features = append(result.Features, C.GoString(feature))
+	}
+	return &result, nil
 }
 
 // Checkout gets the units of each feature, all or none. If they are in use, it waits up to `wait`.

@@ -33,6 +33,8 @@ def open_client(nodes: Nodes) -> leasehold.Client:
         ca=nodes.home / "certs/ca.pem",
         certificate=nodes.home / "certs/engine.pem",
         key=nodes.home / "certs/engine-key.pem",
+        # This vendor's key is new in each run. A real engine has the key in its code.
+        vendor_keys=[(nodes.home / "keys/vendor.public.pem").read_bytes()],
     )
 
 
@@ -45,6 +47,8 @@ def take_calls(nodes: Nodes, phones: list[Phone]) -> None:
         menu.answer(phones[number], recognizers[number], licenses)
 
     with open_client(nodes) as licenses, ThreadPoolExecutor(len(phones)) as lines:
+        features = ", ".join(licenses.check().features)
+        tell(f"the engine has verified its vendor, and may use {features}")
         calls = lines.map(call, range(len(phones)))
         time.sleep(KILLED_AFTER_S)
         running = nodes.calls_at(OWN_NODE)

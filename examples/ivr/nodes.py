@@ -49,6 +49,7 @@ class Nodes:
         sign = "license-node sign --key keys/vendor.private.pem --in licenses.toml --out signed"
         self._run(f"{sign} --cluster {founded.split()[1]}")
         self._ask(1, "entitlement install signed")
+        self._certify()
         for node in NODES:
             self._wait_until_ready(node)
 
@@ -79,6 +80,12 @@ class Nodes:
             self._processes[node] = subprocess.Popen(command, cwd=self.home, stderr=log)
         cleanup.callback(self._processes[node].wait)
         cleanup.callback(self._processes[node].kill)
+
+    def _certify(self) -> None:
+        cluster = json.loads(self._ask(1, "cluster certificate --output json"))
+        certify = "license-node certify --key keys/vendor.private.pem --out cluster.cert"
+        self._run(f"{certify} --cluster {cluster['cluster_id']} --proof-key {cluster['proof_key']}")
+        self._ask(1, "cluster certificate --install cluster.cert")
 
     def _wait_until_ready(self, node: int) -> None:
         for _ in range(200):

@@ -17,6 +17,9 @@ const { addon } = require('./native');
  * @property {PathOrPem} [certificate]
  * @property {PathOrPem} [key]
  * @property {string} [serverName] The name in the nodes' certificates, if it is not their host.
+ * @property {readonly Uint8Array[]} [vendorKeys] The contents of 1 to 16 public key files. The
+ *   client then uses only nodes that prove that this vendor licenses their cluster. This needs
+ *   `ca`. Write the keys into the engine's code, because a customer can replace a file.
  * @property {boolean} [learnsNodes] Whether to use the other nodes that these nodes name (true).
  * @property {string} [buildDate] `YYYY-MM-DD`. Licenses whose maintenance ended before it are not
  *   granted.
@@ -28,6 +31,17 @@ const { addon } = require('./native');
  *   and warnings go to `process.emitWarning`.
  */
 
+/**
+ * @typedef {object} ClusterCheck
+ * @property {string} address `host:port` of the node that answered.
+ * @property {string} clusterId
+ * @property {string} site The node's site.
+ * @property {boolean} isVendorVerified False only if the client has no vendor keys.
+ * @property {string[]} features What this engine may use there. All units may be in use.
+ * @property {boolean} isProvisional The node has no recent contact with a leader, so a later check
+ *   may list other features.
+ */
+
 const TIMEOUT_MS = 5000;
 /** How long `close` may block the event loop, for checkouts that are under way. */
 const LAST_ANSWERS_MS = 1000;
@@ -37,9 +51,10 @@ class LeaseholdError extends Error {
   /**
    * @param {'DENIED' | 'UNAVAILABLE' | 'OVERLOADED' | 'INVALID' | 'CLOSED' | 'CANCELED' | 'INTERNAL'} code
    * @param {string} text
+   * @param {{ cause?: unknown }} [options]
    */
-  constructor(code, text) {
-    super(text);
+  constructor(code, text, options) {
+    super(text, options);
     this.name = 'LeaseholdError';
     this.code = code;
     /**
@@ -49,6 +64,12 @@ class LeaseholdError extends Error {
      */
     this.denial = undefined;
   }
+}
+
+/** The error with which Node's own functions reject when their signal aborts. */
+class AbortError extends Error {
+  name = 'AbortError';
+  code = 'ABORT_ERR';
 }
 
 /**
@@ -135,6 +156,11 @@ class License {
     await request((id) => addon.licenseCheckinAndWait(this.#release(), timeoutMs, id));
   }
 
+  /** `using license = await client.checkout(...)` calls `checkin` at the end of its block. */
+  [Symbol.dispose]() {
+    this.checkin();
+  }
+
   #unlessCheckedIn() {
     if (this.#handle === null)
       throw new LeaseholdError('INVALID', 'the license is checked in already');
@@ -165,10 +191,23 @@ class Client {
    * @param {Settings} settings
    */
   constructor(settings) {
-    const { log = warn, ...others } = object('settings', settings);
-    this.#handle = check(addon.clientOpen(parseSettings(others), dispatch, this.#log));
+    const { log = warn, vendorKeys, ...others } = object('settings', settings);
+    // A misspelled import gives `undefined`, which must not turn the proof off.
+    const keys = 'vendorKeys' in settings ? keyList(vendorKeys) : [];
+    const parsed = { ...parseSettings(others), vendorKeys: keys };
+    this.#handle = check(addon.clientOpen(parsed, dispatch, this.#log));
     subscribe(this.#log, (level, line) => log(LEVELS[level - 1], line));
     if (openClients++ === 0) process.on('removeListener', interceptSignalAgain);
+  }
+
+  /**
+   * Checks that the client reaches a cluster, and which features it may use, without taking a
+   * license. Rejects with `UNAVAILABLE` and the cause after `checkoutMs`, or with `DENIED` if the
+   * cluster would deny every checkout.
+   * @returns {Promise<ClusterCheck>}
+   */
+  async check() {
+    return request((id) => addon.clientCheck(this.#unlessClosed(), id));
   }
 
   /**
@@ -176,7 +215,8 @@ class Client {
    * @param {string | string[] | Record<string, number>} features One unit of each, or the units by
    *   feature.
    * @param {{ waitMs?: number, signal?: AbortSignal }} [options] If the units are in use, the
-   *   checkout waits up to `waitMs` (at most 60000) for them. `signal` cancels it.
+   *   checkout waits up to `waitMs` (at most 60000) for them. `signal` cancels it: the error has
+   *   the code `CANCELED`, and its `cause` is an `AbortError`.
    * @returns {Promise<License>}
    */
   async checkout(features, options = {}) {
@@ -190,18 +230,20 @@ class Client {
       units: whole('units', units),
     }));
     const [handle, id] = [this.#unlessClosed(), ++lastId];
-    if (signal?.aborted) throw canceled();
+    if (signal?.aborted) throw canceled(signal);
     const ticket = check(addon.clientCheckout(handle, lines, whole('waitMs', waitMs), id));
     const cancel = () => addon.clientCancel(handle, ticket);
     return new Promise((resolve, reject) => {
       callbacks.set(id, (answer) => {
         callbacks.delete(id);
         signal?.removeEventListener('abort', cancel);
-        if (isFailure(answer)) return reject(toError(answer));
+        if (isFailure(answer)) {
+          return reject(answer.code === 'CANCELED' ? canceled(signal) : toError(answer));
+        }
         if (!signal?.aborted) return resolve(new License(answer, this.#held));
         // The grant was queued before the abort, and the caller may have stopped listening.
         addon.licenseFree(answer);
-        reject(canceled());
+        reject(canceled(signal));
       });
       signal?.addEventListener('abort', cancel);
     });
@@ -224,6 +266,11 @@ class Client {
   /** Checks all licenses in, and waits as `flush` does. The client is closed even if that fails. */
   async close(timeoutMs = TIMEOUT_MS) {
     await (this.#closed ??= this.#close(whole('timeoutMs', timeoutMs)));
+  }
+
+  /** `await using client = new Client(...)` calls `close` at the end of its block. */
+  async [Symbol.asyncDispose]() {
+    await this.close();
   }
 
   /** @param {number} timeoutMs */
@@ -249,7 +296,7 @@ class Client {
   }
 }
 
-/** @param {Omit<Settings, 'log'>} settings */
+/** @param {Omit<Settings, 'log' | 'vendorKeys'>} settings */
 function parseSettings(settings) {
   const { nodes, site, ca, certificate, key, serverName, buildDate, engineVersion, ...others } =
     settings;
@@ -275,6 +322,17 @@ function parseSettings(settings) {
     requestMs: whole('requestMs', requestMs),
     checkoutMs: whole('checkoutMs', checkoutMs),
   };
+}
+
+/** @param {unknown} vendorKeys */
+function keyList(vendorKeys) {
+  // The addon would find no element in a Proxy of an array, so it gets a copy.
+  const keys = Array.isArray(vendorKeys) ? [...vendorKeys] : [];
+  if (keys.length > 0 && keys.every(types.isUint8Array)) return keys;
+  throw new LeaseholdError(
+    'INVALID',
+    "vendorKeys is not valid: expected an array of 1 to 16 Buffers, each with a key's contents",
+  );
 }
 
 /** @param {Pick<Settings, 'ca' | 'certificate' | 'key'>} credentials */
@@ -333,17 +391,18 @@ function subscribe(id, callback) {
 
 /**
  * Starts an operation of the addon, and waits for its result.
+ * @template [T=void]
  * @param {(id: number) => import('./native').Failure | undefined} start
- * @returns {Promise<void>}
+ * @returns {Promise<T>}
  */
 function request(start) {
   const id = ++lastId;
   check(start(id));
   return new Promise((resolve, reject) => {
-    callbacks.set(id, (failure) => {
+    callbacks.set(id, (result) => {
       callbacks.delete(id);
-      if (failure) reject(toError(failure));
-      else resolve();
+      if (isFailure(result)) reject(toError(result));
+      else resolve(result);
     });
   });
 }
@@ -374,8 +433,10 @@ function toError({ code, text, ...denial }) {
   return error;
 }
 
-function canceled() {
-  return new LeaseholdError('CANCELED', 'the checkout was canceled');
+/** @param {AbortSignal | undefined} signal */
+function canceled(signal) {
+  const cause = new AbortError('The operation was aborted', { cause: signal?.reason });
+  return new LeaseholdError('CANCELED', 'the checkout was canceled', { cause });
 }
 
 /** @type {NonNullable<Settings['log']>} */

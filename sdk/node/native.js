@@ -24,6 +24,7 @@ const path = require('node:path');
  * @typedef {object} Addon
  * @property {(settings: object, listener: (id: number, ...values: unknown[]) => void,
  *   logId: number) => unknown} clientOpen
+ * @property {(client: unknown, id: number) => Failure | undefined} clientCheck
  * @property {(client: unknown, lines: { feature: string, units: number }[], waitMs: number,
  *   id: number) => number | Failure} clientCheckout Returns the ticket.
  * @property {(client: unknown, ticket: number) => void} clientCancel

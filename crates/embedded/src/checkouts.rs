@@ -245,6 +245,15 @@ mod tests {
         let _ = client.close(Duration::ZERO);
     }
 
+    #[test]
+    fn closing_ends_a_start_check() {
+        let (_node, client) = client_of_silent_node();
+        let pending = client.check().unwrap();
+        let _ = client.close(Duration::ZERO);
+        assert_eq!(pending.wait().unwrap_err(), SdkError::Closed);
+        assert_eq!(client.check().unwrap_err(), SdkError::Closed);
+    }
+
     fn client_of_silent_node() -> (TcpListener, EmbeddedClient) {
         let node = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = node.local_addr().unwrap().to_string();

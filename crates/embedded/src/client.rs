@@ -1,7 +1,7 @@
 //! A blocking, thread-safe facade over the async `leasehold_client::Client`. The C and Python SDKs
 //! are built on it.
 //!
-//! The first checkout starts the I/O thread `lh-io`, which runs a single-threaded tokio runtime.
+//! The first request starts the I/O thread `lh-io`, which runs a single-threaded tokio runtime.
 //! Each operation is a future there. Its result comes back through a [`PendingResult`], on which
 //! the caller blocks, or as an event in the client's [`EventQueue`]. Until then the client has no
 //! thread and no connection, so a server can open it before it forks its workers.
@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use leasehold_client::{Client, ClientStatus, Guard};
+use leasehold_client::{Client, ClientStatus, ClusterCheck, ConnectError, Guard};
 use leasehold_clock::Clock;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Notify, oneshot};
@@ -108,6 +108,27 @@ impl EmbeddedClient {
     /// The process was forked after the client was used.
     pub fn events(&self) -> Result<&EventQueue, SdkError> {
         Ok(&self.state()?.events)
+    }
+
+    /// Checks that the client reaches a cluster, and which features it may use, without taking a
+    /// license. This starts the client, as a checkout does.
+    ///
+    /// # Errors
+    /// Like [`Self::start`].
+    pub fn check(&self) -> Result<PendingResult<ClusterCheck>, SdkError> {
+        self.start()?;
+        let build_date = self.settings.build_date.clone().unwrap_or_default();
+        let limit = Duration::from_millis(self.settings.deadlines.checkout_ms);
+        let (sender, pending) = PendingResult::channel(limit);
+        self.state()?.with_open(|open| {
+            let client = open.client.clone();
+            // The check has its own deadline. A second one would hide the cause in its error.
+            open.runtime.spawn(async move {
+                let _ =
+                    sender.send(client.check_for_build(&build_date).await.map_err(SdkError::from));
+            });
+        })?;
+        Ok(pending)
     }
 
     /// Checks out all of `features`, or none. Each entry is a feature's name and a number of units.
@@ -232,6 +253,7 @@ impl EmbeddedClientState {
     fn new(settings: &ClientSettings) -> Result<Arc<Self>, SdkError> {
         let config = settings.config()?;
         let tls = settings.tls()?;
+        let vendor_keys = settings.parse_vendor_keys()?;
         let engine_version = settings.parse_engine_version()?;
         // The first reading calls `dlsym`, which takes the dynamic loader's lock. In a plug-in's
         // constructor this thread has that lock, and the I/O thread would wait for it.
@@ -240,8 +262,15 @@ impl EmbeddedClientState {
         let runtime = Arc::new(Builder::new_current_thread().enable_all().build()?);
         let client = {
             let _entered = runtime.enter();
-            Client::connect_with_tls(&config, tls, Clock::Steady, Some(Arc::clone(&events) as _))
-                .map_err(|error| SdkError::Invalid(error.to_string()))?
+            let observer = Some(Arc::clone(&events) as _);
+            let connected = match vendor_keys {
+                Some(keys) => {
+                    Client::connect_trusting_with(&config, keys, tls, Clock::Steady, observer)
+                }
+                None => Client::connect_with_tls(&config, tls, Clock::Steady, observer)
+                    .map_err(ConnectError::from),
+            };
+            connected.map_err(|error| SdkError::Invalid(error.to_string()))?
         };
         if let Some([major, minor, patch]) = engine_version {
             client.set_engine_version(major, minor, patch);

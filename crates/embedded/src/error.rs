@@ -1,7 +1,7 @@
 //! The single error type of the embedded SDK, and the conversions from the errors of
 //! `leasehold-client`. The C and Python wrappers translate it into status codes and exceptions.
 
-use leasehold_client::{CheckinError, CheckoutError, Denial};
+use leasehold_client::{CheckError, CheckinError, CheckoutError, Denial};
 
 /// Why an operation failed. Each variant maps to a status code in C and an exception in Python.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -37,6 +37,19 @@ impl From<CheckoutError> for SdkError {
             CheckoutError::Unavailable { .. } => Self::Unavailable(error.to_string()),
             CheckoutError::Overloaded { .. } => Self::Overloaded(error.to_string()),
             CheckoutError::Stopped => Self::Closed,
+        }
+    }
+}
+
+impl From<CheckError> for SdkError {
+    fn from(error: CheckError) -> Self {
+        if let CheckError::Denied(denial) = error {
+            return Self::Denied(denial);
+        }
+        if error == CheckError::Stopped {
+            Self::Closed
+        } else {
+            Self::Unavailable(error.to_string())
         }
     }
 }

@@ -29,7 +29,9 @@ pub use checkouts::CheckoutTicket;
 pub use client::EmbeddedClient;
 pub use error::SdkError;
 pub use events::{ClientEvent, EventQueue, Severity};
-pub use leasehold_client::{ClientStatus, Deadlines, Denial, Endpoint, Reason, Usage};
+pub use leasehold_client::{
+    ClientStatus, ClusterCheck, Deadlines, Denial, Endpoint, Reason, Usage,
+};
 pub use license::License;
 pub use pending::PendingResult;
 pub use process::{ProcessLocal, locked, spawn_without_signals};

@@ -4,7 +4,9 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use leasehold_client::{ClientConfig, Deadlines, Endpoint, PemSource, Security, TlsSources};
+use leasehold_client::{
+    ClientConfig, Deadlines, Endpoint, PemSource, Security, TlsSources, VendorKeys,
+};
 
 use crate::SdkError;
 
@@ -23,6 +25,9 @@ pub struct ClientSettings {
     pub certificate_pem: Option<Vec<u8>>,
     pub key_pem: Option<Vec<u8>>,
     pub server_name: Option<String>,
+    /// The contents of the vendor's public key files, from the engine's code. Only `None` turns the
+    /// proof off. An empty list is an error.
+    pub vendor_keys: Option<Vec<Vec<u8>>>,
     pub deadlines: Deadlines,
     /// The day on which the engine was built, `YYYY-MM-DD`.
     pub build_date: Option<String>,
@@ -43,6 +48,7 @@ impl Default for ClientSettings {
             certificate_pem: None,
             key_pem: None,
             server_name: None,
+            vendor_keys: None,
             deadlines: Deadlines::default(),
             build_date: None,
             engine_version: None,
@@ -58,6 +64,7 @@ impl fmt::Debug for ClientSettings {
             .field("learns_nodes", &self.learns_nodes)
             .field("site", &self.site)
             .field("tls", &self.tls())
+            .field("vendor_key_count", &self.vendor_keys.as_ref().map(Vec::len))
             .field("deadlines", &self.deadlines)
             .field("build_date", &self.build_date)
             .field("engine_version", &self.engine_version)
@@ -87,6 +94,11 @@ impl ClientSettings {
             security: Security::Plain,
             deadlines: self.deadlines,
         })
+    }
+
+    pub(crate) fn parse_vendor_keys(&self) -> Result<Option<VendorKeys>, SdkError> {
+        let parsed = self.vendor_keys.as_deref().map(VendorKeys::parse).transpose();
+        parsed.map_err(|error| SdkError::Invalid(error.to_string()))
     }
 
     pub(crate) fn parse_engine_version(&self) -> Result<Option<[u16; 3]>, SdkError> {
@@ -175,6 +187,21 @@ mod tests {
     }
 
     #[test]
+    fn unusable_vendor_keys_never_turn_the_proof_off() {
+        let key = "-----BEGIN PUBLIC KEY-----\n\
+                   MCowBQYDK2VwAyEA1xfBPCzWgFRYx8XB+ZBogd1gi5SSQnt78tXMBG1Zl8I=\n\
+                   -----END PUBLIC KEY-----\n";
+        let parse = |keys: &[&str]| {
+            let vendor_keys = Some(keys.iter().map(|key| key.as_bytes().to_vec()).collect());
+            ClientSettings { vendor_keys, ..ClientSettings::default() }.parse_vendor_keys()
+        };
+        assert!(parse(&[key]).unwrap().is_some());
+        for keys in [&[][..], &[""], &[key, "vendor.public.pem"], &[key; 17]] {
+            assert!(matches!(parse(keys), Err(SdkError::Invalid(_))), "{keys:?}");
+        }
+    }
+
+    #[test]
     fn incomplete_tls_settings_never_give_plain_text() {
         let nodes = vec![Endpoint { address: "a:1".to_owned(), site: String::new() }];
         let plain = ClientSettings { nodes, ..ClientSettings::default() };
@@ -200,6 +227,7 @@ mod tests {
         let bytes = || Some(key.as_bytes().to_vec());
         for settings in [
             ClientSettings { ca: path(), certificate: path(), key: path(), ..plain.clone() },
+            ClientSettings { vendor_keys: Some(vec![key.into()]), ..plain.clone() },
             ClientSettings { ca_pem: bytes(), certificate_pem: bytes(), key_pem: bytes(), ..plain },
         ] {
             let error = crate::EmbeddedClient::open(&settings).unwrap_err();

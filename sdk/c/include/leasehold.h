@@ -13,8 +13,8 @@
  *           may call any function. It must not throw an exception or call longjmp.
  * fork      In a child, the parent's licenses are not valid, and functions on the parent's client
  *           return LH_FORKED. Nothing that the child does ends a license of the parent. The child
- *           can open a client of its own. If the parent has neither started a checkout nor closed
- *           the client, the client works in the child, with connections of its own.
+ *           can open a client of its own. If the parent has started no checkout or check, and has
+ *           not closed the client, the client works in the child, with connections of its own.
  * Plug-ins  A constructor or destructor that runs in dlopen or dlclose may call any function. Free
  *           the client before your callbacks are unloaded. The library itself stays loaded. Closing
  *           waits for a running callback, which must then not need the loader, as dlsym does.
@@ -99,6 +99,18 @@ typedef struct lh_counts {
     uint64_t ending;
 } lh_counts;
 
+/* The result of lh_client_check. Only the library allocates it: later versions may add fields. */
+typedef struct lh_check {
+    const char *address; /* "host:port" of the node that answered. */
+    const char *cluster_id;
+    const char *site;            /* The node's site. */
+    const char *const *features; /* What this engine may use there. All units may be in use. */
+    size_t feature_count;
+    bool is_vendor_verified; /* False only if the client has no vendor key. */
+    /* The node has no recent contact with a leader, so a later check may list other features. */
+    bool is_provisional;
+} lh_check;
+
 typedef enum lh_level { LH_ERROR = 1, LH_WARNING = 2, LH_INFO = 3 } lh_level;
 
 /* Exactly one of `license` and `error` is NULL. The license is yours: free it. */
@@ -135,6 +147,11 @@ void lh_config_set_tls(lh_config *config, const char *ca, const char *certificat
 void lh_config_set_tls_pem(lh_config *config, const void *ca, size_t ca_size,
                            const void *certificate, size_t certificate_size, const void *key,
                            size_t key_size, const char *server_name);
+/* With 1 to 16 public keys of the vendor, the client uses only nodes that prove that the vendor
+ * licenses their cluster. This needs TLS. `key` is the contents of a public key file, or 32 raw
+ * bytes. Compile it into the engine, because a customer can replace a file. If a key is NULL, empty
+ * or not valid, lh_client_open fails. No function removes a key. */
+void lh_config_add_vendor_key(lh_config *config, const void *key, size_t key_size);
 /* The time to connect (1000), for one request (2000), and for all attempts of a checkout (5000).
  * 0 leaves a value as it is. */
 void lh_config_set_deadlines(lh_config *config, uint32_t connect_ms, uint32_t request_ms,
@@ -154,6 +171,13 @@ void lh_config_use_event_loop(lh_config *config);
 
 /* Does not wait: the client connects with its first checkout. You may free `config` afterwards. */
 lh_status lh_client_open(const lh_config *config, lh_client **client, lh_error *error);
+/* Checks that the client reaches a cluster, and which features it may use, without taking a
+ * license. Blocks for at most `checkout_ms`. With LH_UNAVAILABLE, the text names the cause, such as
+ * a failed proof. LH_DENIED: the cluster would deny every checkout. A failure leaves NULL in
+ * `*check`. */
+lh_status lh_client_check(lh_client *client, lh_check **check, lh_error *error);
+/* Frees the result and its texts, before or after the client. `check` may be NULL. */
+void lh_check_free(lh_check *check);
 /* Reports all work now, and waits until nodes have confirmed that and all check-ins. */
 lh_status lh_client_flush(lh_client *client, uint32_t timeout_ms, lh_error *error);
 /* Checks all licenses in, waits as lh_client_flush does, and runs the last callbacks. Checkouts

@@ -2,10 +2,10 @@
 //!
 //! An `lh_client` is an opaque pointer to a [`CClient`]: an `EmbeddedClient`, which does the work,
 //! and the callbacks that the engine (the calling program) has registered. Callbacks run on the
-//! thread `lh-call`, which the first checkout starts, unless the engine dispatches them from its
+//! thread `lh-call`, which the first request starts, unless the engine dispatches them from its
 //! own event loop. A callback may call any function, even close or free the client.
 //!
-//! Before the first checkout, no thread changes the state in this file. So it is intact in a forked
+//! Before the first request, no thread changes the state in this file. So it is intact in a forked
 //! child whenever the `EmbeddedClient` works there.
 
 use std::ffi::{c_char, c_int};
@@ -17,6 +17,7 @@ use std::time::Duration;
 use leasehold_embedded::{ClientStatus, EmbeddedClient, SdkError, locked, spawn_without_signals};
 
 use crate::callbacks::{Callback, Callbacks, OnAnswer, UserData};
+use crate::check::CCheck;
 use crate::config::Config;
 use crate::error::{Error, Out, Status, ffi_call};
 use crate::license::CLicense;
@@ -70,6 +71,21 @@ extern "C" fn lh_client_open(
         let client = non_null("client", client)?.write(None);
         let state = ClientState::open(non_null("config", config)?)?;
         *client = Some(Box::new(state));
+        Ok(())
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn lh_client_check(
+    client: Option<&CClient>,
+    check: Out<'_, Option<Box<CCheck>>>,
+    error: Out<'_, Error>,
+) -> Status {
+    ffi_call(error, || {
+        let check = non_null("check", check)?.write(None);
+        let state = client_state(client)?;
+        state.start()?;
+        *check = Some(Box::new(state.client.check()?.wait()?.into()));
         Ok(())
     })
 }

@@ -106,6 +106,21 @@ unsafe extern "C" fn lh_config_set_tls_pem(
 }
 
 #[unsafe(no_mangle)]
+unsafe extern "C" fn lh_config_add_vendor_key(
+    config: Option<&mut Config>,
+    key: *const u8,
+    key_size: usize,
+) {
+    apply_setter(config, |Config { settings, .. }| {
+        // SAFETY: the header requires so many bytes.
+        let key = unsafe { optional_bytes("key", key, key_size) }?;
+        // NULL counts as an empty key, which `lh_client_open` rejects and names by its position.
+        settings.vendor_keys.get_or_insert_default().push(key.unwrap_or_default());
+        Ok(())
+    });
+}
+
+#[unsafe(no_mangle)]
 extern "C" fn lh_config_set_deadlines(
     config: Option<&mut Config>,
     connect_ms: u32,

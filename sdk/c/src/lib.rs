@@ -5,6 +5,7 @@
 //! string or an array, which must be valid as the header specifies. No panic unwinds into C.
 
 mod callbacks;
+mod check;
 mod client;
 mod config;
 mod error;

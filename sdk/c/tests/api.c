@@ -111,6 +111,49 @@ static void no_error_shows_a_key(void) {
     lh_config_free(config);
 }
 
+static void a_vendor_key_that_can_not_be_used_keeps_the_client_from_opening(void) {
+    const char key[] = "-----BEGIN PUBLIC KEY-----\n"
+                       "MCowBQYDK2VwAyEA1xfBPCzWgFRYx8XB+ZBogd1gi5SSQnt78tXMBG1Zl8I=\n"
+                       "-----END PUBLIC KEY-----\n";
+    struct {
+        const char *key;
+        size_t size;
+        const char *words;
+    } cases[] = {
+        {NULL, 32, "vendor key 1"},
+        {key, 0, "vendor key 1"},
+        {key, sizeof(char *), "vendor key 1"},
+        {key, (size_t)-1, "`key_size`"},
+        /* These keys are good, with or without the zero byte, but the client has no CA. */
+        {key, strlen(key), "TLS"},
+        {key, sizeof key, "TLS"},
+    };
+    for (size_t at = 0; at < sizeof cases / sizeof *cases; at++) {
+        lh_config *config = lh_config_new();
+        lh_client *client;
+        lh_config_add_node(config, address, NULL);
+        lh_config_add_vendor_key(config, cases[at].key, cases[at].size);
+        REFUSES(lh_client_open(config, &client, &error), cases[at].words);
+        lh_config_add_vendor_key(config, key, strlen(key));
+        REFUSES(lh_client_open(config, &client, &error), cases[at].words);
+        lh_config_free(config);
+    }
+}
+
+static void the_result_of_a_check_outlives_its_client(void) {
+    lh_client *client = open_client(address, false);
+    lh_check *check;
+    REFUSES(lh_client_check(client, NULL, &error), "`check` is NULL");
+    assert(lh_client_check(client, &check, NULL) == LH_OK);
+    lh_client_free(client);
+    assert(strcmp(check->address, address) == 0 && !check->is_vendor_verified);
+    assert(check->feature_count > 0 && strcmp(check->features[0], LINE.feature) == 0);
+    lh_check_free(check);
+    REFUSES(lh_client_check(NULL, &check, &error), "`client` is NULL");
+    assert(check == NULL);
+    lh_check_free(check);
+}
+
 static void names_fit_the_header(void) {
     assert(lh_abi_version() == LH_ABI_VERSION && strchr(lh_version(), '.') != NULL);
     assert(strcmp(lh_status_name(LH_INTERNAL), "INTERNAL") == 0);
@@ -238,6 +281,8 @@ int main(int count, char **arguments) {
     names_fit_the_header();
     a_mistake_is_an_error_that_names_it();
     no_error_shows_a_key();
+    a_vendor_key_that_can_not_be_used_keeps_the_client_from_opening();
+    the_result_of_a_check_outlives_its_client();
     asking_whether_a_license_is_valid_does_not_allocate();
     the_threads_of_the_library_take_no_signal();
     for (int uses_event_loop = 0; uses_event_loop < 2; uses_event_loop++) {

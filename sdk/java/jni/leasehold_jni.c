@@ -25,8 +25,8 @@
     X(abi_version) X(version) X(reason_name) \
     X(config_new) X(config_free) X(config_add_node) X(config_set_site) X(config_set_tls) \
     X(config_set_tls_pem) X(config_set_deadlines) X(config_set_learns_nodes) \
-    X(config_set_build_date) X(config_set_engine_version) \
-    X(config_set_log) X(config_use_event_loop) \
+    X(config_set_build_date) X(config_set_engine_version) X(config_add_vendor_key) \
+    X(config_set_log) X(config_use_event_loop) X(client_check) X(check_free) \
     X(client_open) X(client_flush) X(client_close) X(client_free) X(client_counts) \
     X(client_dispatch) X(checkout) X(checkout_start) X(checkout_cancel) \
     X(license_is_valid) X(license_left_ms) X(license_watch) X(license_report) \
@@ -39,7 +39,7 @@ static JavaVM *vm;
 /* A strong reference would keep the class loader alive for ever. The class can't be collected while
  * this is used, because one of its native methods runs then. */
 static jweak native_class;
-static jmethodID failure_method, answer_method, change_method, log_method;
+static jmethodID failure_method, checked_method, answer_method, change_method, log_method;
 
 /* ---- Handles ---- */
 
@@ -93,6 +93,7 @@ JNIEXPORT jint JNICALL JNI_OnLoad(JavaVM *loading, void *reserved) {
         const char *name, *type;
     } methods[] = {
         {&failure_method, "failure", "(I[B[BJJJJ[B)Ljava/lang/Exception;"},
+        {&checked_method, "checked", "([B[B[BZ[[BZ)Lleasehold/sdk/ClusterCheck;"},
         {&answer_method, "onAnswer", "(JJLjava/lang/Exception;)V"},
         {&change_method, "onChange", "(JZ)V"},
         {&log_method, "onLog", "(I[B)V"},
@@ -154,6 +155,27 @@ static jthrowable exception_of(JNIEnv *env, const lh_error *error) {
         (jlong)error->retry_after_ms, (jlong)error->units_in_use, (jlong)error->units_frozen,
         (jlong)error->units_entitled, feature);
     return (*env)->ExceptionCheck(env) ? NULL : exception;
+}
+
+/* NULL if Java has no memory for it. Then an exception is pending. */
+static jobject cluster_check_of(JNIEnv *env, const lh_check *check) {
+    jbyteArray address = bytes_of(env, check->address);
+    jbyteArray cluster_id = bytes_of(env, check->cluster_id);
+    jbyteArray site = bytes_of(env, check->site);
+    if ((*env)->ExceptionCheck(env)) return NULL;
+    jsize count = (jsize)check->feature_count;
+    jclass bytes_class = (*env)->GetObjectClass(env, address);
+    jobjectArray features = (*env)->NewObjectArray(env, count, bytes_class, NULL);
+    for (jsize at = 0; at < count; at++) {
+        jbyteArray feature = bytes_of(env, check->features[at]);
+        if ((*env)->ExceptionCheck(env)) return NULL;
+        (*env)->SetObjectArrayElement(env, features, at, feature);
+        (*env)->DeleteLocalRef(env, feature);
+    }
+    if ((*env)->ExceptionCheck(env)) return NULL;
+    return (*env)->CallStaticObjectMethod(env, native_class, checked_method, address, cluster_id,
+                                          site, (jboolean)check->is_vendor_verified, features,
+                                          (jboolean)check->is_provisional);
 }
 
 static void throw_if(JNIEnv *env, lh_status status, const lh_error *error) {
@@ -257,10 +279,22 @@ static void set_tls_pem(JNIEnv *env, lh_config *config, jobjectArray pems,
     for (jsize at = 0; at < PEMS; at++) free(pem[at]);
 }
 
+static void add_vendor_keys(JNIEnv *env, lh_config *config, jobjectArray keys) {
+    for (jsize at = 0; at < (*env)->GetArrayLength(env, keys); at++) {
+        jbyteArray bytes = (*env)->GetObjectArrayElement(env, keys, at);
+        size_t size = bytes == NULL ? 0 : (size_t)(*env)->GetArrayLength(env, bytes);
+        char *key = copy_of(env, bytes);
+        lh.config_add_vendor_key(config, key, size);
+        free(key);
+        (*env)->DeleteLocalRef(env, bytes);
+    }
+}
+
 /* `nodes` has an address and a site for each node. `pems` may be null. */
 NATIVE(jlong, open)
 (JNIEnv *env, jclass class, jobjectArray nodes, jobjectArray texts, jobjectArray pems,
- jboolean learns_nodes, jint connect_ms, jint request_ms, jint checkout_ms) {
+ jobjectArray vendor_keys, jboolean learns_nodes, jint connect_ms, jint request_ms,
+ jint checkout_ms) {
     enum { SITE, CA, CERTIFICATE, KEY, SERVER_NAME, BUILD_DATE, ENGINE_VERSION, TEXTS };
     lh_config *config = lh.config_new();
     for (jsize at = 0; at + 1 < (*env)->GetArrayLength(env, nodes); at += 2) {
@@ -277,6 +311,7 @@ NATIVE(jlong, open)
     } else if (text[CA] || text[CERTIFICATE] || text[KEY] || text[SERVER_NAME]) {
         lh.config_set_tls(config, text[CA], text[CERTIFICATE], text[KEY], text[SERVER_NAME]);
     }
+    add_vendor_keys(env, config, vendor_keys);
     lh.config_set_build_date(config, text[BUILD_DATE]);
     lh.config_set_engine_version(config, text[ENGINE_VERSION]);
     for (jsize at = 0; at < TEXTS; at++) free(text[at]);
@@ -290,6 +325,15 @@ NATIVE(jlong, open)
     throw_if(env, lh.client_open(config, &client, &error), &error);
     lh.config_free(config);
     return new_handle(client, NULL);
+}
+
+NATIVE(jobject, check)(WITH_HANDLE) {
+    lh_check *check;
+    lh_error error;
+    throw_if(env, lh.client_check(HANDLE(client), &check, &error), &error);
+    jobject result = check == NULL ? NULL : cluster_check_of(env, check);
+    lh.check_free(check);
+    return result;
 }
 
 /* With `callback` 0, this waits and returns a license. Otherwise it returns a ticket. */

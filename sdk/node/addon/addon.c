@@ -42,12 +42,17 @@ typedef struct license {
     LIST_ENTRY(license) link;
 } license;
 
+typedef enum job_kind { JOB_FLUSH, JOB_CHECK, JOB_CHECKIN } job_kind;
+
 /* A blocking call, on a thread of its own. In Node's pool, four of them would stall the program's
  * file access while no node answers, and a process or worker could not end before they return. */
 typedef struct job {
     client *owner;
-    /* The license to check in and free, or NULL for a flush. */
+    job_kind kind;
+    /* The license that JOB_CHECKIN checks in and frees. */
     lh_license *license;
+    /* The result of JOB_CHECK. */
+    lh_check *check;
     uint32_t timeout_ms;
     void *id;
     pthread_t thread;
@@ -138,6 +143,26 @@ static void on_log(void *id, lh_level level, const char *text) {
     if (self) emit(self, id, new_number(self->env, level), new_string(self->env, text));
 }
 
+/* A failure, the result of a check, or NULL. */
+static napi_value new_job_result(napi_env env, const job *done) {
+    if (done->status != LH_OK) return new_failure(env, &done->error);
+    const lh_check *check = done->check;
+    if (!check) return NULL;
+    napi_value it = NULL, features = NULL;
+    napi_create_array(env, &features);
+    for (uint32_t index = 0; index < check->feature_count; index++)
+        napi_set_element(env, features, index, new_string(env, check->features[index]));
+    napi_create_object(env, &it);
+    napi_set_named_property(env, it, "address", new_string(env, check->address));
+    napi_set_named_property(env, it, "clusterId", new_string(env, check->cluster_id));
+    napi_set_named_property(env, it, "site", new_string(env, check->site));
+    napi_set_named_property(env, it, "isVendorVerified",
+                            new_boolean(env, check->is_vendor_verified));
+    napi_set_named_property(env, it, "features", features);
+    napi_set_named_property(env, it, "isProvisional", new_boolean(env, check->is_provisional));
+    return it;
+}
+
 /* Joins the jobs that are done, or all of them. */
 static void finish_jobs(client *self, bool waits_for_all) {
     for (job *it = LIST_FIRST(&self->jobs), *next; it; it = next) {
@@ -146,10 +171,8 @@ static void finish_jobs(client *self, bool waits_for_all) {
         pthread_join(it->thread, NULL);
         LIST_REMOVE(it, link);
         remove_pending(self);
-        if (dispatching) {
-            napi_value failure = it->status == LH_OK ? NULL : new_failure(self->env, &it->error);
-            emit(self, it->id, failure, NULL);
-        }
+        if (dispatching) emit(self, it->id, new_job_result(self->env, it), NULL);
+        lh_check_free(it->check);
         free(it);
     }
 }
@@ -184,8 +207,14 @@ static void on_job_done(uv_async_t *job_done) {
 
 static void *run_job(void *argument) {
     job *it = argument;
-    it->status = it->license ? lh_license_checkin_wait(it->license, it->timeout_ms, &it->error)
-                             : lh_client_flush(it->owner->handle, it->timeout_ms, &it->error);
+    lh_client *handle = it->owner->handle;
+    switch (it->kind) {
+    case JOB_FLUSH: it->status = lh_client_flush(handle, it->timeout_ms, &it->error); break;
+    case JOB_CHECK: it->status = lh_client_check(handle, &it->check, &it->error); break;
+    case JOB_CHECKIN:
+        it->status = lh_license_checkin_wait(it->license, it->timeout_ms, &it->error);
+        break;
+    }
     lh_license_free(it->license);
     atomic_store(&it->is_done, true);
     uv_async_send(&it->owner->job_done);
@@ -193,9 +222,11 @@ static void *run_job(void *argument) {
 }
 
 /* Takes `license`, also if it fails. */
-static napi_value start_job(client *self, lh_license *license, uint32_t timeout_ms, void *id) {
+static napi_value start_job(client *self, job_kind kind, lh_license *license, uint32_t timeout_ms,
+                            void *id) {
     job *it = allocate(1, sizeof *it);
-    *it = (job){.owner = self, .license = license, .timeout_ms = timeout_ms, .id = id};
+    *it =
+        (job){.owner = self, .kind = kind, .license = license, .timeout_ms = timeout_ms, .id = id};
     int status = spawn_without_signals(&it->thread, run_job, it);
     if (status != 0) {
         lh_license_free(license);
@@ -260,7 +291,8 @@ static napi_value license_checkin_and_wait(napi_env env, napi_callback_info info
     get_arguments(env, info, 3, args);
     license *held = get_handle(env, args[0]);
     client *owner = held->owner;
-    return start_job(owner, unwrap(held), get_integer(env, args[1]), get_id(env, args[2]));
+    return start_job(owner, JOB_CHECKIN, unwrap(held), get_integer(env, args[1]),
+                     get_id(env, args[2]));
 }
 
 static napi_value license_free(napi_env env, napi_callback_info info) {
@@ -345,6 +377,12 @@ static napi_value client_open(napi_env env, napi_callback_info info) {
     return new_handle(env, self);
 }
 
+static napi_value client_check(napi_env env, napi_callback_info info) {
+    napi_value args[2];
+    get_arguments(env, info, 2, args);
+    return start_job(get_handle(env, args[0]), JOB_CHECK, NULL, 0, get_id(env, args[1]));
+}
+
 static napi_value client_checkout(napi_env env, napi_callback_info info) {
     napi_value args[4];
     get_arguments(env, info, 4, args);
@@ -393,7 +431,7 @@ static napi_value client_flush(napi_env env, napi_callback_info info) {
     napi_value args[3];
     get_arguments(env, info, 3, args);
     client *self = get_handle(env, args[0]);
-    return start_job(self, NULL, get_integer(env, args[1]), get_id(env, args[2]));
+    return start_job(self, JOB_FLUSH, NULL, get_integer(env, args[1]), get_id(env, args[2]));
 }
 
 static napi_value client_close(napi_env env, napi_callback_info info) {
@@ -423,6 +461,7 @@ static napi_value intercept_signals(napi_env env, napi_callback_info info) {
 NAPI_MODULE_INIT() {
     const napi_property_descriptor functions[] = {
         {"clientOpen", .method = client_open},
+        {"clientCheck", .method = client_check},
         {"clientCheckout", .method = client_checkout},
         {"clientCancel", .method = client_cancel},
         {"clientCounts", .method = client_counts},

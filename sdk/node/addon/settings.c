@@ -52,10 +52,18 @@ static void configure_tls(napi_env env, lh_config *config, napi_value tls) {
     free(server_name);
 }
 
+static void configure_vendor_keys(napi_env env, lh_config *config, napi_value keys) {
+    for (uint32_t index = 0; index < get_length(env, keys); index++) {
+        bytes key = get_bytes(env, get_element(env, keys, index));
+        lh_config_add_vendor_key(config, key.data, key.size);
+    }
+}
+
 lh_config *new_config(napi_env env, napi_value settings) {
     lh_config *config = lh_config_new();
     configure_nodes(env, config, get_field(env, settings, "nodes"));
     configure_tls(env, config, get_field(env, settings, "tls"));
+    configure_vendor_keys(env, config, get_field(env, settings, "vendorKeys"));
 
     char *site = get_string(env, get_field(env, settings, "site"));
     lh_config_set_site(config, site);

@@ -4,8 +4,10 @@
 
 const assert = require('node:assert/strict');
 const { execFileSync, spawn } = require('node:child_process');
+const { generateKeyPairSync } = require('node:crypto');
 const { once } = require('node:events');
 const fs = require('node:fs');
+const net = require('node:net');
 const os = require('node:os');
 const path = require('node:path');
 const readline = require('node:readline');
@@ -22,6 +24,11 @@ const WAIT_MS = 10000;
 async function firstLine(child) {
   for await (const line of readline.createInterface({ input: child.stdout })) return line;
   throw new Error('the process has ended without a line');
+}
+
+function isCanceledBy(signal) {
+  return ({ code, cause }) =>
+    code === 'CANCELED' && cause.name === 'AbortError' && cause.cause === signal.reason;
 }
 
 async function listen(server) {
@@ -139,8 +146,8 @@ describe('the SDK for Node.js', { timeout: 120000 }, () => {
 
   it('cancels a checkout that is aborted while it waits', async () => {
     const license = await client.checkout(FEATURE);
-    const waiting = client.checkout(FEATURE, { waitMs: 60000, signal: AbortSignal.timeout(1) });
-    await assert.rejects(waiting, { code: 'CANCELED' });
+    const signal = AbortSignal.timeout(1);
+    await assert.rejects(client.checkout(FEATURE, { waitMs: 60000, signal }), isCanceledBy(signal));
     await license.checkinAndWait();
     await assertUnitIsFree();
   });
@@ -152,8 +159,67 @@ describe('the SDK for Node.js', { timeout: 120000 }, () => {
     const deadline = Date.now() + WAIT_MS;
     while (client.counts().valid === 0) assert.ok(Date.now() < deadline);
     controller.abort();
-    await assert.rejects(answer, { code: 'CANCELED' });
+    await assert.rejects(answer, isCanceledBy(controller.signal));
     await assertUnitIsFree();
+  });
+
+  it('gives an AbortError as the cause if the signal has aborted already', async () => {
+    const signal = AbortSignal.abort('the caller has hung up');
+    await assert.rejects(client.checkout(FEATURE, { signal }), isCanceledBy(signal));
+  });
+
+  it('disposes of a license and a client, also twice', async () => {
+    const second = new Client({ nodes: [address] });
+    const license = await second.checkout(FEATURE);
+    license[Symbol.dispose]();
+    license[Symbol.dispose]();
+    await second.checkout(FEATURE, { waitMs: WAIT_MS });
+    await second[Symbol.asyncDispose]();
+    await second[Symbol.asyncDispose]();
+    await assert.rejects(second.check(), { code: 'CLOSED' });
+    await assertUnitIsFree();
+  });
+
+  it('lists a feature in the start check while its units are in use', async () => {
+    const license = await client.checkout(FEATURE);
+    const { clusterId, isProvisional, ...others } = await client.check();
+    assert.ok(clusterId && typeof isProvisional === 'boolean');
+    assert.deepEqual(others, {
+      address,
+      site: 'dev',
+      isVendorVerified: false,
+      features: [FEATURE],
+    });
+    await license.checkinAndWait();
+  });
+
+  it('ends a start check when the client is closed', async (test) => {
+    const server = net.createServer((socket) => socket.destroy());
+    test.after(() => server.close());
+    const second = new Client({ nodes: [await listen(server)], checkoutMs: 60000, log() {} });
+    const rejected = assert.rejects(second.check(), { code: 'CLOSED' });
+    await once(server, 'connection');
+    await second.close();
+    await rejected;
+  });
+
+  it('lets no mistake turn the proof off', () => {
+    const pem = generateKeyPairSync('ed25519').publicKey.export({ type: 'spki', format: 'pem' });
+    const key = Buffer.from(pem);
+    const mistakes = [
+      [/array of 1 to 16/, [undefined, null, [], key, pem, [pem], new Array(1), new Set([key])]],
+      [/vendor key 2/, [[key, Buffer.alloc(0)]]],
+      [/TLS/, [[key], new Proxy([key], {})]],
+    ];
+    for (const [message, values] of mistakes) {
+      for (const vendorKeys of values) {
+        assert.throws(() => new Client({ nodes: [address], vendorKeys }), {
+          code: 'INVALID',
+          message,
+        });
+      }
+    }
+    assert.throws(() => new Client({ nodes: [address], vendorKey: key }), /no field `vendorKey`/);
   });
 
   it('connects with a certificate and key from memory', async (test) => {

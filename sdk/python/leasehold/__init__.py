@@ -6,7 +6,7 @@ the work that the vendor bills. It logs to the logger `leasehold`. All times are
 """
 
 from ._asyncio import AsyncClient, AsyncLicense
-from ._base import Counts
+from ._base import ClusterCheck, Counts
 from ._errors import Closed, Denied, Forked, Invalid, LeaseholdError, Overloaded, Unavailable
 from ._native import version as __version__
 from ._threads import Client, License
@@ -16,6 +16,7 @@ __all__ = [
     "AsyncLicense",
     "Client",
     "Closed",
+    "ClusterCheck",
     "Counts",
     "Denied",
     "Forked",

@@ -4,8 +4,20 @@ from __future__ import annotations
 
 import asyncio
 
-from ._base import TIMEOUT, Answer, BaseClient, BaseLicense, Features, abandon, lines, milliseconds
+from ._base import (
+    TIMEOUT,
+    Answer,
+    BaseClient,
+    BaseLicense,
+    ClusterCheck,
+    Features,
+    abandon,
+    lines,
+    milliseconds,
+    poll_check,
+)
 from ._errors import Invalid, unwrap
+from ._operations import pause_after
 
 
 class AsyncLicense(BaseLicense):
@@ -29,6 +41,14 @@ class AsyncLicense(BaseLicense):
 class AsyncClient(BaseClient):
     """A client for one event loop: the one that first uses it. Licenses are renewed even while
     that loop is blocked."""
+
+    async def check(self) -> ClusterCheck:
+        """Like `Client.check`."""
+        loop = self._own_loop()
+        pending, began = unwrap(self._native.start_check()), loop.time()
+        while (check := poll_check(pending)) is None:
+            await asyncio.sleep(pause_after(loop.time() - began))
+        return check
 
     async def checkout(self, features: Features, *, wait: float = 0) -> AsyncLicense:
         """Like `Client.checkout`. If the task is canceled, the checkout is, too."""

@@ -35,6 +35,22 @@ class Counts(NamedTuple):
     ending: int
 
 
+class ClusterCheck(NamedTuple):
+    """The result of a client's `check`."""
+
+    address: str
+    """`host:port` of the node that answered."""
+    cluster_id: str
+    site: str
+    """The node's site."""
+    is_vendor_verified: bool
+    """False only if the client has no vendor keys."""
+    features: tuple[str, ...]
+    """What this engine may use there. All units may be in use."""
+    is_provisional: bool
+    """The node has no recent contact with a leader, so a later check may list other features."""
+
+
 class BaseLicense:
     """The client renews a license until you check it in, even if you keep no reference to it."""
 
@@ -100,6 +116,7 @@ class BaseClient:
         certificate: File = None,
         key: File = None,
         server_name: str | None = None,
+        vendor_keys: Iterable[bytes] | None = None,
         learns_nodes: bool = True,
         build_date: str | None = None,
         engine_version: str | None = None,
@@ -115,6 +132,9 @@ class BaseClient:
         ca, certificate, key: paths of PEM files, which the client reads again for each new
             connection, or their contents as `bytes`. Without `ca`, connections are not encrypted.
         server_name: the name in the nodes' certificates, if it is not the host of their addresses.
+        vendor_keys: the contents of 1 to 16 public key files. The client then uses only nodes that
+            prove that this vendor licenses their cluster. This needs `ca`. Write the keys into the
+            engine's code, because a customer can replace a file.
         learns_nodes: whether the client also uses the other nodes that these nodes name.
         build_date: `YYYY-MM-DD`. Licenses whose maintenance ended before it are not granted.
         engine_version: three numbers, such as `14.1.100`, which the cluster reports to the vendor.
@@ -130,7 +150,7 @@ class BaseClient:
             (path_or_pem(ca), path_or_pem(certificate), path_or_pem(key)),
             server_name,
             tuple(milliseconds(it) for it in (connect_timeout, request_timeout, checkout_timeout)),
-            (build_date, engine_version),
+            (build_date, engine_version, None if vendor_keys is None else key_list(vendor_keys)),
         )
         self._native = unwrap(opened)
         self._checkout_timeout = checkout_timeout
@@ -200,6 +220,29 @@ def abandon(answer: Answer | None) -> None:
     """Returns the units of a checkout whose caller has stopped waiting."""
     if isinstance(answer, _native.License):
         answer.checkin()
+
+
+def poll_check(pending: _native.PendingCheck) -> ClusterCheck | None:
+    check = unwrap(pending.poll())
+    if check is None:
+        return None
+    features = tuple(check.features.split())
+    return ClusterCheck(
+        check.address,
+        check.cluster_id,
+        check.site,
+        check.is_vendor_verified,
+        features,
+        check.is_provisional,
+    )
+
+
+def key_list(vendor_keys: Iterable[bytes]) -> list[bytes]:
+    if isinstance(vendor_keys, Iterable):
+        keys = list(vendor_keys)
+        if all(isinstance(key, (bytes, bytearray, memoryview)) for key in keys):
+            return [bytes(key) for key in keys]
+    raise Invalid("vendor_keys is not valid: expected a list with each key's contents as bytes")
 
 
 def path_or_pem(file: File) -> str | bytes | None:

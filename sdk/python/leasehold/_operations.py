@@ -26,8 +26,12 @@ def wait_for(operation: Operation, timeout: float = float("inf")) -> bool:
         waited = time.monotonic() - began
         if waited >= timeout:
             return False
-        sleep(min(max(waited * PAUSE_SHARE, PAUSE_MIN), PAUSE_MAX))
+        sleep(pause_after(waited))
     return True
+
+
+def pause_after(waited: float) -> float:
+    return min(max(waited * PAUSE_SHARE, PAUSE_MIN), PAUSE_MAX)
 
 
 def sleep(seconds: float) -> None:

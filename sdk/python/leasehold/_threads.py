@@ -1,7 +1,7 @@
 """The client whose functions block.
 
 It waits only in `threading`, `select` and `time`. gevent patches these modules, so a waiting
-greenlet lets the others run. The first checkout starts two threads:
+greenlet lets the others run. The first checkout or check starts two threads:
 
 * `leasehold` reads the native client's events, and wakes the callers whose answers have arrived.
 * `leasehold-notices` runs watchers and log handlers, so these may block or check out.
@@ -15,9 +15,20 @@ import time
 from collections import deque
 
 from . import _native
-from ._base import TIMEOUT, Answer, BaseClient, BaseLicense, Features, abandon, lines, milliseconds
+from ._base import (
+    TIMEOUT,
+    Answer,
+    BaseClient,
+    BaseLicense,
+    ClusterCheck,
+    Features,
+    abandon,
+    lines,
+    milliseconds,
+    poll_check,
+)
 from ._errors import Unavailable, unwrap
-from ._operations import start_daemon
+from ._operations import pause_after, sleep, start_daemon
 
 ANSWER_GRACE = 5.0
 """The native client answers by the checkout's deadline. If it is this late, it is stuck."""
@@ -51,15 +62,22 @@ class Client(BaseClient):
     """Any thread or greenlet may use a client. A forked child may use it only if the parent has
     not done so before the fork."""
 
+    def check(self) -> ClusterCheck:
+        """Checks that the client reaches a cluster, and which features it may use, without taking
+        a license. Raises `Unavailable` with the cause after `checkout_timeout`, or `Denied` if the
+        cluster would deny every checkout."""
+        self._start()
+        pending, began = unwrap(self._native.start_check()), time.monotonic()
+        while (check := poll_check(pending)) is None:
+            sleep(pause_after(time.monotonic() - began))
+        return check
+
     def checkout(self, features: Features, *, wait: float = 0) -> License:
         """Checks out all of the units, or none. If they are in use, this waits up to `wait`
         seconds (at most 60) for them. Raises `Denied` or `Unavailable`. An exception that ends the
         wait, such as `KeyboardInterrupt`, cancels the checkout."""
         wanted, wait_ms = lines(features), milliseconds(wait)
-        # In a forked child, this raises `Forked` before it takes a lock of the parent's threads.
-        descriptor = unwrap(self._native.event_fd())
-        if not self._is_started:
-            self._start_threads(descriptor)
+        self._start()
         self._early_flush.before_checkout()
         waiter, ticket = Waiter(), 0
         try:
@@ -110,6 +128,12 @@ class Client(BaseClient):
                 unwrap(self._native.event_fd())
                 self._dispatch()
         return waiter.answer
+
+    def _start(self) -> None:
+        # In a forked child, this raises `Forked` before it takes a lock of the parent's threads.
+        descriptor = unwrap(self._native.event_fd())
+        if not self._is_started:
+            self._start_threads(descriptor)
 
     def _start_threads(self, descriptor: int) -> None:
         """This waits for the first checkout, because a server may fork and apply gevent's patches

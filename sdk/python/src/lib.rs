@@ -17,8 +17,9 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use leasehold_embedded::{
-    ClientEvent, ClientSettings, ClientStatus, Deadlines, EmbeddedClient, Endpoint, License,
-    PendingResult, ProcessLocal, SdkError, Usage, locked, reason_name, spawn_without_signals,
+    ClientEvent, ClientSettings, ClientStatus, ClusterCheck, Deadlines, EmbeddedClient, Endpoint,
+    License, PendingResult, ProcessLocal, SdkError, Usage, locked, reason_name,
+    spawn_without_signals,
 };
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
@@ -31,6 +32,8 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<NativeClient>()?;
     module.add_class::<NativeLicense>()?;
     module.add_class::<Operation>()?;
+    module.add_class::<PendingCheck>()?;
+    module.add_class::<Check>()?;
     module.add_class::<Event>()?;
     module.add_class::<Counts>()?;
     module.add_class::<Failure>()
@@ -48,6 +51,22 @@ struct Operation(ProcessLocal<Mutex<PollResult>>);
 
 /// Takes the result of an operation, if it has one.
 type PollResult = Box<dyn FnMut() -> Option<Result<(), SdkError>> + Send>;
+
+/// A start check that runs in the background.
+#[pyclass(frozen)]
+struct PendingCheck(ProcessLocal<Mutex<PendingResult<ClusterCheck>>>);
+
+/// A [`ClusterCheck`].
+#[pyclass(frozen, get_all)]
+struct Check {
+    address: String,
+    cluster_id: String,
+    site: String,
+    is_vendor_verified: bool,
+    is_provisional: bool,
+    /// Separated by spaces, because this module must not create a list.
+    features: String,
+}
 
 /// A [`ClientEvent`]. `number` is its ticket, its license or its log level.
 #[pyclass(frozen, get_all)]
@@ -91,7 +110,7 @@ enum Outcome<T> {
 #[pymethods]
 impl NativeClient {
     /// `tls` has the authority, the certificate and the key: each as a path, as PEM or as `None`.
-    /// `engine` has the build date and the version.
+    /// `engine` has what is built into the engine: its build date, version and vendor keys.
     #[staticmethod]
     fn open(
         nodes: &Bound<'_, PyList>,
@@ -100,7 +119,7 @@ impl NativeClient {
         tls: (Bound<'_, PyAny>, Bound<'_, PyAny>, Bound<'_, PyAny>),
         server_name: Option<String>,
         deadlines_ms: (u64, u64, u64),
-        engine: (Option<String>, Option<String>),
+        engine: (Option<String>, Option<String>, Option<Bound<'_, PyList>>),
     ) -> PyResult<Outcome<Self>> {
         let nodes = nodes
             .iter()
@@ -110,7 +129,7 @@ impl NativeClient {
         let (certificate, certificate_pem) = path_or_pem(&tls.1)?;
         let (key, key_pem) = path_or_pem(&tls.2)?;
         let (connect_ms, call_ms, checkout_ms) = deadlines_ms;
-        let (build_date, engine_version) = engine;
+        let (build_date, engine_version, vendor_keys) = engine;
         let settings = ClientSettings {
             nodes,
             learns_nodes,
@@ -122,11 +141,16 @@ impl NativeClient {
             certificate_pem,
             key_pem,
             server_name,
+            vendor_keys: vendor_keys.as_ref().map(byte_strings).transpose()?,
             deadlines: Deadlines { connect_ms, call_ms, checkout_ms },
             build_date,
             engine_version,
         };
         Ok(EmbeddedClient::open(&settings).map(|client| Self(Arc::new(client))).into())
+    }
+
+    fn start_check(&self) -> Outcome<PendingCheck> {
+        self.0.check().map(|pending| PendingCheck(ProcessLocal::new(Mutex::new(pending)))).into()
     }
 
     fn start_checkout(&self, lines: &Bound<'_, PyList>, wait_ms: u64) -> PyResult<Outcome<u64>> {
@@ -250,6 +274,32 @@ impl From<PendingResult<()>> for Operation {
     }
 }
 
+#[pymethods]
+impl PendingCheck {
+    /// `None` until the check has ended. After that, don't ask again.
+    fn poll(&self) -> Outcome<Option<Check>> {
+        let result =
+            self.0.get().and_then(|pending| locked(pending).wait_for(Duration::ZERO).transpose());
+        result.map(|check| check.map(Check::from)).into()
+    }
+}
+
+impl From<ClusterCheck> for Check {
+    fn from(check: ClusterCheck) -> Self {
+        let ClusterCheck { address, cluster_id, site, is_vendor_verified, is_provisional, .. } =
+            check;
+        let features: Vec<_> = check.features.into_iter().map(|feature| feature.name).collect();
+        Self {
+            address,
+            cluster_id,
+            site,
+            is_vendor_verified,
+            is_provisional,
+            features: features.join(" "),
+        }
+    }
+}
+
 impl Event {
     fn new(py: Python<'_>, event: ClientEvent) -> PyResult<Self> {
         let (kind, number, value) = match event {
@@ -297,6 +347,10 @@ impl From<SdkError> for Failure {
         };
         Self { kind, text, ..Self::default() }
     }
+}
+
+fn byte_strings(list: &Bound<'_, PyList>) -> PyResult<Vec<Vec<u8>>> {
+    list.iter().map(|item| Ok(item.cast::<PyBytes>()?.as_bytes().to_vec())).collect()
 }
 
 fn path_or_pem(value: &Bound<'_, PyAny>) -> PyResult<(Option<PathBuf>, Option<Vec<u8>>)> {

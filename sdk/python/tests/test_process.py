@@ -7,6 +7,8 @@ import gc
 import multiprocessing
 import os
 import signal
+import socket
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -23,6 +25,10 @@ import leasehold
 
 NODE = os.environ["LEASEHOLD_ENGINES"]
 TIMEOUT = 30
+VENDOR_KEY = b"""-----BEGIN PUBLIC KEY-----
+MCowBQYDK2VwAyEA1xfBPCzWgFRYx8XB+ZBogd1gi5SSQnt78tXMBG1Zl8I=
+-----END PUBLIC KEY-----
+"""
 
 
 def wait_until(condition: Callable[[], object]) -> None:
@@ -82,6 +88,7 @@ class Exits(unittest.TestCase):
                 with suppress(leasehold.Invalid):
                     license.report("unknown", recognitions=1)
                 license.checkin_and_wait()
+                client.check()
                 client.counts()
                 client.flush()
         finally:
@@ -182,6 +189,63 @@ class Settings(unittest.TestCase):
     def test_an_engine_version_is_three_numbers(self) -> None:
         leasehold.Client(NODE, engine_version="14.1.100").close()
         self.assertRaises(leasehold.Invalid, leasehold.Client, NODE, engine_version="14.1")
+
+
+class StartCheck(unittest.TestCase):
+    def test_both_clients_list_the_features_and_take_no_license(self) -> None:
+        async def check_with_asyncio() -> leasehold.ClusterCheck:
+            async with leasehold.AsyncClient(NODE) as client:
+                return await client.check()
+
+        with leasehold.Client(NODE) as client:
+            check = client.check()
+            self.assertEqual(client.counts(), (0, 0, 0, 0))
+        self.assertEqual(
+            (check.address, check.site, check.is_vendor_verified), (NODE, "dev", False)
+        )
+        self.assertEqual(check.features, ("asr.tier1", "cpa"))
+        self.assertEqual(asyncio.run(check_with_asyncio()).features, check.features)
+        self.assertRaises(leasehold.Closed, client.check)
+
+    def test_it_lists_no_feature_whose_maintenance_ended_before_the_build(self) -> None:
+        with leasehold.Client(NODE, build_date="2199-01-01") as client:
+            self.assertEqual(client.check().features, ())
+
+
+class VendorKeys(unittest.TestCase):
+    def test_no_mistake_turns_the_proof_off(self) -> None:
+        mistakes: dict[str, list[Any]] = {
+            "1 to 16": [[], iter([]), b"", "", [VENDOR_KEY] * 17],
+            "as bytes": [False, VENDOR_KEY, [None], [VENDOR_KEY.decode()], [Path("key.pem")]],
+            "vendor key 2": [[VENDOR_KEY, b""]],
+            "TLS": [[VENDOR_KEY], iter([bytearray(VENDOR_KEY)])],
+        }
+        for words, values in mistakes.items():
+            for keys in values:
+                with self.assertRaisesRegex(leasehold.Invalid, words):
+                    leasehold.Client(NODE, vendor_keys=keys)
+
+    def test_a_forked_child_asks_for_the_proof(self) -> None:
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        tls.set_alpn_protocols(["leasehold-proof/1", "h2"])
+        with tempfile.TemporaryDirectory() as folder:
+            command = ["leasehold", "certs", "dev", "--out", folder, "--node", "node"]
+            subprocess.run(command, check=True, capture_output=True)
+            tls.load_cert_chain(f"{folder}/node.pem", f"{folder}/node-key.pem")
+            ca = Path(folder, "ca.pem").read_bytes()
+        with tls.wrap_socket(socket.create_server(("127.0.0.1", 0)), server_side=True) as server:
+            server.settimeout(TIMEOUT)
+            address = f"127.0.0.1:{server.getsockname()[1]}"
+            client = leasehold.Client(
+                address, ca=ca, vendor_keys=[VENDOR_KEY], connect_timeout=TIMEOUT
+            )
+            self.addCleanup(client.close)
+            child = multiprocessing.get_context("fork").Process(target=client.check)
+            child.start()
+            self.addCleanup(child.join)
+            self.addCleanup(child.kill)
+            with server.accept()[0] as connection:
+                self.assertEqual(connection.selected_alpn_protocol(), "leasehold-proof/1")
 
 
 class Certificates(unittest.TestCase):

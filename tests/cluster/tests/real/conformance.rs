@@ -49,6 +49,11 @@ fn the_java_sdk_passes_all_scenarios() {
 }
 
 #[test]
+fn the_java_sdk_passes_its_own_tests() {
+    assert_succeeds("sdk/java/tests/run", &[]);
+}
+
+#[test]
 fn the_nodejs_sdk_passes_all_scenarios() {
     run_scenarios("node");
 }

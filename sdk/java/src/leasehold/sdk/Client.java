@@ -4,6 +4,7 @@ import java.nio.file.Path;
 import java.time.Duration;
 import java.time.LocalDate;
 import java.util.ArrayList;
+import java.util.Collection;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
@@ -40,6 +41,15 @@ public final class Client implements AutoCloseable {
     /** Begins the settings of a client. */
     public static Builder builder() {
         return new Builder();
+    }
+
+    /**
+     * Checks that the client reaches a cluster, and which features it may use, without taking a
+     * license. This blocks at most as long as a checkout. An exception names the cause, such as a
+     * failed proof. It is a {@link DeniedException} if the cluster would deny every checkout.
+     */
+    public ClusterCheck check() throws LeaseholdException {
+        return Native.check(this, handle);
     }
 
     /** Checks out one unit of each feature, all or none. */
@@ -167,6 +177,8 @@ public final class Client implements AutoCloseable {
     /** The settings of a client. {@link #open} checks them. */
     public static final class Builder {
         private final List<String> nodes = new ArrayList<>();
+        private final List<byte[]> vendorKeys = new ArrayList<>();
+        private boolean hasEmptyKeyList;
         private String site;
         private Path ca, certificate, key;
         private byte[][] pems;
@@ -224,6 +236,28 @@ public final class Client implements AutoCloseable {
             return this;
         }
 
+        /**
+         * Adds one of up to 16 public keys of the vendor: the contents of its file. The client then
+         * uses only nodes that prove that the vendor licenses their cluster. This needs TLS. Write
+         * the key into the engine's code, because a customer can replace a file. If the key is null
+         * or not valid, {@link #open} fails.
+         */
+        public Builder vendorKey(byte[] key) {
+            vendorKeys.add(copyOf(key));
+            return this;
+        }
+
+        /** Calls {@link #vendorKey} for each key. If there is none, {@link #open} fails. */
+        public Builder vendorKeys(Collection<byte[]> keys) {
+            // If this threw, a caller could catch that and open a client without keys.
+            if (keys == null || keys.isEmpty()) {
+                hasEmptyKeyList = true;
+            } else {
+                keys.forEach(this::vendorKey);
+            }
+            return this;
+        }
+
         /** Licenses whose maintenance ended before this day are not granted. */
         public Builder buildDate(LocalDate buildDate) {
             this.buildDate = buildDate;
@@ -255,11 +289,15 @@ public final class Client implements AutoCloseable {
 
         /** Does not wait: the client connects with its first checkout. */
         public Client open() {
+            if (hasEmptyKeyList) {
+                throw new IllegalArgumentException("vendorKeys is empty: expected 1 to 16 keys");
+            }
+            byte[][] keys = vendorKeys.toArray(new byte[0][]);
             byte[][] texts = Native.allBytes(
                     site, ca, certificate, key, serverName, buildDate, engineVersion);
             byte[][] addresses = Native.allBytes(nodes.toArray());
             long handle = Native.open(
-                    addresses, texts, pems, learnsNodes, connectMs, requestMs, checkoutMs);
+                    addresses, texts, pems, keys, learnsNodes, connectMs, requestMs, checkoutMs);
             Client client = new Client(handle);
             Handles.register(client, handle);
             Runtime.getRuntime().addShutdownHook(client.atExit);

@@ -37,8 +37,9 @@ final class Native {
     static native void bind(byte[] file);
     static native void free(long handle);
 
-    static native long open(byte[][] nodes, byte[][] texts, byte[][] pems, boolean learnsNodes,
-            int connectMs, int requestMs, int checkoutMs);
+    static native long open(byte[][] nodes, byte[][] texts, byte[][] pems, byte[][] vendorKeys,
+            boolean learnsNodes, int connectMs, int requestMs, int checkoutMs);
+    static native ClusterCheck check(Client owner, long handle) throws LeaseholdException;
     static native long checkout(Client owner, long handle, byte[][] features, long[] units,
             int waitMs, long callback) throws LeaseholdException;
     static native void cancel(Client owner, long handle, long ticket);
@@ -94,6 +95,12 @@ final class Native {
             case CANCELED: return new CancellationException(message);
             default: return new IllegalStateException(message);
         }
+    }
+
+    private static ClusterCheck checked(byte[] address, byte[] clusterId, byte[] site,
+            boolean isVendorVerified, byte[][] features, boolean isProvisional) {
+        return new ClusterCheck(
+                address, clusterId, site, isVendorVerified, features, isProvisional);
     }
 
     private static void onAnswer(long callback, long license, Exception failure) {
