@@ -25,6 +25,8 @@ COMMIT ?= HEAD
 PROGRAMS ?=
 # The number after the version in .deb and .rpm.
 REVISION ?= 1
+# A second processor for `make packages`. Other build systems put MACHINE into the environment.
+ADDED_MACHINE := $(if $(filter command line,$(origin MACHINE)),$(MACHINE))
 
 STAGE := @scripts/stage
 # A shell in which cargo links the cached RocksDB.
@@ -48,9 +50,9 @@ dist: $(if $(PROGRAMS),,build) ## Build .deb, .rpm, tarball, image, chart and SB
 	@rm -rf target/dist
 	$(STAGE) "release files" deploy/packages/build target/dist
 
-packages: ## Build the SDKs for C, Python, Java and Node.js, into target/packages
-	$(STAGE) "tools" scripts/setup sdk
-	$(STAGE) "packages" sdk/package
+packages: ## Build the SDKs for C, Python, Java and Node.js, into target/packages (MACHINE=aarch64 adds arm64)
+	$(STAGE) "tools" scripts/setup sdk $(ADDED_MACHINE)
+	$(STAGE) "packages" sdk/package $(ADDED_MACHINE)
 
 ivr: programs ## Hear it work: a phone menu with real speech engines, while a node is killed
 	$(STAGE) "tools" scripts/setup ivr

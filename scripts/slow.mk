@@ -19,6 +19,11 @@ INSTALLED_PROGRAMS := $(if $(PROGRAMS),,build test-programs)
 alerts: test-tools ## Each alert fires from the metrics of real nodes, and none in an ordinary week
 	$(STAGE) "alerts" scripts/test-tools $(SLOW_TESTS) --test real alerts::
 
+arm64: programs ## Build the SDKs for arm64, too, and run the manual's C example under qemu-user
+	@$(MAKE) --no-print-directory packages MACHINE=aarch64
+	$(STAGE) "tools" scripts/setup sdk-test aarch64
+	$(STAGE) "packages for arm64" tests/conformance/installed/arm64
+
 attacks: build test-programs ## Attack both builds as a client without rights could; note the results (SECONDS=600)
 	$(STAGE) "attacks" scripts/attacks $(SECONDS)
 
