@@ -1,6 +1,7 @@
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
 import java.nio.charset.StandardCharsets;
+import java.nio.file.Files;
 import java.nio.file.Paths;
 import java.time.Duration;
 import java.util.ArrayList;
@@ -14,6 +15,7 @@ import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.FutureTask;
 import leasehold.sdk.Client;
+import leasehold.sdk.ClusterCheck;
 import leasehold.sdk.Counts;
 import leasehold.sdk.DeniedException;
 import leasehold.sdk.LeaseholdException;
@@ -26,6 +28,7 @@ public final class Runner {
     private final Map<String, CompletableFuture<License>> started = new HashMap<>();
     private final Map<String, License> licenses = new HashMap<>();
     private final Map<String, List<String>> changes = new HashMap<>();
+    private final List<byte[]> vendorKeys = new ArrayList<>();
     private Client client;
 
     private Runner() {}
@@ -65,7 +68,14 @@ public final class Runner {
         License license = licenses.get(name);
         long began = System.nanoTime();
         switch (words[0]) {
+            case "trust":
+                vendorKeys.clear();
+                for (int at = 1; at < words.length; at++) {
+                    vendorKeys.add(Files.readAllBytes(Paths.get(words[at])));
+                }
+                break;
             case "open": open(words); break;
+            case "check": return check();
             case "checkout": return keep(name, client.checkout(units(words[2]), Duration.ZERO));
             case "start":
                 started.put(name, client.checkoutAsync(units(words[2]), Duration.ZERO));
@@ -114,7 +124,16 @@ public final class Runner {
         if (words.length > 5) {
             builder.tls(Paths.get(words[5]), Paths.get(words[6]), Paths.get(words[7]));
         }
+        vendorKeys.forEach(builder::vendorKey);
         client = builder.open();
+    }
+
+    private String check() throws LeaseholdException {
+        ClusterCheck it = client.check();
+        String vendor = it.isVendorVerified ? "verified" : "unverified";
+        String state = it.isProvisional ? "provisional" : "current";
+        String features = String.join(" ", it.features);
+        return String.join(" ", it.address, it.clusterId, it.site, vendor, state, features);
     }
 
     private String keep(String name, License license) {

@@ -14,7 +14,7 @@
 
 #include "leasehold.h"
 
-enum { WAIT_MS = 60000, CALLS_MAX = 20000, WORDS_MAX = 8 };
+enum { WAIT_MS = 60000, CALLS_MAX = 20000, WORDS_MAX = 8, KEY_BYTES_MAX = 4096 };
 
 typedef struct {
     char name[16];
@@ -25,7 +25,14 @@ typedef struct {
     unsigned changes;
 } call;
 
+typedef struct {
+    char bytes[KEY_BYTES_MAX];
+    size_t size;
+} vendor_key;
+
 static call calls[CALLS_MAX];
+static vendor_key vendor_keys[WORDS_MAX];
+static int vendor_key_count;
 static lh_config *config;
 static lh_client *client;
 static bool uses_event_loop;
@@ -90,7 +97,19 @@ static char *cut(char *text, char sign) {
     return rest;
 }
 
+static void trust(char **paths) {
+    for (vendor_key_count = 0; *paths != NULL; paths++) {
+        vendor_key *key = &vendor_keys[vendor_key_count++];
+        FILE *file = fopen(*paths, "rb");
+        assert(file != NULL);
+        key->size = fread(key->bytes, 1, sizeof key->bytes, file);
+        fclose(file);
+    }
+}
+
 static lh_status open_client(char **words, lh_error *error) {
+    lh_client_free(client);
+    client = NULL;
     lh_config_free(config);
     config = lh_config_new();
     for (char *node = words[1], *next; node != NULL; node = next) {
@@ -101,9 +120,27 @@ static lh_status open_client(char **words, lh_error *error) {
     lh_config_set_site(config, words[2]);
     lh_config_set_deadlines(config, 0, atoi(words[3]), atoi(words[4]));
     if (words[5] != NULL) lh_config_set_tls(config, words[5], words[6], words[7], NULL);
+    for (int at = 0; at < vendor_key_count; at++) {
+        lh_config_add_vendor_key(config, vendor_keys[at].bytes, vendor_keys[at].size);
+    }
     lh_config_set_log(config, on_log, NULL);
     if (uses_event_loop) lh_config_use_event_loop(config);
     return lh_client_open(config, &client, error);
+}
+
+static void print_check(void) {
+    lh_check *it;
+    lh_error error;
+    if (lh_client_check(client, &it, &error) != LH_OK) {
+        print_failure(&error);
+        return;
+    }
+    const char *vendor = it->is_vendor_verified ? "verified" : "unverified";
+    const char *state = it->is_provisional ? "provisional" : "current";
+    printf("%s %s %s %s %s", it->address, it->cluster_id, it->site, vendor, state);
+    for (size_t at = 0; at < it->feature_count; at++) printf(" %s", it->features[at]);
+    puts("");
+    lh_check_free(it);
 }
 
 static lh_status check_out(call *it, char *text, bool blocks, lh_error *error) {
@@ -189,6 +226,8 @@ static bool print_answer(char **words) {
         printf("valid");
         for (unsigned at = 0; at < changes; at++) printf(at % 2 == 0 ? " lapsed" : " valid");
         puts("");
+    } else if (IS("check")) {
+        print_check();
     } else if (IS("counts")) {
         lh_counts it;
         assert(lh_client_counts(client, &it, NULL) == LH_OK);
@@ -209,6 +248,7 @@ static bool print_answer(char **words) {
 }
 
 static lh_status act(char **words, lh_error *error) {
+    if (IS("trust")) return trust(words + 1), LH_OK;
     if (IS("open")) return open_client(words, error);
     if (IS("flush")) return lh_client_flush(client, WAIT_MS, error);
     if (IS("close")) return lh_client_close(client, WAIT_MS, error);

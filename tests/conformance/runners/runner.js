@@ -2,10 +2,12 @@
 'use strict';
 
 const { execFileSync } = require('node:child_process');
+const { readFileSync } = require('node:fs');
 const readline = require('node:readline');
 const { Client, LeaseholdError } = require('leasehold');
 
 let client;
+let trusted = {};
 const [started, licenses, changes] = [new Map(), new Map(), new Map()];
 const pairs = (text, sign) => text.split(',').map((pair) => pair.split(sign));
 
@@ -22,10 +24,19 @@ async function timed(work) {
 }
 
 const commands = {
+  trust(...files) {
+    trusted = files.length > 0 ? { vendorKeys: files.map((file) => readFileSync(file)) } : {};
+  },
   open(nodes, site, callMs, checkoutMs, ca, certificate, key) {
     const deadlines = { requestMs: Number(callMs), checkoutMs: Number(checkoutMs) };
     nodes = Object.fromEntries(pairs(nodes, '@'));
-    client = new Client({ nodes, site, ca, certificate, key, ...deadlines });
+    client = new Client({ nodes, site, ca, certificate, key, ...deadlines, ...trusted });
+  },
+  async check() {
+    const it = await client.check();
+    const vendor = it.isVendorVerified ? 'verified' : 'unverified';
+    const state = it.isProvisional ? 'provisional' : 'current';
+    return [it.address, it.clusterId, it.site, vendor, state, ...it.features].join(' ');
   },
   start(name, lines) {
     const units = Object.fromEntries(pairs(lines, '=').map(([it, units]) => [it, Number(units)]));

@@ -10,6 +10,7 @@ import os
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import leasehold
 
@@ -30,17 +31,28 @@ class Engine:
     def __init__(self, is_async):
         self.is_async = is_async
         self.started, self.licenses, self.seen = {}, {}, {}
+        self.vendor_keys = None
+
+    def trust(self, *files: str) -> None:
+        self.vendor_keys = [Path(file).read_bytes() for file in files] or None
 
     def open(self, nodes, site, call_ms, checkout_ms, *files):
         self.settings = dict(
             zip(["ca", "certificate", "key"], files),
             nodes=dict(pairs(nodes, "@")),
             site=site,
+            vendor_keys=self.vendor_keys,
             request_timeout=int(call_ms) / 1000,
             checkout_timeout=int(checkout_ms) / 1000,
         )
         kind = leasehold.AsyncClient if self.is_async else leasehold.Client
         self.client = kind(**self.settings)
+
+    async def check(self) -> str:
+        it = await done(self.client.check())
+        vendor = "verified" if it.is_vendor_verified else "unverified"
+        state = "provisional" if it.is_provisional else "current"
+        return " ".join([it.address, it.cluster_id, it.site, vendor, state, *it.features])
 
     def start(self, name, lines):
         units = {feature: int(units) for feature, units in pairs(lines, "=")}

@@ -7,28 +7,23 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use anyhow::{Context, Result};
-use leasehold_local_cluster::ca::{
-    CertificateAuthority, CertificateSubject, IssuedCertificate, ValidityPeriod,
-};
+use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_transport::{Identity, Role};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::WebPkiClientVerifier;
-use rustls::{RootCertStore, ServerConfig};
 use tempfile::TempDir;
 use tokio::sync::watch;
 
 use crate::cluster_state::ScriptedClusterState;
+use crate::handshake::NodeTls;
 use crate::scripted_node::ScriptedNode;
+use crate::vendor;
 
 pub struct ScenarioEnvironment {
     pub(crate) nodes: [ScriptedNode; 2],
     cluster_state: watch::Sender<ScriptedClusterState>,
-    /// Holds the engine's PEM files, and the file with the offset of the fake wall clock.
+    /// Holds the engine's PEM files, the vendor's keys, and the offset of the fake wall clock.
     directory: TempDir,
 }
 
@@ -47,16 +42,23 @@ impl ScenarioEnvironment {
         let cluster_state = watch::Sender::default();
         let start = |name| ScriptedNode::start(name, address, cluster_state.clone());
         let nodes = [start("a")?, start("b")?];
-        Ok(Self { nodes, cluster_state, directory: tempfile::tempdir()? })
+        let directory = tempfile::tempdir()?;
+        vendor::write_key_files(directory.path())?;
+        Ok(Self { nodes, cluster_state, directory })
     }
 
-    /// Replaces `$a`, `$b` and `$tls` by the addresses of the nodes and by the engine's files.
+    /// Replaces `$a` and `$b` by the addresses of the nodes, `$cluster` by their cluster's id,
+    /// `$tls` by the engine's files, and `$keys` by the directory of the vendor's keys.
     #[must_use]
     pub fn expand_variables(&self, text: &str) -> String {
         let files = ["ca.pem", "engine.pem", "engine-key.pem"]
             .map(|name| self.path(name).display().to_string());
         let [a, b] = self.nodes.each_ref().map(|node| node.address.to_string());
-        text.replace("$a", &a).replace("$b", &b).replace("$tls", &files.join(" "))
+        text.replace("$a", &a)
+            .replace("$b", &b)
+            .replace("$tls", &files.join(" "))
+            .replace("$cluster", &vendor::CLUSTER.to_string())
+            .replace("$keys", &self.directory.path().display().to_string())
     }
 
     pub(crate) fn statistic(&self, name: &str) -> Result<String> {
@@ -81,7 +83,7 @@ impl ScenarioEnvironment {
         }
         for node in &self.nodes {
             let certificate = issue(Role::Peer, vec![node.address.ip().to_string()])?;
-            node.set_tls(server_tls_config(&ca, &certificate)?);
+            node.set_tls(NodeTls::new(&ca, &certificate)?);
         }
         Ok(())
     }
@@ -107,18 +109,4 @@ impl ScenarioEnvironment {
     fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
-}
-
-fn server_tls_config(
-    ca: &CertificateAuthority,
-    node_certificate: &IssuedCertificate,
-) -> Result<Arc<ServerConfig>> {
-    let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(ca.pem().as_bytes())?)?;
-    let chain = vec![CertificateDer::from_pem_slice(node_certificate.certificate.as_bytes())?];
-    let mut config = ServerConfig::builder()
-        .with_client_cert_verifier(WebPkiClientVerifier::builder(roots.into()).build()?)
-        .with_single_cert(chain, PrivateKeyDer::from_pem_slice(node_certificate.key.as_bytes())?)?;
-    config.alpn_protocols = vec![b"h2".to_vec()];
-    Ok(config.into())
 }

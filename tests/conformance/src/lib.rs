@@ -6,9 +6,11 @@
 
 mod cluster_state;
 mod environment;
+mod handshake;
 mod runner;
 mod scenario;
 mod scripted_node;
+mod vendor;
 
 pub use environment::ScenarioEnvironment;
 pub use runner::SdkRunner;

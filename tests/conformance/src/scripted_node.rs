@@ -11,20 +11,24 @@ use std::os::fd::AsFd;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
+use hyper::body::Incoming;
 use hyper::server::conn::http2;
+use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::service::TowerToHyperService;
 use leasehold_proto::v1::licensing_server::{Licensing, LicensingServer};
+use leasehold_proto::v1::start_check_server::{self, StartCheck, StartCheckServer};
 use leasehold_proto::v1::{self, Reason, checkin_answer, checkout_answer, renew_answer};
-use rustls::ServerConfig;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
-use tokio_rustls::TlsAcceptor;
+use tonic::codegen::BoxFuture;
 use tonic::{Request, Response, Status};
 
 use crate::cluster_state::ScriptedClusterState;
+use crate::handshake::{Handshake, NodeTls};
+use crate::vendor;
 
 pub(crate) struct ScriptedNode {
     pub(crate) address: SocketAddr,
@@ -57,7 +61,16 @@ struct NodeScript {
     dropped_kind: String,
     /// How many items of each kind have arrived.
     item_counts: BTreeMap<String, usize>,
-    tls: Option<Arc<ServerConfig>>,
+    tls: Option<Arc<NodeTls>>,
+    handshake: Handshake,
+    /// Makes the answer to a start check provisional.
+    is_isolated: bool,
+}
+
+impl NodeScript {
+    fn count(&mut self, kind: &str, items: usize) {
+        *self.item_counts.entry(kind.to_owned()).or_default() += items;
+    }
 }
 
 impl ScriptedNode {
@@ -80,8 +93,8 @@ impl ScriptedNode {
     }
 
     /// Enables TLS with this configuration for new connections.
-    pub(crate) fn set_tls(&self, tls: Arc<ServerConfig>) {
-        self.service.script.send_modify(|script| script.tls = Some(tls));
+    pub(crate) fn set_tls(&self, tls: NodeTls) {
+        self.service.script.send_modify(|script| script.tls = Some(Arc::new(tls)));
     }
 
     /// Runs a step of a scenario, and returns its result.
@@ -106,6 +119,7 @@ impl ScriptedNode {
                 };
                 script.send_modify(|script| script.denial_reason = Some(reason));
             }
+            ["is", "isolated"] => script.send_modify(|script| script.is_isolated = true),
             ["holds", kind] => {
                 script.send_modify(|script| kind.clone_into(&mut script.delayed_kind))
             }
@@ -115,7 +129,10 @@ impl ScriptedNode {
             ["got", kind] => {
                 return Ok(script.borrow().item_counts.get(kind).unwrap_or(&0).to_string());
             }
-            _ => bail!("a node has no such step"),
+            _ => {
+                let handshake = Handshake::from_step(tokens)?;
+                script.send_modify(|script| script.handshake = handshake);
+            }
         }
         Ok("ok".to_owned())
     }
@@ -173,13 +190,28 @@ impl Drop for ScriptedNode {
 impl ScriptedService {
     async fn serve(self, stream: TcpStream) -> Result<()> {
         stream.set_nodelay(true)?;
+        self.script.send_modify(|script| script.count("connections", 1));
         let tls = self.script.borrow().tls.clone();
+        let handshake = self.script.borrow().handshake;
         let mut http = http2::Builder::new(TokioExecutor::new());
         http.max_concurrent_streams(1_024);
-        let service = TowerToHyperService::new(LicensingServer::new(self));
+        let licensing = TowerToHyperService::new(LicensingServer::new(self.clone()));
+        let start_check = TowerToHyperService::new(StartCheckServer::new(self.clone()));
+        let service = service_fn(move |request: hyper::Request<Incoming>| -> BoxFuture<_, _> {
+            self.script.send_modify(|script| script.count("requests", 1));
+            let is_check = request.uri().path().contains(start_check_server::SERVICE_NAME);
+            if is_check && handshake != Handshake::OldNode {
+                Box::pin(start_check.call(request))
+            } else {
+                // This answers UNIMPLEMENTED to the requests of other services.
+                Box::pin(licensing.call(request))
+            }
+        });
         Ok(match tls {
             Some(tls) => {
-                let stream = TlsAcceptor::from(tls).accept(stream).await?;
+                let Some(stream) = Box::pin(handshake.run(&tls, stream)).await? else {
+                    return Ok(());
+                };
                 http.serve_connection(TokioIo::new(stream), service).await
             }
             None => http.serve_connection(TokioIo::new(stream), service).await,
@@ -196,7 +228,7 @@ impl ScriptedService {
     ) -> Result<Vec<Answer>, Status> {
         let mut answers = Vec::new();
         self.script.send_modify(|script| {
-            *script.item_counts.entry(kind.to_owned()).or_default() += items.len();
+            script.count(kind, items.len());
             self.cluster_state.send_modify(|cluster_state| {
                 answers.extend(items.iter().map(|item| handle(script, cluster_state, item)))
             });
@@ -299,6 +331,26 @@ impl Licensing for ScriptedService {
         _: Request<v1::ListNodesRequest>,
     ) -> ScriptedResponse<v1::ListNodesResponse> {
         Ok(Response::new(v1::ListNodesResponse::default()))
+    }
+}
+
+#[tonic::async_trait]
+impl StartCheck for ScriptedService {
+    async fn check_cluster(
+        &self,
+        _: Request<v1::CheckClusterRequest>,
+    ) -> ScriptedResponse<v1::CheckClusterResponse> {
+        let denied = self.script.borrow().denial_reason.map(sample_denial);
+        let features = ["asr.tier1", "tts.emma"]
+            .map(|name| v1::UsableFeature { name: name.to_owned(), units: 10 });
+        Ok(Response::new(v1::CheckClusterResponse {
+            cluster_id: vendor::CLUSTER.to_string(),
+            site: if self.name == "a" { "east" } else { "west" }.to_owned(),
+            features: if denied.is_some() { Vec::new() } else { features.to_vec() },
+            denied,
+            is_provisional: self.script.borrow().is_isolated,
+            ..Default::default()
+        }))
     }
 }
 

@@ -8,13 +8,15 @@
 #![allow(clippy::print_stdout, clippy::unwrap_used)] // A mistake in a scenario ends the runner.
 
 use std::collections::HashMap;
+use std::error::Error;
 use std::hint::black_box;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use leasehold_client::{
-    CheckoutError, CheckoutOptions, Client, ClientConfig, ClientStatus, Deadlines, Endpoint, Guard,
-    GuardProbe, Observer, Security, TlsFiles, Usage, Use,
+    CheckError, CheckoutError, CheckoutOptions, Client, ClientConfig, ClientStatus, ClusterCheck,
+    Deadlines, Denial, Endpoint, Guard, GuardProbe, Observer, Security, TlsFiles, Usage, Use,
+    VendorKeys,
 };
 use leasehold_clock::Clock;
 use tokio::runtime::Builder;
@@ -23,6 +25,8 @@ use tokio::task::{JoinHandle, JoinSet};
 #[derive(Default)]
 struct RunnerEngine {
     client: Option<Client>,
+    /// For the next `open`.
+    vendor_keys: Vec<Vec<u8>>,
     pending_checkouts: HashMap<String, JoinHandle<Result<Guard, CheckoutError>>>,
     guards: HashMap<String, Guard>,
     /// Unlike the guards, the probes stay after the check-in, so that `valid` and `left` still
@@ -68,16 +72,20 @@ impl RunnerEngine {
     /// Runs one command, and returns the line to print. `None` stands for `ok`.
     async fn execute(&mut self, tokens: &[&str]) -> Option<String> {
         match *tokens {
+            ["trust", ref files @ ..] => {
+                self.vendor_keys = files.iter().map(|file| std::fs::read(file).unwrap()).collect();
+            }
             ["open", nodes, site, call_ms, checkout_ms, ref files @ ..] => {
                 let config = client_config(nodes, site, [call_ms, checkout_ms], files);
-                match Client::connect_with(&config, Clock::Steady, Some(self.changes.clone())) {
+                match self.connect(&config) {
                     Ok(client) => self.client = Some(client),
                     Err(error) => return Some(format!("invalid {error}")),
                 }
             }
-            ["checkout" | "start", ..] if self.client.is_none() => {
+            ["check" | "checkout" | "start", ..] if self.client.is_none() => {
                 return Some("closed".to_owned());
             }
+            ["check"] => return Some(self.check().await),
             ["checkout", name, lines] => {
                 self.start_checkout(name, lines);
                 return Some(self.await_checkout(name).await);
@@ -130,6 +138,31 @@ impl RunnerEngine {
         None
     }
 
+    fn connect(&self, config: &ClientConfig) -> Result<Client, Box<dyn Error>> {
+        let observer: Option<Arc<dyn Observer>> = Some(self.changes.clone());
+        if self.vendor_keys.is_empty() {
+            return Ok(Client::connect_with(config, Clock::Steady, observer)?);
+        }
+        let keys = VendorKeys::parse(&self.vendor_keys)?;
+        Ok(Client::connect_trusting_with(config, keys, None, Clock::Steady, observer)?)
+    }
+
+    async fn check(&self) -> String {
+        match self.client().check().await {
+            Ok(check) => {
+                let vendor = if check.is_vendor_verified { "verified" } else { "unverified" };
+                let names: Vec<_> =
+                    check.features.into_iter().map(|feature| feature.name).collect();
+                let features = names.join(" ");
+                let state = if check.is_provisional { "provisional" } else { "current" };
+                let ClusterCheck { address, cluster_id, site, .. } = check;
+                format!("{address} {cluster_id} {site} {vendor} {state} {features}")
+            }
+            Err(CheckError::Denied(denial)) => describe_denial(denial),
+            Err(error) => format!("unavailable {error}"),
+        }
+    }
+
     /// Reports usage. Returns the line to print if that fails.
     fn report(&self, name: &str, feature: &str, counts: [&str; 3]) -> Option<String> {
         let [recognitions, syntheses, cpa_results] = counts.map(parse_number);
@@ -165,15 +198,7 @@ impl RunnerEngine {
                 self.guards.insert(name.to_owned(), guard);
                 "granted".to_owned()
             }
-            Ok(Err(CheckoutError::Denied(denial))) => format!(
-                "denied {} {} {} {} {} {}",
-                denial.reason.as_str_name().trim_start_matches("REASON_"),
-                denial.retry_after_ms,
-                denial.feature.unwrap_or_default(),
-                denial.units_in_use,
-                denial.units_frozen,
-                denial.units_entitled,
-            ),
+            Ok(Err(CheckoutError::Denied(denial))) => describe_denial(denial),
             Ok(Err(error)) => format!("unavailable {error}"),
             Err(_) => "canceled".to_owned(),
         }
@@ -184,7 +209,21 @@ impl RunnerEngine {
         if let Some(client) = self.client.take() {
             assert!(client.try_flush().await);
         }
+        // The next client numbers its guards from the start.
+        self.changes = Arc::default();
     }
+}
+
+fn describe_denial(denial: Denial) -> String {
+    format!(
+        "denied {} {} {} {} {} {}",
+        denial.reason.as_str_name().trim_start_matches("REASON_"),
+        denial.retry_after_ms,
+        denial.feature.unwrap_or_default(),
+        denial.units_in_use,
+        denial.units_frozen,
+        denial.units_entitled,
+    )
 }
 
 /// Simulates one phone call: a checkout, one recognition, and the check-in.
