@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use leasehold_client::{Client, ClientConfig, Deadlines};
+use leasehold_client::{Client, ClientConfig, Deadlines, VendorKeys};
 use leasehold_proto::v1;
 
 use super::cluster::Cluster;
@@ -61,8 +61,9 @@ pub(super) async fn bootstrap_cluster(
     let configs: Vec<ClientConfig> =
         SITES.iter().map(|site| engine_config(cluster, site)).collect();
     for config in &configs {
-        wait_for_first_checkout(config).await?;
+        wait_for_first_checkout(config, cluster.vendor_keys()?).await?;
     }
+    print_step("each node has proved to an engine that the vendor licenses this cluster")?;
     print_step("every site's first checkout is granted; the engines begin\n")?;
     Ok(configs)
 }
@@ -98,12 +99,15 @@ async fn wait_for_voters(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 /// Waits until the site's own node grants a license.
-async fn wait_for_first_checkout(config: &ClientConfig) -> anyhow::Result<()> {
+async fn wait_for_first_checkout(
+    config: &ClientConfig,
+    vendor_keys: VendorKeys,
+) -> anyhow::Result<()> {
     // This client knows only the site's own node, so it can't fail over to another one.
     let endpoints =
         config.endpoints.iter().filter(|endpoint| endpoint.site == config.site).cloned().collect();
-    let client =
-        Client::connect(&ClientConfig { endpoints, learns_nodes: false, ..config.clone() })?;
+    let own_node = ClientConfig { endpoints, learns_nodes: false, ..config.clone() };
+    let client = Client::connect_trusting(&own_node, vendor_keys)?;
     let started_at = Instant::now();
     loop {
         // One license for the feature `cpa` (call progress analysis).

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use leasehold_client::{Endpoint, Security};
+use leasehold_client::{Endpoint, Security, VendorKeys};
 use leasehold_local_cluster::ca::{
     DevelopmentCertificates, ValidityPeriod, engine_security, tls_files_of,
 };
@@ -220,6 +220,11 @@ impl Cluster {
     pub async fn found(&self) -> anyhow::Result<ClusterId> {
         let default_timings = None;
         self.operators[0].bootstrap(default_timings, self.vendor.root_key()?).await
+    }
+
+    /// The keys with which the engines verify their vendor.
+    pub(super) fn vendor_keys(&self) -> anyhow::Result<VendorKeys> {
+        Ok(VendorKeys::parse(&[self.vendor.root_key()?])?)
     }
 
     /// Makes a node join the cluster of the first one.

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use leasehold_client::{CheckoutError, Client, ClientConfig, Guard, Usage};
+use leasehold_client::{CheckoutError, Client, ClientConfig, Guard, Usage, VendorKeys};
 use leasehold_clock::Clock;
 use leasehold_display::reason_name;
 use leasehold_local_cluster::rng::SeededRng;
@@ -38,6 +38,7 @@ pub struct Engines {
     /// How many calls were requested, granted, denied and lost.
     pub tally: Arc<CallTally>,
     pub clock: Clock,
+    vendor_keys: VendorKeys,
     count: usize,
     sites: usize,
     stop: CancellationToken,
@@ -88,7 +89,12 @@ impl Engines {
     ///
     /// # Errors
     /// If the SDK rejects a configuration.
-    pub fn start(count: usize, configs: &[ClientConfig], seed: u64) -> anyhow::Result<Self> {
+    pub fn start(
+        count: usize,
+        configs: &[ClientConfig],
+        vendor_keys: VendorKeys,
+        seed: u64,
+    ) -> anyhow::Result<Self> {
         let use_log = Arc::new(UseLog::default());
         let outcomes = Arc::new(CallTally::default());
         let clock = Clock::default();
@@ -97,7 +103,13 @@ impl Engines {
         let sites_round_robin = configs.iter().enumerate().cycle().take(count);
         for (number, (site, config)) in sites_round_robin.enumerate() {
             let observer = use_log.observer(number);
-            let client = Client::connect_with(config, clock.clone(), Some(observer))?;
+            let client = Client::connect_trusting_with(
+                config,
+                vendor_keys.clone(),
+                None,
+                clock.clone(),
+                Some(observer),
+            )?;
             let engine = DemoEngine {
                 client,
                 site,
@@ -111,6 +123,7 @@ impl Engines {
             record: use_log,
             tally: outcomes,
             clock,
+            vendor_keys,
             count,
             sites: configs.len(),
             stop,
@@ -141,7 +154,8 @@ impl Engines {
     /// If the SDK rejects the configuration.
     pub fn idle_client(&self, number: usize, config: &ClientConfig) -> anyhow::Result<Client> {
         let observer = self.record.observer(self.count + number);
-        Ok(Client::connect_with(config, self.clock.clone(), Some(observer))?)
+        let keys = self.vendor_keys.clone();
+        Ok(Client::connect_trusting_with(config, keys, None, self.clock.clone(), Some(observer))?)
     }
 
     /// Ends every phone call. No new one begins.

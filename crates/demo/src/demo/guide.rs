@@ -58,7 +58,8 @@ pub(super) fn suggested_commands(plan: &Plan, cluster: &Cluster, dashboard: &str
     let [east, west, ..] = cluster.nodes() else { return text };
     let _ = write!(
         text,
-        "\nThe dashboard: {dashboard}\n\n\
+        "\nThe dashboard: {dashboard}\n\
+         The vendor's key, for engines that verify it: {}\n\n\
          To try, in another terminal:\n\n\
          export LEASEHOLD_CA={}\n\
          export LEASEHOLD_CERT={}\n\
@@ -71,6 +72,7 @@ pub(super) fn suggested_commands(plan: &Plan, cluster: &Cluster, dashboard: &str
          curl http://{}/metrics\n\n\
          To see a failure, kill -9 a node, and start it again with {program} serve --config {}\n\
          The logs of the nodes are in {}. Ctrl-C here stops the nodes and deletes their files.",
+        cluster.vendor.root_key_path().display(),
         admin.ca.display(),
         admin.certificate.display(),
         admin.key.display(),

@@ -125,7 +125,8 @@ async fn run_scenario(
     let configs = bootstrap::bootstrap_cluster(plan, cluster, screen).await?;
     let mut seed = [0; 8];
     getrandom::fill(&mut seed).context("the system gives no random numbers")?;
-    let mut engines = Engines::start(plan.engines, &configs, u64::from_be_bytes(seed))?;
+    let mut engines =
+        Engines::start(plan.engines, &configs, cluster.vendor_keys()?, u64::from_be_bytes(seed))?;
     // These probes time *draws*: checkouts for which a node must first get units from the leader.
     let mut draws = DrawProbes::new(&engines, &configs)?;
     let entitled = licenses::entitled_after_all_orders(plan.engines);
