@@ -115,8 +115,8 @@ pub(super) async fn run(options: &WhoOptions, output: Output) -> Result<(), Fail
         skip: *skip,
         limit: *limit,
         oldest_first: *oldest,
-        without_sums: false,
         by_engine: *by == HolderGrouping::Engine,
+        ..v1::ListHoldersRequest::default()
     };
     let response = target.call(target.engines().list_holders(request)).await?;
     // This machine's clock may differ from the cluster's.

@@ -51,14 +51,17 @@ pub async fn local_response(
     let node_id = context.node.0;
     let holders = holdings.into_iter().filter_map(|((client, slot, feature), holding)| {
         let engine = engines.get(&slot).and_then(Option::as_ref);
-        is_requested_client(context, &request.client, client, engine).then(|| v1::Holder {
+        let holder = engine_holder(client, engine);
+        let is_match = is_requested_client(context, &request.client, client, engine)
+            || (request.match_part && contains_part(&holder, &request.client));
+        is_match.then(|| v1::Holder {
             feature: feature.into(),
             site: site.clone(),
             node_id,
             units: holding.units,
             checkouts: holding.checkouts,
             since_unix_ms: to_unix_ms(context, holding.since),
-            ..engine_holder(client, engine)
+            ..holder
         })
     });
     let by_engine: Vec<v1::Holder> = holders.collect();
@@ -113,6 +116,13 @@ fn is_requested_client(
     }
 }
 
+/// A whole address is no part, because 10.0.0.1 should not find 10.0.0.12.
+fn contains_part(holder: &v1::Holder, part: &str) -> bool {
+    let part = part.to_lowercase();
+    part.parse::<IpAddr>().is_err()
+        && (holder.client.to_lowercase().contains(&part) || holder.address.contains(&part))
+}
+
 /// Joins the rows of each client and feature. The row names the engine with the oldest checkout.
 fn group_by_client(by_engine: &[v1::Holder]) -> Vec<v1::Holder> {
     let mut oldest_first: Vec<&v1::Holder> = by_engine.iter().collect();
@@ -151,10 +161,16 @@ fn sum_by_feature(by_client: &[v1::Holder]) -> Vec<v1::HeldFeature> {
 fn sort_holders(holders: &mut Vec<v1::Holder>, request: &v1::ListHoldersRequest) {
     if request.oldest_first {
         holders.sort_by_key(|holder| holder.since_unix_ms);
+    } else if request.sort_by_name {
+        holders.sort_by(|left, right| name_order(left).cmp(&name_order(right)));
     } else {
         holders.sort_by_key(|holder| Reverse(holder.units));
     }
     holders.truncate((request.skip as usize).saturating_add(effective_limit(request.limit)));
+}
+
+fn name_order(holder: &v1::Holder) -> (&str, &str, &[u8], &str, u64) {
+    (&holder.client, &holder.address, &holder.engine_instance, &holder.feature, holder.node_id)
 }
 
 /// Merges the responses of all nodes, and cuts out the requested page.
