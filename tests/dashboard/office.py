@@ -94,6 +94,12 @@ def hidden(response, name):
 class Staff(Person):
     START_PAGE = "What needs attention"
 
+    def go_to(self, title):
+        self.page.wait_for_load_state()
+        if self.page.get_by_role("button", name="Menu").is_visible():
+            self.press("Menu")
+        super().go_to(title)
+
     def fill(self, fields, button):
         for label, text in fields.items():
             self.field(label).fill(str(text))
@@ -116,7 +122,7 @@ class Staff(Person):
         """Checks that the page has `text`, is accessible, and has no markup from its data."""
         self.sees(text)
         self.page.wait_for_load_state()
-        assert self.page.locator("script, img").count() == 0, name
+        assert self.page.locator("main script, main img").count() == 0, name
         assert violations(self.page) == [], name
         assert not is_too_wide(self.page), name
         if self.look:

@@ -1,6 +1,8 @@
 """Every page, for each role, in light and dark, with and without script, and on a phone's width."""
 
 import itertools
+import json
+import re
 
 import pytest
 from axe_playwright_python.sync_playwright import Axe
@@ -11,6 +13,7 @@ from playwright.sync_api import expect
 TYPED = "<img src=x onerror=console.log(1)>\"'&"
 PAGES = {
     "overview": ("/", {}),
+    "wall": ("/", {"wall": 1}),
     "features": ("/features", {}),
     "feature": ("/feature", {"name": "asr.tier2"}),
     "nodes": ("/nodes", {}),
@@ -21,9 +24,11 @@ PAGES = {
     "usage": ("/usage", {"range": "hour"}),
     "usage-of-feature": ("/usage", {"feature": "asr.tier2", "range": "hour"}),
     "billed": ("/usage", {"show": "billed"}),
+    "capacity": ("/capacity", {}),
     "events": ("/events", {}),
     "diagnostics": ("/diagnostics", {}),
     "vendor": ("/vendor", {}),
+    "people": ("/people", {}),
     "settings": ("/settings", {}),
     "change": ("/change", {"what": "remove", "of": 2}),
 }
@@ -48,6 +53,7 @@ def node(tmp_path_factory):
         central.as_engine("checkout", "asr.tier2", holder="typed", check=False)
         east.command("set", "place", "backup", "--activate", "manual", "--reason", TYPED)
         east.command("node", "remove", "2", "--reason", TYPED, holder="viewer", check=False)
+        east.command("dashboard", "invite", TYPED, "--for", "1d")
         for _ in range(2):
             east.command("doctor", "--all", check=False)
         yield east
@@ -84,18 +90,67 @@ def test_each_page_is_accessible_quiet_and_alone(node, sign_in, role, scheme, ha
     examiner = person if has_script else sign_in(node, role, color_scheme=scheme)
     if not has_script:
         examiner.context.route(
-            "**/live.js", lambda route: route.fulfill(content_type="text/javascript")
+            "**/*.js*", lambda route: route.fulfill(content_type="text/javascript")
         )
     for name, (path, fields) in PAGES.items():
         assert person.open(path, **fields).status == 200
         person.sees("with numbers up to", within="#source")
         expect(person.page.locator("#live img, #live script")).to_have_count(0)
+        assert not re.search(r"`|\b[Nn]odes? \d", person.page.inner_text("#live")), name
         if role == "admin" and has_script:
             person.screenshot(f"{name}-{scheme}")
         if not has_script:
             examiner.open(path, **fields)
         assert violations(examiner.page) == [], name
     assert (person.messages, person.foreign) == ([], [])
+
+
+def test_each_page_of_the_menu_is_examined(node, sign_in):
+    links = sign_in(node).page.locator("#menu a")
+    paths = set(links.evaluate_all("links => links.map(link => link.pathname.split('/').pop())"))
+    assert paths and paths <= {path[1:] for path, _ in PAGES.values()}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("scheme", ["light", "dark"])
+def test_the_pages_before_a_sign_in_are_accessible(node, sign_in, scheme):
+    person = sign_in(node, color_scheme=scheme)
+    person.press("Sign out")
+    for name, url in [("signed-out", person.origin + "/"), ("sign-in", node.link())]:
+        person.page.goto(url)
+        person.screenshot(f"{name}-{scheme}")
+        assert violations(person.page) == [], name
+
+
+@pytest.mark.full
+def test_a_phone_opens_the_menu_without_script(node, sign_in):
+    person = sign_in(node, viewport={"width": 360, "height": 640}, java_script_enabled=False)
+    expect(person.page.locator("#menu")).to_be_hidden()
+    person.press("Menu")
+    person.go_to("Settings")
+    label = person.page.locator("#cluster-label").inner_text()
+    expect(person.page).to_have_title(re.compile(f"^Settings.* · {label} · Leasehold"))
+
+
+def test_engines_are_sorted_by_name_and_found_by_a_part_of_it(node, sign_in):
+    person = sign_in(node, "viewer")
+    first_client = person.page.locator("#table-holders td").first
+    for fields, client in [({}, TYPED), ({"order": "units"}, "ivr-1"), ({"client": "VR"}, "ivr-1")]:
+        person.open("/engines", **fields)
+        expect(first_client).to_have_text(client)
+    expect(person.page.locator("#choices-feature [value='tts.emma']")).to_be_attached()
+
+
+@pytest.mark.full
+def test_the_report_has_tables_and_its_bytes_stay_open(node, sign_in):
+    person = sign_in(node, "viewer")
+    person.open("/vendor")
+    person.page.get_by_text("Show all").click()
+    person.sees_no(person.page.locator("#source").inner_text())
+    report = json.loads(person.page.locator("details[open] pre").inner_text())
+    fields = person.page.locator("#table-fields code").all_inner_texts()
+    assert set(fields) == set(report) - {"usage", "days", "nodes"}
+    person.sees(report["nodes"][0]["version"], within="#table-machines")
 
 
 def test_no_page_is_wider_than_a_phone(node, sign_in):
@@ -115,12 +170,13 @@ def test_what_people_typed_appears_as_text(node, sign_in):
         ("/denials", {}, "#last-denials"),
         ("/events", {}, "#events"),
         ("/events", {}, "#audit-trail"),
+        ("/people", {}, "#sessions-and-links"),
         ("/vendor", {}, "#entitlement"),
         ("/change", {"what": "drain", "of": TYPED}, "h1"),
     ]:
         person.open(path, **fields)
         person.sees(TYPED, within=within)
-    for path in ["/engines", "/denials", "/usage"]:
+    for path in ["/engines", "/denials", "/usage", "/capacity"]:
         person.open(path, feature=TYPED)
         expect(person.page.get_by_label("Feature").first).to_have_value(TYPED)
         # The stream sends the same text again.
@@ -139,6 +195,7 @@ def test_a_change_can_be_made_by_keyboard_and_without_script(node, sign_in):
                 return
         pytest.fail(f"the keyboard does not reach {selector}")
 
+    person.open("/nodes")
     for change in ["Drain central", "Resume central"]:
         tab_to(f"a:has-text('{change}')")
         person.page.keyboard.press("Enter")
@@ -155,6 +212,7 @@ def test_a_viewer_sees_previews_and_they_leave_no_audit_entry(node, sign_in):
 
     last_change = recorded_changes()[-1]
     person = sign_in(node, "viewer")
+    person.go_to("Sites and nodes")
     person.follow("Drain west… (needs the role operator)")
     person.sees("Votes left", within="#what-it-will-do")
     person.sees("You may not do this")

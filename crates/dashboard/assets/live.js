@@ -21,6 +21,10 @@ const POLL_TIMEOUT_MS = 15000;
 /** While a poll is in flight, the tab asks this often whether the node is still up. */
 const PING_MS = 750;
 const SIGNED_OUT = 401;
+/** Behind a load balancer, one node may reject a session that the others accept. */
+const MAX_REJECTIONS = 3;
+/** During a rolling upgrade, nodes have different assets. A tab reloads at most this often. */
+const RELOAD_MS = 60000;
 
 const live = /** @type {HTMLElement} */ (document.getElementById('live'));
 const stale = /** @type {HTMLElement} */ (document.getElementById('stale'));
@@ -44,7 +48,8 @@ let heardAt = Date.now();
 let updatedAt = Date.now();
 let visibleAt = Date.now();
 let isStale = false;
-let isSignedOut = false;
+/** How many requests were rejected for lack of a session since the last page. */
+let rejections = 0;
 
 /**
  * The time since `moment`. If the clock was set back, that counts as a long time, too.
@@ -62,28 +67,40 @@ function since(moment) {
 function show(html) {
   const page = new DOMParser().parseFromString(policy?.createHTML(html) ?? html, 'text/html');
   if (!page.getElementById('health')) return false;
+  document.dispatchEvent(new CustomEvent('live:parsed', { detail: page.body }));
   updateChildren(live, page.body);
+  document.dispatchEvent(new CustomEvent('live:patched'));
   updatedAt = Date.now();
-  isStale = isSignedOut = false;
+  isStale = false;
+  rejections = 0;
   return true;
 }
 
 /**
+ * Elements with `data-keep` belong to other scripts, and stay.
  * @param {Element} shown
  * @param {Element} wanted
  */
 function updateChildren(shown, wanted) {
   const children = [...wanted.childNodes];
   const keys = new Set(children.map(keyOf));
+  /** @type {ChildNode[]} */
+  const unmatched = [];
   for (const child of [...shown.childNodes]) {
-    if (!keys.has(keyOf(child))) child.remove();
+    if (child instanceof Element && child.hasAttribute('data-keep')) continue;
+    if (keys.has(keyOf(child))) unmatched.push(child);
+    else child.remove();
   }
-  children.forEach((child, index) => {
-    const old = shown.childNodes[index] ?? null;
-    if (old && keyOf(old) === keyOf(child)) update(old, child);
-    else shown.insertBefore(child, old);
-  });
-  while (shown.childNodes.length > children.length) shown.lastChild?.remove();
+  for (const child of children) {
+    const old = unmatched[0] ?? null;
+    if (old && keyOf(old) === keyOf(child)) {
+      update(old, child);
+      unmatched.shift();
+    } else {
+      shown.insertBefore(child, old);
+    }
+  }
+  for (const child of unmatched) child.remove();
 }
 
 /**
@@ -104,6 +121,7 @@ function update(shown, wanted) {
     shown.nodeValue = wanted.nodeValue;
     return;
   }
+  if (shown instanceof HTMLDetailsElement) wanted.toggleAttribute('open', shown.open);
   for (const name of shown.getAttributeNames()) {
     if (!wanted.hasAttribute(name)) shown.removeAttribute(name);
   }
@@ -116,10 +134,11 @@ function update(shown, wanted) {
 /** Once a page is stale, only a new page ends that. A sign of life is not enough. */
 function markStale() {
   const pageAgeMs = Math.min(since(updatedAt), since(visibleAt));
-  isStale ||= isSignedOut || since(heardAt) > STALE_MS || pageAgeMs > MAX_PAGE_AGE_MS;
-  const cause = isSignedOut
-    ? 'Your session has ended. Run "leasehold dashboard" to sign in again.'
-    : 'This node does not answer. Run "leasehold dashboard" at another node.';
+  isStale ||=
+    rejections >= MAX_REJECTIONS || since(heardAt) > STALE_MS || pageAgeMs > MAX_PAGE_AGE_MS;
+  const cause = rejections
+    ? 'Your session has ended. Reload the page to sign in again.'
+    : 'This node does not answer. The page keeps trying. Another node may work.';
   const time = document.getElementById('source')?.dataset.time ?? 'an earlier time';
   const text = isStale ? `${cause} The numbers below are from ${time}.` : '';
   if (stale.textContent !== text) stale.textContent = text;
@@ -134,6 +153,13 @@ function openStream() {
   };
   stream.onmessage = (event) => show(event.data) && noteEvent();
   stream.addEventListener('alive', noteEvent);
+  stream.addEventListener('upgraded', reloadIfIdle);
+}
+
+/** Fetches the style and scripts of a new release, because no user reloads a wall screen. */
+function reloadIfIdle() {
+  const isTyping = document.activeElement?.matches('input, select, textarea');
+  if (performance.now() > RELOAD_MS && !isTyping) location.reload();
 }
 
 function closeStream() {
@@ -152,7 +178,7 @@ async function ask(field, timeoutMs) {
   try {
     const signal = AbortSignal.timeout(timeoutMs);
     const response = await fetch(`${address}&${field}=${sentAt}`, { signal, redirect: 'error' });
-    isSignedOut = response.status === SIGNED_OUT;
+    if (response.status === SIGNED_OUT) rejections += 1;
     const text = await response.text();
     const proof = `<!--leasehold ${sentAt}-->`;
     if (!text.startsWith(proof)) return undefined;
@@ -171,6 +197,8 @@ async function poll() {
   isPolling = false;
   // If the stream has delivered meanwhile, its page is the newer one.
   if (html && since(updatedAt) >= since(polledAt)) show(html);
+  // A load balancer may send the next request to a node that works, so retry at the next tick.
+  if (!html && !isStale) polledAt = 0;
 }
 
 async function ping() {

@@ -3,12 +3,14 @@
 //! A [`Page`] is data, and only the templates write HTML. They escape every text, so user input can't
 //! become markup. This crate knows no users, roles or sources of data.
 
+pub mod assets;
 pub mod http;
 mod query;
 mod view;
 
-pub use query::{PageQuery, build_url};
+pub use query::{PageQuery, build_url, relative};
 pub use view::{
-    Block, Button, Cell, Concern, Form, FormField, Headline, HtmlDocument, Input, LiveFragment,
-    Page, PageFrame, ROWS_PER_PAGE, Section, Table, Tone, chart,
+    Block, Button, Cell, Concern, Form, FormField, Headline, HtmlDocument, Icon, Input,
+    LiveFragment, LiveUpdates, MenuGroup, Page, PageFrame, Prose, ROWS_PER_PAGE, Section, Table,
+    Tone, chart, incident, map, matrix,
 };

@@ -95,7 +95,7 @@ pub(crate) async fn perform(context: &PageContext) -> Result<OperatorActionOutco
     let reason = form.text("reason").to_owned();
     let warnings = Box::pin(action.send(&context.api, reason, form.number("for_ms"))).await?;
     let done = format!("Done: {}.", action.label(&context.overview));
-    let warnings = warnings.iter().map(|warning| leasehold_display::to_sentence(warning));
+    let warnings = warnings.iter().map(|warning| context.sentence(warning));
     Ok(OperatorActionOutcome {
         notice: [done].into_iter().chain(warnings).collect::<Vec<_>>().join(" "),
         result_page: action.result_page(),
@@ -178,7 +178,7 @@ impl OperatorAction {
             Self::Install { .. } => "Install the entitlement".to_owned(),
             Self::SyncWithVendor => "Send a report now".to_owned(),
             Self::AcknowledgeOutages { up_to } => format!("Acknowledge outage {up_to}"),
-            Self::EndSession { number } => format!("End session {number}"),
+            Self::EndSession { number } => format!("Revoke access {number}"),
         }
     }
 
@@ -211,13 +211,13 @@ impl OperatorAction {
             Self::Activate { .. } | Self::StandDown { .. } => "/sets",
             Self::Install { .. } | Self::SyncWithVendor => "/vendor",
             Self::AcknowledgeOutages { .. } => "/",
-            Self::EndSession { .. } => "/settings",
+            Self::EndSession { .. } => "/people",
         }
     }
 
     /// The name that the user must type to confirm an action that can't be undone. Returns `None`
     /// for all other actions.
-    fn confirmation_name(&self, overview: &ClusterOverview) -> Option<String> {
+    pub(crate) fn confirmation_name(&self, overview: &ClusterOverview) -> Option<String> {
         let (Self::Remove { node } | Self::Fence { node, powered_off: true }) = self else {
             return None;
         };

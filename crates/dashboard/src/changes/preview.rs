@@ -10,7 +10,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use leasehold_display::{format_count, format_duration, format_list, to_sentence};
+use leasehold_display::{format_count, format_duration, format_list};
 use leasehold_pages::{
     Block, Button, Cell, Form, FormField, Input, Page, ROWS_PER_PAGE, Section, Table, Tone,
 };
@@ -19,7 +19,8 @@ use tonic::Status;
 
 use super::{OperatorAction, decode_upload};
 use crate::pages::PageContext;
-use crate::view::{failure_block, result_section, seconds_cell};
+use crate::pages::people::revocation_blocks;
+use crate::view::seconds_cell;
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -28,8 +29,12 @@ pub(crate) async fn page(context: &PageContext, failure: Option<Status>) -> Page
     let Some(action) = OperatorAction::from_query(&context.query) else {
         return Page::failure("No such change", "This address names no change.", "Use the menu.");
     };
-    let mut sections: Vec<Section> =
-        failure.map(|status| result_section("Not done", Err(status))).into_iter().collect();
+    let failure_block =
+        |status: &Status| Block::notice(Tone::Bad, context.sentence(status.message()));
+    let mut sections: Vec<Section> = failure
+        .map(|status| Section::new("Not done", [failure_block(&status)]))
+        .into_iter()
+        .collect();
     let cancel_button = Block::Buttons(vec![Button::link("Cancel", action.result_page())]);
     let mut blocks = vec![Block::text(describe_action(&action))];
     let effects = Box::pin(preview_effects(context, &action)).await;
@@ -42,7 +47,7 @@ pub(crate) async fn page(context: &PageContext, failure: Option<Status>) -> Page
     sections.push(match context.missing_role(action.rpc_method()) {
         _ if !may_proceed => Section::new("This is not possible now", [cancel_button]),
         Some(role) => {
-            let text = format!("This change needs a certificate with the role {}.", role.as_str());
+            let text = format!("This change needs the role {}.", role.as_str());
             Section::new("You may not do this", [Block::text(text), cancel_button])
         }
         None => Section::new(
@@ -129,7 +134,8 @@ fn describe_action(action: &OperatorAction) -> &'static str {
              They stay in the history."
         }
         OperatorAction::EndSession { .. } => {
-            "The browser of this session is signed out. Its certificate stays valid."
+            "The link stops working, and its browser is signed out. If it invited an administrator, \
+             their own invitations end too. A certificate and its invitations stay valid."
         }
     }
 }
@@ -146,7 +152,7 @@ async fn preview_effects(
             v1::WhatIfRequest { site: site.to_owned(), node_id, departure: departure.into() };
         async move {
             let response = context.api.failover().what_if(request).await?;
-            Ok::<_, Status>(what_if_blocks(response.get_ref()))
+            Ok::<_, Status>(what_if_blocks(context, response.get_ref()))
         }
     };
     match action {
@@ -165,20 +171,20 @@ async fn preview_effects(
             let request =
                 v1::PreviewEntitlementRequest { entitlement: decode_upload(file)?.into() };
             let response = context.api.admin().preview_entitlement(request).await?;
-            Ok(entitlement_diff_blocks(response.get_ref()))
+            Ok(entitlement_diff_blocks(context, response.get_ref()))
         }
         OperatorAction::AcknowledgeOutages { up_to } => open_outage_blocks(context, *up_to).await,
         OperatorAction::Unfence { .. }
         | OperatorAction::StepDown { .. }
         | OperatorAction::Resume { .. }
-        | OperatorAction::SyncWithVendor
-        | OperatorAction::EndSession { .. } => Ok(Vec::new()),
+        | OperatorAction::SyncWithVendor => Ok(Vec::new()),
+        OperatorAction::EndSession { number } => revocation_blocks(context, *number).await,
     }
 }
 
 /// Shows what would be left without a site or a node: whether a quorum remains, and whether the
 /// running calls there would find license units elsewhere.
-pub(crate) fn what_if_blocks(response: &v1::WhatIfResponse) -> Vec<Block> {
+pub(crate) fn what_if_blocks(context: &PageContext, response: &v1::WhatIfResponse) -> Vec<Block> {
     let mut losses: Vec<_> = response.losses.iter().filter(|loss| loss.running > 0).collect();
     losses.sort_by_key(|loss| Reverse((loss.uncovered, loss.running)));
     let sum = |field: fn(&v1::Loss) -> u64| {
@@ -207,7 +213,7 @@ pub(crate) fn what_if_blocks(response: &v1::WhatIfResponse) -> Vec<Block> {
     });
     let headers = ["Feature", "#In calls", "#Free elsewhere", "#In backup sets", "#Not covered"];
     let table = Table::new("losses", &headers, rows).with_empty_text("No call runs there.");
-    warning_blocks(&response.warnings).chain([facts, Block::Table(table)]).collect()
+    warning_blocks(context, &response.warnings).chain([facts, Block::Table(table)]).collect()
 }
 
 /// Shows which sites would gain or lose the use of a license set.
@@ -256,7 +262,10 @@ fn set_units_blocks(context: &PageContext, set: &str) -> Result<Vec<Block>, Stat
 
 /// Shows how a new entitlement (the vendor's signed list of license sets) differs from the
 /// installed one.
-fn entitlement_diff_blocks(response: &v1::PreviewEntitlementResponse) -> Vec<Block> {
+fn entitlement_diff_blocks(
+    context: &PageContext,
+    response: &v1::PreviewEntitlementResponse,
+) -> Vec<Block> {
     // Maps a set's name and one of its properties to the values before and after.
     let mut values: BTreeMap<(&str, String), [Option<String>; 2]> = BTreeMap::new();
     for (before_or_after, sets) in [&response.before, &response.after].into_iter().enumerate() {
@@ -285,7 +294,7 @@ fn entitlement_diff_blocks(response: &v1::PreviewEntitlementResponse) -> Vec<Blo
         "Signed by your vendor for this cluster, with serial",
         response.serial.into(),
     )]);
-    warning_blocks(&response.warnings)
+    warning_blocks(context, &response.warnings)
         .chain([serial, Block::Table(table.with_empty_text("No unit and no date changes."))])
         .collect()
 }
@@ -298,6 +307,6 @@ fn preview_table(context: &PageContext, table: Table) -> Block {
     Block::Table(table.apply_query(&query))
 }
 
-fn warning_blocks(texts: &[String]) -> impl Iterator<Item = Block> {
-    texts.iter().map(|text| Block::notice(Tone::Warn, to_sentence(text)))
+fn warning_blocks(context: &PageContext, texts: &[String]) -> impl Iterator<Item = Block> {
+    texts.iter().map(|text| Block::notice(Tone::Warn, context.sentence(text)))
 }

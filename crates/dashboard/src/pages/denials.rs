@@ -19,9 +19,9 @@ const MAX_DENIALS_SHOWN: u32 = 100;
 pub(super) async fn page(context: &PageContext) -> Page {
     let text = |name| context.query.text(name);
     let fields = vec![
-        FormField::new("feature", "Feature", text("feature"), Input::Required),
+        context.feature_field("Feature"),
         FormField::new("units", "Units (1 if empty)", text("units"), Input::Optional),
-        FormField::new("site", "Site (all if empty)", text("site"), Input::Optional),
+        context.site_field(),
         FormField::new("client", "Client (a new one if empty)", text("client"), Input::Optional),
     ];
     let mut blocks = vec![context.query_form(fields, "Explain")];

@@ -16,19 +16,22 @@ use crate::view::failure_block;
 
 pub(super) async fn page(context: &PageContext) -> Page {
     let text = |name| context.query.text(name);
-    let sort_orders = [("", "most units first"), ("oldest", "oldest call first")];
+    let sort_orders =
+        [("", "by name"), ("units", "most units first"), ("oldest", "oldest call first")];
     let sort_orders = sort_orders.map(|(value, label)| (value.to_owned(), label.to_owned())).into();
     let fields = vec![
         FormField::new("client", "Client name or address", text("client"), Input::Optional),
-        FormField::new("feature", "Feature", text("feature"), Input::Optional),
-        FormField::new("site", "Site", text("site"), Input::Optional),
+        context.feature_field("Feature"),
+        context.site_field(),
         FormField::new("order", "Order", text("order"), Input::Choice(sort_orders)),
     ];
     let request = v1::ListHoldersRequest {
         client: text("client").to_owned(),
         feature: text("feature").to_owned(),
         site: text("site").to_owned(),
-        oldest_first: !text("order").is_empty(),
+        match_part: true,
+        sort_by_name: text("order").is_empty(),
+        oldest_first: !matches!(text("order"), "" | "units"),
         ..v1::ListHoldersRequest::default()
     };
     let mut blocks = vec![context.query_form(fields, "Show")];
@@ -117,8 +120,8 @@ fn rejections_table(context: &PageContext) -> Block {
                 Cell::from(&rejected.address),
                 node,
                 rejected.times.into(),
-                (&rejected.why).into(),
-                rejection_advice(rejected).into(),
+                Cell::prose(&rejected.why),
+                Cell::prose(rejection_advice(rejected)),
             ]
         })
     });

@@ -1,9 +1,7 @@
 //! The page "Events and audit": the cluster's event log, and the audit trail of who changed the
 //! cluster or tried to. The commands `leasehold events` and `leasehold audit` show the same.
 
-use leasehold_display::{
-    audit_user_label, describe_audit_action, describe_audit_result, to_sentence,
-};
+use leasehold_display::{audit_user_label, describe_audit_action, describe_audit_result};
 use leasehold_pages::{Block, Cell, Page, Table, Tone};
 use leasehold_proto::v1::{self, AuditResult};
 use tonic::Status;
@@ -30,8 +28,8 @@ pub(super) fn events_table<'a>(
     let rows = events.map(|event| {
         [
             context.time_cell(event.unix_ms),
-            to_sentence(&event.text).into(),
-            (&event.kind).into(),
+            Cell::prose(context.sentence(&event.text)),
+            Cell::prose(format!("`{}`", event.kind)),
             or_dash(&event.by),
             or_dash(&event.reason),
         ]
@@ -47,13 +45,19 @@ async fn audit_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
     let rows = response.entries.iter().rev().map(|entry| {
         let user = audit_user_label(entry);
         let host = entry.address.rsplit_once(':').map_or("", |(host, _)| host);
+        let node = context.overview.node_name(entry.node_id);
+        let target = entry.parameters.get("node_id").and_then(|id| id.parse().ok());
+        let action = Cell::from(describe_audit_action(entry));
         let tone = if entry.result() == AuditResult::Done { Tone::Good } else { Tone::Warn };
         [
             context.time_cell(entry.unix_ms),
-            format!("{user} from {host} at {}", context.overview.node_name(entry.node_id)).into(),
-            describe_audit_action(entry).into(),
+            Cell::from(user).with_detail(format!("from {host} at {node}")),
+            match target.and_then(|id| context.overview.node(id)) {
+                Some(target) => action.with_detail(&target.name),
+                None => action,
+            },
             or_dash(&entry.reason),
-            Cell::from(describe_audit_result(entry)).with_tone(tone),
+            Cell::prose(describe_audit_result(entry)).with_tone(tone),
         ]
     });
     let headers = ["Time", "Who", "Action", "Reason", "Result"];

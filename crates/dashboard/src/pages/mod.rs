@@ -4,28 +4,29 @@
 //! of sections and blocks. The server calls [`render`] for a normal request, and the module `live`
 //! calls it for each update of an open page.
 
+mod capacity;
 mod denials;
 mod diagnostics;
 mod engines;
 mod events;
 mod features;
+mod history;
 mod home;
 mod nodes;
+pub(crate) mod people;
+mod report;
 mod sets;
 mod settings;
+mod time_range;
 mod usage;
 mod vendor;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use jiff::tz::TimeZone;
-use leasehold_display::{
-    INEXACT_COUNT_NOTE, format_distinct_minute, format_list, history_lost_calls,
-    history_went_without, to_sentence,
-};
+pub(crate) use capacity::csv as capacity_csv;
+use leasehold_display::{INEXACT_COUNT_NOTE, format_list, to_sentence};
 use leasehold_pages::{
-    Block, Button, Cell, Form, FormField, Page, PageQuery, Table, Tone, build_url,
+    Block, Button, Cell, Form, FormField, Icon, Input, MenuGroup, Page, PageQuery, Tone, build_url,
 };
 use leasehold_proto::v1;
 use leasehold_transport::Role;
@@ -33,28 +34,44 @@ use tonic::Status;
 
 use crate::DashboardBackend;
 use crate::api::InProcessApi;
+use crate::authentication::SignedInUser;
 use crate::changes::OperatorAction;
 use crate::overview::ClusterOverview;
-use crate::server::SignedInUser;
 use crate::sessions::Session;
-use crate::view::{history_chart, seconds_cell};
 
-/// The path and title of each page in the menu.
-pub(crate) const MENU: [(&str, &str); 11] = [
-    ("/", "Overview"),
-    ("/features", "Features"),
-    ("/nodes", "Sites and nodes"),
-    ("/sets", "License sets"),
-    ("/engines", "Engines"),
-    ("/denials", "Denials"),
-    ("/usage", "Usage"),
-    ("/events", "Events and audit"),
-    ("/diagnostics", "Diagnostics"),
-    ("/vendor", "Vendor"),
-    ("/settings", "Settings"),
+pub(crate) const MENU: [MenuGroup; 4] = [
+    MenuGroup { heading: "", links: &[("/", "Overview", Icon::Tiles)] },
+    MenuGroup {
+        heading: "Licenses",
+        links: &[
+            ("/features", "Features", Icon::Tag),
+            ("/engines", "Engines", Icon::Chip),
+            ("/denials", "Denials", Icon::Denied),
+            ("/usage", "Usage", Icon::Trend),
+            ("/capacity", "Capacity", Icon::Bars),
+        ],
+    },
+    MenuGroup {
+        heading: "Cluster",
+        links: &[
+            ("/nodes", "Sites and nodes", Icon::Servers),
+            ("/sets", "License sets", Icon::Layers),
+            ("/diagnostics", "Diagnostics", Icon::Pulse),
+            ("/events", "Events and audit", Icon::Clock),
+        ],
+    },
+    MenuGroup {
+        heading: "Administration",
+        links: &[
+            ("/vendor", "Vendor", Icon::Cloud),
+            ("/people", "People", Icon::People),
+            ("/settings", "Settings", Icon::Sliders),
+        ],
+    },
 ];
 
-const DAY_S: u64 = 86_400;
+/// This many choices take about 10 kB.
+const MAX_FEATURE_CHOICES: usize = 300;
 /// The freshness note for a section whose data was fetched from all nodes for this render. "The
 /// time above" is the time in the page's headline.
 const JUST_FETCHED_TEXT: &str = "The nodes were asked for this at the time above.";
@@ -72,9 +89,11 @@ pub(crate) async fn render(context: &PageContext) -> Option<Page> {
         "/engines" => Box::pin(engines::page(context)).await,
         "/denials" => Box::pin(denials::page(context)).await,
         "/usage" => Box::pin(usage::page(context)).await,
+        "/capacity" => Box::pin(capacity::page(context)).await,
         "/events" => Box::pin(events::page(context)).await,
         "/diagnostics" => Box::pin(diagnostics::page(context)).await,
         "/vendor" => Box::pin(vendor::page(context)).await,
+        "/people" => Box::pin(people::page(context)).await,
         "/settings" => Box::pin(settings::page(context)).await,
         _ => return None,
     })
@@ -87,15 +106,6 @@ pub(crate) struct PageContext {
     pub(crate) query: PageQuery,
     pub(crate) overview: Arc<ClusterOverview>,
     required_role: fn(&str) -> Role,
-}
-
-/// The time series of license units in use, by feature.
-#[derive(Default)]
-struct FeatureHistory {
-    rows: BTreeMap<String, Vec<v1::HistoryRow>>,
-    /// The times in which no node could grant a license, the oldest first.
-    outages: Vec<v1::HistoryOutage>,
-    time_zone: Option<TimeZone>,
 }
 
 impl PageContext {
@@ -120,11 +130,9 @@ impl PageContext {
     /// The button that leads to the preview of an action.
     pub(crate) fn action_button(&self, action: &OperatorAction) -> Button {
         let label = action.label(&self.overview) + "…";
-        Button {
-            label,
-            href: action.preview_url(),
-            missing_role: self.missing_role(action.rpc_method()).map(Role::as_str),
-        }
+        let mut button = Button::link(label, action.preview_url());
+        button.missing_role = self.missing_role(action.rpc_method()).map(Role::as_str);
+        if action.confirmation_name(&self.overview).is_some() { button.dangerous() } else { button }
     }
 
     /// A form that is posted to the path `action`, with the session's CSRF token.
@@ -134,33 +142,35 @@ impl PageContext {
         Form { action, token, fields, submit: submit.to_owned(), hidden: Vec::new() }
     }
 
+    /// The query field `feature`, with the features as choices. If there are too many, it offers
+    /// the first ones that contain the submitted text.
+    fn feature_field(&self, label: &str) -> FormField {
+        let text = self.query.text("feature");
+        let features = &self.overview.features;
+        let all_fit = features.len() <= MAX_FEATURE_CHOICES;
+        let choices = features.keys().filter(|name| all_fit || name.contains(text));
+        let choices = choices.take(MAX_FEATURE_CHOICES).cloned().collect();
+        FormField::new("feature", label, text, Input::Suggested(choices))
+    }
+
+    /// The query field `site`, which is empty for all sites.
+    fn site_field(&self) -> FormField {
+        let sites = self.overview.status.sites.iter();
+        let sites = sites.map(|site| (site.name.clone(), site.name.clone()));
+        let choices = [(String::new(), "all sites".to_owned())].into_iter().chain(sites);
+        FormField::new("site", "Site", self.query.text("site"), Input::Choice(choices.collect()))
+    }
+
+    /// A message of the admin API as a sentence, with the names of nodes in place of their ids.
+    pub(crate) fn sentence(&self, message: &str) -> String {
+        to_sentence(&self.overview.name_nodes(message))
+    }
+
     /// A GET form that reloads this page with other query fields.
     fn query_form(&self, fields: Vec<FormField>, submit: &str) -> Block {
         let action = self.query.path.clone();
         let submit = submit.to_owned();
         Block::Form(Form { action, fields, submit, ..Form::default() })
-    }
-
-    /// Fetches the use of `features` in the last `last_s` seconds, with one row for each `step`.
-    /// `HistoryStep::Unspecified` gives one row for the whole time.
-    async fn fetch_history<'a>(
-        &self,
-        features: impl Iterator<Item = &'a str>,
-        last_s: u64,
-        step: v1::HistoryStep,
-    ) -> Result<FeatureHistory, Status> {
-        // The request has a field for a single `feature`, and `more_features` for a list.
-        let more_features: Vec<String> = features.map(str::to_owned).collect();
-        if more_features.is_empty() {
-            return Ok(FeatureHistory::default());
-        }
-        let request = v1::ShowHistoryRequest {
-            more_features,
-            last_s,
-            step: step.into(),
-            ..Default::default()
-        };
-        Ok(self.api.history().show_history(request).await?.into_inner().into())
     }
 
     /// The event log, the newest event first.
@@ -184,70 +194,11 @@ impl PageContext {
     }
 
     pub(crate) fn time_cell(&self, unix_ms: i64) -> Cell {
-        Cell::time(self.overview.format_time(unix_ms), unix_ms)
+        Cell::time_ms(self.overview.format_time(unix_ms), unix_ms)
     }
 
     fn node_cell(&self, id: u64) -> Cell {
         Cell::from(self.overview.node_name(id)).with_link(node_url(id))
-    }
-}
-
-impl From<v1::ShowHistoryResponse> for FeatureHistory {
-    fn from(response: v1::ShowHistoryResponse) -> Self {
-        let mut rows: BTreeMap<String, Vec<v1::HistoryRow>> = BTreeMap::new();
-        for row in response.rows {
-            rows.entry(row.feature.clone()).or_default().push(row);
-        }
-        Self { rows, outages: response.outages, time_zone: TimeZone::get(&response.time_zone).ok() }
-    }
-}
-
-impl FeatureHistory {
-    fn feature_rows(&self, feature: &str) -> Vec<&v1::HistoryRow> {
-        self.rows.get(feature).into_iter().flatten().collect()
-    }
-
-    /// A time in the time zone of the node's configuration.
-    fn format_time(&self, unix_s: i64) -> String {
-        format_distinct_minute(unix_s, self.time_zone.as_ref().unwrap_or(&TimeZone::UTC))
-    }
-
-    fn time_cell(&self, unix_s: i64) -> Cell {
-        Cell::time(self.format_time(unix_s), unix_s)
-    }
-
-    fn freshness_text(&self) -> String {
-        // Without features, no history was fetched, so there are no times and no zone.
-        let zone = self.time_zone.as_ref().and_then(TimeZone::iana_name);
-        let zone = zone.map(|name| format!(" Times are in {name}.")).unwrap_or_default();
-        format!("Updated every 2 s, up to the time above.{zone}")
-    }
-
-    /// The counts of lost calls and of callers who went without, in all rows.
-    fn call_counts(&self) -> impl Iterator<Item = v1::CallCount> {
-        let rows = self.rows.values().flatten();
-        rows.flat_map(|row| [history_lost_calls(row), history_went_without(row)]).flatten()
-    }
-
-    /// The outages, the newest first. Returns `None` if there are none.
-    fn outages_table(&self, context: &PageContext) -> Option<Block> {
-        let rows = self.outages.iter().rev().map(|outage| {
-            [
-                context.time_cell(outage.from_unix_s.saturating_mul(1_000)),
-                seconds_cell(outage.until_unix_s.abs_diff(outage.from_unix_s)).warn_if_any(),
-            ]
-        });
-        let table = Table::new("outages", &["Outage from", "#No service"], rows);
-        (!self.outages.is_empty()).then(|| Block::Table(table.apply_query(&context.query)))
-    }
-
-    fn chart(&self, context: &PageContext, feature: &str) -> Block {
-        let availability = context.overview.features.get(feature);
-        let entitled = availability.map_or(0, |availability| availability.entitled);
-        let title = format!("{feature} in use");
-        Block::Chart(history_chart(title, &self.feature_rows(feature), entitled, |unix_s| {
-            self.format_time(unix_s)
-        }))
     }
 }
 

@@ -50,7 +50,7 @@ pub(super) fn list_page(context: &PageContext) -> Page {
     Page::new("Sites and nodes", sections)
 }
 
-pub(super) fn sites_table(context: &PageContext) -> Block {
+fn sites_table(context: &PageContext) -> Block {
     let rows = context.overview.status.sites.iter().map(|site| {
         let name = site.name.clone();
         let action = if site.drained {
@@ -78,7 +78,7 @@ pub(super) fn sites_table(context: &PageContext) -> Block {
 fn site_state_cell(context: &PageContext, site: &v1::SiteStatus) -> Cell {
     // Without a leader no heartbeat is committed, so the state may be out of date.
     if context.overview.leaderless.is_some() {
-        return Cell::from("not known").with_tone(Tone::Warn);
+        return Cell::pill("not known", Tone::Warn);
     }
     let state = SiteState::from_status(site);
     let tone = match state {
@@ -86,7 +86,7 @@ fn site_state_cell(context: &PageContext, site: &v1::SiteStatus) -> Cell {
         SiteState::Silent | SiteState::Drained => Tone::Warn,
         SiteState::Down => Tone::Bad,
     };
-    Cell::from(state.name()).with_tone(tone)
+    Cell::pill(state.name(), tone)
 }
 
 /// Returns `None` if the URL names no known node.
@@ -161,7 +161,7 @@ fn role_cell(node: &v1::NodeStatus) -> Cell {
 fn lease_cell(context: &PageContext, node: &v1::NodeStatus) -> Cell {
     // Without a leader, this node can't tell whether a lease is still live.
     if node.lease() == LeaseState::Live && context.overview.leaderless.is_some() {
-        return Cell::from("not known").with_tone(Tone::Warn);
+        return Cell::pill("not known", Tone::Warn);
     }
     let tone = match node.lease() {
         LeaseState::Live => Tone::Good,
@@ -173,7 +173,7 @@ fn lease_cell(context: &PageContext, node: &v1::NodeStatus) -> Cell {
         LeaseState::Ended => Tone::Bad,
         LeaseState::Removed => Tone::Plain,
     };
-    Cell::from(lease_state_label(node.lease())).with_tone(tone)
+    Cell::pill(lease_state_label(node.lease()), tone)
 }
 
 fn heartbeat_cell(node: &v1::NodeStatus) -> Cell {

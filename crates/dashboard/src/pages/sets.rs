@@ -38,7 +38,7 @@ pub(super) fn state_cell(kind: SetKind, state: SetState) -> Cell {
         SetState::Draining => Tone::Warn,
         SetState::Standby | SetState::Unspecified => Tone::Plain,
     };
-    Cell::from(set_state_label(state)).with_tone(tone)
+    Cell::pill(set_state_label(state), tone)
 }
 
 fn backup_sets_table(context: &PageContext) -> Block {
@@ -112,7 +112,7 @@ async fn site_failure_blocks(context: &PageContext) -> Result<Vec<Block>, Status
         let request =
             v1::WhatIfRequest { site: selected_site.to_owned(), ..v1::WhatIfRequest::default() };
         let response = context.api.failover().what_if(request).await?.into_inner();
-        blocks.extend(what_if_blocks(&response));
+        blocks.extend(what_if_blocks(context, &response));
     }
     Ok(blocks)
 }

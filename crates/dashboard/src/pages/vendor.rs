@@ -7,14 +7,17 @@
 use leasehold_display::{contact_state_label, format_count, format_list, format_rough_duration};
 use leasehold_pages::{Block, Button, Cell, Form, FormField, Input, Page, Section, Table, Tone};
 use leasehold_proto::v1::{self, ContactState};
+use leasehold_types::exchange::Report;
 use tonic::Status;
 
-use super::{PageContext, or_dash};
+use super::{PageContext, or_dash, report};
 use crate::changes::OperatorAction;
 use crate::view::{failure_block, result_section};
 
 /// A longer report gets a page of its own. A report about a thousand features has 100 kB or more.
 const MAX_INLINE_REPORT_BYTES: usize = 16_000;
+/// That page shows this much at a time. Escaping its quotes makes JSON up to twice as long.
+const REPORT_PART_BYTES: usize = 40_000;
 
 pub(super) async fn page(context: &PageContext) -> Page {
     let report = result_section("Exactly what is sent", report_blocks(context).await);
@@ -71,25 +74,25 @@ fn contact_blocks(context: &PageContext) -> Vec<Block> {
     let has_contact_deadline = tone != Tone::Plain;
     let duration_cell = |ms| Cell::from(has_contact_deadline.then(|| format_rough_duration(ms)));
     let destination = match (cloud.is_enrolled, format_list(&cloud.urls)) {
-        (false, _) => "not enrolled: run leasehold cloud enroll".to_owned(),
+        (false, _) => "not enrolled: run `leasehold cloud enroll`".to_owned(),
         (true, urls) if urls.is_empty() => "as files".to_owned(),
         (true, urls) => urls,
     };
     let facts = Block::Facts(vec![
-        ("Contact", Cell::from(contact_state_label(cloud.contact())).with_tone(tone)),
+        ("Contact", Cell::pill(contact_state_label(cloud.contact()), tone)),
         ("Without contact for", duration_cell(cloud.contact_age_ms)),
         (
             "Time left to reach the vendor",
             duration_cell(cloud.contact_limit_ms.saturating_sub(cloud.contact_age_ms)),
         ),
-        ("Reports go", destination.into()),
+        ("Reports go", Cell::prose(destination)),
     ]);
     // An exchange is one attempt to send a report. Its verdict is empty without a valid reply.
     let rows = cloud.exchanges.iter().rev().map(|exchange| {
         let verdict = match exchange.verdict.as_str() {
-            "" => Cell::from("failed").with_tone(Tone::Bad),
-            "accepted" => Cell::from("accepted").with_tone(Tone::Good),
-            other => Cell::from(other.replace('_', " ")).with_tone(Tone::Warn),
+            "" => Cell::pill("failed", Tone::Bad),
+            "accepted" => Cell::pill("accepted", Tone::Good),
+            other => Cell::pill(other.replace('_', " "), Tone::Warn),
         };
         let failures = exchange.failures.iter().map(|failure| {
             format!(
@@ -126,13 +129,35 @@ async fn report_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
     } else {
         "This is the next report, if it were sent now. Reports contain nothing else."
     };
-    let report = if sample.report.len() > MAX_INLINE_REPORT_BYTES
-        && context.query.text("show") != "report"
-    {
-        let label = format!("Show all {}", format_count(sample.report.len() as u64, "byte"));
-        Block::Buttons(vec![Button::link(label, "/vendor?show=report")])
+    let mut blocks = vec![Block::text(text)];
+    if context.query.text("show") == "report" {
+        blocks.extend(report_part_blocks(context, &sample.report));
     } else {
-        Block::Verbatim(String::from_utf8_lossy(&sample.report).into_owned())
-    };
-    Ok(vec![Block::text(text), report, Block::command("cloud sample")])
+        let decoded = Report::decode_payload(&sample.report).into_iter();
+        blocks.extend(decoded.flat_map(|decoded| report::tables(decoded, &context.query)));
+        let summary = format!("Show all {}", format_count(sample.report.len() as u64, "byte"));
+        blocks.push(if sample.report.len() > MAX_INLINE_REPORT_BYTES {
+            Block::Buttons(vec![Button::link(summary, "/vendor?show=report")])
+        } else {
+            Block::Details { summary, text: String::from_utf8_lossy(&sample.report).into_owned() }
+        });
+    }
+    blocks.push(Block::command("cloud sample"));
+    Ok(blocks)
+}
+
+/// The part of the report's bytes that the URL asks for, with links to all parts.
+fn report_part_blocks(context: &PageContext, report: &[u8]) -> [Block; 2] {
+    let parts = || (1_u64..).zip(report.chunks(REPORT_PART_BYTES));
+    let requested = context.query.number("part").max(1);
+    let (shown, bytes) =
+        parts().take_while(|(number, _)| *number <= requested).last().unwrap_or_default();
+    let buttons = parts().map(|(number, _)| {
+        let url = context.query.url_with(&[("part", &number.to_string())]);
+        Button::link(format!("Part {number}"), url).current(number == shown)
+    });
+    [
+        Block::Buttons(buttons.collect()),
+        Block::Verbatim(String::from_utf8_lossy(bytes).into_owned()),
+    ]
 }

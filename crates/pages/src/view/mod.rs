@@ -3,12 +3,20 @@
 //! `templates/` turn them into escaped HTML.
 
 pub mod chart;
+pub mod incident;
+pub mod map;
+pub mod matrix;
+mod menu;
+mod prose;
 mod table;
 
 use askama::Template;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use chart::Chart;
+use jiff::Timestamp;
+pub use menu::{Icon, MenuGroup};
+pub use prose::Prose;
 pub use table::{ROWS_PER_PAGE, Table};
 
 #[derive(Debug, Default)]
@@ -24,6 +32,8 @@ pub struct Section {
     /// page's [`Headline`] says.
     age: Option<String>,
     blocks: Vec<Block>,
+    /// The CSS class of a section that is not a card of full width.
+    layout: Option<&'static str>,
 }
 
 #[derive(Debug)]
@@ -32,14 +42,22 @@ pub enum Block {
     /// A footnote to the block above it.
     Note(String),
     Concerns(Vec<Concern>),
+    Incidents(incident::Incidents),
+    Map(map::ClusterMap),
     /// Names and their values.
     Facts(Vec<(&'static str, Cell)>),
     Table(Table),
     Chart(Chart),
+    Matrix(matrix::Matrix),
     Form(Form),
     Buttons(Vec<Button>),
     /// Text that is shown exactly as it is.
     Verbatim(String),
+    /// Like `Verbatim`, but collapsed until the user opens it.
+    Details {
+        summary: String,
+        text: String,
+    },
     /// The `leasehold` command that shows the same data in a terminal.
     Command(String),
     /// A button that saves a file, whose content is part of the page.
@@ -77,6 +95,25 @@ pub struct Button {
     /// The role that the action requires, if the user lacks it. The button then says so, and its
     /// preview has no form.
     pub missing_role: Option<&'static str>,
+    style: ButtonStyle,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ButtonStyle {
+    Plain,
+    Primary,
+    Dangerous,
+    Current,
+}
+
+/// How the text of a [`Cell`] is shown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum CellStyle {
+    #[default]
+    Plain,
+    Pill,
+    Prose,
+    Time(Timestamp),
 }
 
 /// A value in a table, or in a list of facts.
@@ -85,6 +122,9 @@ pub struct Cell {
     pub text: String,
     /// What the cell is sorted by, instead of its text.
     sort_key: Option<u64>,
+    style: CellStyle,
+    /// A second line in small type.
+    detail: Option<String>,
     tone: Tone,
     href: Option<String>,
     /// If set, the cell has a bar that is filled to this percentage.
@@ -122,10 +162,14 @@ pub enum Input {
     Required,
     File,
     Date,
+    /// An optional local time. The script gets the same time as this instant, to change its zone.
+    Time(String),
     /// A text of several lines.
     Lines,
     /// A checkbox that the user must select. It sends `yes`.
     Consent,
+    /// An optional text, for which the browser offers these values.
+    Suggested(Vec<String>),
     /// Values and their labels.
     Choice(Vec<(String, String)>),
 }
@@ -149,6 +193,8 @@ pub struct Headline {
     pub time: String,
     /// Whether the node was started with `serve --dev`.
     pub is_development: bool,
+    /// Whether the figures are old, as they are without a leader. They are then shown in gray.
+    pub is_outdated: bool,
 }
 
 /// A whole document.
@@ -157,10 +203,20 @@ pub struct Headline {
 pub struct HtmlDocument<'a> {
     /// The name in the header and the title.
     pub product: &'a str,
+    /// Tells this cluster from others, in the header and the title.
+    pub label: Option<&'a str>,
+    /// Whether the page is for a wall screen: large, and without menu, forms and buttons.
+    pub is_wall: bool,
     pub live: LiveFragment<'a>,
-    /// The URL of the page's live updates. `None` if the page is static.
-    pub stream: Option<String>,
+    /// `None` if the page is static.
+    pub stream: Option<LiveUpdates>,
     pub frame: Option<PageFrame<'a>>,
+}
+
+/// The relative URLs of a page's stream of updates, and of the script that applies them.
+pub struct LiveUpdates {
+    pub url: String,
+    pub script_url: String,
 }
 
 /// The header and the menu around the pages of a signed-in user.
@@ -171,9 +227,15 @@ pub struct PageFrame<'a> {
     pub csrf_token: Option<&'a str>,
     /// A flash message with the result of the user's last action.
     pub notice: Option<String>,
-    /// The path and title of each page in the menu.
-    pub menu: &'a [(&'a str, &'a str)],
+    pub menu: &'a [MenuGroup],
     pub path: &'a str,
+}
+
+impl PageFrame<'_> {
+    /// Whether the menu marks the link to `path`. The page `/node` belongs to `/nodes`.
+    fn is_at(&self, path: &str) -> bool {
+        path == self.path || path.strip_suffix('s') == Some(self.path)
+    }
 }
 
 impl Page {
@@ -200,7 +262,22 @@ impl Page {
 
 impl Section {
     pub fn new(heading: impl Into<String>, blocks: impl IntoIterator<Item = Block>) -> Self {
-        Self { heading: heading.into(), age: None, blocks: blocks.into_iter().collect() }
+        Self {
+            heading: heading.into(),
+            age: None,
+            blocks: blocks.into_iter().collect(),
+            layout: None,
+        }
+    }
+
+    /// On a wide screen, two such sections stand side by side.
+    pub fn half(self) -> Self {
+        Self { layout: Some("half"), ..self }
+    }
+
+    /// Omits the card around the blocks. Only screen readers get the heading.
+    pub fn bare(self) -> Self {
+        Self { layout: Some("bare"), ..self }
     }
 
     pub fn with_age(self, age: impl Into<String>) -> Self {
@@ -266,9 +343,46 @@ impl Tone {
 
 impl Button {
     pub fn link(label: impl Into<String>, href: impl Into<String>) -> Self {
-        Self { label: label.into(), href: href.into(), missing_role: None }
+        Self {
+            label: label.into(),
+            href: href.into(),
+            missing_role: None,
+            style: ButtonStyle::Plain,
+        }
+    }
+
+    /// Marks the main action of a page.
+    pub fn primary(self) -> Self {
+        Self { style: ButtonStyle::Primary, ..self }
+    }
+
+    /// Marks an action that can't be undone.
+    pub fn dangerous(self) -> Self {
+        Self { style: ButtonStyle::Dangerous, ..self }
+    }
+
+    /// Marks the selected button in a row of alternatives.
+    pub fn current(self, is_current: bool) -> Self {
+        if is_current { Self { style: ButtonStyle::Current, ..self } } else { self }
+    }
+
+    fn is_current(&self) -> bool {
+        self.style == ButtonStyle::Current
+    }
+
+    fn class(&self) -> &'static str {
+        match self.style {
+            ButtonStyle::Plain | ButtonStyle::Current => "button",
+            ButtonStyle::Primary => "button primary",
+            ButtonStyle::Dangerous => "button danger",
+        }
     }
 }
+
+/// A bar turns yellow at the share at which the overview warns of a feature.
+const TIGHT_PERCENT: u64 = 90;
+/// A longer text does not fit into a tile in large type.
+const MAX_FIGURE_BYTES: usize = 14;
 
 impl Cell {
     /// A text that is sorted as a number, such as a duration.
@@ -284,8 +398,24 @@ impl Cell {
     }
 
     /// A time that is sorted as an instant, because local times repeat when summer time ends.
-    pub fn time(text: String, unix_time: i64) -> Self {
-        Self::with_sort_key(text, u64::try_from(unix_time).unwrap_or(0))
+    pub fn time(text: String, unix_s: i64) -> Self {
+        Self::time_ms(text, unix_s.saturating_mul(1_000))
+    }
+
+    /// Like [`Cell::time`], for rows that may be less than a second apart.
+    pub fn time_ms(text: String, unix_ms: i64) -> Self {
+        let style = Timestamp::from_millisecond(unix_ms).map_or(CellStyle::Plain, CellStyle::Time);
+        Self { style, ..Self::with_sort_key(text, u64::try_from(unix_ms).unwrap_or(0)) }
+    }
+
+    /// A state in a word or two, on a colored background.
+    pub fn pill(text: impl Into<String>, tone: Tone) -> Self {
+        Self { text: text.into(), tone, style: CellStyle::Pill, ..Self::default() }
+    }
+
+    /// A sentence in which backticks mark code.
+    pub fn prose(text: impl Into<String>) -> Self {
+        Self { text: text.into(), style: CellStyle::Prose, ..Self::default() }
     }
 
     pub fn unknown() -> Self {
@@ -313,6 +443,26 @@ impl Cell {
 
     pub fn with_sparkline(self, path: String) -> Self {
         Self { sparkline: Some(path), ..self }
+    }
+
+    pub fn with_detail(self, detail: impl Into<String>) -> Self {
+        Self { detail: Some(detail.into()), ..self }
+    }
+
+    fn is_pill(&self) -> bool {
+        self.style == CellStyle::Pill
+    }
+
+    fn is_long(&self) -> bool {
+        self.text.len() > MAX_FIGURE_BYTES
+    }
+
+    fn bar_tone(&self) -> Tone {
+        match self.percent.unwrap_or(0) {
+            ..TIGHT_PERCENT => Tone::Good,
+            TIGHT_PERCENT..100 => Tone::Warn,
+            100.. => Tone::Bad,
+        }
     }
 }
 

@@ -25,6 +25,7 @@ pub struct Table {
     pub(super) empty: &'static str,
     pub(super) filter: Option<Form>,
     pub(super) pages: Option<Pagination>,
+    page_size: usize,
 }
 
 #[derive(Debug)]
@@ -54,11 +55,24 @@ impl Table {
     ) -> Self {
         let headers = headers.iter().map(|label| ColumnHeader::new(label)).collect();
         let rows = rows.into_iter().map(Into::into).collect();
-        Self { name, headers, rows, empty: "None.", filter: None, pages: None }
+        Self {
+            name,
+            headers,
+            rows,
+            empty: "None.",
+            filter: None,
+            pages: None,
+            page_size: ROWS_PER_PAGE,
+        }
     }
 
     pub fn with_empty_text(self, empty: &'static str) -> Self {
         Self { empty, ..self }
+    }
+
+    /// For rows that are expensive to compute.
+    pub fn with_page_size(self, rows: usize) -> Self {
+        Self { page_size: rows.max(1), ..self }
     }
 
     /// Filters and sorts the rows as the URL says, and keeps only the rows of the requested page.
@@ -66,10 +80,10 @@ impl Table {
         self.filter(query);
         self.sort(query);
         let total_rows = self.rows.len();
-        let last_page = total_rows.saturating_sub(1) / ROWS_PER_PAGE;
+        let last_page = total_rows.saturating_sub(1) / self.page_size;
         let page = Self::requested_page(self.name, query).min(last_page);
-        self.rows.truncate((page + 1) * ROWS_PER_PAGE);
-        self.rows.drain(..page * ROWS_PER_PAGE);
+        self.rows.truncate((page + 1) * self.page_size);
+        self.rows.drain(..page * self.page_size);
         self.with_pagination(query, page, total_rows)
     }
 
@@ -83,7 +97,7 @@ impl Table {
     pub fn with_pagination(mut self, query: &PageQuery, page: usize, total_rows: usize) -> Self {
         let link =
             |page: usize| query.url_with(&[(&self.query_key("page"), &(page + 1).to_string())]);
-        let first = page * ROWS_PER_PAGE;
+        let first = page * self.page_size;
         let end = first + self.rows.len();
         self.pages = (self.rows.len() < total_rows).then(|| Pagination {
             text: format!("Rows {} to {end} of {total_rows}", first + 1),
@@ -147,8 +161,10 @@ impl Table {
         });
         if !filter_text.is_empty() {
             let needle = filter_text.to_lowercase();
-            self.rows
-                .retain(|row| row.iter().any(|cell| cell.text.to_lowercase().contains(&needle)));
+            self.rows.retain(|row| {
+                let mut texts = row.iter().flat_map(|cell| cell.detail.iter().chain([&cell.text]));
+                texts.any(|text| text.to_lowercase().contains(&needle))
+            });
             self.empty = "No row contains this text.";
         }
     }

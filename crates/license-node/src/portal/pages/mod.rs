@@ -31,7 +31,7 @@ use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use leasehold_pages::http::{self, MAX_QUERY_BYTES};
 use leasehold_pages::{
-    Block, HtmlDocument, LiveFragment, Page, PageFrame, PageQuery, Section, Tone,
+    Block, HtmlDocument, Icon, LiveFragment, MenuGroup, Page, PageFrame, PageQuery, Section, Tone,
 };
 use leasehold_types::limits::SEALED_REPORT_BYTES_MAX;
 use leasehold_types::names::ClientId;
@@ -46,12 +46,15 @@ use crate::rejection::{Rejection, RejectionKind};
 use crate::service::rate_limiter::ClientRateLimiter;
 use crate::store::{is_unavailable, with_deadline};
 
-const MENU: [(&str, &str); 4] = [
-    ("/", "Attention"),
-    ("/search", "Customers"),
-    ("/statements", "Statements"),
-    ("/events", "Events"),
-];
+const MENU: [MenuGroup; 1] = [MenuGroup {
+    heading: "",
+    links: &[
+        ("/", "Attention", Icon::Pulse),
+        ("/search", "Customers", Icon::People),
+        ("/statements", "Statements", Icon::Document),
+        ("/events", "Events", Icon::Clock),
+    ],
+}];
 /// Fits a report file and the other fields of its form.
 const FORM_BYTES_MAX: usize = SEALED_REPORT_BYTES_MAX + (16 << 10);
 /// Far more than a person can click.
@@ -197,7 +200,7 @@ fn show_rejection(visit: &Visit, mut page: Page, rejection: &Rejection) -> Answe
 /// Returns the query of a GET, or the form of a same-origin POST.
 async fn read_fields(head: &Parts, body: Body, bytes_max: usize) -> anyhow::Result<PageQuery> {
     let fields = if head.method == Method::POST {
-        if !http::is_same_origin(&head.headers) {
+        if !http::is_same_origin(&head.headers, None) {
             let reason = "The form came from another site. If a proxy is in front of the License \
                           Node, it must pass the header Host on unchanged.";
             return Err(refuse(StatusCode::FORBIDDEN, reason));
@@ -270,6 +273,13 @@ fn render(status: StatusCode, page: &Page, visit: Option<&Visit>) -> Response {
     let live = LiveFragment { headline: None, page };
     http::html_response(
         status,
-        &HtmlDocument { product: "License Node", live, stream: None, frame },
+        &HtmlDocument {
+            product: "License Node",
+            label: None,
+            is_wall: false,
+            live,
+            stream: None,
+            frame,
+        },
     )
 }
