@@ -75,19 +75,22 @@ class Node:
         self.site = SITES[number - 1]
         self.name = f"{self.site}-1"
         self.process = None
+        self.program = PROGRAMS / "leasehold"
         # Firewall rules can tell the packets of a process by its group.
         self.group = 60000 + number
 
     def address(self, listener):
         return f"{self.host}:{PORTS[listener]}"
 
-    def configure(self, dashboard="plain"):
-        """`dashboard` is `plain`, `tls`, or None for a node without one."""
+    def configure(self, dashboard="plain", keys=""):
+        """`dashboard` is `plain`, `tls`, or None for a node without one. It gets `keys`."""
         files = self.cluster.certificates
         text = f'[node]\nid = {self.id}\nname = "{self.name}"\nsite = "{self.site}"\n'
         text += 'data_dir = "data"\n'
         for listener in (it for it in PORTS if it != "dashboard" or dashboard):
             text += f'[{listener}]\nlisten = "{self.address(listener)}"\n'
+            if listener == "dashboard":
+                text += keys
             if listener == "http" or (listener == "dashboard" and dashboard == "plain"):
                 text += 'plain_text = "on loopback only"\n'
             else:
@@ -98,7 +101,7 @@ class Node:
         (self.folder / "node.toml").write_text(text + TIMINGS)
 
     def start(self, *flags, environment=None):
-        command = [PROGRAMS / "leasehold", "serve", "--config", self.folder / "node.toml", *flags]
+        command = [self.program, "serve", "--config", self.folder / "node.toml", *flags]
         with (self.folder / "log.txt").open("a") as log:
             self.process = subprocess.Popen(
                 command,
@@ -189,13 +192,13 @@ class Cluster:
         self.hosts = ",".join(f"{self.network}.{it}" for it in range(1, 10))
         self.vendor_address = f"{self.network}.9:27410"
 
-    def form(self):
+    def form(self, **configuration):
         names = ",".join(node.name for node in self.nodes)
         self.certify("--node", names, "--client", CLIENTS)
         (self.certificates / "revoked").write_text("# None yet.\n")
         run("license-node", "keygen", "--out", self.folder / "keys")
         for node in self.nodes:
-            node.configure()
+            node.configure(**configuration)
             node.start()
         first = self.nodes[0]
         founded = first.command(

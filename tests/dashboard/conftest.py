@@ -20,11 +20,11 @@ class Person:
 
     START_PAGE = "Overview"
 
-    def __init__(self, browser, node, holder, proxy, **options):
+    def __init__(self, browser, node, holder, proxy, link=None, **options):
         self.proxy = proxy
         self.context = browser.new_context(**options)
         self.context.set_default_timeout(PATIENCE_S * 1000)
-        self.link = node.link(holder, url=proxy and proxy.url)
+        self.link = link or node.link(holder, url=proxy and proxy.url)
         self.origin = self.link.split("/sign-in")[0]
         self.messages, self.foreign = [], []
         self.context.on("console", lambda message: self.messages.append(message.text))

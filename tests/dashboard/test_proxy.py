@@ -58,7 +58,7 @@ def test_the_page_of_a_dead_node_is_marked_as_stale(one_node, sign_in):
     person.sees("This node does not answer", within="#stale")
     assert any('" 502 ' in request for request in person.proxy.requests())
     node.start()
-    person.sees("Your session has ended", within="#stale")
+    sees_recovery(person)
 
 
 @full

@@ -1,33 +1,38 @@
 //! The web dashboard for operators: server-rendered HTML pages that each node can serve.
 //!
 //! ```text
-//!  browser ─▶ server ─▶ sessions: authenticates the user
+//!  browser ─▶ server ─▶ authentication, sign_in ─▶ sessions
 //!               ├─▶ pages, changes ─▶ api ─▶ this node's admin API, which checks roles and audits
 //!               └─▶ live: renders the open page each second, and sends it as server-sent events
 //! ```
 //!
 //! The dashboard is only a client of the admin API, like the command line, and has no rights of its
-//! own. An operator requests a sign-in link with a client certificate. The dashboard then sends all
-//! requests of that session with the identity and role of this certificate.
+//! own. It sends each request with the name and role of the signed-in person.
 //!
 //! Pages are data, which [`leasehold_pages`] turns into HTML.
 
 mod api;
+mod authentication;
 mod callers;
 mod changes;
 mod concerns;
+mod cookies;
+mod incidents;
 mod live;
+mod map;
+mod node_names;
 mod overview;
 mod pages;
 mod server;
-mod sessions;
+pub mod sessions;
+mod sign_in;
 mod view;
 
 use std::sync::Arc;
 
 pub use api::AdminServices;
 use leasehold_proto::v1;
-use leasehold_transport::Role;
+use leasehold_transport::{IdentityProxy, Role, TrustedProxies};
 pub use server::router;
 pub use sessions::{LINK_LIFETIME, SessionStore};
 use tokio_util::sync::CancellationToken;
@@ -41,12 +46,24 @@ pub struct DashboardBackend {
     /// Adds an entry to the audit trail. The node fills in its id and the time.
     pub record_audit: Arc<dyn Fn(v1::AuditEntry) + Send + Sync>,
     pub sessions: SessionStore,
-    /// The node's id and the listener's port. They are part of the cookie's name, because browsers
-    /// send a cookie to all ports of a host.
+    pub settings: DashboardSettings,
     pub node_id: u64,
-    pub port: u16,
     /// Whether the listener uses TLS. If so, the session cookie is marked `Secure`.
     pub is_encrypted: bool,
     /// Canceling this token ends the live updates of all open pages.
     pub shutdown: CancellationToken,
+}
+
+/// How browsers reach the dashboard. The default is for a node without a proxy.
+#[derive(Clone, Debug, Default)]
+pub struct DashboardSettings {
+    /// The scheme, host and port of the public URL.
+    pub origin: Option<String>,
+    /// The path of the public URL: empty, or such as `/leasehold`.
+    pub sub_path: String,
+    /// Names the cluster on each page.
+    pub label: Option<String>,
+    /// The proxies whose `X-Forwarded-For` counts.
+    pub trusted_proxies: TrustedProxies,
+    pub identity_proxy: Option<IdentityProxy>,
 }

@@ -16,13 +16,18 @@ use axum::http::request::Parts;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{Html, IntoResponse};
 use futures::stream::{self, StreamExt};
-use leasehold_pages::{LiveFragment, PageQuery};
+use leasehold_pages::assets::{self, Asset};
+use leasehold_pages::{LiveFragment, LiveUpdates, PageQuery, build_url};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep};
 
+use crate::authentication::SignedInUser;
 use crate::overview::ClusterOverview;
 use crate::pages::{self, PageContext};
-use crate::server::{DashboardServer, HandlerResult, SignedInUser, parse_query};
+use crate::server::{DashboardServer, HandlerResult, parse_query};
+use crate::sessions::SessionStore;
+
+pub(crate) static SCRIPT: Asset = Asset::script("/live.js", include_str!("../assets/live.js"));
 
 /// Nodes report their statistics to the leader once a second, so nothing changes faster.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -63,6 +68,18 @@ impl Default for PageStreams {
     }
 }
 
+/// The URLs with which a page keeps itself up to date.
+pub(crate) fn updates_of(page: &PageQuery) -> LiveUpdates {
+    // With no field changed, this is the page's own URL.
+    let url = build_url("./live", &[("page", &page.url_with(&[])), ("assets", &assets_version())]);
+    LiveUpdates { url, script_url: SCRIPT.url() }
+}
+
+fn assets_version() -> String {
+    let hash = SCRIPT.content_hash() ^ assets::SCRIPT.content_hash() ^ assets::STYLE.content_hash();
+    format!("{hash:x}")
+}
+
 /// Handles `GET /live`: streams the page whose URL is in the query field `page`. If the field
 /// `once` is set, the browser is polling, and gets a single render. With the field `ping`, it asks
 /// only whether the node is up, while it waits for a slow render.
@@ -70,7 +87,7 @@ pub(crate) async fn stream_page(
     State(server): State<Arc<DashboardServer>>,
     head: Parts,
 ) -> HandlerResult {
-    let user = server.authenticate(&head)?;
+    let user = server.authenticate(&head).await?;
     let query = parse_query(&head)?;
     let page = PageQuery::from_url(query.text("page"));
     if !query.text("ping").is_empty() {
@@ -92,13 +109,14 @@ pub(crate) async fn stream_page(
     };
     let started_at = Instant::now();
     let shutdown = server.backend.shutdown.clone();
+    let signed_out =
+        wait_for_session_end(server.backend.sessions.clone(), user.session_secret.clone());
     // The permits are part of the stream's state, so they are released when it is dropped.
     let state = (server, user, page, [session_permit, node_permit]);
     let updates = stream::unfold((state, REFRESH_INTERVAL), move |(state, pause)| async move {
         let (server, user, page, _permits) = &state;
         sleep(pause).await;
-        let is_signed_in = server.backend.sessions.find(&user.session_secret).is_some();
-        if !is_signed_in || started_at.elapsed() > STREAM_LIFETIME {
+        if started_at.elapsed() > STREAM_LIFETIME {
             return None;
         }
         let (html, render_time) = render(server, user, page.clone()).await?;
@@ -108,13 +126,26 @@ pub(crate) async fn stream_page(
         // line feed.
         Some((Event::default().data(html.replace('\r', "\n")), (state, pause)))
     });
-    let events = stream::iter([Event::default().retry(RECONNECT_DELAY)]).chain(updates);
+    let mut first_events = vec![Event::default().retry(RECONNECT_DELAY)];
+    // A wall screen stays open across upgrades, and must then load the new style and scripts.
+    if query.has("assets") && query.text("assets") != assets_version() {
+        first_events.push(Event::default().event("upgraded").data("yes"));
+    }
+    let events = stream::iter(first_events).chain(updates).take_until(signed_out);
     let events = events.take_until(shutdown.cancelled_owned()).map(Ok::<_, Infallible>);
     let keepalive = KeepAlive::new()
         .interval(KEEPALIVE_INTERVAL)
         .event(Event::default().event("alive").data("yes"));
     // The header keeps nginx from buffering the events.
     Ok(([("x-accel-buffering", "no")], Sse::new(events).keep_alive(keepalive)).into_response())
+}
+
+/// Never completes for a user of the identity proxy, which checks them at their next stream.
+async fn wait_for_session_end(sessions: SessionStore, secret: Option<String>) {
+    let Some(secret) = secret else { return std::future::pending().await };
+    while sessions.find(&secret).await.is_ok() {
+        sleep(REFRESH_INTERVAL).await;
+    }
 }
 
 /// Begins with the number that the browser chose for its request. So the browser can tell this

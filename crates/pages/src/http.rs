@@ -5,18 +5,18 @@ use std::time::Duration;
 use askama::Template;
 use axum::Router;
 use axum::body::{Body, to_bytes};
-use axum::http::header::{CONTENT_TYPE, COOKIE, HOST, ORIGIN};
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, COOKIE, HOST, ORIGIN};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
-use axum::response::{Html, IntoResponse, Response};
-use axum::routing::get;
+use axum::response::{Html, IntoResponse, Redirect, Response};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
-use crate::{HtmlDocument, PageQuery};
+use crate::assets::{ICON, SCRIPT, STYLE};
+use crate::{HtmlDocument, PageQuery, relative};
 
-/// Pages load nothing from elsewhere, run no inline code, and can't be framed or cached.
-const SECURITY_HEADERS: [(&str, &str); 5] = [
+/// Pages load nothing from elsewhere, run no inline code, and can't be framed.
+const SECURITY_HEADERS: [(&str, &str); 4] = [
     (
         "content-security-policy",
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
@@ -28,7 +28,6 @@ const SECURITY_HEADERS: [(&str, &str); 5] = [
     // reject them.
     ("referrer-policy", "same-origin"),
     ("x-content-type-options", "nosniff"),
-    ("cache-control", "no-store"),
 ];
 /// Enough for the largest form on a slow connection.
 const FORM_READ_TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,12 +37,7 @@ pub const MAX_QUERY_BYTES: usize = 2_048;
 
 /// The routes of the files that each page loads.
 pub fn assets<S: Clone + Send + Sync + 'static>() -> Router<S> {
-    let asset = |content_type: &'static str, text: &'static str| {
-        get(([(CONTENT_TYPE, content_type)], text))
-    };
-    Router::new()
-        .route("/style.css", asset("text/css; charset=utf-8", include_str!("../assets/style.css")))
-        .route("/icon.svg", asset("image/svg+xml", include_str!("../assets/icon.svg")))
+    STYLE.route().merge(SCRIPT.route()).merge(ICON.route())
 }
 
 /// For [`axum::middleware::map_response`].
@@ -51,26 +45,41 @@ pub async fn add_security_headers(mut response: Response) -> Response {
     for (name, value) in SECURITY_HEADERS {
         response.headers_mut().insert(name, HeaderValue::from_static(value));
     }
+    // Only assets may be cached.
+    response.headers_mut().entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
     response
+}
+
+/// Redirects to a page such as `/features`, also under a sub-path.
+pub fn redirect(page: &str) -> Response {
+    Redirect::to(&relative(page)).into_response()
 }
 
 /// The values of the request's cookies that are called `name`.
 pub fn cookies<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterator<Item = &'a str> {
-    let lines = headers.get_all(COOKIE).iter().filter_map(|line| line.to_str().ok());
-    lines
-        .flat_map(|line| line.split(';'))
-        .filter_map(move |cookie| cookie.trim().strip_prefix(name)?.strip_prefix('='))
+    all_cookies(headers).filter(move |(other, _)| *other == name).map(|(_, value)| value)
 }
 
-/// Whether a page of this server has sent the request: `Origin` must match `Host`, and
-/// `Sec-Fetch-Site` must agree if the browser sends it.
-pub fn is_same_origin(headers: &HeaderMap) -> bool {
+/// The names and values of the request's cookies. Other applications of the host may set cookies
+/// that are not ASCII, so each is decoded by itself.
+pub fn all_cookies(headers: &HeaderMap) -> impl Iterator<Item = (&str, &str)> {
+    let lines = headers.get_all(COOKIE).iter();
+    lines
+        .flat_map(|line| line.as_bytes().split(|byte| *byte == b';'))
+        .filter_map(|cookie| std::str::from_utf8(cookie).ok()?.trim().split_once('='))
+}
+
+/// Whether a page of this server has sent the request. Over TLS and on loopback, browsers say so in
+/// `Sec-Fetch-Site`, which no page can forge. Otherwise `Origin` must match `Host`, or
+/// `public_origin` if a proxy replaces that header.
+pub fn is_same_origin(headers: &HeaderMap, public_origin: Option<&str>) -> bool {
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    let origin =
-        header(ORIGIN.as_str()).and_then(|url| url.split_once("://")).map(|(_, host)| host);
-    origin.is_some()
-        && origin == header(HOST.as_str())
-        && header("sec-fetch-site").is_none_or(|site| site == "same-origin")
+    let origin = header(ORIGIN.as_str());
+    let Some((_, host)) = origin.and_then(|url| url.split_once("://")) else { return false };
+    match header("sec-fetch-site") {
+        Some(site) => site == "same-origin",
+        None => origin == public_origin || Some(host) == header(HOST.as_str()),
+    }
 }
 
 /// Reads a URL-encoded or multipart form. The content of a file becomes a field in Base64. Returns
@@ -109,12 +118,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_form_of_the_same_host_and_port_is_accepted() {
+    fn only_a_form_of_the_same_origin_is_accepted() {
         for (origin, site, is_accepted) in [
             (Some("https://east:7404"), Some("same-origin"), true),
             (Some("https://east:7404"), None, true),
             (Some("https://east:7404"), Some("same-site"), false),
             (Some("https://east:8080"), None, false),
+            (Some("https://proxy"), Some("same-origin"), true),
+            (Some("https://public"), None, true),
+            (Some("https://public"), Some("cross-site"), false),
+            (Some("http://public"), None, false),
             (Some("null"), None, false),
             (None, None, false),
         ] {
@@ -123,7 +136,8 @@ mod tests {
             let headers = headers.into_iter().filter_map(|(name, value)| {
                 Some((name.parse().unwrap(), HeaderValue::from_static(value?)))
             });
-            assert_eq!(is_same_origin(&headers.collect()), is_accepted, "{origin:?} {site:?}");
+            let actual = is_same_origin(&headers.collect(), Some("https://public"));
+            assert_eq!(actual, is_accepted, "{origin:?} {site:?}");
         }
     }
 }

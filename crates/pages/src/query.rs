@@ -74,6 +74,13 @@ pub fn build_url(path: &str, fields: &[(&str, &str)]) -> String {
     if fields.is_empty() { path.to_owned() } else { format!("{path}?{fields}") }
 }
 
+/// Turns `/name` into `./name`, and leaves other URLs as they are. All pages are on one level, so the
+/// result is right under any sub-path of a proxy.
+pub fn relative(url: impl std::fmt::Display) -> String {
+    let url = url.to_string();
+    if url.starts_with('/') { format!(".{url}") } else { url }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

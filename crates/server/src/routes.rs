@@ -23,7 +23,8 @@ use leasehold_admin::service::history::HistoryService;
 use leasehold_admin::service::recovery::RecoveryService;
 use leasehold_admin::service::usage::UsageService;
 use leasehold_core::limits::ENGINE_REQUEST_BYTES_MAX;
-use leasehold_dashboard::{AdminServices, DashboardBackend, SessionStore};
+use leasehold_dashboard::{AdminServices, DashboardBackend, DashboardSettings, SessionStore};
+use leasehold_node::config::DashboardOptions;
 use leasehold_node::services::licensing::LicensingService;
 use leasehold_proto::FILE_DESCRIPTOR_SET;
 use leasehold_proto::v1::admin_server::AdminServer;
@@ -142,16 +143,25 @@ impl OperatorsApi {
     pub(crate) async fn serve_dashboard(
         self,
         listener: Listener,
+        options: DashboardOptions,
         stop: CancellationToken,
     ) -> Result<(), BoxError> {
         let Self { services, access, sessions } = self;
+        let (origin, sub_path) = options.url.map(|url| (url.origin, url.path)).unzip();
+        let settings = DashboardSettings {
+            origin,
+            sub_path: sub_path.unwrap_or_default(),
+            label: options.label,
+            trusted_proxies: options.trusted_proxies,
+            identity_proxy: options.identity,
+        };
         let router = leasehold_dashboard::router(DashboardBackend {
             services,
             required_role,
             node_id: access.node.0,
             record_audit: Arc::new(move |entry| access.record(entry)),
             sessions,
-            port: listener.address().port(),
+            settings,
             is_encrypted: listener.is_encrypted(),
             shutdown: stop.clone(),
         });

@@ -85,6 +85,8 @@ pub struct PeerInfo {
     pub identity: Option<Arc<Identity>>,
     /// Only set by the admin listener, if it uses TLS.
     pub certificate: Option<ClientCertificate>,
+    /// The signed-in person for whom the dashboard sends this request. No listener sets it.
+    pub person: Option<Arc<CertificateHolder>>,
     pub(crate) client: ClientId,
     pub(crate) connection_state: Arc<ConnectionState>,
 }
@@ -98,6 +100,25 @@ pub struct ClientCertificate {
 }
 
 impl ClientCertificate {
+    /// A chain in DER that another node has accepted, to be checked by the rules of `tls`.
+    #[must_use]
+    pub fn from_chain(tls: &Arc<ServerTls>, chain: &[Vec<u8>]) -> Self {
+        let chain = chain.iter().cloned().map(CertificateDer::from).collect();
+        Self { tls: Arc::clone(tls), chain }
+    }
+
+    /// The certificate and its intermediate certificates, in DER.
+    #[must_use]
+    pub fn to_chain(&self) -> Vec<Vec<u8>> {
+        self.chain.iter().map(|certificate| certificate.to_vec()).collect()
+    }
+
+    /// Whether the listener's revocation file lists a certificate of the chain.
+    #[must_use]
+    pub fn is_revoked(&self) -> bool {
+        self.tls.current().is_revoked(&self.chain)
+    }
+
     /// Whether the listener would still accept the certificate, which may have expired or been
     /// revoked in the meantime.
     #[must_use]
@@ -113,11 +134,12 @@ impl ClientCertificate {
 }
 
 impl PeerInfo {
-    /// The holder of an operator's certificate. `None` without a certificate, and at all listeners
-    /// except the admin listener.
+    /// The dashboard's user, or the holder of an operator's certificate. `None` without a
+    /// certificate, and at all listeners except the admin listener.
     #[must_use]
     pub fn holder(&self) -> Option<CertificateHolder> {
-        self.certificate.as_ref().map(ClientCertificate::holder)
+        let person = self.person.as_deref().cloned();
+        person.or_else(|| self.certificate.as_ref().map(ClientCertificate::holder))
     }
 
     /// Returns the key for per-client limits. It is derived from the name in the client's

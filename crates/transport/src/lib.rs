@@ -28,6 +28,7 @@ mod connection;
 mod connector;
 mod listener;
 mod proof;
+mod reverse_proxy;
 
 use std::sync::Arc;
 
@@ -60,6 +61,7 @@ pub use listener::{
     RejectionCallback,
 };
 pub use proof::FrameSource;
+pub use reverse_proxy::{AddressRange, IdentityProxy, ProxyHeaderError, TrustedProxies};
 
 /// The log target of the code that the client SDK also uses. Programs that use the SDK may have it
 /// in their log filters, so it must not change.

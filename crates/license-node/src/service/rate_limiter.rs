@@ -6,12 +6,12 @@
 //! the limit.
 
 use std::collections::HashMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use axum::http::HeaderMap;
-use leasehold_transport::PeerInfo;
+use leasehold_transport::{PeerInfo, TrustedProxies};
 use leasehold_types::names::ClientId;
 
 /// The limit for each address. It is high because many clusters may share one address, and each
@@ -21,13 +21,12 @@ const MAX_REQUESTS_PER_MINUTE: u32 = 60;
 /// counted. The semaphore in `http.rs` still limits them.
 const MAX_TRACKED_ADDRESSES: usize = 100_000;
 const WINDOW_LENGTH: Duration = Duration::from_secs(60);
-const FORWARDED_FOR: &str = "x-forwarded-for";
 
 #[derive(Debug)]
 pub(crate) struct ClientRateLimiter {
     requests_per_minute: u32,
     /// The reverse proxies whose `X-Forwarded-For` header is trusted.
-    trusted_proxies: Vec<IpAddr>,
+    trusted_proxies: TrustedProxies,
     window: Mutex<RateLimitWindow>,
 }
 
@@ -41,13 +40,17 @@ struct RateLimitWindow {
 
 impl ClientRateLimiter {
     pub(crate) fn with_trusted_proxies(proxies: &[IpAddr]) -> Self {
-        let trusted_proxies = proxies.iter().map(IpAddr::to_canonical).collect();
+        let trusted_proxies = TrustedProxies::from_addresses(proxies);
         Self { trusted_proxies, ..Self::per_minute(MAX_REQUESTS_PER_MINUTE) }
     }
 
     /// A limiter for clients that the caller identifies, such as the tokens of the API.
     pub(crate) fn per_minute(requests_per_minute: u32) -> Self {
-        Self { requests_per_minute, trusted_proxies: Vec::new(), window: Mutex::default() }
+        Self {
+            requests_per_minute,
+            trusted_proxies: TrustedProxies::default(),
+            window: Mutex::default(),
+        }
     }
 
     /// Counts a request, and returns whether it is within the limit.
@@ -61,26 +64,10 @@ impl ClientRateLimiter {
     /// the proxy's header, and otherwise the peer.
     pub(crate) fn identify_client(&self, peer: &PeerInfo, headers: &HeaderMap) -> ClientId {
         let address = peer.address.ip();
-        match self.forwarded_address(address, headers) {
+        match self.trusted_proxies.forwarded_address(address, headers) {
             Some(address) => ClientId::from_address(address),
             None => peer.client(),
         }
-    }
-
-    /// Returns the client's address from `X-Forwarded-For`, if `peer` is a trusted proxy.
-    ///
-    /// Each proxy appends the address from which it got the request. So the client is the last
-    /// address that is not a trusted proxy. The entries before it may be forged.
-    fn forwarded_address(&self, peer: IpAddr, headers: &HeaderMap) -> Option<IpAddr> {
-        let is_proxy = |address: &IpAddr| self.trusted_proxies.contains(&address.to_canonical());
-        if !is_proxy(&peer) {
-            return None;
-        }
-        let lines = headers.get_all(FORWARDED_FOR).iter().filter_map(|line| line.to_str().ok());
-        let addresses: Vec<&str> = lines.flat_map(|line| line.split(',')).collect();
-        // An entry that is not an address ends the search, because those before it are untrusted.
-        let mut last_to_first = addresses.iter().rev().map_while(|text| parse_address(text.trim()));
-        last_to_first.find(|address| !is_proxy(address))
     }
 
     /// Whether this client may send another request.
@@ -111,12 +98,6 @@ impl RateLimitWindow {
     }
 }
 
-/// Parses an IP address, with or without the port that some proxies append.
-fn parse_address(text: &str) -> Option<IpAddr> {
-    let with_port = || text.parse::<SocketAddr>().ok().map(|address| address.ip());
-    text.parse().ok().or_else(with_port)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -135,34 +116,5 @@ mod tests {
         assert!(limiter.is_allowed(address("2001:db8:1::1"), start));
         assert!(limiter.is_allowed(address("192.0.2.1"), start));
         assert!(limiter.is_allowed(address("2001:db8::ffff"), start + WINDOW_LENGTH));
-    }
-
-    #[test]
-    fn only_a_trusted_proxy_can_set_the_client_address() {
-        let limiter = ClientRateLimiter::with_trusted_proxies(&[
-            "10.0.0.1".parse().unwrap(),
-            "10.0.0.2".parse().unwrap(),
-        ]);
-        // The peer's address, its `X-Forwarded-For` header, and the expected client.
-        let rows = [
-            ("10.0.0.1", "192.0.2.7", Some("192.0.2.7")),
-            ("::ffff:10.0.0.1", "192.0.2.7:4711", Some("192.0.2.7")),
-            ("10.0.0.1", "198.51.100.1, 192.0.2.7, 10.0.0.2", Some("192.0.2.7")),
-            ("10.0.0.1", "192.0.2.7, unknown", None),
-            ("10.0.0.1", "", None),
-            ("192.0.2.9", "192.0.2.7", None),
-        ];
-        for (peer, header, expected) in rows {
-            let headers = HeaderMap::from_iter([(
-                axum::http::HeaderName::from_static(FORWARDED_FOR),
-                header.parse().unwrap(),
-            )]);
-            let actual = limiter.forwarded_address(peer.parse().unwrap(), &headers);
-            assert_eq!(
-                actual,
-                expected.map(|address| address.parse().unwrap()),
-                "{peer}: {header}"
-            );
-        }
     }
 }

@@ -84,6 +84,20 @@ pub enum InvalidConfig {
     NoListenAddress { listener: &'static str },
     #[error("{listener}.tls.{key} is missing: the section needs the files ca, certificate and key")]
     NoTlsFile { listener: &'static str, key: &'static str },
+    #[error("dashboard.label: expected 1 to {max} characters on one line, such as \"Production\"")]
+    DashboardLabel { max: usize },
+    #[error("dashboard.identity.proxies is empty: expected addresses, such as [\"10.0.8.5\"]")]
+    NoIdentityProxy,
+    #[error("[dashboard.identity] gives no roles: add admins, operators or viewers")]
+    NoIdentityRoles,
+    #[error(
+        "[dashboard.identity] has the pattern {entry:?}: expected a name, \"group:NAME\", or \"*\" alone"
+    )]
+    IdentityPattern { entry: String },
+    #[error(
+        "[dashboard.identity] gives a role to a group: add groups_header, such as \"X-Forwarded-Groups\""
+    )]
+    NoGroupsHeader,
     #[error("timings")]
     Timings(#[from] InvalidTimings),
     #[error("timings.election_max_ms = {election_max_ms}: expected 5 or more, such as 1000")]

@@ -12,6 +12,7 @@ use leasehold_vendor_client::CloudSettings;
 use serde::Deserialize;
 
 use super::cluster::{host_of, port_of, with_port};
+use super::dashboard::DashboardSection;
 use super::listener::{ListenerDefaults, ListenerSection};
 use super::{
     AuditConfig, ClusterConfig, IdSource, InvalidConfig, LogConfig, Machine, NodeConfig,
@@ -27,7 +28,7 @@ pub(super) struct ConfigFile {
     admin: Option<ListenerSection>,
     peers: Option<ListenerSection>,
     http: Option<ListenerSection>,
-    dashboard: Option<ListenerSection>,
+    dashboard: Option<DashboardSection>,
     #[serde(default)]
     timings: Timings,
     #[serde(default)]
@@ -80,8 +81,8 @@ impl ConfigFile {
         let has_peers = self.peers.is_some() || cluster.is_some();
         let peers = has_peers.then(|| listener(ListenerKind::Peers, self.peers)).transpose()?;
         let http = listener(ListenerKind::Http, self.http)?;
-        let dashboard =
-            self.dashboard.map(|section| listener(ListenerKind::Dashboard, Some(section)));
+        let (dashboard, dashboard_options) = self.dashboard.map(DashboardSection::split).unzip();
+        let dashboard = dashboard.map(|section| listener(ListenerKind::Dashboard, Some(section)));
 
         // A listener on one address of the machine is announced with that address.
         let at_own_host = |listen: SocketAddr| {
@@ -109,6 +110,7 @@ impl ConfigFile {
             peers,
             http,
             dashboard,
+            dashboard_options: dashboard_options.unwrap_or_default(),
             timings,
             snapshots,
             cloud,

@@ -17,11 +17,13 @@ use super::InvalidConfig;
 #[serde(deny_unknown_fields)]
 pub(super) struct ListenerSection {
     #[serde(default, deserialize_with = "parse_listen_address")]
-    listen: Option<SocketAddr>,
-    tls: Option<TlsConfig>,
-    plain_text: Option<PlainTextOptIn>,
-    connections_max: Option<usize>,
-    units_max: Option<u64>,
+    pub(super) listen: Option<SocketAddr>,
+    pub(super) tls: Option<TlsConfig>,
+    pub(super) plain_text: Option<PlainTextOptIn>,
+    pub(super) connections_max: Option<usize>,
+    pub(super) units_max: Option<u64>,
+    #[serde(skip)]
+    pub(super) is_behind_proxy: bool,
 }
 
 /// What the section `[cluster]` lets a listener's section leave out.
@@ -46,6 +48,7 @@ pub struct ListenerConfig {
     /// The license units that one client may hold at this node. Only allowed in `[engines]`, the
     /// listener for the licensed programs.
     units_max: Option<u64>,
+    is_behind_proxy: bool,
 }
 
 /// Certificates of one listener. The files are watched, so a renewed certificate needs no restart.
@@ -68,7 +71,7 @@ pub struct TlsConfig {
 
 /// The only value of `plain_text`. It spells out the condition for turning encryption off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-enum PlainTextOptIn {
+pub(super) enum PlainTextOptIn {
     #[serde(rename = "on loopback only")]
     OnLoopbackOnly,
 }
@@ -79,7 +82,8 @@ impl ListenerSection {
         kind: ListenerKind,
         defaults: ListenerDefaults,
     ) -> Result<ListenerConfig, InvalidConfig> {
-        let Self { listen, mut tls, mut plain_text, connections_max, units_max } = self;
+        let Self { listen, mut tls, mut plain_text, connections_max, units_max, is_behind_proxy } =
+            self;
         let listener = kind.as_str();
         let listen =
             listen.or(defaults.listen).ok_or(InvalidConfig::NoListenAddress { listener })?;
@@ -102,7 +106,7 @@ impl ListenerSection {
                 return Err(InvalidConfig::NoTlsFile { listener, key });
             }
         }
-        Ok(ListenerConfig { listen, tls, plain_text, connections_max, units_max })
+        Ok(ListenerConfig { listen, tls, plain_text, connections_max, units_max, is_behind_proxy })
     }
 }
 
@@ -116,9 +120,18 @@ impl ListenerConfig {
     /// The limits of the listener.
     #[must_use]
     pub fn limits(&self, kind: ListenerKind) -> ListenerLimits {
-        let limits = ListenerLimits::for_kind(kind);
+        let limits = self.default_limits(kind);
         let connections_max = self.connections_max.unwrap_or(limits.connections_max);
         ListenerLimits { connections_max, ..limits }
+    }
+
+    pub(super) fn default_limits(&self, kind: ListenerKind) -> ListenerLimits {
+        let mut limits = ListenerLimits::for_kind(kind);
+        if self.is_behind_proxy {
+            limits.connections_max *= PROXY_LIMIT_FACTOR;
+            limits.handshakes_max *= PROXY_LIMIT_FACTOR;
+        }
+        limits
     }
 
     /// Units that one client may hold; `None`: no limit.
@@ -211,11 +224,15 @@ impl TlsConfig {
     }
 }
 
+/// All browsers behind a proxy are one client, which gets half of each limit. With this factor, that
+/// is 1,024 connections and 256 handshakes: enough for the tabs of a company to reconnect at once.
+const PROXY_LIMIT_FACTOR: usize = 8;
+
 /// The limit of `connections_max`. By default, Linux allows a process about a million open files.
 const MAX_CONNECTIONS_LIMIT: usize = 1_000_000;
 
 /// Deserializes `listen`, with an error that shows valid examples.
-fn parse_listen_address<'de, D: serde::Deserializer<'de>>(
+pub(super) fn parse_listen_address<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<SocketAddr>, D::Error> {
     let text = String::deserialize(deserializer)?;

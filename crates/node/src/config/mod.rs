@@ -5,6 +5,7 @@
 //! example is `deploy/node.example.toml`.
 
 mod cluster;
+mod dashboard;
 mod error;
 mod file;
 mod listener;
@@ -15,6 +16,7 @@ use std::path::{Path, PathBuf};
 
 pub(crate) use cluster::host_of;
 pub use cluster::{ClusterConfig, Machine};
+pub use dashboard::{DashboardOptions, PublicUrl};
 pub use error::{ConfigError, InvalidConfig};
 pub use file::{DEFAULT_ADMIN_PORT, DEFAULT_ENGINES_PORT};
 use leasehold_core::id::{Address, NodeId, NodeName, ProcessId, ShortText, SiteName};
@@ -52,6 +54,7 @@ pub struct NodeConfig {
     pub http: ListenerConfig,
     /// Pages for people (HTTP). `None`: this node serves none.
     pub dashboard: Option<ListenerConfig>,
+    pub dashboard_options: DashboardOptions,
     /// Durations that the whole cluster agrees on. These values are used only if this node
     /// bootstraps a cluster.
     pub timings: Timings,
@@ -265,6 +268,7 @@ impl NodeConfig {
         }
         self.snapshots.validate()?;
         self.cloud.validate()?;
+        self.dashboard_options.validate()?;
         let listeners = self.listeners();
         for (kind, listener) in &listeners {
             listener.validate(*kind)?;

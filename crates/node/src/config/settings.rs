@@ -7,12 +7,12 @@ use std::fmt::{self, Display};
 use std::path::Path;
 
 use leasehold_core::time::Timings;
-use leasehold_transport::{ListenerKind, ListenerLimits};
+use leasehold_transport::ListenerKind;
 
 use super::cluster::default_certificate_lifetime_s;
 use super::{
-    AuditConfig, ClusterConfig, IdSource, ListenerConfig, LogConfig, NodeConfig, SnapshotPolicy,
-    utc,
+    AuditConfig, ClusterConfig, DashboardOptions, IdSource, ListenerConfig, LogConfig, NodeConfig,
+    SnapshotPolicy, utc,
 };
 
 /// A setting of a node, written as in its configuration file.
@@ -58,6 +58,12 @@ impl NodeConfig {
         settings.extend(self.cluster.iter().flat_map(cluster_settings));
         for (kind, listener) in self.listeners() {
             settings.extend(listener_settings(kind, listener));
+        }
+        if self.dashboard.is_some() {
+            // The keys of a section stay together.
+            let tls = settings.iter().position(|setting| setting.section == "dashboard.tls");
+            let index = tls.unwrap_or(settings.len());
+            settings.splice(index..index, dashboard_settings(&self.dashboard_options));
         }
 
         let mut cloud = SettingsSection::new("cloud");
@@ -113,14 +119,11 @@ impl NodeConfig {
 }
 
 fn cluster_settings(cluster: &ClusterConfig) -> Vec<Setting> {
-    let list = |items: Vec<String>| format!("[{}]", items.join(", "));
     let mut section = SettingsSection::new("cluster");
-    section.add_required("members", list(cluster.members.iter().map(quoted).collect()));
+    section.add_required("members", quoted_list(&cluster.members));
     section.add_derived("secret_file", cluster.secret_file.as_deref().map(quoted_path));
-    section
-        .add_required("trust", list(cluster.trust.iter().map(|file| quoted_path(file)).collect()));
-    let hosts = list(cluster.hosts.iter().map(quoted).collect());
-    section.add("hosts", Some(hosts), Some(list(Vec::new())));
+    section.add_required("trust", quoted_list(cluster.trust.iter().map(|file| file.display())));
+    section.add_list("hosts", &cluster.hosts);
     let lifetime_s = Some(cluster.certificate_lifetime_s);
     section.add("certificate_lifetime_s", lifetime_s, Some(default_certificate_lifetime_s()));
     section.settings
@@ -130,7 +133,7 @@ fn listener_settings(kind: ListenerKind, listener: &ListenerConfig) -> Vec<Setti
     let mut section = SettingsSection::new(kind.as_str());
     section.add_required("listen", quoted(listener.listen));
     let connections_max = listener.limits(kind).connections_max;
-    let default_connections_max = ListenerLimits::for_kind(kind).connections_max;
+    let default_connections_max = listener.default_limits(kind).connections_max;
     section.add("connections_max", Some(connections_max), Some(default_connections_max));
     if kind == ListenerKind::Engines {
         section.add("units_max", listener.units_max(), None);
@@ -151,6 +154,22 @@ fn listener_settings(kind: ListenerKind, listener: &ListenerConfig) -> Vec<Setti
     let is_required = is_always_required || listener.requires_client_certificate();
     tls_section.add("require_client_certificate", Some(is_required), Some(is_always_required));
     section.settings.into_iter().chain(tls_section.settings).collect()
+}
+
+fn dashboard_settings(options: &DashboardOptions) -> Vec<Setting> {
+    let mut dashboard = SettingsSection::new("dashboard");
+    dashboard.add("url", options.url.as_ref().map(quoted), None);
+    dashboard.add("label", options.label.as_ref().map(quoted), None);
+    dashboard.add_list("trusted_proxies", &options.trusted_proxies.0);
+    let Some(identity) = &options.identity else { return dashboard.settings };
+    let mut section = SettingsSection::new("dashboard.identity");
+    section.add_required("proxies", quoted_list(&identity.proxies.0));
+    section.add_required("header", quoted(&identity.header));
+    section.add("groups_header", identity.groups_header.as_ref().map(quoted), None);
+    section.add_list("admins", &identity.admins);
+    section.add_list("operators", &identity.operators);
+    section.add_list("viewers", &identity.viewers);
+    dashboard.settings.into_iter().chain(section.settings).collect()
 }
 
 fn timings_settings(timings: &Timings) -> Vec<Setting> {
@@ -179,6 +198,7 @@ const CONFIG_WITH_ALL_SECTIONS: &str = r#"
 node = { id = 1, site = "a", peer_address = "a:1" }
 cluster = { members = ["a:1"], secret_file = "a", trust = ["a"] }
 engines.tls = { ca = "a", certificate = "a", key = "a" }
+dashboard.identity = { proxies = ["::1"], header = "a", viewers = ["a"] }
 "#;
 
 /// Explains the parser's error about a key that is in the wrong section.
@@ -222,6 +242,11 @@ impl SettingsSection {
         self.push(key, value, DefaultValue::Fixed(default));
     }
 
+    /// Adds a list that is empty by default.
+    fn add_list(&mut self, key: &'static str, items: &[impl Display]) {
+        self.add(key, Some(quoted_list(items)), Some("[]".to_owned()));
+    }
+
     fn push(&mut self, key: &'static str, value: Option<String>, default: DefaultValue) {
         self.settings.push(Setting { section: self.name.clone(), key, value, default });
     }
@@ -230,6 +255,10 @@ impl SettingsSection {
 /// Formats text as a TOML string.
 fn quoted(text: impl Display) -> String {
     toml::Value::String(text.to_string()).to_string()
+}
+
+fn quoted_list(items: impl IntoIterator<Item = impl Display>) -> String {
+    format!("[{}]", items.into_iter().map(quoted).collect::<Vec<_>>().join(", "))
 }
 
 fn quoted_path(path: &Path) -> String {

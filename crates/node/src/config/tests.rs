@@ -97,6 +97,35 @@ fn a_list_of_members_gives_names_addresses_and_listeners() {
 }
 
 #[test]
+fn a_dashboard_behind_a_proxy_has_higher_limits_and_its_mistakes_are_named() {
+    let text = format!(
+        "{LISTED_CONFIG}[dashboard]\nurl = 'https://Ops.example:443/leasehold/'\nlabel = 'Test'\n\
+         identity = {{ proxies = ['10.0.8.0/24'], header = 'X-User', viewers = ['*'] }}"
+    );
+    let config = parse_on("b", &text).unwrap();
+    assert_eq!(config.dashboard_options.url.unwrap().to_string(), "https://ops.example/leasehold");
+    assert_eq!(config.dashboard.unwrap().limits(ListenerKind::Dashboard).connections_max, 2_048);
+    for (from, to, expected) in [
+        ("https://", "", "expected the URL"),
+        (":443", ":99999", "expected the URL"),
+        ("/leasehold/", "//leasehold", "expected the URL"),
+        ("/leasehold/", "/a;b", "expected the URL"),
+        ("Test", " ", "1 to 40 characters"),
+        ("/24", "/0", "is not the address of a proxy"),
+        ("/24", "/33", "is not the address of a proxy"),
+        ("'10.0.8.0/24'", "", "proxies is empty"),
+        ("X-User", "X-User:", "is not the name of a header"),
+        ("'*'", "", "gives no roles"),
+        ("*", "*.example", "has the pattern"),
+        ("*", "group:noc", "add groups_header"),
+        ("label", "header", "belongs to the section [dashboard.identity]"),
+    ] {
+        let error = parse_on("b", &text.replacen(from, to, 1)).unwrap_err();
+        assert_contains(&error.to_string(), &[expected]);
+    }
+}
+
+#[test]
 fn a_mistake_around_the_list_of_members_is_named() {
     for (from, to, expected) in [
         ("b.example", "d.example", "host name b is not in cluster.members"),

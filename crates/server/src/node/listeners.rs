@@ -13,14 +13,14 @@ use leasehold_admin::doctor::service::DoctorService;
 use leasehold_admin::doctor::{Doctor, DoctorSettings};
 use leasehold_admin::http::{self, HttpState};
 use leasehold_admin::service::AdminService;
-use leasehold_admin::service::dashboard::DashboardService;
+use leasehold_admin::service::dashboard::{DashboardService, LedgerSessions};
 use leasehold_admin::service::recovery::RecoveryService;
-use leasehold_clock::Clock;
+use leasehold_core::id::ProcessId;
 use leasehold_dashboard::SessionStore;
 use leasehold_node::actors::audit::unusable_outputs;
 use leasehold_node::bootstrap::Bootstrapper;
 use leasehold_node::certificates::Certificates;
-use leasehold_node::config::{ListenerConfig, NodeConfig, TlsConfig};
+use leasehold_node::config::{DashboardOptions, ListenerConfig, NodeConfig, TlsConfig};
 use leasehold_node::dependencies::Dependency;
 use leasehold_node::member::Member;
 use leasehold_node::services::licensing::LicensingService;
@@ -42,6 +42,7 @@ pub(super) struct Listeners {
     peers: Option<Listener>,
     http: Listener,
     dashboard: Option<Listener>,
+    dashboard_options: DashboardOptions,
     certificates: Certificates,
     doctor: DoctorSettings,
     /// The configuration, as the dashboard shows it.
@@ -95,6 +96,7 @@ impl Listeners {
             peers,
             http,
             dashboard,
+            dashboard_options: config.dashboard_options.clone(),
             certificates: certificates.clone(),
             doctor,
             settings,
@@ -130,16 +132,18 @@ impl Listeners {
         stages: &ShutdownStages,
         member: &Member,
         bootstrapper: Bootstrapper,
-        clock: Clock,
+        restored_process: Option<ProcessId>,
         http_state: HttpState,
         health: HealthServer<H>,
     ) {
+        let dashboard = self.dashboard_service(member, restored_process);
         stages.edge.spawn("http", |stop| {
             run_on_dedicated_pool("http", async move {
                 http::serve(self.http, http_state, stop).await;
                 Ok(())
             })
         });
+        let clock = member.context.clock.clone();
         let licensing = LicensingService::new(member.context.clone(), clock.clone());
         let consensus = member.context.consensus.clone();
         let engines = self.engines.with_proof(Arc::new(move |binding| {
@@ -164,15 +168,6 @@ impl Listeners {
             });
         }
         let Member { context, membership, .. } = member.clone();
-        let dashboard = DashboardService {
-            listener: self
-                .dashboard
-                .as_ref()
-                .map(|listener| (listener.address(), listener.is_encrypted())),
-            sessions: SessionStore::default(),
-            settings: self.settings,
-            certificates: self.certificates.clone(),
-        };
         stages.services.spawn("admin", |stop| async move {
             let admin = AdminService {
                 clock,
@@ -187,13 +182,34 @@ impl Listeners {
             match self.dashboard {
                 // The dashboard has one dedicated thread, so browsers use one core at most.
                 Some(listener) => {
-                    let dashboard_server =
-                        run_on_dedicated_thread("dashboard", api.serve_dashboard(listener, stop));
+                    let pages = api.serve_dashboard(listener, self.dashboard_options, stop);
+                    let dashboard_server = run_on_dedicated_thread("dashboard", pages);
                     tokio::try_join!(grpc_server, dashboard_server).map(drop)
                 }
                 None => grpc_server.await,
             }
         });
+    }
+
+    fn dashboard_service(
+        &self,
+        member: &Member,
+        restored_process: Option<ProcessId>,
+    ) -> DashboardService {
+        let transport = self.admin.transport().clone();
+        let shared_sessions =
+            LedgerSessions::new(member.context.clone(), transport, restored_process);
+        DashboardService {
+            listener: self
+                .dashboard
+                .as_ref()
+                .map(|listener| (listener.address(), listener.is_encrypted())),
+            url: self.dashboard_options.url.as_ref().map(ToString::to_string),
+            sessions: SessionStore::new(member.context.node.0, shared_sessions.clone()),
+            shared_sessions,
+            settings: self.settings.clone(),
+            certificates: self.certificates.clone(),
+        }
     }
 }
 

@@ -284,6 +284,11 @@ impl Listener {
         RecentRejections(Arc::clone(&self.admission_control.rejections))
     }
 
+    #[must_use]
+    pub fn transport(&self) -> &Transport {
+        &self.admission_control.transport
+    }
+
     /// Whether the listener uses TLS.
     #[must_use]
     pub fn is_encrypted(&self) -> bool {
@@ -433,7 +438,8 @@ impl AdmissionControl {
             }
             Some(_) | None => None,
         };
-        let mut peer = PeerInfo { address, identity, certificate, client, connection_state };
+        let mut peer =
+            PeerInfo { address, identity, certificate, person: None, client, connection_state };
         if self.kind == ListenerKind::Engines
             && let Some(pseudonyms) = self.rejections.pseudonyms.get()
         {

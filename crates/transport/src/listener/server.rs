@@ -170,6 +170,10 @@ impl TlsServerSettings {
         self.verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).is_ok()
     }
 
+    pub(crate) fn is_revoked(&self, chain: &[CertificateDer<'_>]) -> bool {
+        self.verifier.revoked.is_any_revoked(&chain.iter().collect::<Vec<_>>())
+    }
+
     /// Whether this chain comes from a CA that may grant the admin role.
     pub(crate) fn may_be_admin(&self, chain: &[CertificateDer<'_>]) -> bool {
         let Some((leaf, intermediates)) = chain.split_first() else { return false };
@@ -335,7 +339,9 @@ impl ClientCertVerifier for RoleVerifier {
     }
 
     fn offer_client_auth(&self) -> bool {
-        self.inner.offer_client_auth()
+        // A certificate gives no rights on pages. If asked, a browser would offer its ordinary
+        // company certificate, which has no role, and the handshake would fail.
+        self.kind != ListenerKind::Dashboard || self.inner.client_auth_mandatory()
     }
 
     fn client_auth_mandatory(&self) -> bool {

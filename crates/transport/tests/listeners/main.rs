@@ -4,4 +4,5 @@
 
 mod ca_formats;
 mod connections;
+mod reverse_proxy;
 mod support;

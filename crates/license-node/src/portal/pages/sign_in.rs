@@ -13,8 +13,9 @@ use axum::http::{HeaderName, Method, StatusCode};
 use axum::response::{IntoResponse, Redirect, Response};
 use clap::Args;
 use leasehold_pages::{Block, Form, Page, Section, http};
-use leasehold_transport::PeerInfo;
+use leasehold_transport::{PeerInfo, TrustedProxies};
 
+use super::cells::sentence;
 use super::visit::{Answer, Visit};
 use super::{PageServer, read_fields, refuse, render};
 use crate::store::people::{self, Person, SignInKind};
@@ -113,22 +114,12 @@ impl PageServer {
         Ok(Answer::Other(([(SET_COOKIE, self.cookie(head, "", 0))], page).into_response()))
     }
 
-    /// Only the connection's own address counts here, never `X-Forwarded-For`.
     fn name_from_proxy(&self, head: &Parts) -> anyhow::Result<Option<String>> {
         let SignInOptions { identity_header, identity_proxy } = &self.sign_in;
-        let address = peer(head)?.address.ip().to_canonical();
-        let is_proxy = identity_proxy.iter().any(|proxy| proxy.to_canonical() == address);
-        let Some(header) = identity_header.as_ref().filter(|_| is_proxy) else { return Ok(None) };
-        if head.headers.get_all(header).iter().count() > 1 {
-            let reason = format!(
-                "The request has two headers {header}. The proxy must replace the browser's."
-            );
-            return Err(refuse(StatusCode::FORBIDDEN, reason));
-        }
-        Ok(head
-            .headers
-            .get(header)
-            .map(|name| String::from_utf8_lossy(name.as_bytes()).into_owned()))
+        let Some(header) = identity_header else { return Ok(None) };
+        TrustedProxies::from_addresses(identity_proxy)
+            .header(peer(head)?.address.ip(), &head.headers, header)
+            .map_err(|error| refuse(StatusCode::FORBIDDEN, sentence(&error.to_string())))
     }
 
     async fn find_sign_in(&self, kind: SignInKind, secret: &str) -> anyhow::Result<Option<Person>> {
