@@ -216,7 +216,13 @@ impl DevelopmentCertificates {
 /// Returns the SDK's security settings for the holder `engine`, whose files are in `directory`.
 #[must_use]
 pub fn engine_security(directory: &Path) -> Security {
-    let TlsFiles { ca, certificate, key, .. } = tls_files_of(directory, "engine");
+    client_security(directory, "engine")
+}
+
+/// Like [`engine_security`], for any holder.
+#[must_use]
+pub fn client_security(directory: &Path, holder: &str) -> Security {
+    let TlsFiles { ca, certificate, key, .. } = tls_files_of(directory, holder);
     let identity = Some((certificate, key));
     Security::Tls(leasehold_client::TlsFiles { ca, identity, server_name: None })
 }

@@ -68,6 +68,14 @@ pub(super) async fn bootstrap_cluster(
     Ok(configs)
 }
 
+/// Returns, for each site, the configurations of its named engines.
+pub(super) fn named_engine_configs(cluster: &Cluster) -> [Vec<ClientConfig>; SITES.len()] {
+    SITES.map(|site| {
+        let config = |security| ClientConfig { security, ..engine_config(cluster, site) };
+        cluster.named_engines(site).map(config).into()
+    })
+}
+
 fn engine_config(cluster: &Cluster, site: &str) -> ClientConfig {
     let (endpoints, security) = cluster.for_engines(site);
     ClientConfig {

@@ -3,6 +3,7 @@
 //!
 //! The rest of the demo uses [`Cluster`] to start and kill nodes, and to send them admin requests.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use leasehold_client::{Endpoint, Security, VendorKeys};
 use leasehold_local_cluster::ca::{
-    DevelopmentCertificates, ValidityPeriod, engine_security, tls_files_of,
+    DevelopmentCertificates, ValidityPeriod, client_security, engine_security, tls_files_of,
 };
 use leasehold_local_cluster::cluster::ClusterProcesses;
 use leasehold_local_cluster::layout::{NodeLayout, NodePorts, PlainTextListeners};
@@ -21,7 +22,7 @@ use leasehold_local_cluster::ports::free_address;
 use leasehold_local_cluster::process::serve_command;
 use leasehold_local_cluster::wan::{ReachableAddresses, SimulatedWan};
 use leasehold_proto::v1;
-use leasehold_transport::TlsFiles;
+use leasehold_transport::{Role, TlsFiles};
 use leasehold_types::names::{ClusterId, NodeId};
 
 /// Nodes that form one cluster, or will form one. The parameter `index` of a method is the position
@@ -58,8 +59,10 @@ impl Cluster {
         round_trip: Option<Duration>,
     ) -> anyhow::Result<Self> {
         let names = sites.iter().map(|site| format!("{site}-1"));
+        let distinct_sites: BTreeSet<&str> = sites.iter().copied().collect();
+        let engine_names = distinct_sites.into_iter().flat_map(engine_names);
         let certificate_plan = DevelopmentCertificates {
-            clients: Vec::new(),
+            clients: engine_names.map(|name| (Role::Engine, name)).collect(),
             nodes: (1..).map(NodeId).zip(names).collect(),
             hosts: Vec::new(),
             validity: ValidityPeriod::days(CERTIFICATE_DAYS),
@@ -110,11 +113,10 @@ impl Cluster {
         &self.nodes
     }
 
-    /// Returns an admin client for each node, with the node of `site` first.
-    pub(super) fn operators_preferring(&self, site: &str) -> Vec<OperatorClient> {
-        let mut operators: Vec<_> = self.nodes.iter().zip(&self.operators).collect();
-        operators.sort_by_key(|(node, _)| node.site != site);
-        operators.into_iter().map(|(_, operator)| operator.clone()).collect()
+    /// Returns the address of each node's dashboard, with an admin client for the node.
+    pub(super) fn dashboards(&self) -> Vec<(SocketAddr, OperatorClient)> {
+        let nodes = self.nodes.iter().zip(self.operators.iter().cloned());
+        nodes.filter_map(|(node, operator)| Some((node.ports.dashboard?, operator))).collect()
     }
 
     #[must_use]
@@ -143,6 +145,11 @@ impl Cluster {
         };
         let security = engine_security(&self.processes.certificates_dir());
         (self.nodes.iter().enumerate().map(endpoint).collect(), security)
+    }
+
+    /// Returns the security settings of each named application at `site`.
+    pub(super) fn named_engines(&self, site: &str) -> [Security; APPLICATIONS.len()] {
+        engine_names(site).map(|name| client_security(&self.processes.certificates_dir(), &name))
     }
 
     /// Starts the process of a node. [`Cluster::answers`] waits until it serves.
@@ -280,4 +287,12 @@ impl Cluster {
         let node = &self.nodes[index];
         node.peer_address.unwrap_or(node.ports.peers)
     }
+}
+
+/// What the customer's engines are used for.
+const APPLICATIONS: [&str; 4] = ["ivr", "dialer", "voicebot", "voicemail"];
+
+/// The names in the certificates of a site's engines, such as `ivr-east`.
+fn engine_names(site: &str) -> [String; APPLICATIONS.len()] {
+    APPLICATIONS.map(|application| format!("{application}-{site}"))
 }

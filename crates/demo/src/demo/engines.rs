@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use leasehold_client::{CheckoutError, Client, ClientConfig, Guard, Usage, VendorKeys};
+use leasehold_client::{CheckoutError, Client, ClientConfig, Guard, Observer, Usage, VendorKeys};
 use leasehold_clock::Clock;
 use leasehold_display::reason_name;
 use leasehold_local_cluster::rng::SeededRng;
@@ -83,6 +83,14 @@ pub struct GrantedCheckout {
     pub took: Duration,
 }
 
+/// What the engines record about their calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Recording {
+    EachCall,
+    /// For engines that may run for days, whose memory must not grow.
+    CountsOnly,
+}
+
 impl Engines {
     /// Starts `count` engines, spread over the sites. Their calls begin at once. `configs` holds
     /// the configuration of an engine at each site.
@@ -95,24 +103,39 @@ impl Engines {
         vendor_keys: VendorKeys,
         seed: u64,
     ) -> anyhow::Result<Self> {
+        let configs: Vec<_> = configs.iter().map(|config| vec![config.clone()]).collect();
+        Self::start_named(count, &configs, vendor_keys, seed, Recording::EachCall)
+    }
+
+    /// Like [`Engines::start`], with several configurations for each site, which its engines take
+    /// in turn.
+    pub(super) fn start_named(
+        count: usize,
+        configs: &[Vec<ClientConfig>],
+        vendor_keys: VendorKeys,
+        seed: u64,
+        recording: Recording,
+    ) -> anyhow::Result<Self> {
         let use_log = Arc::new(UseLog::default());
         let outcomes = Arc::new(CallTally::default());
         let clock = Clock::default();
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         let sites_round_robin = configs.iter().enumerate().cycle().take(count);
-        for (number, (site, config)) in sites_round_robin.enumerate() {
-            let observer = use_log.observer(number);
+        for (number, (site, site_configs)) in sites_round_robin.enumerate() {
+            let config = &site_configs[number / configs.len() % site_configs.len()];
+            let observer: Arc<dyn Observer> = use_log.observer(number);
             let client = Client::connect_trusting_with(
                 config,
                 vendor_keys.clone(),
                 None,
                 clock.clone(),
-                Some(observer),
+                (recording == Recording::EachCall).then_some(observer),
             )?;
             let engine = DemoEngine {
                 client,
                 site,
+                recording,
                 outcomes: Arc::clone(&outcomes),
                 clock: clock.clone(),
                 stop: stop.clone(),
@@ -185,6 +208,7 @@ impl CallTally {
 struct DemoEngine {
     client: Client,
     site: usize,
+    recording: Recording,
     outcomes: Arc<CallTally>,
     clock: Clock,
     stop: CancellationToken,
@@ -221,13 +245,15 @@ impl DemoEngine {
             Ok(guard) => {
                 let took = started_at.elapsed();
                 let granted_ms = self.clock.now();
-                self.outcomes.lock().granted.push(GrantedCheckout {
-                    site: self.site,
-                    is_scarce: features.iter().any(|(feature, _)| *feature == SCARCE_FEATURE),
-                    asked_ms,
-                    granted_ms,
-                    took,
-                });
+                if self.recording == Recording::EachCall {
+                    self.outcomes.lock().granted.push(GrantedCheckout {
+                        site: self.site,
+                        is_scarce: features.iter().any(|(feature, _)| *feature == SCARCE_FEATURE),
+                        asked_ms,
+                        granted_ms,
+                        took,
+                    });
+                }
                 let recognizer = features.first().map(|(feature, _)| *feature);
                 self.hold_license(guard, recognizer, granted_ms, call_duration).await;
             }

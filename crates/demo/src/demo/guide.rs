@@ -5,8 +5,8 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use super::cluster::Cluster;
-use super::licenses::{HOME_SITE, entitled};
-use super::{Plan, SITES, engines, timeline};
+use super::licenses::{HOME_SITE, SCARCE_FEATURE, entitled};
+use super::{Plan, SITES, console, engines, timeline};
 
 /// Time that the demo needs before the engines begin, and for the final check.
 const SETUP_OVERHEAD: Duration = Duration::from_secs(6);
@@ -45,7 +45,9 @@ pub(super) fn announcement(plan: &Plan) -> String {
 pub(super) fn suggested_commands(plan: &Plan, cluster: &Cluster, dashboard: &str) -> String {
     let program = plan.program.display();
     let admin = cluster.certificates("admin");
-    let mut text = "The nodes run on:\n\n".to_owned();
+    let mut text = format!(
+        "The customer has bought more {SCARCE_FEATURE}. The engines keep calling these nodes:\n\n"
+    );
     for (index, node) in cluster.nodes().iter().enumerate() {
         let pid = cluster.process_id(index).map_or("-".to_owned(), |id| id.to_string());
         // Writing to a string does not fail.
@@ -70,8 +72,7 @@ pub(super) fn suggested_commands(plan: &Plan, cluster: &Cluster, dashboard: &str
          {program} events --follow --admin {}\n\
          {program} checkout asr.tier1 tts.emma=2 --engines {}\n\
          curl http://{}/metrics\n\n\
-         To see a failure, kill -9 a node, and start it again with {program} serve --config {}\n\
-         The logs of the nodes are in {}. Ctrl-C here stops the nodes and deletes their files.",
+         The logs of the nodes are in {}. Ctrl-C here stops the nodes and deletes their files.\n\n{}",
         cluster.vendor.root_key_path().display(),
         admin.ca.display(),
         admin.certificate.display(),
@@ -82,8 +83,8 @@ pub(super) fn suggested_commands(plan: &Plan, cluster: &Cluster, dashboard: &str
         east.ports.admin,
         west.ports.engines,
         east.ports.http,
-        east.config_path().display(),
-        cluster.directory().display()
+        cluster.directory().display(),
+        console::HELP
     );
     text
 }

@@ -85,6 +85,12 @@ pub(super) fn later_order_argument() -> String {
     format!("{FLOATING_SET_NAME}:{feature}=+{units}")
 }
 
+/// Returns the order that gives the scarce feature as many spare units as the others have.
+pub(super) fn ample_order_argument(engines: usize) -> String {
+    let (feature, units) = scale_to_engines((SCARCE_FEATURE, 250), engines);
+    format!("{FLOATING_SET_NAME}:{feature}=+{units}")
+}
+
 /// Returns the units of the production sets after all orders, by feature. Unlike the backup set's
 /// units, they are available without an outage.
 pub(super) fn entitled_after_all_orders(engines: usize) -> BTreeMap<String, u64> {

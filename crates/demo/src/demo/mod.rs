@@ -15,7 +15,8 @@ mod backup_activity;
 mod billing_check;
 mod bootstrap;
 mod cluster;
-mod dashboard_redirect;
+mod console;
+mod dashboard_proxy;
 mod draws;
 mod engines;
 mod guide;
@@ -25,6 +26,7 @@ mod screen;
 mod summary;
 mod timeline;
 
+use std::convert::Infallible;
 use std::future::Future;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -33,9 +35,10 @@ use anyhow::Context;
 pub use backup_activity::Relief;
 pub use billing_check::Metered;
 pub use cluster::Cluster;
-use dashboard_redirect::DashboardRedirect;
+use dashboard_proxy::DashboardProxy;
 pub use draws::Draw;
 use draws::DrawProbes;
+use engines::Recording;
 pub use engines::{CallCounts, CallTally, Engines, GrantedCheckout};
 pub use licenses::{entitled, sets};
 pub use observer::MovedCalls;
@@ -54,7 +57,7 @@ pub struct Plan {
     pub engines: usize,
     /// The time for a request and its answer between two sites. `None` if there is no delay.
     pub round_trip: Option<Duration>,
-    /// Whether the nodes keep running after the summary, until the user interrupts the demo.
+    /// Whether nodes and engines keep running after the summary, until the user interrupts the demo.
     pub keep: bool,
 }
 
@@ -78,10 +81,7 @@ pub async fn run(
     interrupt: impl Future<Output = ()>,
 ) -> anyhow::Result<Ending> {
     screen.note(&guide::announcement(plan))?;
-    let mut cluster = Cluster::prepare(plan.program.clone(), &SITES, plan.round_trip).await?;
-    // The demo avoids killing the node at `HOME_SITE`, so a dashboard on that node keeps working.
-    let dashboard = DashboardRedirect::start(cluster.operators_preferring(licenses::HOME_SITE))?;
-    screen.note(&format!("Watch it in your browser: {}\n", dashboard.url))?;
+    let (mut cluster, dashboard) = prepare(plan, screen).await?;
     let mut interrupt = std::pin::pin!(interrupt);
     let summary = tokio::select! {
         biased;
@@ -96,9 +96,13 @@ pub async fn run(
         Ok(summary) => {
             screen.note(&summary.text())?;
             if plan.keep {
-                screen.note(&guide::suggested_commands(plan, &cluster, &dashboard.url))?;
-                interrupt.await;
-                screen.note("The nodes are stopped, and their files deleted.")?;
+                tokio::select! {
+                    biased;
+                    () = interrupt => screen.note(STOPPED_TEXT)?,
+                    Err(error) = Box::pin(hand_over(plan, &mut cluster, &dashboard, screen)) => {
+                        return Err(keep_logs(cluster, error).await);
+                    }
+                }
             }
             if summary.is_good || plan.keep {
                 cluster.stop().await;
@@ -108,11 +112,63 @@ pub async fn run(
             }
             Ok(Ending::Finished(Box::new(summary)))
         }
-        Err(error) => {
-            let path = cluster.stop_and_keep().await;
-            Err(error.context(format!("the demo failed; logs and data are in {}", path.display())))
-        }
+        Err(error) => Err(keep_logs(cluster, error).await),
     }
+}
+
+/// Forms the cluster, and lets the user kill its sites until `interrupt`. There is no verdict, so
+/// [`Plan::traffic`] and [`Plan::keep`] have no effect.
+///
+/// # Errors
+/// If a step of the demo was impossible.
+pub async fn run_manually(
+    plan: &Plan,
+    screen: &mut Screen,
+    interrupt: impl Future<Output = ()>,
+) -> anyhow::Result<()> {
+    let (mut cluster, dashboard) = prepare(plan, screen).await?;
+    let session = async {
+        bootstrap::bootstrap_cluster(plan, &mut cluster, screen).await?;
+        hand_over(plan, &mut cluster, &dashboard, screen).await
+    };
+    tokio::select! {
+        biased;
+        () = interrupt => cluster.stop().await,
+        Err(error) = Box::pin(session) => return Err(keep_logs(cluster, error).await),
+    }
+    Ok(screen.note(STOPPED_TEXT)?)
+}
+
+const STOPPED_TEXT: &str = "The nodes are stopped, and their files deleted.";
+
+async fn prepare(plan: &Plan, screen: &mut Screen) -> anyhow::Result<(Cluster, DashboardProxy)> {
+    let cluster = Cluster::prepare(plan.program.clone(), &SITES, plan.round_trip).await?;
+    let dashboard = DashboardProxy::start(cluster.dashboards()).await?;
+    screen.note(&format!("Watch it in your browser: {}\n", dashboard.url))?;
+    Ok((cluster, dashboard))
+}
+
+/// Stops the nodes, and adds to the error where their logs are.
+async fn keep_logs(cluster: Cluster, error: anyhow::Error) -> anyhow::Error {
+    let path = cluster.stop_and_keep().await;
+    error.context(format!("the demo failed; logs and data are in {}", path.display()))
+}
+
+/// Starts engines that keep calling, and executes the user's commands.
+async fn hand_over(
+    plan: &Plan,
+    cluster: &mut Cluster,
+    dashboard: &DashboardProxy,
+    screen: &mut Screen,
+) -> anyhow::Result<Infallible> {
+    // A lasting shortage would keep the dashboard red, and hide what a failover does.
+    cluster
+        .vendor
+        .order_units("enough for all calls", &licenses::ample_order_argument(plan.engines))?;
+    cluster.command(0, &["cloud", "sync"]).await?;
+    let engines = start_engines(plan, cluster, Recording::CountsOnly)?;
+    screen.note(&guide::suggested_commands(plan, cluster, &dashboard.url))?;
+    Ok(console::run(cluster, &engines, screen).await?)
 }
 
 /// Forms the cluster, runs the phone calls and the kills, and ends with the final checks.
@@ -123,10 +179,7 @@ async fn run_scenario(
 ) -> anyhow::Result<Summary> {
     let started_at = Instant::now();
     let configs = bootstrap::bootstrap_cluster(plan, cluster, screen).await?;
-    let mut seed = [0; 8];
-    getrandom::fill(&mut seed).context("the system gives no random numbers")?;
-    let mut engines =
-        Engines::start(plan.engines, &configs, cluster.vendor_keys()?, u64::from_be_bytes(seed))?;
+    let mut engines = start_engines(plan, cluster, Recording::EachCall)?;
     // These probes time *draws*: checkouts for which a node must first get units from the leader.
     let mut draws = DrawProbes::new(&engines, &configs)?;
     let entitled = licenses::entitled_after_all_orders(plan.engines);
@@ -162,4 +215,10 @@ async fn run_scenario(
         draws: &draws.recorded(),
         not_free_again,
     }))
+}
+
+fn start_engines(plan: &Plan, cluster: &Cluster, recording: Recording) -> anyhow::Result<Engines> {
+    let seed = getrandom::u64().context("the system gives no random numbers")?;
+    let configs = bootstrap::named_engine_configs(cluster);
+    Engines::start_named(plan.engines, &configs, cluster.vendor_keys()?, seed, recording)
 }

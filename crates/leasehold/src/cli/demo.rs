@@ -18,9 +18,13 @@ use super::{Exit, Failure, Output};
 /// Exit code 1 means that the verdict is bad, for example because a running call lost its license.
 #[derive(Debug, Args)]
 pub(super) struct DemoOptions {
-    /// Leaves the nodes running afterwards and prints commands to try, until Ctrl-C.
+    /// Leaves nodes and engines running afterwards, until Ctrl-C. Type `kill east` or `start east`
+    /// to see another failover.
     #[arg(long)]
     keep: bool,
+    /// Like `--keep`, but skips the scripted kills and the verdict, so you can kill sites at once.
+    #[arg(long, conflicts_with = "seconds")]
+    manual: bool,
     /// The round trip time between two sites, such as 80ms. Proxies delay the traffic between the
     /// sites.
     #[arg(long, value_name = "TIME", value_parser = parse_round_trip)]
@@ -60,6 +64,9 @@ pub(super) async fn run(options: &DemoOptions, output: Output) -> Result<(), Fai
         // With JSON, standard output is only for the result.
         Output::Json => Screen::on_stderr(),
     };
+    if options.manual {
+        return Ok(Box::pin(demo::run_manually(&plan, &mut screen, shutdown_signal()?)).await?);
+    }
     let ending = Box::pin(demo::run(&plan, &mut screen, shutdown_signal()?)).await?;
     let Ending::Finished(summary) = ending else {
         return Err(Failure::silent(Exit::Interrupted));
