@@ -81,7 +81,7 @@ impl DiagnosticRunStore {
     }
 
     /// Returns run `number`, and how it differs from run `compare_with`. Paths that have passed are
-    /// included only if they start at node `passed_only_from`.
+    /// included only if they start at node `passed_only_from`, or in short `with_all_round_trips`.
     ///
     /// In each of these fields, 0 selects the default: the newest run, the run before the one that
     /// is shown, and all nodes.
@@ -89,7 +89,7 @@ impl DiagnosticRunStore {
         &mut self,
         request: v1::ShowDiagnosticsRequest,
     ) -> Result<v1::ShowDiagnosticsResponse, Status> {
-        let v1::ShowDiagnosticsRequest { number, compare_with, passed_only_from } = request;
+        let v1::ShowDiagnosticsRequest { number, compare_with, passed_only_from, .. } = request;
         let node = self.node;
         let not_found = |number| {
             Status::not_found(match number {
@@ -114,8 +114,13 @@ impl DiagnosticRunStore {
             }
         };
         let (changes, compared_with) = compare(&run, baseline);
-        run.paths.retain(|path| {
-            shows_passed_from(path.from_node) || path.result() != v1::DiagnosticResult::Passed
+        run.paths.retain_mut(|path| {
+            let is_whole =
+                shows_passed_from(path.from_node) || path.result() != v1::DiagnosticResult::Passed;
+            if !is_whole {
+                path.address.clear();
+            }
+            is_whole || request.with_all_round_trips
         });
         Ok(v1::ShowDiagnosticsResponse { run: Some(run), changes, compared_with })
     }
@@ -283,7 +288,7 @@ mod tests {
             let response = open().show(v1::ShowDiagnosticsRequest {
                 number,
                 compare_with,
-                passed_only_from: 0,
+                ..Default::default()
             });
             response
                 .map(|response| (response.run.unwrap().number, response.compared_with))
@@ -301,7 +306,7 @@ mod tests {
             let request = v1::ShowDiagnosticsRequest {
                 number: numbers.0,
                 compare_with: numbers.1,
-                passed_only_from: 0,
+                ..Default::default()
             };
             let response = store.show(request).unwrap();
             assert_eq!((response.run.unwrap().number, response.compared_with), expected);

@@ -128,10 +128,10 @@ pub(super) async fn run(options: &DoctorOptions, output: Output) -> Result<(), F
     }
     if let Some(number) = show {
         // In this request, `number: 0` selects the newest run, and `compare_with: 0` selects the
-        // run before the shown one. `passed_only_from: 0` asks for the paths of all nodes.
+        // run before the shown one. The defaults ask for the paths of all nodes.
         let number = number.unwrap_or(0);
         let compare_with = compare.unwrap_or(0);
-        let request = v1::ShowDiagnosticsRequest { number, compare_with, passed_only_from: 0 };
+        let request = v1::ShowDiagnosticsRequest { number, compare_with, ..Default::default() };
         let response = target.call(client.show_diagnostics(request)).await?;
         let diagnosis = Diagnosis::from_run(response.run, response.changes, response.compared_with);
         return output.print(&diagnosis, |diagnosis| diagnosis.text(*steps));
