@@ -293,7 +293,7 @@ fn drain_number(ledger: &Ledger, name: &SiteName) -> Option<u64> {
 
 /// The state of all sites and backup sets, and the *episodes*: the periods in which a backup set
 /// was in use. The ledger's clock has no date, so all times are relative to `now`.
-fn build_response(replica: &Replica, now: Moment) -> v1::ShowFailoverResponse {
+pub(crate) fn build_response(replica: &Replica, now: Moment) -> v1::ShowFailoverResponse {
     let ledger = &replica.ledger;
     let clock_ms = replica.clock_ms(now);
     let healthy_needed_ms = ledger.steady_after_ms();
