@@ -261,6 +261,7 @@ impl SimWorld {
                 | Command::Reopen { .. }
                 | Command::RecordOutage(_)
                 | Command::AcknowledgeOutages { .. }
+                | Command::SignIn(_)
                 | Command::Cloud(_)
                 | Command::SetDay { .. },
                 _,

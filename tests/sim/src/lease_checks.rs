@@ -50,6 +50,7 @@ impl SimWorld {
             | Command::Reopen { .. }
             | Command::RecordOutage(_)
             | Command::AcknowledgeOutages { .. }
+            | Command::SignIn(_)
             | Command::Cloud(_) => {}
             Command::Unfreeze { allocations } => self.check_unfreeze(allocations, before),
             Command::Bootstrap(_)

@@ -45,6 +45,8 @@ const REQUIRED_ROLES: &[(&str, Role)] = &[
     ("/leasehold.v1.Dashboard/CreateSignInLink", Viewer),
     ("/leasehold.v1.Dashboard/ShowSettings", Viewer),
     ("/leasehold.v1.Dashboard/EndSession", Admin),
+    ("/leasehold.v1.Dashboard/CreateInvitation", Admin),
+    ("/leasehold.v1.Dashboard/ListSessions", Viewer),
     ("/leasehold.v1.Diagnostics/RunDiagnostics", Operator),
     ("/leasehold.v1.Diagnostics/ListDiagnostics", Viewer),
     ("/leasehold.v1.Diagnostics/ShowDiagnostics", Viewer),

@@ -92,9 +92,18 @@ pub(crate) async fn wait_until_applied(
     consensus: &Consensus,
     is_applied: impl Fn(&Ledger) -> bool,
 ) {
+    wait_until_applied_for(consensus, APPLY_TIMEOUT, is_applied).await;
+}
+
+/// Like [`wait_until_applied`], with another timeout.
+pub(crate) async fn wait_until_applied_for(
+    consensus: &Consensus,
+    timeout: Duration,
+    is_applied: impl Fn(&Ledger) -> bool,
+) {
     let mut applied = consensus.subscribe_applied();
     let is_applied = || consensus.read(|replica| is_applied(&replica.ledger));
     let wait = async { while !is_applied() && applied.changed().await.is_ok() {} };
     // A timeout is no error: the command is committed, and only this node lags behind.
-    let _ = tokio::time::timeout(APPLY_TIMEOUT, wait).await;
+    let _ = tokio::time::timeout(timeout, wait).await;
 }

@@ -21,6 +21,7 @@ pub use super::outcome::{ActionOutcome, ActionRefusal, CommandOutcome, CommandRe
 use super::record::digest::Checkpoint;
 use super::record::level::Level;
 use super::record::outages::ServiceOutage;
+use super::record::sign_ins::SignInCommand;
 use super::sites::placement::Placement;
 use crate::entitlement::Date;
 use crate::id::{
@@ -72,8 +73,8 @@ pub enum Command {
     },
     /// Renews leases. The leader batches the heartbeats of all nodes into one entry.
     ///
-    /// * `wall_ms` is the time of day that the leader has decided on, as Unix time. It only
-    ///   timestamps events for people. No decision of the ledger depends on it.
+    /// * `wall_ms` is the time of day that the leader has decided on, as Unix time. It
+    ///   timestamps events, and ends dashboard sessions. No decision about licenses depends on it.
     /// * `elapsed_ms` advances the ledger's clock. It is the time on the leader's monotonic clock
     ///   that no earlier entry has reported.
     #[serde(rename = "Beat")]
@@ -187,6 +188,8 @@ pub enum Command {
     RecordOutage(ServiceOutage),
     /// An operator has seen the outages up to the one with this number.
     AcknowledgeOutages { up_to: u64 },
+    /// A command about the dashboard's links and sessions.
+    SignIn(SignInCommand),
 }
 
 /// Who may ask the leader to commit a command.
@@ -251,6 +254,7 @@ impl Command {
             | Self::ResumeSite { .. } => (1, AnyNode, true),
             Self::Reopen { .. } | Self::RecordOutage(_) => (3, Leader, false),
             Self::AcknowledgeOutages { .. } => (3, AnyNode, true),
+            Self::SignIn(_) => (3, AnyNode, false),
             Self::RaiseLevel { .. } => (1, AnyNode, false),
             Self::CloseLease { node, .. } => (1, Node(*node), false),
             Self::AggregateUsage { node, segment } => {

@@ -60,6 +60,8 @@ pub use record::level::{Level, SupportedLevels, UnsupportedLevel};
 use record::outages::OutageLog;
 pub use record::outages::{OUTAGES_LEVEL, RecordedOutage, ServiceOutage};
 pub use record::report_dedup::ReportDeduplicator;
+pub use record::sign_ins;
+use record::sign_ins::SignInTable;
 pub use record::usage::{AggregatedUsage, SeriesUsageTotals};
 pub use replica::{AppliedTimes, Replica};
 use serde::{Deserialize, Serialize};
@@ -143,6 +145,8 @@ pub struct Ledger {
     recovery: RecoveryState,
     #[serde(default, skip_serializing_if = "is_default")]
     outages: OutageLog,
+    #[serde(default, skip_serializing_if = "is_default")]
+    sign_ins: SignInTable,
 }
 
 /// A node that was admitted to the cluster. A removed node stays in the ledger, so that its id is
@@ -347,6 +351,7 @@ impl Ledger {
             Command::Reopen { closure } => self.reopen(*closure),
             Command::RecordOutage(outage) => self.record_outage(*outage),
             Command::AcknowledgeOutages { up_to } => self.acknowledge_outages(*up_to),
+            Command::SignIn(step) => self.apply_sign_in(step).map_err(CommandRefusal::SignIn)?,
         }
         Ok(CommandOutcome::Done)
     }

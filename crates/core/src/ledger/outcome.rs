@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cloud::command::CloudRefusal;
 use super::record::level::Level;
+use super::record::sign_ins::SignInRefusal;
 use super::sites::placement::PlacementError;
 use crate::id::{AllocationId, ClusterId, Epoch, NodeId, ProcessId, SetName, SiteName};
 use crate::units::Units;
@@ -220,4 +221,6 @@ pub enum CommandRefusal {
     Cloud(CloudRefusal),
     #[error("the cluster was rebuilt, and no node gets a lease until older checkouts have ended")]
     Closed,
+    #[error(transparent)]
+    SignIn(SignInRefusal),
 }

@@ -248,6 +248,7 @@ impl AppliedTimes {
             | Command::Reopen { .. }
             | Command::RecordOutage(_)
             | Command::AcknowledgeOutages { .. }
+            | Command::SignIn(_)
             | Command::Cloud(_) => {}
         }
     }

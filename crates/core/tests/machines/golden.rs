@@ -28,6 +28,7 @@ use leasehold_core::ledger::command::{
     AllocationAction, AllocationLine, Announcement, BootstrapConfig, Command, Heartbeat,
     MemberChange, OperatorOrder, Provenance,
 };
+use leasehold_core::ledger::sign_ins::{Inviter, SignInCommand, SignInLink, SignInRole};
 use leasehold_core::ledger::{
     AwayPolicy, Catalog, FailoverMode, HomeSetting, Ledger, Level, NodeView, Placement,
     RecoveryEdit, RecoveryMode, ServiceOutage, SupportedLevels,
@@ -395,7 +396,34 @@ fn history_of_level_3() -> Vec<Command> {
         ClusterCertificate::issue(CLUSTER, proof_key, &SigningKey::from_bytes(&[7; 32]), None);
     let certificate = issued.to_text().into();
     commands.push(Command::Cloud(CloudCommand::InstallCertificate { certificate }));
+    commands.extend(sign_in_commands().map(Command::SignIn));
     commands
+}
+
+/// Leaves one session in the ledger.
+fn sign_in_commands() -> [SignInCommand; 7] {
+    let text = ShortText::from_text_lossy;
+    let create = |byte, role, inviter| {
+        SignInCommand::CreateLink(Box::new(SignInLink {
+            hash: [byte; 32],
+            name: text("dana"),
+            role,
+            inviter,
+            chain: vec![vec![48, 130]],
+            created_ms: 1_800_000_000_000,
+            link_ends_ms: 1_800_000_060_000,
+            session_ends_ms: 1_800_028_800_000,
+        }))
+    };
+    [
+        create(1, SignInRole::Admin, Some(Inviter { name: text("anna"), invitation: None })),
+        SignInCommand::UseLink { number: 1, link: [1; 32], session: [9; 32], address: text("::1") },
+        create(2, SignInRole::Viewer, Some(Inviter { name: text("dana"), invitation: Some(1) })),
+        create(3, SignInRole::Operator, None),
+        SignInCommand::RecordUse { number: 1 },
+        SignInCommand::Revoke { number: 2 },
+        SignInCommand::SignOut { number: 3 },
+    ]
 }
 
 /// A takeover by `HOLDER`, and then a rebuild.

@@ -1,26 +1,22 @@
 //! The page "Settings". It shows the cluster's timings (such as the duration of a lease), and this
-//! node's certificates, configuration and sessions (signed-in browsers). It is read-only, except
-//! that a session can be ended here.
+//! node's certificates and configuration. It is read-only.
 
 use leasehold_display::ms_since;
 use leasehold_pages::{Block, Cell, Page, Section, Table, Tone};
 use leasehold_proto::v1;
 
-use super::{PageContext, or_dash};
-use crate::changes::OperatorAction;
-use crate::view::{result_section, time_ago_cell};
+use super::PageContext;
+use crate::view::result_section;
 
 pub(super) async fn page(context: &PageContext) -> Page {
     let mut sections = vec![Section::new("Timings of the cluster", timings_blocks(context))];
     match context.api.dashboard().show_settings(v1::ShowSettingsRequest {}).await {
         Ok(response) => {
-            let v1::ShowSettingsResponse { settings, certificates, sessions } =
-                response.into_inner();
+            let v1::ShowSettingsResponse { settings, certificates, .. } = response.into_inner();
             let text = "These settings were read when this node started. To change them, edit its node.toml and restart it.";
             let configuration = [Block::text(text), Block::Verbatim(settings.join("\n"))];
             sections.extend([
                 Section::new("Certificates", certificate_blocks(context, &certificates)),
-                Section::new("Sessions", [sessions_table(context, &sessions)]),
                 Section::new("Configuration of this node", configuration),
             ]);
         }
@@ -72,33 +68,10 @@ fn certificate_blocks(context: &PageContext, certificates: &[v1::CertificateInUs
             (0, 1..) => ("expires soon", Tone::Warn),
             (0, 0) => ("valid", Tone::Good),
         };
-        [
-            Cell::from(state).with_tone(tone),
-            context.time_cell(expires_unix_ms),
-            (&certificate.file).into(),
-        ]
+        [Cell::pill(state, tone), context.time_cell(expires_unix_ms), (&certificate.file).into()]
     });
     let table = Table::new("certificates", &["State", "It or its authority expires", "File"], rows);
     let text = "To renew a certificate, replace its file and its key. The node loads them within seconds, \
                 and this table then shows the new date.";
     [Block::Table(table.with_empty_text("This node uses no certificate.")), Block::text(text)]
-}
-
-fn sessions_table(context: &PageContext, sessions: &[v1::DashboardSession]) -> Block {
-    let rows = sessions.iter().map(|session| {
-        let end_button = Cell::buttons([
-            context.action_button(&OperatorAction::EndSession { number: session.number })
-        ]);
-        [
-            session.number.into(),
-            or_dash(&session.who),
-            (&session.role).into(),
-            (&session.address).into(),
-            time_ago_cell(session.began_ms_ago),
-            time_ago_cell(session.used_ms_ago),
-            end_button,
-        ]
-    });
-    let headers = ["Session", "Who", "Role", "From", "#Signed in", "#Last used", "Change"];
-    Block::Table(Table::new("sessions", &headers, rows).apply_query(&context.query))
 }

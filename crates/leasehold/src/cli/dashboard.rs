@@ -1,24 +1,75 @@
-//! `leasehold dashboard`: prints a one-time link that signs a browser in to a node's web dashboard,
-//! with the role of the operator's certificate. The node returns only the link's path, so this
-//! command works out its origin (scheme, host and port).
+//! `leasehold dashboard`: prints a one-time link that signs a browser in to the web dashboard, with
+//! the role of the operator's certificate. Its subcommands invite other people, and list and revoke
+//! links and sessions.
 
 use std::net::SocketAddr;
 
-use clap::Args;
-use leasehold_display::format_duration;
+use clap::{Args, Subcommand};
+use leasehold_display::{format_duration, format_rough_duration, new_table, render_table};
 use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
+use super::leaderless::LeaderCheck;
 use super::print::print_notice;
-use super::{Failure, Output};
+use super::{Failure, Output, timespan};
 
 #[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
 pub(super) struct DashboardOptions {
-    /// Where your browser reaches the dashboard, if that is through a tunnel or a proxy, such as
-    /// http://localhost:8080.
-    #[arg(long, value_name = "URL", value_parser = parse_origin)]
+    #[command(subcommand)]
+    command: Option<DashboardCommand>,
+    #[command(flatten)]
+    link: LinkOptions,
+}
+
+#[derive(Debug, Subcommand)]
+enum DashboardCommand {
+    /// Prints a link that signs in another person or a wall screen. It works once, within 7 days.
+    Invite(Box<InviteOptions>),
+    /// Lists the sessions, and the links that are not used yet.
+    List(Box<AdminOptions>),
+    /// Ends a link or a session. If it invited an administrator, their own invitations end too.
+    Revoke(Box<RevokeAccessOptions>),
+}
+
+#[derive(Debug, Args)]
+struct LinkOptions {
+    /// Where the browser reaches the dashboard, if that is through a tunnel or a proxy, such as
+    /// https://ops.example/leasehold. The default is the node's `dashboard.url`, or its address.
+    #[arg(long, value_name = "URL", value_parser = parse_url)]
     url: Option<String>,
+    /// The page that opens after the sign-in, such as `/capacity`, or `/?wall=1` for a wall screen.
+    #[arg(long, value_name = "PAGE", value_parser = parse_page)]
+    page: Option<String>,
+    #[command(flatten)]
+    connection: AdminOptions,
+}
+
+#[derive(Debug, Args)]
+struct InviteOptions {
+    /// Who gets the link, as the audit trail will name them: at most 80 bytes.
+    name: String,
+    /// What the person may do.
+    #[arg(long, default_value = "viewer", value_parser = ["viewer", "operator", "admin"])]
+    role: String,
+    /// When the session ends, counted from now, such as `8h` or `180d`: at most 400 days.
+    #[arg(long = "for", value_name = "TIME", default_value = "7d", value_parser = timespan::parse)]
+    lifetime_ms: u64,
+    /// Why, for the audit trail: at most 200 bytes.
+    #[arg(long, value_name = "TEXT", default_value = "")]
+    reason: String,
+    #[command(flatten)]
+    link: LinkOptions,
+}
+
+#[derive(Debug, Args)]
+struct RevokeAccessOptions {
+    /// The number in `leasehold dashboard list`.
+    number: u64,
+    /// Why, for the audit trail: at most 200 bytes.
+    #[arg(long, value_name = "TEXT", default_value = "")]
+    reason: String,
     #[command(flatten)]
     connection: AdminOptions,
 }
@@ -27,21 +78,164 @@ pub(super) struct DashboardOptions {
 struct SignInLinkOutput {
     link: String,
     valid_for_ms: u64,
+    /// `false`: the link works only at the node that made it.
+    shared: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct InvitationOutput {
+    #[serde(flatten)]
+    link: SignInLinkOutput,
+    number: u64,
+    lifetime_ms: u64,
+}
+
+#[derive(Debug, Serialize)]
+struct SessionListOutput {
+    sessions: Vec<SessionRow>,
+}
+
+#[derive(Debug, Serialize)]
+struct SessionRow {
+    number: u64,
+    who: Option<String>,
+    role: String,
+    invited_by: Option<String>,
+    /// `false`: an unused link.
+    signed_in: bool,
+    address: Option<String>,
+    used_ms_ago: Option<u64>,
+    ends_in_ms: u64,
+    shared: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct RevokedAccessOutput {
+    revoked: u64,
 }
 
 pub(super) async fn run(options: &DashboardOptions, output: Output) -> Result<(), Failure> {
+    match &options.command {
+        None => print_own_link(&options.link, output).await,
+        Some(DashboardCommand::Invite(options)) => invite(options, output).await,
+        Some(DashboardCommand::List(connection)) => list(connection, output).await,
+        Some(DashboardCommand::Revoke(options)) => revoke(options, output).await,
+    }
+}
+
+async fn print_own_link(options: &LinkOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target().await?;
     let request = v1::CreateSignInLinkRequest {};
     let response = target.call(target.dashboard().create_sign_in_link(request)).await?;
-    let origin =
-        options.url.clone().unwrap_or_else(|| dashboard_origin(&response, &target.address()));
+    let time = format_duration(response.valid_for_ms);
+    let scope = if response.is_shared { "" } else { ", and only at this node" };
+    print_notice(&format!("open this link within {time}. It works once{scope}"));
+    if !response.is_shared && options.url.is_none() && !response.url.is_empty() {
+        let url = &response.url;
+        print_notice(&format!(
+            "if your proxy always leads to this node, you can add `--url {url}`"
+        ));
+    }
+    output
+        .print(&options.to_output(&response, &target.address()), |link| format!("{}\n", link.link))
+}
+
+async fn invite(options: &InviteOptions, output: Output) -> Result<(), Failure> {
+    let target = options.link.connection.target().await?;
+    let request = v1::CreateInvitationRequest {
+        name: options.name.clone(),
+        role: options.role.clone(),
+        lifetime_ms: options.lifetime_ms,
+        reason: options.reason.clone(),
+    };
+    let v1::CreateInvitationResponse { link, number, lifetime_ms } =
+        target.call(target.dashboard().create_invitation(request)).await?;
+    let link = options.link.to_output(&link.unwrap_or_default(), &target.address());
     print_notice(&format!(
-        "open this link within {}. It works once",
-        format_duration(response.valid_for_ms)
+        "link {number} works once, within {}. Its session has the role {}, and ends in {}",
+        format_rough_duration(link.valid_for_ms),
+        options.role,
+        format_rough_duration(lifetime_ms),
     ));
-    let link =
-        SignInLinkOutput { link: origin + &response.path, valid_for_ms: response.valid_for_ms };
-    output.print(&link, |link| format!("{}\n", link.link))
+    let invitation = InvitationOutput { link, number, lifetime_ms };
+    output.print(&invitation, |invitation| format!("{}\n", invitation.link.link))
+}
+
+async fn list(connection: &AdminOptions, output: Output) -> Result<(), Failure> {
+    let target = connection.target().await?;
+    let leader_check = LeaderCheck::fetch(&target).await?;
+    let response =
+        target.call(target.dashboard().list_sessions(v1::ListSessionsRequest {})).await?;
+    let sessions = response.sessions.into_iter().map(SessionRow::from).collect();
+    leader_check.print(output, &SessionListOutput { sessions }, SessionListOutput::text)
+}
+
+async fn revoke(options: &RevokeAccessOptions, output: Output) -> Result<(), Failure> {
+    let target = options.connection.target().await?;
+    let request = v1::EndSessionRequest { number: options.number, reason: options.reason.clone() };
+    target.call(target.dashboard().end_session(request)).await?;
+    let done = RevokedAccessOutput { revoked: options.number };
+    output.print(&done, |done| format!("revoked access {}\n", done.revoked))
+}
+
+impl LinkOptions {
+    fn to_output(
+        &self,
+        response: &v1::CreateSignInLinkResponse,
+        admin_address: &str,
+    ) -> SignInLinkOutput {
+        // The public URL may lead to any node, so it is of no use for a link of one node.
+        let public = (response.is_shared && !response.url.is_empty()).then_some(&response.url);
+        let url = self.url.as_ref().or(public).cloned();
+        let url = url.unwrap_or_else(|| dashboard_origin(response, admin_address));
+        let next = self.page.as_ref().map(|page| format!("&next={page}")).unwrap_or_default();
+        let link = format!("{url}{}{next}", response.path);
+        SignInLinkOutput { link, valid_for_ms: response.valid_for_ms, shared: response.is_shared }
+    }
+}
+
+impl From<v1::DashboardSession> for SessionRow {
+    fn from(session: v1::DashboardSession) -> Self {
+        let unless_empty = |text: String| Some(text).filter(|text| !text.is_empty());
+        Self {
+            number: session.number,
+            who: unless_empty(session.who),
+            role: session.role,
+            invited_by: unless_empty(session.invited_by),
+            signed_in: !session.is_unused_link,
+            address: unless_empty(session.address),
+            used_ms_ago: (!session.is_unused_link).then_some(session.used_ms_ago),
+            ends_in_ms: session.ends_in_ms,
+            shared: session.is_shared,
+        }
+    }
+}
+
+impl SessionListOutput {
+    fn text(&self) -> String {
+        if self.sessions.is_empty() {
+            return "there are no sessions or unused links\n".to_owned();
+        }
+        let headers =
+            ["NUMBER", "WHO", "ROLE", "INVITED BY", "STATE", "FROM", "LAST USED", "ENDS IN"];
+        let mut table = new_table(&headers, &["NUMBER", "LAST USED", "ENDS IN"]);
+        let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
+        table.add_rows(self.sessions.iter().map(|row| {
+            let state = if row.signed_in { "signed in" } else { "unused link" };
+            let scope = if row.shared { "" } else { ", only at this node" };
+            [
+                row.number.to_string(),
+                or_dash(row.who.clone()),
+                row.role.clone(),
+                or_dash(row.invited_by.clone()),
+                format!("{state}{scope}"),
+                or_dash(row.address.clone()),
+                or_dash(row.used_ms_ago.map(|ms| format!("{} ago", format_rough_duration(ms)))),
+                format_rough_duration(row.ends_in_ms),
+            ]
+        }));
+        render_table(&table)
+    }
 }
 
 /// The origin at which a browser reaches the dashboard. With TLS, the host must match the node's
@@ -58,13 +252,24 @@ fn dashboard_origin(response: &v1::CreateSignInLinkResponse, admin_address: &str
     }
 }
 
-fn parse_origin(text: &str) -> Result<String, String> {
+fn parse_url(text: &str) -> Result<String, String> {
     let text = text.trim().trim_end_matches('/');
-    let host = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
-    let is_origin = host.is_some_and(|host| !host.is_empty() && !host.contains(['/', '?', '#']));
-    is_origin
-        .then(|| text.to_owned())
-        .ok_or_else(|| "expected a URL without a path, such as http://localhost:8080".to_owned())
+    let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
+    let is_valid = rest.is_some_and(|rest| !rest.starts_with('/') && !rest.contains(['?', '#']));
+    is_valid.then(|| text.to_owned()).ok_or_else(|| {
+        "expected a URL without a query, such as https://ops.example/leasehold".to_owned()
+    })
+}
+
+/// Returns the page percent-encoded, as the value of a query field.
+fn parse_page(text: &str) -> Result<String, String> {
+    if !text.starts_with('/') || text.starts_with("//") {
+        return Err("expected the path of a page, such as /capacity".to_owned());
+    }
+    let encoded = text.bytes().map(|byte| {
+        if byte.is_ascii_alphanumeric() { char::from(byte).into() } else { format!("%{byte:02X}") }
+    });
+    Ok(encoded.collect::<Vec<String>>().concat())
 }
 
 #[cfg(test)]
@@ -83,7 +288,16 @@ mod tests {
                 v1::CreateSignInLinkResponse { listen, is_encrypted, ..Default::default() };
             assert_eq!(dashboard_origin(&response, "east.example:7401"), expected);
         }
-        assert_eq!(parse_origin("http://localhost:8080/").as_deref(), Ok("http://localhost:8080"));
-        assert!(parse_origin("localhost:8080").is_err() && parse_origin("https://a/b").is_err());
+    }
+
+    #[test]
+    fn a_url_may_have_a_path_and_a_page_is_encoded() {
+        assert_eq!(parse_url("http://localhost:8080/").as_deref(), Ok("http://localhost:8080"));
+        assert_eq!(parse_url("https://a/b/").as_deref(), Ok("https://a/b"));
+        for wrong in ["localhost:8080", "https://", "https:///b", "https://a/b?c"] {
+            assert!(parse_url(wrong).is_err(), "{wrong}");
+        }
+        assert_eq!(parse_page("/?wall=1").as_deref(), Ok("%2F%3Fwall%3D1"));
+        assert!(parse_page("capacity").is_err());
     }
 }

@@ -133,7 +133,7 @@ enum CliCommand {
     Usage(usage::UsageCommand),
     /// Shows what happened in the cluster.
     Events(events::EventsOptions),
-    /// Prints a link that signs your browser in to the dashboard of a node.
+    /// Prints a link that signs your browser in to the dashboard. Subcommands invite other people.
     Dashboard(dashboard::DashboardOptions),
     /// Shows which clients and engine processes hold licenses.
     Who(who::WhoOptions),

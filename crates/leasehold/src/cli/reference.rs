@@ -64,11 +64,11 @@ fn append_connection_options(page: &mut String, root: &Command) {
     append_arguments(page, root.find_subcommand("health").unwrap(), true);
 }
 
-/// Appends a section for each leaf command below `command`.
+/// Appends a section for each command below `command` that runs without a subcommand.
 fn append_commands(page: &mut String, command: &Command, path: &str) {
     for command in command.get_subcommands().filter(|subcommand| subcommand.get_name() != "help") {
         let path = format!("{path} {}", command.get_name());
-        let is_group = command.has_subcommands();
+        let is_group = command.is_subcommand_required_set();
         if !is_group {
             let about = command.get_long_about().or(command.get_about()).unwrap_or_default();
             let usage = command.clone().render_usage().to_string();

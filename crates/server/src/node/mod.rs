@@ -26,6 +26,7 @@ use leasehold_admin::http::{HttpState, Readiness, Telemetry};
 use leasehold_admin::monitor::{DependencyMonitor, Monitor, READINESS_CHECKS, publish_not_serving};
 use leasehold_consensus::EntrySkip;
 use leasehold_core::entitlement::Entitlement;
+use leasehold_core::ledger::command::Provenance;
 use leasehold_host::Watchdog;
 use leasehold_node::address_check::AddressChecker;
 use leasehold_node::certificates::Certificates;
@@ -174,7 +175,7 @@ impl Node {
         // The gRPC health must say "not serving" before the listeners accept the first probe.
         publish_not_serving(&health).await;
         let monitor = Monitor {
-            clock: clock.clone(),
+            clock,
             context: member.context.clone(),
             readiness,
             telemetry,
@@ -192,6 +193,7 @@ impl Node {
             development::install_trial(&member.context, &bootstrapper, trial.clone()).await?;
         }
         let process = announcement.process;
+        let restored = (announcement.provenance == Provenance::Restored).then_some(process);
         let announcer = member.announcer(announcement);
         let engine_connector = certificates.engine_connector(&config.engines);
         let address_checker =
@@ -207,7 +209,7 @@ impl Node {
         if let StartMode::Development(_) = mode {
             development::wait_until_ready(&member.context, &http_state.readiness, process).await;
         }
-        listeners.serve(&stages, &member, bootstrapper, clock, http_state, health_service);
+        listeners.serve(&stages, &member, bootstrapper, restored, http_state, health_service);
         Ok(Self { config, system, watchdog: stages.watchdog, member, certificates, directory })
     }
 

@@ -58,6 +58,7 @@ impl Ledger {
                 // restart at zero under a new id, as a new *series*.
                 self.usage.begin_series(Series::from_random_bytes(process.0), level);
                 self.usage.totals.is_unused = level >= Level(2);
+                self.sign_ins = self.sign_ins.emptied();
             }
         }
         Ok(())

@@ -140,6 +140,7 @@ impl Ledger {
 
     /// A copy in which the members' units are in their reserves. It is all that a rebuild needs, so
     /// backups contain no more. Takes no time for live allocations, which are most of a large ledger.
+    /// The copy has no dashboard sessions, so that a restore revives no revoked one.
     ///
     /// Units that a removed node may still grant stay frozen. After a takeover, such a node may run
     /// for hours, and an operator may not think of it in a later rebuild.
@@ -167,6 +168,7 @@ impl Ledger {
             sets: self.sets.clone(),
             placements: self.placements.clone(),
             outages: self.outages.clone(),
+            sign_ins: self.sign_ins.emptied(),
             backups: self.backups.clone(),
             pools,
             nodes: self.nodes.clone(),

@@ -1,5 +1,6 @@
 //! What the ledger (the Raft state machine) records beside licenses: the event log, outages, usage
-//! totals, the digests by which replicas are compared, and the format level that all nodes can apply.
+//! totals, the dashboard's sessions, the digests by which replicas are compared, and the format
+//! level that all nodes can apply.
 
 pub(super) mod days;
 pub(super) mod digest;
@@ -8,4 +9,5 @@ pub mod event;
 pub(super) mod level;
 pub(super) mod outages;
 pub(super) mod report_dedup;
+pub mod sign_ins;
 pub(super) mod usage;

@@ -8,6 +8,7 @@
 //! | `autonomy` | units that a node may keep granting while it is cut off |
 //! | `failover` | site outages, backup license sets, and operators' overrides |
 //! | `recovery` | takeovers and rebuilds |
+//! | `sign_ins` | the dashboard's links and sessions |
 //! | `events` | the event log |
 //! | `model` | random commands, compared with a naive reference model |
 //! | `fixture` | shared builders for ledgers and commands |
@@ -20,3 +21,4 @@ mod model;
 mod outcomes;
 mod recovery;
 mod refusals;
+mod sign_ins;

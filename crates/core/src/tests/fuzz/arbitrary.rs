@@ -23,6 +23,7 @@ use crate::ledger::command::{
     ActionOutcome, ActionRefusal, AllocationAction, AllocationLine, Announcement, BootstrapConfig,
     Command, CommandOutcome, CommandRefusal, Heartbeat, MemberChange, Provenance,
 };
+use crate::ledger::sign_ins::{Inviter, SignInCommand, SignInLink, SignInRole};
 use crate::ledger::tests::fixture;
 use crate::ledger::{AllocationView, Checkpoint, Level, NodeView};
 use crate::limits::{SEQUENCE_NUMBER_MAX, UNITS_PER_POOL_MAX};
@@ -97,6 +98,33 @@ pub(super) fn site() -> impl Strategy<Value = SiteName> {
 pub(super) fn set() -> impl Strategy<Value = SetName> {
     prop::sample::select(vec!["all", "other", "spare", "none"])
         .prop_map(|text| text.parse().unwrap())
+}
+
+pub(super) fn sign_in_command() -> impl Strategy<Value = SignInCommand> {
+    let entry = || prop_oneof![4 => 1..3_u64, 1 => number()];
+    let hash = || (0..3_u8).prop_map(|byte| [byte; 32]);
+    let link = (hash(), option::of(option::of(entry())), any::<i64>()).prop_map(
+        |(hash, inviter, ends_ms)| SignInLink {
+            hash,
+            name: ShortText::default(),
+            role: SignInRole::Admin,
+            inviter: inviter.map(|invitation| Inviter { name: ShortText::default(), invitation }),
+            chain: Vec::new(),
+            created_ms: 0,
+            link_ends_ms: ends_ms,
+            session_ends_ms: ends_ms,
+        },
+    );
+    prop_oneof![
+        3 => link.prop_map(|link| SignInCommand::CreateLink(link.into())),
+        3 => (entry(), hash(), hash()).prop_map(|(number, link, session)| {
+            SignInCommand::UseLink { number, link, session, address: ShortText::default() }
+        }),
+        1 => entry().prop_map(|number| SignInCommand::RecordUse { number }),
+        1 => entry().prop_map(|number| SignInCommand::SignOut { number }),
+        1 => entry().prop_map(|number| SignInCommand::Revoke { number }),
+    ]
+    .boxed()
 }
 
 fn day() -> impl Strategy<Value = Date> {
@@ -238,6 +266,7 @@ fn plain_command() -> impl Strategy<Value = Command> {
             Command::RecordOutage(crate::ledger::ServiceOutage { from_s, until_s })
         }),
         1 => number().prop_map(|up_to| Command::AcknowledgeOutages { up_to }),
+        3 => sign_in_command().prop_map(Command::SignIn),
         5 => failover::command(),
         6 => cloud::command().prop_map(Command::Cloud),
         2 => (node(), epoch(), checkout_lines())

@@ -13,11 +13,14 @@ use proptest::sample::Index;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
-use super::arbitrary::command;
+use super::arbitrary::{command, sign_in_command};
 use super::{cloud, proptest_config};
-use crate::id::{AllocationId, NodeId};
-use crate::ledger::command::{AllocationAction, Command};
-use crate::ledger::tests::fixture::{bootstrapped_ledger, open_next_lease, production_set};
+use crate::id::{AllocationId, NodeId, SiteName};
+use crate::ledger::command::{AllocationAction, BootstrapConfig, Command};
+use crate::ledger::sign_ins::SIGN_INS_LEVEL;
+use crate::ledger::tests::fixture::{
+    bootstrapped_ledger, open_next_lease, production_set, test_bootstrap_config,
+};
 use crate::ledger::{AllocationView, Ledger, Replica, check_transition};
 use crate::time::Moment;
 
@@ -35,6 +38,17 @@ proptest! {
             let command =
                 if is_steered { steer_command(fuzzer.ledger(), command, index) } else { command };
             fuzzer.apply_and_check(&command);
+        }
+    }
+
+    /// The other tests rarely reach the level of these commands.
+    #[test]
+    fn no_sign_in_command_breaks_the_ledger(commands in vec(sign_in_command(), 1..12)) {
+        let mut fuzzer = LedgerFuzzer::new(Ledger::default());
+        let config = BootstrapConfig { level: SIGN_INS_LEVEL, ..test_bootstrap_config() };
+        fuzzer.apply_and_check(&Command::Bootstrap(config));
+        for command in commands {
+            fuzzer.apply_and_check(&Command::SignIn(command));
         }
     }
 
@@ -93,7 +107,7 @@ fn the_fuzz_tests_generate_every_command() {
 }
 
 /// The number of variants of [`Command`].
-const COMMAND_KINDS: usize = 34;
+const COMMAND_KINDS: usize = 35;
 
 /// The match has no `_`, so a new command does not compile until it is added here.
 fn command_name(command: &Command) -> &'static str {
@@ -131,6 +145,7 @@ fn command_name(command: &Command) -> &'static str {
         Command::Reopen { .. } => "Reopen",
         Command::RecordOutage(_) => "RecordOutage",
         Command::AcknowledgeOutages { .. } => "AcknowledgeOutages",
+        Command::SignIn(_) => "SignIn",
         Command::Cloud(_) => "Cloud",
     }
 }
@@ -247,11 +262,7 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
                 ledger.usage().last_segment_number(*node).saturating_add(index.index(3) as u64);
         }
         Command::Cloud(command) => cloud::steer(ledger, command, index.index(1 << 10)),
-        Command::ResumeSite { site, drain } => {
-            let drained = ledger.sites().find(|(name, _)| *name == site);
-            let active = drained.and_then(|(_, record)| record.drain.as_ref());
-            *drain = active.map_or(0, |drain| drain.operator_override.number);
-        }
+        Command::ResumeSite { site, drain } => *drain = drain_number(ledger, site),
         Command::Bootstrap(_)
         | Command::Admit { .. }
         | Command::InstallEntitlement { .. }
@@ -269,9 +280,17 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
         | Command::Reopen { .. }
         | Command::RecordOutage(_)
         | Command::AcknowledgeOutages { .. }
+        | Command::SignIn(_)
         | Command::RecordMemberChange { .. } => {}
     }
     command
+}
+
+/// The number of the site's drain, or 0.
+fn drain_number(ledger: &Ledger, site: &SiteName) -> u64 {
+    let drained = ledger.sites().find(|(name, _)| *name == site);
+    let active = drained.and_then(|(_, record)| record.drain.as_ref());
+    active.map_or(0, |drain| drain.operator_override.number)
 }
 
 /// Makes the action refer to existing allocations. `choice` picks among them.
