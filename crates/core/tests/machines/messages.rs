@@ -119,6 +119,7 @@ fn usage_and_history_keep_their_bytes() {
         callers: CallerCoverage::default(),
         coverage_s: [(site.clone(), 60)].into(),
         used: [("cpa".parse().unwrap(), [(site, used)].into())].into(),
+        ..UseRecord::default()
     };
     assert_golden("history-minute", &MinuteRecord { number: 5, record, ..MinuteRecord::default() });
 }
@@ -150,8 +151,9 @@ fn full_report() -> GrantorReport {
         running: 6,
         denied: by_feature(7),
         unserved_callers: by_feature(8),
-        // The released bytes lack this field.
+        // The released bytes lack these two fields.
         held_back: [].into(),
+        guest_checkouts: [].into(),
         overrun_ms: [(PoolId(1), 9)].into(),
         clock: WallClockReport { ms: 10, jumped_ms: -11 },
         peaks: [(PoolId(1), 12)].into(),

@@ -12,15 +12,17 @@ use leasehold_display::{
     format_rough_duration, history_lost_calls, history_went_without, ms_since,
 };
 use leasehold_pages::{Block, Button, Cell, Page, Section, Table, Tone, build_url};
-use leasehold_proto::v1::{self, HistoryStep};
+use leasehold_proto::v1::{self, HistoryDetail};
 use tonic::Status;
 
-use super::{
-    DAY_S, JUST_FETCHED_TEXT, PageContext, engines, feature_cell, inexact_count_note, sets,
-};
+use super::history::{DAY_S, FeatureHistory, Period};
+use super::{JUST_FETCHED_TEXT, PageContext, engines, feature_cell, inexact_count_note, sets};
 use crate::changes::OperatorAction;
 use crate::overview::FeatureAvailability;
-use crate::view::{calls_cell, result_section, seconds_cell, sparkline};
+use crate::view::chart::sparkline;
+use crate::view::{calls_cell, result_section, seconds_cell};
+
+const LAST_DAY: Period = Period::Last(DAY_S);
 
 pub(super) async fn list_page(context: &PageContext) -> Page {
     let table =
@@ -69,14 +71,15 @@ pub(super) fn features_table(context: &PageContext) -> Table {
 pub(super) async fn with_last_day_peaks(context: &PageContext, mut table: Table) -> Block {
     let names: Vec<String> = table.rows.iter().map(|row| row[0].text.clone()).collect();
     let history =
-        context.fetch_history(names.iter().map(String::as_str), DAY_S, HistoryStep::Hour).await;
+        FeatureHistory::fetch_steps(context, &names, LAST_DAY, 24, HistoryDetail::Unspecified)
+            .await;
     let history = history.unwrap_or_default();
     table.add_column("Peak in 24 hours", |row| {
         let rows = history.feature_rows(&row[0].text);
         let peak = rows.iter().filter_map(|row| row.used).map(|used| used.peak).max();
         let entitled =
             context.overview.features.get(&row[0].text).map_or(0, |feature| feature.entitled);
-        Cell::from(peak).with_sparkline(sparkline(&rows, entitled))
+        Cell::from(peak).with_sparkline(sparkline(rows, entitled))
     });
     Block::Table(table)
 }
@@ -97,21 +100,22 @@ pub(super) async fn detail_page(context: &PageContext) -> Option<Page> {
     let links = Block::Buttons(vec![
         Button::link("Explain and denials", build_url("/denials", &[("feature", name)])),
         Button::link("Usage over time", build_url("/usage", &[("feature", name)])),
+        Button::link("Capacity", build_url("/capacity", &[("feature", name)])),
     ]);
     let history = last_day_section(context, name).await;
     let history = history.unwrap_or_else(|status| result_section(LAST_DAY_HEADING, Err(status)));
     let now = Section::new("Now", [facts, pools_table(context, name), links]);
-    let sections = [now].into_iter().chain(holder_sections(context, name).await).chain([history]);
+    let sections = [now, history].into_iter().chain(holder_sections(context, name).await);
     Some(Page::new(format!("Feature {name}"), sections))
 }
 
 const LAST_DAY_HEADING: &str = "Last 24 hours";
 
 async fn last_day_section(context: &PageContext, feature: &str) -> Result<Section, Status> {
-    let fetch = |step| context.fetch_history([feature].into_iter(), DAY_S, step);
-    let history = fetch(HistoryStep::Quarter).await?;
-    let sums = fetch(HistoryStep::Unspecified).await?;
-    let total = sums.feature_rows(feature).first().copied();
+    let features = [feature.to_owned()];
+    let history = FeatureHistory::fetch_for_chart(context, &features, LAST_DAY).await?;
+    let sums = FeatureHistory::fetch(context, LAST_DAY.request(&features)).await?;
+    let total = sums.feature_rows(feature).first();
     let without_service = total.and_then(|total| total.without_service_s).map(seconds_cell);
     let mut blocks = vec![Block::Facts(vec![
         ("Lost calls", total.and_then(history_lost_calls).map(calls_cell).into()),
@@ -119,9 +123,9 @@ async fn last_day_section(context: &PageContext, feature: &str) -> Result<Sectio
         ("No service", Cell::from(without_service).warn_if_any()),
     ])];
     blocks.extend(inexact_count_note(sums.call_counts()));
-    blocks.push(history.chart(context, feature));
+    blocks.extend(history.usage_charts(context).await?);
     blocks.extend(history.outages_table(context));
-    Ok(Section::new(LAST_DAY_HEADING, blocks).with_age(history.freshness_text()))
+    Ok(Section::new(LAST_DAY_HEADING, blocks))
 }
 
 fn pools_table(context: &PageContext, feature: &str) -> Block {

@@ -8,158 +8,193 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use jiff::tz::TimeZone;
 use leasehold_display::{
-    format_enum_name, format_tenths, history_lost_calls, history_went_without,
+    format_enum_name, format_rough_duration, format_tenths, history_lost_calls,
+    history_went_without,
 };
-use leasehold_pages::{Block, Button, Cell, FormField, Input, Page, Section, Table, build_url};
+use leasehold_pages::{Block, Button, Cell, Form, Page, ROWS_PER_PAGE, Section, Table, build_url};
 use leasehold_proto::v1::{self, HistoryStep};
 use tonic::Status;
 
-use super::{
-    DAY_S, FeatureHistory, JUST_FETCHED_TEXT, PageContext, feature_cell, inexact_count_note,
-};
+use super::history::{DAY_S, FeatureHistory, Period, format_instant, known_percent};
+use super::{JUST_FETCHED_TEXT, PageContext, feature_cell, inexact_count_note, time_range};
+use crate::view::chart::{average_tenths, format_in};
 use crate::view::{calls_cell, result_section, seconds_cell};
 
-/// A time range that the user can choose.
-#[derive(Clone, Copy)]
-struct TimeRange {
-    /// The value of the field `range` in the URL.
-    key: &'static str,
-    label: &'static str,
-    last_s: u64,
-    /// The resolution of the charts. `Quarter` is a quarter of an hour.
-    step: HistoryStep,
-}
-
-/// The first one is the default.
-const TIME_RANGES: [TimeRange; 5] = [
-    TimeRange { key: "day", label: "last 24 hours", last_s: DAY_S, step: HistoryStep::Quarter },
-    TimeRange { key: "hour", label: "last hour", last_s: 3_600, step: HistoryStep::Minute },
-    TimeRange { key: "week", label: "last 7 days", last_s: 7 * DAY_S, step: HistoryStep::Hour },
-    TimeRange { key: "month", label: "last 31 days", last_s: 31 * DAY_S, step: HistoryStep::Day },
-    TimeRange {
-        key: "year",
-        label: "last 12 months",
-        last_s: 365 * DAY_S,
-        step: HistoryStep::Month,
-    },
-];
-/// Without a chosen feature, this many of the busiest ones get a chart.
+/// Without a chosen feature, this many get a chart.
 const MAX_CHARTS_SHOWN: usize = 3;
+/// So many features always fit on one page.
+const FEW_FEATURES: usize = 12;
+/// A page of a larger cluster reads this many features times days, which takes about 15 ms.
+const MAX_FEATURE_DAYS: usize = 400;
 
 pub(super) async fn page(context: &PageContext) -> Page {
-    let feature = context.query.text("feature");
-    let range_key = context.query.text("range");
     if context.query.text("show") == "billed" {
-        return Page::new(
-            "Billed usage",
-            [result_section("Totals", billed_usage_blocks(context).await)
-                .with_age(JUST_FETCHED_TEXT)],
-        );
+        let totals = result_section("Totals", billed_usage_blocks(context).await);
+        return Page::new("Billed usage", [totals.with_age(JUST_FETCHED_TEXT)]);
     }
-    let TimeRange { label, last_s, step, .. } =
-        TIME_RANGES.into_iter().find(|range| range.key == range_key).unwrap_or(TIME_RANGES[0]);
-    let choices = TIME_RANGES.map(|range| (range.key.to_owned(), range.label.to_owned())).into();
-    let fields = vec![
-        FormField::new("feature", "Feature (all if empty)", feature, Input::Optional),
-        FormField::new("range", "Time", range_key, Input::Choice(choices)),
-    ];
-    let billed_button = Block::Buttons(vec![Button::link(
-        "Billed usage",
-        build_url("/usage", &[("show", "billed")]),
-    )]);
-    let mut sections =
-        vec![Section::new("What to show", [context.query_form(fields, "Show"), billed_button])];
-    let usage = match feature {
-        "" => all_features_usage(context, last_s, step).await,
-        feature => feature_usage(context, feature, last_s, step).await,
+    let parsed = time_range::parse_period(&context.query, &context.overview.time_zone);
+    let period = parsed.as_ref().ok().copied();
+    let usage = match (parsed, context.query.text("feature")) {
+        (Err(status), _) => Err(status),
+        (Ok(period), "") => all_features_usage(context, period).await,
+        (Ok(period), feature) => feature_usage(context, feature, period).await,
     };
-    let heading = format!("Use in the {label}");
-    sections.push(match usage {
-        Ok((history, blocks)) => Section::new(heading, blocks).with_age(history.freshness_text()),
-        Err(status) => result_section(heading, Err(status)),
-    });
-    Page::new("Usage", sections)
+    let usage = usage
+        .unwrap_or_else(|status| vec![result_section(time_range::heading(period), Err(status))]);
+    Page::new("Usage", [choices_section(context, period)].into_iter().chain(usage))
 }
 
-async fn all_features_usage(
-    context: &PageContext,
-    last_s: u64,
-    step: HistoryStep,
-) -> Result<(FeatureHistory, Vec<Block>), Status> {
-    let mut busiest: Vec<_> = context.overview.features.iter().collect();
-    busiest.sort_by_key(|(_, availability)| Reverse(availability.in_use));
-    let names = || busiest.iter().take(MAX_CHARTS_SHOWN).map(|(name, _)| name.as_str());
-    let charted = context.fetch_history(names(), last_s, step).await?;
-    let mut blocks: Vec<Block> = names().map(|name| charted.chart(context, name)).collect();
+fn choices_section(context: &PageContext, period: Option<Period>) -> Section {
+    let query = &context.query;
+    let mut buttons = time_range::preset_buttons(query, period);
+    buttons.push(Button::link("Billed usage", build_url("/usage", &[("show", "billed")])));
+    let mut fields = vec![context.feature_field("Feature (all if empty)")];
+    fields.extend(time_range::time_fields(query, &context.overview.time_zone));
+    let form = Form {
+        action: query.path.clone(),
+        hidden: vec![("range".to_owned(), query.text("range").to_owned())],
+        fields,
+        submit: "Show".to_owned(),
+        token: None,
+    };
+    Section::new("What to show", [Block::Form(form), Block::Buttons(buttons)]).bare()
+}
 
+async fn charts_section(
+    context: &PageContext,
+    history: &FeatureHistory,
+    period: Period,
+) -> Result<Section, Status> {
+    let mut blocks = history.usage_charts(context).await?;
+    blocks.push(Block::Buttons(time_range::move_buttons(&context.query, period)));
+    blocks.extend(history.outages_table(context));
+    let step = match history.step {
+        HistoryStep::Minute => "minute",
+        HistoryStep::Quarter => "quarter of an hour",
+        HistoryStep::Hour => "hour",
+        HistoryStep::Day | HistoryStep::Month | HistoryStep::Unspecified => "day",
+    };
+    let first_row = history.rows.values().flatten().next();
+    let is_trimmed = first_row.is_some_and(|row| row.from_unix_s > period.bounds_s().0 + 60);
+    let since = if is_trimmed { ", from the first record on" } else { "" };
+    let section = Section::new(time_range::heading(Some(period)), blocks);
+    Ok(section.with_age(format!("Units in each {step}{since}.")))
+}
+
+async fn all_features_usage(context: &PageContext, period: Period) -> Result<Vec<Section>, Status> {
     // Only the features on one page of the table are looked up. So the table is filtered and
-    // paginated first, and gets its columns of numbers afterwards. `HistoryStep::Unspecified` asks
-    // for one row per feature, which covers the whole time range.
-    let range = context.query.text("range");
+    // paginated first, and gets its columns of numbers afterwards.
+    let [range, from, until] =
+        ["range", "from", "until"].map(|name| (name, context.query.text(name)));
     let link = |name: &str| {
-        Cell::from(name).with_link(build_url("/usage", &[("feature", name), ("range", range)]))
+        Cell::from(name).with_link(build_url("/usage", &[("feature", name), range, from, until]))
     };
     let rows = context.overview.features.keys().map(|name| [link(name)]);
-    let mut table = Table::new("features", &["Feature"], rows).apply_query(&context.query);
-    let shown_features: Vec<String> = table.rows.iter().map(|row| row[0].text.clone()).collect();
-    let sums = context
-        .fetch_history(shown_features.iter().map(String::as_str), last_s, HistoryStep::Unspecified)
-        .await?;
+    let page_size = features_per_page(context.overview.features.len(), period);
+    let table = Table::new("features", &["Feature"], rows).with_page_size(page_size);
+    let mut table = table.apply_query(&context.query);
+    let mut features: Vec<String> = table.rows.iter().map(|row| row[0].text.clone()).collect();
+    if features.is_empty() {
+        return Ok(vec![Section::new("By feature", [Block::Table(table)])]);
+    }
+    let sums = FeatureHistory::fetch(context, period.request(&features)).await?;
+    let total = |feature: &str| sums.feature_rows(feature).first();
+    let cells = features.iter().filter_map(|name| {
+        Some((name.clone(), usage_cells(&context.overview.time_zone, total(name)?)))
+    });
+    let cells: BTreeMap<String, _> = cells.collect();
     for (column, header) in USAGE_COLUMNS.iter().enumerate() {
         table.add_column(header, |row| {
-            sums.feature_rows(&row[0].text)
-                .first()
-                .map(|total| usage_cells(&sums, total)[column].clone())
-                .into()
+            cells.get(&row[0].text).map(|cells| cells[column].clone()).into()
         });
     }
-    blocks.extend(charted.outages_table(context));
-    blocks.push(Block::Table(table));
+    let mut blocks = vec![Block::Table(table)];
     blocks.extend(inexact_count_note(sums.call_counts()));
-    blocks.push(Block::command("history --csv --all-columns"));
-    Ok((sums, blocks))
+    blocks.push(history_command("", period));
+
+    // Ranked by the use of the whole period, the charts don't change places with each call.
+    features.sort_by_key(|name| Reverse(total(name).and_then(|row| Some(row.used?.unit_s))));
+    features.truncate(MAX_CHARTS_SHOWN);
+    let charted = FeatureHistory::fetch_for_chart(context, &features, period).await?;
+    Ok(vec![charts_section(context, &charted, period).await?, Section::new("By feature", blocks)])
+}
+
+fn features_per_page(features: usize, period: Period) -> usize {
+    let (from_s, until_s) = period.bounds_s();
+    let days = usize::try_from((until_s - from_s) / DAY_S).unwrap_or(0);
+    if days <= 1 || features <= FEW_FEATURES {
+        ROWS_PER_PAGE
+    } else {
+        (MAX_FEATURE_DAYS / days).clamp(1, FEW_FEATURES)
+    }
 }
 
 async fn feature_usage(
     context: &PageContext,
     feature: &str,
-    last_s: u64,
-    step: HistoryStep,
-) -> Result<(FeatureHistory, Vec<Block>), Status> {
-    let history = context.fetch_history([feature].into_iter(), last_s, step).await?;
-    let known_rows = history.feature_rows(feature).into_iter().rev().filter(|row| has_data(row));
+    period: Period,
+) -> Result<Vec<Section>, Status> {
+    let zone = &context.overview.time_zone;
+    let by_site = site_blocks(context, feature, period).await?;
+    let history = FeatureHistory::fetch_for_chart(context, &[feature.to_owned()], period).await?;
+    let known_rows = history.feature_rows(feature).iter().rev().filter(|row| has_data(row));
     let rows = known_rows.map(|row| {
-        [vec![history.time_cell(row.from_unix_s)], usage_cells(&history, row).into()].concat()
+        [vec![minute_cell(zone, row.from_unix_s)], usage_cells(zone, row).into()].concat()
     });
     let steps = Table::new("steps", &[&["From"], &USAGE_COLUMNS[..]].concat(), rows)
         .with_empty_text("Nothing is known of this time.");
-
-    let request = v1::ShowHistoryRequest {
-        feature: feature.to_owned(),
-        last_s,
-        by_site: true,
-        ..Default::default()
-    };
-    let history_by_site =
-        FeatureHistory::from(context.api.history().show_history(request).await?.into_inner());
-    let rows = history_by_site
-        .feature_rows(feature)
-        .into_iter()
-        .map(|row| [vec![(&row.site).into()], usage_cells(&history_by_site, row).into()].concat());
-    let sites = Table::new("sites", &[&["Site"], &USAGE_COLUMNS[..]].concat(), rows)
-        .with_empty_text("Nothing is known of any site.");
-    let mut blocks = vec![history.chart(context, feature)];
-    blocks.extend(history.outages_table(context));
-    blocks.extend([sites, steps].map(|table| Block::Table(table.apply_query(&context.query))));
-    blocks.extend(inexact_count_note(history.call_counts().chain(history_by_site.call_counts())));
+    let mut blocks = vec![Block::Table(steps.apply_query(&context.query))];
+    blocks.extend(inexact_count_note(history.call_counts()));
     // Users copy this command into a shell. It needs no quoting, because the API has validated the
     // feature name.
-    blocks.push(Block::command(format!(
-        "history {feature} --by {} --csv --all-columns",
-        format_enum_name(step.as_str_name(), "HISTORY_STEP_")
-    )));
-    Ok((history, blocks))
+    let step = format_enum_name(history.step.as_str_name(), "HISTORY_STEP_");
+    blocks.push(history_command(&format!(" {feature} --by {step}"), period));
+    Ok(vec![
+        charts_section(context, &history, period).await?,
+        Section::new("By site", by_site),
+        Section::new("Step by step", blocks),
+    ])
+}
+
+/// Each site costs as much to read as the chart, so more than a month is read only on request.
+async fn site_blocks(
+    context: &PageContext,
+    feature: &str,
+    period: Period,
+) -> Result<Vec<Block>, Status> {
+    let (from_s, until_s) = period.bounds_s();
+    if until_s - from_s > 32 * DAY_S && !context.query.has("sites") {
+        let url = context.query.url_with(&[("sites", "yes")]) + "#by-site";
+        return Ok(vec![Block::Buttons(vec![Button::link("Show the sites", url)])]);
+    }
+    let zone = &context.overview.time_zone;
+    let request = v1::ShowHistoryRequest {
+        feature: feature.to_owned(),
+        by_site: true,
+        ..period.request(&[])
+    };
+    let by_site = FeatureHistory::fetch(context, request).await?;
+    let rows = by_site.feature_rows(feature).iter();
+    let rows = rows.map(|row| [vec![(&row.site).into()], usage_cells(zone, row).into()].concat());
+    let sites = Table::new("sites", &[&["Site"], &USAGE_COLUMNS[..]].concat(), rows)
+        .with_empty_text("Nothing is known of any site.");
+    let table = Block::Table(sites.apply_query(&context.query));
+    Ok([table].into_iter().chain(inexact_count_note(by_site.call_counts())).collect())
+}
+
+fn history_command(arguments: &str, period: Period) -> Block {
+    let from = format_instant(period.bounds_s().0);
+    let until = match period {
+        Period::Last(_) => String::new(),
+        Period::Between { until_s, .. } => format!(" --until {}", format_instant(until_s)),
+    };
+    Block::command(format!("history{arguments} --from {from}{until} --csv --all-columns"))
+}
+
+fn minute_cell(zone: &TimeZone, unix_s: i64) -> Cell {
+    Cell::time(format_in(zone, unix_s, "%F %H:%M %Z"), unix_s)
 }
 
 /// In an outage, the use is often not known, but what happened to callers is.
@@ -181,18 +216,13 @@ const USAGE_COLUMNS: [&str; 8] = [
     "#Time known",
 ];
 
-fn usage_cells(history: &FeatureHistory, row: &v1::HistoryRow) -> [Cell; USAGE_COLUMNS.len()] {
+fn usage_cells(zone: &TimeZone, row: &v1::HistoryRow) -> [Cell; USAGE_COLUMNS.len()] {
     let used = row.used;
-    // `known_s` is the number of seconds that have samples. `unit_s` is the sum of the units in use
-    // over those seconds. So gaps don't lower the average.
-    let average_tenths =
-        used.and_then(|used| used.unit_s.saturating_mul(10).checked_div(row.known_s));
-    let duration_s = (row.until_unix_s - row.from_unix_s).max(0).cast_unsigned();
-    let known_percent = row.known_s.saturating_mul(100).div_ceil(duration_s.max(1)).min(100);
+    let known_percent = known_percent(row);
     [
         used.map(|used| used.peak).into(),
-        used.filter(|used| used.peak > 0).map(|used| history.time_cell(used.peak_unix_s)).into(),
-        average_tenths.map(|tenths| Cell::with_sort_key(format_tenths(tenths), tenths)).into(),
+        used.filter(|used| used.peak > 0).map(|used| minute_cell(zone, used.peak_unix_s)).into(),
+        average_tenths(row).map(|tenths| Cell::with_sort_key(format_tenths(tenths), tenths)).into(),
         used.map(|used| used.waiting).into(),
         history_lost_calls(row).map(calls_cell).into(),
         history_went_without(row).map(calls_cell).into(),
@@ -212,13 +242,14 @@ async fn billed_usage_blocks(context: &PageContext) -> Result<Vec<Block>, Status
             *sum = sum.saturating_add(*number);
         }
         counted.into_iter().map(move |(counter, counted)| {
+            let cell = |number: &u64| counter_cell(counter, *number);
             [
                 feature_cell(&row.feature),
                 format_enum_name(row.set_kind().as_str_name(), "SET_KIND_").into(),
-                counter.replace('_', " ").into(),
-                counted.into(),
-                row.reported.get(counter).copied().into(),
-                row.acknowledged.get(counter).copied().into(),
+                counter_label(counter).into(),
+                cell(&counted),
+                row.reported.get(counter).map(cell).into(),
+                row.acknowledged.get(counter).map(cell).into(),
                 // After the cluster is restored or copied, it keeps new totals under a new id, the
                 // `series`.
                 if row.series == response.series { "current" } else { "earlier" }.into(),
@@ -232,7 +263,7 @@ async fn billed_usage_blocks(context: &PageContext) -> Result<Vec<Block>, Status
         .apply_query(&context.query);
     let blocks = [
         Block::text(
-            "These totals are exact. The vendor gets only recognitions, syntheses and results of call progress analysis.",
+            "Counts are exact, and times are rounded. A unit-hour is one unit in use for one hour. The vendor gets only recognitions, syntheses and results of call progress analysis.",
         ),
         Block::Table(table),
         Block::command("usage totals"),
@@ -240,9 +271,40 @@ async fn billed_usage_blocks(context: &PageContext) -> Result<Vec<Block>, Status
     Ok(context.silent_nodes_notice(&response.silent_nodes).into_iter().chain(blocks).collect())
 }
 
+fn counter_label(counter: &str) -> String {
+    match counter {
+        "unit_milliseconds" => "time in use".to_owned(),
+        "overrun_milliseconds" => "time after checkouts had ended".to_owned(),
+        "cpa_results" => "results of call progress analysis".to_owned(),
+        other => other.replace("denied_", "denied: ").replace('_', " "),
+    }
+}
+
+fn counter_cell(counter: &str, number: u64) -> Cell {
+    let unit_time = |unit_ms: u64, unit: &str| {
+        let tenths = number.saturating_add(unit_ms / 20) / (unit_ms / 10);
+        format!("{} unit-{unit}", format_tenths(tenths))
+    };
+    let text = match (counter, number) {
+        ("unit_milliseconds", ..60_000) => unit_time(1_000, "seconds"),
+        ("unit_milliseconds", 60_000..3_600_000) => unit_time(60_000, "minutes"),
+        ("unit_milliseconds", _) => unit_time(3_600_000, "hours"),
+        ("overrun_milliseconds", _) => format_rough_duration(number),
+        (..) => number.to_string(),
+    };
+    Cell::with_sort_key(text, number)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_time_in_use_has_a_unit_that_people_can_read() {
+        let texts =
+            [900, 1_479_028, 9_000_000].map(|ms| counter_cell("unit_milliseconds", ms).text);
+        assert_eq!(texts, ["0.9 unit-seconds", "24.7 unit-minutes", "2.5 unit-hours"]);
+    }
 
     #[test]
     fn an_outage_has_a_row_with_its_callers_although_the_use_is_not_known() {
@@ -252,7 +314,7 @@ mod tests {
             ..Default::default()
         };
         assert!(has_data(&row) && !has_data(&v1::HistoryRow::default()));
-        let texts = usage_cells(&FeatureHistory::default(), &row).map(|cell| cell.text);
+        let texts = usage_cells(&TimeZone::UTC, &row).map(|cell| cell.text);
         assert_eq!(texts, ["–", "–", "–", "–", "?", "97?", "1m 2s", "0 %"]);
     }
 }

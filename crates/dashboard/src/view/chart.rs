@@ -1,81 +1,260 @@
-//! Column charts and sparklines that show how many license units of a feature were in use over
-//! time. Each history row is one step. A step without samples is drawn as a gap, never as zero.
+//! Charts of the history of use. Each row is one step. A step without samples is drawn as a gap,
+//! never as zero.
 
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
 use leasehold_display::{
-    format_call_count, format_seconds, history_lost_calls, history_went_without,
+    format_call_count, format_seconds, format_tenths, history_lost_calls, history_went_without,
 };
-use leasehold_pages::chart::{Chart, THIN_MARK_Y, columns_path, y_coordinate};
-use leasehold_proto::v1;
+use leasehold_pages::build_url;
+use leasehold_pages::chart::{
+    AxisKind, Chart, Layer, MAX_TICKS, Mark, Scale, TimeAxis, band_path, shade_path,
+    sparkline_path, strip_path,
+};
+use leasehold_proto::v1::{self, CallCount, HistoryRow};
 
-const LEGEND: [(&str, &str); 6] = [
-    ("peak", "peak"),
-    ("average", "average"),
-    ("lost", "lost calls"),
-    ("without", "callers went without"),
-    ("outage", "outage"),
-    ("gap", "not known"),
-];
+/// If more than this many times the peak was bought, that line is left out: it would flatten the use.
+const MAX_BOUGHT_PER_PEAK: u64 = 5;
+/// Events that are nearer than this part of the width share a mark. That bounds the page's size.
+const MAX_MARKS: usize = 24;
+const MAX_EVENTS_PER_MARK: usize = 2;
+const TICK_MINUTES: [i64; 13] = [1, 2, 5, 10, 15, 30, 60, 120, 180, 360, 720, 1_440, 2_880];
+const SPARKLINE_STEPS: usize = 25;
 
-/// `format_time` turns a Unix time in seconds into the text for the axis and the tooltips.
-pub(crate) fn history_chart(
-    title: String,
-    rows: &[&v1::HistoryRow],
-    entitled: u64,
-    format_time: impl Fn(i64) -> String,
-) -> Chart {
-    let peaks = || rows.iter().map(|row| row.used.map(|used| used.peak));
-    let top = peaks().flatten().fold(entitled.max(1), u64::max);
-    // The average is the unit-seconds of use (`unit_s`) divided by the seconds with samples
-    // (`known_s`). It is in hundredths, because averages are often below 1.
-    let averages =
-        rows.iter().map(|row| row.used?.unit_s.saturating_mul(100).checked_div(row.known_s));
-    let tooltip =
-        |row: &&v1::HistoryRow| format!("{}: {}", format_time(row.from_unix_s), describe_step(row));
-    let marks = |y: u64, number: fn(&v1::HistoryRow) -> Option<u64>| {
-        columns_path(rows.iter().map(|row| (number(row)? > 0).then_some(y)))
-    };
-    let average_tops =
-        averages.map(|average| Some(y_coordinate(average?, top.saturating_mul(100))));
-    Chart {
-        title,
-        alternative: "The page Usage has its numbers in a table.",
-        top: format!("{top} units"),
-        layers: vec![
-            ("gap", columns_path(peaks().map(|peak| peak.is_none().then_some(0)))),
-            ("peak", columns_path(peaks().map(|peak| Some(y_coordinate(peak?, top))))),
-            ("average", columns_path(average_tops)),
-            ("outage", marks(0, |row| row.without_service_s)),
-            // The style moves these marks to the top of the plot.
-            ("lost", marks(THIN_MARK_Y, |row| Some(history_lost_calls(row)?.count))),
-            ("without", marks(THIN_MARK_Y, |row| Some(history_went_without(row)?.count))),
-        ],
-        legend: &LEGEND,
-        entitled: (entitled > 0).then(|| (entitled, y_coordinate(entitled, top))),
-        steps: rows.iter().map(tooltip).collect(),
-        from: rows.first().map(|row| format_time(row.from_unix_s)).unwrap_or_default(),
-        until: rows.last().map(|row| format_time(row.until_unix_s)).unwrap_or_default(),
+/// The history of one feature.
+pub(crate) struct ChartSource<'a> {
+    pub(crate) feature: &'a str,
+    pub(crate) rows: &'a [HistoryRow],
+    /// `None`: the steps are calendar days.
+    pub(crate) step_s: Option<i64>,
+    pub(crate) zone: &'a TimeZone,
+    pub(crate) outages: &'a [v1::HistoryOutage],
+}
+
+impl ChartSource<'_> {
+    /// Peak and average over time. `events` are Unix times in seconds with texts, the oldest first.
+    pub(crate) fn usage_chart(&self, events: &[(i64, String)]) -> Chart {
+        let highest = self.values(peak).flatten().max();
+        let most_bought = self.values(bought).flatten().max().unwrap_or(0);
+        let scale = Scale::up_to(match highest {
+            Some(peak) if peak > 0 && most_bought / MAX_BOUGHT_PER_PEAK > peak => peak,
+            Some(_) | None => most_bought.max(highest.unwrap_or(0)),
+        });
+        let strip = |row, count: fn(&HistoryRow) -> Option<CallCount>| {
+            strip_path(
+                row,
+                self.values(count).map(|calls| calls.is_some_and(|calls| calls.count > 0)),
+            )
+        };
+        let layers = vec![
+            self.gaps(),
+            Layer::new("average", "average", scale.in_tenths().area(self.values(average_tenths))),
+            Layer::new("peak", "peak", scale.line(self.values(peak))),
+            Layer::new("bought", "bought", scale.line(self.values(bought))),
+            self.outage_bands(),
+            Layer::new("without", "callers went without", strip(0, history_went_without)),
+            Layer::new("lost", "lost calls", strip(1, history_lost_calls)),
+        ];
+        let mut chart = self.chart(format!("{} in use", self.feature), scale, layers);
+        let averages = self.texts(|row| average_tenths(row).map(format_tenths));
+        chart.readings.insert(1, ("Average", averages));
+        chart.marks = self.marks(events);
+        chart
+    }
+
+    /// A bar for the peak of each day, against what was bought on that day.
+    pub(crate) fn capacity_chart(&self) -> Chart {
+        let needed = |row: &HistoryRow| Some(row.shortage?.needed_units);
+        let all = self.values(peak).chain(self.values(bought)).chain(self.values(needed));
+        let scale = Scale::up_to(all.flatten().max().unwrap_or(0));
+        let bars = |class: &'static str, meaning| {
+            let peaks = self.rows.iter().map(|row| peak(row).filter(|_| bar_class(row) == class));
+            Layer::new(class, meaning, scale.bars(peaks))
+        };
+        // The days before a cluster existed are no gap.
+        let first = self.values(peak).position(|peak| peak.is_some()).unwrap_or(0);
+        let gaps = self.values(peak).enumerate().map(|(day, peak)| day >= first && peak.is_none());
+        let layers = vec![
+            Layer::new("gap", "not known", shade_path(gaps)),
+            bars("daily", "daily peak"),
+            bars("full", "all units in use"),
+            bars("short", "too few units"),
+            Layer::new("needed", "needed (estimate)", scale.bars(self.values(needed))),
+            Layer::new("bought", "bought", scale.line(self.values(bought))),
+        ];
+        let mut chart = self.chart(self.feature.to_owned(), scale, layers);
+        if first > 0 {
+            chart.summary +=
+                &format_in(self.zone, self.rows[first].from_unix_s, ". Records begin on %B %-d");
+        }
+        let callers = self.texts(|row| Some(row.shortage?.callers.to_string()));
+        let missing = self.texts(|row| Some(row.shortage?.missing_units.to_string()));
+        chart.readings.extend([("For lack of units", callers), ("More units (estimate)", missing)]);
+        chart
+    }
+
+    fn chart(&self, title: String, scale: Scale, layers: Vec<Layer>) -> Chart {
+        let peaks =
+            |row: &HistoryRow| Some(peak(row).map_or("–".to_owned(), |peak| peak.to_string()));
+        let without_service = |row: &HistoryRow| {
+            row.without_service_s.filter(|seconds| *seconds > 0).map(format_seconds)
+        };
+        let readings = vec![
+            ("Peak", self.texts(peaks)),
+            ("Bought", self.texts(|row| row.bought.map(format_bought))),
+            ("No service", self.texts(without_service)),
+            ("Lost calls", self.texts(|row| format_unless_zero(history_lost_calls(row)?))),
+            ("Went without", self.texts(|row| format_unless_zero(history_went_without(row)?))),
+        ];
+        Chart {
+            title,
+            summary: self.summary(),
+            scale,
+            axis: self.axis(),
+            layers,
+            readings,
+            marks: Vec::new(),
+            zoom_url: Some(build_url("/usage", &[("feature", self.feature)])),
+        }
+    }
+
+    fn summary(&self) -> String {
+        let highest = self.rows.iter().max_by_key(|row| peak(row));
+        match highest.and_then(|row| Some((peak(row)?, row.bought))) {
+            Some((peak, Some(bought))) => {
+                format!("Peak {peak}, with {} bought", format_bought(bought))
+            }
+            Some((peak, None)) => format!("Peak {peak}. What was bought then is not recorded"),
+            None => "No use is recorded for this time".to_owned(),
+        }
+    }
+
+    fn values<T>(&self, value: fn(&HistoryRow) -> Option<T>) -> impl Iterator<Item = Option<T>> {
+        self.rows.iter().map(value)
+    }
+
+    fn texts(&self, text: fn(&HistoryRow) -> Option<String>) -> Vec<String> {
+        self.values(text).map(Option::unwrap_or_default).collect()
+    }
+
+    fn gaps(&self) -> Layer {
+        Layer::new("gap", "not known", shade_path(self.values(peak).map(|peak| peak.is_none())))
+    }
+
+    fn outage_bands(&self) -> Layer {
+        let bands = self.outages.iter().map(|outage| {
+            band_path(self.locate(outage.from_unix_s).1, self.locate(outage.until_unix_s).1)
+        });
+        Layer::new("outage", "outage", bands.collect())
+    }
+
+    /// The step that contains a time, and the time's position in steps.
+    fn locate(&self, unix_s: i64) -> (usize, f64) {
+        let step = self.rows.partition_point(|row| row.from_unix_s <= unix_s).saturating_sub(1);
+        let into_step_s = self.rows.get(step).map_or(0, |row| unix_s - row.from_unix_s);
+        let fraction = into_step_s as f64 / self.step_s.unwrap_or(86_400) as f64;
+        (step, step as f64 + fraction.clamp(0.0, 1.0))
+    }
+
+    fn marks(&self, events: &[(i64, String)]) -> Vec<Mark> {
+        let mut groups: BTreeMap<usize, (f64, Vec<&str>)> = BTreeMap::new();
+        for (unix_s, text) in events {
+            let (step, position) = self.locate(*unix_s);
+            let group = step * MAX_MARKS / self.rows.len().max(1);
+            groups.entry(group).or_insert((position, Vec::new())).1.push(text);
+        }
+        let marks = groups.into_values().map(|(position, texts)| {
+            let (shown, rest) = texts.split_at(texts.len().min(MAX_EVENTS_PER_MARK));
+            let mut text = shown.join("\nThen: ");
+            if !rest.is_empty() {
+                text += &format!("\nThen {} more.", rest.len());
+            }
+            Mark { position, text }
+        });
+        marks.collect()
+    }
+
+    fn axis(&self) -> TimeAxis {
+        let zone = zone_name(self.zone);
+        let Some(step_s) = self.step_s else {
+            let days = self.rows.iter().map(|row| format_in(self.zone, row.from_unix_s, "%F"));
+            return TimeAxis::of_days(&days.collect::<Vec<_>>(), &format!("Days in {zone}"));
+        };
+        let from_unix_s = self.rows.first().map_or(0, |row| row.from_unix_s);
+        let steps = self.rows.len() as i64;
+        let mut intervals_s = TICK_MINUTES.into_iter().map(|minutes| minutes * 60);
+        let fits = |tick_s: &i64| *tick_s >= step_s && steps * step_s / tick_s <= MAX_TICKS as i64;
+        let tick_s = intervals_s.find(fits).unwrap_or(7 * 86_400);
+        let ticks = (0..=steps).filter_map(|step| {
+            let unix_s = from_unix_s + step * step_s;
+            let local_s = unix_s + offset_s(self.zone, unix_s);
+            let pattern = if local_s % 86_400 == 0 { "%b %-d" } else { "%H:%M" };
+            (local_s % tick_s == 0).then(|| (step as f64, format_in(self.zone, unix_s, pattern)))
+        });
+        TimeAxis {
+            steps: self.rows.len(),
+            kind: AxisKind::Clock { from_unix_s, step_s, tick_s },
+            ticks: ticks.collect(),
+            zone: zone.to_owned(),
+        }
     }
 }
 
-/// Such as `peak 12, lost calls 0, went without 4?, no service for 20s`.
-fn describe_step(row: &v1::HistoryRow) -> String {
-    let without_service_s = row.without_service_s.filter(|seconds| *seconds > 0);
-    let parts = [
-        Some(row.used.map_or("use not known".to_owned(), |used| format!("peak {}", used.peak))),
-        history_lost_calls(row).map(|count| format!("lost calls {}", format_call_count(count))),
-        history_went_without(row).map(|count| format!("went without {}", format_call_count(count))),
-        without_service_s.map(|seconds| format!("no service for {}", format_seconds(seconds))),
-    ];
-    parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
+/// The path of a small chart of peaks. Its scale ends at `entitled` or at the highest peak,
+/// whichever is larger. Few rows are stretched to its width.
+pub(crate) fn sparkline(rows: &[HistoryRow], entitled: u64) -> String {
+    let top = rows.iter().filter_map(peak).fold(entitled, u64::max);
+    let steps = SPARKLINE_STEPS.max(rows.len());
+    sparkline_path((0..steps).map(|step| peak(rows.get(step * rows.len() / steps)?)), top)
 }
 
-/// The path of a small chart of peaks. Its scale ends at `entitled` or at the highest peak,
-/// whichever is larger.
-pub(crate) fn sparkline(rows: &[&v1::HistoryRow], entitled: u64) -> String {
-    let peaks = || rows.iter().map(|row| row.used.map(|used| used.peak));
-    let top = peaks().flatten().fold(entitled.max(1), u64::max);
-    // A known zero has a thin line, so that it differs from a gap.
-    columns_path(peaks().map(|peak| Some(y_coordinate(peak?, top).min(THIN_MARK_Y))))
+pub(crate) fn peak(row: &HistoryRow) -> Option<u64> {
+    Some(row.used?.peak)
+}
+
+/// The average is over the seconds with samples, so gaps don't lower it.
+pub(crate) fn average_tenths(row: &HistoryRow) -> Option<u64> {
+    row.used?.unit_s.saturating_mul(10).checked_div(row.known_s)
+}
+
+/// Such as `100`, or `100–120` if the units changed.
+pub(crate) fn format_bought(v1::HistoryBought { least, most, .. }: v1::HistoryBought) -> String {
+    if least == most { most.to_string() } else { format!("{least}–{most}") }
+}
+
+/// Formats a time with a pattern of `strftime`.
+pub(crate) fn format_in(zone: &TimeZone, unix_s: i64, pattern: &str) -> String {
+    let time = Timestamp::from_second(unix_s).unwrap_or_default();
+    time.to_zoned_datetime(zone.clone()).strftime(pattern).to_string()
+}
+
+/// How far a zone's clocks are ahead of UTC.
+pub(crate) fn offset_s(zone: &TimeZone, unix_s: i64) -> i64 {
+    zone.to_offset(Timestamp::from_second(unix_s).unwrap_or_default()).seconds().into()
+}
+
+pub(crate) fn zone_name(zone: &TimeZone) -> &str {
+    zone.iana_name().unwrap_or("UTC")
+}
+
+fn bought(row: &HistoryRow) -> Option<u64> {
+    Some(row.bought?.most)
+}
+
+fn bar_class(row: &HistoryRow) -> &'static str {
+    if row.shortage.is_some() {
+        "short"
+    } else if bought(row).is_some() && peak(row) >= bought(row) {
+        "full"
+    } else {
+        "daily"
+    }
+}
+
+fn format_unless_zero(calls: CallCount) -> Option<String> {
+    (calls.count > 0 || !calls.is_exact).then(|| format_call_count(calls))
 }
 
 #[cfg(test)]
@@ -83,39 +262,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_step_without_samples_is_a_gap_and_a_zero_is_not() {
-        let rows = [Some(10), Some(10), None, Some(0), Some(5)].map(|peak| v1::HistoryRow {
-            known_s: 60,
-            used: peak.map(|peak| v1::HistoryUse { peak, unit_s: 30 * peak, ..Default::default() }),
-            ..v1::HistoryRow::default()
-        });
-        let chart = history_chart(String::new(), &rows.each_ref(), 20, |_| "t".to_owned());
-        assert_eq!(layer(&chart, "peak"), "M0 100V50h2V100zM3 100V100h1V75h1V100z");
-        assert_eq!(layer(&chart, "average"), "M0 100V75h2V100zM3 100V100h1V87h1V100z");
-        assert_eq!(
-            (layer(&chart, "gap"), &*chart.steps[2]),
-            ("M2 100V0h1V100z", "t: use not known")
-        );
-    }
-
-    #[test]
     fn an_outage_and_its_callers_are_marked_although_the_use_is_not_known() {
-        let quiet = v1::HistoryRow { without_service_s: Some(0), ..Default::default() };
         let calls = v1::HistoryCalls { went_without: 97, lost_license: 4, ..Default::default() };
-        let outage = v1::HistoryRow {
+        let outage = HistoryRow {
+            from_unix_s: 60,
             calls: Some(calls),
-            without_service_s: Some(20),
+            without_service_s: Some(30),
             ..Default::default()
         };
-        let chart = history_chart(String::new(), &[&quiet, &outage], 20, |_| "t".to_owned());
-        assert_eq!(layer(&chart, "outage"), "M1 100V0h1V100z");
-        assert_eq!(layer(&chart, "lost"), "M1 100V95h1V100z");
-        assert_eq!(layer(&chart, "without"), "M1 100V95h1V100z");
-        let expected = "t: use not known, lost calls 4?, went without 97?, no service for 20s";
-        assert_eq!(chart.steps[1], expected);
-    }
-
-    fn layer<'a>(chart: &'a Chart, class: &str) -> &'a str {
-        &chart.layers.iter().find(|(name, _)| *name == class).unwrap().1
+        let source = ChartSource {
+            feature: "cpa",
+            rows: &[HistoryRow::default(), outage],
+            step_s: Some(60),
+            zone: &TimeZone::get("Asia/Kolkata").unwrap(),
+            outages: &[v1::HistoryOutage { from_unix_s: 75, until_unix_s: 105 }],
+        };
+        let html = source.usage_chart(&[(90, "<b>".to_owned())]).to_string();
+        for expected in [
+            r#"class="gap" d="M0 400V0h2V400z""#,
+            r#"class="outage" d="M1.25 0H1.75V400H1.25z""#,
+            r#"class="without" d="M1 8h1h0""#,
+            r#"class="lost" d="M1 22h1h0""#,
+            r#"class="event" x="75.00%"><title>&#60;b"#,
+            "No service||30s;Lost calls||4?;Went without||97?",
+            ">05:31<",
+        ] {
+            assert!(html.contains(expected), "{expected} in {html}");
+        }
     }
 }

@@ -10,8 +10,10 @@
 //! | `FEATURE` | the first four fields of [`UsedUnits`] |
 //! | `+` | the fields of [`CallerCoverage`], only for the whole cluster |
 //! | `+FEATURE` | lost calls, if there are any |
+//! | `=FEATURE` | the units bought plus 1, or 0 if they are not known; only for the whole cluster |
+//! | `!FEATURE` | the fields of [`Shortage`], if there is one; only for the whole cluster |
 //!
-//! Release 0.2.0 skips the parts with a `+`, because no feature has such a name.
+//! Release 0.2.0 skips the parts with `+`, `=` or `!`, because no feature has such a name.
 //!
 //! ```text
 //! part = version u8, then for each location: length of the name u8, name, columns
@@ -23,7 +25,7 @@
 use std::collections::BTreeMap;
 
 use super::column::{self, Column};
-use super::{CallerCoverage, HistoryLocation, UseRecord, UsedUnits};
+use super::{CallerCoverage, HistoryLocation, Shortage, UseRecord, UsedUnits};
 use crate::id::FeatureId;
 
 /// The maximum number of slots in a block: one for each 15 minutes of a day.
@@ -32,8 +34,9 @@ pub const MAX_SLOTS: usize = 96;
 /// The format version, which is the first byte of each part.
 const VERSION: u8 = 1;
 
-/// The first character of the parts that release 0.2.0 does not have.
+/// The first characters of the parts that release 0.2.0 does not have.
 const CALLS_PREFIX: &str = "+";
+const BOUGHT_PREFIX: &str = "=";
 /// Unit-seconds are stored in steps of this size, because smaller numbers take less space.
 const UNIT_S_STEP: u64 = 2;
 
@@ -56,6 +59,8 @@ pub struct HistoryBlock {
     /// Has an entry only where `used` has one.
     lost_calls: BTreeMap<FeatureId, BTreeMap<HistoryLocation, [Column; 1]>>,
     callers: Option<[Column; 3]>,
+    bought: BTreeMap<FeatureId, [Column; 1]>,
+    shortages: BTreeMap<FeatureId, [Column; 3]>,
 }
 
 /// The usage of one feature at one location, slot by slot.
@@ -71,6 +76,9 @@ pub struct UseBySlot<'a> {
 pub struct MalformedHistory;
 
 impl HistoryBlock {
+    /// Few features have such a part, so a scan for this prefix finds them quickly.
+    pub const SHORTAGE_PREFIX: &str = "!";
+
     /// An empty block.
     #[must_use]
     pub fn new(slots: usize) -> Self {
@@ -81,6 +89,8 @@ impl HistoryBlock {
             used: BTreeMap::new(),
             lost_calls: BTreeMap::new(),
             callers: None,
+            bought: BTreeMap::new(),
+            shortages: BTreeMap::new(),
         }
     }
 
@@ -88,6 +98,13 @@ impl HistoryBlock {
     pub fn part_names(features: &[FeatureId]) -> impl Iterator<Item = String> {
         let names = features.iter().map(FeatureId::as_str).chain([""]);
         names.flat_map(|name| [name.to_owned(), format!("{CALLS_PREFIX}{name}")])
+    }
+
+    /// The names of the parts with the units bought of these features, and their shortages.
+    pub fn capacity_part_names(features: &[FeatureId]) -> impl Iterator<Item = String> {
+        features.iter().flat_map(|feature| {
+            [BOUGHT_PREFIX, Self::SHORTAGE_PREFIX].map(|prefix| format!("{prefix}{feature}"))
+        })
     }
 
     /// Decodes a block from the parts that the caller needs. Parts with unknown names are skipped.
@@ -110,6 +127,12 @@ impl HistoryBlock {
                 block.callers = unpack_part(part, slots, filter)?.remove(&None);
             } else if let Some(Ok(feature)) = name.strip_prefix(CALLS_PREFIX).map(str::parse) {
                 block.lost_calls.insert(feature, unpack_part(part, slots, filter)?);
+            } else if let Some(Ok(feature)) = name.strip_prefix(BOUGHT_PREFIX).map(str::parse) {
+                block.bought.insert(feature, unpack_cluster(part, slots)?);
+            } else if let Some(Ok(feature)) =
+                name.strip_prefix(Self::SHORTAGE_PREFIX).map(str::parse)
+            {
+                block.shortages.insert(feature, unpack_cluster(part, slots)?);
             } else if let Ok(feature) = name.parse() {
                 block.used.insert(feature, unpack_part(part, slots, filter)?);
             }
@@ -129,10 +152,36 @@ impl HistoryBlock {
         parts.extend(self.lost_calls.iter().map(|(feature, lost_calls)| {
             (format!("{CALLS_PREFIX}{feature}"), pack_locations(lost_calls))
         }));
-        parts.extend(self.callers.iter().map(|columns| {
-            (CALLS_PREFIX.to_owned(), pack_part([(&None, &columns[..])].into_iter()))
-        }));
+        parts.extend(
+            self.callers.iter().map(|columns| (CALLS_PREFIX.to_owned(), pack_cluster(columns))),
+        );
+        for (feature, columns) in &self.bought {
+            parts.push((format!("{BOUGHT_PREFIX}{feature}"), pack_cluster(columns)));
+        }
+        for (feature, columns) in &self.shortages {
+            parts.push((format!("{}{feature}", Self::SHORTAGE_PREFIX), pack_cluster(columns)));
+        }
         parts
+    }
+
+    /// Each feature, with a function that returns the units bought in a slot, if they are known.
+    pub fn bought(&self) -> impl Iterator<Item = (&FeatureId, impl Fn(usize) -> Option<u64>)> {
+        self.bought.iter().map(|(feature, [column])| {
+            (feature, move |slot: usize| value_at(column, slot).checked_sub(1))
+        })
+    }
+
+    /// Each feature that ran short, with a function that returns the shortage in a slot.
+    pub fn shortages(
+        &self,
+    ) -> impl Iterator<Item = (&FeatureId, impl Fn(usize) -> Option<Shortage>)> {
+        self.shortages.iter().map(|(feature, columns)| {
+            (feature, move |slot: usize| {
+                let [callers, missing_units, needed_units] =
+                    columns.each_ref().map(|column| value_at(column, slot));
+                (callers > 0).then_some(Shortage { callers, missing_units, needed_units })
+            })
+        })
     }
 
     #[must_use]
@@ -180,7 +229,13 @@ impl HistoryBlock {
             .filter(|(_, seconds)| *seconds > 0)
             .collect();
         let callers = self.caller_coverage(slot);
-        let mut record = UseRecord { coverage_s, used: BTreeMap::new(), callers };
+        let mut record = UseRecord { coverage_s, callers, ..UseRecord::default() };
+        for (feature, bought_at) in self.bought() {
+            record.bought.extend(bought_at(slot).map(|units| (feature.clone(), units)));
+        }
+        for (feature, shortage_at) in self.shortages() {
+            record.shortages.extend(shortage_at(slot).map(|shortage| (feature.clone(), shortage)));
+        }
         for (feature, location, series) in self.series() {
             let used = series.at(slot);
             if used != UsedUnits::default() {
@@ -227,6 +282,22 @@ impl HistoryBlock {
             let columns = self.callers.get_or_insert_with(|| zero_columns(slots));
             set_slot(columns, slot, [recorded_s, denied_uncertain_s, lost_uncertain_s]);
         }
+        self.set_capacity(slot, record);
+    }
+
+    fn set_capacity(&mut self, slot: usize, record: &UseRecord) {
+        let slots = self.slots;
+        self.bought.values_mut().flatten().for_each(|column| column[slot] = 0);
+        for (feature, units) in &record.bought {
+            let columns = self.bought.entry(feature.clone()).or_insert_with(|| zero_columns(slots));
+            set_slot(columns, slot, [units.saturating_add(1)]);
+        }
+        self.shortages.values_mut().flatten().for_each(|column| column[slot] = 0);
+        for (feature, &Shortage { callers, missing_units, needed_units }) in &record.shortages {
+            let columns =
+                self.shortages.entry(feature.clone()).or_insert_with(|| zero_columns(slots));
+            set_slot(columns, slot, [callers, missing_units, needed_units]);
+        }
     }
 }
 
@@ -255,6 +326,17 @@ fn set_slot<const N: usize>(columns: &mut [Column; N], slot: usize, numbers: [u6
 
 fn pack_locations<const N: usize>(locations: &BTreeMap<HistoryLocation, [Column; N]>) -> Vec<u8> {
     pack_part(locations.iter().map(|(location, columns)| (location, &columns[..])))
+}
+
+fn pack_cluster(columns: &[Column]) -> Vec<u8> {
+    pack_part([(&None, columns)].into_iter())
+}
+
+fn unpack_cluster<const N: usize>(
+    part: &[u8],
+    slots: usize,
+) -> Result<[Column; N], MalformedHistory> {
+    unpack_part(part, slots, LocationFilter::WholeCluster)?.remove(&None).ok_or(MalformedHistory)
 }
 
 fn value_at(column: &Column, slot: usize) -> u64 {
@@ -317,11 +399,14 @@ mod tests {
             unlicensed_callers: 1,
             lost_calls: number % 4,
         };
+        let shortage = Shortage { callers: 2, missing_units: 2, needed_units: 60 };
         let locations = BTreeMap::from([(None, used), (Some("east".parse().unwrap()), used)]);
         UseRecord {
             coverage_s: locations.keys().map(|location| (location.clone(), 60)).collect(),
             used: BTreeMap::from([("cpa".parse().unwrap(), locations)]),
             callers: CallerCoverage { recorded_s: 60, denied_uncertain_s: 2, lost_uncertain_s: 0 },
+            bought: [("cpa".parse().unwrap(), 59)].into(),
+            shortages: [("cpa".parse().unwrap(), shortage)].into(),
         }
     }
 
@@ -359,7 +444,9 @@ mod tests {
         let two = b"\x03\x01\x99\x40";
         assert_eq!(parts["+"], [&b"\x01\0"[..], coverage, two, b"\0"].concat());
         assert_eq!(parts["+cpa"], [&b"\x01\0"[..], two, b"\x04east", two].concat());
-        assert!("+cpa".parse::<FeatureId>().is_err());
+        assert_eq!(parts["=cpa"], [&b"\x01\0"[..], coverage].concat());
+        assert_eq!(parts["!cpa"], [&b"\x01\0"[..], two, two, coverage].concat());
+        assert!(["+cpa", "=cpa", "!cpa"].iter().all(|name| name.parse::<FeatureId>().is_err()));
     }
 
     proptest! {

@@ -15,6 +15,7 @@ mod feed;
 mod health;
 mod recorder;
 mod roster;
+mod shortage;
 mod state;
 mod sums;
 
@@ -25,6 +26,7 @@ pub use health::{CallerHealth, HEALTH_WINDOW_S, HarmedCalls};
 pub use recorder::{HistoryRecorder, LatestNodeReport, POLL_INTERVAL_MS};
 pub use roster::ClusterRoster;
 use serde::{Deserialize, Serialize};
+pub use shortage::Shortage;
 pub use state::{MIN_OUTAGE_S, RecorderState, UNKNOWN_FEATURE};
 
 use crate::activity::CallFailure;
@@ -71,6 +73,11 @@ pub struct UseRecord {
     pub used: BTreeMap<FeatureId, BTreeMap<HistoryLocation, UsedUnits>>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub callers: CallerCoverage,
+    /// The most units that production sets had in force. It is not known for a missing feature.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub bought: BTreeMap<FeatureId, u64>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub shortages: BTreeMap<FeatureId, Shortage>,
 }
 
 /// What was used in one minute.
@@ -150,6 +157,10 @@ impl UseRecord {
     /// Merges in the record of another interval.
     pub fn add(&mut self, other: &Self) {
         self.callers.add(other.callers);
+        self.add_bought(&other.bought);
+        for (feature, shortage) in &other.shortages {
+            self.shortages.entry(feature.clone()).or_default().add(*shortage);
+        }
         for (location, seconds) in &other.coverage_s {
             *self.coverage_s.entry(location.clone()).or_default() += seconds;
         }
@@ -165,6 +176,13 @@ impl UseRecord {
     #[must_use]
     pub fn weight(&self) -> u64 {
         self.coverage_s.values().copied().fold(self.callers.recorded_s, u64::saturating_add)
+    }
+
+    fn add_bought(&mut self, bought: &BTreeMap<FeatureId, u64>) {
+        for (feature, units) in bought {
+            let most = self.bought.entry(feature.clone()).or_default();
+            *most = (*most).max(*units);
+        }
     }
 
     fn used_mut(&mut self, feature: &FeatureId, location: &HistoryLocation) -> &mut UsedUnits {

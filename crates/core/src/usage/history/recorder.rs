@@ -11,6 +11,7 @@
 //! | callers who went without | while a node does not answer, and for their retries afterwards |
 //! | calls that lost a license | in the same times as the use, and while a node does not answer |
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use leasehold_types::sdk_contract::RENEWALS_PER_TTL;
 use super::callers::{CallerTracker, Verdict};
 use super::double_grants::{DoubleGrantDetector, LoggedGrant};
 use super::feed::{FeedEntry, NodeFeed};
+use super::shortage::{FeatureSupply, ShortageEstimator};
 use super::sums::UseSums;
 use super::{ClusterRoster, HistoryLocation, MinuteRecord, RecorderState, UseRecord};
 use crate::activity::{Activity, ActivityPage, ActivityRequest, CallFailure, CallKey, CallRecord};
@@ -57,6 +59,7 @@ pub struct HistoryRecorder {
     state: RecorderState,
     feeds: BTreeMap<NodeId, NodeFeed>,
     sums: UseSums,
+    shortages: ShortageEstimator,
     callers: CallerTracker,
     double_grants: DoubleGrantDetector,
     verdicts: BTreeMap<CallFailure, Vec<CallRecord>>,
@@ -83,6 +86,7 @@ impl HistoryRecorder {
             state,
             feeds: BTreeMap::new(),
             sums: UseSums::new(),
+            shortages: ShortageEstimator::default(),
             double_grants: DoubleGrantDetector::default(),
             verdicts: BTreeMap::new(),
             started_ms: now_ms,
@@ -184,6 +188,10 @@ impl HistoryRecorder {
             let second = self.state.health.as_of_s;
             completed.extend(self.open_minute(second / 60));
             self.record_second(second, roster);
+            // The roster says what is bought now, which may differ from a time long ago.
+            if now_ms <= second * 1_000 + MAX_CLOCK_STEP_MS {
+                self.minute.record.add_bought(&roster.bought);
+            }
             self.skip_silence(until_s);
         }
         self.record_waiting(roster, reports.map(|(node, latest)| (*node, latest.report)));
@@ -271,6 +279,7 @@ impl HistoryRecorder {
         self.state.record_service(second, has_service);
         let known = self.known_locations(second, &silent, roster);
         self.sums.record_second(&known, &mut self.minute.record);
+        self.shortages.record_second(second, self.sums.in_use());
         self.record_callers(second, roster);
         // A removed node has nothing more to say once its entries are recorded.
         self.feeds.retain(|node, _| roster.members.contains_key(node) || !silent.contains(node));
@@ -317,7 +326,13 @@ impl HistoryRecorder {
                     feed.in_use.remove(&pool)
                 };
                 if feed.is_summed {
-                    self.sums.change(&feed.site, pool, before.unwrap_or(0), units);
+                    let before = before.unwrap_or(0);
+                    self.sums.change(&feed.site, pool, before, units);
+                    if before > units
+                        && let Some(feature) = roster.features.get(&pool)
+                    {
+                        self.shortages.on_returned(feature, before - units);
+                    }
                 }
             }
             Activity::Standing(standing) => {
@@ -508,6 +523,8 @@ impl HistoryRecorder {
     fn record_callers(&mut self, second: u64, roster: &ClusterRoster) {
         let state = &mut self.state;
         let record = &mut self.minute.record;
+        let sums = &self.sums;
+        let recent_peaks = LazyCell::new(|| sums.recent_peaks());
         for Verdict { call, is_counted, is_certain } in
             self.callers.take_verdicts((second + 1) * 1_000)
         {
@@ -518,6 +535,13 @@ impl HistoryRecorder {
                 state.health.count_harmed(&call);
                 if let Some(feature) = state.counted_feature(&call, roster) {
                     record.count_call(call.failure, &feature, &call.site);
+                    let supply = FeatureSupply {
+                        bought: roster.bought.get(&feature).copied().unwrap_or(0),
+                        recent_peak: (*recent_peaks).get(&feature).copied().unwrap_or(0),
+                    };
+                    if let Some(shortage) = self.shortages.on_harmed(second, &call, supply) {
+                        record.shortages.entry(feature).or_default().add(shortage);
+                    }
                 }
             }
             self.verdicts.entry(call.failure).or_default().push(call);

@@ -1,8 +1,9 @@
 //! What the recorder needs from the ledger. Reading the ledger holds a lock, so the caller takes
 //! this copy first.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
+use crate::entitlement::SetKind;
 use crate::id::{Epoch, FeatureId, NodeId, PoolId, SiteName};
 use crate::ledger::Ledger;
 
@@ -10,7 +11,8 @@ use crate::ledger::Ledger;
 pub struct ClusterRoster {
     pub(super) members: BTreeMap<NodeId, RosterMember>,
     pub(super) features: BTreeMap<PoolId, FeatureId>,
-    pub(super) licensed_features: BTreeSet<FeatureId>,
+    /// Each licensed feature, with its units in the production sets whose contract runs.
+    pub(super) bought: BTreeMap<FeatureId, u64>,
     /// The most units of each pool that can be in use. It lacks pools that the vendor has reduced
     /// below what running calls still hold.
     pub(super) max_units: BTreeMap<PoolId, u64>,
@@ -34,9 +36,19 @@ impl ClusterRoster {
         });
         let pools = ledger.pools().iter();
         let bounded = pools.clone().filter(|(_, pool)| pool.reserve >= 0);
+        let mut bought: BTreeMap<FeatureId, u64> = BTreeMap::new();
+        for (_, pool) in pools.clone() {
+            let units = bought.entry(pool.spec.feature.clone()).or_default();
+            let set = ledger.sets().get(&pool.spec.set);
+            if set.is_some_and(|set| set.kind == SetKind::Production)
+                && ledger.sets().check_grantable(&pool.spec).is_ok()
+            {
+                *units = units.saturating_add(pool.spec.entitled.get());
+            }
+        }
         Self {
             max_units: bounded.map(|(id, pool)| (*id, pool.spec.entitled.get())).collect(),
-            licensed_features: pools.clone().map(|(_, pool)| pool.spec.feature.clone()).collect(),
+            bought,
             members: members.collect(),
             features: pools.map(|(id, pool)| (*id, pool.spec.feature.clone())).collect(),
             checkout_hold_ms: ledger.timings().map_or(0, |timings| timings.unfreeze_after_ms()),

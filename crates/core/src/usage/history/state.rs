@@ -77,7 +77,7 @@ impl RecorderState {
         roster: &ClusterRoster,
     ) -> Option<FeatureId> {
         let named = call.counted_feature().filter(|feature| {
-            if roster.licensed_features.contains(*feature) {
+            if roster.bought.contains_key(*feature) {
                 return true;
             }
             if self.unlicensed_features.len() < MAX_UNLICENSED_FEATURES {

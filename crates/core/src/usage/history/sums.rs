@@ -93,6 +93,21 @@ impl UseSums {
             .extend(self.by_pool.iter().filter(|(_, units)| **units > 0).map(|(pool, _)| pool));
     }
 
+    /// The units of each feature that are in use in the whole cluster.
+    pub(super) fn in_use(&self) -> impl Iterator<Item = (&FeatureId, u64)> {
+        self.by_feature.iter().filter_map(|(feature, units)| Some((feature, *units.get(&None)?)))
+    }
+
+    /// For each feature, the sum of its pools' peaks in the last seconds.
+    pub(super) fn recent_peaks(&self) -> BTreeMap<&FeatureId, u64> {
+        let mut sums: BTreeMap<&FeatureId, u64> = BTreeMap::new();
+        for (pool, peak) in self.pool_peaks.by_pool() {
+            let sum = sums.entry(&self.features[&pool]).or_default();
+            *sum = sum.saturating_add(peak);
+        }
+        sums
+    }
+
     /// Adds one second at the present sums, for the locations where they are complete.
     pub(super) fn record_second(&self, known: &BTreeSet<HistoryLocation>, record: &mut UseRecord) {
         for location in known {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_pages::chart::{Chart, columns_path, y_coordinate};
+use leasehold_pages::chart::{Chart, Layer, Scale, TimeAxis, shade_path};
 use leasehold_pages::{Block, Button, Cell, Section, Table};
 
 use super::cells::installation_url;
@@ -67,28 +67,29 @@ fn charts(months: &[Month], rows: &[UsageRow], last_report_day: &str) -> Vec<Blo
             by_day.entry(day.to_string()).or_default();
         }
     }
+    let days: Vec<String> = by_day.keys().cloned().collect();
     let charts = COUNTERS.iter().enumerate().filter_map(|(index, counter)| {
         let counts = by_day.iter().map(|(day, counts)| {
             Some(counts[index]).filter(|count| *count > 0 || day.as_str() <= last_report_day)
         });
         let top = counts.clone().flatten().max().filter(|top| *top > 0)?;
-        let steps = by_day.keys().zip(counts.clone()).map(|(day, count)| match count {
-            Some(count) => format!("{day}: {count}"),
-            None => format!("{day}: not reported yet"),
+        let scale = Scale::up_to(top);
+        let texts = counts.clone().map(|count| {
+            count.map_or_else(|| "not reported yet".to_owned(), |count| count.to_string())
         });
+        let gaps = shade_path(counts.clone().map(|count| count.is_none()));
         Some(Block::Chart(Chart {
             title: format!("{counter} per day"),
-            alternative: "The table below has the sum of each month.",
-            top: top.to_string(),
+            summary: format!("At most {top}"),
+            scale,
+            axis: TimeAxis::of_days(&days, "Days of the customer's calendar"),
             layers: vec![
-                ("gap", columns_path(counts.clone().map(|count| count.is_none().then_some(0)))),
-                ("average", columns_path(counts.map(|count| Some(y_coordinate(count?, top))))),
+                Layer::new("daily", "reported", scale.bars(counts)),
+                Layer::new("gap", "not reported yet", gaps),
             ],
-            legend: &[("average", "reported"), ("gap", "not reported yet")],
-            entitled: None,
-            steps: steps.collect(),
-            from: by_day.keys().next()?.clone(),
-            until: by_day.keys().next_back()?.clone(),
+            readings: vec![(*counter, texts.collect())],
+            marks: Vec::new(),
+            zoom_url: None,
         }))
     });
     charts.collect()

@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use leasehold_core::id::FeatureId;
 use leasehold_core::usage::history::{HistoryBlock, LocationFilter, MinuteRecord, UseRecord};
+use leasehold_proto::v1::HistoryDetail;
 use leasehold_storage::{HistoryStore, StorageError};
 
 use crate::peers::{decode, encode};
@@ -243,7 +244,7 @@ impl HistoryArchive {
         resolution: Resolution,
         number: u64,
     ) -> Result<HistoryBlock, StorageError> {
-        self.read_block(resolution, number, &[], LocationFilter::All)
+        self.read_block(resolution, number, &[], LocationFilter::All, HistoryDetail::Capacity)
     }
 
     /// Reads a block with these features, or with all features if the list is empty.
@@ -253,8 +254,17 @@ impl HistoryArchive {
         number: u64,
         features: &[FeatureId],
         locations: LocationFilter,
+        detail: HistoryDetail,
     ) -> Result<HistoryBlock, StorageError> {
-        let parts = self.read_packed_parts(resolution, number, features)?;
+        let mut parts = if detail == HistoryDetail::Shortages {
+            self.scan_parts(resolution, number, HistoryBlock::SHORTAGE_PREFIX)?
+        } else {
+            self.read_packed_parts(resolution, number, features)?
+        };
+        if detail == HistoryDetail::Capacity {
+            let names = HistoryBlock::capacity_part_names(features);
+            parts.extend(self.read_named_parts(resolution, number, names)?);
+        }
         let parts = parts.iter().map(|(name, part)| (name.as_str(), &part[..]));
         let slots = as_slot(resolution.slots_per_block());
         Ok(HistoryBlock::unpack(slots, locations, parts).unwrap_or_else(|error| {
@@ -271,13 +281,32 @@ impl HistoryArchive {
         features: &[FeatureId],
     ) -> Result<Vec<(String, Vec<u8>)>, StorageError> {
         if features.is_empty() {
-            let prefix = resolution.key(number, "");
-            let parts = self.store.scan_prefix(&prefix)?.into_iter();
-            let name = |key: &[u8]| String::from_utf8_lossy(&key[prefix.len()..]).into_owned();
-            return Ok(parts.map(|(key, part)| (name(&key), part)).collect());
+            return self.scan_parts(resolution, number, "");
         }
+        self.read_named_parts(resolution, number, HistoryBlock::part_names(features))
+    }
+
+    /// The parts whose names begin with `prefix`.
+    fn scan_parts(
+        &self,
+        resolution: Resolution,
+        number: u64,
+        prefix: &str,
+    ) -> Result<Vec<(String, Vec<u8>)>, StorageError> {
+        let name_start = resolution.key(number, "").len();
+        let parts = self.store.scan_prefix(&resolution.key(number, prefix))?.into_iter();
+        let name = |key: &[u8]| String::from_utf8_lossy(&key[name_start..]).into_owned();
+        Ok(parts.map(|(key, part)| (name(&key), part)).collect())
+    }
+
+    fn read_named_parts(
+        &self,
+        resolution: Resolution,
+        number: u64,
+        names: impl Iterator<Item = String>,
+    ) -> Result<Vec<(String, Vec<u8>)>, StorageError> {
         let mut parts = Vec::new();
-        for name in HistoryBlock::part_names(features) {
+        for name in names {
             let part = self.store.get(&resolution.key(number, &name))?;
             parts.extend(part.map(|part| (name, part)));
         }
@@ -317,6 +346,7 @@ impl HistoryArchive {
         now_s: u64,
         features: &'a [FeatureId],
         locations: LocationFilter,
+        detail: HistoryDetail,
     ) -> Result<impl Iterator<Item = Result<TimedBlock, StorageError>> + use<'a>, StorageError>
     {
         // A quarter is downsampled only when a minute of a later quarter arrives. So the newest
@@ -344,7 +374,7 @@ impl HistoryArchive {
         Ok(blocks.into_iter().map(move |(resolution, number, slot_starts_s)| {
             Ok(TimedBlock {
                 slot_starts_s,
-                block: self.read_block(resolution, number, features, locations)?,
+                block: self.read_block(resolution, number, features, locations, detail)?,
             })
         }))
     }
@@ -436,7 +466,9 @@ pub(crate) mod tests {
     /// callers without a license.
     fn read(archive: &HistoryArchive, now_s: u64) -> Vec<[u64; 4]> {
         let mut rows = Vec::new();
-        for timed in archive.read(DAY_S..DAY_S + 86_400, now_s, &[], LocationFilter::All).unwrap() {
+        let day_s = DAY_S..DAY_S + 86_400;
+        let detail = HistoryDetail::Unspecified;
+        for timed in archive.read(day_s, now_s, &[], LocationFilter::All, detail).unwrap() {
             let TimedBlock { slot_starts_s, block } = timed.unwrap();
             for (slot, from_s) in slot_starts_s.into_iter().enumerate() {
                 let Some((from_s, record)) = from_s.zip(block.get(slot)) else { continue };

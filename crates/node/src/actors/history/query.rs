@@ -11,10 +11,11 @@ use std::ops::Range;
 use leasehold_core::id::FeatureId;
 use leasehold_core::ledger::ServiceOutage;
 use leasehold_core::usage::history::{
-    CallerCoverage, HistoryBlock, HistoryLocation, LocationFilter, MinuteRecord, UsedUnits,
+    CallerCoverage, HistoryBlock, HistoryLocation, LocationFilter, MinuteRecord, Shortage,
+    UseRecord, UsedUnits,
 };
 use leasehold_proto::v1;
-use leasehold_proto::v1::HistoryStep;
+use leasehold_proto::v1::{HistoryDetail, HistoryStep};
 use tonic::Status;
 
 use super::archive::{HistoryArchive, TimedBlock};
@@ -38,6 +39,7 @@ struct HistoryQuery {
     /// When each step begins.
     step_starts_s: Vec<u64>,
     by_site: bool,
+    detail: HistoryDetail,
 }
 
 /// The sums from which the response is built. Each list has an entry for each step.
@@ -55,6 +57,7 @@ struct StepCallers {
     coverage: CallerCoverage,
     /// Older software has recorded a part of the step. It counted callers at each node by itself.
     has_older_records: bool,
+    records: u64,
 }
 
 /// What was used in one step.
@@ -62,6 +65,10 @@ struct StepCallers {
 struct StepUsage {
     used: UsedUnits,
     peak_at_s: u64,
+    /// The least and the most units that were bought, and how many records know them.
+    bought: Option<(u64, u64)>,
+    bought_records: u64,
+    shortage: Shortage,
 }
 
 /// Answers a request from the archive and from `current`, the minute that is still being recorded.
@@ -84,9 +91,8 @@ pub fn run_query(
     };
     let mut sums = QueryAccumulator::default();
     let locations = if query.by_site { LocationFilter::All } else { LocationFilter::WholeCluster };
-    for timed in
-        archive.read(range_s.clone(), now_s, &query.features, locations).map_err(unreadable)?
-    {
+    let blocks = archive.read(range_s.clone(), now_s, &query.features, locations, query.detail);
+    for timed in blocks.map_err(unreadable)? {
         sums.add(&query, &timed.map_err(unreadable)?)?;
     }
     let state = current.as_ref().and_then(|minute| minute.state.as_ref());
@@ -98,7 +104,11 @@ pub fn run_query(
     // Add the current minute as a block with one slot, unless the archive has it already.
     if let Some(minute) = current.filter(|minute| minute.number != archive.newest_minute()) {
         let mut block = HistoryBlock::new(1);
-        block.set(0, &minute.record);
+        let mut record = minute.record;
+        if query.detail == HistoryDetail::Shortages {
+            record = UseRecord { shortages: record.shortages, ..UseRecord::default() };
+        }
+        block.set(0, &record);
         let slot_starts_s =
             vec![Some(minute.number * 60).filter(|start_s| range_s.contains(start_s))];
         sums.add(&query, &TimedBlock { slot_starts_s, block })?;
@@ -168,7 +178,12 @@ impl HistoryQuery {
         };
         let step_starts_s =
             std::iter::successors(Some(from_s), next_start).take(MAX_ROWS + 1).collect();
-        Ok(Self { features, from_s, until_s, step_starts_s, by_site: request.by_site })
+        let detail = if request.by_site { HistoryDetail::Unspecified } else { request.detail() };
+        Ok(Self { features, from_s, until_s, step_starts_s, by_site: request.by_site, detail })
+    }
+
+    fn includes_feature(&self, feature: &FeatureId) -> bool {
+        self.features.is_empty() || self.features.binary_search(feature).is_ok()
     }
 
     /// A query shows either the sites or the whole cluster, never both.
@@ -228,6 +243,7 @@ impl QueryAccumulator {
             let callers = self.callers.entry(*step).or_default();
             callers.coverage.add(coverage);
             callers.has_older_records |= coverage.recorded_s == 0;
+            callers.records += 1;
         }
         for (location, coverage_s) in
             block.coverage_s().filter(|(location, _)| query.includes_location(location))
@@ -239,8 +255,7 @@ impl QueryAccumulator {
             }
         }
         for (feature, location, series) in block.series() {
-            let is_requested =
-                query.features.is_empty() || query.features.binary_search(feature).is_ok();
+            let is_requested = query.includes_feature(feature);
             let is_used =
                 || slots.iter().any(|(slot, ..)| series.at(*slot) != UsedUnits::default());
             if !(is_requested && query.includes_location(location) && is_used()) {
@@ -254,6 +269,38 @@ impl QueryAccumulator {
                     sum.peak_at_s = *at_s;
                 }
                 sum.used.add(&used);
+            }
+        }
+        if query.detail != HistoryDetail::Unspecified {
+            self.add_capacity(query, block, &slots)?;
+        }
+        Ok(())
+    }
+
+    fn add_capacity(
+        &mut self,
+        query: &HistoryQuery,
+        block: &HistoryBlock,
+        slots: &[(usize, u64, usize)],
+    ) -> Result<(), Status> {
+        for (feature, bought_at) in block.bought() {
+            let known = slots.iter().filter_map(|(slot, _, step)| Some((*step, bought_at(*slot)?)));
+            if !query.includes_feature(feature) || known.clone().next().is_none() {
+                continue;
+            }
+            let sums = self.series_mut(query, feature, &None)?;
+            for (step, units) in known {
+                let (least, most) = sums[step].bought.unwrap_or((units, units));
+                sums[step].bought = Some((least.min(units), most.max(units)));
+                sums[step].bought_records += 1;
+            }
+        }
+        for (feature, shortage_at) in block.shortages() {
+            let known =
+                slots.iter().filter_map(|(slot, _, step)| Some((*step, shortage_at(*slot)?)));
+            if query.includes_feature(feature) && known.clone().next().is_some() {
+                let sums = self.series_mut(query, feature, &None)?;
+                known.for_each(|(step, shortage)| sums[step].shortage.add(shortage));
             }
         }
         Ok(())
@@ -311,6 +358,8 @@ impl QueryAccumulator {
                     calls: callers
                         .map(|callers| wire_calls(&sums[step].used, callers.coverage, is_whole)),
                     without_service_s: is_whole.then_some(0),
+                    bought: callers.and_then(|callers| wire_bought(&sums[step], callers)),
+                    shortage: wire_shortage(sums[step].shortage),
                 }
             }));
         }
@@ -319,16 +368,25 @@ impl QueryAccumulator {
 }
 
 fn wire_usage(sum: &StepUsage) -> v1::HistoryUse {
-    let StepUsage { used: UsedUnits { unit_s, peak, waiting, unlicensed_callers, .. }, peak_at_s } =
-        *sum;
+    let UsedUnits { unit_s, peak, waiting, unlicensed_callers, .. } = sum.used;
     v1::HistoryUse {
         unit_s,
         peak,
-        peak_unix_s: peak_at_s.cast_signed(),
+        peak_unix_s: sum.peak_at_s.cast_signed(),
         waiting,
         // The phone calls that went without a license.
         without: unlicensed_callers,
     }
+}
+
+fn wire_bought(sum: &StepUsage, callers: &StepCallers) -> Option<v1::HistoryBought> {
+    let (least, most) = sum.bought?;
+    Some(v1::HistoryBought { least, most, is_complete: sum.bought_records >= callers.records })
+}
+
+fn wire_shortage(shortage: Shortage) -> Option<v1::HistoryShortage> {
+    let Shortage { callers, missing_units, needed_units } = shortage;
+    (callers > 0).then_some(v1::HistoryShortage { callers, missing_units, needed_units })
 }
 
 fn wire_calls(used: &UsedUnits, coverage: CallerCoverage, is_whole: bool) -> v1::HistoryCalls {
@@ -386,6 +444,40 @@ fn too_many_rows_error() -> Status {
 mod tests {
     use super::super::archive::tests::{DAY_S, FIRST_MINUTE, minute, open};
     use super::*;
+
+    #[test]
+    fn each_day_has_the_units_that_were_bought_then_or_none() {
+        let home = tempfile::tempdir().unwrap();
+        let mut archive = open(&home);
+        let shortage = Shortage { callers: 4, missing_units: 3, needed_units: 13 };
+        for (hour, bought) in [(0, None), (24, Some(10)), (25, Some(20)), (48, Some(20))] {
+            let mut minute = minute(FIRST_MINUTE + hour * 60, 60, 10);
+            minute.record.bought.extend(bought.map(|units| ("cpa".parse().unwrap(), units)));
+            if bought == Some(10) {
+                minute.record.shortages.insert("cpa".parse().unwrap(), shortage);
+            }
+            archive.store_minute(&minute).unwrap();
+        }
+        let days = |feature: &str, detail: HistoryDetail| -> Vec<_> {
+            let request = v1::ShowHistoryRequest {
+                feature: feature.to_owned(),
+                from: "2026-12-20".to_owned(),
+                until: "2026-12-23".to_owned(),
+                step: HistoryStep::Day.into(),
+                detail: detail.into(),
+                ..v1::ShowHistoryRequest::default()
+            };
+            let now_s = DAY_S + 40 * 86_400;
+            let response = run_query(&archive, None, &Calendar::default(), now_s, &request);
+            let rows = response.unwrap().rows.into_iter();
+            rows.map(|row| (row.bought.map(|units| units.least..=units.most), row.shortage))
+                .collect()
+        };
+        let short = wire_shortage(shortage);
+        let expected = [(None, None), (Some(10..=20), short), (Some(20..=20), None)];
+        assert_eq!(days("cpa", HistoryDetail::Capacity), expected);
+        assert_eq!(days("", HistoryDetail::Shortages), [(None, None), (None, short), (None, None)]);
+    }
 
     #[test]
     fn a_peak_has_its_time_and_hours_without_records_have_no_numbers() {

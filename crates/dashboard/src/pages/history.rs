@@ -1,0 +1,252 @@
+//! Fetches the history of use for pages: chooses a step that fits the time, and finds the events to
+//! mark in its charts.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use leasehold_display::{history_lost_calls, history_went_without};
+use leasehold_pages::{Block, Table};
+use leasehold_proto::v1::{self, HistoryDetail, HistoryStep};
+use tonic::Status;
+
+use super::PageContext;
+use crate::view::chart::{ChartSource, format_in, offset_s};
+use crate::view::seconds_cell;
+
+pub(super) const DAY_S: i64 = 86_400;
+/// How long nodes keep the history.
+pub(super) const RETENTION_DAYS: i64 = 400;
+/// Nodes keep minutes for 48 hours. The rest is a margin for rounding and for clocks.
+const MINUTES_KEPT_S: i64 = 47 * 3_600;
+/// With more steps, they would be too narrow to point at.
+const MAX_CHART_STEPS: i64 = 240;
+const CLOCK_STEPS: [(HistoryStep, i64); 3] =
+    [(HistoryStep::Minute, 60), (HistoryStep::Quarter, 900), (HistoryStep::Hour, 3_600)];
+/// The events that can explain a change in the use.
+const MARKED_EVENTS: [&str; 14] = [
+    "cluster.recovered",
+    "contact.lapsed",
+    "entitlement.installed",
+    "lease.ended",
+    "node.alone",
+    "node.fenced",
+    "set.activated",
+    "set.closed",
+    "set.opened",
+    "set.standing-by",
+    "site.down",
+    "site.drained",
+    "site.resumed",
+    "site.up",
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Period {
+    /// So many seconds, up to now.
+    Last(i64),
+    /// Unix times. The end is exclusive.
+    Between { from_s: i64, until_s: i64 },
+}
+
+/// The time series of license units in use, by feature.
+#[derive(Default)]
+pub(super) struct FeatureHistory {
+    pub(super) rows: BTreeMap<String, Vec<v1::HistoryRow>>,
+    pub(super) step: HistoryStep,
+    /// The times in which no node could grant a license, the oldest first.
+    outages: Vec<v1::HistoryOutage>,
+}
+
+impl Period {
+    /// A request for one row per feature. Without features, it asks for all.
+    pub(super) fn request(self, features: &[String]) -> v1::ShowHistoryRequest {
+        let mut request =
+            v1::ShowHistoryRequest { more_features: features.to_vec(), ..Default::default() };
+        match self {
+            Self::Last(seconds) => request.last_s = seconds.max(1).cast_unsigned(),
+            Self::Between { from_s, until_s } => {
+                request.from = format_instant(from_s);
+                request.until = format_instant(until_s);
+            }
+        }
+        request
+    }
+
+    pub(super) fn bounds_s(self) -> (i64, i64) {
+        match self {
+            Self::Last(seconds) => {
+                let now_s = now_s();
+                (now_s - seconds, now_s)
+            }
+            Self::Between { from_s, until_s } => (from_s, until_s),
+        }
+    }
+
+    /// The finest step that is still stored, and of which at most `max_steps` cover the period.
+    fn step(self, max_steps: i64) -> HistoryStep {
+        let (from_s, until_s) = self.bounds_s();
+        let is_stored = |step| step != HistoryStep::Minute || from_s >= now_s() - MINUTES_KEPT_S;
+        let fitting = CLOCK_STEPS
+            .into_iter()
+            .find(|(step, step_s)| is_stored(*step) && (until_s - from_s) / step_s <= max_steps);
+        fitting.map_or(HistoryStep::Day, |(step, _)| step)
+    }
+
+    /// Widens the period to whole steps of its chart.
+    pub(super) fn rounded(self, zone: &TimeZone) -> Self {
+        let (Self::Between { from_s, until_s }, Some(step_s)) =
+            (self, step_length_s(self.step(MAX_CHART_STEPS)))
+        else {
+            return self;
+        };
+        let floor = |unix_s: i64| unix_s - (unix_s + offset_s(zone, unix_s)).rem_euclid(step_s);
+        Self::Between { from_s: floor(from_s), until_s: floor(until_s + step_s - 1) }
+    }
+}
+
+impl FeatureHistory {
+    pub(super) async fn fetch(
+        context: &PageContext,
+        request: v1::ShowHistoryRequest,
+    ) -> Result<Self, Status> {
+        let step = request.step();
+        let response = context.api.history().show_history(request).await?.into_inner();
+        let mut rows: BTreeMap<String, Vec<v1::HistoryRow>> = BTreeMap::new();
+        for row in response.rows {
+            rows.entry(row.feature.clone()).or_default().push(row);
+        }
+        Ok(Self { rows, step, outages: response.outages })
+    }
+
+    pub(super) async fn fetch_for_chart(
+        context: &PageContext,
+        features: &[String],
+        period: Period,
+    ) -> Result<Self, Status> {
+        Self::fetch_steps(context, features, period, MAX_CHART_STEPS, HistoryDetail::Capacity).await
+    }
+
+    /// Fetches about `max_steps` rows per feature at most, or else days. A period up to now begins at
+    /// its first record, so a young cluster gets a finer step.
+    pub(super) async fn fetch_steps(
+        context: &PageContext,
+        features: &[String],
+        mut period: Period,
+        max_steps: i64,
+        detail: HistoryDetail,
+    ) -> Result<Self, Status> {
+        if features.is_empty() {
+            return Ok(Self::default());
+        }
+        let mut step = period.step(max_steps);
+        loop {
+            let mut request = period.request(features);
+            request.set_step(step);
+            request.set_detail(detail);
+            let mut history = Self::fetch(context, request).await?;
+            let Period::Last(asked_s) = period else { return Ok(history) };
+            let Some(recorded_s) = history.trim_to_records() else { return Ok(history) };
+            period = Period::Last(recorded_s.min(asked_s));
+            // The steps are ordered from fine to coarse.
+            if period.step(max_steps) >= step {
+                return Ok(history);
+            }
+            step = period.step(max_steps);
+        }
+    }
+
+    /// Drops the steps before the first record, and a last step that the recorder has not reached.
+    /// Returns the seconds from the start of the remaining steps until now.
+    fn trim_to_records(&mut self) -> Option<i64> {
+        let rows = self.rows.values().next()?;
+        let first = rows.iter().position(is_recorded)?;
+        let last = rows.last()?;
+        let recorded_s = last.until_unix_s - 1 - rows[first].from_unix_s;
+        let is_pending = !is_recorded(last) && last.until_unix_s - last.from_unix_s < 10;
+        let end = rows.len() - usize::from(is_pending);
+        for rows in self.rows.values_mut() {
+            rows.truncate(end);
+            rows.drain(..first);
+        }
+        Some(recorded_s)
+    }
+
+    pub(super) fn feature_rows(&self, feature: &str) -> &[v1::HistoryRow] {
+        self.rows.get(feature).map_or(&[], Vec::as_slice)
+    }
+
+    /// The counts of lost calls and of callers who went without, in all rows.
+    pub(super) fn call_counts(&self) -> impl Iterator<Item = v1::CallCount> {
+        let rows = self.rows.values().flatten();
+        rows.flat_map(|row| [history_lost_calls(row), history_went_without(row)]).flatten()
+    }
+
+    /// The outages, the newest first. Returns `None` if there are none.
+    pub(super) fn outages_table(&self, context: &PageContext) -> Option<Block> {
+        let rows = self.outages.iter().rev().map(|outage| {
+            [
+                context.time_cell(outage.from_unix_s.saturating_mul(1_000)),
+                seconds_cell(outage.until_unix_s.abs_diff(outage.from_unix_s)).warn_if_any(),
+            ]
+        });
+        let table = Table::new("outages", &["Outage from", "#No service"], rows);
+        (!self.outages.is_empty()).then(|| Block::Table(table.apply_query(&context.query)))
+    }
+
+    /// A chart for each feature.
+    pub(super) async fn usage_charts(&self, context: &PageContext) -> Result<Vec<Block>, Status> {
+        let rows = self.rows.values().next();
+        let span_s =
+            rows.and_then(|rows| Some(rows.first()?.from_unix_s..rows.last()?.until_unix_s));
+        let Some(span_s) = span_s else { return Ok(Vec::new()) };
+        let mut events = Vec::new();
+        for event in context.fetch_events().await?.iter().rev() {
+            let unix_s = event.unix_ms / 1_000;
+            if span_s.contains(&unix_s) && MARKED_EVENTS.contains(&event.kind.as_str()) {
+                // The first clause says what happened.
+                let text = event.text.split([':', ';']).next().unwrap_or_default();
+                events.push((unix_s, context.sentence(text)));
+            }
+        }
+        let sources = self.rows.keys().map(|feature| self.chart_source(context, feature));
+        Ok(sources.map(|source| Block::Chart(source.usage_chart(&events))).collect())
+    }
+
+    pub(super) fn chart_source<'a>(
+        &'a self,
+        context: &'a PageContext,
+        feature: &'a str,
+    ) -> ChartSource<'a> {
+        ChartSource {
+            feature,
+            rows: self.feature_rows(feature),
+            step_s: step_length_s(self.step),
+            zone: &context.overview.time_zone,
+            outages: &self.outages,
+        }
+    }
+}
+
+pub(super) fn is_recorded(row: &v1::HistoryRow) -> bool {
+    row.used.is_some() || row.calls.is_some() || row.without_service_s.is_some()
+}
+
+/// For how much of a row's time the use is known.
+pub(super) fn known_percent(row: &v1::HistoryRow) -> u64 {
+    let duration_s = row.until_unix_s.abs_diff(row.from_unix_s);
+    row.known_s.saturating_mul(100).div_ceil(duration_s.max(1)).min(100)
+}
+
+/// Such as `2026-12-24T14:30Z`.
+pub(super) fn format_instant(unix_s: i64) -> String {
+    format_in(&TimeZone::UTC, unix_s, "%FT%H:%MZ")
+}
+
+pub(super) fn now_s() -> i64 {
+    Timestamp::now().as_second()
+}
+
+fn step_length_s(step: HistoryStep) -> Option<i64> {
+    CLOCK_STEPS.into_iter().find(|(known, _)| *known == step).map(|(_, step_s)| step_s)
+}
