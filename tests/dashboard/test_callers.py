@@ -22,7 +22,7 @@ def test_lost_calls_come_first_with_their_client_and_reason(one_node, sign_in):
     person.sees(re.compile("1 caller went without.*ivr-2.*NOT_ENTITLED"), within="#needs-you")
     lost_call = "1 running call lost its license for asr.tier1 (client ivr-2)"
     person.sees(lost_call, within="#health.bad")
-    person.sees(lost_call, within="#needs-you li:first-child")
+    person.sees(lost_call, within=".incident:first-child")
     person.screenshot("callers-overview")
     person.follow("Lost calls")
     person.sees("ivr-2127.0.0.11 asr.tier1RECEIPT_INVALID", within="#lost-calls")

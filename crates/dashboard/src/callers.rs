@@ -12,6 +12,7 @@ use leasehold_pages::{Button, Concern, Tone};
 use leasehold_proto::v1::{self, CallerCondition};
 
 use crate::changes::OperatorAction;
+use crate::incidents::Subject;
 use crate::overview::ClusterOverview;
 use crate::pages::PageContext;
 
@@ -20,9 +21,9 @@ use crate::pages::PageContext;
 const MAX_SHOWN: usize = 5;
 
 /// The concerns about the last minutes. Lost calls come first.
-pub(crate) fn recent_concerns(overview: &ClusterOverview) -> Vec<Concern> {
+pub(crate) fn recent_concerns(overview: &ClusterOverview) -> Vec<(Subject, Concern)> {
     let callers = &overview.callers;
-    let mut concerns = Vec::new();
+    let mut concerns: Vec<(Subject, Concern)> = Vec::new();
     let tone = match callers.condition() {
         CallerCondition::Failing => Tone::Bad,
         CallerCondition::Served | CallerCondition::Recovered => Tone::Warn,
@@ -31,7 +32,7 @@ pub(crate) fn recent_concerns(overview: &ClusterOverview) -> Vec<Concern> {
             let advice = "The leader collects these counts. If this lasts, check that there is a \
                           leader, and that it runs this node's version.";
             let what = to_sentence(&describe_recent_callers(callers));
-            return vec![Concern::new(Tone::Warn, what, advice)];
+            return vec![(Subject::Service, Concern::new(Tone::Warn, what, advice))];
         }
     };
     for (has_lost_license, label, href) in
@@ -43,20 +44,32 @@ pub(crate) fn recent_concerns(overview: &ClusterOverview) -> Vec<Concern> {
         for group in groups.by_ref().take(MAX_SHOWN) {
             let last_at = overview.format_time(group.last_unix_s.saturating_mul(1_000));
             let what = format!("{} Last counted at {last_at}.", harm_sentence(callers, group));
-            concerns
-                .push(Concern::new(tone, what, harmed_calls_advice(group)).with_buttons(button()));
+            let concern = Concern::new(tone, what, harmed_calls_advice(group));
+            concerns.push((harm_subject(group), concern.with_buttons(button())));
         }
         if groups.next().is_some() {
             let what = format!("{label} have more causes than these {MAX_SHOWN}.");
-            concerns.push(Concern::new(tone, what, "").with_buttons(button()));
+            // This joins the last group's card, if that is about a feature.
+            let subject = concerns.last().map_or(Subject::Other, |(subject, _)| subject.clone());
+            concerns.push((subject, Concern::new(tone, what, "").with_buttons(button())));
         }
     }
     if let Some(for_s) = callers.without_service_for_s {
         let what = to_sentence(&describe_present_outage(for_s));
         let advice = "Check the nodes' leases, drained sites, the contract and the vendor contact.";
-        concerns.push(Concern::new(Tone::Bad, what, advice));
+        concerns.push((Subject::Service, Concern::new(Tone::Bad, what, advice)));
     }
     concerns
+}
+
+/// Callers who found a feature exhausted belong to that incident. Lost calls always get their own.
+fn harm_subject(group: &v1::HarmedCalls) -> Subject {
+    let is_exhausted = group.reason == v1::Reason::Exhausted as u32 && !group.feature.is_empty();
+    if is_exhausted && !group.has_lost_license {
+        Subject::Feature(group.feature.clone())
+    } else {
+        Subject::Other
+    }
 }
 
 /// What happened to a group of calls, with the client and the reason.
@@ -106,14 +119,14 @@ mod tests {
             ..Default::default()
         };
         let mut overview = ClusterOverview::from_status(v1::StatusResponse::default());
-        assert!(recent_concerns(&overview)[0].what.contains("can't tell"));
+        assert!(recent_concerns(&overview)[0].1.what.contains("can't tell"));
         overview.callers = v1::CallerStatus {
             condition: CallerCondition::Failing.into(),
             harmed: [vec![lost; 19], vec![denied]].concat(),
             without_service_for_s: Some(62),
             ..Default::default()
         };
-        let concerns = recent_concerns(&overview);
+        let (_, concerns): (Vec<_>, Vec<_>) = recent_concerns(&overview).into_iter().unzip();
         assert!(concerns.iter().all(|concern| concern.tone == Tone::Bad));
         assert!(concerns[0].what.contains("2 running calls lost their licenses"));
         let [more, denied, outage] = &concerns[MAX_SHOWN..] else { panic!("{concerns:?}") };

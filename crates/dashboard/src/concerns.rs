@@ -1,7 +1,7 @@
 //! The dashboard's health rules. Each rule looks at the cluster's status, and may raise a
 //! [`Concern`]: what is wrong, what to do about it, and buttons for that.
 //!
-//! The home page lists all concerns, and the page of a node lists its own. The rules cover the
+//! The home page groups them into [`crate::incidents`]. A node's page lists its own. They cover the
 //! leader, sites, node leases, features that run out of license units, and the contact with the
 //! vendor. The rules about callers are in [`crate::callers`].
 //!
@@ -20,6 +20,7 @@ use leasehold_proto::v1::{self, LeaseState, WarningKind, WarningSeverity};
 
 use crate::callers;
 use crate::changes::OperatorAction;
+use crate::incidents::{Subject, covers_site, warning_subject};
 use crate::overview::{ClusterOverview, FeatureAvailability};
 use crate::pages::{PageContext, feature_url, node_url};
 
@@ -30,9 +31,13 @@ pub(crate) const SLOW_SYNC_US: u64 = 100_000;
 const HIGH_UTILIZATION_PER_MILLE: u64 = 900;
 /// How many backup sets the advice for a failed site mentions.
 const MAX_BACKUP_SETS_MENTIONED: usize = 3;
+/// How many nodes of one site get a concern about their lease. The others are only named.
+const MAX_LEASE_CONCERNS_PER_SITE: usize = 3;
+const SILENT_NODE_ADVICE: &str = "Its calls move to other nodes by themselves. Start the node. If it \
+                                  runs, it is cut off: run the diagnostics.";
 
-/// Returns all concerns except ended outages, the worst first. Among equals, callers come first.
-pub(crate) fn collect_all(context: &PageContext) -> Vec<Concern> {
+/// Returns all concerns except ended outages. The first one of each subject names the incident.
+pub(crate) fn collect_all(context: &PageContext) -> Vec<(Subject, Concern)> {
     let overview = &context.overview;
     // A node that has lost its data or has not joined yet has no cluster state to check. So these
     // two cases skip all other rules. `standing` is the node's membership state.
@@ -40,43 +45,89 @@ pub(crate) fn collect_all(context: &PageContext) -> Vec<Concern> {
         let what = "A cluster counts this node as a member, but its data directory is empty.";
         let advice = "Start the node with its data. If that is lost, remove the node from the \
                       cluster, and let this machine join under a new id.";
-        return vec![Concern::new(Tone::Bad, what, advice)];
+        return vec![(Subject::Other, Concern::new(Tone::Bad, what, advice))];
     }
     if overview.status.standing() != v1::Standing::Member {
         let advice = match overview.status.waiting_for.as_str() {
             "" => "Run `leasehold cluster init` to create one, or `leasehold cluster join`."
                 .to_owned(),
-            reason => format!("It waits: {reason}."),
+            reason => format!("It waits: {}.", overview.name_nodes(reason)),
         };
-        return vec![Concern::new(Tone::Bad, "This node belongs to no cluster.", advice)];
+        let concern = Concern::new(Tone::Bad, "This node belongs to no cluster.", advice);
+        return vec![(Subject::Other, concern)];
     }
-    let mut concerns = callers::recent_concerns(overview);
+    let by_itself = |concern| (Subject::Other, concern);
+    // Harm to callers comes first, unless a failed site or a missing leader may explain it.
+    let (mut concerns, effects): (Vec<_>, Vec<_>) = callers::recent_concerns(overview)
+        .into_iter()
+        .partition(|(subject, _)| *subject == Subject::Other);
     // Without a leader, this node knows nothing new about the others.
     if let Some(leaderless) = &overview.leaderless {
-        concerns.push(no_leader_concern(context, leaderless));
+        concerns.push((Subject::Service, no_leader_concern(context, leaderless)));
     } else {
-        concerns.extend(
-            overview.failover.sites.iter().filter_map(|site| site_down_concern(context, site)),
-        );
-        concerns.extend(overview.nodes().flat_map(|node| node_concerns(context, node)));
-        concerns.extend(feature_concerns(context));
+        for site in &overview.status.sites {
+            let about_site = |concern| (Subject::Site(site.name.clone()), concern);
+            concerns.extend(site_concerns(context, &site.name).into_iter().map(about_site));
+        }
+        for node in overview.nodes() {
+            let linked = |concern: Concern| by_itself(concern.with_buttons([node_button(node)]));
+            concerns.extend(process_concerns(context, node).into_iter().map(linked));
+        }
     }
     // The entitlement is the vendor's signed list of licenses. Its serial is 0 if there is none.
     if overview.status.entitlement_serial == 0 {
         let advice = "Install the file from your vendor, or run `leasehold cloud enroll`.";
-        concerns.push(
-            Concern::new(Tone::Bad, "No entitlement is installed.", advice)
-                .with_buttons([vendor_button()]),
-        );
+        let concern = Concern::new(Tone::Bad, "No entitlement is installed.", advice);
+        concerns.push((Subject::Service, concern.with_buttons([vendor_button()])));
     }
-    concerns.extend(vendor_unreachable_concern(context));
-    // The status has its own warning about a failed report. Skip it, because the concern above says
-    // the same, and adds the cause and buttons.
-    let warnings = overview.status.typed_warnings.iter();
-    let warnings = warnings.filter(|warning| warning.kind() != WarningKind::ReportFailed);
-    concerns.extend(warnings.map(|warning| status_warning_concern(overview, warning)));
-    concerns.sort_by_key(|concern| Reverse(concern.tone));
+    concerns.extend(effects);
+    if overview.leaderless.is_none() {
+        concerns.extend(feature_concerns(context));
+    }
+    concerns.extend(vendor_unreachable_concern(context).map(|concern| (Subject::Vendor, concern)));
+    concerns.extend(overview.status.typed_warnings.iter().filter_map(|warning| {
+        Some((warning_subject(overview, warning)?, status_warning_concern(overview, warning)))
+    }));
     concerns
+}
+
+/// The outage of a site, and then its nodes without a live lease.
+fn site_concerns(context: &PageContext, site: &str) -> Vec<Concern> {
+    let overview = &context.overview;
+    let record = overview.failover.sites.iter().find(|record| record.name == site);
+    let down = record.and_then(|record| site_down_concern(context, record));
+    let is_down = down.is_some();
+    let nodes = overview.nodes().filter(|node| node.site == site);
+    let mut failed: Vec<_> =
+        nodes.filter_map(|node| Some((node, lease_concern(context, node)?))).collect();
+    // Isolated nodes come first, because they withhold units until an operator acts.
+    failed.sort_by_key(|(node, _)| node.lease() != LeaseState::Alone);
+    let omitted = failed.split_off(failed.len().min(MAX_LEASE_CONCERNS_PER_SITE));
+    let mut concerns: Vec<Concern> = down.into_iter().collect();
+    for (node, mut concern) in failed {
+        if is_down && concern.advice == SILENT_NODE_ADVICE {
+            // The advice for the site says the same.
+            concern.advice.clear();
+        }
+        concerns.push(concern.with_buttons([node_button(node)]));
+    }
+    if !omitted.is_empty() {
+        let names = format_list(omitted.iter().map(|(node, _)| &node.name));
+        let concern = Concern::new(Tone::Warn, format!("Also not live: {names}."), "");
+        concerns.push(concern.with_buttons([Button::link("Sites and nodes", "/nodes")]));
+    }
+    concerns.extend(record.and_then(|record| site_back_concern(overview, record)));
+    concerns
+}
+
+/// Explains why a backup set is still active, although the site is healthy again.
+fn site_back_concern(overview: &ClusterOverview, site: &v1::SiteRecord) -> Option<Concern> {
+    let ends_in = format_rough_duration(site.outage.as_ref()?.ends_in_ms?);
+    let mut causes = overview.failover.sets.iter().flat_map(|set| &set.causes);
+    causes.any(|cause| cause.site == site.name).then(|| {
+        let advice = format!("If it stays healthy, its outage ends in {ends_in}.");
+        Concern::new(Tone::Warn, format!("Site {} is back.", site.name), advice)
+    })
 }
 
 fn no_leader_concern(context: &PageContext, leaderless: &v1::Leaderless) -> Concern {
@@ -91,6 +142,11 @@ fn no_leader_concern(context: &PageContext, leaderless: &v1::Leaderless) -> Conc
     let what = format!(
         "There is no leader: this node reaches {answering} of {voter_count} voters, and needs {quorum}."
     );
+    if context.overview.is_electing() {
+        let advice =
+            "That is a quorum, so an election is in progress. If it lasts, run the diagnostics.";
+        return Concern::new(Tone::Warn, what, advice).with_buttons([diagnostics_button()]);
+    }
     let mut advice = no_leader_advice(&silent_voters(false), &silent_voters(true));
     if answering < quorum as usize {
         let lost =
@@ -136,6 +192,15 @@ fn site_repair_advice(overview: &ClusterOverview, site: &str) -> String {
     }
 }
 
+/// The backup sets whose state is part of the advice for a site that is down.
+pub(crate) fn mentioned_backup_sets<'a>(
+    overview: &'a ClusterOverview,
+    site: &'a str,
+) -> impl Iterator<Item = &'a v1::BackupSet> {
+    let sets = overview.failover.sets.iter();
+    sets.filter(move |set| covers_site(set, site)).take(MAX_BACKUP_SETS_MENTIONED)
+}
+
 fn site_down_concern(context: &PageContext, site: &v1::SiteRecord) -> Option<Concern> {
     // A site also has an `outage` while an operator has drained it, and for a while after it is up
     // again. Neither case needs a repair.
@@ -143,17 +208,12 @@ fn site_down_concern(context: &PageContext, site: &v1::SiteRecord) -> Option<Con
         return None;
     }
     let outage = site.outage.as_ref()?;
-    let covers_site = |set: &&v1::BackupSet| {
-        set.covers.iter().any(|covered| *covered == site.name || covered == "any")
-    };
     let mut advice = format!(
         "Its engines use other sites. {}",
         site_repair_advice(&context.overview, &site.name)
     );
     let mut buttons = vec![diagnostics_button()];
-    for set in
-        context.overview.failover.sets.iter().filter(covers_site).take(MAX_BACKUP_SETS_MENTIONED)
-    {
+    for set in mentioned_backup_sets(&context.overview, &site.name) {
         let name = &set.name;
         // `next` is the pending automatic activation of the set, if there is one.
         advice += &match (set.state(), &set.next) {
@@ -177,8 +237,11 @@ fn site_down_concern(context: &PageContext, site: &v1::SiteRecord) -> Option<Con
 
 /// The concerns about one node: its lease, a competing process, its disk, and rejected engines.
 pub(crate) fn node_concerns(context: &PageContext, node: &v1::NodeStatus) -> Vec<Concern> {
-    let node_page_button = || Button::link(format!("Open {}", node.name), node_url(node.node_id));
-    let mut concerns: Vec<Concern> = lease_concern(context, node).into_iter().collect();
+    lease_concern(context, node).into_iter().chain(process_concerns(context, node)).collect()
+}
+
+fn process_concerns(context: &PageContext, node: &v1::NodeStatus) -> Vec<Concern> {
+    let mut concerns = Vec::new();
     if node.is_contested {
         let what = format!("A second process has asked for the lease of node {}.", node.name);
         let advice = "That process grants nothing. Find and stop the copy, and never copy a data \
@@ -209,12 +272,7 @@ pub(crate) fn node_concerns(context: &PageContext, node: &v1::NodeStatus) -> Vec
             Concern::new(Tone::Warn, what, rejection_advice(most_frequent)).with_buttons([engines]),
         );
     }
-    // The node's own page needs no link to itself.
-    let needs_link = context.query.path != "/node";
     concerns
-        .into_iter()
-        .map(|concern| concern.with_buttons(needs_link.then(node_page_button)))
-        .collect()
 }
 
 fn lease_concern(context: &PageContext, node: &v1::NodeStatus) -> Option<Concern> {
@@ -230,13 +288,13 @@ fn lease_concern(context: &PageContext, node: &v1::NodeStatus) -> Option<Concern
             format!(" Frozen until its calls must have ended: {}.", format_count(units, "unit"))
         }
     };
-    let advice = "Its calls move to other nodes by themselves. Start the node. If it runs, it is cut \
-                  off: run the diagnostics.";
     let (what, advice, action) = match node.lease() {
         LeaseState::Live | LeaseState::Removed | LeaseState::Unspecified => return None,
-        LeaseState::Silent | LeaseState::Ended | LeaseState::None => {
-            (format!("Node {name} has sent no heartbeat{silence}.{frozen_text}"), advice, None)
-        }
+        LeaseState::Silent | LeaseState::Ended | LeaseState::None => (
+            format!("Node {name} has sent no heartbeat{silence}.{frozen_text}"),
+            SILENT_NODE_ADVICE,
+            None,
+        ),
         // `Alone` means isolated. Such a node may keep granting for a configured time, the
         // *autonomy*. `units_lent` are the units that are allocated to it.
         LeaseState::Alone => (
@@ -286,7 +344,7 @@ pub(crate) fn rejection_advice(rejected: &v1::RejectedEngines) -> &'static str {
 }
 
 /// Features that have run out, or are about to.
-fn feature_concerns(context: &PageContext) -> Vec<Concern> {
+fn feature_concerns(context: &PageContext) -> Vec<(Subject, Concern)> {
     let features = context.overview.features.iter();
     let may_run_out = |feature: &FeatureAvailability| {
         feature.utilization_per_mille() >= HIGH_UTILIZATION_PER_MILLE
@@ -298,10 +356,11 @@ fn feature_concerns(context: &PageContext) -> Vec<Concern> {
         Reverse((feature.exhausted_sites.len(), feature.utilization_per_mille()))
     });
     let concerns = scarce_features.into_iter().map(|(name, availability)| {
-        feature_concern(context, name, availability).with_buttons([
+        let concern = feature_concern(context, name, availability).with_buttons([
             Button::link(format!("Who holds {name}"), feature_url(name)),
             Button::link("Explain", build_url("/denials", &[("feature", name)])),
-        ])
+        ]);
+        (Subject::Feature(name.clone()), concern)
     });
     concerns.collect()
 }
@@ -366,7 +425,7 @@ fn status_warning_concern(overview: &ClusterOverview, warning: &v1::StatusWarnin
         WarningSeverity::Critical => Tone::Bad,
         WarningSeverity::Warning | WarningSeverity::Unspecified => Tone::Warn,
     };
-    Concern::new(tone, to_sentence(&warning.text), "")
+    Concern::new(tone, to_sentence(&overview.name_nodes(&warning.text)), "")
         .with_buttons(warning_button(overview, warning))
 }
 
@@ -387,10 +446,7 @@ fn warning_button(overview: &ClusterOverview, warning: &v1::StatusWarning) -> Op
         | WarningKind::StartFlag
         | WarningKind::NodeFenced
         | WarningKind::NodeIsolated
-        | WarningKind::RemovedNodeHoldsUnits => {
-            let node = overview.node(warning.node_id)?;
-            Button::link(format!("Open {}", node.name), node_url(node.node_id))
-        }
+        | WarningKind::RemovedNodeHoldsUnits => node_button(overview.node(warning.node_id)?),
         WarningKind::SiteDrained
         | WarningKind::SiteServedElsewhere
         | WarningKind::SiteWithoutNodes
@@ -401,6 +457,10 @@ fn warning_button(overview: &ClusterOverview, warning: &v1::StatusWarning) -> Op
         | WarningKind::Rehearsal
         | WarningKind::Unspecified => return None,
     })
+}
+
+fn node_button(node: &v1::NodeStatus) -> Button {
+    Button::link(format!("Open {}", node.name), node_url(node.node_id))
 }
 
 fn diagnostics_button() -> Button {
@@ -441,8 +501,13 @@ mod tests {
             (WarningKind::Certificate, 2, WarningSeverity::Warning, "Open n2", Tone::Warn),
         ] {
             let text = "ENDED: the vendor's contract has expired, set it right".to_owned();
-            let warning =
-                v1::StatusWarning { kind: kind.into(), severity: severity.into(), text, node_id };
+            let warning = v1::StatusWarning {
+                kind: kind.into(),
+                severity: severity.into(),
+                text,
+                node_id,
+                ..Default::default()
+            };
             let concern = status_warning_concern(&overview, &warning);
             assert_eq!((concern.buttons[0].label.as_str(), concern.tone), (label, tone));
         }

@@ -32,7 +32,7 @@ pub(crate) struct ClusterOverview {
     pub(crate) cloud: v1::CloudStatusResponse,
     pub(crate) features: BTreeMap<String, FeatureAvailability>,
     pub(crate) fetched_at: Instant,
-    /// The time zone of the node's configuration. Every page shows its times in it.
+    /// The time zone of the node's configuration. Pages use it if the browser runs no script.
     pub(crate) time_zone: TimeZone,
 }
 
@@ -60,13 +60,18 @@ pub(crate) struct FeatureAvailability {
 
 impl ClusterOverview {
     pub(crate) async fn fetch(api: &InProcessApi) -> Result<Self, Status> {
-        let status = api.admin().status(v1::StatusRequest {}).await?.into_inner();
+        let mut status = api.admin().status(v1::StatusRequest {}).await?.into_inner();
         let leaderless = match status.leader {
             Some(_) => None,
             None => {
-                api.admin().show_leader(v1::ShowLeaderRequest {}).await?.into_inner().leaderless
+                let request = v1::ShowLeaderRequest { skip_election_wait: true };
+                api.admin().show_leader(request).await?.into_inner().leaderless
             }
         };
+        if status.leader.is_none() && leaderless.is_none() {
+            // An election has ended between the two requests.
+            status = api.admin().status(v1::StatusRequest {}).await?.into_inner();
+        }
         // A node that belongs to no cluster rejects these two requests, so errors give defaults.
         let failover = api.failover().show_failover(v1::ShowFailoverRequest {}).await;
         let cloud = api.cloud().cloud_status(v1::CloudStatusRequest {}).await;
@@ -117,9 +122,33 @@ impl ClusterOverview {
         self.node(id).map_or_else(|| format!("node {id}"), |node| node.name.clone())
     }
 
-    /// A time in the time zone of the node's configuration, which the headline names.
+    /// A time in the time zone of the node's configuration, with its offset.
     pub(crate) fn format_time(&self, unix_ms: i64) -> String {
         format_local_time(unix_ms, &self.time_zone)
+    }
+
+    /// Whether the leader is missing only for an ordinary election: a quorum answers, and the leases
+    /// have at least half of their time left.
+    pub(crate) fn is_electing(&self) -> bool {
+        let lease_ms = self.status.timings.map_or(0, |timings| timings.lease_ms);
+        self.leaderless.as_ref().is_some_and(|leaderless| {
+            let answering = leaderless.voters.iter().filter(|voter| voter.answers).count();
+            answering >= leaderless.needed as usize && leaderless.picture_age_ms < lease_ms / 2
+        })
+    }
+
+    /// Whether the sums of checkouts and of units in use are from present reports of all nodes. The
+    /// last report of a silent node still counts calls that have moved to other nodes.
+    pub(crate) fn has_exact_use(&self) -> bool {
+        let has_silent_node = self.nodes().any(|node| node.lease() == LeaseState::Silent);
+        self.status.cluster_wide && self.leaderless.is_none() && !has_silent_node
+    }
+
+    /// The Unix time of a moment that was `ago_ms` before this snapshot.
+    pub(crate) fn unix_ms_before(&self, ago_ms: u64) -> i64 {
+        let cached_for_ms = u64::try_from(self.fetched_at.elapsed().as_millis()).unwrap_or(0);
+        let now_ms = Timestamp::now().as_millisecond();
+        now_ms.saturating_sub_unsigned(ago_ms.saturating_add(cached_for_ms))
     }
 
     /// The top of every page: the cluster's health, and the source and age of the numbers.
@@ -136,18 +165,29 @@ impl ClusterOverview {
             if self.status.cluster_wide { "" } else { " They lack nodes that have not reported." };
         let time = self.format_time(Timestamp::now().as_millisecond());
         let source = format!(
-            "Answered by {} at {time}, with numbers up to {} old.{incomplete_notice} Leader: {leader}. \
-             Times are in {}.",
+            "Answered by {} at {time}, with numbers up to {} old.{incomplete_notice} Leader: {leader}.",
             self.node_name(self.status.answering_node),
             format_rough_duration(age_ms.saturating_add(cached_for_ms)),
-            self.time_zone.iana_name().unwrap_or("UTC"),
         );
-        Headline { tone, sentence, source, time, is_development: self.status.is_development }
+        Headline {
+            tone,
+            sentence,
+            source,
+            time,
+            is_outdated: self.leaderless.is_some(),
+            is_development: self.status.is_development,
+        }
     }
 
     /// Says whether calls get licenses. The tone is good only if the callers of the last minutes
     /// were served, and the next ones can be.
     fn health(&self) -> (Tone, String) {
+        if self.is_electing() {
+            return (
+                Tone::Warn,
+                "The nodes are electing a leader. Their leases still run.".to_owned(),
+            );
+        }
         if self.leaderless.is_some() {
             let answering_node = self.node(self.status.answering_node);
             // `Alone` means isolated. Such a node may keep granting some sets for a configured

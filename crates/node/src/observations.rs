@@ -60,25 +60,26 @@ impl Observations {
     }
 
     /// Records a request from an engine at `site`. An engine may name any site, so only those that
-    /// `is_known` accepts are kept.
+    /// `is_known` accepts are kept and returned.
     pub(crate) fn record_engine_site(
         &self,
         now: Moment,
         site: &str,
         is_known: impl Fn(&str) -> bool,
-    ) {
+    ) -> Option<SiteName> {
         if site.is_empty() {
-            return;
+            return None;
         }
+        let name: SiteName = site.parse().ok()?;
         if let Some(last_seen) = self.engine_sites().get_mut(site) {
             *last_seen = now;
-            return;
+            return Some(name);
         }
-        if let Ok(site_name) = site.parse()
-            && is_known(site)
-        {
-            self.engine_sites().insert(site_name, now);
+        if !is_known(site) {
+            return None;
         }
+        self.engine_sites().insert(name.clone(), now);
+        Some(name)
     }
 
     /// Records the version in an engine's request, if it has one.

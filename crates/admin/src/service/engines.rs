@@ -58,7 +58,7 @@ impl Engines for EnginesService {
         }
         require_known_names(&self.context, &request.feature, &request.site)?;
         let responses =
-            self.context.fan_out(|node| self.context.fetch_holders(node, &request)).await;
+            self.context.survey(|node| self.context.fetch_holders(node, &request)).await;
         Ok(Response::new(holders::merge_responses(responses, &request)))
     }
 
@@ -68,7 +68,7 @@ impl Engines for EnginesService {
     ) -> Result<Response<v1::ListDenialsResponse>, Status> {
         let request = request.into_inner();
         let responses =
-            self.context.fan_out(|node| self.context.fetch_denials(node, &request)).await;
+            self.context.survey(|node| self.context.fetch_denials(node, &request)).await;
         let mut merged = denials::merge_responses(responses, &request);
         let health = self.context.history.caller_health();
         mark_uncertain_lists(&mut merged, health.as_ref(), cluster_time_s(&self.context));
@@ -80,7 +80,7 @@ impl Engines for EnginesService {
         request: Request<v1::ExplainRequest>,
     ) -> Result<Response<v1::ExplainResponse>, Status> {
         let request = request.into_inner();
-        let responses = self.context.fan_out(|node| self.context.dry_run_at(node, &request)).await;
+        let responses = self.context.survey(|node| self.context.dry_run_at(node, &request)).await;
         let sources = StatusSources::gather(&self.context, &self.context.clock).await;
         let merged = self.context.consensus.read(|replica| {
             let pools = cluster_pool_statuses(&replica.ledger, &sources);

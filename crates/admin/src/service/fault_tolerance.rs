@@ -34,23 +34,27 @@ pub(crate) async fn probe_fenced_nodes(context: &NodeContext) -> BTreeSet<NodeId
     join_all(probes).await.into_iter().flatten().collect()
 }
 
+/// Sets `is_up` of each node.
+pub(crate) fn mark_nodes_up(
+    status: &mut v1::StatusResponse,
+    running_fenced_nodes: &BTreeSet<NodeId>,
+) {
+    for node in &mut status.nodes {
+        node.is_up = node.lease() == LeaseState::Live
+            || status.leader == Some(node.node_id)
+            || status.answering_node == node.node_id
+            || running_fenced_nodes.contains(&NodeId(node.node_id));
+    }
+}
+
 /// Warns if the cluster works now, but would not survive the failure of one more node. A cluster of
 /// one node gets no warning, and neither do two healthy nodes with an autonomy: both are designs.
-pub(crate) fn warning(
-    ledger: &Ledger,
-    status: &v1::StatusResponse,
-    running_fenced_nodes: &BTreeSet<NodeId>,
-) -> Option<Warning> {
-    let leader = status.leader?;
-    let is_up = |node: &v1::NodeStatus| {
-        node.lease() == LeaseState::Live
-            || [leader, status.answering_node].contains(&node.node_id)
-            || running_fenced_nodes.contains(&NodeId(node.node_id))
-    };
+pub(crate) fn warning(ledger: &Ledger, status: &v1::StatusResponse) -> Option<Warning> {
+    status.leader?;
     let is_voter =
         |node: &&v1::NodeStatus| matches!(node.role(), NodeRole::Leader | NodeRole::Voter);
     let voters = status.nodes.iter().filter(is_voter);
-    let voters = VoterHealth(voters.map(|node| (NodeId(node.node_id), is_up(node))).collect());
+    let voters = VoterHealth(voters.map(|node| (NodeId(node.node_id), node.is_up)).collect());
     let has_autonomy = ledger.sets().iter().any(|(_, set)| set.autonomy_ms > 0);
     let text = quorum_text(&voters, has_autonomy).or_else(|| last_granting_node_text(status))?;
     Some(Warning::new(WarningKind::NoFaultTolerance, text))
@@ -109,7 +113,8 @@ mod tests {
         let mut status =
             v1::StatusResponse { leader: Some(1), nodes: nodes.collect(), ..Default::default() };
         let running = running_fenced_nodes.iter().copied().map(NodeId).collect();
-        if let Some(warning) = warning(&Ledger::default(), &status, &running) {
+        mark_nodes_up(&mut status, &running);
+        if let Some(warning) = warning(&Ledger::default(), &status) {
             warning.add_to(&mut status);
         }
         status.warnings.concat()

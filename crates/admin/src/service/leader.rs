@@ -18,7 +18,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Polls for a leader. It keeps polling only while a quorum is reachable, because an election can
 /// succeed only then.
-pub(crate) async fn build_response(context: &NodeContext, clock: &Clock) -> v1::ShowLeaderResponse {
+pub(crate) async fn build_response(
+    context: &NodeContext,
+    clock: &Clock,
+    request: v1::ShowLeaderRequest,
+) -> v1::ShowLeaderResponse {
     let began = Instant::now();
     loop {
         if let Some(leader) = context.leader_with_quorum().await {
@@ -29,7 +33,8 @@ pub(crate) async fn build_response(context: &NodeContext, clock: &Clock) -> v1::
             return v1::ShowLeaderResponse::default();
         }
         let voter_health = context.poll_voters().await;
-        if !voter_health.has_quorum() || began.elapsed() > ELECTION_WAIT_TIMEOUT {
+        let may_wait = !request.skip_election_wait && began.elapsed() <= ELECTION_WAIT_TIMEOUT;
+        if !voter_health.has_quorum() || !may_wait {
             let now = Moment(clock.now());
             let wall_ms = clock.wall_ms();
             let leaderless = context

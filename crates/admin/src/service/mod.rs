@@ -140,9 +140,11 @@ impl Admin for AdminService {
 
     async fn show_leader(
         &self,
-        _request: Request<v1::ShowLeaderRequest>,
+        request: Request<v1::ShowLeaderRequest>,
     ) -> Result<Response<v1::ShowLeaderResponse>, Status> {
-        Ok(Response::new(leader::build_response(&self.context, &self.clock).await))
+        Ok(Response::new(
+            leader::build_response(&self.context, &self.clock, *request.get_ref()).await,
+        ))
     }
 
     async fn list_sets(

@@ -212,7 +212,8 @@ pub(crate) fn status_from_replica(
             .map(|cluster| cluster.0.to_vec().into())
             .unwrap_or_default(),
     };
-    let fault_tolerance = fault_tolerance::warning(ledger, &status, &sources.running_fenced_nodes);
+    fault_tolerance::mark_nodes_up(&mut status, &sources.running_fenced_nodes);
+    let fault_tolerance = fault_tolerance::warning(ledger, &status);
     for warning in collect_warnings(replica, sources, &live, certificates).chain(fault_tolerance) {
         warning.add_to(&mut status);
     }
@@ -328,6 +329,7 @@ fn node_status(
         last_beat_ms_ago: applied_ms_ago
             .and_then(|ms| heartbeat_age_ms(replica, id, lease, ms, sources)),
         checkouts: report.map(|report| report.running),
+        guest_checkouts: report.copied().map(wire_guest_checkouts).unwrap_or_default(),
         disk_sync_us: report.and_then(|report| report.disk_sync_us),
         rejected_engines: report
             .iter()
@@ -386,6 +388,13 @@ fn node_role(id: NodeId, sources: &StatusSources) -> v1::NodeRole {
         _ if sources.raft.learners.contains_key(&id) => v1::NodeRole::Learner,
         _ => v1::NodeRole::Unspecified,
     }
+}
+
+fn wire_guest_checkouts(report: &GrantorReport) -> Vec<v1::GuestCheckouts> {
+    let guests = report.guest_checkouts.iter();
+    guests
+        .map(|(site, &checkouts)| v1::GuestCheckouts { site: site.to_string(), checkouts })
+        .collect()
 }
 
 fn wire_rejected(rejected: &RejectedEngines) -> v1::RejectedEngines {

@@ -163,7 +163,7 @@ impl Usage for UsageService {
 impl UsageService {
     /// The journals of all members, and the ids of the members that did not answer.
     async fn fetch_journals(&self) -> (Vec<Journal>, Vec<u64>) {
-        let responses = self.context.fan_out(|node| self.context.fetch_journal(node)).await;
+        let responses = self.context.survey(|node| self.context.fetch_journal(node)).await;
         let silent = responses.iter().filter(|(_, journal)| journal.is_none());
         let silent = silent.map(|(node, _)| node.0).collect();
         (responses.into_values().flatten().collect(), silent)

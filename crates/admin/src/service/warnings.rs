@@ -16,7 +16,7 @@ use leasehold_core::analysis::served_elsewhere;
 use leasehold_core::analysis::shortfall::{Shortfall, shortfalls};
 use leasehold_core::entitlement::{Date, LicenseSet, SetKind};
 use leasehold_core::grantor::message::GrantorReport;
-use leasehold_core::id::{Address, NodeId, SetName};
+use leasehold_core::id::{Address, NodeId, SetName, SiteName};
 use leasehold_core::ledger::cloud::{ContactState, ExchangeOutcome};
 use leasehold_core::ledger::command::OperatorOrder;
 use leasehold_core::ledger::event::OperatorOverride;
@@ -36,7 +36,12 @@ impl Warning {
     /// A condition that may do harm later.
     pub(crate) fn new(kind: WarningKind, text: impl Into<String>) -> Self {
         let severity = WarningSeverity::Warning.into();
-        Self(v1::StatusWarning { kind: kind.into(), severity, text: text.into(), node_id: 0 })
+        Self(v1::StatusWarning {
+            kind: kind.into(),
+            severity,
+            text: text.into(),
+            ..Default::default()
+        })
     }
 
     /// A condition that does harm now.
@@ -53,6 +58,14 @@ impl Warning {
 
     pub(crate) fn about(self, node: NodeId) -> Self {
         Self(v1::StatusWarning { node_id: node.0, ..self.0 })
+    }
+
+    fn about_site(self, site: &SiteName) -> Self {
+        Self(v1::StatusWarning { site: site.to_string(), ..self.0 })
+    }
+
+    fn about_set(self, set: &SetName) -> Self {
+        Self(v1::StatusWarning { set: set.to_string(), ..self.0 })
     }
 
     /// Adds the warning to both lists of a status, so that they always agree.
@@ -344,9 +357,10 @@ fn override_warnings(ledger: &Ledger) -> Vec<Warning> {
     let active = ledger.sets().iter().filter(|(name, set)| {
         set.kind == SetKind::Backup && set.state == SetState::Active && !is_manually_activated(name)
     });
-    let active = active
-        .map(|(name, _)| format!("backup set {name} is active: see `leasehold failover status`"))
-        .map(|text| Warning::new(WarningKind::BackupSetActive, text));
+    let active = active.map(|(name, _)| {
+        let text = format!("backup set {name} is active: see `leasehold failover status`");
+        Warning::new(WarningKind::BackupSetActive, text).about_set(name)
+    });
     let placed = ledger.placed_sets();
     let ordered = overrides
         .iter()
@@ -358,10 +372,16 @@ fn override_warnings(ledger: &Ledger) -> Vec<Warning> {
 fn override_warning(target: &OverrideTarget, operator_override: &OperatorOverride) -> Warning {
     let text = describe_override(target, operator_override);
     match target {
-        OverrideTarget::Drained(_) => Warning::new(WarningKind::SiteDrained, text),
-        OverrideTarget::Activated(_) => Warning::new(WarningKind::BackupSetActive, text),
-        OverrideTarget::StoodDown(_) | OverrideTarget::Manual(_) | OverrideTarget::Placed(_) => {
-            Warning::new(WarningKind::SetOverride, text)
+        OverrideTarget::Drained(site) => {
+            Warning::new(WarningKind::SiteDrained, text).about_site(site)
+        }
+        OverrideTarget::Activated(set) => {
+            Warning::new(WarningKind::BackupSetActive, text).about_set(set)
+        }
+        OverrideTarget::StoodDown(set)
+        | OverrideTarget::Manual(set)
+        | OverrideTarget::Placed(set) => {
+            Warning::new(WarningKind::SetOverride, text).about_set(set)
         }
         OverrideTarget::Fenced(node) => Warning::new(WarningKind::NodeFenced, text).about(*node),
     }

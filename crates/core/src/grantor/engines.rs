@@ -8,7 +8,7 @@ use core::net::IpAddr;
 use std::collections::BTreeMap;
 
 use crate::grantor::Grantor;
-use crate::id::{ClientId, EngineId, ShortText};
+use crate::id::{ClientId, EngineId, ShortText, SiteName};
 use crate::limits::WAIT_MS_MAX;
 use crate::time::Moment;
 
@@ -59,7 +59,13 @@ pub(crate) struct EngineTable {
     entries: Vec<Option<(EngineProcess, Moment)>>,
     free_slots: Vec<EngineSlot>,
     next_sweep_index: usize,
+    /// The site of each *guest*: an engine that states another site than this node's.
+    guest_sites: BTreeMap<EngineSlot, SiteName>,
 }
+
+/// How many running checkouts each known engine has. Slot N is at index N − 1.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct CheckoutsByEngine(Vec<u32>);
 
 impl Grantor {
     /// Returns the slot for an engine's requests. `name` is the name in its certificate.
@@ -85,6 +91,27 @@ impl Grantor {
         table.insert(now, EngineProcess { key, name, sdk_version })
     }
 
+    /// Records the site that an engine states. Pass only sites of the cluster, because each one
+    /// makes the heartbeats larger.
+    pub fn set_engine_site(&mut self, slot: EngineSlot, site: &SiteName) {
+        let guest_sites = &mut self.engines.guest_sites;
+        if *site == self.config.site {
+            guest_sites.remove(&slot);
+        } else if guest_sites.get(&slot) != Some(site) {
+            guest_sites.insert(slot, site.clone());
+        }
+    }
+
+    /// The running checkouts of engines at other sites, by site.
+    pub(crate) fn guest_checkouts(&self) -> BTreeMap<SiteName, u64> {
+        let mut by_site: BTreeMap<&SiteName, u64> = BTreeMap::new();
+        for (slot, site) in &self.engines.guest_sites {
+            *by_site.entry(site).or_default() += self.checkouts.running_count_of(*slot);
+        }
+        let with_checkouts = by_site.into_iter().filter(|(_, count)| *count > 0);
+        with_checkouts.map(|(site, count)| (site.clone(), count)).collect()
+    }
+
     #[must_use]
     pub fn engine(&self, slot: EngineSlot) -> Option<&EngineProcess> {
         let (process, _) = self.engines.entries.get(slot.index()?)?.as_ref()?;
@@ -102,6 +129,20 @@ impl Grantor {
 impl EngineSlot {
     fn index(self) -> Option<usize> {
         (self.0 as usize).checked_sub(1)
+    }
+}
+
+impl CheckoutsByEngine {
+    pub(crate) fn get(&self, slot: EngineSlot) -> u64 {
+        slot.index().and_then(|index| self.0.get(index)).map_or(0, |count| u64::from(*count))
+    }
+
+    pub(crate) fn change(&mut self, slot: EngineSlot, difference: i32) {
+        let Some(index) = slot.index() else { return };
+        if self.0.len() <= index {
+            self.0.resize(index + 1, 0);
+        }
+        self.0[index] = self.0[index].saturating_add_signed(difference);
     }
 }
 
@@ -131,8 +172,11 @@ impl EngineTable {
         let end = self.entries.len().min(start + MAX_ENGINES_PER_SWEEP);
         self.next_sweep_index = if end < self.entries.len() { end } else { 0 };
         for entry in &mut self.entries[start..end] {
-            if let Some((process, _)) = entry.take_if(|(_, at)| now.since(*at) > max_idle_ms) {
-                self.free_slots.extend(self.slots.remove(&process.key));
+            if let Some((process, _)) = entry.take_if(|(_, at)| now.since(*at) > max_idle_ms)
+                && let Some(slot) = self.slots.remove(&process.key)
+            {
+                self.guest_sites.remove(&slot);
+                self.free_slots.push(slot);
             }
         }
     }

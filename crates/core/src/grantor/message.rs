@@ -204,6 +204,9 @@ pub struct GrantorReport {
     /// adds them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub failing_dependencies: BTreeMap<ShortText, ShortText>,
+    /// Of `running`, the checkouts whose engines state another site than the node's, by that site.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub guest_checkouts: BTreeMap<SiteName, u64>,
 }
 
 /// Connections of engines from one address that a node has rejected lately.

@@ -1,66 +1,98 @@
-//! The dashboard's home page. It shows the problems that need an operator (*concerns*), the key
-//! figures of the cluster, and the features that are closest to running out of license units.
+//! The dashboard's home page. It shows the key figures, the picture of the cluster, the incidents that
+//! need an operator, and the features that are closest to running out of license units.
 
 use leasehold_display::{describe_caller_window, format_rough_duration};
+use leasehold_pages::incident::{Incident, Incidents};
 use leasehold_pages::{Block, Cell, Page, Section};
 use leasehold_proto::v1;
 
-use super::{PageContext, features, inexact_count_note, nodes};
+use super::{PageContext, features};
+use crate::incidents::{self, Subject};
+use crate::overview::ClusterOverview;
 use crate::view::calls_cell;
-use crate::{callers, concerns};
+use crate::{callers, concerns, map};
 
-/// More concerns would hide the rest of the page. The worst ones come first.
-const MAX_CONCERNS_SHOWN: usize = 20;
+/// More incidents would hide the rest of the page. The worst ones come first.
+const MAX_INCIDENTS_SHOWN: usize = 20;
+const MAX_TIMELINES_SHOWN: usize = 5;
 const MAX_FEATURES_SHOWN: usize = 8;
 
 pub(super) async fn page(context: &PageContext) -> Page {
-    let mut concerns = concerns::collect_all(context);
-    let omitted = concerns.len().saturating_sub(MAX_CONCERNS_SHOWN);
-    concerns.truncate(MAX_CONCERNS_SHOWN);
-    // Other concerns must not push an outage off the page.
-    concerns.extend(callers::outage_concerns(context));
-    let mut concern_blocks = vec![match concerns.len() {
-        0 => Block::text("Nothing needs you."),
-        _ => Block::Concerns(concerns),
-    }];
-    if omitted > 0 {
-        concern_blocks.push(Block::text(format!("There are {omitted} more. See the other pages.")));
-    }
+    let overview = &context.overview;
     let mut most_utilized = features::features_table(context);
     most_utilized.rows.truncate(MAX_FEATURES_SHOWN);
     let most_utilized = features::with_last_day_peaks(context, most_utilized).await;
-    let sections = [
-        Section::new("Needs you", concern_blocks),
-        callers_section(&context.overview.callers),
-        Section::new(
-            "Now",
-            [key_figures(context), nodes::sites_table(context), Block::command("status")],
-        ),
+    let mut sections = vec![key_figures(overview)];
+    if !overview.status.sites.is_empty() {
+        sections.push(Section::new("Cluster", [Block::Map(map::draw(overview))]));
+    }
+    sections.extend([
+        Section::new("Needs you", incident_blocks(context).await).bare(),
         Section::new("Tightest features", [most_utilized]),
-    ];
+        Section::new("More figures", [more_figures(overview), Block::command("status")]),
+    ]);
     Page::new("Overview", sections)
 }
 
-fn callers_section(callers: &v1::CallerStatus) -> Section {
+async fn incident_blocks(context: &PageContext) -> Vec<Block> {
+    let mut found = incidents::group(concerns::collect_all(context));
+    let omitted = found.len().saturating_sub(MAX_INCIDENTS_SHOWN);
+    found.truncate(MAX_INCIDENTS_SHOWN);
+    if found.iter().any(|(subject, _)| matches!(subject, Subject::Site(_))) {
+        // Without the events, a card still has its cause and its advice.
+        let events = context.fetch_events().await.unwrap_or_default();
+        let at_sites = found.iter_mut().filter_map(|(subject, incident)| {
+            if let Subject::Site(site) = subject { Some((site, incident)) } else { None }
+        });
+        for (site, incident) in at_sites.take(MAX_TIMELINES_SHOWN) {
+            incident.timeline = incidents::site_timeline(&context.overview, site, &events);
+        }
+    }
+    // Other incidents must not push an outage off the page.
+    let outages = callers::outage_concerns(context).into_iter().map(Incident::from);
+    let cards = found.into_iter().map(|(_, incident)| incident).chain(outages).collect();
+    let mut blocks = vec![Block::Incidents(Incidents { cards })];
+    if omitted > 0 {
+        blocks.push(Block::text(format!("There are {omitted} more. See the other pages.")));
+    }
+    blocks
+}
+
+fn key_figures(overview: &ClusterOverview) -> Section {
+    let callers = &overview.callers;
     // If the condition is unknown, the counts are missing, or are of an earlier time.
     let known = (callers.condition() != v1::CallerCondition::Unknown).then_some(callers);
     let lost_calls = known.and_then(|known| known.lost_license);
     let went_without = known.and_then(|known| known.went_without);
+    let window = describe_caller_window(callers);
+    let recent = |cell: Cell| cell.with_detail(window.clone());
+    // The tile explains its `?`, because a footnote would move the picture when a node fails.
+    let harmed = |calls: Option<v1::CallCount>| match calls {
+        Some(calls) if !calls.is_exact => {
+            let seen = if calls.count == 0 { "none seen" } else { "not exact," };
+            calls_cell(calls).with_detail(format!("{seen} {window}"))
+        }
+        Some(_) | None => recent(calls.map(calls_cell).into()),
+    };
+    let features = || overview.features.values();
+    let mark = if overview.has_exact_use() { "" } else { "?" };
+    let reported = |number: u64| Cell::from(format!("{number}{mark}"));
+    let checkouts = sum(overview.status.sites.iter().map(|site| site.checkouts));
+    let scope = if mark.is_empty() { "now" } else { "not all nodes have reported" };
+    let in_use = reported(sum(features().map(|feature| feature.in_use)));
+    let entitled = sum(features().map(|feature| feature.entitled));
     let facts = Block::Facts(vec![
-        ("Lost calls", lost_calls.map(calls_cell).into()),
-        ("Went without", went_without.map(calls_cell).into()),
-        ("Checkouts granted", known.map(|known| known.granted).into()),
+        ("Running checkouts", reported(checkouts).with_detail(scope)),
+        ("Units in use", in_use.with_detail(format!("of {entitled} in active sets"))),
+        ("Checkouts granted", recent(known.map(|known| known.granted).into())),
+        ("Lost calls", harmed(lost_calls)),
+        ("Went without", harmed(went_without)),
     ]);
-    let note = inexact_count_note(lost_calls.into_iter().chain(went_without));
-    let heading = format!("Callers {}", describe_caller_window(callers));
-    Section::new(heading, [facts].into_iter().chain(note))
+    Section::new("Key figures", [facts]).bare()
 }
 
-fn key_figures(context: &PageContext) -> Block {
-    let overview = &context.overview;
+fn more_figures(overview: &ClusterOverview) -> Block {
     let features = || overview.features.values();
-    let sum =
-        |numbers: &mut dyn Iterator<Item = u64>| Cell::from(numbers.fold(0, u64::saturating_add));
     let live_nodes = overview.nodes().filter(|node| node.lease() == v1::LeaseState::Live).count();
     let cloud = &overview.cloud;
     // The cluster stops granting licenses if it can't reach the vendor for too long. This deadline
@@ -71,12 +103,17 @@ fn key_figures(context: &PageContext) -> Block {
         format_rough_duration(cloud.contact_limit_ms.saturating_sub(cloud.contact_age_ms))
     });
     Block::Facts(vec![
-        ("Running checkouts", sum(&mut overview.status.sites.iter().map(|site| site.checkouts))),
-        ("Units in use", sum(&mut features().map(|feature| feature.in_use))),
-        ("Units waited for", sum(&mut features().map(|feature| feature.waiting)).warn_if_any()),
+        (
+            "Units waited for",
+            Cell::from(sum(features().map(|feature| feature.waiting))).warn_if_any(),
+        ),
         // Frozen units belonged to a failed node, and are not free yet.
-        ("Units frozen", sum(&mut features().map(|feature| feature.frozen)).warn_if_any()),
+        ("Units frozen", Cell::from(sum(features().map(|feature| feature.frozen))).warn_if_any()),
         ("Live nodes", format!("{live_nodes} of {}", overview.nodes().count()).into()),
         ("Time left to reach the vendor", contact_time_left.into()),
     ])
+}
+
+fn sum(numbers: impl Iterator<Item = u64>) -> u64 {
+    numbers.fold(0, u64::saturating_add)
 }

@@ -47,7 +47,7 @@ impl LeaderCheck {
     /// shows anything.
     pub(super) async fn fetch(target: &AdminTarget) -> Result<Self, Failure> {
         let mut client = target.client();
-        let call = client.show_leader(v1::ShowLeaderRequest {});
+        let call = client.show_leader(v1::ShowLeaderRequest::default());
         // An older node lacks this method. The command then proceeds as if there were a leader.
         let response = target.call_if_supported(call).await?.unwrap_or_default();
         let leader_check = Self { leaderless: response.leaderless.map(LeaderlessStatus::from) };

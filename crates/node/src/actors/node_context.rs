@@ -103,8 +103,9 @@ impl NodeContext {
     /// Such a leader keeps sending heartbeats, so its followers can't tell without asking it.
     pub async fn leader_with_quorum(&self) -> Option<NodeId> {
         let leader = self.leader_id().await?;
-        let has_lost_quorum =
-            leader != self.node && matches!(self.peers.has_leader(leader).await, Ok(false));
+        let has_quorum = async { self.peers.has_leader(leader).await.ok() };
+        let has_lost_quorum = leader != self.node
+            && self.unless_unresponsive(leader, has_quorum).await == Some(false);
         (!has_lost_quorum).then_some(leader)
     }
 
@@ -121,10 +122,11 @@ impl NodeContext {
     /// The cluster's voters, and whether each one answers this node.
     pub async fn poll_voters(&self) -> VoterHealth {
         let voters = self.consensus.status().voters.into_keys();
-        // A node that is being stopped answers `Ok(false)`. That is an answer too, so only `is_ok`
-        // is checked.
+        // A node that is being stopped answers `Ok(false)`. That is an answer too, so its value
+        // is not checked.
         let probes = voters.map(async |voter| {
-            (voter, voter == self.node || self.peers.probe(voter).await.is_ok())
+            let probe = async { self.peers.probe(voter).await.ok() };
+            (voter, voter == self.node || self.unless_unresponsive(voter, probe).await.is_some())
         });
         VoterHealth(join_all(probes).await.into_iter().collect())
     }
@@ -206,7 +208,10 @@ impl NodeContext {
         match self.leader().await? {
             // This node leads, but its allocator doesn't run yet.
             LeaderLocation::Local => None,
-            LeaderLocation::Remote(node) => ok_or_log(self.peers.node_reports(node).await),
+            LeaderLocation::Remote(node) => {
+                let reports = async { ok_or_log(self.peers.node_reports(node).await) };
+                self.unless_unresponsive(node, reports).await
+            }
         }
     }
 
@@ -289,7 +294,8 @@ impl NodeContext {
     /// The minute that is still being recorded, as the leader has it, or else as this node has it.
     pub async fn current_history(&self) -> Option<MinuteRecord> {
         if let Some(LeaderLocation::Remote(leader)) = self.last_known_leader()
-            && let Some(minute) = self.fetch_open_minute(leader).await
+            && let Some(minute) =
+                self.unless_unresponsive(leader, self.fetch_open_minute(leader)).await
         {
             return Some(minute);
         }

@@ -2,17 +2,18 @@
 //! and what response a checkout would get now.
 //!
 //! ```text
-//!  operator ─▶ admin API ─▶ NodeContext::fan_out ─┬─▶ this node's response ───┬─▶ merged response
+//!  operator ─▶ admin API ─▶ NodeContext::survey ──┬─▶ this node's response ───┬─▶ merged response
 //!                                                 └═▶ other nodes' responses ─┘
 //! ```
 //!
-//! Each submodule computes one node's response (`local_response`), and merges the responses of all
+//! Each public module computes one node's response (`local_response`), and merges the responses of all
 //! nodes (`merge_responses`). Both use the messages of the operators' API, which `leasehold-admin`
 //! serves.
 
 pub mod denials;
 pub mod dry_run;
 pub mod holders;
+mod unresponsive;
 
 use std::collections::BTreeMap;
 

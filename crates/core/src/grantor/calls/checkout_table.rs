@@ -18,7 +18,7 @@ use foldhash::fast::RandomState;
 
 use super::paged_slab::PagedSlab;
 use super::sharded_index::ShardedIndex;
-use crate::grantor::EngineSlot;
+use crate::grantor::engines::{CheckoutsByEngine, EngineSlot};
 use crate::id::{AllocationId, CheckoutId, ClientId, Epoch, RequestId};
 use crate::receipt::{ReceiptLine, ReceiptLines};
 use crate::time::Moment;
@@ -121,6 +121,7 @@ pub(crate) struct CheckoutTable {
     /// grant units). The newest one has this number in its id.
     granted_count: u64,
     running_count: usize,
+    by_engine: CheckoutsByEngine,
     /// What each client holds. Clients without a running checkout have no entry.
     by_client: BTreeMap<ClientId, ClientHoldings>,
     /// Units in running checkouts and in `replaced_lines`, by allocation. The grantor's accounts of
@@ -170,6 +171,20 @@ impl CheckoutTable {
         self.running_count
     }
 
+    /// How many checkouts of an engine have not ended.
+    pub(crate) fn running_count_of(&self, engine: EngineSlot) -> u64 {
+        self.by_engine.get(engine)
+    }
+
+    /// Sets the engine of a checkout that has not ended.
+    pub(crate) fn set_engine(&mut self, id: CheckoutId, engine: EngineSlot) {
+        let checkout = self.get_mut(id).filter(|checkout| checkout.state != CheckoutState::Ended);
+        let Some(checkout) = checkout else { return };
+        let previous = std::mem::replace(&mut checkout.origin.engine, engine);
+        self.by_engine.change(previous, -1);
+        self.by_engine.change(engine, 1);
+    }
+
     /// The id of the next checkout that this node grants under the lease `epoch`.
     pub(crate) fn next_id(&mut self, epoch: Epoch) -> CheckoutId {
         self.granted_count += 1;
@@ -205,7 +220,7 @@ impl CheckoutTable {
     /// Adds a running checkout. [`CheckoutTable::take_due`] returns it once `check_at` has come.
     pub(crate) fn insert(&mut self, checkout: Checkout, check_at: Moment) {
         let id = checkout.id;
-        let CheckoutOrigin { request, client, .. } = checkout.origin;
+        let CheckoutOrigin { request, client, engine, .. } = checkout.origin;
         self.add_units_in_use(&checkout.lines);
         let units = total_units(&checkout.lines);
         // Every index fits, because memory runs out long before 2^32 records.
@@ -219,6 +234,7 @@ impl CheckoutTable {
             self.by_request.insert(index, hash_of);
         }
         self.running_count += 1;
+        self.by_engine.change(engine, 1);
         let holdings = self.by_client.entry(client).or_default();
         holdings.checkouts += 1;
         holdings.units = holdings.units.saturating_add(units);
@@ -263,7 +279,8 @@ impl CheckoutTable {
         checkout.state = CheckoutState::Ended;
         checkout.renewed_at = now;
         let lines = checkout.lines.clone();
-        let client = checkout.origin.client;
+        let CheckoutOrigin { client, engine, .. } = checkout.origin;
+        self.by_engine.change(engine, -1);
         self.subtract_ended_checkout(client, &lines);
         Some(lines)
     }

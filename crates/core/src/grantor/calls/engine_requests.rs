@@ -412,9 +412,7 @@ impl Grantor {
             is_in_use = checkout.usage.is_in_use();
             // Units may arrive after their move has timed out. The retry then names the engine, and
             // presents the receipt of a node that has given the checkout up.
-            if checkout.origin.engine == EngineSlot::default() {
-                checkout.origin.engine = engine;
-            }
+            let lacks_engine = checkout.origin.engine == EngineSlot::default();
             was_elsewhere =
                 presented.node != node && checkout.origin.request != RequestId::default();
             let is_up_to_date = uses_newest_key
@@ -424,6 +422,9 @@ impl Grantor {
             if !is_up_to_date {
                 reissue =
                     Some((checkout.issued_at, checkout.origin.client, checkout.lines.clone()));
+            }
+            if lacks_engine {
+                self.checkouts.set_engine(presented.checkout, engine);
             }
         }
         if !is_in_use || was_elsewhere {

@@ -166,3 +166,22 @@ fn paging_through_the_checkout_table_returns_each_checkout_once() {
     assert!(clients.into_iter().eq(1..=CHECKOUTS));
     assert_eq!(page_count, 2);
 }
+
+#[test]
+fn the_report_counts_running_checkouts_of_engines_at_other_sites() {
+    let mut fixture = grantor_with_units(9);
+    let guests = |fixture: &GrantorFixture| fixture.grantor.status().report.guest_checkouts;
+    for (instance, site) in [(1, "east"), (2, "west"), (3, "west")] {
+        let engine = register(&mut fixture, "192.0.2.1", instance);
+        fixture.grantor.set_engine_site(engine, &site.parse().unwrap());
+        fixture.submit(CheckoutItem { engine, ..item_for_client(1, instance.into()) });
+    }
+    assert_eq!(guests(&fixture), [("west".parse().unwrap(), 2)].into());
+    fixture.advance(150_000);
+    assert!(guests(&fixture).is_empty());
+    // The next engine gets the slot of a guest, but not its site.
+    fixture.grantor.forget_idle_engines(fixture.now().steady);
+    let engine = register(&mut fixture, "192.0.2.1", 4);
+    fixture.submit(CheckoutItem { engine, ..item_for_client(1, 4) });
+    assert_eq!((fixture.grantor.status().running, guests(&fixture).len()), (1, 0));
+}

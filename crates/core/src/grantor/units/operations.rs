@@ -328,6 +328,7 @@ impl Grantor {
             // The number of the newest change of the timings that this node knows.
             timings_change: self.catalog.timings_change(),
             running: self.checkouts.running_count() as u64,
+            guest_checkouts: self.guest_checkouts(),
             denied: denied.map(|(feature, counters)| (feature.clone(), counters.denied)).collect(),
             // How long engines worked without a valid checkout.
             overrun_ms: self.counters.pool_overrun_ms.clone(),

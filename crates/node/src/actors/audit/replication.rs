@@ -89,7 +89,7 @@ pub async fn list_cluster_audit(
     // pull adds what only that member has of former members.
     let ask =
         |node| async move { join(context.fetch_audit(node, request), pull(context, node)).await.0 };
-    let responses = context.fan_out(ask).await;
+    let responses = context.survey(ask).await;
     let unreachable = responses.iter().filter(|(_, entries)| entries.is_none());
     let silent_nodes = unreachable.map(|(node, _)| node.0).collect();
     let mut entries: Vec<_> = responses.into_values().flatten().flatten().collect();

@@ -28,7 +28,7 @@ use leasehold_core::grantor::message::{
 use leasehold_core::grantor::{
     CheckoutPage, DryRun, EngineProcess, EngineSlot, GrantorStatus, NodeOffer, ReportedFailure,
 };
-use leasehold_core::id::{CheckoutId, ClientId, EngineId, NodeId, PoolId};
+use leasehold_core::id::{CheckoutId, ClientId, EngineId, NodeId, PoolId, SiteName};
 use leasehold_core::ledger::command::Command;
 use leasehold_core::limits::{ITEMS_IN_FLIGHT_MAX, WAIT_MS_MAX};
 use leasehold_core::usage::UsageCounts;
@@ -180,6 +180,8 @@ pub struct EngineDetails {
     pub address: IpAddr,
     pub instance: Option<EngineId>,
     pub sdk_version: String,
+    /// `None`: the request states no site of this cluster.
+    pub site: Option<SiteName>,
 }
 
 impl From<ClientId> for NamedClient {

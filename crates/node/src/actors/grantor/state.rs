@@ -237,13 +237,17 @@ impl GrantorState {
     }
 
     fn register_engine(&mut self, client: &NamedClient) -> EngineSlot {
-        let Some(EngineDetails { identity, address, instance, sdk_version }) = &client.engine
+        let Some(EngineDetails { identity, address, instance, sdk_version, site }) = &client.engine
         else {
             return EngineSlot::default();
         };
         let key = EngineKey { client: client.id, address: *address, instance: *instance };
         let name = identity.as_ref().and_then(|identity| identity.name.as_deref());
-        self.grantor.register_engine(Moment(self.clock.now()), key, name, sdk_version)
+        let slot = self.grantor.register_engine(Moment(self.clock.now()), key, name, sdk_version);
+        if let Some(site) = site {
+            self.grantor.set_engine_site(slot, site);
+        }
+        slot
     }
 
     fn process(&mut self, now: Now, work: ScheduledWork) {

@@ -21,7 +21,7 @@ impl Failures for LicensingService {
         let v1::ReportFailuresRequest { failures, engine_instance, sdk_version, has_omissions } =
             request;
         require_valid(failures.len(), &engine_instance, &sdk_version)?;
-        let client = named_client_of(&extensions, &engine_instance, sdk_version);
+        let client = named_client_of(&extensions, &engine_instance, sdk_version, None);
         let mut failures =
             failures.into_iter().map(parse_failure).collect::<Result<Vec<_>, _>>()?;
         failures.extend(has_omissions.then_some(ReportedFailure::Omitted));

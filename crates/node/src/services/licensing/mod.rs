@@ -30,7 +30,7 @@ use leasehold_actor::AskError;
 use leasehold_clock::Clock;
 use leasehold_consensus::Consensus;
 use leasehold_core::grantor::ReportedFailure;
-use leasehold_core::id::RequestId;
+use leasehold_core::id::{RequestId, SiteName};
 use leasehold_core::time::Moment;
 use leasehold_proto::v1;
 use leasehold_proto::v1::licensing_server::Licensing;
@@ -108,13 +108,13 @@ impl LicensingService {
         supports_report_rpc
     }
 
-    /// Records that an engine at this site (data center) is alive. Unknown sites are ignored.
-    fn record_engine_site(&self, site: &str) {
+    /// Records that an engine at this site (data center) is alive. Returns the site if it is known.
+    fn record_engine_site(&self, site: &str) -> Option<SiteName> {
         let is_known = |site: &str| {
             self.consensus
                 .read(|replica| replica.ledger.sites().any(|(name, _)| name.as_str() == site))
         };
-        self.observations.record_engine_site(self.now(), site, is_known);
+        self.observations.record_engine_site(self.now(), site, is_known)
     }
 }
 
@@ -127,8 +127,9 @@ impl Licensing for LicensingService {
         let started_at = Instant::now();
         let (_, extensions, request) = request.into_parts();
         require_valid(request.items.len(), &request.engine_instance, &request.sdk_version)?;
-        let client = named_client_of(&extensions, &request.engine_instance, request.sdk_version);
-        self.record_engine_site(&request.site);
+        let site = self.record_engine_site(&request.site);
+        let client =
+            named_client_of(&extensions, &request.engine_instance, request.sdk_version, site);
         self.observations.record_engine_version(request.engine_version);
         let mut malformed = Vec::new();
         let items = request.items.into_iter().map(|item| {
@@ -158,9 +159,10 @@ impl Licensing for LicensingService {
         let started_at = Instant::now();
         let (_, extensions, request) = request.into_parts();
         require_valid(request.items.len(), &request.engine_instance, &request.sdk_version)?;
-        let client = named_client_of(&extensions, &request.engine_instance, request.sdk_version);
+        let site = self.record_engine_site(&request.site);
+        let client =
+            named_client_of(&extensions, &request.engine_instance, request.sdk_version, site);
         let bearer = bearer_of(&extensions);
-        self.record_engine_site(&request.site);
         self.observations.record_engine_version(request.engine_version);
         let reports = request.items.iter().map(|item| (&item.receipt, &item.usage[..]));
         let reports = ReportedItem::parse_all(reports, bearer);

@@ -14,7 +14,7 @@ use leasehold_core::grantor::message::{
     CheckoutItem, Denial, DenialKind, EngineUsage, FeatureUnits, FeatureWork, GrantorResponse,
     InvalidRequestField,
 };
-use leasehold_core::id::{ClientId, EngineId, FeatureId, RequestId};
+use leasehold_core::id::{ClientId, EngineId, FeatureId, RequestId, SiteName};
 use leasehold_core::limits::{
     COUNT_PER_REPORT_MAX, ITEMS_PER_REQUEST_MAX, SDK_VERSION_BYTES_MAX, WORK_PER_REPORT_MAX,
 };
@@ -35,12 +35,14 @@ pub(crate) fn named_client_of(
     extensions: &Extensions,
     engine_instance: &[u8],
     sdk_version: String,
+    site: Option<SiteName>,
 ) -> NamedClient {
     let engine = extensions.get::<PeerInfo>().map(|peer| EngineDetails {
         identity: peer.identity.clone(),
         address: peer.address.ip().to_canonical(),
         instance: engine_instance.try_into().ok().map(EngineId),
         sdk_version,
+        site,
     });
     NamedClient { id: client_of(extensions), engine }
 }

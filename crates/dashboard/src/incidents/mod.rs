@@ -1,0 +1,156 @@
+//! Groups concerns into *incidents*, so that one cause makes one card on the overview.
+//!
+//! A dead site raises concerns about the site, each of its nodes, the backup set and the quorum. They
+//! have the same [`Subject`]. The first one names the incident, and the others are its details.
+
+mod timeline;
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use leasehold_pages::Concern;
+use leasehold_pages::incident::Incident;
+use leasehold_proto::v1::{self, LeaseState, WarningKind};
+pub(crate) use timeline::site_timeline;
+
+use crate::concerns::mentioned_backup_sets;
+use crate::overview::ClusterOverview;
+
+/// More details or buttons would make one card fill the screen.
+const MAX_DETAILS: usize = 8;
+const MAX_BUTTONS: usize = 8;
+
+/// What a concern is about.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Subject {
+    /// The cluster as a whole grants nothing, or this node can't tell.
+    Service,
+    /// A site, or the leases of its nodes.
+    Site(String),
+    Feature(String),
+    Vendor,
+    /// The concern is an incident by itself.
+    Other,
+}
+
+/// Returns the incidents, the worst first. Equals keep the order of their first concerns.
+pub(crate) fn group(concerns: Vec<(Subject, Concern)>) -> Vec<(Subject, Incident)> {
+    let mut incidents: Vec<(Subject, Incident)> = Vec::new();
+    let mut positions: BTreeMap<Subject, usize> = BTreeMap::new();
+    for (subject, concern) in concerns {
+        if let Some(position) = positions.get(&subject).filter(|_| subject != Subject::Other) {
+            add_detail(&mut incidents[*position].1, concern);
+        } else {
+            positions.insert(subject.clone(), incidents.len());
+            incidents.push((subject, concern.into()));
+        }
+    }
+    incidents.sort_by_key(|(_, incident)| Reverse(incident.cause.tone));
+    incidents
+}
+
+/// Adds a concern, without the advice and the buttons that the incident has already.
+fn add_detail(incident: &mut Incident, mut detail: Concern) {
+    let Incident { cause, details, omitted_details, .. } = incident;
+    cause.tone = cause.tone.max(detail.tone);
+    for button in std::mem::take(&mut detail.buttons) {
+        let is_new = cause.buttons.iter().all(|known| known.href != button.href);
+        if is_new && cause.buttons.len() < MAX_BUTTONS {
+            cause.buttons.push(button);
+        }
+    }
+    if details.iter().chain([&*cause]).any(|known| known.advice == detail.advice) {
+        detail.advice.clear();
+    }
+    if details.len() < MAX_DETAILS {
+        details.push(detail);
+    } else {
+        *omitted_details += 1;
+    }
+}
+
+/// The incident that a warning of the status belongs to. `None`: another concern says the same, and
+/// has buttons for it.
+pub(crate) fn warning_subject(
+    overview: &ClusterOverview,
+    warning: &v1::StatusWarning,
+) -> Option<Subject> {
+    let has_leader = overview.leaderless.is_none();
+    let set = overview.failover.sets.iter().find(|set| set.name == warning.set);
+    let sites = overview.failover.sites.iter();
+    let mut down_sites = sites
+        .filter(|site| has_leader && !site.up && site.drain.is_none() && site.outage.is_some())
+        .map(|site| &site.name);
+    let site = match warning.kind() {
+        WarningKind::ReportFailed => return None,
+        WarningKind::NodeIsolated if has_leader => return None,
+        WarningKind::NodeIsolated => return Some(Subject::Service),
+        WarningKind::VendorContact => return Some(Subject::Vendor),
+        WarningKind::NodeFenced => overview.node(warning.node_id).map(|node| &node.site),
+        WarningKind::SiteDrained => Some(&warning.site),
+        WarningKind::NoFaultTolerance => down_sites.next().or_else(|| {
+            overview.nodes().find(|node| node.lease() != LeaseState::Live).map(|node| &node.site)
+        }),
+        WarningKind::SetOverride => {
+            set.and_then(|set| down_sites.find(|site| covers_site(set, site)))
+        }
+        WarningKind::BackupSetActive => {
+            let mentioning = down_sites.find(|site| {
+                mentioned_backup_sets(overview, site).any(|set| set.name == warning.set)
+            });
+            // If an operator has activated the set, the warning adds the name and the reason.
+            if mentioning.is_some() && set.is_some_and(|set| set.word.is_none()) {
+                return None;
+            }
+            let mut causes = set.into_iter().flat_map(|set| &set.causes).map(|cause| &cause.site);
+            mentioning.or_else(|| causes.find(|site| !site.is_empty()))
+        }
+        WarningKind::Address
+        | WarningKind::Certificate
+        | WarningKind::Clock
+        | WarningKind::Closed
+        | WarningKind::Contract
+        | WarningKind::DataLost
+        | WarningKind::Dependency
+        | WarningKind::Maintenance
+        | WarningKind::Rehearsal
+        | WarningKind::RemovedNodeHoldsUnits
+        | WarningKind::Sealed
+        | WarningKind::SetNotPlaced
+        | WarningKind::SiteServedElsewhere
+        | WarningKind::SiteWithoutNodes
+        | WarningKind::StartFlag
+        | WarningKind::Unspecified => None,
+    };
+    Some(site.filter(|_| has_leader).cloned().map_or(Subject::Other, Subject::Site))
+}
+
+pub(crate) fn covers_site(set: &v1::BackupSet, site: &str) -> bool {
+    set.covers.iter().any(|covered| covered == site || covered == "any")
+}
+
+#[cfg(test)]
+mod tests {
+    use leasehold_pages::{Button, Tone};
+
+    use super::*;
+
+    #[test]
+    fn concerns_of_one_subject_make_one_incident_that_repeats_nothing() {
+        let concern = |tone, what: &str| {
+            Concern::new(tone, what, "Repair it.").with_buttons([Button::link("Nodes", "/nodes")])
+        };
+        let east = || Subject::Site("east".to_owned());
+        let incidents = group(vec![
+            (Subject::Other, concern(Tone::Warn, "clock")),
+            (east(), concern(Tone::Warn, "node")),
+            (Subject::Other, concern(Tone::Warn, "disk")),
+            (east(), concern(Tone::Bad, "quorum")),
+        ]);
+        let causes: Vec<_> = incidents.iter().map(|(_, incident)| &incident.cause.what).collect();
+        assert_eq!(causes, ["node", "clock", "disk"]);
+        let Incident { cause, details, .. } = &incidents[0].1;
+        assert_eq!((cause.tone, cause.buttons.len()), (Tone::Bad, 1));
+        assert_eq!((details[0].what.as_str(), details[0].advice.as_str()), ("quorum", ""));
+    }
+}

@@ -1,0 +1,57 @@
+//! The admin API calls nodes by their ids, as commands do. Pages call them by their names.
+
+use crate::overview::ClusterOverview;
+
+impl ClusterOverview {
+    /// Turns `node 1` into `node east-1`, also in lists such as `nodes 1, 2 and 3`. Commands in
+    /// backticks, and numbers that are no node's id, stay as they are.
+    pub(crate) fn name_nodes(&self, text: &str) -> String {
+        let mut named = String::with_capacity(text.len());
+        let mut expected = Expected::Nothing;
+        let mut is_command = false;
+        for word in text.split_inclusive(' ') {
+            let bare = word.trim_end_matches([' ', ',', '.', ':', ';', ')']).trim_end_matches("'s");
+            let punctuation = &word[bare.len()..];
+            let id = bare.parse().ok().filter(|_| expected != Expected::Nothing && !is_command);
+            let node = id.and_then(|id| self.node(id));
+            named.extend([node.map_or(bare, |node| node.name.as_str()), punctuation]);
+            is_command ^= word.matches('`').count() % 2 == 1;
+            let continues_list =
+                word == "and " || (node.is_some() && matches!(punctuation, " " | ", "));
+            expected = match word.trim_start_matches('(') {
+                "node " | "Node " => Expected::Id,
+                "nodes " | "Nodes " | "nodes: " => Expected::List,
+                _ if expected == Expected::List && continues_list => Expected::List,
+                _ => Expected::Nothing,
+            };
+        }
+        named
+    }
+}
+
+/// What a number would mean as the next word.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Expected {
+    Nothing,
+    Id,
+    List,
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::map::tests::cluster;
+
+    #[test]
+    fn only_the_ids_of_nodes_become_names() {
+        let overview = cluster("a b c");
+        for (text, expected) in [
+            ("Node 1: repair node 2.", "Node a-1: repair node b-2."),
+            ("nodes 1, 2 and 3 have 2 units", "nodes a-1, b-2 and c-3 have 2 units"),
+            ("node 1, 2 units (node 3's)", "node a-1, 2 units (node c-3's)"),
+            ("`x node 1 y` at node 1", "`x node 1 y` at node a-1"),
+            ("node 12, node 1.2.3.4, inode 1, é", "node 12, node 1.2.3.4, inode 1, é"),
+        ] {
+            assert_eq!(overview.name_nodes(text), expected);
+        }
+    }
+}
