@@ -26,7 +26,7 @@ use crate::view::{calls_cell, result_section, seconds_cell};
 const MAX_CHARTS_SHOWN: usize = 3;
 /// So many features always fit on one page.
 const FEW_FEATURES: usize = 12;
-/// A page of a larger cluster reads this many features times days, which takes about 15 ms.
+/// A page of a larger cluster reads this many features times days: one feature's whole history.
 const MAX_FEATURE_DAYS: usize = 400;
 
 pub(super) async fn page(context: &PageContext) -> Page {

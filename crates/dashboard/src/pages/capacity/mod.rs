@@ -24,7 +24,7 @@ use super::{PageContext, inexact_count_note};
 use crate::view::chart::{format_in, zone_name};
 use crate::view::result_section;
 
-/// Each feature has a chart of about 4 KiB, and costs about a millisecond.
+/// Each feature has a chart of about 4 KiB, and up to 80 blocks of history to read.
 const FEATURES_PER_PAGE: usize = 10;
 /// More advice would push the table off the screen.
 const MAX_ADVICE: usize = 3;
