@@ -249,7 +249,7 @@ def test_without_a_leader_a_session_stays_and_a_new_one_works_at_one_node(behind
     for node in others:
         node.start()
     for each in [person, local]:
-        each.sees("Calls get licenses", within="#health")
+        each.sees("Calls get licenses at all 3 sites.", within="#health")
         expect(each.page.locator("#stale")).to_be_empty()
 
 
