@@ -133,7 +133,8 @@ def test_there_is_no_leader_until_the_missing_nodes_are_started(three_sites, sig
     missing = sorted([leader, other], key=lambda node: node.id)
     person.sees(f"No answer from {missing[0].name}, {missing[1].name}. Start these nodes.")
     expect(person.page.locator(".incident")).to_have_count(1)
-    expect(person.page.locator(".map .good")).to_have_count(0)
+    expect(person.page.locator("#map-sites .good")).to_have_count(0)
+    expect(person.page.locator("#map-sets")).to_have_css("filter", "grayscale(1)")
     expect(person.page.locator("#key-figures dl")).to_have_css("filter", "grayscale(1)")
     person.screenshot("incident-05-no-leader")
     for node in missing:

@@ -17,12 +17,14 @@ MAX_PAGE_S = 2
 
 def test_the_calls_of_a_dead_site_move_in_the_picture(browser):
     with (
-        running_demo("--seconds", "90", "--engines", "60") as demo,
+        running_demo("--manual", "--engines", "60") as demo,
         browser.new_context(viewport={"width": 1440, "height": 900}) as context,
     ):
         page = context.new_page()
+        demo.wait_for_console()
         demo.sign_in(page)
-        demo.wait_for("is killed (SIGKILL)")
+        expect(page.locator(".map .local")).to_have_count(3)
+        demo.command("kill east")
         expect(page.locator(".site.bad")).to_contain_text(re.compile(r"\d+ moved to"))
         card = page.locator(".incident:has(.timeline)")
         expect(card).to_contain_text(re.compile("Last heartbeat.*activated.*served by"))

@@ -174,6 +174,7 @@ impl ClusterOverview {
             sentence,
             source,
             time,
+            time_zone: self.time_zone.iana_name().unwrap_or("UTC").to_owned(),
             is_outdated: self.leaderless.is_some(),
             is_development: self.status.is_development,
         }

@@ -16,7 +16,7 @@ use super::Tone;
 
 /// How many sites fit side by side.
 const MAX_SITES_IN_ROW: usize = 5;
-/// If a site has more nodes, all sites draw a small tile for each node instead of a row.
+/// If a site has more nodes, it has a small tile for each node instead of a row.
 const MAX_NODE_ROWS: usize = 3;
 /// With more flows between sites, their numbers would cover each other.
 const MAX_LABELED_MOVES: usize = 4;
@@ -107,7 +107,7 @@ impl ClusterMap {
     }
 
     fn has_tiles(&self) -> bool {
-        self.sites.iter().any(|site| site.nodes.len() > MAX_NODE_ROWS)
+        self.sites.iter().any(MapSite::has_tiles)
     }
 
     /// Whether a site serves nothing, and yet none of its calls are seen elsewhere.
@@ -166,6 +166,12 @@ impl ClusterMap {
             "M{start} 0V{above}Q{start} {y} {lane_start} {y}H{lane_end}Q{end} {y} {end} {below}V100"
         );
         (path, back(100 * to + 50, 50), y)
+    }
+}
+
+impl MapSite {
+    fn has_tiles(&self) -> bool {
+        self.nodes.len() > MAX_NODE_ROWS
     }
 }
 

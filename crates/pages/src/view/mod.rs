@@ -32,8 +32,8 @@ pub struct Section {
     /// page's [`Headline`] says.
     age: Option<String>,
     blocks: Vec<Block>,
-    /// The CSS class of a section that is not a card of full width.
-    layout: Option<&'static str>,
+    /// See [`Section::bare`].
+    is_bare: bool,
 }
 
 #[derive(Debug)]
@@ -191,6 +191,8 @@ pub struct Headline {
     pub source: String,
     /// When the node answered. `live.js` shows this time if the updates stop.
     pub time: String,
+    /// The zone of the page's times, unless a script changes them to the browser's.
+    pub time_zone: String,
     /// Whether the node was started with `serve --dev`.
     pub is_development: bool,
     /// Whether the figures are old, as they are without a leader. They are then shown in gray.
@@ -266,18 +268,13 @@ impl Section {
             heading: heading.into(),
             age: None,
             blocks: blocks.into_iter().collect(),
-            layout: None,
+            is_bare: false,
         }
-    }
-
-    /// On a wide screen, two such sections stand side by side.
-    pub fn half(self) -> Self {
-        Self { layout: Some("half"), ..self }
     }
 
     /// Omits the card around the blocks. Only screen readers get the heading.
     pub fn bare(self) -> Self {
-        Self { layout: Some("bare"), ..self }
+        Self { is_bare: true, ..self }
     }
 
     pub fn with_age(self, age: impl Into<String>) -> Self {
