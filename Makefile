@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo build dist packages ivr sbom check test lint slow sim chaos bench record tools \
+.PHONY: help demo screenshot build dist packages ivr sbom check test lint slow sim chaos bench record tools \
 	test-packages programs test-programs test-tools
 # Tests that measure time must not run beside a build.
 .NOTPARALLEL:
@@ -41,6 +41,10 @@ help: ## List the targets
 
 demo: ## See it work: three sites, 300 engines, two kills (ARGS=--keep leaves it running)
 	@scripts/demo $(ARGS)
+
+screenshot: test-packages programs ## Take the README's picture of a failover in the demo, into docs/images
+	$(STAGE) "font" scripts/setup screenshot
+	$(STAGE) "screenshot" tests/dashboard/run --picture
 
 build: tools ## Build the programs as users run them, into target/release
 	$(STAGE) "build" $(RELEASE_CARGO) build --locked --release --package leasehold --package leasehold-license-node --bins

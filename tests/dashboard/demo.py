@@ -58,8 +58,8 @@ def take_picture() -> None:
     expect.set_options(timeout=PATIENCE_MS)
     chromium = shutil.which("chromium") or shutil.which("chromium-browser")
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=chromium)
-        page = browser.new_page(viewport={"width": 1440, "height": 900})
+        browser = playwright.chromium.launch(executable_path=chromium, args=["--disable-lcd-text"])
+        page = browser.new_page(viewport={"width": 1440, "height": 830})
         with running_demo("--manual", "--engines", "150") as demo:
             demo.wait_for_console()
             demo.sign_in(page)
