@@ -25,7 +25,9 @@ pub(super) async fn page(context: &PageContext) -> Page {
         FormField::new("client", "Client (a new one if empty)", text("client"), Input::Optional),
     ];
     let mut blocks = vec![context.query_form(fields, "Explain")];
-    if !text("feature").is_empty() {
+    if text("feature").is_empty() {
+        blocks.push(Block::Note("Choose a feature. The dry run takes no units.".to_owned()));
+    } else {
         blocks.extend(
             explain_blocks(context).await.unwrap_or_else(|status| vec![failure_block(&status)]),
         );

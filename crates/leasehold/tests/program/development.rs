@@ -209,5 +209,5 @@ fn commands_and_pages_use_the_time_zone_of_the_node_and_not_of_the_operator() {
     let cookie = signed_in.split_once("set-cookie: ").unwrap().1.split(';').next().unwrap();
     let page = http_request(&dashboard, "GET /events", cookie, "");
     assert!(page.contains(&format!("Times are in {node_zone}.")), "{page}");
-    assert!(page.contains("+14:00</time>") && !page.contains(" UTC"), "{page}");
+    assert!(page.contains("+14:00</time></td>") && !page.contains(" UTC"), "{page}");
 }
