@@ -1,8 +1,7 @@
 //! Turns values and errors of the admin API into parts of pages.
 
-mod chart;
+pub(crate) mod chart;
 
-pub(crate) use chart::{history_chart, sparkline};
 use leasehold_display::{format_call_count, format_rough_duration, format_seconds, to_sentence};
 use leasehold_pages::{Block, Cell, Section, Tone};
 use leasehold_proto::v1::CallCount;
