@@ -66,11 +66,11 @@ fn key_figures(overview: &ClusterOverview) -> Section {
     let went_without = known.and_then(|known| known.went_without);
     let window = describe_caller_window(callers);
     let recent = |cell: Cell| cell.with_detail(window.clone());
-    // The tile explains its `?`, because a footnote would move the picture when a node fails.
+    // The tile says that it is not exact, because a footnote would move the picture when a node fails.
     let harmed = |calls: Option<v1::CallCount>| match calls {
         Some(calls) if !calls.is_exact => {
-            let seen = if calls.count == 0 { "none seen" } else { "not exact," };
-            calls_cell(calls).with_detail(format!("{seen} {window}"))
+            let cell = if calls.count == 0 { "none seen".into() } else { calls_cell(calls) };
+            cell.with_detail(format!("not exact, {window}"))
         }
         Some(_) | None => recent(calls.map(calls_cell).into()),
     };
