@@ -9,7 +9,7 @@ import urllib.parse
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from cluster import PATIENCE_S, run, until
+from cluster import CLIENTS, PATIENCE_S, run, until
 from playwright.sync_api import expect
 
 
@@ -99,6 +99,17 @@ def test_sessions_and_invitations_end_when_their_certificate_is_revoked(one_node
     person.sees("Your session has ended", within="#stale")
     assert person.open("/").status == 401
     assert invited.status(node) == 401
+
+
+@pytest.mark.full
+def test_an_invitation_ends_when_its_ca_is_removed(one_node):
+    node = one_node.nodes[0]
+    dana = Visitor(node, invite(node, "Dana"))
+    assert dana.status(node) == 200
+    other = one_node.folder / "other-ca"
+    one_node.certify("--node", node.name, "--client", CLIENTS, out=other)
+    shutil.copytree(other, one_node.certificates, dirs_exist_ok=True)
+    until("the node has reloaded its CA", lambda: dana.status(node) == 401)
 
 
 @pytest.mark.full

@@ -113,6 +113,12 @@ impl ClientCertificate {
         self.chain.iter().map(|certificate| certificate.to_vec()).collect()
     }
 
+    /// Whether the listener still trusts the certificate's CA. The certificate may have expired.
+    #[must_use]
+    pub fn has_trusted_issuer(&self) -> bool {
+        self.tls.current().trusts_issuer(&self.chain)
+    }
+
     /// Whether the listener's revocation file lists a certificate of the chain.
     #[must_use]
     pub fn is_revoked(&self) -> bool {

@@ -422,7 +422,7 @@ fn sign_in_commands() -> [SignInCommand; 7] {
         create(3, SignInRole::Operator, None),
         SignInCommand::RecordUse { number: 1 },
         SignInCommand::Revoke { number: 2 },
-        SignInCommand::SignOut { number: 3 },
+        SignInCommand::Revoke { number: 3 },
     ]
 }
 

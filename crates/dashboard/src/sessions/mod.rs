@@ -280,8 +280,8 @@ impl fmt::Display for SessionError {
             Self::Ended => "You are not signed in, or your session has ended.",
             Self::NodeIsBehind => "This node can't reach a leader, and doesn't know your sign-in.",
             Self::NoLeader => {
-                "This link needs a leader, and this node can't reach one. A new link from \
-                 `leasehold dashboard` works without a leader."
+                "This link needs a leader, and this node can't reach one. The link may be used \
+                 up anyway. A new link from `leasehold dashboard` works without a leader."
             }
             Self::NoRandomBytes => "The node's operating system gave no random bytes.",
         })

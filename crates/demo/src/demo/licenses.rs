@@ -34,7 +34,7 @@ pub(super) const SCARCE_FEATURE: &str = "asr.tier4";
 /// units as soon as the set is active, because the feature is scarce.
 const BACKUP_SET_UNITS: (&str, u64) = (SCARCE_FEATURE, 50);
 /// The name of the backup set.
-pub(super) const BACKUP_SET_NAME: &str = "backup";
+pub(super) const BACKUP_SET_NAME: &str = "spare";
 /// The name of the floating set.
 const FLOATING_SET_NAME: &str = "production";
 /// The feature and the units that are ordered later, while calls run.

@@ -6,6 +6,7 @@
 
 use std::cell::RefCell;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use leasehold_types::proof::ALPN_PROTOCOL;
 use rustls::client::danger::HandshakeSignatureValid;
@@ -19,7 +20,7 @@ use rustls::{
 
 use crate::certificates::credentials::{Credentials, ReloadableConfig};
 use crate::certificates::files::{CredentialPaths, TlsError};
-use crate::certificates::identity::has_name_constraints;
+use crate::certificates::identity::{certificate_expiry, has_name_constraints};
 use crate::certificates::material::{OwnCertificate, TlsMaterial};
 use crate::certificates::revocation::RevocationSet;
 use crate::{Identity, Role, crypto_provider};
@@ -168,6 +169,16 @@ impl TlsServerSettings {
     pub(crate) fn trusts(&self, chain: &[CertificateDer<'_>]) -> bool {
         let Some((leaf, intermediates)) = chain.split_first() else { return true };
         self.verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).is_ok()
+    }
+
+    /// Whether a chain comes from a CA that is still trusted, even if the chain has expired.
+    pub(crate) fn trusts_issuer(&self, chain: &[CertificateDer<'_>]) -> bool {
+        let Some((leaf, intermediates)) = chain.split_first() else { return false };
+        let expiries = chain.iter().filter_map(|certificate| certificate_expiry(certificate));
+        let last_valid = expiries.fold(SystemTime::now(), SystemTime::min);
+        let since_epoch = last_valid.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let time = UnixTime::since_unix_epoch(since_epoch);
+        self.verifier.inner.verify_client_cert(leaf, intermediates, time).is_ok()
     }
 
     pub(crate) fn is_revoked(&self, chain: &[CertificateDer<'_>]) -> bool {

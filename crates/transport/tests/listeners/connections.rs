@@ -13,10 +13,10 @@ use std::time::{Duration, SystemTime};
 
 use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_transport::{
-    CertificateRejection, ConnectionTimeouts, Connector, CredentialPaths, Credentials, Identity,
-    Listener, ListenerKind, ListenerLimits, NO_FREE_CONNECTIONS, PeerConnector, PeerInfo,
-    PemSource, Role, ServerTls, Socket, TlsFiles, Transport, is_connection_limit_error,
-    raise_open_files_limit, serve_grpc,
+    CertificateRejection, ClientCertificate, ConnectionTimeouts, Connector, CredentialPaths,
+    Credentials, Identity, Listener, ListenerKind, ListenerLimits, NO_FREE_CONNECTIONS,
+    PeerConnector, PeerInfo, PemSource, Role, ServerTls, Socket, TlsFiles, Transport,
+    is_connection_limit_error, parse_certificates, raise_open_files_limit, serve_grpc,
 };
 use leasehold_types::certificate::ExpectedPeer;
 use leasehold_types::names::{ClusterId, NodeId};
@@ -295,6 +295,20 @@ async fn engines_need_a_certificate_only_if_configured_and_admins_always_do() {
     }
     wait_until("the rejection was not counted", || rejection_count("admin", "no_certificate") >= 1)
         .await;
+}
+
+#[tokio::test]
+async fn the_issuer_of_an_expired_certificate_is_trusted_but_another_ca_is_not() {
+    let issuer = CertificateIssuer::new();
+    let other = CertificateIssuer::new();
+    let tls = ServerTls::open(ListenerKind::Admin, issuer.issue_node("east-1"), true).unwrap();
+    let is_trusted = |files: TlsFiles| {
+        let contents = std::fs::read(&files.certificate).unwrap();
+        let chain = parse_certificates(&files.certificate, &contents).unwrap();
+        ClientCertificate::from_chain(&tls, &[chain[0].to_vec()]).has_trusted_issuer()
+    };
+    assert!(is_trusted(issuer.issue(Role::Admin, "expired", &[], expired_validity())));
+    assert!(!is_trusted(other.issue_client(Role::Admin)));
 }
 
 #[tokio::test]

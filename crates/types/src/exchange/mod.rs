@@ -24,7 +24,8 @@ mod reply;
 mod report;
 #[cfg(feature = "sealing")]
 pub mod sealed;
-#[cfg(all(test, feature = "sealing"))]
+#[cfg(test)]
+#[cfg(feature = "sealing")]
 mod tests;
 
 use serde::{Deserialize, Serialize};

@@ -104,7 +104,7 @@ impl SharedSessions for LedgerSessions {
         // The task outlives the request, and retries until there is a leader.
         let task = tokio::spawn(async move {
             while !context.consensus.read(|replica| has_ended(&replica.ledger)) {
-                if commit_idempotent(&context, SignInCommand::SignOut { number }).await.is_none() {
+                if commit_idempotent(&context, SignInCommand::Revoke { number }).await.is_none() {
                     sleep(RETRY_INTERVAL).await;
                 } else {
                     wait_until_applied_for(&context.consensus, RETRY_INTERVAL, has_ended).await;
@@ -227,16 +227,20 @@ impl LedgerSessions {
     }
 
     /// `None` if the certificate behind an entry gives no rights at this node. An invitation
-    /// outlives its inviter's certificate, unless that is revoked.
+    /// outlives its inviter's certificate, unless that is revoked or its CA is removed.
     fn access(&self, number: u64, SignIn { link, .. }: &SignIn) -> Option<SharedAccess> {
         if self.end_if_certificate_revoked(number, link) {
             return None;
         }
         let name = link.name.to_string();
         let role = to_role(link.role);
+        let is_plain_text = matches!(self.admin_transport, Transport::PlainText);
         let user = if let Some(inviter) = &link.inviter {
+            if self.certificate(link).is_some_and(|certificate| !certificate.has_trusted_issuer()) {
+                return None;
+            }
             UserIdentity::of_invitation(number, &name, role, &inviter.name.to_string())
-        } else if link.chain.is_empty() && role == Role::Admin {
+        } else if link.chain.is_empty() && role == Role::Admin && is_plain_text {
             UserIdentity::of_certificate(None, None)
         } else {
             let certificate = self.certificate(link).filter(ClientCertificate::is_accepted)?;

@@ -44,9 +44,8 @@ pub enum SignInCommand {
     UseLink { number: u64, link: SecretHash, session: SecretHash, address: ShortText },
     /// Restarts the idle time of a session.
     RecordUse { number: u64 },
-    /// Ends a session. The invitations that were made in it stay.
-    SignOut { number: u64 },
-    /// Ends a link or session, and all invitations that descend from it.
+    /// Ends a link or session, and all invitations that descend from it. A sign-out does the same,
+    /// or a thief could invite themselves and sign out before the revocation.
     Revoke { number: u64 },
 }
 
@@ -196,7 +195,6 @@ impl Ledger {
                     session.used_clock_ms = self.clock_ms;
                 }
             }
-            SignInCommand::SignOut { number } => self.sign_ins.sign_out(*number),
             SignInCommand::Revoke { number } => self.sign_ins.revoke(*number),
         }
         Ok(())
@@ -267,15 +265,6 @@ impl SignInTable {
     /// The table after a restore. It is empty, because any entry may have been revoked since.
     pub(crate) fn emptied(&self) -> Self {
         Self { last_number: self.last_number, entries: BTreeMap::new() }
-    }
-
-    fn sign_out(&mut self, number: u64) {
-        let Some(ended) = self.entries.remove(&number) else { return };
-        // Its invitations move up, so that revoking its own inviter still ends them.
-        let inviters = self.entries.values_mut().filter_map(|entry| entry.link.inviter.as_mut());
-        for inviter in inviters.filter(|inviter| inviter.invitation == Some(number)) {
-            inviter.invitation = ended.parent();
-        }
     }
 
     fn revoke(&mut self, number: u64) {

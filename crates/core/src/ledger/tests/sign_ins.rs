@@ -68,8 +68,7 @@ fn an_invited_person_passes_on_no_more_than_they_have() {
     let link = &ledger.sign_in(second).unwrap().link;
     assert_eq!((link.session_ends_ms, &link.chain), (20 * MINUTE_MS, &vec![vec![1]]));
     assert_eq!(create(&mut ledger, invitation(Some(third))), Err(SignInRefusal::InvalidInviter));
-    apply(&mut ledger, SignInCommand::SignOut { number: second }).unwrap();
-    assert_eq!(numbers(&ledger), [first, third]);
+    assert_eq!(numbers(&ledger), [first, second, third]);
     apply(&mut ledger, SignInCommand::Revoke { number: first }).unwrap();
     assert!(numbers(&ledger).is_empty());
     assert_eq!(create(&mut ledger, invitation(Some(first))), Err(SignInRefusal::InvalidInviter));

@@ -121,7 +121,6 @@ pub(super) fn sign_in_command() -> impl Strategy<Value = SignInCommand> {
             SignInCommand::UseLink { number, link, session, address: ShortText::default() }
         }),
         1 => entry().prop_map(|number| SignInCommand::RecordUse { number }),
-        1 => entry().prop_map(|number| SignInCommand::SignOut { number }),
         1 => entry().prop_map(|number| SignInCommand::Revoke { number }),
     ]
     .boxed()
