@@ -67,7 +67,7 @@ impl Failover for FailoverService {
             node => FailureDomain::Node(NodeId(node)),
         };
         let (reports, voters) =
-            tokio::join!(self.context.node_reports(), self.context.poll_voters());
+            tokio::join!(self.context.node_reports(), self.context.survey_voters());
         let (reports, _) = reports.ok_or_else(|| {
             Status::unavailable("the leader, which knows what nodes use, gave no answer")
         })?;

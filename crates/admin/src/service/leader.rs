@@ -32,7 +32,11 @@ pub(crate) async fn build_response(
         if context.consensus.read(|replica| replica.ledger.bootstrap_config().is_none()) {
             return v1::ShowLeaderResponse::default();
         }
-        let voter_health = context.poll_voters().await;
+        let voter_health = if request.skip_election_wait {
+            context.survey_voters().await
+        } else {
+            context.poll_voters().await
+        };
         let may_wait = !request.skip_election_wait && began.elapsed() <= ELECTION_WAIT_TIMEOUT;
         if !voter_health.has_quorum() || !may_wait {
             let now = Moment(clock.now());

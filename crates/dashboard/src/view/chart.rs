@@ -246,7 +246,7 @@ fn bought(row: &HistoryRow) -> Option<u64> {
 fn bar_class(row: &HistoryRow) -> &'static str {
     if row.shortage.is_some() {
         "short"
-    } else if bought(row).is_some() && peak(row) >= bought(row) {
+    } else if bought(row) > Some(0) && peak(row) >= bought(row) {
         "full"
     } else {
         "daily"

@@ -121,12 +121,29 @@ impl NodeContext {
 
     /// The cluster's voters, and whether each one answers this node.
     pub async fn poll_voters(&self) -> VoterHealth {
+        self.probe_voters(false).await
+    }
+
+    /// Like [`NodeContext::poll_voters`], for a page that must not wait for a frozen node. A voter
+    /// behind a slow link may count as silent.
+    pub async fn survey_voters(&self) -> VoterHealth {
+        self.probe_voters(true).await
+    }
+
+    async fn probe_voters(&self, gives_up_early: bool) -> VoterHealth {
         let voters = self.consensus.status().voters.into_keys();
         // A node that is being stopped answers `Ok(false)`. That is an answer too, so its value
         // is not checked.
         let probes = voters.map(async |voter| {
             let probe = async { self.peers.probe(voter).await.ok() };
-            (voter, voter == self.node || self.unless_unresponsive(voter, probe).await.is_some())
+            let answer = async {
+                if gives_up_early {
+                    self.unless_unresponsive(voter, probe).await
+                } else {
+                    probe.await
+                }
+            };
+            (voter, voter == self.node || answer.await.is_some())
         });
         VoterHealth(join_all(probes).await.into_iter().collect())
     }

@@ -157,7 +157,7 @@ fn normalize_log(text: &str) -> String {
 /// Replaces ids by `ID` and numbers by `N`, and leaves one space between words.
 fn normalize_line(line: &str) -> String {
     let words = line.split_whitespace().map(|word| {
-        if word.len() >= 32 && word.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        if word.len() >= 16 && word.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return "ID".to_owned();
         }
         let mut normalized = String::new();
