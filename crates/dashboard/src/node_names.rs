@@ -7,22 +7,22 @@ impl ClusterOverview {
     /// backticks, and numbers that are no node's id, stay as they are.
     pub(crate) fn name_nodes(&self, text: &str) -> String {
         let mut named = String::with_capacity(text.len());
-        let mut expected = Expected::Nothing;
+        let mut expected = ExpectedWord::Nothing;
         let mut is_command = false;
         for word in text.split_inclusive(' ') {
             let bare = word.trim_end_matches([' ', ',', '.', ':', ';', ')']).trim_end_matches("'s");
             let punctuation = &word[bare.len()..];
-            let id = bare.parse().ok().filter(|_| expected != Expected::Nothing && !is_command);
+            let id = bare.parse().ok().filter(|_| expected != ExpectedWord::Nothing && !is_command);
             let node = id.and_then(|id| self.node(id));
             named.extend([node.map_or(bare, |node| node.name.as_str()), punctuation]);
             is_command ^= word.matches('`').count() % 2 == 1;
             let continues_list =
                 word == "and " || (node.is_some() && matches!(punctuation, " " | ", "));
             expected = match word.trim_start_matches('(') {
-                "node " | "Node " => Expected::Id,
-                "nodes " | "Nodes " | "nodes: " => Expected::List,
-                _ if expected == Expected::List && continues_list => Expected::List,
-                _ => Expected::Nothing,
+                "node " | "Node " => ExpectedWord::Id,
+                "nodes " | "Nodes " | "nodes: " => ExpectedWord::List,
+                _ if expected == ExpectedWord::List && continues_list => ExpectedWord::List,
+                _ => ExpectedWord::Nothing,
             };
         }
         named
@@ -31,7 +31,7 @@ impl ClusterOverview {
 
 /// What a number would mean as the next word.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Expected {
+enum ExpectedWord {
     Nothing,
     Id,
     List,

@@ -85,7 +85,7 @@ pub struct GrantedCheckout {
 
 /// What the engines record about their calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Recording {
+pub(super) enum CallLogging {
     EachCall,
     /// For engines that may run for days, whose memory must not grow.
     CountsOnly,
@@ -104,7 +104,7 @@ impl Engines {
         seed: u64,
     ) -> anyhow::Result<Self> {
         let configs: Vec<_> = configs.iter().map(|config| vec![config.clone()]).collect();
-        Self::start_named(count, &configs, vendor_keys, seed, Recording::EachCall)
+        Self::start_named(count, &configs, vendor_keys, seed, CallLogging::EachCall)
     }
 
     /// Like [`Engines::start`], with several configurations for each site, which its engines take
@@ -114,7 +114,7 @@ impl Engines {
         configs: &[Vec<ClientConfig>],
         vendor_keys: VendorKeys,
         seed: u64,
-        recording: Recording,
+        recording: CallLogging,
     ) -> anyhow::Result<Self> {
         let use_log = Arc::new(UseLog::default());
         let outcomes = Arc::new(CallTally::default());
@@ -130,7 +130,7 @@ impl Engines {
                 vendor_keys.clone(),
                 None,
                 clock.clone(),
-                (recording == Recording::EachCall).then_some(observer),
+                (recording == CallLogging::EachCall).then_some(observer),
             )?;
             let engine = DemoEngine {
                 client,
@@ -208,7 +208,7 @@ impl CallTally {
 struct DemoEngine {
     client: Client,
     site: usize,
-    recording: Recording,
+    recording: CallLogging,
     outcomes: Arc<CallTally>,
     clock: Clock,
     stop: CancellationToken,
@@ -245,7 +245,7 @@ impl DemoEngine {
             Ok(guard) => {
                 let took = started_at.elapsed();
                 let granted_ms = self.clock.now();
-                if self.recording == Recording::EachCall {
+                if self.recording == CallLogging::EachCall {
                     self.outcomes.lock().granted.push(GrantedCheckout {
                         site: self.site,
                         is_scarce: features.iter().any(|(feature, _)| *feature == SCARCE_FEATURE),

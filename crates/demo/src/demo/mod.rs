@@ -38,7 +38,7 @@ pub use cluster::Cluster;
 use dashboard_proxy::DashboardProxy;
 pub use draws::Draw;
 use draws::DrawProbes;
-use engines::Recording;
+use engines::CallLogging;
 pub use engines::{CallCounts, CallTally, Engines, GrantedCheckout};
 pub use licenses::{entitled, sets};
 pub use observer::MovedCalls;
@@ -166,7 +166,7 @@ async fn hand_over(
         .vendor
         .order_units("enough for all calls", &licenses::ample_order_argument(plan.engines))?;
     cluster.command(0, &["cloud", "sync"]).await?;
-    let engines = start_engines(plan, cluster, Recording::CountsOnly)?;
+    let engines = start_engines(plan, cluster, CallLogging::CountsOnly)?;
     screen.note(&guide::suggested_commands(plan, cluster, &dashboard.url))?;
     Ok(console::run(cluster, &engines, screen).await?)
 }
@@ -179,7 +179,7 @@ async fn run_scenario(
 ) -> anyhow::Result<Summary> {
     let started_at = Instant::now();
     let configs = bootstrap::bootstrap_cluster(plan, cluster, screen).await?;
-    let mut engines = start_engines(plan, cluster, Recording::EachCall)?;
+    let mut engines = start_engines(plan, cluster, CallLogging::EachCall)?;
     // These probes time *draws*: checkouts for which a node must first get units from the leader.
     let mut draws = DrawProbes::new(&engines, &configs)?;
     let entitled = licenses::entitled_after_all_orders(plan.engines);
@@ -217,7 +217,11 @@ async fn run_scenario(
     }))
 }
 
-fn start_engines(plan: &Plan, cluster: &Cluster, recording: Recording) -> anyhow::Result<Engines> {
+fn start_engines(
+    plan: &Plan,
+    cluster: &Cluster,
+    recording: CallLogging,
+) -> anyhow::Result<Engines> {
     let seed = getrandom::u64().context("the system gives no random numbers")?;
     let configs = bootstrap::named_engine_configs(cluster);
     Engines::start_named(plan.engines, &configs, cluster.vendor_keys()?, seed, recording)
