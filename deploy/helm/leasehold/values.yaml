@@ -102,6 +102,22 @@ restore:
   # More options for `leasehold backup restore`, such as [--longest-checkout=122s].
   options: []
 
+# Each node serves the dashboard with TLS on port 7404, behind the Service NAME-dashboard. The nodes'
+# certificates have that Service's full host name. Put [dashboard.identity] (single sign-on) and
+# [dashboard.tls] (your own certificate) into extraConfig.
+dashboard:
+  enabled: false
+  # Where browsers reach the dashboard, such as https://ops.example/leasehold. Sign-in links begin with it. If
+  # no proxy ends TLS, add its host to extraHosts.
+  url: ""
+  # The cluster's name in each page's header, in up to 40 characters.
+  label: ""
+  # The IP addresses or networks of your proxy or ingress controller, whose X-Forwarded-For names the browser.
+  trustedProxies: []
+  service:
+    type: ClusterIP
+    annotations: {}
+
 # Both need the Prometheus Operator. `labels` are those by which your Prometheus selects such objects.
 monitoring:
   serviceMonitor:

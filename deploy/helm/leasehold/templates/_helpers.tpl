@@ -9,6 +9,10 @@
 {{ include "leasehold.name" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end -}}
 
+{{- define "leasehold.dashboardHost" -}}
+{{ include "leasehold.name" . }}-dashboard.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end -}}
+
 {{/* The host names of all nodes, separated by commas. */}}
 {{- define "leasehold.hosts" -}}
 {{- range $ordinal := until (int .Values.replicas) -}}

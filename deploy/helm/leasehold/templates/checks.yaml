@@ -40,6 +40,9 @@
     {{- fail "extraConfig must begin with a section, such as [cloud]" -}}
   {{- end -}}
 {{- end -}}
+{{- if and .Values.dashboard.enabled (regexMatch "(?m)^[ \\t]*\\[dashboard\\]" .Values.extraConfig) -}}
+  {{- fail "extraConfig has the section [dashboard], which dashboard.enabled writes: use the values under dashboard" -}}
+{{- end -}}
 
 {{- if and .Values.secrets.authority (not .Values.secrets.cluster) -}}
   {{- fail "secrets.authority needs secrets.cluster, because `leasehold certs secret` makes them as a pair" -}}

@@ -1,5 +1,9 @@
 {{- /* One node.toml for each pod. They differ only in the site. */ -}}
 {{- define "leasehold.config" -}}
+{{- $hosts := prepend .Values.extraHosts (include "leasehold.domain" .) -}}
+{{- if .Values.dashboard.enabled -}}
+  {{- $hosts = append $hosts (include "leasehold.dashboardHost" .) -}}
+{{- end -}}
 vendor.public.pem: {{ .Values.vendor.publicKey | quote }}
 {{- range $ordinal := until (int .Values.replicas) }}
 {{ include "leasehold.name" $ }}-{{ $ordinal }}.toml: |
@@ -11,12 +15,26 @@ vendor.public.pem: {{ .Values.vendor.publicKey | quote }}
 
   [cluster]
   members = {{ include "leasehold.hosts" $ | splitList "," | toJson }}
-  hosts = {{ prepend $.Values.extraHosts (include "leasehold.domain" $) | toJson }}
+  hosts = {{ toJson $hosts }}
   secret_file = "cluster.secret"
   trust = ["vendor.public.pem"]
 
   [http]
   listen = "0.0.0.0:7403"
+  {{- if $.Values.dashboard.enabled }}
+
+  [dashboard]
+  listen = "0.0.0.0:7404"
+  {{- with $.Values.dashboard.url }}
+  url = {{ toJson . }}
+  {{- end }}
+  {{- with $.Values.dashboard.label }}
+  label = {{ toJson . }}
+  {{- end }}
+  {{- with $.Values.dashboard.trustedProxies }}
+  trusted_proxies = {{ toJson . }}
+  {{- end }}
+  {{- end }}
 
   [log]
   level = {{ $.Values.log.level | quote }}

@@ -69,6 +69,9 @@ spec:
             - { name: admin, containerPort: 7401 }
             - { name: peers, containerPort: 7402 }
             - { name: https, containerPort: 7403 }
+            {{- if .Values.dashboard.enabled }}
+            - { name: dashboard, containerPort: 7404 }
+            {{- end }}
           # Allows 5 minutes to open the database.
           startupProbe:
             httpGet: { path: /livez, port: https, scheme: HTTPS }
