@@ -6,9 +6,11 @@
 //! node may grant how many license units. The other ids (`bytes16!`) are 16 bytes long. An
 //! *engine* is a client program that checks out licenses.
 
+use std::ops::Range;
+
 pub use leasehold_types::names::{
     Address, ClientId, ClusterId, FeatureId, InvalidId, NodeId, NodeName, SetName, ShortText,
-    SiteName, Url,
+    SiteName, TenantName, Url,
 };
 use leasehold_types::{bytes16, number};
 use serde::{Deserialize, Serialize};
@@ -27,7 +29,19 @@ number! {
     /// A *pool*: the units of one feature of one license set. The ledger assigns the number when an
     /// entitlement (the vendor's signed list of licenses) first lists this feature in this set, and
     /// never reuses it.
+    ///
+    /// The two highest bits mark pools that come from the [policy](crate::tenants):
+    ///
+    /// ```text
+    /// 0 0 number                            a whole license pool; in a draw, its shared units
+    /// 0 1 whole pool (22 bits) slot (8)     a reserved part of a license pool
+    /// 1 number                              the permits of a cap
+    /// ```
     PoolId(u32)
+}
+number! {
+    /// A tenant. The ledger assigns the number, and never gives it to another name.
+    TenantId(u32)
 }
 
 bytes16! {
@@ -72,6 +86,56 @@ pub struct Secret(pub [u8; 32]);
 impl std::fmt::Debug for Secret {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Secret(***)")
+    }
+}
+
+impl TenantId {
+    /// The call began without a policy.
+    pub const NONE: Self = Self(0);
+    /// The tenant `default`.
+    pub const DEFAULT: Self = Self(1);
+}
+
+impl PoolId {
+    const PERMITS_BIT: u32 = 1 << 31;
+    const PART_BIT: u32 = 1 << 30;
+    const SLOT_BITS: u32 = 8;
+    pub(crate) const PERMIT_NUMBER_MAX: u32 = Self::PERMITS_BIT - 1;
+
+    pub(crate) fn of_permits(number: u32) -> Self {
+        Self(Self::PERMITS_BIT | number)
+    }
+
+    #[must_use]
+    pub fn is_permits(self) -> bool {
+        self.0 & Self::PERMITS_BIT != 0
+    }
+
+    #[must_use]
+    pub fn is_part(self) -> bool {
+        self.0 & (Self::PERMITS_BIT | Self::PART_BIT) == Self::PART_BIT
+    }
+
+    /// Whether the pool is one of the entitlement, and not of the policy.
+    #[must_use]
+    pub fn is_whole(self) -> bool {
+        self.0 < Self::PART_BIT
+    }
+
+    /// The pool that a reserved part belongs to. Any other pool is returned as it is.
+    #[must_use]
+    pub fn whole(self) -> Self {
+        if self.is_part() { Self((self.0 ^ Self::PART_BIT) >> Self::SLOT_BITS) } else { self }
+    }
+
+    /// The ids that parts of this pool may have. There are none if its number exceeds 22 bits.
+    #[must_use]
+    pub fn parts(self) -> Range<Self> {
+        if self.0 >= Self::PART_BIT >> Self::SLOT_BITS {
+            return self..self;
+        }
+        let first = Self::PART_BIT | self.0 << Self::SLOT_BITS;
+        Self(first)..Self(first + (1 << Self::SLOT_BITS))
     }
 }
 

@@ -13,6 +13,7 @@
 //! | [`allocator`] | at the leader: allocates units to nodes, and ends the leases of silent ones |
 //! | [`vendor_sync`] | at the leader: decides when to send a report to the vendor, and what |
 //! | [`recovery`] | at the operator: how the survivors of a lost quorum continue |
+//! | [`tenants`] | the operators' policy for tenants: access, caps, reservations, evictions |
 //! | [`usage`] | billed usage, each node's journal of it, and the history of units in use |
 //! | [`activity`] | what each node has seen of calls, from which the leader records the history |
 //! | [`analysis`] | read-only queries for operators: why was that denied, what if a site fails |
@@ -31,6 +32,7 @@ pub mod id;
 pub mod ledger;
 pub mod receipt;
 pub mod recovery;
+pub mod tenants;
 pub mod time;
 pub mod units;
 pub mod usage;

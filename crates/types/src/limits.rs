@@ -172,6 +172,19 @@ pub const REPORT_GAPS_MAX: usize = 64;
 /// none could follow.
 pub const SEGMENTS_SKIPPED_MAX: u64 = 1 << 32;
 
+/// The size of a policy file. The policy must fit into one log entry.
+pub const POLICY_BYTES_MAX: usize = 512 << 10;
+/// Tenants in a policy, beside the default one.
+pub const TENANTS_MAX: usize = 2_000;
+/// Tenants that a cluster remembers. Removed ones count for as long as their usage is kept.
+pub const TENANT_NAMES_MAX: usize = 10 * TENANTS_MAX;
+/// Caps of all tenants together.
+pub const CAPS_MAX: usize = 10_000;
+/// Reservations of all tenants together. Each has its own room in the wait queue of a node.
+pub const RESERVATIONS_MAX: usize = 128;
+/// Eviction orders in force. A node compares each renewal with all of them.
+pub const EVICTION_ORDERS_MAX: usize = 128;
+
 /// How much one client may have of a limited resource, such as places in a queue: half of the
 /// `capacity` that the other clients don't use. For example, with a capacity of 90, a single client
 /// may take 45, and two busy clients settle at 30 each.

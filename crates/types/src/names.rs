@@ -257,6 +257,12 @@ name! {
 }
 
 name! {
+    /// A customer or an application that shares the engines with others.
+    TenantName, "tenant", |text| is_dotted_name(text, NAME_BYTES_MAX),
+    "1 to 48 lower-case letters, digits, `-` and `_` in parts joined by dots, such as acme"
+}
+
+name! {
     /// A node's name for people. It may be a host name.
     NodeName, "node name", is_node_name,
     "1 to 63 ASCII letters, digits, `-`, `.` and `_`, such as east-1"

@@ -26,7 +26,7 @@ use crate::grantor::message::{
 use crate::id::{NodeId, PoolId};
 use crate::ledger::command::{ActionOutcome, AllocationAction};
 use crate::ledger::{Ledger, SetState};
-use crate::limits::WAIT_MS_MAX;
+
 use crate::time::{Moment, Now};
 use crate::units::Units;
 
@@ -37,10 +37,6 @@ const MIN_RECALL_INTERVAL_MS: u64 = 250;
 /// A leader commits heartbeats all the time. If it has committed nothing for one heartbeat interval
 /// plus this time, another node may be the leader.
 const MAX_COMMIT_LATENCY_MS: u64 = 500;
-
-/// How long a node's allocation requests are remembered. A node with waiting checkouts retries
-/// within this time.
-const REQUEST_RETENTION_MS: u64 = 300;
 
 /// Recalls that are in flight or were answered recently, by the node that was asked and the pool.
 pub(super) type RecentRecalls = BTreeMap<(NodeId, PoolId), RecallState>;
@@ -81,111 +77,12 @@ impl IdleUnitsEstimate {
             Self::Likely
         } else if !has_drawn {
             Self::NoUnits
-        } else if now.since(report.received_at) < MIN_RECALL_INTERVAL_MS {
+        } else if pool.is_whole() && now.since(report.received_at) < MIN_RECALL_INTERVAL_MS {
+            // A tenant's own pools are small, so one ended call matters, and the node is asked.
             Self::AllInUse
         } else {
             Self::Possible
         }
-    }
-}
-
-/// The latest allocation requests of each node that has waiting checkouts. They tell the allocator
-/// which nodes compete for a pool, and which of them has waited longest.
-#[derive(Debug, Default)]
-pub(super) struct RecentAllocationRequests {
-    by_node: BTreeMap<NodeId, NodeAllocationRequests>,
-}
-
-#[derive(Debug)]
-struct NodeAllocationRequests {
-    received_at: Moment,
-    requests: Vec<AllocationRequest>,
-}
-
-/// Units that checkouts at one node are waiting for, and how long the oldest of them has waited.
-struct WaitingDemand {
-    units: u64,
-    waited_ms: u64,
-}
-
-impl RecentAllocationRequests {
-    /// Replaces the stored requests of `node`. Requests for headroom only are left out.
-    pub(super) fn record(&mut self, now: Moment, node: NodeId, requests: &[AllocationRequest]) {
-        let requests: Vec<AllocationRequest> =
-            requests.iter().filter(|request| request.needed_units > 0).cloned().collect();
-        // Requests arrive in an *operation*, a node's batch of changes. An operation that needs no
-        // units may only return some, for example. It doesn't show that the wait is over, so the
-        // stored requests stay.
-        if !requests.is_empty() {
-            self.by_node.insert(node, NodeAllocationRequests { received_at: now, requests });
-        }
-    }
-
-    /// Subtracts the units that `node` has drawn from its stored request for these pools.
-    fn on_drawn(&mut self, node: NodeId, pools: &[PoolId], units: u64) {
-        let Some(stored) = self.by_node.get_mut(&node) else { return };
-        for request in &mut stored.requests {
-            if request.pools == pools {
-                request.needed_units = request.needed_units.saturating_sub(units);
-            }
-        }
-    }
-
-    /// The demand for `pool` at all nodes except `node`: one item for each recent request that
-    /// lists the pool. Takes time in proportion to all recent requests.
-    fn demand_at_other_nodes(
-        &self,
-        now: Moment,
-        node: NodeId,
-        pool: PoolId,
-    ) -> impl Iterator<Item = WaitingDemand> {
-        self.by_node
-            .iter()
-            .filter(move |(other_node, _)| **other_node != node)
-            .map(move |(_, stored)| (now.since(stored.received_at), &stored.requests))
-            .filter(|(age_ms, _)| *age_ms <= REQUEST_RETENTION_MS)
-            .flat_map(move |(age_ms, requests)| {
-                let for_pool = requests.iter().filter(move |request| {
-                    request.needed_units > 0 && request.pools.contains(&pool)
-                });
-                for_pool.map(move |request| WaitingDemand {
-                    units: request.needed_units,
-                    // The checkout has kept waiting since the request arrived.
-                    waited_ms: request.waited_ms.saturating_add(age_ms).min(WAIT_MS_MAX),
-                })
-            })
-    }
-
-    /// Units of the pool to hold back for other nodes, where checkouts have waited longer than
-    /// `waited_ms`.
-    fn reserved_for_older_waiters(
-        &self,
-        now: Moment,
-        node: NodeId,
-        waited_ms: u64,
-        pool: PoolId,
-    ) -> u64 {
-        self.demand_at_other_nodes(now, node, pool)
-            .filter(|demand| demand.waited_ms > waited_ms)
-            .map(|demand| demand.units)
-            .fold(0, u64::saturating_add)
-    }
-
-    /// Units of the pool that checkouts wait for at all nodes except `node`.
-    fn needed_at_other_nodes(&self, now: Moment, node: NodeId, pool: PoolId) -> u64 {
-        self.demand_at_other_nodes(now, node, pool)
-            .map(|demand| demand.units)
-            .fold(0, u64::saturating_add)
-    }
-
-    /// The longest time that a checkout has waited for units of the pool at any node except `node`.
-    fn max_wait_ms(&self, now: Moment, node: NodeId, pool: PoolId) -> u64 {
-        let demands = self.demand_at_other_nodes(now, node, pool);
-        demands.map(|demand| demand.waited_ms).max().unwrap_or(0)
-    }
-
-    fn prune(&mut self, now: Moment) {
-        self.by_node.retain(|_, stored| now.since(stored.received_at) <= REQUEST_RETENTION_MS);
     }
 }
 
@@ -206,7 +103,7 @@ fn backup_activates_in_ms(ledger: &Ledger, node: NodeId, pool: PoolId) -> u64 {
     if !has_outage {
         return 0;
     }
-    let Some(requested_pool) = ledger.pools().get(&pool) else { return 0 };
+    let Some(requested_pool) = ledger.pools().get(&pool.whole()) else { return 0 };
     let feature = &requested_pool.spec.feature;
     let pools_of_feature = ledger.pools().values().filter(|pool| pool.spec.feature == *feature);
     let activation_times = pools_of_feature.filter_map(|pool| {
@@ -414,11 +311,13 @@ impl Allocator {
         let mut breakdown = UnitBreakdown::default();
         // Reported numbers and the number of pools in a request have no limit, so the sums
         // saturate. They only explain a denial to the requesting client.
-        for pool in pools {
+        let is_in_listed_whole = |pool: &PoolId| pool.is_part() && pools.contains(&pool.whole());
+        for pool in pools.iter().filter(|pool| !is_in_listed_whole(pool)) {
             let Some(totals) = ledger.pool_totals(*pool) else { continue };
             let idle_at_other_nodes = self
                 .other_live_nodes(ledger, requester)
-                .filter_map(|(_, report)| Some(report?.free_units(*pool)))
+                .filter_map(|(_, report)| report)
+                .flat_map(|report| [report.free_units(*pool), report.free_reserved_units(*pool)])
                 .fold(0, u64::saturating_add);
             let in_use = totals.live.get().saturating_sub(idle_at_other_nodes);
             breakdown.in_use = breakdown.in_use.saturating_add(in_use);
@@ -534,10 +433,8 @@ impl Allocator {
                 recall.expects_units = returned_units > 0;
             }
             // Until its next report, assume that the node has no more idle units than it returns.
-            if let Some(node_report) = self.node_reports.get_mut(&node)
-                && let Some(pool_use) = node_report.report.pools.get_mut(*pool)
-            {
-                pool_use.free = pool_use.free.min(returned_units);
+            if let Some(node_report) = self.node_reports.get_mut(&node) {
+                node_report.limit_free_units(*pool, returned_units);
             }
         }
     }

@@ -28,19 +28,22 @@ mod allocation;
 mod due_commands;
 pub mod message;
 mod preallocation;
+mod recent_requests;
+mod tenants;
 #[cfg(test)]
 mod tests;
 mod time_of_day;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use allocation::{RecentAllocationRequests, RecentRecalls, drawn_units_by_request};
+use allocation::{RecentRecalls, drawn_units_by_request};
 pub use due_commands::RAISE_LEVEL_AFTER_MS;
 use due_commands::{
     CompletedRollout, change_day_if_due, confirm_end_of_dropped_lease, confirm_lease_end_if_due,
     freeze_expired_leases, raise_level_if_due, reopen_if_due, unfreeze_if_due,
 };
 use message::{AllocatorEffect, HeartbeatRequest, OpenLeaseRequest};
+use recent_requests::RecentAllocationRequests;
 use time_of_day::ClusterWallClock;
 pub use time_of_day::ElapsedTimeTracker;
 
@@ -124,6 +127,7 @@ struct BatchedHeartbeat {
     heartbeat: Heartbeat,
     since: u64,
     ticket: ResponseTicket,
+    policy_commands: Vec<Command>,
 }
 
 /// A proposal in flight, with all that is needed to respond once it is applied.
@@ -150,9 +154,34 @@ struct ProposedOperation {
 }
 
 impl NodeReport {
-    /// Units of a pool (one feature of one license set) that were free at the node.
+    /// Units of a pool (one feature of one license set) that were free at the node. For a whole pool,
+    /// these are its shared units.
     fn free_units(&self, pool: PoolId) -> u64 {
-        self.report.pools.get_or_default(pool).free
+        if pool.is_whole() {
+            self.report
+                .pools
+                .get_or_default(pool)
+                .free
+                .saturating_sub(self.free_reserved_units(pool))
+        } else {
+            self.report.policy.free.get(&pool).copied().unwrap_or(0)
+        }
+    }
+
+    fn free_reserved_units(&self, whole: PoolId) -> u64 {
+        let parts = self.report.policy.free.range(whole.parts());
+        parts.map(|(_, free)| *free).fold(0, u64::saturating_add)
+    }
+
+    /// Assumes that the node has at most `units` free units of the pool, until its next report.
+    fn limit_free_units(&mut self, pool: PoolId, units: u64) {
+        let excess = self.free_units(pool).saturating_sub(units);
+        if let Some(pool_use) = self.report.pools.get_mut(pool.whole()) {
+            pool_use.free = pool_use.free.saturating_sub(excess);
+        }
+        if let Some(free) = self.report.policy.free.get_mut(&pool) {
+            *free = free.saturating_sub(excess);
+        }
     }
 }
 
@@ -256,6 +285,8 @@ impl Allocator {
         let last_answered_seq = previous.map_or(last_answered_seq, |previous| {
             previous.last_answered_seq.max(last_answered_seq)
         });
+        let heartbeat = Heartbeat { node, epoch, seq, view_version: since, applied };
+        let policy_commands = tenants::policy_commands(&replica.ledger, heartbeat, &report.policy);
         let node_report = NodeReport {
             epoch,
             received_at: now.steady,
@@ -274,8 +305,7 @@ impl Allocator {
             self.respond(ticket, PeerResponse::Heartbeat(ack));
             return;
         }
-        let heartbeat = Heartbeat { node, epoch, seq, view_version: since, applied };
-        self.heartbeat_batch.push(BatchedHeartbeat { heartbeat, since, ticket });
+        self.heartbeat_batch.push(BatchedHeartbeat { heartbeat, since, ticket, policy_commands });
         let live_node_count =
             replica.ledger.leases().filter(|(_, lease)| lease.is_live_and_connected()).count();
         // If all nodes with a lease have sent a heartbeat, there is nothing more to wait for.
@@ -292,10 +322,13 @@ impl Allocator {
         if self.heartbeat_batch.is_empty() {
             return;
         }
-        let batch = std::mem::take(&mut self.heartbeat_batch);
+        let mut batch = std::mem::take(&mut self.heartbeat_batch);
         let heartbeats = batch.iter().map(|batched| batched.heartbeat).collect();
-        let command = self.heartbeat_command(now, replica, heartbeats);
-        let token = self.propose(vec![command]);
+        let mut commands = vec![self.heartbeat_command(now, replica, heartbeats)];
+        for batched in &mut batch {
+            commands.append(&mut batched.policy_commands);
+        }
+        let token = self.propose(commands);
         self.pending_proposals.insert(token, AllocatorProposal::Heartbeats(batch));
     }
 
@@ -429,7 +462,7 @@ impl Allocator {
         batch: &[BatchedHeartbeat],
         outcome: Option<&CommandOutcome>,
     ) {
-        for (index, BatchedHeartbeat { heartbeat, since, ticket }) in batch.iter().enumerate() {
+        for (index, BatchedHeartbeat { heartbeat, since, ticket, .. }) in batch.iter().enumerate() {
             let response = match outcome {
                 Some(CommandOutcome::LeasesRenewed(is_live_by_index)) => {
                     PeerResponse::Heartbeat(HeartbeatAck {

@@ -61,7 +61,7 @@ impl Allocator {
                 continue;
             }
             let pools = ledger.pools().iter().filter(|(_, pool)| pool.spec.set == *set_name);
-            for pool in pools.map(|(id, _)| *id) {
+            for pool in pools.flat_map(|(id, _)| ledger.parts_of(*id).chain([*id])) {
                 if commands.len() >= MAX_ALLOCATIONS_PER_ENTRY {
                     // The log entry is full, so run again with the next tick.
                     self.next_preallocation_at = now.steady;
@@ -139,7 +139,7 @@ fn units_to_preallocate(ledger: &Ledger, home: &SiteName, set: &SetRecord, pool:
     // The set may be unusable even at its home, for example because its contract has ended.
     let is_usable_at_home = ledger
         .pools()
-        .get(&pool)
+        .get(&pool.whole())
         .is_some_and(|record| ledger.sets().check_draw(&record.spec, home).is_ok());
     let reserve = if is_usable_at_home { ledger.reserve(pool).get() } else { 0 };
     // `away` says when sites other than the home may use the set.

@@ -8,8 +8,9 @@ use crate::entitlement::Date;
 use crate::grantor::Grantor;
 use crate::grantor::lease::granting_right::GrantingRight;
 use crate::grantor::message::{Denial, DenialKind, FeatureUnits};
+use crate::grantor::tenants::reserved_parts::PoolReach;
 pub use crate::grantor::units::pool_directory::SetUnavailableReason;
-use crate::id::{ClientId, PoolId, SetName};
+use crate::id::{ClientId, PoolId, SetName, TenantName};
 use crate::limits::UNITS_PER_LINE_MAX;
 use crate::time::Now;
 
@@ -54,28 +55,35 @@ impl Grantor {
         requested: &FeatureUnits,
         engine_build: Option<Date>,
         client: Option<ClientId>,
+        tenant: Option<&TenantName>,
     ) -> DryRun {
         let right = self.granting_right(now);
         let features = std::slice::from_ref(requested);
+        let tenant = self.catalog.policy().resolve(client.unwrap_or_default(), tenant);
+        let scope = self.pool_scope(features, engine_build, tenant, PoolReach::OwnAndShared);
+        let usable = self.pools_for(&requested.feature, scope);
         // The checks are in the order of those of a checkout.
         let denial = (requested.units > UNITS_PER_LINE_MAX)
             .then(|| DenialKind::BadRequest.into())
             .or_else(|| self.immediate_denial(now, right, features, engine_build))
+            .or_else(|| self.access_denial(client, tenant, features))
             .or_else(|| self.exceeds_quota(client, features).then(|| DenialKind::Quota.into()));
         let sets: Vec<SetDryRun> = self
             .catalog
             .directory
             .sets_of(&requested.feature, engine_build)
             .map(|(set, pool, unavailable_reason)| {
-                let free =
-                    if unavailable_reason.is_none() { self.grantable_in_pools(&[pool]) } else { 0 };
+                let of_set = usable.iter().filter(|usable| usable.whole() == pool);
+                let free = of_set.map(|usable| self.grantable_in_pools(&[*usable])).sum();
                 SetDryRun { set: set.clone(), pool, free, unavailable_reason }
             })
             .collect();
         let free: u64 = sets.iter().map(|set| set.free).sum();
         let verdict = match denial {
             Some(denial) => DryRunVerdict::Denied(denial),
-            None if free >= requested.units => DryRunVerdict::Granted,
+            None if free >= requested.units && self.has_free_permits(right, tenant, features) => {
+                DryRunVerdict::Granted
+            }
             None if right == GrantingRight::Leased => DryRunVerdict::DependsOnOtherNodes,
             // An isolated node can't get more units from the leader.
             None => DryRunVerdict::Denied(DenialKind::CutOff.into()),

@@ -25,10 +25,12 @@ pub use super::use_by_pool::{PoolUse, UseByPool};
 use crate::entitlement::Date;
 use crate::id::{
     CheckoutId, ClientId, Epoch, FeatureId, NodeId, PoolId, RequestId, ShortText, SiteName,
+    TenantId, TenantName,
 };
-use crate::ledger::NodeView;
 use crate::ledger::command::{ActionOutcome, AllocationAction};
+use crate::ledger::{NodeView, is_default};
 use crate::time::{Moment, Timings};
+use crate::units::Units;
 use crate::usage::UsageCounts;
 
 /// A correlation id that matches a deferred response to its request. The caller chooses it.
@@ -49,6 +51,8 @@ pub struct CheckoutItem {
     /// When the engine's software was built. License sets whose maintenance ended before that day
     /// don't serve the engine. `None`: not checked.
     pub engine_build: Option<Date>,
+    /// Whose call it is. `None`, or a name that the policy lacks: that of the client's default tenant.
+    pub tenant: Option<TenantName>,
 }
 
 /// One line of a request: a number of units of one feature.
@@ -143,6 +147,7 @@ pub enum HandOverOutcome {
 /// What a node uses and needs. The node sends a report with every heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GrantorReport {
+    /// Whole pools, including their reserved parts.
     pub pools: UseByPool,
     /// Units that waiting requests need, by feature.
     pub waiting: BTreeMap<FeatureId, u64>,
@@ -207,6 +212,22 @@ pub struct GrantorReport {
     /// Of `running`, the checkouts whose engines state another site than the node's, by that site.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub guest_checkouts: BTreeMap<SiteName, u64>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub policy: PolicyReport,
+}
+
+/// What a node reports about tenants. It has its default without a policy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PolicyReport {
+    /// The revision that the node follows. 0 while it lacks permits for running calls.
+    pub confirmed_revision: u64,
+    /// Free permits, and free units of reserved parts.
+    pub free: BTreeMap<PoolId, u64>,
+    /// The units of each reserved part that calls of other tenants use.
+    pub borrowed: BTreeMap<PoolId, Units>,
+    /// Units in running calls, for operators. A pool is a reserved part, or stands for shared units.
+    pub in_use: Vec<(TenantId, PoolId, u64)>,
 }
 
 /// Connections of engines from one address that a node has rejected lately.

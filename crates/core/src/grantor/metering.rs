@@ -27,7 +27,7 @@ use crate::entitlement::SetKind;
 use crate::grantor::Grantor;
 use crate::grantor::lease::catalog::CatalogCache;
 use crate::grantor::message::{AttributedUsage, Denial, DenialKind, EngineUsage, FeatureUnits};
-use crate::id::{CheckoutId, ClientId, FeatureId, PoolId};
+use crate::id::{CheckoutId, ClientId, FeatureId, PoolId, TenantId};
 use crate::ledger::Catalog;
 use crate::limits::OVERRUN_MS_PER_REPORT_MAX;
 use crate::receipt::{Receipt, ReceiptLine};
@@ -38,15 +38,15 @@ use crate::usage::{CounterValues, UsageCounter, UsageCounts};
 /// several times a second.
 #[derive(Debug, Default)]
 pub(crate) struct UsageMeter {
-    by_pool: BTreeMap<PoolId, CounterValues>,
+    by_pool: BTreeMap<(TenantId, PoolId), CounterValues>,
     /// Counts that are already assigned to a feature and a kind of set (production or backup).
     by_feature: UsageCounts,
 }
 
 impl UsageMeter {
-    fn count(&mut self, pool: PoolId, counter: UsageCounter, amount: u64) {
+    fn count(&mut self, tenant: TenantId, pool: PoolId, counter: UsageCounter, amount: u64) {
         if amount > 0 {
-            self.by_pool.entry(pool).or_default().increment(counter, amount);
+            self.by_pool.entry((tenant, pool)).or_default().increment(counter, amount);
         }
     }
 
@@ -54,7 +54,7 @@ impl UsageMeter {
     /// (the cluster-wide list of pools and license sets) changes, because the next catalog may have
     /// other pools and sets.
     pub(crate) fn assign_to_features(&mut self, catalog: &CatalogCache) {
-        for (pool, counts) in std::mem::take(&mut self.by_pool) {
+        for ((_tenant, pool), counts) in std::mem::take(&mut self.by_pool) {
             if let Some((feature, kind)) = catalog.billing_key(pool) {
                 self.by_feature.add(feature, kind, &counts);
             }
@@ -90,17 +90,17 @@ impl Grantor {
         }
     }
 
-    pub(crate) fn count_grant(&mut self, lines: &[ReceiptLine]) {
+    pub(crate) fn count_grant(&mut self, tenant: TenantId, lines: &[ReceiptLine]) {
         for pool in self.first_pool_per_feature(lines) {
-            self.meter.count(pool, UsageCounter::Checkouts, 1);
+            self.meter.count(tenant, pool, UsageCounter::Checkouts, 1);
         }
     }
 
     /// Removes the count of a grant that no client received, unless the journal has already taken
     /// that count.
-    pub(crate) fn uncount_grant(&mut self, lines: &[ReceiptLine]) {
+    pub(crate) fn uncount_grant(&mut self, tenant: TenantId, lines: &[ReceiptLine]) {
         for pool in self.first_pool_per_feature(lines) {
-            if let Some(counts) = self.meter.by_pool.get_mut(&pool) {
+            if let Some(counts) = self.meter.by_pool.get_mut(&(tenant, pool)) {
                 counts.decrement(UsageCounter::Checkouts, 1);
             }
         }
@@ -109,7 +109,7 @@ impl Grantor {
     /// One pool for each feature in these lines. A grant counts once for each feature, even if
     /// several pools serve it.
     fn first_pool_per_feature(&self, lines: &[ReceiptLine]) -> Vec<PoolId> {
-        let feature_of = |line: &ReceiptLine| Some(&self.catalog.pools().get(&line.pool)?.feature);
+        let feature_of = |line: &ReceiptLine| Some(&self.catalog.spec(line.pool)?.feature);
         let is_first_of_feature = |index: usize| {
             !lines[..index].iter().any(|earlier| feature_of(earlier) == feature_of(&lines[index]))
         };
@@ -132,34 +132,38 @@ impl Grantor {
         if !self.is_from_current_epoch(presented) {
             return;
         }
+        let tenant = self.tenant_of(presented.client, presented.tag);
         for line in lines {
             let unit_ms = line.units.get().saturating_mul(until.since(from));
-            self.meter.count(line.pool, UsageCounter::UnitMilliseconds, unit_ms);
+            self.meter.count(tenant, line.pool, UsageCounter::UnitMilliseconds, unit_ms);
         }
     }
 
     /// Counts the work that an engine reports for features of these lines.
-    pub(crate) fn count_work(&mut self, lines: &[ReceiptLine], usage: &EngineUsage) {
+    pub(crate) fn count_work(
+        &mut self,
+        receipt: &Receipt,
+        lines: &[ReceiptLine],
+        usage: &EngineUsage,
+    ) {
+        let tenant = self.tenant_of(receipt.client, receipt.tag);
         for work in &usage.work {
             let has_feature = |line: &&ReceiptLine| {
-                self.catalog
-                    .pools()
-                    .get(&line.pool)
-                    .is_some_and(|spec| spec.feature == work.feature)
+                self.catalog.spec(line.pool).is_some_and(|spec| spec.feature == work.feature)
             };
             let Some(pool) = lines.iter().find(has_feature).map(|line| line.pool) else { continue };
-            self.meter.count(pool, UsageCounter::Recognitions, work.recognitions);
-            self.meter.count(pool, UsageCounter::Syntheses, work.syntheses);
-            self.meter.count(pool, UsageCounter::CpaResults, work.cpa_results);
+            self.meter.count(tenant, pool, UsageCounter::Recognitions, work.recognitions);
+            self.meter.count(tenant, pool, UsageCounter::Syntheses, work.syntheses);
+            self.meter.count(tenant, pool, UsageCounter::CpaResults, work.cpa_results);
         }
-        self.count_overrun(lines, usage.overrun_ms);
+        self.count_overrun(tenant, lines, usage.overrun_ms);
     }
 
-    fn count_overrun(&mut self, lines: &[ReceiptLine], overrun_ms: u64) {
+    fn count_overrun(&mut self, tenant: TenantId, lines: &[ReceiptLine], overrun_ms: u64) {
         let overrun_ms = overrun_ms.min(OVERRUN_MS_PER_REPORT_MAX);
         self.add_overrun_to_status(lines, overrun_ms);
         for line in lines {
-            self.meter.count(line.pool, UsageCounter::OverrunMilliseconds, overrun_ms);
+            self.meter.count(tenant, line.pool, UsageCounter::OverrunMilliseconds, overrun_ms);
         }
     }
 
@@ -170,7 +174,7 @@ impl Grantor {
         }
         self.counters.overrun_ms = self.counters.overrun_ms.saturating_add(overrun_ms);
         for line in lines {
-            let total = self.counters.pool_overrun_ms.entry(line.pool).or_default();
+            let total = self.counters.pool_overrun_ms.entry(line.pool.whole()).or_default();
             *total = total.saturating_add(overrun_ms);
         }
     }
@@ -228,6 +232,9 @@ impl Grantor {
         *self.counters.denied.entry(denial.reason).or_default() += 1;
         let Some(feature) = &denial.feature else { return };
         let Some(counters) = self.counters.features.get_mut(feature) else { return };
+        if denial.rule.is_some_and(|rule| !rule.shows_demand()) {
+            return;
+        }
         counters.denied += 1;
         if let Some(counter) = denial.reason.usage_counter() {
             self.meter.by_feature.add(
@@ -270,7 +277,7 @@ impl Grantor {
         ) {
             return;
         }
-        self.count_work(&receipt.lines, usage);
+        self.count_work(receipt, &receipt.lines, usage);
     }
 }
 

@@ -20,7 +20,8 @@
 //! |---|---|
 //! | `calls::engine_requests` | how a checkout request or a renewal is answered |
 //! | `calls::check_in` | how a check-in ends a checkout |
-//! | `calls::granting` | who gets which units, and when a checkout ends or switches pools |
+//! | `calls::granting` | who gets which units, and when a checkout ends |
+//! | `calls::pool_switch` | when a running checkout changes to another license set |
 //! | `calls::{incoming_moves, checkout_moves}` | how a checkout of another node continues here |
 //! | `calls::substitution` | how such a checkout gets free units if its own are unavailable |
 //! | `calls::hand_over` | which checkouts leave for other nodes |
@@ -34,6 +35,7 @@
 //! | `lease::catalog`, `units::pool_directory` | which pools serve this site; which timings apply |
 //! | `units::headroom` | how many free units to keep, and which to return |
 //! | `units::{operations, operation_queue}` | what to request from the allocator |
+//! | `tenants` | whose call it is; caps, reservations and evictions |
 //! | `metering` | what usage is counted, and which check-ins are duplicates |
 //!
 //! Methods take the current time and queue [`GrantorEffect`]s, which the caller collects with
@@ -51,6 +53,7 @@ mod observer;
 mod queue;
 mod start_check;
 mod status;
+mod tenants;
 #[cfg(test)]
 mod tests;
 mod units;
@@ -60,7 +63,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use calls::check_in::{CheckinLog, ForwardCheckinOutcome};
 use calls::checkout_moves::CheckoutMoves;
-use calls::checkout_table::CheckoutTable;
+use calls::checkout_table::{CheckoutOrigin, CheckoutTable};
 use calls::hand_over::OutgoingMoves;
 pub use calls::holders::{CheckoutPage, RunningCheckout};
 use calls::merging::MergeSchedule;
@@ -80,12 +83,16 @@ pub use observer::ReportedFailure;
 use queue::wait_queue::WaitQueue;
 pub use start_check::{NodeOffer, SiteFeatures};
 pub use status::{FeatureCounters, GrantorCounters, GrantorStatus};
+use tenants::ledger_clock::LedgerClock;
+use tenants::permit_queue::PermitQueue;
+use tenants::permits::PermitAccount;
+use tenants::tenant_units::TenantUnits;
 use units::headroom::HeadroomState;
 use units::operation_queue::OperationQueue;
 use units::pool_balance::PoolBalances;
 
 use crate::activity::{ActivityLog, DenialRepeats, RecentCalls};
-use crate::id::{CheckoutId, ClientId, NodeId, SiteName};
+use crate::id::{CheckoutId, NodeId, SiteName};
 use crate::ledger::Catalog;
 use crate::receipt::{Receipt, ReceiptKey, ReceiptLines};
 use crate::time::{Moment, Now};
@@ -120,6 +127,11 @@ pub struct Grantor {
     /// The checkout table of the previous lease, until [`Grantor::take_discarded`] takes it.
     discarded_checkouts: Option<CheckoutTable>,
     queue: WaitQueue,
+    permits: PermitAccount,
+    permit_queue: PermitQueue,
+    /// For operators. Unlike the counts for caps, it has no units that are only held back.
+    tenants_in_use: TenantUnits,
+    ledger_clock: LedgerClock,
     engines: EngineTable,
     activity: ActivityLog,
     recent_calls: RecentCalls,
@@ -156,6 +168,10 @@ impl Grantor {
             checkouts: CheckoutTable::default(),
             discarded_checkouts: None,
             queue: WaitQueue::default(),
+            permits: PermitAccount::default(),
+            permit_queue: PermitQueue::default(),
+            tenants_in_use: TenantUnits::default(),
+            ledger_clock: LedgerClock::default(),
             engines: EngineTable::default(),
             activity: ActivityLog::default(),
             recent_calls: RecentCalls::default(),
@@ -201,7 +217,12 @@ impl Grantor {
         }
         self.register_feature_counters(&catalog);
         self.meter.assign_to_features(&self.catalog);
+        let had_policy = !self.catalog.policy().is_empty();
+        let is_new_policy = catalog.policy.revision() != self.catalog.policy().revision();
         self.catalog.replace(now.steady, catalog, &self.config.site);
+        if is_new_policy {
+            self.on_policy_changed(now, had_policy);
+        }
         // The next operation returns free units that this site may no longer grant.
         self.headroom.schedule_idle_return();
         self.operations.clear_results();
@@ -242,7 +263,8 @@ impl Grantor {
         let merge_at = if may_send { self.merges.next_wake() } else { None };
         let expiry_at = self.checkouts.next_expiry_check();
         let queue_at = self.queue.next_wake();
-        [operation_at, merge_at, expiry_at, queue_at, self.moves.next_deadline()]
+        let permits_at = self.permit_queue.next_wake(may_send);
+        [operation_at, merge_at, expiry_at, queue_at, permits_at, self.moves.next_deadline()]
             .into_iter()
             .flatten()
             .fold(self.lease.next_wake(), Moment::min)
@@ -268,9 +290,14 @@ impl Grantor {
         // Units that the steps above released go to waiting requests.
         self.serve_queue(now);
         self.time_out_waiters(now);
+        self.time_out_permit_waiters(now);
         self.time_out_moves(now);
         self.remove_abandoned_substitutes();
         self.open_or_renew_lease(now);
+        if self.permit_queue.needs_serving() {
+            // The steps above may have freed permits.
+            self.serve_queue(now);
+        }
         self.send_next_operation(now);
     }
 
@@ -341,14 +368,14 @@ impl Grantor {
         &self,
         checkout: CheckoutId,
         issued_at: Moment,
-        client: ClientId,
+        origin: &CheckoutOrigin,
         lines: &ReceiptLines,
     ) -> Vec<u8> {
         self.seal_receipt_with_key(
             self.catalog.receipt_keys.key_at(issued_at),
             checkout,
             issued_at,
-            client,
+            origin,
             lines,
         )
     }
@@ -359,7 +386,7 @@ impl Grantor {
         key: Option<&ReceiptKey>,
         checkout: CheckoutId,
         issued_at: Moment,
-        client: ClientId,
+        origin: &CheckoutOrigin,
         lines: &ReceiptLines,
     ) -> Vec<u8> {
         let receipt = Receipt {
@@ -367,7 +394,8 @@ impl Grantor {
             node: self.config.node,
             epoch: self.lease.epoch().unwrap_or_default(),
             issued_ms: issued_at.0,
-            client,
+            client: origin.client,
+            tag: origin.tag,
             lines: lines.clone(),
         };
         // There always is a key, because a grantor grants nothing before its first catalog.

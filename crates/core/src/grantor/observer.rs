@@ -16,9 +16,9 @@ use crate::grantor::calls::checkout_table::{CheckoutState, CheckoutUsage};
 use crate::grantor::lease::granting_right::GrantingRight;
 use crate::grantor::message::{Denial, DenialKind, FeatureUnits};
 use crate::grantor::{EngineSlot, Grantor};
-use crate::id::{CheckoutId, FeatureId, NodeId, ProcessId, RequestId};
+use crate::id::{CheckoutId, FeatureId, NodeId, ProcessId, RequestId, TenantId};
 use crate::limits::FEATURES_PER_CHECKOUT_MAX;
-use crate::receipt::{ReceiptLine, ReceiptLines};
+use crate::receipt::{Receipt, ReceiptLine, ReceiptLines};
 use crate::time::{Moment, Now};
 
 /// If a tick is later than a heartbeat's interval plus this time, the process has stood still.
@@ -105,18 +105,20 @@ impl Grantor {
         self.activity.confirm_standing(now.steady, standing, expires_at);
     }
 
-    pub(crate) fn add_in_use(&mut self, now: Moment, lines: &[ReceiptLine]) {
+    pub(crate) fn add_in_use(&mut self, now: Moment, tenant: TenantId, lines: &[ReceiptLine]) {
+        self.tenants_in_use.add(tenant, lines);
         for line in lines {
             let add = |units: u64| units.saturating_add(line.units.get());
-            let in_use = self.activity.change_in_use(now, line.pool, add);
-            self.peaks.record(now, line.pool, in_use);
+            let in_use = self.activity.change_in_use(now, line.pool.whole(), add);
+            self.peaks.record(now, line.pool.whole(), in_use);
         }
     }
 
-    pub(crate) fn subtract_in_use(&mut self, now: Moment, lines: &[ReceiptLine]) {
+    pub(crate) fn subtract_in_use(&mut self, now: Moment, tenant: TenantId, lines: &[ReceiptLine]) {
+        self.tenants_in_use.subtract(tenant, lines);
         for line in lines {
             let subtract = |units: u64| units.saturating_sub(line.units.get());
-            self.activity.change_in_use(now, line.pool, subtract);
+            self.activity.change_in_use(now, line.pool.whole(), subtract);
         }
     }
 
@@ -125,7 +127,8 @@ impl Grantor {
         let Some(checkout) = self.checkouts.get_mut(id) else { return };
         if !std::mem::replace(&mut checkout.usage, CheckoutUsage::InUse).is_in_use() {
             let lines = checkout.lines.clone();
-            self.add_in_use(now, &lines);
+            let tenant = checkout.origin.tag.tenant;
+            self.add_in_use(now, tenant, &lines);
         }
     }
 
@@ -134,7 +137,8 @@ impl Grantor {
         let Some(checkout) = self.checkouts.get_mut(id) else { return };
         if std::mem::replace(&mut checkout.usage, usage).is_in_use() {
             let lines = checkout.lines.clone();
-            self.subtract_in_use(now, &lines);
+            let tenant = checkout.origin.tag.tenant;
+            self.subtract_in_use(now, tenant, &lines);
         }
         self.continued_at.remove(&id);
     }
@@ -262,6 +266,17 @@ impl Grantor {
         self.log_failure(now, CallRecord { reason: Some(reason), ..call }, evidence);
     }
 
+    pub(crate) fn record_eviction(
+        &mut self,
+        now: Now,
+        engine: EngineSlot,
+        receipt: &Receipt,
+        denial: &Denial,
+    ) {
+        let call = self.lost_call(now, receipt.checkout.into(), engine, &receipt.lines);
+        self.log_failure(now, CallRecord { reason: Some(denial.reason), ..call }, Evidence::Final);
+    }
+
     /// Records that a running checkout has expired.
     pub(crate) fn record_expiry(&mut self, now: Now, id: CheckoutId) {
         let Some(checkout) = self.checkouts.get(id) else { return };
@@ -295,7 +310,7 @@ impl Grantor {
     ) -> CallRecord {
         let mut by_feature: BTreeMap<&FeatureId, u64> = BTreeMap::new();
         for line in lines {
-            if let Some(spec) = self.catalog.pools().get(&line.pool) {
+            if let Some(spec) = self.catalog.spec(line.pool) {
                 *by_feature.entry(&spec.feature).or_default() += line.units.get();
             }
         }

@@ -7,7 +7,8 @@ use crate::grantor::Grantor;
 use crate::grantor::lease::granting_right::GrantingRight;
 use crate::grantor::message::{Denial, DenialKind, FeatureUnits};
 use crate::grantor::units::pool_balance::PoolBalance;
-use crate::id::{ClusterId, FeatureId, PoolId, SiteName};
+use crate::id::{ClientId, ClusterId, FeatureId, PoolId, SiteName};
+use crate::tenants::PolicyRule;
 use crate::time::Now;
 
 /// What a node offers to an engine at this moment.
@@ -33,17 +34,23 @@ pub struct SiteFeatures {
 
 impl Grantor {
     /// Answers the start check of an engine that was built on the date `engine_build`.
-    pub fn start_check(&mut self, now: Now, engine_build: Option<Date>) -> NodeOffer {
+    pub fn start_check(
+        &mut self,
+        now: Now,
+        client: ClientId,
+        engine_build: Option<Date>,
+    ) -> NodeOffer {
         NodeOffer {
             cluster: self.catalog.cluster(),
             site: self.config.site.clone(),
-            features: self.site_features(now, engine_build),
+            features: self.site_features(now, client, engine_build),
         }
     }
 
     fn site_features(
         &mut self,
         now: Now,
+        client: ClientId,
         engine_build: Option<Date>,
     ) -> Result<SiteFeatures, Denial> {
         let right = self.granting_right(now);
@@ -57,7 +64,12 @@ impl Grantor {
         let mut usable = Vec::new();
         let mut unavailable = Vec::new();
         for feature in self.catalog.directory.features().cloned().collect::<Vec<_>>() {
-            match self.usable_units(now, right, &feature, engine_build) {
+            let units = if self.is_allowed_for_client(client, &feature) {
+                self.usable_units(now, right, &feature, engine_build)
+            } else {
+                Err(self.soften_catalog_denial(now, PolicyRule::FeatureNotAllowed.into()))
+            };
+            match units {
                 Ok(units) => usable.push(FeatureUnits { feature, units }),
                 Err(denial) => unavailable.push(Denial { feature: Some(feature), ..denial }),
             }
@@ -88,7 +100,7 @@ impl Grantor {
             self.may_grant(right, self.balances.get(*pool).map_or(0, PoolBalance::autonomy_ms))
         };
         let pools = self.catalog.directory.open_pools(feature, engine_build).filter(may_grant);
-        let specs = pools.filter_map(|pool| self.catalog.pools().get(&pool));
+        let specs = pools.filter_map(|pool| self.catalog.spec(pool));
         let units: u64 = specs.map(|spec| spec.entitled.get()).sum();
         if units == 0 { Err(DenialKind::CutOff.into()) } else { Ok(units) }
     }

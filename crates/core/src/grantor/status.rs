@@ -113,7 +113,7 @@ impl Grantor {
             free_with_autonomy: self.balances.free_with_autonomy(),
             running: self.checkouts.running_count(),
             clients: self.checkouts.client_count(),
-            waiting: self.queue.len(),
+            waiting: self.queue.len() + self.permit_queue.len(),
             moves: self.moves.len(),
             replaced_lines: self.checkouts.replaced_line_count(),
             is_blocked_by_other_process: self.lease.is_blocked_by_other_process(),

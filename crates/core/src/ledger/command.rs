@@ -19,15 +19,17 @@ use serde::{Deserialize, Serialize};
 use super::cloud::command::CloudCommand;
 pub use super::outcome::{ActionOutcome, ActionRefusal, CommandOutcome, CommandRefusal};
 use super::record::digest::Checkpoint;
-use super::record::level::Level;
+use super::record::level::{Level, is_default};
 use super::record::outages::ServiceOutage;
 use super::record::sign_ins::SignInCommand;
 use super::sites::placement::Placement;
+use super::tenants::TenantCommand;
 use crate::entitlement::Date;
 use crate::id::{
     Address, AllocationId, CheckoutId, ClusterId, Epoch, NodeId, NodeName, PoolId, ProcessId,
     SetName, ShortText, SiteName,
 };
+use crate::tenants::CallTag;
 use crate::time::Timings;
 use crate::units::Units;
 use crate::usage::journal::DroppedSegments;
@@ -190,6 +192,8 @@ pub enum Command {
     AcknowledgeOutages { up_to: u64 },
     /// A command about the dashboard's links and sessions.
     SignIn(SignInCommand),
+    /// A command about the policy for tenants, or an eviction.
+    Tenants(TenantCommand),
 }
 
 /// Who may ask the leader to commit a command.
@@ -235,7 +239,6 @@ impl Command {
             | Self::Remove { .. } => (1, Leader, true),
             Self::OpenLease { .. }
             | Self::Heartbeat { .. }
-            | Self::Operate { .. }
             | Self::Freeze { .. }
             | Self::Allocate { .. }
             | Self::ConfirmLeaseEnd { .. }
@@ -255,6 +258,10 @@ impl Command {
             Self::Reopen { .. } | Self::RecordOutage(_) => (3, Leader, false),
             Self::AcknowledgeOutages { .. } => (3, AnyNode, true),
             Self::SignIn(_) => (3, AnyNode, false),
+            Self::Tenants(command) => command.rules(),
+            Self::Operate { actions, .. } => {
+                (actions.iter().map(AllocationAction::level).max().unwrap_or(1), Leader, false)
+            }
             Self::RaiseLevel { .. } => (1, AnyNode, false),
             Self::CloseLease { node, .. } => (1, Node(*node), false),
             Self::AggregateUsage { node, segment } => {
@@ -275,24 +282,57 @@ impl Command {
                 | MemberChange::BecameLeader { .. } => (1, Leader, true),
                 MemberChange::ClockWrong { .. } | MemberChange::ClockRight => (2, Leader, true),
             },
-            Self::Cloud(command) => match command {
-                CloudCommand::InstallKeys { parser, .. }
-                | CloudCommand::ApplyReply { parser, .. } => (*parser, AnyNode, true),
-                CloudCommand::RecordFailures { .. } => (1, Leader, true),
-                CloudCommand::RecordEngineVersions { .. } => (3, AnyNode, false),
-                CloudCommand::InstallCertificate { .. } => (3, AnyNode, true),
-                CloudCommand::Enroll { .. }
-                | CloudCommand::PrepareReport { .. }
-                | CloudCommand::Rekey { .. }
-                | CloudCommand::RequestExchange
-                | CloudCommand::SetUrls { .. } => (1, AnyNode, true),
-            },
+            Self::Cloud(command) => command.rules(),
             // `Ordered` has the rules of the command that it wraps, but can't be nested.
             Self::Ordered { command, .. } => {
                 return CommandRules { allows_order: false, ..command.rules() };
             }
         };
         CommandRules { level: Level(level), proposer, allows_order }
+    }
+}
+
+impl CloudCommand {
+    fn rules(&self) -> (u32, Proposer, bool) {
+        match self {
+            Self::InstallKeys { parser, .. } | Self::ApplyReply { parser, .. } => {
+                (*parser, Proposer::AnyNode, true)
+            }
+            Self::RecordFailures { .. } => (1, Proposer::Leader, true),
+            Self::RecordEngineVersions { .. } => (3, Proposer::AnyNode, false),
+            Self::InstallCertificate { .. } => (3, Proposer::AnyNode, true),
+            Self::Enroll { .. }
+            | Self::PrepareReport { .. }
+            | Self::Rekey { .. }
+            | Self::RequestExchange
+            | Self::SetUrls { .. } => (1, Proposer::AnyNode, true),
+        }
+    }
+}
+
+impl TenantCommand {
+    fn rules(&self) -> (u32, Proposer, bool) {
+        match self {
+            Self::SetPolicy { .. } | Self::Evict { .. } => (3, Proposer::AnyNode, true),
+            Self::ConfirmPolicy { .. } | Self::RecordBorrowed { .. } => {
+                (3, Proposer::Leader, false)
+            }
+        }
+    }
+}
+
+impl AllocationAction {
+    fn level(&self) -> u32 {
+        match self {
+            Self::Overdraw { .. } => 3,
+            Self::Reclaim { tag, .. } | Self::HandOver { tag, .. } if !is_default(tag) => 3,
+            Self::Draw { .. }
+            | Self::Return { .. }
+            | Self::Reclaim { .. }
+            | Self::HandOver { .. }
+            | Self::Forget { .. }
+            | Self::Merge { .. } => 1,
+        }
     }
 }
 
@@ -423,9 +463,20 @@ pub enum AllocationAction {
         units: Units,
     },
     /// Takes over a checkout from a node whose lease has ended: all of its units, or none.
-    Reclaim { checkout: CheckoutId, lines: Vec<AllocationLine> },
+    Reclaim {
+        checkout: CheckoutId,
+        lines: Vec<AllocationLine>,
+        #[serde(default, skip_serializing_if = "is_default")]
+        tag: CallTag,
+    },
     /// Gives a running checkout to another node: all of its units, or none.
-    HandOver { checkout: CheckoutId, to: NodeId, lines: Vec<AllocationLine> },
+    HandOver {
+        checkout: CheckoutId,
+        to: NodeId,
+        lines: Vec<AllocationLine>,
+        #[serde(default, skip_serializing_if = "is_default")]
+        tag: CallTag,
+    },
     /// Deletes the *forwarding records* of checkouts that the node has handed over or merged. Such
     /// a record leads from the allocation that an old receipt names to the one that has the units
     /// now. The node sends this once the old receipts must have expired.
@@ -440,6 +491,8 @@ pub enum AllocationAction {
         #[serde(rename = "allotments")]
         allocations: Vec<AllocationId>,
     },
+    /// Takes permits of a cap for calls that already run, even if its reserve becomes negative.
+    Overdraw { pool: PoolId, units: Units },
 }
 
 /// One line of a checkout: the units that it has from one allocation.

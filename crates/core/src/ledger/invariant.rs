@@ -128,13 +128,13 @@ impl Ledger {
     fn check_conservation(&self) -> Result<(), InvariantViolation> {
         let mut allocated_by_pool: BTreeMap<PoolId, Units> = BTreeMap::new();
         for (id, allocation) in self.allocations.iter() {
-            if !self.pools.contains_key(&allocation.pool) {
+            let pool = allocation.pool.whole();
+            if !self.pools.contains_key(&pool) && !self.policy().caps().contains_key(&pool) {
                 return Err(InvariantViolation::UnknownPool {
                     allocation: *id,
                     pool: allocation.pool,
                 });
             }
-            let pool = allocation.pool;
             let sum = allocated_by_pool.entry(pool).or_default();
             *sum = sum
                 .checked_add(allocation.units)

@@ -32,6 +32,7 @@ mod outcome;
 mod record;
 mod replica;
 mod sites;
+mod tenants;
 #[cfg(test)]
 pub(crate) mod tests;
 mod units;
@@ -75,6 +76,8 @@ pub use sites::sets::{
 };
 use sites::site::Sites;
 pub use sites::site::{DrainOrder, Outage, SiteHealthRecord};
+use tenants::TenantState;
+pub use tenants::{ReservationStatus, TenantCommand, TenantRefusal};
 use units::allocations::AllocationTable;
 use units::moves::ForwardingRecords;
 use units::pools::PoolTable;
@@ -84,6 +87,7 @@ pub use view::{AllocationView, Catalog, NodeView, PoolTotals};
 use crate::entitlement::Date;
 use crate::id::{AllocationId, CheckoutId, Epoch, NodeId, NodeName, PoolId, ProcessId, SiteName};
 use crate::limits::TRUSTED_KEYS_MAX;
+use crate::tenants::CallTag;
 use crate::units::Units;
 use crate::usage::Series;
 
@@ -147,6 +151,8 @@ pub struct Ledger {
     outages: OutageLog,
     #[serde(default, skip_serializing_if = "is_default")]
     sign_ins: SignInTable,
+    #[serde(default, skip_serializing_if = "is_default")]
+    tenants: TenantState,
 }
 
 /// A node that was admitted to the cluster. A removed node stays in the ledger, so that its id is
@@ -249,6 +255,8 @@ pub struct CheckoutBinding {
     pub checkout: CheckoutId,
     /// The allocation that the units were first taken from.
     pub origin: AllocationId,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tag: CallTag,
 }
 
 impl Ledger {
@@ -352,6 +360,7 @@ impl Ledger {
             Command::RecordOutage(outage) => self.record_outage(*outage),
             Command::AcknowledgeOutages { up_to } => self.acknowledge_outages(*up_to),
             Command::SignIn(step) => self.apply_sign_in(step).map_err(CommandRefusal::SignIn)?,
+            Command::Tenants(step) => self.apply_tenants(step).map_err(CommandRefusal::Tenants)?,
         }
         Ok(CommandOutcome::Done)
     }

@@ -15,6 +15,7 @@ use super::cloud::command::CloudRefusal;
 use super::record::level::Level;
 use super::record::sign_ins::SignInRefusal;
 use super::sites::placement::PlacementError;
+use super::tenants::TenantRefusal;
 use crate::id::{AllocationId, ClusterId, Epoch, NodeId, ProcessId, SetName, SiteName};
 use crate::units::Units;
 
@@ -223,4 +224,6 @@ pub enum CommandRefusal {
     Closed,
     #[error(transparent)]
     SignIn(SignInRefusal),
+    #[error(transparent)]
+    Tenants(TenantRefusal),
 }

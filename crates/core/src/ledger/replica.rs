@@ -249,6 +249,7 @@ impl AppliedTimes {
             | Command::RecordOutage(_)
             | Command::AcknowledgeOutages { .. }
             | Command::SignIn(_)
+            | Command::Tenants(_)
             | Command::Cloud(_) => {}
         }
     }

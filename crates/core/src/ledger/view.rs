@@ -9,15 +9,18 @@
 //! The other functions are getters and totals for the leader and for the admin services.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::command::BootstrapConfig;
 use super::record::digest::Checkpoint;
 use super::record::event::LedgerEvent;
 use super::{
     Allocation, AllocationState, LeaseRecord, Ledger, NodeRecord, Pool, PoolSpec, SetTable,
+    is_default,
 };
 use crate::entitlement::Date;
 use crate::id::{AllocationId, CheckoutId, ClusterId, Epoch, NodeId, PoolId, SiteName};
+use crate::tenants::{ActivePolicy, CallTag, EvictionFilter, ReservedPart, TENANTS_LEVEL};
 use crate::time::Timings;
 use crate::units::Units;
 
@@ -52,8 +55,8 @@ pub struct NodeView {
     /// Changed allocations that are no longer live.
     #[serde(rename = "gone", default)]
     pub removed: Vec<AllocationId>,
-    /// Pools with more units allocated than entitled, because the vendor has reduced them. The node
-    /// grants no more units of them, and returns free ones.
+    /// Pools of which nodes hold too many units, because the vendor or the policy has reduced them.
+    /// The node grants no more units of them, and returns free ones.
     pub overdrawn: Vec<PoolId>,
     /// The version of the catalog that belongs to this view.
     pub catalog_version: u64,
@@ -66,6 +69,9 @@ pub struct NodeView {
     /// from the leader). This node can take over the checkouts of any other epoch, unless an
     /// isolated node may still be granting their units.
     pub live_epochs: BTreeMap<NodeId, Epoch>,
+    /// The ledger's clock, which dates calls. `None` below [`TENANTS_LEVEL`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub clock_ms: Option<u64>,
 }
 
 /// A live allocation, as its node sees it.
@@ -81,6 +87,9 @@ pub struct AllocationView {
     /// Set if the units are *bound* to (reserved for) one checkout that this node has taken over
     /// from another node.
     pub bound: Option<CheckoutId>,
+    /// The tag of that checkout.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tag: CallTag,
 }
 
 /// What a grantor needs to know in addition to its allocations. Changes rarely.
@@ -105,7 +114,14 @@ pub struct Catalog {
     pub has_contact_lapsed: bool,
     /// The license sets, which decide at which sites nodes may get units of each pool.
     pub sets: SetTable,
+    /// The whole license pools.
     pub pools: BTreeMap<PoolId, PoolSpec>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub policy: Arc<ActivePolicy>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub reserved_parts: BTreeMap<PoolId, ReservedPart>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub evictions: Vec<EvictionFilter>,
 }
 
 /// Where the units of one pool are.
@@ -159,11 +175,12 @@ impl Ledger {
             since,
             allocations,
             removed,
-            overdrawn: self.pools.overdrawn().collect(),
+            overdrawn: self.overdrawn_pools(),
             catalog_version: self.catalog_version,
             wait_timings: self.pending_timings_change().map(|(_, timings)| Box::new(timings)),
             fenced,
             live_epochs: connected_leases.map(|(node, lease)| (node, lease.epoch)).collect(),
+            clock_ms: (self.level >= TENANTS_LEVEL).then_some(self.clock_ms),
         }
     }
 
@@ -181,6 +198,9 @@ impl Ledger {
             has_contact_lapsed: self.has_contact_lapsed(),
             sets: self.sets.clone(),
             pools: self.pools.iter().map(|(id, pool)| (*id, pool.spec.clone())).collect(),
+            policy: self.policy().clone(),
+            reserved_parts: self.reserved_parts().clone(),
+            evictions: self.evictions().iter().map(|order| order.filter.clone()).collect(),
         }
     }
 
@@ -263,6 +283,7 @@ impl Ledger {
         self.allocations.touched()
     }
 
+    /// All allocations, also those of permits and of reserved parts: see [`PoolId`].
     pub fn allocations(&self) -> impl Iterator<Item = (&AllocationId, &Allocation)> {
         self.allocations.iter()
     }
@@ -275,6 +296,7 @@ impl Ledger {
         self.forwarding.iter()
     }
 
+    /// The whole license pools.
     #[must_use]
     pub fn pools(&self) -> &BTreeMap<PoolId, Pool> {
         &self.pools
@@ -290,23 +312,25 @@ impl Ledger {
         self.pools.keys().filter_map(|id| Some((*id, self.pool_totals(*id)?))).collect()
     }
 
-    /// The live and the frozen units of a node, over all pools.
+    /// The live and the frozen license units of a node, over all pools.
     #[must_use]
     pub fn live_and_frozen_units(&self, node: NodeId) -> (u64, u64) {
         self.allocations.units_of(node)
     }
 
-    /// Where the units of one pool are.
+    /// Where the units of a pool, a reserved part or a cap are. A whole pool includes its parts.
     #[must_use]
     pub fn pool_totals(&self, pool: PoolId) -> Option<PoolTotals> {
-        let Pool { spec, reserve, .. } = self.pools.get(&pool)?;
+        let (entitled, reserve) = if pool.is_permits() {
+            (self.policy().caps().get(&pool)?.units, self.permit_reserve(pool))
+        } else if pool.is_part() {
+            (self.reserved_parts().get(&pool)?.units, self.license_reserve(pool))
+        } else {
+            let Pool { spec, reserve } = self.pools.get(&pool)?;
+            (spec.entitled, *reserve)
+        };
         let allocated = self.allocations.pool_sums(pool);
-        Some(PoolTotals {
-            entitled: spec.entitled,
-            reserve: *reserve,
-            live: allocated.live(),
-            frozen: allocated.frozen(),
-        })
+        Some(PoolTotals { entitled, reserve, live: allocated.live(), frozen: allocated.frozen() })
     }
 
     /// Whether a node holds units of the pool that are bound to no checkout.
@@ -328,6 +352,7 @@ impl Ledger {
             // time until the node confirms the new one, and the node learns the new one here.
             autonomy_ms: self.configured_autonomy_ms(node, allocation.pool),
             bound: allocation.bound.map(|bound| bound.checkout),
+            tag: allocation.bound.map(|bound| bound.tag).unwrap_or_default(),
         })
     }
 }

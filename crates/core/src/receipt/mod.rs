@@ -15,6 +15,9 @@
 //!    1        1       16      8      8        8        8              4         8        8     16
 //! ```
 //!
+//! That is version 2. Version 3 adds the [`CallTag`] after the client: the tenant and the call's
+//! start, with 4 bytes each. A call without a tag gets version 2, which every release can read.
+//!
 //! Numbers are big-endian and of fixed width, so the length alone gives the number of lines, and
 //! nothing can be cut off or added unnoticed. The MAC is the first 16 bytes of an HMAC-SHA256 over
 //! a block that names the purpose and the cluster, followed by all bytes before the MAC.
@@ -25,8 +28,9 @@ use hmac::Mac;
 pub use keys::{ReceiptKey, ReceiptKeyring};
 use smallvec::SmallVec;
 
-use crate::id::{AllocationId, CheckoutId, ClientId, Epoch, NodeId, PoolId};
+use crate::id::{AllocationId, CheckoutId, ClientId, Epoch, NodeId, PoolId, TenantId};
 use crate::limits::{LINES_PER_RECEIPT_MAX, RECEIPT_BYTES_MAX};
+use crate::tenants::CallTag;
 use crate::units::Units;
 
 /// The content of a receipt: what a node granted. The engine may present it to any node.
@@ -38,6 +42,7 @@ pub struct Receipt {
     /// On the granting node's monotonic clock, so only that node can interpret it.
     pub issued_ms: u64,
     pub client: ClientId,
+    pub tag: CallTag,
     pub lines: ReceiptLines,
 }
 
@@ -79,18 +84,21 @@ pub enum ReceiptError {
 /// The first byte of a receipt: the version of its format. When you change the format, note that a
 /// receipt from before one rolling upgrade may still be in use after it. No receipt outlives two
 /// upgrades.
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
+const UNTAGGED_VERSION: u8 = 2;
 /// Version, key id, checkout, node, epoch, `issued_ms` and client.
 const HEADER_BYTES: usize = 1 + 1 + 16 + 8 + 8 + 8 + 8;
+/// Tenant and `started_s`.
+const TAG_BYTES: usize = 4 + 4;
 /// Pool, allocation and units.
 const LINE_BYTES: usize = 4 + 8 + 8;
 /// 128 bits: a forger succeeds with a chance of 2^-128 per try, and each try is a request to a
 /// license server.
 const MAC_BYTES: usize = 16;
 
-// The size promised to engines holds for the longest receipt: 50 + 8 × 20 + 16 = 226 bytes.
+// The size promised to engines holds for the longest receipt: 58 + 8 × 20 + 16 = 234 bytes.
 const _: () = assert!(
-    HEADER_BYTES + LINES_PER_RECEIPT_MAX * LINE_BYTES + MAC_BYTES <= RECEIPT_BYTES_MAX,
+    HEADER_BYTES + TAG_BYTES + LINES_PER_RECEIPT_MAX * LINE_BYTES + MAC_BYTES <= RECEIPT_BYTES_MAX,
     "a receipt with the most lines must fit the promised size"
 );
 
@@ -134,14 +142,20 @@ impl Receipt {
     /// single heap allocation.
     #[must_use]
     pub fn seal(&self, key: &ReceiptKey) -> Vec<u8> {
-        let size = HEADER_BYTES + self.lines.len() * LINE_BYTES + MAC_BYTES;
+        let is_tagged = self.tag != CallTag::default();
+        let version = if is_tagged { VERSION } else { UNTAGGED_VERSION };
+        let size = header_bytes(version) + self.lines.len() * LINE_BYTES + MAC_BYTES;
         let mut bytes = Vec::with_capacity(size);
-        bytes.extend_from_slice(&[VERSION, key.id]);
+        bytes.extend_from_slice(&[version, key.id]);
         bytes.extend_from_slice(&self.checkout.0);
         bytes.extend_from_slice(&self.node.0.to_be_bytes());
         bytes.extend_from_slice(&self.epoch.0.to_be_bytes());
         bytes.extend_from_slice(&self.issued_ms.to_be_bytes());
         bytes.extend_from_slice(&self.client.0.to_be_bytes());
+        if is_tagged {
+            bytes.extend_from_slice(&self.tag.tenant.0.to_be_bytes());
+            bytes.extend_from_slice(&self.tag.started_s.to_be_bytes());
+        }
         for line in self.lines.iter() {
             bytes.extend_from_slice(&line.pool.0.to_be_bytes());
             bytes.extend_from_slice(&line.allocation.0.to_be_bytes());
@@ -164,10 +178,10 @@ impl Receipt {
         let truncated = ReceiptError::Truncated { bytes: bytes.len() };
         // The version comes first: another version may have other lengths.
         let version = *bytes.first().ok_or(truncated)?;
-        if version != VERSION {
+        if version != VERSION && version != UNTAGGED_VERSION {
             return Err(ReceiptError::UnknownVersion { version });
         }
-        let line_count = line_count(bytes.len()).ok_or(truncated)?;
+        let line_count = line_count(version, bytes.len()).ok_or(truncated)?;
         let (body, mac) = bytes.split_at(bytes.len() - MAC_BYTES);
         // Byte 0 is the version, byte 1 the key id, and the fields follow.
         let key_id = body[1];
@@ -175,13 +189,17 @@ impl Receipt {
             return Err(ReceiptError::UnknownKey { found: key_id, expected: key.id });
         }
         key.mac_over(body).verify_truncated_left(mac).map_err(|_| ReceiptError::Forged)?;
-        parse_body(&body[2..], line_count).ok_or(ReceiptError::InvalidUnits)
+        parse_body(version, &body[2..], line_count).ok_or(ReceiptError::InvalidUnits)
     }
 }
 
+fn header_bytes(version: u8) -> usize {
+    if version == UNTAGGED_VERSION { HEADER_BYTES } else { HEADER_BYTES + TAG_BYTES }
+}
+
 /// How many lines a receipt of this length has, if any receipt has this length.
-fn line_count(bytes: usize) -> Option<usize> {
-    let lines_bytes = bytes.checked_sub(HEADER_BYTES + MAC_BYTES)?;
+fn line_count(version: u8, bytes: usize) -> Option<usize> {
+    let lines_bytes = bytes.checked_sub(header_bytes(version) + MAC_BYTES)?;
     let count = lines_bytes / LINE_BYTES;
     let fits = lines_bytes % LINE_BYTES == 0 && (1..=LINES_PER_RECEIPT_MAX).contains(&count);
     fits.then_some(count)
@@ -189,12 +207,17 @@ fn line_count(bytes: usize) -> Option<usize> {
 
 /// Parses the fields between the key id and the MAC. The caller has checked the length, so `None`
 /// means that a line has an invalid number of units.
-fn parse_body(mut rest: &[u8], line_count: usize) -> Option<Receipt> {
+fn parse_body(version: u8, mut rest: &[u8], line_count: usize) -> Option<Receipt> {
     let checkout = CheckoutId(take_array(&mut rest)?);
     let node = NodeId(u64::from_be_bytes(take_array(&mut rest)?));
     let epoch = Epoch(u64::from_be_bytes(take_array(&mut rest)?));
     let issued_ms = u64::from_be_bytes(take_array(&mut rest)?);
     let client = ClientId(u64::from_be_bytes(take_array(&mut rest)?));
+    let mut tag = CallTag::default();
+    if version != UNTAGGED_VERSION {
+        tag.tenant = TenantId(u32::from_be_bytes(take_array(&mut rest)?));
+        tag.started_s = u32::from_be_bytes(take_array(&mut rest)?);
+    }
     let mut lines = Vec::with_capacity(line_count);
     for _ in 0..line_count {
         lines.push(ReceiptLine {
@@ -204,7 +227,7 @@ fn parse_body(mut rest: &[u8], line_count: usize) -> Option<Receipt> {
         });
     }
     let lines = ReceiptLines::new(lines)?;
-    Some(Receipt { checkout, node, epoch, issued_ms, client, lines })
+    Some(Receipt { checkout, node, epoch, issued_ms, client, tag, lines })
 }
 
 fn take_array<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {

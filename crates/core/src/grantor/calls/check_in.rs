@@ -140,7 +140,8 @@ impl Grantor {
             return;
         }
         let lines = checkout.lines.clone();
-        self.uncount_grant(&lines);
+        let tenant = checkout.origin.tag.tenant;
+        self.uncount_grant(tenant, &lines);
         self.end_checkout(now, id);
         self.checkouts.remove_ended(id);
         self.send_next_operation(now);
@@ -183,6 +184,7 @@ impl Grantor {
                         now.steady.min(self.catalog.held_until(renewed_at) + EXPIRY_BUCKET_MS);
                     self.count_time(receipt, &lines, renewed_at, until);
                 }
+                self.hold_permits_if_doubtful(now.steady, receipt);
                 self.end_checkout(now, receipt.checkout);
                 self.checkin_log.record(receipt.checkout);
                 Ok(true)

@@ -17,8 +17,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use crate::grantor::EngineSlot;
 use crate::grantor::calls::hand_over::ExpiringCheckoutSet;
 use crate::grantor::invariant::GrantorInvariantError;
-use crate::grantor::message::{EngineUsage, FeatureUnits, ResponseTicket};
-use crate::grantor::queue::wait_queue::WaitQueue;
+use crate::grantor::message::{EngineUsage, ResponseTicket};
+use crate::grantor::queue::wait_queue::{QueueKey, WaitQueue};
 use crate::id::{CheckoutId, Epoch, NodeId};
 use crate::receipt::{Receipt, ReceiptLine, ReceiptLines};
 use crate::time::Moment;
@@ -49,6 +49,8 @@ pub(crate) struct CheckoutMove {
     /// Some lines of the checkout are already here. The move's receipt names only the missing
     /// lines.
     pub(crate) is_partly_here: bool,
+    /// The call may lapse before its own units can come, so it may borrow reserved ones.
+    pub(crate) is_urgent: bool,
 }
 
 /// Requests that wait for the end of a checkout, and the usage that they reported.
@@ -99,7 +101,7 @@ impl SourceNode {
 
 /// The units that a moving checkout needs in place of its own. Moves that need the same units share
 /// one entry in the wait queue.
-pub(crate) type SubstituteUnits = Vec<FeatureUnits>;
+pub(crate) type SubstituteUnits = QueueKey;
 
 /// A node that did not answer when it was asked for a checkout.
 #[derive(Debug)]
@@ -190,7 +192,7 @@ impl CheckoutMoves {
             .keys()
             .find(|substitute| queue.substitute_waiter(substitute).is_none());
         not_queued.map_or(Ok(()), |substitute| {
-            Err(GrantorInvariantError::SubstituteNotQueued { substitute: substitute.clone() })
+            Err(GrantorInvariantError::SubstituteNotQueued { substitute: substitute.lines.clone() })
         })
     }
 
@@ -280,7 +282,7 @@ impl CheckoutMoves {
     }
 
     /// How many moves wait for these substitute units.
-    pub(crate) fn count_awaiting_substitute(&self, substitute: &[FeatureUnits]) -> usize {
+    pub(crate) fn count_awaiting_substitute(&self, substitute: &SubstituteUnits) -> usize {
         self.index.awaiting_substitute.get(substitute).map_or(0, BTreeSet::len)
     }
 
@@ -327,6 +329,10 @@ impl CheckoutMoves {
         self.live_epochs.clone_from(live_epochs);
         self.unresponsive.retain(|node, breaker| live_epochs.get(node).copied() == breaker.epoch);
         self.retry_reclaims(|from| live_epochs.get(&from.node).copied() != from.epoch);
+    }
+
+    pub(crate) fn live_node_count(&self) -> u64 {
+        self.live_epochs.len() as u64
     }
 
     /// A node with its current lease.

@@ -19,8 +19,10 @@ use foldhash::fast::RandomState;
 use super::paged_slab::PagedSlab;
 use super::sharded_index::ShardedIndex;
 use crate::grantor::engines::{CheckoutsByEngine, EngineSlot};
-use crate::id::{AllocationId, CheckoutId, ClientId, Epoch, RequestId};
+use crate::grantor::tenants::tenant_units::TenantUnits;
+use crate::id::{AllocationId, CheckoutId, ClientId, Epoch, RequestId, TenantId};
 use crate::receipt::{ReceiptLine, ReceiptLines};
+use crate::tenants::CallTag;
 use crate::time::Moment;
 use crate::units::Units;
 
@@ -33,7 +35,7 @@ pub(crate) const EXPIRY_BUCKET_MS: u64 = 64;
 const MAX_EXPIRY_CHECKS_PER_TICK: usize = 1_024;
 
 // With one line, a checkout's record needs no heap allocation.
-const _: () = assert!(size_of::<Checkout>() <= 104, "a million checkouts must fit into 200 MB");
+const _: () = assert!(size_of::<Checkout>() <= 112, "a million checkouts must fit into 200 MB");
 
 /// The request that was granted, and its client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,6 +47,7 @@ pub(crate) struct CheckoutOrigin {
     pub content_hash: u32,
     pub client: ClientId,
     pub engine: EngineSlot,
+    pub tag: CallTag,
 }
 
 #[derive(Clone, Debug)]
@@ -124,6 +127,8 @@ pub(crate) struct CheckoutTable {
     by_engine: CheckoutsByEngine,
     /// What each client holds. Clients without a running checkout have no entry.
     by_client: BTreeMap<ClientId, ClientHoldings>,
+    /// The units of checkouts that have not ended. They count toward the tenants' caps.
+    by_tenant: TenantUnits,
     /// Units in running checkouts and in `replaced_lines`, by allocation. The grantor's accounts of
     /// free and used units (`PoolBalances`) must agree with it.
     units_in_use: BTreeMap<AllocationId, Units>,
@@ -185,6 +190,42 @@ impl CheckoutTable {
         self.by_engine.change(engine, 1);
     }
 
+    pub(crate) fn by_tenant(&self) -> &TenantUnits {
+        &self.by_tenant
+    }
+
+    /// Sets the client and the tag of a checkout that has not ended.
+    pub(crate) fn set_owner(&mut self, id: CheckoutId, client: ClientId, tag: CallTag) {
+        let checkout = self.get_mut(id).filter(|checkout| checkout.state != CheckoutState::Ended);
+        let Some(checkout) = checkout else { return };
+        let before = checkout.origin;
+        let after = CheckoutOrigin { client, tag, ..before };
+        checkout.origin = after;
+        let lines = checkout.lines.clone();
+        self.subtract_from_counts(&before, &lines);
+        self.add_to_counts(&after, &lines);
+    }
+
+    /// Gives a tenant to each checkout that began without a policy, and adds those in use to `in_use`.
+    /// This reads the whole table, but only for a cluster's first policy.
+    pub(crate) fn assign_tenants(
+        &mut self,
+        tenant_of: impl Fn(ClientId) -> TenantId,
+        in_use: &mut TenantUnits,
+    ) {
+        self.records.for_each_mut(|checkout| {
+            let CheckoutOrigin { client, tag, .. } = &mut checkout.origin;
+            let is_assignable = tag.tenant == TenantId::NONE && *client != ClientId::default();
+            if is_assignable && checkout.state != CheckoutState::Ended {
+                tag.tenant = tenant_of(*client);
+                self.by_tenant.add(tag.tenant, &checkout.lines);
+                if checkout.usage.is_in_use() {
+                    in_use.add(tag.tenant, &checkout.lines);
+                }
+            }
+        });
+    }
+
     /// The id of the next checkout that this node grants under the lease `epoch`.
     pub(crate) fn next_id(&mut self, epoch: Epoch) -> CheckoutId {
         self.granted_count += 1;
@@ -220,9 +261,8 @@ impl CheckoutTable {
     /// Adds a running checkout. [`CheckoutTable::take_due`] returns it once `check_at` has come.
     pub(crate) fn insert(&mut self, checkout: Checkout, check_at: Moment) {
         let id = checkout.id;
-        let CheckoutOrigin { request, client, engine, .. } = checkout.origin;
-        self.add_units_in_use(&checkout.lines);
-        let units = total_units(&checkout.lines);
+        let request = checkout.origin.request;
+        self.add_to_counts(&checkout.origin, &checkout.lines);
         // Every index fits, because memory runs out long before 2^32 records.
         let Ok(index) = u32::try_from(self.records.insert(checkout)) else { return };
         let records = &self.records;
@@ -233,11 +273,6 @@ impl CheckoutTable {
             let hash_of = |index| hasher.hash_one(records[index as usize].origin.request);
             self.by_request.insert(index, hash_of);
         }
-        self.running_count += 1;
-        self.by_engine.change(engine, 1);
-        let holdings = self.by_client.entry(client).or_default();
-        holdings.checkouts += 1;
-        holdings.units = holdings.units.saturating_add(units);
         self.schedule_expiry_check(id, check_at);
     }
 
@@ -279,9 +314,8 @@ impl CheckoutTable {
         checkout.state = CheckoutState::Ended;
         checkout.renewed_at = now;
         let lines = checkout.lines.clone();
-        let CheckoutOrigin { client, engine, .. } = checkout.origin;
-        self.by_engine.change(engine, -1);
-        self.subtract_ended_checkout(client, &lines);
+        let origin = checkout.origin;
+        self.subtract_from_counts(&origin, &lines);
         Some(lines)
     }
 
@@ -289,6 +323,9 @@ impl CheckoutTable {
     pub(crate) fn replace_lines(&mut self, id: CheckoutId, lines: ReceiptLines) {
         let Some(checkout) = self.get_mut(id) else { return };
         let old_lines = std::mem::replace(&mut checkout.lines, lines.clone());
+        let tenant = checkout.origin.tag.tenant;
+        self.by_tenant.subtract(tenant, &old_lines);
+        self.by_tenant.add(tenant, &lines);
         self.subtract_units_in_use(&old_lines);
         self.add_units_in_use(&lines);
     }
@@ -336,11 +373,23 @@ impl CheckoutTable {
         }
     }
 
-    fn subtract_ended_checkout(&mut self, client: ClientId, lines: &[ReceiptLine]) {
+    fn add_to_counts(&mut self, origin: &CheckoutOrigin, lines: &[ReceiptLine]) {
+        self.add_units_in_use(lines);
+        self.running_count += 1;
+        self.by_engine.change(origin.engine, 1);
+        self.by_tenant.add(origin.tag.tenant, lines);
+        let holdings = self.by_client.entry(origin.client).or_default();
+        holdings.checkouts += 1;
+        holdings.units = holdings.units.saturating_add(total_units(lines));
+    }
+
+    fn subtract_from_counts(&mut self, origin: &CheckoutOrigin, lines: &[ReceiptLine]) {
         debug_assert!(self.running_count > 0, "a checkout ends only once");
         self.subtract_units_in_use(lines);
         self.running_count -= 1;
-        if let Entry::Occupied(mut holdings) = self.by_client.entry(client) {
+        self.by_engine.change(origin.engine, -1);
+        self.by_tenant.subtract(origin.tag.tenant, lines);
+        if let Entry::Occupied(mut holdings) = self.by_client.entry(origin.client) {
             holdings.get_mut().checkouts -= 1;
             holdings.get_mut().units = holdings.get().units.saturating_sub(total_units(lines));
             if holdings.get().checkouts == 0 {

@@ -2,8 +2,8 @@
 //! state machine that grants this node's license units to engines.
 //!
 //! A checkout request is validated, deduplicated by its request id, and checked against the node's
-//! lease, the entitlement and the client's quota. It is then granted from free units, or queued
-//! until more units arrive.
+//! lease, the entitlement, the policy and the client's quota. It is then granted from free units,
+//! or queued until more units arrive.
 //!
 //! A grant comes with a *receipt*, an authenticated token that the engine presents to renew, at any
 //! node. If the checkout does not run here, the renewal starts a *move*, which transfers it to this
@@ -27,13 +27,15 @@ use crate::grantor::message::{
     GrantorResponse, InvalidRequestField, ResponseTicket,
 };
 use crate::grantor::queue::wait_queue::{Waiter, WaiterKind, total_units};
+use crate::grantor::tenants::reserved_parts::{PoolReach, PoolScope};
 use crate::grantor::{Bearer, EngineSlot, Grantor};
-use crate::id::{ClientId, RequestId};
+use crate::id::{ClientId, RequestId, TenantId};
 use crate::limits::{
     CHECKOUTS_MAX, FEATURES_PER_CHECKOUT_MAX, UNITS_PER_LINE_MAX, WAIT_MS_MAX,
     WAITING_RETRIES_PER_REQUEST_MAX,
 };
 use crate::receipt::{Receipt, ReceiptError};
+use crate::tenants::{CallTag, PolicyRule};
 use crate::time::Now;
 
 /// The longest time that a request with `wait_ms` = 0 stays queued while the node asks the leader
@@ -55,7 +57,9 @@ impl Grantor {
     /// queue.
     pub fn handle_checkout(&mut self, now: Now, item: CheckoutItem, ticket: ResponseTicket) {
         self.count_request(&item.lines);
-        if let Err(denial) = self.try_checkout(now, &item, ticket) {
+        let tenant = self.catalog.policy().resolve(item.client, item.tenant.as_ref());
+        if let Err(denial) = self.try_checkout(now, &item, tenant, ticket) {
+            let denial = Denial { tenant, ..denial };
             self.record_denial(now, item.engine, item.request, item.lines, &denial);
             self.deny(ticket, denial);
         }
@@ -72,6 +76,7 @@ impl Grantor {
         &mut self,
         now: Now,
         item: &CheckoutItem,
+        tenant: TenantId,
         ticket: ResponseTicket,
     ) -> Result<(), Denial> {
         validate_item(item)?;
@@ -86,13 +91,16 @@ impl Grantor {
         {
             return Err(DenialKind::CutOff.into());
         }
-        let content_hash =
-            (FixedState::default().hash_one((&item.lines, item.engine_build)) >> 32) as u32;
+        let content = (&item.lines, item.engine_build, &item.tenant);
+        let content_hash = (FixedState::default().hash_one(content) >> 32) as u32;
         if self.handle_duplicate_request(item.request, content_hash, ticket)? {
             return Ok(());
         }
         if let Some(denial) = self.immediate_denial(now, right, &item.lines, item.engine_build) {
             return Err(denial);
+        }
+        if let Some(denial) = self.access_denial(Some(item.client), tenant, &item.lines) {
+            return Err(self.soften_catalog_denial(now, denial));
         }
         if self.exceeds_quota(Some(item.client), &item.lines) {
             return Err(DenialKind::Quota.into());
@@ -100,10 +108,14 @@ impl Grantor {
         // `Denied` was handled above, so any right but `Leased` means that the node is isolated
         // from the leader.
         let is_isolated = right != GrantingRight::Leased;
-        if (is_isolated || self.can_bypass_queue(now, item))
-            && let Ok(lines) = self.take_units(now, &item.lines, item.engine_build)
+        let origin = origin_of(item, tenant, content_hash);
+        let scope = self.pool_scope(&item.lines, item.engine_build, tenant, PoolReach::OwnFirst);
+        let has_permits = self.has_free_permits(right, tenant, &item.lines);
+        if has_permits
+            && (is_isolated || self.can_bypass_queue(now, &item.lines, scope))
+            && let Ok(lines) = self.take_units(now, &item.lines, scope)
         {
-            let answer = self.grant(now, origin_of(item, content_hash), lines);
+            let answer = self.grant(now, origin, lines);
             self.answer(ticket, answer);
             return Ok(());
         }
@@ -111,7 +123,18 @@ impl Grantor {
             // An isolated grantor queues no requests, because other sites may have free units now.
             return Err(DenialKind::CutOff.into());
         }
-        self.enqueue(now, item, content_hash, ticket)
+        let waiter = self.new_waiter(now, item, origin, scope, ticket);
+        let wait_ms = waiter.deadline.since(now.steady);
+        if has_permits {
+            self.wait_for_licenses(now, waiter);
+        } else {
+            self.wait_for_permits(now, waiter);
+        }
+        if item.wait_ms > 0 && self.waiter_of(item.request).is_some() {
+            self.activity
+                .push(now.steady, Activity::Waiting { request: item.request.into(), wait_ms });
+        }
+        Ok(())
     }
 
     /// Why the grantor would deny any client these units at this moment, even if all of them were
@@ -144,7 +167,9 @@ impl Grantor {
     pub(crate) fn exceeds_quota(&self, client: Option<ClientId>, lines: &[FeatureUnits]) -> bool {
         self.config.max_units_per_client.is_some_and(|max_units| {
             let held_or_awaited = client.map_or(0, |client| {
-                self.checkouts.units_held_by(client) + self.queue.units_awaited_by(client)
+                self.checkouts.units_held_by(client)
+                    + self.queue.units_awaited_by(client)
+                    + self.permit_queue.units_awaited_by(client)
             });
             held_or_awaited.saturating_add(total_units(lines)) > max_units
         })
@@ -166,7 +191,7 @@ impl Grantor {
             let receipt = self.seal_receipt(
                 checkout.id,
                 checkout.issued_at,
-                checkout.origin.client,
+                &checkout.origin,
                 &checkout.lines,
             );
             // A checkout that has ended has no lifetime left.
@@ -179,7 +204,7 @@ impl Grantor {
             self.answer(ticket, GrantorResponse::Granted { receipt, lifetime });
             return Ok(true);
         }
-        let Some(waiter) = self.queue.by_request(request) else { return Ok(false) };
+        let Some(waiter) = self.waiter_of(request) else { return Ok(false) };
         match waiter.kind {
             WaiterKind::NewCheckout(origin) if origin.content_hash == content_hash => {
                 if waiter.tickets.len() >= WAITING_RETRIES_PER_REQUEST_MAX {
@@ -195,37 +220,31 @@ impl Grantor {
         }
     }
 
-    /// Puts a request into the queue, where it waits for units.
-    fn enqueue(
-        &mut self,
+    fn waiter_of(&mut self, request: RequestId) -> Option<&mut Waiter> {
+        self.queue.by_request(request).or_else(|| self.permit_queue.by_request(request))
+    }
+
+    fn new_waiter(
+        &self,
         now: Now,
         item: &CheckoutItem,
-        content_hash: u32,
+        origin: CheckoutOrigin,
+        scope: PoolScope,
         ticket: ResponseTicket,
-    ) -> Result<(), Denial> {
-        if !self.queue.has_capacity(item.client, &item.lines, item.engine_build) {
-            return Err(DenialKind::Exhausted.into());
-        }
+    ) -> Waiter {
         // Even a no-wait request waits briefly, so that the leader can supply free units.
         let wait_ms = item.wait_ms.clamp(NO_WAIT_TIMEOUT_MS, WAIT_MS_MAX).min(self.max_wait_ms());
-        self.queue.push(Waiter {
-            kind: WaiterKind::NewCheckout(origin_of(item, content_hash)),
+        Waiter {
+            kind: WaiterKind::NewCheckout(origin),
             lines: item.lines.clone(),
-            engine_build: item.engine_build,
+            scope,
             tickets: vec![ticket],
             waiting_since: now.steady,
             deadline: now.steady + wait_ms,
             is_no_wait: item.wait_ms == 0,
             // The leader has not been told of this request yet.
             reported_in: None,
-        });
-        if item.wait_ms > 0 {
-            self.activity
-                .push(now.steady, Activity::Waiting { request: item.request.into(), wait_ms });
         }
-        // Units may be reserved for older requests for a short time. Try again after that.
-        self.queue.wake_after_priority_window(now.steady);
-        Ok(())
     }
 
     /// Removes waiting requests whose clients are gone. The running time is proportional to the
@@ -235,22 +254,17 @@ impl Grantor {
         now: Now,
         is_disconnected: impl Fn(ResponseTicket) -> bool,
     ) {
-        let (tickets, abandoned) = self.queue.remove_disconnected(is_disconnected);
-        for waiter in abandoned {
+        let (tickets, abandoned) = self.queue.remove_disconnected(&is_disconnected);
+        let (capped_tickets, capped) = self.permit_queue.remove_disconnected(&is_disconnected);
+        let causes: [(Vec<Waiter>, Denial); 2] =
+            [(abandoned, DenialKind::Exhausted.into()), (capped, PolicyRule::CapReached.into())];
+        for (waiters, denial) in causes {
             // A caller that hangs up while it waits for a unit has gone without one.
-            if let WaiterKind::NewCheckout(CheckoutOrigin { engine, request, .. }) = waiter.kind
-                && !waiter.is_no_wait
-            {
-                self.record_denial(
-                    now,
-                    engine,
-                    request,
-                    waiter.lines,
-                    &DenialKind::Exhausted.into(),
-                );
+            for waiter in waiters.into_iter().filter(|waiter| !waiter.is_no_wait) {
+                self.deny_removed_waiter(now, waiter, denial.clone());
             }
         }
-        for ticket in tickets {
+        for ticket in tickets.into_iter().chain(capped_tickets) {
             // This answer reaches no client, so it is not counted as a denial.
             let answer = GrantorResponse::Denied(DenialKind::NotReady.into());
             self.effects.push_back(GrantorEffect::Answer { ticket, answer });
@@ -278,7 +292,15 @@ impl Grantor {
     ) {
         let Bearer { client, engine } = bearer.into();
         let renewal = RenewalInput { bytes: receipt_bytes, age_ms, usage, engine };
-        match self.try_renew(now, client, renewal, ticket) {
+        let receipt = self.open_receipt(now, client, receipt_bytes);
+        // This comes before a move, which would keep the units for another lifetime.
+        if let Ok(receipt) = &receipt
+            && let Some(denial) = self.eviction_denial(now.steady, receipt)
+        {
+            self.record_eviction(now, engine, receipt, &denial);
+            return self.deny(ticket, denial);
+        }
+        match receipt.and_then(|receipt| self.try_renew(now, receipt, renewal, ticket)) {
             Ok(Some(answer)) => self.answer(ticket, answer),
             Ok(None) => {}
             Err(reason) => {
@@ -293,11 +315,10 @@ impl Grantor {
     fn try_renew(
         &mut self,
         now: Now,
-        client: ClientId,
+        receipt: Receipt,
         renewal: RenewalInput<'_>,
         ticket: ResponseTicket,
     ) -> Result<Option<GrantorResponse>, DenialKind> {
-        let receipt = self.open_receipt(now, client, renewal.bytes)?;
         // The TTL may have been changed. `promised` has the longest one that an engine may rely on.
         // If this node's configuration may be stale, the TTL may have grown, so the engine is told
         // to try another node.
@@ -315,6 +336,7 @@ impl Grantor {
         };
         let state = checkout.state;
         let renewed_at = checkout.renewed_at;
+        let is_complete = self.is_record_complete(now.steady, &checkout.origin, &receipt);
         match state {
             // The receipt is from another node or an earlier lease of this node, so the checkout
             // may have continued elsewhere after it ended here.
@@ -335,6 +357,9 @@ impl Grantor {
             }
             return Err(DenialKind::ReceiptExpired);
         }
+        if !is_complete {
+            self.complete_record(now.steady, &receipt);
+        }
         // Switch to units of another license set if this node must give up the current ones.
         // `old_lines` is `Some` after a switch. `missing_lines` then finds receipt lines whose
         // units this node does not hold, or may not grant now.
@@ -353,7 +378,7 @@ impl Grantor {
             old_lines.or_else(|| Some(self.checkouts.get(receipt.checkout)?.lines.clone()));
         if let Some(lines) = used_lines {
             self.count_time(&receipt, &lines, renewed_at, now.steady);
-            self.count_work(&lines, renewal.usage);
+            self.count_work(&receipt, &lines, renewal.usage);
         }
         let uses_newest_key = self.catalog.receipt_keys.uses_newest_key(renewal.bytes);
         Ok(Some(self.extend_checkout(now, &receipt, uses_newest_key, renewal.engine)))
@@ -417,11 +442,11 @@ impl Grantor {
                 presented.node != node && checkout.origin.request != RequestId::default();
             let is_up_to_date = uses_newest_key
                 && presented.node == node
+                && presented.tag == checkout.origin.tag
                 && Some(presented.epoch) == epoch
                 && presented.lines[..] == checkout.lines[..];
             if !is_up_to_date {
-                reissue =
-                    Some((checkout.issued_at, checkout.origin.client, checkout.lines.clone()));
+                reissue = Some((checkout.issued_at, checkout.origin, checkout.lines.clone()));
             }
             if lacks_engine {
                 self.checkouts.set_engine(presented.checkout, engine);
@@ -435,8 +460,8 @@ impl Grantor {
             );
         }
         let newest_key = self.catalog.receipt_keys.newest();
-        let receipt = reissue.map(|(issued_at, client, lines)| {
-            self.seal_receipt_with_key(newest_key, presented.checkout, issued_at, client, &lines)
+        let receipt = reissue.map(|(issued_at, origin, lines)| {
+            self.seal_receipt_with_key(newest_key, presented.checkout, issued_at, &origin, &lines)
         });
         GrantorResponse::Renewed { receipt, lifetime: self.catalog.lifetime_from(renewed_at) }
     }
@@ -460,8 +485,15 @@ impl Grantor {
     }
 }
 
-fn origin_of(item: &CheckoutItem, content_hash: u32) -> CheckoutOrigin {
-    CheckoutOrigin { request: item.request, content_hash, client: item.client, engine: item.engine }
+fn origin_of(item: &CheckoutItem, tenant: TenantId, content_hash: u32) -> CheckoutOrigin {
+    CheckoutOrigin {
+        request: item.request,
+        content_hash,
+        client: item.client,
+        engine: item.engine,
+        // The call starts when it is granted.
+        tag: CallTag { tenant, started_s: 0 },
+    }
 }
 
 /// Checks the limits of all fields. The denial names the first field that is outside its limits.

@@ -15,14 +15,15 @@ use std::collections::BTreeMap;
 
 use smallvec::SmallVec;
 
-use crate::entitlement::Date;
+use crate::grantor::tenants::reserved_parts::PoolScope;
+
 use crate::grantor::Grantor;
 use crate::grantor::calls::checkout_table::{
     Checkout, CheckoutOrigin, CheckoutState, CheckoutUsage,
 };
 use crate::grantor::lease::granting_right::GrantingRight;
-use crate::grantor::message::{CheckoutItem, DenialKind, FeatureUnits, GrantorResponse};
-use crate::grantor::queue::wait_queue::{GroupDemand, QueuePosition, Waiter, WaiterKind};
+use crate::grantor::message::{DenialKind, FeatureUnits, GrantorResponse};
+use crate::grantor::queue::wait_queue::{GroupDemand, QueueKey, QueuePosition, Waiter, WaiterKind};
 use crate::grantor::units::pool_balance::{PoolBalance, ReleasedUnits};
 use crate::id::{CheckoutId, FeatureId, PoolId};
 use crate::ledger::command::AllocationAction;
@@ -65,13 +66,13 @@ impl Grantor {
         &mut self,
         now: Now,
         lines: &[FeatureUnits],
-        engine_build: Option<Date>,
+        scope: PoolScope,
     ) -> Result<ReceiptLines, NotEnoughFreeUnits> {
         let right = self.granting_right(now);
-        let mut plan = self.choose_pools(right, lines, engine_build, PoolOrder::Preferred)?;
+        let mut plan = self.choose_pools(right, lines, scope, PoolOrder::Preferred)?;
         if plan.len() > LINES_PER_RECEIPT_MAX {
             // These pools don't fit into one receipt. Try with fewer, larger ones.
-            plan = self.choose_pools(right, lines, engine_build, PoolOrder::LargestFirst)?;
+            plan = self.choose_pools(right, lines, scope, PoolOrder::LargestFirst)?;
         }
         if plan.len() > LINES_PER_RECEIPT_MAX {
             return Err(NotEnoughFreeUnits);
@@ -91,13 +92,13 @@ impl Grantor {
         &self,
         right: GrantingRight,
         lines: &[FeatureUnits],
-        engine_build: Option<Date>,
+        scope: PoolScope,
         order: PoolOrder,
     ) -> Result<UnitsByPool, NotEnoughFreeUnits> {
         let mut plan = UnitsByPool::new();
         // Fill each line greedily from the pools of its feature, in the given order.
         for line in lines {
-            let pools = self.catalog.directory.open_pools(&line.feature, engine_build);
+            let pools = self.usable_pools(right, &line.feature, scope).into_iter();
             // A node that is isolated from the leader may grant only units whose *autonomy* (a
             // grace period for partitions) has not run out.
             let may_grant = |pool: &PoolId| {
@@ -135,13 +136,14 @@ impl Grantor {
     pub(crate) fn grant(
         &mut self,
         now: Now,
-        origin: CheckoutOrigin,
+        mut origin: CheckoutOrigin,
         lines: ReceiptLines,
     ) -> GrantorResponse {
+        origin.tag = self.complete_tag(now.steady, origin.client, origin.tag);
         self.counters.granted += 1;
         let id = self.checkouts.next_id(self.lease.epoch().unwrap_or_default());
-        let receipt = self.seal_receipt(id, now.steady, origin.client, &lines);
-        self.count_grant(&lines);
+        let receipt = self.seal_receipt(id, now.steady, &origin, &lines);
+        self.count_grant(origin.tag.tenant, &lines);
         self.activity.record_grant(now.steady, origin.request.into(), id);
         self.record_checkout(now, id, origin, lines);
         GrantorResponse::Granted { receipt, lifetime: self.catalog.lifetime_from(now.steady) }
@@ -155,7 +157,7 @@ impl Grantor {
         origin: CheckoutOrigin,
         lines: ReceiptLines,
     ) {
-        self.add_in_use(now.steady, &lines);
+        self.add_in_use(now.steady, origin.tag.tenant, &lines);
         let checkout = Checkout {
             id,
             origin,
@@ -181,9 +183,11 @@ impl Grantor {
             return;
         }
         let usage = std::mem::replace(&mut checkout.usage, CheckoutUsage::HeldBack);
+        let tenant = checkout.origin.tag.tenant;
         let Some(lines) = self.checkouts.end(id, now.steady) else { return };
+        self.review_permits(now.steady, tenant, &lines);
         if usage.is_in_use() {
-            self.subtract_in_use(now.steady, &lines);
+            self.subtract_in_use(now.steady, tenant, &lines);
         } else {
             self.continued_at.remove(&id);
         }
@@ -253,13 +257,14 @@ impl Grantor {
     pub(crate) fn serve_queue(&mut self, now: Now) {
         self.remove_abandoned_substitutes();
         self.queue.begin_serving(now.steady);
-        if self.queue.len() == 0 {
+        if self.queue.len() == 0 && self.permit_queue.len() == 0 {
             return;
         }
         let right = self.granting_right(now);
         if !matches!(right, GrantingRight::Denied(_)) {
             self.serve_in_order(now, right);
         }
+        self.serve_permit_queues(now, right);
         let is_lease_expired = self.lease.grant_until().is_some_and(|until| until <= now.steady);
         if right != GrantingRight::Leased && is_lease_expired {
             // This node can't grant its units any longer, but other nodes may have free units.
@@ -274,37 +279,74 @@ impl Grantor {
         let mut heads = self.queue.group_heads();
         while let Some(position) = heads.pop_first() {
             let Some(waiter) = self.queue.get(position.id) else { continue };
-            let lines = waiter.lines.clone();
-            let engine_build = waiter.engine_build;
-            if self.has_unreserved_units(&reserved, &lines, engine_build)
-                && let Ok(granted) = self.take_units(now, &lines, engine_build)
+            let key = waiter.queue_key();
+            if !self.has_kept_permits(right, waiter.tenant(), &key.lines)
+                && let Some(waiter) = self.queue.remove(position.id)
+            {
+                self.wait_for_permits(now, waiter);
+            } else if self.has_unreserved_units(&reserved, &key.lines, key.scope)
+                && let Ok(granted) = self.take_units(now, &key.lines, key.scope)
                 && let Some(waiter) = self.queue.remove(position.id)
             {
                 self.serve_waiter(now, waiter, granted);
-                // The next request of the same group competes at its own position.
-                heads.extend(self.queue.group_head(&lines, engine_build));
-            } else if right == GrantingRight::Leased {
-                self.reserve_for_waiter(now.steady, position, &lines, &mut reserved);
+            } else {
+                if right == GrantingRight::Leased {
+                    self.reserve_for_waiter(now.steady, position, &key, &mut reserved);
+                }
+                continue;
             }
+            // The next request of the same group competes at its own position.
+            heads.extend(self.queue.group_head(&key));
         }
     }
 
+    /// Grants a request that has its permits and is in no queue. Returns it if it has to wait.
+    pub(crate) fn serve_at_once(&mut self, now: Now, waiter: Waiter) -> Option<Waiter> {
+        if self.can_bypass_queue(now, &waiter.lines, waiter.scope)
+            && let Ok(granted) = self.take_units(now, &waiter.lines, waiter.scope)
+        {
+            self.serve_waiter(now, waiter, granted);
+            return None;
+        }
+        Some(waiter)
+    }
+
+    /// Queues a request that has its permits, or denies it if the queue is full.
+    pub(crate) fn wait_for_licenses(&mut self, now: Now, waiter: Waiter) {
+        if let WaiterKind::NewCheckout(origin) = waiter.kind
+            && !self.queue.has_capacity(origin.client, &waiter.queue_key())
+        {
+            return self.deny_removed_waiter(now, waiter, DenialKind::Exhausted.into());
+        }
+        self.queue.push(Waiter { reported_in: None, ..waiter });
+        // Units may be reserved for older requests for a short time. Try again after that.
+        self.queue.wake_after_priority_window(now.steady);
+    }
+
     /// Whether a new request can be served now without taking units reserved for waiting ones.
-    pub(crate) fn can_bypass_queue(&self, now: Now, item: &CheckoutItem) -> bool {
+    pub(crate) fn can_bypass_queue(
+        &self,
+        now: Now,
+        lines: &[FeatureUnits],
+        scope: PoolScope,
+    ) -> bool {
         let mut reserved = ReservedUnits::new();
-        let shares_feature = |demand: &GroupDemand<'_>| {
-            item.lines.iter().any(|line| demand.units_of(&line.feature) > 0)
-        };
+        let shares_feature =
+            |demand: &GroupDemand<'_>| lines.iter().any(|line| demand.units_of(&line.feature) > 0);
         for demand in self.queue.demands().filter(shares_feature) {
-            self.reserve_for_waiter(now.steady, demand.head, demand.lines, &mut reserved);
+            self.reserve_for_waiter(now.steady, demand.head, demand.key, &mut reserved);
             if self.queue.has_freed_units() {
                 // Units just became free, perhaps enough for all requests of this group. So reserve
                 // units for the requests behind the first one, too.
                 let behind_head = self.waiting_checkout_count(&demand).saturating_sub(1);
-                demand.lines.iter().for_each(|line| add_reserved(&mut reserved, line, behind_head));
+                demand
+                    .key
+                    .lines
+                    .iter()
+                    .for_each(|line| add_reserved(&mut reserved, line, behind_head));
             }
         }
-        self.has_unreserved_units(&reserved, &item.lines, item.engine_build)
+        self.has_unreserved_units(&reserved, lines, scope)
     }
 
     /// Adds the units that a waiting request reserves, if it reserves any now.
@@ -312,7 +354,7 @@ impl Grantor {
         &self,
         now: Moment,
         position: QueuePosition,
-        lines: &[FeatureUnits],
+        key: &QueueKey,
         reserved: &mut ReservedUnits,
     ) {
         if !self.queue.is_reserving(position, now) {
@@ -320,8 +362,8 @@ impl Grantor {
         }
         // All substitutions that need the same units share one position in the queue.
         let checkout_count =
-            if position.is_new { 1 } else { self.moves.count_awaiting_substitute(lines) as u64 };
-        lines.iter().for_each(|line| add_reserved(reserved, line, checkout_count));
+            if position.is_new { 1 } else { self.moves.count_awaiting_substitute(key) as u64 };
+        key.lines.iter().for_each(|line| add_reserved(reserved, line, checkout_count));
     }
 
     /// Whether enough units are free to leave the reserved ones untouched.
@@ -329,12 +371,14 @@ impl Grantor {
         &self,
         reserved: &ReservedUnits,
         lines: &[FeatureUnits],
-        engine_build: Option<Date>,
+        scope: PoolScope,
     ) -> bool {
         lines.iter().all(|line| {
             reserved.get(&line.feature).is_none_or(|reserved| {
-                let free = self.grantable_in_pools(&self.pools_for(&line.feature, engine_build));
+                let free = self.grantable_in_pools(&self.pools_for(&line.feature, scope));
+                // The requests of other tenants can't hold a tenant's own units back.
                 free >= reserved.saturating_add(line.units)
+                    || self.grantable_in_pools(&self.own_parts(&line.feature, scope)) >= line.units
             })
         })
     }
@@ -353,8 +397,9 @@ impl Grantor {
                 }
             }
             WaiterKind::Substitute => {
-                self.complete_substitution(now, &waiter.lines, lines);
-                if self.moves.count_awaiting_substitute(&waiter.lines) > 0 {
+                let key = waiter.queue_key();
+                self.complete_substitution(now, &key, lines);
+                if self.moves.count_awaiting_substitute(&key) > 0 {
                     // More substitutions wait for the same units. Requeue their entry, behind the
                     // entries of other substitutions.
                     self.queue.push(waiter);
@@ -368,7 +413,7 @@ impl Grantor {
         let mut waiting_units: BTreeMap<FeatureId, u64> = BTreeMap::new();
         for demand in self.queue.demands() {
             let checkout_count = self.waiting_checkout_count(&demand);
-            for line in demand.lines {
+            for line in &demand.key.lines {
                 let units = waiting_units.entry(line.feature.clone()).or_default();
                 *units = units.saturating_add(line.units.saturating_mul(checkout_count));
             }
@@ -380,13 +425,13 @@ impl Grantor {
     pub(crate) fn waiting_checkout_count(&self, demand: &GroupDemand<'_>) -> u64 {
         let is_new = demand.head.is_new;
         let running =
-            if is_new { 0 } else { self.moves.count_awaiting_substitute(demand.lines) as u64 };
+            if is_new { 0 } else { self.moves.count_awaiting_substitute(demand.key) as u64 };
         demand.new_checkouts + running
     }
 
     /// The pools that may serve a line, the preferred one first.
-    pub(crate) fn pools_for(&self, feature: &FeatureId, engine_build: Option<Date>) -> Vec<PoolId> {
-        self.catalog.directory.open_pools(feature, engine_build).collect()
+    pub(crate) fn pools_for(&self, feature: &FeatureId, scope: PoolScope) -> Vec<PoolId> {
+        self.usable_pools(GrantingRight::Leased, feature, scope).into_vec()
     }
 
     /// Free units of these pools that may be granted.
@@ -402,110 +447,5 @@ impl Grantor {
     /// Free units of the pool, or 0 if it is overdrawn.
     fn free_unless_overdrawn(&self, pool: PoolId) -> u64 {
         if self.headroom.is_overdrawn(pool) { 0 } else { self.balances.free(pool) }
-    }
-}
-
-/// Pool switching: moves a running checkout to units of another license set if this site must give
-/// up the checkout's current units. This happens at a renewal, if enough other units are free.
-/// These units are given up:
-///
-/// * units of a pool that is *closed* to this site, once no request is waiting. For example, a
-///   backup set is no longer needed, a set's home site is up again, or a contract has ended.
-/// * units that this node may no longer grant while it is isolated from the leader
-///
-/// The response with the new receipt may be lost. The engine then presents the old receipt again,
-/// here or at another node. So the units of the old line stay in use until the old receipt must
-/// have expired.
-impl Grantor {
-    /// Replaces the lines that a running checkout should leave, as far as other units are free.
-    /// Returns the previous lines if they have changed.
-    pub(crate) fn switch_pool(
-        &mut self,
-        now: Now,
-        right: GrantingRight,
-        id: CheckoutId,
-    ) -> Option<ReceiptLines> {
-        let checkout = self.checkouts.get(id)?;
-        // Fast path: every renewal runs this check, and few checkouts have to switch.
-        if !checkout.lines.iter().any(|line| self.should_switch_pool(right, line)) {
-            return None;
-        }
-        let old_lines = checkout.lines.clone();
-        let (leaving, staying): (Vec<ReceiptLine>, Vec<ReceiptLine>) =
-            checkout.lines.iter().partition(|line| self.should_switch_pool(right, line));
-        let mut lines = staying;
-        let mut replaced = Vec::new();
-        for line in leaving {
-            match self.take_replacement(now, &line) {
-                Some(replacement) if lines.len() + replacement.len() <= LINES_PER_RECEIPT_MAX => {
-                    lines.extend(replacement.iter().copied());
-                    replaced.push(line);
-                }
-                Some(replacement) => {
-                    // The replacement does not fit into the receipt, so keep the old line.
-                    replacement.iter().for_each(|line| self.release_line(now, line));
-                    lines.push(line);
-                }
-                None => lines.push(line),
-            }
-        }
-        if replaced.is_empty() {
-            return None;
-        }
-        let lines = ReceiptLines::coalesce(lines)?;
-        self.replace_counted_lines(now.steady, id, lines);
-        let until = self.catalog.held_until(now.steady);
-        replaced.into_iter().for_each(|line| self.checkouts.record_replaced_line(until, line));
-        Some(old_lines)
-    }
-
-    /// Lines of a checkout that this grantor does not hold, or may not grant now.
-    pub(crate) fn missing_lines(
-        &self,
-        right: GrantingRight,
-        id: CheckoutId,
-    ) -> Option<ReceiptLines> {
-        let lines = self.checkouts.get(id)?.lines.iter();
-        let missing: Vec<ReceiptLine> =
-            lines.filter(|line| !self.may_grant_line(right, line)).copied().collect();
-        ReceiptLines::new(missing)
-    }
-
-    fn may_grant_line(&self, right: GrantingRight, line: &ReceiptLine) -> bool {
-        let autonomy_ms = self.balances.autonomy_of(line.allocation);
-        autonomy_ms.is_some_and(|autonomy_ms| self.may_grant(right, autonomy_ms))
-    }
-
-    /// Whether a checkout should leave this line, because the line's pool is closed to this site,
-    /// or because an isolated node may no longer grant its units.
-    ///
-    /// Units that came with the checkout from another node don't leave a closed pool until they
-    /// have joined this node's own units (see `merging.rs`). A grantor with a valid lease also
-    /// doesn't switch a line just because it lacks the units. It fetches them from the ledger
-    /// instead.
-    fn should_switch_pool(&self, right: GrantingRight, line: &ReceiptLine) -> bool {
-        let is_out_of_autonomy =
-            right != GrantingRight::Leased && !self.may_grant_line(right, line);
-        let is_closed = || self.catalog.directory.open_feature_of(line.pool).is_none();
-        is_out_of_autonomy
-            || (self.queue.len() == 0 && is_closed() && !self.balances.is_bound(line.allocation))
-    }
-
-    /// Takes free units to replace a line: the same number, of the same feature. The checkout does
-    /// not store its engine's build date, so this assumes the newest build that the line's set
-    /// allows.
-    fn take_replacement(&mut self, now: Now, line: &ReceiptLine) -> Option<ReceiptLines> {
-        let feature = self.catalog.pools().get(&line.pool)?.feature.clone();
-        let newest_build = self.catalog.maintenance_until(line.pool)?;
-        let units = line.units.get();
-        self.take_units(now, &[FeatureUnits { feature, units }], Some(newest_build)).ok()
-    }
-
-    /// Releases the lines that `switch_pool` has replaced and that no valid receipt names any
-    /// longer.
-    pub(crate) fn release_replaced_lines(&mut self, now: Now) {
-        while let Some(line) = self.checkouts.take_expired_replaced_line(now.steady) {
-            self.release_line(now, &line);
-        }
     }
 }

@@ -118,12 +118,13 @@ impl Grantor {
         }
         checkout.state = CheckoutState::Departing;
         let lines = to_allocation_lines(&checkout.lines);
+        let tag = checkout.origin.tag;
         // The other node may count the call before this one learns that it has moved.
         self.stop_counting(now.steady, id, CheckoutUsage::HeldBack);
         let departing =
             PendingHandOver { to, tickets: vec![ticket], receipt, requested_at: now.steady };
         self.outgoing_moves.departing.insert(id, departing);
-        self.operations.push(AllocationAction::HandOver { checkout: id, to, lines });
+        self.operations.push(AllocationAction::HandOver { checkout: id, to, lines, tag });
         None
     }
 

@@ -6,6 +6,7 @@ use crate::grantor::{EngineSlot, Grantor};
 use crate::id::{ClientId, Epoch, NodeId};
 use crate::ledger::Ledger;
 use crate::receipt::ReceiptLines;
+use crate::tenants::CallTag;
 use crate::time::Moment;
 
 /// How many records of the checkout table are read at a time. Engines wait while a page is read,
@@ -18,10 +19,12 @@ pub struct RunningCheckout {
     pub client: ClientId,
     /// The process that got the checkout from this node: see [`Grantor::engine`].
     pub engine: EngineSlot,
-    /// The checkout's units, with one entry for each feature and license set that it uses.
+    /// The checkout's units, with one entry for each feature and license set that it uses. A
+    /// line's pool may be a reserved part.
     pub lines: ReceiptLines,
     /// When this node granted the checkout, or took it over from another node.
     pub since: Moment,
+    pub tag: CallTag,
 }
 
 /// One page of the running checkouts.
@@ -57,6 +60,7 @@ impl Grantor {
             engine: checkout.origin.engine,
             lines: checkout.lines.clone(),
             since: checkout.issued_at,
+            tag: checkout.origin.tag,
         });
         CheckoutPage { checkouts: checkouts.collect(), next, epoch: self.lease.epoch() }
     }

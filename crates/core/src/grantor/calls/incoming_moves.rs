@@ -52,6 +52,7 @@ use crate::id::{CheckoutId, NodeId};
 use crate::ledger::command::{ActionOutcome, ActionRefusal, AllocationAction};
 use crate::limits::LINES_PER_RECEIPT_MAX;
 use crate::receipt::{Receipt, ReceiptLine, ReceiptLines};
+use crate::tenants::CallTag;
 use crate::time::Now;
 
 /// How long a renewal may wait for a checkout of another node. After that, the answer is "not
@@ -62,6 +63,9 @@ pub(crate) const MOVE_RESPONSE_TIMEOUT_MS: u64 = 1_000;
 /// The delay before the heartbeat that fetches handed-over checkouts. With this delay, one
 /// heartbeat fetches all checkouts that arrive together.
 const EARLY_HEARTBEAT_DELAY_MS: u64 = 20;
+/// A move is urgent in the last quarter of its receipt's lifetime. By then, the lease of a dead
+/// node has normally ended, and the call has got its own units.
+const URGENT_TTL_DIVISOR: u64 = 4;
 /// The maximum number of moves in flight. Each takes about 500 bytes for at most a second, and a
 /// node can't even read that many renewals in a second. Above this limit, engines are told to
 /// retry.
@@ -125,6 +129,9 @@ impl Grantor {
         let checkout = self.checkouts.get(receipt.checkout);
         let is_partly_here =
             checkout.is_some_and(|checkout| checkout.state != CheckoutState::Ended);
+        let is_urgent = age_ms == 0
+            || remaining_ms < promised.checkout_ttl_ms / URGENT_TTL_DIVISOR
+            || self.lease.grant_until().is_none_or(|until| until <= now.steady);
         self.moves.insert(CheckoutMove {
             receipt_bytes: receipt_bytes.to_vec(),
             tickets: Vec::new(),
@@ -135,6 +142,7 @@ impl Grantor {
             expires_at: now.steady + promised.extend_for_drift(remaining_ms),
             checkin: None,
             is_partly_here,
+            is_urgent,
             receipt,
         });
         Ok(true)
@@ -152,7 +160,11 @@ impl Grantor {
             self.moves.set_phase(checkout, MovePhase::ReclaimInFlight);
             let Some(checkout_move) = self.moves.get(checkout) else { continue };
             let lines = to_allocation_lines(&checkout_move.receipt.lines);
-            reclaims.push(AllocationAction::Reclaim { checkout, lines });
+            reclaims.push(AllocationAction::Reclaim {
+                checkout,
+                lines,
+                tag: checkout_move.receipt.tag,
+            });
         }
         reclaims
     }
@@ -293,6 +305,7 @@ impl Grantor {
         &mut self,
         now: Now,
         id: CheckoutId,
+        tag: CallTag,
         mut lines: Vec<ReceiptLine>,
     ) {
         let checkout = self.checkouts.get(id);
@@ -305,7 +318,7 @@ impl Grantor {
             // Record the checkout even if it has ended here or no request waits for it any longer.
             // Its engine may have continued at another node, and still use these units.
             self.counters.reclaimed += 1;
-            self.record_moved_checkout(now, id, lines, Vec::new());
+            self.record_moved_checkout(now, id, tag, lines, Vec::new());
             self.schedule_merge(now, id);
             lines = excess;
         }
@@ -330,6 +343,7 @@ impl Grantor {
         &mut self,
         now: Now,
         id: CheckoutId,
+        tag: CallTag,
         arrived: Vec<ReceiptLine>,
         reclaimable: Vec<ReceiptLine>,
     ) {
@@ -356,19 +370,23 @@ impl Grantor {
         } else {
             // If the checkout ended here, moved away and came back, its old record is not needed.
             self.checkouts.remove_ended(id);
-            let origin = self.moves.get(id).map(|checkout_move| CheckoutOrigin {
-                client: checkout_move.receipt.client,
-                engine: checkout_move.engine,
-                ..CheckoutOrigin::default()
-            });
+            // If the move has timed out, the next renewal names the client and the engine.
+            let mut origin = CheckoutOrigin { tag, ..CheckoutOrigin::default() };
             if let Some(checkout_move) = self.moves.get(id) {
+                origin.client = checkout_move.receipt.client;
+                origin.engine = checkout_move.engine;
+                origin.tag = self.complete_tag(now.steady, origin.client, tag);
                 let from = checkout_move.receipt.node;
                 self.activity.push(now.steady, Activity::TakenOver { checkout: id, from });
             }
-            self.record_checkout(now, id, origin.unwrap_or_default(), lines.clone());
+            self.record_checkout(now, id, origin, lines.clone());
         }
+        self.review_permits_of(now.steady, id);
         // The engine has checked the checkout in meanwhile, so end it at once.
-        if self.has_pending_checkin(id) {
+        if let Some(checkout_move) = self.moves.get(id)
+            && checkout_move.checkin.is_some()
+        {
+            self.hold_permits_if_doubtful(now.steady, &checkout_move.receipt.clone());
             self.end_checkout(now, id);
             self.finish_move_as_ended(now, id);
             return;
@@ -391,8 +409,10 @@ impl Grantor {
                 self.missing_lines(right, id).is_some().then_some(DenialKind::CutOff)
             }
         };
-        if let Some(reason) = denial_reason {
-            checkout_move.tickets.into_iter().for_each(|ticket| self.deny(ticket, reason));
+        // An eviction may have been ordered during the move.
+        let eviction = self.eviction_denial(now.steady, &checkout_move.receipt);
+        if let Some(denial) = denial_reason.map(Denial::from).or(eviction) {
+            checkout_move.tickets.into_iter().for_each(|ticket| self.deny(ticket, denial.clone()));
             return;
         }
         let Some(checkout) = self.checkouts.get(id) else { return };
@@ -400,11 +420,11 @@ impl Grantor {
             self.catalog.receipt_keys.newest(),
             id,
             checkout.issued_at,
-            checkout.origin.client,
+            &checkout.origin,
             lines,
         );
         let lifetime = self.catalog.lifetime_from(now.steady);
-        self.count_work(lines, &checkout_move.usage);
+        self.count_work(&checkout_move.receipt, lines, &checkout_move.usage);
         for ticket in checkout_move.tickets {
             self.answer(
                 ticket,

@@ -135,6 +135,7 @@ impl Grantor {
         let checkouts = self.operations.in_flight_actions().filter_map(|action| match action {
             AllocationAction::Merge { checkout, .. } => self.checkouts.get(*checkout),
             AllocationAction::Draw { .. }
+            | AllocationAction::Overdraw { .. }
             | AllocationAction::Return { .. }
             | AllocationAction::Reclaim { .. }
             | AllocationAction::HandOver { .. }

@@ -11,5 +11,6 @@ pub(super) mod holders;
 pub(super) mod incoming_moves;
 pub(super) mod merging;
 mod paged_slab;
+mod pool_switch;
 mod sharded_index;
 mod substitution;

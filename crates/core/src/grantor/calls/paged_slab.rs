@@ -50,6 +50,14 @@ impl<T> PagedSlab<T> {
     }
 
     /// Returns the record's number.
+    pub(super) fn for_each_mut(&mut self, mut visit: impl FnMut(&mut T)) {
+        for number in 0..self.slot_count() {
+            if self.get(number).is_some() {
+                visit(&mut self[number]);
+            }
+        }
+    }
+
     pub(super) fn insert(&mut self, record: T) -> usize {
         self.len += 1;
         let Some(number) = self.first_vacant else {

@@ -18,6 +18,7 @@ use crate::grantor::Grantor;
 use crate::grantor::calls::checkout_moves::{MovePhase, SourceNode, SubstituteUnits};
 use crate::grantor::message::{Denial, DenialKind, FeatureUnits};
 use crate::grantor::queue::wait_queue::{Waiter, WaiterKind};
+use crate::grantor::tenants::reserved_parts::PoolReach;
 use crate::id::{AllocationId, CheckoutId, FeatureId};
 use crate::receipt::{ReceiptLine, ReceiptLines};
 use crate::time::{Moment, Now};
@@ -62,14 +63,22 @@ impl Grantor {
             // Look up the line's feature among the license sets of all sites, because the line's
             // set may be only for another site. That is no reason for a denial: the checkout may
             // continue at that site, or here once the ledger has moved its units.
-            let Some(spec) = self.catalog.pools().get(&line.pool) else {
+            let Some(spec) = self.catalog.spec(line.pool) else {
                 self.abort_move(id, &DenialKind::NotReady.into());
                 return;
             };
             *units.entry(spec.feature.clone()).or_default() += line.units.get();
         }
         let lines = units.into_iter().map(|(feature, units)| FeatureUnits { feature, units });
-        let substitute: SubstituteUnits = lines.collect();
+        let lines: Vec<FeatureUnits> = lines.collect();
+        let Some(checkout_move) = self.moves.get(id) else { return };
+        let tenant = self.tenant_of(checkout_move.receipt.client, checkout_move.receipt.tag);
+        // With a `source`, the call gets its own units when that node responds or its lease ends.
+        let may_borrow = source.is_none() || checkout_move.is_urgent;
+        let reach = if may_borrow { PoolReach::Borrowing } else { PoolReach::OwnAndShared };
+        // A receipt does not state the engine's build date, so it is not checked.
+        let scope = self.pool_scope(&lines, None, tenant, reach);
+        let substitute = SubstituteUnits { lines, scope };
         self.enqueue_substitute(&substitute);
         self.moves
             .set_phase(id, MovePhase::AwaitingSubstitute { substitute, from: source, reclaimable });
@@ -81,9 +90,8 @@ impl Grantor {
         let Some(waiter) = self.queue.substitute_waiter(substitute) else {
             self.queue.push(Waiter {
                 kind: WaiterKind::Substitute,
-                lines: substitute.clone(),
-                // A receipt does not state the engine's build date, so it is not checked.
-                engine_build: None,
+                lines: substitute.lines.clone(),
+                scope: substitute.scope,
                 tickets: Vec::new(),
                 // The leader prefers the longest wait. So a wait since time 0 gives this entry
                 // priority over new checkouts at other nodes, too.
@@ -95,9 +103,10 @@ impl Grantor {
             });
             return;
         };
-        let is_scarce =
-            |line: &FeatureUnits| self.operations.is_scarce(&self.pools_for(&line.feature, None));
-        if !substitute.iter().any(is_scarce) {
+        let is_scarce = |line: &FeatureUnits| {
+            self.operations.is_scarce(&self.pools_for(&line.feature, substitute.scope))
+        };
+        if !substitute.lines.iter().any(is_scarce) {
             self.queue.mark_unreported(waiter);
         }
     }
@@ -135,7 +144,8 @@ impl Grantor {
         if let Some(source) = source.filter(|source| self.moves.may_have_live_lease(*source)) {
             self.record_stale_copy(now.steady, id, source.node);
         }
-        self.record_moved_checkout(now, id, lines.to_vec(), reclaimable);
+        let tag = self.moves.get(id).map(|checkout_move| checkout_move.receipt.tag);
+        self.record_moved_checkout(now, id, tag.unwrap_or_default(), lines.to_vec(), reclaimable);
     }
 
     /// Denies all moves that wait for these substitute units, because this node can't provide them.

@@ -15,6 +15,7 @@ use crate::grantor::units::pool_directory::PoolDirectory;
 use crate::id::{ClusterId, FeatureId, PoolId, SiteName};
 use crate::ledger::{Catalog, PoolSpec};
 use crate::receipt::ReceiptKeyring;
+use crate::tenants::{ActivePolicy, EvictionFilter, ReservedPart};
 use crate::time::{Moment, Timings};
 
 #[derive(Debug, Default)]
@@ -81,19 +82,32 @@ impl CatalogCache {
         self.catalog.timings_change
     }
 
-    pub(crate) fn pools(&self) -> &BTreeMap<PoolId, PoolSpec> {
-        &self.catalog.pools
+    /// The license pool with this id, or the one that it is a part of.
+    pub(crate) fn spec(&self, pool: PoolId) -> Option<&PoolSpec> {
+        self.catalog.pools.get(&pool.whole())
+    }
+
+    pub(crate) fn policy(&self) -> &ActivePolicy {
+        &self.catalog.policy
+    }
+
+    pub(crate) fn reserved_parts(&self) -> &BTreeMap<PoolId, ReservedPart> {
+        &self.catalog.reserved_parts
+    }
+
+    pub(crate) fn evictions(&self) -> &[EvictionFilter] {
+        &self.catalog.evictions
     }
 
     /// The end of maintenance of the pool's license set. Engines built later may not use the set.
     pub(crate) fn maintenance_until(&self, pool: PoolId) -> Option<Date> {
-        let set = &self.catalog.pools.get(&pool)?.set;
+        let set = &self.spec(pool)?.set;
         Some(self.catalog.sets.get(set)?.maintenance_until)
     }
 
     /// The key under which a pool's usage is billed: its feature, and production or backup.
     pub(crate) fn billing_key(&self, pool: PoolId) -> Option<(&FeatureId, SetKind)> {
-        let spec = self.catalog.pools.get(&pool)?;
+        let spec = self.spec(pool)?;
         Some((&spec.feature, self.catalog.sets.get(&spec.set)?.kind))
     }
 

@@ -282,6 +282,8 @@ impl Grantor {
     pub(crate) fn on_lease_ended(&mut self, now: Now) {
         self.lease.close(now.steady);
         self.balances.clear();
+        self.permits = Default::default();
+        self.tenants_in_use = Default::default();
         self.activity.drop_calls(now.steady);
         self.continued_at.clear();
         // A large table takes long to free, so the caller does that: see `take_discarded`.
@@ -313,6 +315,7 @@ impl Grantor {
         let node = self.config.node;
         let mut used = self.balances.own_units_in_use();
         used.extend(self.units_being_merged());
+        used.extend(self.permits_in_use());
         let close_command =
             self.lease.epoch().map(|epoch| Command::CloseLease { node, epoch, used });
         self.lease.is_retired = true;
@@ -379,6 +382,7 @@ impl Grantor {
         self.lease.next_heartbeat_at = now.steady + timings.heartbeat_ms;
         self.lease.early_heartbeat_at = None;
         self.headroom.schedule_idle_return();
+        self.review_all_permits(now.steady);
         self.wall_clock.observe(now);
         let report = self.build_report();
         if let Some((epoch, seq, last_answered_seq)) = self.lease.local.record_sent(now, &timings) {
@@ -410,6 +414,10 @@ impl Grantor {
                 self.lease.local.record_response(seq);
                 if let Some(sent_at) = self.lease.local.sent_at(seq) {
                     self.operations.on_leader_answered(now.steady, sent_at);
+                    self.forget_scarcity_of_tenants();
+                    if let Some(clock_ms) = response.view.clock_ms.filter(|_| response.is_renewed) {
+                        self.ledger_clock.correct(now.steady, sent_at, clock_ms);
+                    }
                 }
                 // While this node was isolated, the ledger may have frozen some of its units, so
                 // that no node may grant them. Extending the lease before the grantor has dropped
@@ -472,8 +480,9 @@ impl Grantor {
         self.lease.newest_view_version = view.version;
         self.lease.synced_version = view.version;
         let moved_here = self.balances.apply_view(now.steady, view, self.operations.is_idle());
-        for (checkout, lines) in moved_here {
-            self.on_units_arrived(now, checkout, lines);
+        self.apply_permit_view(now.steady, view);
+        for (checkout, (tag, lines)) in moved_here {
+            self.on_units_arrived(now, checkout, tag, lines);
         }
         self.moves.apply_live_epochs(&view.live_epochs);
         self.serve_queue(now);

@@ -8,11 +8,13 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::entitlement::Date;
+use crate::grantor::tenants::reserved_parts::{PoolReach, PoolScope};
+use crate::tenants::PolicyRule;
+
 use crate::grantor::Grantor;
 use crate::grantor::message::{AllocationResult, FeatureUnits, UnitBreakdown};
 use crate::grantor::queue::wait_queue::{Waiter, WaiterId, WaiterKind};
-use crate::id::FeatureId;
+use crate::id::{FeatureId, PoolId, TenantId};
 use crate::time::Now;
 use crate::usage::UsageCounter;
 
@@ -32,6 +34,10 @@ pub struct Denial {
     pub units_entitled: u64,
     /// With [`DenialKind::BadRequest`]: what is wrong.
     pub invalid_field: Option<InvalidRequestField>,
+    /// Set if the policy is the cause. At a cap, the numbers of units are those of the tenant.
+    pub rule: Option<PolicyRule>,
+    /// The tenant of the request, for operators.
+    pub tenant: TenantId,
 }
 
 /// A field of a request that is outside its limits.
@@ -49,7 +55,7 @@ pub struct InvalidRequestField {
 pub enum DenialKind {
     /// Too few units are free, or the wait queue is full.
     Exhausted,
-    /// The client would exceed its limit of units at this node.
+    /// The client would exceed its limit of units at this node, or the tenant its cap.
     Quota,
     /// The cluster has no entitlement (the vendor's signed list of license sets).
     NoEntitlement,
@@ -164,7 +170,22 @@ impl From<DenialKind> for Denial {
             units_frozen: 0,
             units_entitled: 0,
             invalid_field: None,
+            rule: None,
+            tenant: TenantId::NONE,
         }
+    }
+}
+
+impl From<PolicyRule> for Denial {
+    fn from(rule: PolicyRule) -> Self {
+        // Released clients would retry a new reason, so each rule has one that they know.
+        let reason = match rule {
+            PolicyRule::CapReached => DenialKind::Quota,
+            PolicyRule::TenantNotAllowed | PolicyRule::FeatureNotAllowed => DenialKind::NotEntitled,
+            PolicyRule::ReservedForOthers => DenialKind::Exhausted,
+            PolicyRule::Evicted | PolicyRule::TooOld => DenialKind::ReceiptExpired,
+        };
+        Self { rule: Some(rule), ..reason.into() }
     }
 }
 
@@ -179,7 +200,16 @@ impl Grantor {
     /// latter stands for all checkouts that have failed over from other nodes and need the same
     /// free units in place of their own.
     pub(crate) fn deny_waiter(&mut self, now: Now, id: WaiterId, denial: Denial) {
-        let Some(waiter) = self.queue.remove(id) else { return };
+        if let Some(waiter) = self.queue.remove(id) {
+            self.deny_removed_waiter(now, waiter, denial);
+        }
+    }
+
+    pub(crate) fn deny_removed_waiter(&mut self, now: Now, waiter: Waiter, denial: Denial) {
+        let denial = Denial { tenant: waiter.tenant(), ..denial };
+        for (pool, _) in self.permit_needs(denial.tenant, &waiter.lines) {
+            self.review_cap(now.steady, pool);
+        }
         match waiter.kind {
             WaiterKind::NewCheckout(origin) => {
                 for ticket in waiter.tickets {
@@ -187,13 +217,14 @@ impl Grantor {
                 }
                 self.record_denial(now, origin.engine, origin.request, waiter.lines, &denial);
             }
-            WaiterKind::Substitute => self.abort_substitutions(&waiter.lines, &denial),
+            WaiterKind::Substitute => self.abort_substitutions(&waiter.queue_key(), &denial),
         }
     }
 
     /// Denies requests for new checkouts. Running checkouts from other nodes keep waiting for
     /// units.
     pub(crate) fn deny_new_waiters(&mut self, now: Now, reason: DenialKind) {
+        self.deny_permit_waiters(now, reason);
         let is_new_checkout = |waiter: &Waiter| matches!(waiter.kind, WaiterKind::NewCheckout(_));
         let new_checkouts = self.queue.iter().filter(|(_, waiter)| is_new_checkout(waiter));
         for id in new_checkouts.map(|(id, _)| id).collect::<Vec<_>>() {
@@ -202,6 +233,7 @@ impl Grantor {
     }
 
     pub(crate) fn deny_all_waiters(&mut self, now: Now, reason: DenialKind) {
+        self.deny_permit_waiters(now, reason);
         for id in self.queue.iter().map(|(id, _)| id).collect::<Vec<_>>() {
             self.deny_waiter(now, id, reason.into());
         }
@@ -216,7 +248,7 @@ impl Grantor {
         };
         let mut denials: Vec<(WaiterId, Denial)> = Vec::new();
         for demand in self.queue.demands().filter(|demand| !demand.no_wait.is_empty()) {
-            let denial = self.definite_denial(demand.lines, demand.engine_build);
+            let denial = self.definite_denial(&demand.key.lines, demand.key.scope);
             let Some(denial) = denial else { continue };
             let denial = self.soften_allocation_denial(denial);
             // The denial applies only to requests that the allocator has already answered.
@@ -229,16 +261,12 @@ impl Grantor {
     }
 
     /// The denial that is certain now. `None`: units may still come.
-    fn definite_denial(
-        &self,
-        lines: &[FeatureUnits],
-        engine_build: Option<Date>,
-    ) -> Option<Denial> {
+    fn definite_denial(&self, lines: &[FeatureUnits], scope: PoolScope) -> Option<Denial> {
         lines.iter().find_map(|line| {
             // A pool is the feature's units in one license set.
-            let pools = self.pools_for(&line.feature, engine_build);
+            let pools = self.pools_for(&line.feature, scope);
             if pools.is_empty() {
-                return self.catalog.directory.feature_denial(&line.feature, engine_build);
+                return self.catalog.directory.feature_denial(&line.feature, scope.engine_build);
             }
             let free = self.grantable_in_pools(&pools);
             // Enough units of this feature are free. The request lacks another feature, or earlier
@@ -249,7 +277,7 @@ impl Grantor {
             }
             match self.operations.last_result(&pools)? {
                 AllocationResult::Exhausted(breakdown) => {
-                    Some(exhausted_denial(&line.feature, *breakdown, free))
+                    Some(self.shortage_denial(line, scope, *breakdown))
                 }
                 // `NotServed`: the leader says that this node may use none of the pools, although
                 // the local catalog allows it. So that catalog is stale, and the next one will give
@@ -265,34 +293,75 @@ impl Grantor {
     /// that reported the request, the reason is a slow leader (`NotReady`) or no leader (`CutOff`).
     pub(crate) fn time_out_waiters(&mut self, now: Now) {
         for id in self.queue.overdue(now.steady) {
-            let Some(waiter) = self.queue.get(id) else { continue };
+            let Some(waiter) = self.queue.remove(id) else { continue };
+            let Some(waiter) = self.fall_back_to_shared_units(now, waiter) else { continue };
             let was_answered = self.operations.is_answered(waiter.reported_in);
-            let denial = match self.definite_denial(&waiter.lines, waiter.engine_build) {
+            let denial = match self.definite_denial(&waiter.lines, waiter.scope) {
                 Some(denial) if was_answered => denial,
-                Some(_) | None if was_answered => self.timeout_denial(waiter),
-                // A leader that answered recently is only slow, and may answer the next message.
-                Some(_) | None if self.lease.has_leader(now.steady, self.catalog.timings()) => {
-                    DenialKind::NotReady.into()
-                }
-                Some(_) | None => DenialKind::CutOff.into(),
+                Some(_) | None if was_answered => self.timeout_denial(&waiter),
+                Some(_) | None => self.unanswered_reason(now).into(),
             };
-            self.deny_waiter(now, id, self.soften_allocation_denial(denial));
+            self.deny_removed_waiter(now, waiter, self.soften_allocation_denial(denial));
         }
+    }
+
+    /// Grants free shared units to a request whose reserved ones did not come in time, as during an
+    /// election. Returns the request if it was not served.
+    fn fall_back_to_shared_units(&mut self, now: Now, mut waiter: Waiter) -> Option<Waiter> {
+        if waiter.scope.reach != PoolReach::OwnFirst {
+            return Some(waiter);
+        }
+        waiter.scope.reach = PoolReach::OwnAndShared;
+        let right = self.granting_right(now);
+        if !self.has_kept_permits(right, waiter.tenant(), &waiter.lines) {
+            return Some(waiter);
+        }
+        self.serve_at_once(now, waiter)
+    }
+
+    /// Why the leader has not answered for a waiting request.
+    pub(crate) fn unanswered_reason(&self, now: Now) -> DenialKind {
+        // A leader that answered recently is only slow, and may answer the next message.
+        if self.lease.has_leader(now.steady, self.catalog.timings()) {
+            DenialKind::NotReady
+        } else {
+            DenialKind::CutOff
+        }
+    }
+
+    /// The denial if too few units are free for a line. It says if reservations are the cause.
+    fn shortage_denial(
+        &self,
+        line: &FeatureUnits,
+        scope: PoolScope,
+        breakdown: UnitBreakdown,
+    ) -> Denial {
+        let parts = self.open_parts(&line.feature, scope.engine_build);
+        let foreign: Vec<PoolId> =
+            parts.filter(|(_, owner)| *owner != scope.tenant).map(|(part, _)| part).collect();
+        let usable = self.pools_for(&line.feature, scope);
+        let free = self.grantable_in_pools(&usable) + self.grantable_in_pools(&foreign);
+        let denial = exhausted_denial(&line.feature, breakdown, free);
+        let unused = denial
+            .units_entitled
+            .saturating_sub(denial.units_in_use.saturating_add(denial.units_frozen));
+        let is_reserved =
+            !foreign.is_empty() && unused >= line.units && self.operations.is_scarce(&usable);
+        Denial { rule: is_reserved.then_some(PolicyRule::ReservedForOthers), ..denial }
     }
 
     /// The denial for a request that has timed out although units may exist. They are still on
     /// their way here, or went to earlier requests.
     fn timeout_denial(&self, waiter: &Waiter) -> Denial {
         let missing_line = waiter.lines.iter().find(|line| {
-            self.grantable_in_pools(&self.pools_for(&line.feature, waiter.engine_build))
-                < line.units
+            self.grantable_in_pools(&self.pools_for(&line.feature, waiter.scope)) < line.units
         });
         let Some(line) = missing_line.or(waiter.lines.first()) else {
             return DenialKind::Exhausted.into();
         };
-        let pools = self.pools_for(&line.feature, waiter.engine_build);
-        let free = self.grantable_in_pools(&pools);
-        let entitled = self.catalog.directory.entitled_units(&line.feature, waiter.engine_build);
+        let pools = self.pools_for(&line.feature, waiter.scope);
+        let entitled =
+            self.catalog.directory.entitled_units(&line.feature, waiter.scope.engine_build);
         let breakdown = match self.operations.last_result(&pools) {
             Some(
                 AllocationResult::Recalling(breakdown) | AllocationResult::Exhausted(breakdown),
@@ -301,7 +370,7 @@ impl Grantor {
             // This node does not know how many units are in use.
             Some(AllocationResult::Fulfilled) | None => UnitBreakdown::default(),
         };
-        exhausted_denial(&line.feature, UnitBreakdown { entitled, ..breakdown }, free)
+        self.shortage_denial(line, waiter.scope, UnitBreakdown { entitled, ..breakdown })
     }
 
     /// After a catalog change, denies the waiting requests that no license set can satisfy anymore.
@@ -312,7 +381,7 @@ impl Grantor {
             // units, and another site may serve it.
             if matches!(waiter.kind, WaiterKind::NewCheckout(_))
                 && let Some(denial) =
-                    self.catalog.directory.request_denial(&waiter.lines, waiter.engine_build)
+                    self.catalog.directory.request_denial(&waiter.lines, waiter.scope.engine_build)
             {
                 unservable.push((id, denial));
             }

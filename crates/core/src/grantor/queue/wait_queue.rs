@@ -13,7 +13,8 @@
 //!   a window, the request is served by the end of that window. Substitutions reserve what they
 //!   need all the time.
 //! * Identical requests form a *group*. Only the head of a group is considered, and only it
-//!   reserves units. There are at most [`QUEUE_KEYS_MAX`] groups.
+//!   reserves units. There are at most [`QUEUE_KEYS_MAX`] groups, and a few more for each tenant
+//!   with a reservation.
 //!
 //! For example, A waits for 3 units. Behind it, B and C wait for 1 unit each of the same feature:
 //!
@@ -28,11 +29,13 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::entitlement::Date;
+use crate::grantor::tenants::reserved_parts::PoolScope;
+use crate::tenants::FeaturePattern;
+
 use crate::grantor::calls::checkout_table::CheckoutOrigin;
 use crate::grantor::invariant::GrantorInvariantError;
 use crate::grantor::message::{FeatureUnits, ResponseTicket};
-use crate::id::{ClientId, FeatureId, RequestId};
+use crate::id::{ClientId, FeatureId, RequestId, TenantId};
 use crate::limits::{QUEUE_KEYS_MAX, WAITERS_MAX, fair_share_limit};
 use crate::time::Moment;
 
@@ -45,14 +48,18 @@ pub(crate) const PRIORITY_WINDOW_MS: u64 = 1_000;
 /// The time from the start of one priority window to the start of the next.
 pub(crate) const PRIORITY_PERIOD_MS: u64 = 4_000;
 
+/// The room of each tenant with reserved units. Below its reservation, a request waits only for a
+/// round trip to the leader, so little room is enough.
+const RESERVED_GROUPS: usize = 4;
+const RESERVED_WAITERS_PER_GROUP: usize = 128;
+
 /// A request that could not be served at once.
 #[derive(Clone, Debug)]
 pub(crate) struct Waiter {
     pub kind: WaiterKind,
     /// The requested units, with one entry (a *line*) for each feature.
     pub lines: Vec<FeatureUnits>,
-    /// The build date of the engine's software. It decides which license sets the engine may use.
-    pub engine_build: Option<Date>,
+    pub scope: PoolScope,
     /// One ticket (a correlation id) for each RPC that waits for the response. A retry of the
     /// request adds its ticket here.
     pub tickets: Vec<ResponseTicket>,
@@ -85,8 +92,10 @@ pub(crate) struct WaitQueue {
     deadlines: BTreeSet<(Moment, WaiterId)>,
     by_request: BTreeMap<RequestId, WaiterId>,
     /// The entries for substitutions, by the units that they need.
-    substitute_waiter: BTreeMap<Vec<FeatureUnits>, WaiterId>,
+    substitute_waiter: BTreeMap<QueueKey, WaiterId>,
     by_client: BTreeMap<ClientId, ClientQueueShare>,
+    /// The units that each tenant waits for. These requests have their permits already.
+    by_tenant: BTreeMap<TenantId, BTreeMap<FeatureId, u64>>,
     /// The end of the current priority window. Reservations end then, so the queue is served again.
     priority_window_ends_at: Option<Moment>,
     /// When units became free that a waiting request may need. `None`: no units became free since
@@ -106,9 +115,9 @@ struct ClientQueueShare {
 
 /// What a request needs. Requests with equal keys form a group, and are served one after the other.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct QueueKey {
-    lines: Vec<FeatureUnits>,
-    engine_build: Option<Date>,
+pub(crate) struct QueueKey {
+    pub lines: Vec<FeatureUnits>,
+    pub scope: PoolScope,
 }
 
 /// Requests with the same [`QueueKey`].
@@ -127,8 +136,7 @@ struct WaiterGroup {
 /// A read-only summary of one group: what its requests wait for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct GroupDemand<'a> {
-    pub lines: &'a [FeatureUnits],
-    pub engine_build: Option<Date>,
+    pub key: &'a QueueKey,
     pub head: QueuePosition,
     /// When the first of these requests began to wait.
     pub waiting_since: Moment,
@@ -168,13 +176,20 @@ impl WaiterGroup {
 
 impl GroupDemand<'_> {
     pub(crate) fn units_of(&self, feature: &FeatureId) -> u64 {
-        self.lines.iter().find(|line| line.feature == *feature).map_or(0, |line| line.units)
+        self.key.lines.iter().find(|line| line.feature == *feature).map_or(0, |line| line.units)
     }
 }
 
 impl Waiter {
-    fn queue_key(&self) -> QueueKey {
-        QueueKey { lines: self.lines.clone(), engine_build: self.engine_build }
+    pub(crate) fn tenant(&self) -> TenantId {
+        match self.kind {
+            WaiterKind::NewCheckout(origin) => origin.tag.tenant,
+            WaiterKind::Substitute => TenantId::NONE,
+        }
+    }
+
+    pub(crate) fn queue_key(&self) -> QueueKey {
+        QueueKey { lines: self.lines.clone(), scope: self.scope }
     }
 }
 
@@ -230,10 +245,11 @@ impl WaitQueue {
                 }
                 self.by_request.insert(*request, id)
             }
-            WaiterKind::Substitute => self.substitute_waiter.insert(waiter.lines.clone(), id),
+            WaiterKind::Substitute => self.substitute_waiter.insert(waiter.queue_key(), id),
         };
         debug_assert!(previous.is_none(), "the queue already has this request or substitution");
         self.deadlines.insert((waiter.deadline, id));
+        self.change_tenant_units(&waiter, u64::saturating_add);
         self.waiters.insert(id, waiter);
         id
     }
@@ -244,8 +260,8 @@ impl WaitQueue {
     }
 
     /// The queue's entry for the substitutions that need these units.
-    pub(crate) fn substitute_waiter(&self, lines: &Vec<FeatureUnits>) -> Option<WaiterId> {
-        self.substitute_waiter.get(lines).copied()
+    pub(crate) fn substitute_waiter(&self, key: &QueueKey) -> Option<WaiterId> {
+        self.substitute_waiter.get(key).copied()
     }
 
     pub(crate) fn get(&self, id: WaiterId) -> Option<&Waiter> {
@@ -291,8 +307,7 @@ impl WaitQueue {
         self.groups.iter().filter_map(|(key, group)| {
             let head = *group.positions.first()?;
             Some(GroupDemand {
-                lines: &key.lines,
-                engine_build: key.engine_build,
+                key,
                 head,
                 waiting_since: self.waiters.get(&head.id)?.waiting_since,
                 // Don't count the entry for substitutions. A group has at most one, at its head.
@@ -332,9 +347,10 @@ impl WaitQueue {
                 });
                 self.by_request.remove(request)
             }
-            WaiterKind::Substitute => self.substitute_waiter.remove(&waiter.lines),
+            WaiterKind::Substitute => self.substitute_waiter.remove(&waiter.queue_key()),
         };
         self.deadlines.remove(&(waiter.deadline, id));
+        self.change_tenant_units(&waiter, u64::saturating_sub);
         Some(waiter)
     }
 
@@ -347,6 +363,28 @@ impl WaitQueue {
         }
     }
 
+    fn change_tenant_units(&mut self, waiter: &Waiter, change: fn(u64, u64) -> u64) {
+        if waiter.tenant() == TenantId::NONE {
+            return;
+        }
+        let by_feature = self.by_tenant.entry(waiter.tenant()).or_default();
+        for line in &waiter.lines {
+            let units = change(by_feature.remove(&line.feature).unwrap_or(0), line.units);
+            if units > 0 {
+                by_feature.insert(line.feature.clone(), units);
+            }
+        }
+        if by_feature.is_empty() {
+            self.by_tenant.remove(&waiter.tenant());
+        }
+    }
+
+    /// Units of these features that a tenant's requests wait for.
+    pub(crate) fn units_awaited_for(&self, tenant: TenantId, features: &FeaturePattern) -> u64 {
+        let awaited = self.by_tenant.get(&tenant).into_iter().flatten();
+        awaited.filter(|(feature, _)| features.matches(feature)).map(|(_, units)| units).sum()
+    }
+
     /// Units that a client's requests wait for.
     pub(crate) fn units_awaited_by(&self, client: ClientId) -> u64 {
         self.by_client.get(&client).map_or(0, |share| share.units)
@@ -354,19 +392,30 @@ impl WaitQueue {
 
     /// Whether the queue has room for a request of this client. `fair_share_limit` divides the
     /// queue between clients.
-    pub(crate) fn has_capacity(
-        &self,
-        client: ClientId,
-        lines: &[FeatureUnits],
-        engine_build: Option<Date>,
-    ) -> bool {
+    pub(crate) fn has_capacity(&self, client: ClientId, key: &QueueKey) -> bool {
         let share = self.by_client.get(&client).copied().unwrap_or_default();
         let is_below_fair_share =
             |max, total: usize, own| own < fair_share_limit(max, total.saturating_sub(own));
         let may_add_waiter = is_below_fair_share(WAITERS_MAX, self.len(), share.waiters);
         let may_add_group = || is_below_fair_share(QUEUE_KEYS_MAX, self.groups.len(), share.groups);
         // A request that joins an existing group needs no room for a new one.
-        may_add_waiter && (may_add_group() || self.group_head(lines, engine_build).is_some())
+        (may_add_waiter && (may_add_group() || self.groups.contains_key(key)))
+            || self.has_reserved_room(key)
+    }
+
+    /// Whether the request fits into the room of a tenant with reserved units, which others can't fill.
+    fn has_reserved_room(&self, key: &QueueKey) -> bool {
+        let tenant = key.scope.tenant;
+        if tenant == TenantId::NONE {
+            return false;
+        }
+        match self.groups.get(key) {
+            Some(group) => group.positions.len() < RESERVED_WAITERS_PER_GROUP,
+            None => {
+                self.groups.keys().filter(|other| other.scope.tenant == tenant).count()
+                    < RESERVED_GROUPS
+            }
+        }
     }
 
     /// The first request of each group.
@@ -375,13 +424,8 @@ impl WaitQueue {
     }
 
     /// The first request of the group with this key.
-    pub(crate) fn group_head(
-        &self,
-        lines: &[FeatureUnits],
-        engine_build: Option<Date>,
-    ) -> Option<QueuePosition> {
-        let key = QueueKey { lines: lines.to_vec(), engine_build };
-        self.groups.get(&key)?.positions.first().copied()
+    pub(crate) fn group_head(&self, key: &QueueKey) -> Option<QueuePosition> {
+        self.groups.get(key)?.positions.first().copied()
     }
 
     /// Whether units became free that a waiting request may need, so that the queue must be served.

@@ -26,6 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::grantor::Grantor;
 use crate::grantor::message::{AllocationRequest, Recall};
+use crate::grantor::tenants::reserved_parts::PoolScope;
 use crate::grantor::units::operations::MAX_REQUESTS_PER_OPERATION;
 use crate::grantor::units::pool_balance::{PoolBalance, target_headroom};
 use crate::id::{FeatureId, PoolId};
@@ -132,6 +133,10 @@ impl HeadroomState {
         self.recalled.get(&pool).copied().unwrap_or_default()
     }
 
+    pub(crate) fn take_recalled(&mut self, pool: PoolId) -> u64 {
+        self.recalled.remove(&pool).unwrap_or_default()
+    }
+
     /// Makes the next operation return idle units.
     pub(crate) fn schedule_idle_return(&mut self) {
         self.is_return_due = true;
@@ -148,7 +153,7 @@ impl HeadroomState {
             return;
         }
         let updated: BTreeSet<PoolId> = overdrawn.iter().copied().collect();
-        let newly_overdrawn = updated.difference(&self.overdrawn);
+        let newly_overdrawn = updated.difference(&self.overdrawn).filter(|pool| !pool.is_permits());
         // `u64::MAX` recalls every free unit.
         self.recalled.extend(newly_overdrawn.map(|pool| (*pool, u64::MAX)));
         self.overdrawn = updated;
@@ -161,7 +166,7 @@ impl HeadroomState {
     }
 }
 
-/// What a grantor has of one feature in all open pools, and what it needs in addition.
+/// A grantor's shared units of one feature in all open pools, and what it needs in addition.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FeatureBalance {
     pub free: u64,
@@ -191,7 +196,7 @@ impl Grantor {
     /// The balance of each feature for which the grantor has a pool balance.
     pub(crate) fn feature_balances(&self, now: Moment) -> BTreeMap<FeatureId, FeatureBalance> {
         let mut by_feature: BTreeMap<FeatureId, FeatureBalance> = BTreeMap::new();
-        for (pool, pool_balance) in self.balances.iter() {
+        for (pool, pool_balance) in self.balances.iter().filter(|(pool, _)| pool.is_whole()) {
             let Some(feature) = self.catalog.directory.feature_of(pool) else { continue };
             by_feature.entry(feature.clone()).or_default().add(
                 now,
@@ -273,6 +278,7 @@ impl Grantor {
             let balance = open_feature.and_then(|feature| by_feature.get_mut(feature));
             let idle = match balance {
                 _ if !is_return_due => 0,
+                _ if pool.is_part() && open_feature.is_some() => self.idle_units_of_part(pool),
                 // All free units go back, because the pool is closed here or this node's replica of
                 // the ledger has diverged.
                 None => free,
@@ -298,6 +304,15 @@ impl Grantor {
         // Pools that were not checked stay recalled.
         self.headroom.recalled = recalled;
         actions
+    }
+
+    fn idle_units_of_part(&self, part: PoolId) -> u64 {
+        let Some(balance) = self.balances.get(part) else { return 0 };
+        if balance.autonomy_ms() > 0 && self.catalog.reserved_parts().contains_key(&part) {
+            return 0;
+        }
+        let wanted = self.part_headroom(part).saturating_add(self.units_waiting_for_part(part));
+        balance.free().saturating_sub(wanted)
     }
 
     /// Records that the balance of this pool's feature has changed, so that the next operation
@@ -334,8 +349,8 @@ impl Grantor {
             if !is_in_use || balance.free >= balance.headroom.div_ceil(2) {
                 continue;
             }
-            // `None`: headroom is for engines of any build date.
-            let pools = self.pools_for(&feature, None);
+            // Headroom is for all tenants, and for engines of any build date.
+            let pools = self.pools_for(&feature, PoolScope::default());
             let units_held = balance.free + balance.in_use;
             if pools.is_empty() {
                 continue;

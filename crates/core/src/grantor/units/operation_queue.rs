@@ -33,10 +33,10 @@ pub(crate) const INITIAL_RESEND_TIMEOUT_MS: u64 = 500;
 const MAX_RESEND_TIMEOUT_MS: u64 = 4_000;
 /// How often the allocator is polled while requests wait, because units may become free at other
 /// nodes.
-const POLL_INTERVAL_MS: u64 = 200;
+pub(crate) const POLL_INTERVAL_MS: u64 = 200;
 /// The allocator is polled this soon after it has asked other nodes to return units for this
 /// grantor. The units arrive within a round trip or two.
-const POLL_AFTER_RECALL_MS: u64 = 50;
+pub(crate) const POLL_AFTER_RECALL_MS: u64 = 50;
 
 #[derive(Debug, Default)]
 pub(crate) struct OperationQueue {
@@ -224,12 +224,23 @@ impl OperationQueue {
         }
         for (request, result) in requests.iter().zip(results) {
             self.last_results.insert(request.pools.clone(), *result);
+            let pools = &request.pools;
+            if self.is_scarce(pools) && pools.iter().all(|pool| pool.is_part()) {
+                // The tenant turns to the shared units, and an old result must not deny it.
+                self.last_results.retain(|listed, _| listed == pools || !listed.starts_with(pools));
+                self.next_poll_at = now;
+            }
         }
     }
 
     /// Forgets earlier results, because the pools have changed.
     pub(crate) fn clear_results(&mut self) {
         self.last_results.clear();
+    }
+
+    /// Forgets the results whose preferred pool fails this test.
+    pub(crate) fn retain_results(&mut self, keep: impl Fn(PoolId) -> bool) {
+        self.last_results.retain(|pools, _| pools.first().is_some_and(|pool| keep(*pool)));
     }
 
     pub(crate) fn last_result(&self, pools: &[PoolId]) -> Option<&AllocationResult> {

@@ -25,7 +25,8 @@ use crate::grantor::message::{
     PeerRequest, PoolUse, Recall, has_priority_over,
 };
 use crate::grantor::queue::wait_queue::{GroupDemand, WaiterId};
-use crate::id::{CheckoutId, Epoch, PoolId};
+use crate::grantor::tenants::reserved_parts::PoolScope;
+use crate::id::{CheckoutId, Epoch, FeatureId, PoolId};
 use crate::ledger::command::{ActionOutcome, AllocationAction};
 use crate::limits::{ACTIONS_PER_OPERATION_MAX, WAIT_MS_MAX};
 use crate::time::{Moment, Now};
@@ -47,6 +48,9 @@ impl Grantor {
             if recallable > 0 {
                 self.headroom.recall(recall.pool, recallable);
                 returning.push((recall.pool, recallable));
+                if recall.pool.is_permits() {
+                    self.review_cap(now.steady, recall.pool);
+                }
             }
             if recallable < recall.units {
                 // Remember the shortfall, so that units which become free soon can go to that node.
@@ -59,9 +63,15 @@ impl Grantor {
 
     /// Free units of the pool, except those that have just arrived for requests waiting here.
     fn recallable_units(&self, now: Moment, pool: PoolId) -> u64 {
+        if pool.is_permits() {
+            return self.recallable_permits(now, pool);
+        }
         let Some(balance) = self.balances.get(pool) else { return 0 };
         // `open_feature_of` is `None` if this site may not use the pool now.
         let reserved = match self.catalog.directory.open_feature_of(pool) {
+            Some(_) if pool.is_part() && balance.has_grown_recently(now) => {
+                self.units_waiting_for_part(pool)
+            }
             Some(feature) if balance.has_grown_recently(now) => {
                 self.waiting_units_by_feature().remove(feature).unwrap_or(0)
             }
@@ -85,7 +95,7 @@ impl Grantor {
     /// requests.
     pub(crate) fn send_next_operation(&mut self, now: Now) {
         let Some(epoch) = self.lease.epoch() else { return };
-        if self.queue.has_freed_units() {
+        if self.queue.has_freed_units() || self.permit_queue.needs_serving() {
             return;
         }
         // The response will contain only the changes after this ledger version.
@@ -137,6 +147,7 @@ impl Grantor {
             actions.extend(self.adjust_for_merges(action));
         }
         actions.extend(self.take_reclaim_actions(now, MAX_GRANTOR_ACTIONS - actions.len()));
+        actions.extend(self.take_permit_actions(MAX_GRANTOR_ACTIONS - actions.len()));
         actions.extend(self.take_return_actions(now, MAX_GRANTOR_ACTIONS - actions.len()));
         actions.extend(self.take_merge_actions(now, MAX_GRANTOR_ACTIONS - actions.len()));
         actions
@@ -152,12 +163,13 @@ impl Grantor {
             AllocationAction::Return { allocation, .. } if !self.balances.is_bound(allocation) => {
                 None
             }
-            AllocationAction::HandOver { checkout, to, lines } => {
+            AllocationAction::HandOver { checkout, to, lines, tag } => {
                 let record = self.checkouts.get(checkout);
                 let lines = record.map_or(lines, |record| to_allocation_lines(&record.lines));
-                Some(AllocationAction::HandOver { checkout, to, lines })
+                Some(AllocationAction::HandOver { checkout, to, lines, tag })
             }
             AllocationAction::Draw { .. }
+            | AllocationAction::Overdraw { .. }
             | AllocationAction::Return { .. }
             | AllocationAction::Reclaim { .. }
             | AllocationAction::Forget { .. }
@@ -179,6 +191,7 @@ impl Grantor {
         if requests.is_empty() {
             requests = self.headroom_requests(now);
         }
+        self.add_permit_requests(now.steady, &mut requests);
         (requests, reported_waiters)
     }
 
@@ -195,8 +208,8 @@ impl Grantor {
             None => (true, demand.head.id),
         });
         for demand in demands {
-            let lines = demand.lines.iter().map(|line| {
-                (self.pools_for(&line.feature, demand.engine_build), &line.feature, line.units)
+            let lines = demand.key.lines.iter().map(|line| {
+                (self.pools_for(&line.feature, demand.key.scope), &line.feature, line.units)
             });
             let lines: Vec<_> = lines.filter(|(pools, ..)| !pools.is_empty()).collect();
             let added_requests =
@@ -207,15 +220,7 @@ impl Grantor {
             let checkout_count = self.waiting_checkout_count(&demand);
             for (pools, feature, units) in lines {
                 let request = requests.entry(pools).or_insert_with_key(|pools| {
-                    // A newer engine may be limited to some pools of the feature. Headroom is for
-                    // engines of any build date (`None`), so only the request that lists all usable
-                    // pools includes it.
-                    let has_all_open_pools = self.pools_for(feature, None) == *pools;
-                    let headroom_units = if has_all_open_pools {
-                        self.feature_balance(now, feature).map_or(0, |balance| balance.headroom)
-                    } else {
-                        0
-                    };
+                    let headroom_units = self.headroom_for(now, feature, pools);
                     // The need and the waiting time are accumulated below.
                     AllocationRequest {
                         pools: pools.clone(),
@@ -244,6 +249,19 @@ impl Grantor {
             request.needed_units = request.needed_units.saturating_sub(free);
         }
         (requests, reported_waiters)
+    }
+
+    /// The headroom to ask for together with needed units of these pools.
+    fn headroom_for(&self, now: Moment, feature: &FeatureId, pools: &[PoolId]) -> u64 {
+        if pools.iter().all(|pool| pool.is_part()) {
+            return pools.first().map_or(0, |part| self.part_headroom(*part));
+        }
+        // A newer engine may be limited to some pools of the feature. Headroom is for engines of
+        // any build date, so only the request that lists all usable pools includes it.
+        if self.pools_for(feature, PoolScope::default()) != pools {
+            return 0;
+        }
+        self.feature_balance(now, feature).map_or(0, |balance| balance.headroom)
     }
 
     /// Handles the response to operation `number` of `epoch`. `None`: no response arrived. The
@@ -275,6 +293,7 @@ impl Grantor {
                 // A takeover fails if its units did not arrive with this view.
                 self.end_moves_without_units(now, &reclaims);
                 self.deny_no_wait_requests(now);
+                self.on_permit_results(now, &operation.requests, &results);
             }
             // An *inquiry* only asks whether units are available, and changes nothing in the
             // ledger.
@@ -287,6 +306,7 @@ impl Grantor {
                 }
                 self.on_view(now, &view);
                 self.deny_no_wait_requests(now);
+                self.on_permit_results(now, &operation.requests, &results);
             }
         }
         self.on_tick(now);
@@ -313,6 +333,7 @@ impl Grantor {
                     self.on_merge_outcome(now, *checkout, allocations, outcome);
                 }
                 AllocationAction::Draw { .. }
+                | AllocationAction::Overdraw { .. }
                 | AllocationAction::Return { .. }
                 | AllocationAction::Forget { .. } => {}
             }
@@ -333,15 +354,18 @@ impl Grantor {
             // How long engines worked without a valid checkout.
             overrun_ms: self.counters.pool_overrun_ms.clone(),
             clock: self.wall_clock.reading(),
+            policy: self.policy_report(),
             ..GrantorReport::default()
         };
-        let mut pools = BTreeMap::new();
+        let mut pools: BTreeMap<PoolId, PoolUse> = BTreeMap::new();
         for (pool, balance) in self.balances.iter() {
-            pools.insert(pool, PoolUse { in_use: balance.in_use(), free: balance.free() });
+            let pool_use = pools.entry(pool.whole()).or_default();
+            pool_use.in_use += balance.in_use();
+            pool_use.free += balance.free();
         }
         for (pool, units) in self.balances.bound_units_by_pool() {
             // Units that moved here with a checkout are bound to it, so they are never free.
-            pools.entry(pool).or_default().in_use += units;
+            pools.entry(pool.whole()).or_default().in_use += units;
         }
         for (pool, pool_use) in &mut pools {
             let in_use = self.activity.in_use(*pool).min(pool_use.in_use);

@@ -20,6 +20,7 @@ use crate::id::{AllocationId, CheckoutId, PoolId};
 use crate::ledger::command::{AllocationAction, AllocationLine};
 use crate::ledger::{AllocationView, NodeView};
 use crate::receipt::ReceiptLine;
+use crate::tenants::CallTag;
 use crate::time::Moment;
 use crate::units::Units;
 
@@ -34,7 +35,10 @@ const HEADROOM_DIVISOR: u64 = 10;
 
 /// Units that came for a waiting request stay here for at least this time. So a unit moves between
 /// nodes at most four times a second.
-const MIN_RESIDENCE_MS: u64 = 250;
+pub(crate) const MIN_RESIDENCE_MS: u64 = 250;
+
+/// Checkouts that have moved here, each with its tag and lines.
+type MovedCheckouts = BTreeMap<CheckoutId, (CallTag, Vec<ReceiptLine>)>;
 
 /// The balance of the node's own allocation of one pool.
 #[derive(Clone, Debug, Default)]
@@ -296,7 +300,7 @@ impl PoolBalances {
         now: Moment,
         view: &NodeView,
         is_no_operation_in_flight: bool,
-    ) -> BTreeMap<CheckoutId, Vec<ReceiptLine>> {
+    ) -> MovedCheckouts {
         if view.since == 0 {
             // The view is complete, not a list of changes. So drop the allocations that it lacks.
             let listed: BTreeSet<AllocationId> =
@@ -314,8 +318,8 @@ impl PoolBalances {
                 }
             }
         }
-        let mut moved_in: BTreeMap<CheckoutId, Vec<ReceiptLine>> = BTreeMap::new();
-        for held in &view.allocations {
+        let mut moved_in: MovedCheckouts = BTreeMap::new();
+        for held in view.allocations.iter().filter(|held| !held.pool.is_permits()) {
             if let Some(checkout) = held.bound {
                 self.apply_bound(held, checkout, &mut moved_in);
                 continue;
@@ -357,7 +361,7 @@ impl PoolBalances {
         &mut self,
         held: &AllocationView,
         checkout: CheckoutId,
-        moved_in: &mut BTreeMap<CheckoutId, Vec<ReceiptLine>>,
+        moved_in: &mut MovedCheckouts,
     ) {
         // The units of an empty allocation were merged, or moved on to another node. The ledger
         // keeps the allocation only as a pointer to where they went.
@@ -372,7 +376,8 @@ impl PoolBalances {
         }
         let sum = self.bound_units_by_pool.entry(pool).or_default();
         *sum = sum.saturating_add(units.get());
-        moved_in.entry(checkout).or_default().push(ReceiptLine { pool, allocation, units });
+        let (_, lines) = moved_in.entry(checkout).or_insert((held.tag, Vec::new()));
+        lines.push(ReceiptLine { pool, allocation, units });
     }
 
     pub(crate) fn clear(&mut self) {

@@ -211,12 +211,12 @@ impl PoolDirectory {
 
     /// The feature of a pool that this site may draw from now, or at other times.
     pub(crate) fn feature_of(&self, pool: PoolId) -> Option<&FeatureId> {
-        self.pools.get(&pool).map(|(feature, _)| feature)
+        self.pools.get(&pool.whole()).map(|(feature, _)| feature)
     }
 
     /// The feature of a pool, if the pool is open.
     pub(crate) fn open_feature_of(&self, pool: PoolId) -> Option<&FeatureId> {
-        let (feature, is_open) = self.pools.get(&pool)?;
+        let (feature, is_open) = self.pools.get(&pool.whole())?;
         is_open.then_some(feature)
     }
 

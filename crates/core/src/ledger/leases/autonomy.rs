@@ -42,7 +42,10 @@ impl Ledger {
     /// The configured autonomy: how long after its last heartbeat `node` may grant units of `pool`.
     /// 0 means that only the normal lease applies.
     pub(crate) fn configured_autonomy_ms(&self, node: NodeId, pool: PoolId) -> u64 {
-        let set = self.pools.get(&pool).and_then(|pool| self.sets.get(&pool.spec.set));
+        if pool.is_permits() {
+            return self.permit_autonomy_ms(node, pool);
+        }
+        let set = self.pools.get(&pool.whole()).and_then(|pool| self.sets.get(&pool.spec.set));
         let is_home =
             |set: &&SetRecord| set.home.is_some() && set.home.as_ref() == self.site_of(node);
         set.filter(is_home).map_or(0, |set| set.autonomy_ms)
@@ -100,7 +103,7 @@ impl Ledger {
     fn units_with_autonomy_beyond(&self, node: NodeId, silent_ms: u64) -> u64 {
         self.live_allocations_of(node)
             .filter(|allocation| allocation.autonomy_ms > silent_ms)
-            .map(|allocation| allocation.units.get())
+            .map(Allocation::license_units)
             .sum()
     }
 
@@ -156,7 +159,7 @@ impl Ledger {
             withheld.extend(self.live_allocations_of(node));
         }
         withheld.extend(self.allocations.maybe_live().filter(|allocation| allocation.node == node));
-        withheld.iter().map(|allocation| allocation.units.get()).fold(0, u64::saturating_add)
+        withheld.into_iter().map(Allocation::license_units).fold(0, u64::saturating_add)
     }
 
     /// How long after the last heartbeat of a silent node the next of its allocations is due to
@@ -181,6 +184,12 @@ impl LeaseRecord {
 }
 
 impl Allocation {
+    /// The units, or 0 if they are permits of a cap.
+    #[must_use]
+    pub fn license_units(&self) -> u64 {
+        if self.pool.is_permits() { 0 } else { self.units.get() }
+    }
+
     /// How long after its last heartbeat the holder may grant the units, if a lease lasts
     /// `lease_ms`.
     #[must_use]

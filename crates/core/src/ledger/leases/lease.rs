@@ -145,6 +145,7 @@ impl Ledger {
             self.events.renewed_ms = wall_ms;
         }
         self.clock_ms = self.clock_ms.saturating_add(elapsed_ms.min(ELAPSED_MS_MAX));
+        self.expire_evictions();
         let count_isolated =
             |ledger: &Self| ledger.leases().filter(|(_, lease)| lease.is_isolated).count();
         let isolated_before = count_isolated(self);
@@ -313,9 +314,11 @@ impl Ledger {
         for id in self.allocations.live_of(node).collect::<Vec<_>>() {
             self.allocations.update(id, |allocation| {
                 allocation.state = AllocationState::Frozen(lease_state);
-                frozen_units += allocation.units.get();
+                frozen_units += allocation.license_units();
             });
         }
+        self.forget_borrowed(node);
+        self.prune_rollout();
         frozen_units
     }
 
@@ -363,8 +366,9 @@ impl Ledger {
             let Some(allocation) = self.allocations.remove(*id) else { continue };
             self.forwarding.remove_all_from(*id);
             self.add_to_reserve(allocation.pool, allocation.units);
-            *unfrozen.entry(allocation.node).or_default() += allocation.units.get();
+            *unfrozen.entry(allocation.node).or_default() += allocation.license_units();
         }
+        self.prune_rollout();
         // One event for each node, however many pools there were.
         for (node, units) in unfrozen.into_iter().filter(|(_, units)| *units > 0) {
             self.record_event(EventKind::Unfrozen { node, units });

@@ -156,7 +156,9 @@ impl Ledger {
             let is_of_removed = self.node(allocation.node).is_some_and(|node| node.removed);
             if is_of_removed && allocation.state == AllocationState::Frozen(FrozenLease::MaybeLive)
             {
-                pools.update(allocation.pool, |pool| pool.reserve -= allocation.units.to_signed());
+                pools.update(allocation.pool.whole(), |pool| {
+                    pool.reserve -= allocation.units.to_signed()
+                });
                 allocations.insert(id, allocation.clone());
             }
         }
@@ -179,6 +181,7 @@ impl Ledger {
             cloud: self.cloud.clone(),
             events: self.events.clone(),
             recovery: self.recovery.clone(),
+            tenants: self.tenants.without_holders(),
             ..*self
         }
     }

@@ -232,6 +232,15 @@ pub enum EventKind {
     OutagesAcknowledged {
         up_to: u64,
     },
+    /// An operator has replaced the policy for tenants. Needs format level 3.
+    PolicySet {
+        revision: u64,
+        tenants: u64,
+    },
+    /// An operator has ordered that these calls are not renewed. Needs format level 3.
+    EvictionOrdered {
+        calls: ShortText,
+    },
 }
 
 /// The group that an event belongs to. A full log evicts events by group.
@@ -286,6 +295,8 @@ impl EventKind {
             | Self::Reopened
             | Self::OutageEnded { .. }
             | Self::OutagesAcknowledged { .. }
+            | Self::PolicySet { .. }
+            | Self::EvictionOrdered { .. }
             | Self::EntrySkipped { .. } => None,
         }
     }
@@ -324,6 +335,8 @@ impl EventKind {
             | Self::Recovered { .. }
             | Self::Reopened
             | Self::OutagesAcknowledged { .. }
+            | Self::PolicySet { .. }
+            | Self::EvictionOrdered { .. }
             | Self::EntrySkipped { .. } => EventGroup::Operators,
             Self::SetChanged { .. }
             | Self::SetEnds { .. }

@@ -323,6 +323,7 @@ impl Ledger {
             self.placements.insert(set.clone(), (operator_override, placement.clone()));
         }
         self.rebuild_set_record(&license_set);
+        self.fit_policy_to_sets();
         self.update_autonomies();
         // Makes the nodes refresh their cached copy of the cluster-wide settings.
         self.catalog_version += 1;

@@ -303,6 +303,7 @@ impl Ledger {
         for set in &entitlement.sets {
             self.rebuild_set_record(set);
         }
+        self.fit_policy_to_sets();
         self.update_autonomies();
         self.prune_unused_sets();
         let serial = entitlement.serial;
@@ -380,6 +381,7 @@ impl Ledger {
             }
         }
         if !events.is_empty() {
+            self.fit_policy_to_sets();
             self.catalog_version += 1;
         }
         for event in events {
@@ -415,12 +417,16 @@ impl Ledger {
 
     /// The home of the pool's set, if it has one.
     pub(crate) fn home_of(&self, pool: PoolId) -> Option<&SiteName> {
-        self.sets.get(&self.pools.get(&pool)?.spec.set)?.home.as_ref()
+        self.sets.get(&self.pools.get(&pool.whole())?.spec.set)?.home.as_ref()
     }
 
     /// Whether `node` may draw from `pool` now.
     pub(crate) fn check_draw(&self, node: NodeId, pool: PoolId) -> Result<(), ActionRefusal> {
-        let pool = self.pools.get(&pool).ok_or(ActionRefusal::UnknownPool)?;
+        if self.policy().caps().contains_key(&pool) {
+            return Ok(());
+        }
+        let whole = if self.reserved_parts().contains_key(&pool) { pool.whole() } else { pool };
+        let pool = self.pools.get(&whole).ok_or(ActionRefusal::UnknownPool)?;
         let site = self.site_of(node).ok_or(ActionRefusal::NotServedHere)?;
         self.sets.check_draw(&pool.spec, site).map_err(|_| ActionRefusal::NotServedHere)
     }

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{AllocationId, SetName, SiteName};
+use crate::id::{AllocationId, PoolId, SetName, SiteName};
 use crate::ledger::command::CommandRefusal;
 use crate::ledger::event::{EventKind, OperatorOverride};
 use crate::ledger::record::level::is_default;
@@ -289,8 +289,9 @@ impl Ledger {
         if home_sets.is_empty() {
             return true;
         }
-        let is_home_pool =
-            |pool| self.pools.get(&pool).is_some_and(|pool| home_sets.contains(&pool.spec.set));
+        let is_home_pool = |pool: PoolId| {
+            self.pools.get(&pool.whole()).is_some_and(|pool| home_sets.contains(&pool.spec.set))
+        };
         let are_some_frozen = self
             .allocations
             .frozen()

@@ -32,7 +32,11 @@ pub(crate) struct AllocationTable {
     frozen: BTreeSet<AllocationId>,
     /// The frozen allocations whose old holder may still be granting their units.
     maybe_live: BTreeSet<AllocationId>,
+    /// The allocations of permits, live and frozen.
+    permits: BTreeSet<(PoolId, AllocationId)>,
+    /// The sums of a whole pool include those of its reserved parts.
     pool_sums: BTreeMap<PoolId, AllocatedSums>,
+    /// Licenses only.
     node_sums: BTreeMap<NodeId, AllocatedSums>,
     changes: BTreeMap<NodeId, NodeChangeLog>,
     /// `changes` covers the commands after this ledger version. `None` before the first command.
@@ -69,6 +73,10 @@ impl AllocatedSums {
 
     pub(crate) fn frozen(self) -> Units {
         clamp_to_units(self.frozen)
+    }
+
+    pub(crate) fn total(self) -> Units {
+        clamp_to_units(self.live + self.frozen)
     }
 
     fn sum_mut(&mut self, state: AllocationState) -> &mut u128 {
@@ -168,6 +176,18 @@ impl AllocationTable {
         self.frozen.iter().copied()
     }
 
+    pub(crate) fn permits(&self) -> impl Iterator<Item = (PoolId, AllocationId)> {
+        self.permits.iter().copied()
+    }
+
+    pub(crate) fn permits_of(
+        &self,
+        pool: PoolId,
+    ) -> impl Iterator<Item = (AllocationId, &Allocation)> {
+        let keys = (pool, AllocationId(0))..=(pool, AllocationId(u64::MAX));
+        self.permits.range(keys).filter_map(|(_, id)| Some((*id, self.rows.get(id)?)))
+    }
+
     pub(crate) fn pool_sums(&self, pool: PoolId) -> AllocatedSums {
         self.pool_sums.get(&pool).copied().unwrap_or_default()
     }
@@ -197,8 +217,10 @@ impl AllocationTable {
 
     fn add_to_indexes(&mut self, id: AllocationId, allocation: &Allocation) {
         let Allocation { node, pool, units, state, bound, .. } = *allocation;
-        *self.pool_sums.entry(pool).or_default().sum_mut(state) += u128::from(units.get());
-        *self.node_sums.entry(node).or_default().sum_mut(state) += u128::from(units.get());
+        self.change_sums(allocation, |sum| *sum += u128::from(units.get()));
+        if pool.is_permits() {
+            self.permits.insert((pool, id));
+        }
         match state {
             AllocationState::Live => {
                 self.live.entry(node).or_default().insert(id);
@@ -218,8 +240,10 @@ impl AllocationTable {
 
     fn remove_from_indexes(&mut self, id: AllocationId, allocation: &Allocation) {
         let Allocation { node, pool, units, state, bound, .. } = *allocation;
-        *self.pool_sums.entry(pool).or_default().sum_mut(state) -= u128::from(units.get());
-        *self.node_sums.entry(node).or_default().sum_mut(state) -= u128::from(units.get());
+        self.change_sums(allocation, |sum| *sum -= u128::from(units.get()));
+        if self.permits.remove(&(pool, id)) && self.permits_of(pool).next().is_none() {
+            self.pool_sums.remove(&pool);
+        }
         match state {
             AllocationState::Live => {
                 remove_from_index(&mut self.live, &node, id);
@@ -233,6 +257,17 @@ impl AllocationTable {
             }
         }
         self.record_change(node, id);
+    }
+
+    fn change_sums(&mut self, allocation: &Allocation, change: impl Fn(&mut u128)) {
+        let Allocation { node, pool, state, .. } = *allocation;
+        change(self.pool_sums.entry(pool).or_default().sum_mut(state));
+        if pool.is_part() {
+            change(self.pool_sums.entry(pool.whole()).or_default().sum_mut(state));
+        }
+        if !pool.is_permits() {
+            change(self.node_sums.entry(node).or_default().sum_mut(state));
+        }
     }
 
     fn record_change(&mut self, node: NodeId, id: AllocationId) {

@@ -46,6 +46,7 @@ use crate::ledger::command::{ActionOutcome, ActionRefusal, AllocationLine};
 use crate::ledger::units::operate::LeaseHolder;
 use crate::ledger::{Allocation, AllocationState, CheckoutBinding, FrozenLease, Ledger};
 use crate::limits::LINES_PER_RECEIPT_MAX;
+use crate::tenants::CallTag;
 use crate::units::Units;
 
 /// The forwarding records of all checkouts that moved out of an allocation.
@@ -140,6 +141,7 @@ impl Ledger {
         holder: LeaseHolder,
         checkout: CheckoutId,
         lines: &[AllocationLine],
+        tag: CallTag,
     ) -> Result<ActionOutcome, ActionRefusal> {
         require_valid_lines(lines)?;
         if self.is_isolated(holder.node) {
@@ -196,7 +198,7 @@ impl Ledger {
             }
         }
         for line in lines_to_move {
-            self.move_line(holder, checkout, line);
+            self.move_line(holder, checkout, line, tag);
         }
         Ok(ActionOutcome::Done)
     }
@@ -208,6 +210,7 @@ impl Ledger {
         checkout: CheckoutId,
         to: NodeId,
         lines: &[AllocationLine],
+        tag: CallTag,
     ) -> Result<ActionOutcome, ActionRefusal> {
         require_valid_lines(lines)?;
         let receiver_lease = self
@@ -225,7 +228,7 @@ impl Ledger {
             }
         }
         for line in lines {
-            self.move_line(receiver, checkout, *line);
+            self.move_line(receiver, checkout, *line, tag);
         }
         Ok(ActionOutcome::Done)
     }
@@ -344,17 +347,24 @@ impl Ledger {
 
     /// Moves the units of one line to a new bound allocation of `to`, and leaves a forwarding
     /// record. The caller has checked that the source has enough units.
-    fn move_line(&mut self, to: LeaseHolder, checkout: CheckoutId, line: AllocationLine) {
-        let Some(from) = self.allocations.get(line.allocation) else { return };
+    fn move_line(
+        &mut self,
+        to: LeaseHolder,
+        checkout: CheckoutId,
+        line: AllocationLine,
+        tag: CallTag,
+    ) {
+        let Some(from) = self.allocations.get(line.allocation).cloned() else { return };
         let Some(remaining) = from.units.checked_sub(line.units) else { return };
         // The origin is the allocation that the units were first taken from. It stays the same when
         // the checkout moves again.
         let origin = from.bound.map_or(line.allocation, |bound| bound.origin);
         let pool = from.pool;
         self.allocations.update(line.allocation, |from| from.units = remaining);
-        let bound = Some(CheckoutBinding { checkout, origin });
+        let bound = Some(CheckoutBinding { checkout, origin, tag });
         let id = self.create_allocation(to, pool, line.units, bound);
         self.forwarding.insert(line.allocation, checkout, id);
+        self.move_permits(&from, to, tag.tenant, line.units);
     }
 }
 

@@ -69,9 +69,11 @@ impl Ledger {
             AllocationAction::Return { allocation, units } => {
                 self.return_units(holder, *allocation, *units)
             }
-            AllocationAction::Reclaim { checkout, lines } => self.reclaim(holder, *checkout, lines),
-            AllocationAction::HandOver { checkout, to, lines } => {
-                self.hand_over(holder, *checkout, *to, lines)
+            AllocationAction::Reclaim { checkout, lines, tag } => {
+                self.reclaim(holder, *checkout, lines, *tag)
+            }
+            AllocationAction::HandOver { checkout, to, lines, tag } => {
+                self.hand_over(holder, *checkout, *to, lines, *tag)
             }
             AllocationAction::Forget { checkouts } => {
                 self.prune_forwarding(holder, checkouts);
@@ -80,6 +82,7 @@ impl Ledger {
             AllocationAction::Merge { checkout, allocations } => {
                 self.merge(holder, *checkout, allocations)
             }
+            AllocationAction::Overdraw { pool, units } => self.overdraw(holder, *pool, *units),
         }
     }
 
@@ -100,20 +103,25 @@ impl Ledger {
         let available = self
             .site_of(holder.node)
             .map_or(Units::ZERO, |site| self.reserve_available_to(site, pool));
-        let mut drawn = units.min(available);
+        let countable = self.allocations.pool_sums(pool).total().remaining_capacity();
+        let drawn = units.min(available).min(countable);
         if drawn.is_zero() {
             return Ok(ActionOutcome::Drawn { units: drawn });
         }
-        if let Some((id, current_units)) = self.unbound_allocation(holder, pool) {
-            drawn = drawn.min(current_units.remaining_capacity());
-            let sum = current_units.checked_add(drawn).ok_or(ActionRefusal::Malformed)?;
-            self.allocations.update(id, |allocation| allocation.units = sum);
-        } else {
-            self.create_allocation(holder, pool, drawn, None);
-        }
+        self.add_to_allocation(holder, pool, drawn);
         self.take_from_reserve(pool, drawn);
         self.record_episode_peak(pool);
         Ok(ActionOutcome::Drawn { units: drawn })
+    }
+
+    /// Adds units to the holder's unbound allocation. The caller has checked that the sum fits.
+    pub(crate) fn add_to_allocation(&mut self, holder: LeaseHolder, pool: PoolId, units: Units) {
+        if let Some((id, current_units)) = self.unbound_allocation(holder, pool) {
+            let sum = current_units.checked_add(units).unwrap_or(Units::MAX);
+            self.allocations.update(id, |allocation| allocation.units = sum);
+        } else {
+            self.create_allocation(holder, pool, units, None);
+        }
     }
 
     /// The one live, unbound allocation of this lease in this pool, with its units.
@@ -191,7 +199,8 @@ impl Ledger {
         let Allocation { pool, bound, .. } = *allocation;
         self.allocations.update(id, |allocation| allocation.units = remaining);
         let Some(bound) = bound else {
-            // An unbound allocation stays even if it is empty, and the next draw refills it.
+            // An allocation of licenses stays even if it is empty, and the next draw refills it.
+            self.remove_empty_permits(id);
             self.add_to_reserve(pool, units);
             return Ok(ActionOutcome::Done);
         };
@@ -222,7 +231,7 @@ impl Ledger {
     pub(crate) fn return_idle_units(&mut self, holder: LeaseHolder, used: &[AllocationLine]) {
         // `None` means that the sum overflowed, so the allocation keeps all its units.
         let mut used_by_allocation: BTreeMap<AllocationId, Option<Units>> = BTreeMap::new();
-        for line in used {
+        for line in used.iter().chain(&self.permits_of_moved_calls(holder)) {
             // The units of a moved checkout may have been merged into the node's unbound
             // allocation. The node may not know that yet, and still name the old allocation.
             let current = self.merged_into(line.allocation).unwrap_or(line.allocation);
@@ -235,7 +244,9 @@ impl Ledger {
             if epoch != holder.epoch || bound.is_some() {
                 continue;
             }
-            let in_use = used_by_allocation.get(&id).copied().unwrap_or(Some(Units::ZERO));
+            // A node lists all permits that it knows of. Others may be overdrawn for running calls.
+            let if_unlisted = if pool.is_permits() { units } else { Units::ZERO };
+            let in_use = used_by_allocation.get(&id).copied().unwrap_or(Some(if_unlisted));
             if let Some(in_use) = in_use
                 && let Some(idle) = units.checked_sub(in_use)
             {

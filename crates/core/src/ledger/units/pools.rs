@@ -173,16 +173,17 @@ impl Ledger {
         // from it to the new allocation of a checkout that moved.
         let mut empty_allocations: Vec<(AllocationId, PoolId)> = Vec::new();
         for (id, allocation) in self.allocations.iter() {
-            if !unused_pools.contains(&allocation.pool) {
+            let pool = allocation.pool.whole();
+            if !unused_pools.contains(&pool) {
                 continue;
             }
             let is_needed = allocation.state != AllocationState::Live
                 || self.forwarding.has_records_from(*id)
                 || !allocation.units.is_zero();
             if is_needed {
-                unused_pools.remove(&allocation.pool);
+                unused_pools.remove(&pool);
             } else {
-                empty_allocations.push((*id, allocation.pool));
+                empty_allocations.push((*id, pool));
             }
         }
         for (id, pool) in empty_allocations {
@@ -202,24 +203,40 @@ impl Ledger {
         }
     }
 
-    /// Units of the reserve that can be allocated: 0 while the reserve is negative.
+    /// Units of the reserve that can be allocated: 0 while the reserve is negative. For a whole pool,
+    /// these are its shared units.
     #[must_use]
     pub fn reserve(&self, pool: PoolId) -> Units {
-        self.pools.get(&pool).map_or(Units::ZERO, |pool| Units::from_reserve(pool.reserve))
+        let reserve =
+            if pool.is_permits() { self.permit_reserve(pool) } else { self.license_reserve(pool) };
+        Units::from_reserve(reserve)
     }
 
-    // No change of a reserve can overflow. A reserve is the number of entitled units minus the
-    // allocated ones. Both numbers are at most UNITS_PER_POOL_MAX in every state that passes
-    // `Ledger::check_invariants`, and so is each change.
+    /// The pools of all kinds whose reserve is negative, in the order of their ids.
+    pub(crate) fn overdrawn_pools(&self) -> Vec<PoolId> {
+        let by_policy = self.overdrawn_by_reservations().chain(self.overdrawn_caps());
+        let overdrawn: BTreeSet<PoolId> = self.pools.overdrawn().chain(by_policy).collect();
+        overdrawn.into_iter().collect()
+    }
 
     pub(crate) fn add_to_reserve(&mut self, pool: PoolId, units: Units) {
-        let exists = self.pools.update(pool, |pool| pool.reserve += units.to_signed());
-        debug_assert!(exists, "units were returned to pool {pool}, which does not exist");
+        self.change_reserve(pool, units.to_signed());
     }
 
     pub(crate) fn take_from_reserve(&mut self, pool: PoolId, units: Units) {
-        let exists = self.pools.update(pool, |pool| pool.reserve -= units.to_signed());
-        debug_assert!(exists, "units were taken from pool {pool}, which does not exist");
+        self.change_reserve(pool, -units.to_signed());
+    }
+
+    /// Call this after the allocation has changed, because the reserve of a cap is derived from it.
+    fn change_reserve(&mut self, pool: PoolId, change: i64) {
+        if pool.is_permits() {
+            return self.update_exceeded_cap(pool);
+        }
+        // This can't overflow. A reserve is the number of entitled units minus the allocated ones.
+        // Both numbers are at most UNITS_PER_POOL_MAX in every state that passes
+        // `Ledger::check_invariants`, and so is each change.
+        let exists = self.pools.update(pool.whole(), |pool| pool.reserve += change);
+        debug_assert!(exists, "pool {pool} does not exist");
     }
 }
 

@@ -1,0 +1,162 @@
+//! The grantor's side of the [policy](crate::tenants). This file decides whose call it is, and
+//! whether the policy allows it. Renewals check only evictions: never access, caps or reservations.
+//!
+//! | module | decides |
+//! |---|---|
+//! | `permits` | how many permits of each cap are free, and which to overdraw or return |
+//! | `permit_queue`, `permit_waiting` | which request gets the next permit, and which is denied |
+//! | `reserved_parts` | which reserved and shared units a checkout may take |
+//! | `ledger_clock` | how old a call is |
+
+pub(super) mod ledger_clock;
+pub(super) mod permit_queue;
+mod permit_waiting;
+pub(super) mod permits;
+pub(super) mod reserved_parts;
+pub(super) mod tenant_units;
+
+use crate::grantor::Grantor;
+use crate::grantor::calls::checkout_table::CheckoutOrigin;
+use crate::grantor::message::{Denial, DenialKind, FeatureUnits, PolicyReport};
+
+use crate::grantor::queue::wait_queue::{Waiter, WaiterKind};
+use crate::id::{ClientId, FeatureId, TenantId};
+use crate::receipt::Receipt;
+use crate::tenants::{CallTag, PolicyRule};
+use crate::time::{Moment, Now};
+
+impl Grantor {
+    /// Why the policy denies this request, however few units are in use. Without a `client`, any
+    /// tenant may be named.
+    pub(crate) fn access_denial(
+        &self,
+        client: Option<ClientId>,
+        tenant: TenantId,
+        lines: &[FeatureUnits],
+    ) -> Option<Denial> {
+        let policy = self.catalog.policy();
+        if policy.is_empty() {
+            return None;
+        }
+        if client.is_some_and(|client| !policy.may_act_for(client, tenant)) {
+            return Some(PolicyRule::TenantNotAllowed.into());
+        }
+        lines.iter().find_map(|line| {
+            let rule = policy.rule_against(tenant, &line.feature, line.units)?;
+            let cap = policy.rules(tenant)?.cap_for(&line.feature);
+            let cap = cap.filter(|_| rule == PolicyRule::CapReached);
+            Some(Denial {
+                feature: Some(line.feature.clone()),
+                units_entitled: cap.map_or(0, |(_, units)| units.get()),
+                retry_after_ms: 0,
+                ..rule.into()
+            })
+        })
+    }
+
+    /// Whether any tenant that the client may act for may use the feature.
+    pub(crate) fn is_allowed_for_client(&self, client: ClientId, feature: &FeatureId) -> bool {
+        let policy = self.catalog.policy();
+        policy.tenants_of(client).any(|tenant| policy.rule_against(tenant, feature, 1).is_none())
+    }
+
+    /// The tenant of a call. One that began without a policy belongs to its client's default.
+    pub(crate) fn tenant_of(&self, client: ClientId, tag: CallTag) -> TenantId {
+        if tag.tenant == TenantId::NONE {
+            self.catalog.policy().default_tenant(client)
+        } else {
+            tag.tenant
+        }
+    }
+
+    /// Fills in what a tag lacks. A call with an unknown start begins now.
+    pub(crate) fn complete_tag(&self, now: Moment, client: ClientId, tag: CallTag) -> CallTag {
+        let started_s = match tag.started_s {
+            0 => self.ledger_clock.read(now).map_or(0, CallTag::second_after),
+            known => known,
+        };
+        CallTag { tenant: self.tenant_of(client, tag), started_s }
+    }
+
+    /// The denial for a call that must not be renewed. Its units stay in use until it expires,
+    /// because the denial may be lost.
+    pub(crate) fn eviction_denial(&self, now: Moment, receipt: &Receipt) -> Option<Denial> {
+        if self.catalog.evictions().is_empty() && self.catalog.policy().is_empty() {
+            return None;
+        }
+        let tag = CallTag { tenant: self.tenant_of(receipt.client, receipt.tag), ..receipt.tag };
+        let specs = receipt.lines.iter().filter_map(|line| self.catalog.spec(line.pool));
+        let features = specs.map(|spec| &spec.feature);
+        let mut orders = self.catalog.evictions().iter();
+        if orders.any(|order| order.matches(receipt.client, tag, features.clone())) {
+            return Some(Denial { tenant: tag.tenant, ..PolicyRule::Evicted.into() });
+        }
+        let max_ms = u64::from(self.catalog.policy().rules(tag.tenant)?.max_duration_s?) * 1_000;
+        let age_ms = tag.age_ms(self.ledger_clock.read(now)?)?;
+        (age_ms > max_ms).then(|| Denial { tenant: tag.tenant, ..PolicyRule::TooOld.into() })
+    }
+
+    pub(crate) fn is_record_complete(
+        &self,
+        now: Moment,
+        origin: &CheckoutOrigin,
+        receipt: &Receipt,
+    ) -> bool {
+        origin.client == receipt.client
+            && origin.tag == self.complete_tag(now, receipt.client, origin.tag)
+    }
+
+    /// Completes the record of a running checkout from its receipt. The record lacks the client if
+    /// its units arrived after their move had timed out, and the start after an upgrade.
+    pub(crate) fn complete_record(&mut self, now: Moment, receipt: &Receipt) {
+        let Some(checkout) = self.checkouts.get(receipt.checkout) else { return };
+        let known = checkout.origin.tag;
+        let tag = self.complete_tag(now, receipt.client, known);
+        if tag.tenant != known.tenant && checkout.usage.is_in_use() {
+            self.tenants_in_use.add(tag.tenant, &checkout.lines);
+        }
+        self.checkouts.set_owner(receipt.checkout, receipt.client, tag);
+        self.review_permits_of(now, receipt.checkout);
+    }
+
+    /// Applies a new revision of the policy to running calls and waiting requests.
+    pub(crate) fn on_policy_changed(&mut self, now: Now, had_policy: bool) {
+        if !had_policy {
+            let policy = self.catalog.policy();
+            let default_tenant = |client| policy.default_tenant(client);
+            self.checkouts.assign_tenants(default_tenant, &mut self.tenants_in_use);
+        }
+        // The engine retries a request that has lost its access, and then gets the reason.
+        let has_lost_access = |grantor: &Self, waiter: &Waiter| match waiter.kind {
+            WaiterKind::NewCheckout(origin) => {
+                grantor.access_denial(Some(origin.client), waiter.tenant(), &waiter.lines).is_some()
+            }
+            WaiterKind::Substitute => false,
+        };
+        let without_access = self.queue.iter().filter(|(_, waiter)| has_lost_access(self, waiter));
+        for id in without_access.map(|(id, _)| id).collect::<Vec<_>>() {
+            self.deny_waiter(now, id, DenialKind::NotReady.into());
+        }
+        for waiter in self.permit_queue.take_all() {
+            if has_lost_access(self, &waiter) {
+                self.deny_removed_waiter(now, waiter, DenialKind::NotReady.into());
+            } else {
+                self.wait_for_permits(now, waiter);
+            }
+        }
+        self.review_all_permits(now.steady);
+    }
+
+    pub(crate) fn policy_report(&self) -> PolicyReport {
+        let parts = self.catalog.reserved_parts().keys();
+        let free_reserved = parts.map(|part| (*part, self.balances.free(*part)));
+        let free_permits = self.permits.pools().map(|pool| (pool, self.free_permits(pool)));
+        let is_counted = self.caps_in_use().all(|pool| self.missing_permits(pool) == 0);
+        PolicyReport {
+            confirmed_revision: if is_counted { self.catalog.policy().revision() } else { 0 },
+            free: free_reserved.chain(free_permits).filter(|(_, free)| *free > 0).collect(),
+            borrowed: self.borrowed_units(),
+            in_use: self.tenants_in_use.iter().collect(),
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! The first of a request's two waits: for the permits of its tenant's caps. It then keeps them
+//! while it waits for licenses, under the same deadline. Free permits go to the first request that
+//! can use them.
+
+use crate::grantor::Grantor;
+use crate::grantor::lease::granting_right::GrantingRight;
+use crate::grantor::message::{
+    AllocationRequest, AllocationResult, Denial, DenialKind, UnitBreakdown, has_priority_over,
+};
+use crate::grantor::queue::wait_queue::{Waiter, WaiterId};
+use crate::grantor::units::operation_queue::{POLL_AFTER_RECALL_MS, POLL_INTERVAL_MS};
+use crate::id::PoolId;
+use crate::tenants::PolicyRule;
+use crate::time::{Moment, Now};
+
+/// The most caps that one operation asks for. Each takes one draw.
+const MAX_PERMIT_REQUESTS: usize = 192;
+/// A no-wait request is denied only if the cap is still full this long after its arrival. The
+/// permit of a call that has just ended at another node needs a commit to come back.
+const PERMIT_TRAVEL_MS: u64 = 50;
+
+impl Grantor {
+    /// Queues a request for its permits, or denies it if a queue is full.
+    pub(crate) fn wait_for_permits(&mut self, now: Now, waiter: Waiter) {
+        let needs = self.permit_needs(waiter.tenant(), &waiter.lines);
+        let caps = self.catalog.policy().caps();
+        let is_full = |pool: &PoolId| {
+            !self.permit_queue.has_room(*pool, caps.get(pool).map_or(0, |cap| cap.units.get()))
+        };
+        if let Some(pool) = needs.iter().map(|(pool, _)| *pool).find(is_full) {
+            let shortage = self.permit_queue.shortage_since(pool, Moment::default());
+            let denial = self.cap_denial(&waiter, pool, shortage.unwrap_or_default());
+            let denial = self.soften_catalog_denial(now, denial);
+            self.deny_removed_waiter(now, waiter, denial);
+        } else if needs.is_empty() {
+            self.wait_for_licenses(now, waiter);
+        } else {
+            self.permit_queue.push(now.steady, waiter, needs);
+        }
+    }
+
+    pub(crate) fn serve_permit_queues(&mut self, now: Now, right: GrantingRight) {
+        while let Some(pool) = self.permit_queue.take_cap_to_serve() {
+            self.yield_permits_to_longer_wait(now.steady, right, pool);
+            let mut position = 0;
+            while self.grantable_permits(right, pool) > 0
+                && let Some(id) = self.permit_queue.next_in(pool, position)
+            {
+                position = id;
+                if self.lacking_caps(right, id).next().is_none()
+                    && let Some(waiter) = self.permit_queue.remove(id)
+                    && let Some(waiter) = self.serve_at_once(now, waiter)
+                {
+                    self.wait_for_licenses(now, waiter);
+                }
+            }
+        }
+    }
+
+    /// Gives free permits to a request at another node that has waited much longer.
+    fn yield_permits_to_longer_wait(&mut self, now: Moment, right: GrantingRight, pool: PoolId) {
+        let Some(remote_ms) = self.headroom.remote_wait_ms(now, pool) else { return };
+        if has_priority_over(remote_ms, self.permit_queue.waited_ms(now, pool))
+            && !self.permits.has_grown_recently(now, pool)
+        {
+            self.headroom.yield_to_remote_waiters(pool, self.grantable_permits(right, pool));
+        }
+    }
+
+    /// The caps of which too few permits are free for a waiting request.
+    fn lacking_caps(&self, right: GrantingRight, id: WaiterId) -> impl Iterator<Item = PoolId> {
+        let needs = self.permit_queue.get(id).into_iter().flat_map(|(_, needs)| needs);
+        needs
+            .filter(move |(pool, units)| self.grantable_permits(right, *pool) < *units)
+            .map(|(pool, _)| *pool)
+    }
+
+    /// Adds the requests for permits that are due to those of the next operation.
+    pub(crate) fn add_permit_requests(
+        &mut self,
+        now: Moment,
+        requests: &mut Vec<AllocationRequest>,
+    ) {
+        while requests.len() < MAX_PERMIT_REQUESTS
+            && let Some(pool) = self.permit_queue.take_due_poll(now)
+        {
+            self.permit_queue.poll_by(now + POLL_INTERVAL_MS, pool);
+            let Some(cap) = self.catalog.policy().caps().get(&pool) else { continue };
+            let free = self.grantable_permits(GrantingRight::Leased, pool);
+            let needed_units = self.permit_queue.units_wanted(pool).saturating_sub(free);
+            if needed_units > 0 {
+                requests.push(AllocationRequest {
+                    pools: vec![pool],
+                    needed_units,
+                    headroom_units: self.idle_limit(cap.units).div_ceil(2),
+                    waited_ms: self.permit_queue.waited_ms(now, pool),
+                });
+            }
+        }
+    }
+
+    /// Handles the leader's results for permits, after the view that came with them.
+    pub(crate) fn on_permit_results(
+        &mut self,
+        now: Now,
+        requests: &[AllocationRequest],
+        results: &[AllocationResult],
+    ) {
+        for (request, result) in requests.iter().zip(results) {
+            let Some(&pool) = request.pools.first().filter(|pool| pool.is_permits()) else {
+                continue;
+            };
+            self.review_cap(now.steady, pool);
+            match *result {
+                AllocationResult::Fulfilled => self.permit_queue.poll_by(now.steady, pool),
+                AllocationResult::Recalling(breakdown) => {
+                    self.permit_queue.record_shortage(pool, breakdown);
+                    self.permit_queue.poll_by(now.steady + POLL_AFTER_RECALL_MS, pool);
+                }
+                AllocationResult::Exhausted(breakdown) => {
+                    self.permit_queue.record_shortage(pool, breakdown);
+                    self.deny_no_wait_at_cap(now, pool);
+                }
+                // The cap is gone, as the next catalog will say.
+                AllocationResult::NotServed => {}
+            }
+        }
+    }
+
+    fn deny_no_wait_at_cap(&mut self, now: Now, pool: PoolId) {
+        for id in self.permit_queue.no_wait_in(pool) {
+            let Some((waiter, _)) = self.permit_queue.get(id) else { continue };
+            if !self.lacking_caps(GrantingRight::Leased, id).any(|lacking| lacking == pool) {
+                continue;
+            }
+            let certain_at = waiter.waiting_since + PERMIT_TRAVEL_MS;
+            match self.permit_queue.shortage_since(pool, certain_at) {
+                Some(shortage) => {
+                    let denial = self.cap_denial(waiter, pool, shortage);
+                    self.deny_permit_waiter(now, id, denial);
+                }
+                None => self.permit_queue.poll_by(certain_at.max(now.steady), pool),
+            }
+        }
+    }
+
+    pub(crate) fn time_out_permit_waiters(&mut self, now: Now) {
+        while let Some(id) = self.permit_queue.first_overdue(now.steady) {
+            let at_cap = self.lacking_caps(GrantingRight::Leased, id).find_map(|pool| {
+                let (waiter, _) = self.permit_queue.get(id)?;
+                let shortage = self.permit_queue.shortage_since(pool, waiter.waiting_since)?;
+                Some(self.cap_denial(waiter, pool, shortage))
+            });
+            let denial = at_cap.unwrap_or_else(|| self.unanswered_reason(now).into());
+            self.deny_permit_waiter(now, id, denial);
+        }
+    }
+
+    pub(crate) fn deny_permit_waiters(&mut self, now: Now, reason: DenialKind) {
+        for waiter in self.permit_queue.take_all() {
+            self.deny_removed_waiter(now, waiter, reason.into());
+        }
+    }
+
+    fn deny_permit_waiter(&mut self, now: Now, id: WaiterId, denial: Denial) {
+        if let Some(waiter) = self.permit_queue.remove(id) {
+            self.deny_removed_waiter(now, waiter, self.soften_allocation_denial(denial));
+        }
+    }
+
+    /// The denial at a full cap. Its figures are those of the tenant, and not of the licenses.
+    fn cap_denial(&self, waiter: &Waiter, pool: PoolId, shortage: UnitBreakdown) -> Denial {
+        let denial = PolicyRule::CapReached.into();
+        let Some(cap) = self.catalog.policy().caps().get(&pool) else { return denial };
+        let mut features = waiter.lines.iter().map(|line| &line.feature);
+        Denial {
+            feature: features.find(|feature| cap.features.matches(feature)).cloned(),
+            units_in_use: shortage.in_use.saturating_sub(self.free_permits(pool)),
+            units_frozen: shortage.frozen,
+            units_entitled: cap.units.get(),
+            ..denial
+        }
+    }
+}
