@@ -281,3 +281,19 @@ def test_engines_are_rejected_before_they_can_be_denied(one_node, sign_in):
     # The row stays for a minute.
     expect(person.page.get_by_text("No node has rejected an engine")).to_be_visible(timeout=120_000)
     person.sees_all_well()
+
+
+@full
+@pytest.mark.parametrize("route", ["direct"])
+def test_a_button_keeps_the_focus_when_the_one_before_it_disappears(three_sites, sign_in):
+    leader, dead = three_sites.leader(), three_sites.followers()[0]
+    leader.command("set", "place", "backup", "--activate", "manual", "--reason", "policy")
+    person = sign_in(leader, "operator")
+    dead.kill()
+    person.sees(f"Site {dead.site} has been down")
+    person.sees("Activate backup")
+    button = person.page.get_by_role("link", name=f"Open {dead.name}")
+    button.focus()
+    leader.command("failover", "activate", "backup", "--reason", "the site is down")
+    person.sees_no("Activate backup")
+    expect(button).to_be_focused()

@@ -92,6 +92,10 @@ function updateChildren(shown, wanted) {
     else child.remove();
   }
   for (const child of children) {
+    // A removed element leaves its white space behind.
+    while (child instanceof Element && unmatched[0]?.nodeValue?.trim() === '') {
+      unmatched.shift()?.remove();
+    }
     const old = unmatched[0] ?? null;
     if (old && keyOf(old) === keyOf(child)) {
       update(old, child);
@@ -104,10 +108,14 @@ function updateChildren(shown, wanted) {
 }
 
 /**
- * Nodes with the same key stand for the same thing.
+ * Nodes with the same key stand for the same thing. A link must never turn into another one while it
+ * has the focus or is being clicked. A button's key is its label, because its URL may have the time.
  * @param {Node} node
  */
 function keyOf(node) {
+  if (node instanceof HTMLAnchorElement) {
+    return `A ${node.matches('.button') ? node.textContent : node.getAttribute('href')}`;
+  }
   return node instanceof Element ? `${node.tagName}#${node.id}` : node.nodeName;
 }
 
