@@ -90,7 +90,7 @@ impl Calendar {
         if is_day_known { start_day } else { None }
     }
 
-    fn day_at(&self, time: Timestamp) -> Option<Date> {
+    pub(crate) fn day_at(&self, time: Timestamp) -> Option<Date> {
         let day = self.0.to_datetime(time).date();
         let number = |part: i8| u8::try_from(part).ok();
         Date::new(u16::try_from(day.year()).ok()?, number(day.month())?, number(day.day())?)

@@ -5,6 +5,7 @@
 //! Writes are not synced: after a power failure, the last minutes may be missing.
 
 use std::fs::{self, DirBuilder};
+use std::ops::Range;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -116,17 +117,17 @@ impl HistoryStore {
         self.db.get(key).map_err(|error| self.record_failure("reading the history", error))
     }
 
-    /// All keys that begin with `prefix`, and their values.
+    /// All keys in a range, and their values.
     ///
     /// # Errors
     /// The disk can't be read.
     #[allow(clippy::type_complexity, reason = "a list of keys and values")]
-    pub fn scan_prefix(&self, prefix: &[u8]) -> Result<Vec<(Vec<u8>, Vec<u8>)>, StorageError> {
+    pub fn scan(&self, keys: Range<&[u8]>) -> Result<Vec<(Vec<u8>, Vec<u8>)>, StorageError> {
         let mut pairs = Vec::new();
-        for item in self.db.iterator(IteratorMode::From(prefix, Direction::Forward)) {
+        for item in self.db.iterator(IteratorMode::From(keys.start, Direction::Forward)) {
             let (key, value) =
                 item.map_err(|error| self.record_failure("reading the history", error))?;
-            if !key.starts_with(prefix) {
+            if *key >= *keys.end {
                 break;
             }
             pairs.push((key.into(), value.into()));

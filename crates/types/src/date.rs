@@ -59,6 +59,12 @@ impl Date {
         Self::new(year, month, u8::try_from(days + 1).ok()?)
     }
 
+    /// The first day of this day's month.
+    #[must_use]
+    pub fn first_of_month(self) -> Self {
+        Self { day: 1, ..self }
+    }
+
     /// Days from 1970-01-01 to this day.
     #[must_use]
     pub fn days_since_epoch(self) -> u64 {

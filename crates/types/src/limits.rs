@@ -161,6 +161,14 @@ pub const STORED_DAYS_MAX: usize = 400;
 /// Features in all these days together, with some 50 bytes for each. A cluster with very many
 /// features keeps fewer days.
 pub const DAY_ROWS_MAX: usize = 20_000;
+/// Months for which the ledger stores usage by tenant: a year, the month before it, and this one.
+pub const STORED_MONTHS_MAX: usize = 14;
+/// Rows of one month, each for a tenant, a feature and a kind of set: ten for each possible tenant.
+/// The usage of further ones counts without a tenant.
+pub const MONTH_ROWS_MAX: usize = 10 * TENANTS_MAX;
+/// The pairs of tenant and pool whose use a node reports. A heartbeat above 4 MiB would be rejected,
+/// and the node would lose its lease.
+pub const REPORTED_TENANT_POOLS_MAX: usize = 50 * TENANTS_MAX;
 /// Engines number their usage reports, and the ledger remembers the numbers to detect duplicates.
 /// It does so for this many engine processes, with some 50 bytes for each.
 pub const REPORTING_ENGINES_MAX: usize = 50_000;
@@ -172,8 +180,10 @@ pub const REPORT_GAPS_MAX: usize = 64;
 /// none could follow.
 pub const SEGMENTS_SKIPPED_MAX: u64 = 1 << 32;
 
-/// The size of a policy file. The policy must fit into one log entry.
+/// The tenants of a policy, as `leasehold policy show` prints them. They must fit into one log entry.
 pub const POLICY_BYTES_MAX: usize = 512 << 10;
+/// A policy file, with room for comments and UTF-16.
+pub const POLICY_FILE_BYTES_MAX: usize = 4 * POLICY_BYTES_MAX;
 /// Tenants in a policy, beside the default one.
 pub const TENANTS_MAX: usize = 2_000;
 /// Tenants that a cluster remembers. Removed ones count for as long as their usage is kept.

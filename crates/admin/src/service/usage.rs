@@ -15,9 +15,8 @@ use leasehold_core::exchange::{Report, ReportedUse};
 use leasehold_core::id::FeatureId;
 use leasehold_core::ledger::command::{Command, CommandOutcome, CommandRefusal};
 use leasehold_core::ledger::{Ledger, SeriesUsageTotals};
-use leasehold_core::limits::REPORTS_PER_COMMAND_MAX;
 use leasehold_core::usage::journal::Journal;
-use leasehold_core::usage::{CounterValues, EngineReport, UsageCounter, UsageCounts};
+use leasehold_core::usage::{CounterValues, UsageCounter, UsageCounts};
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::peers::parse_field;
 use leasehold_proto::v1;
@@ -61,22 +60,12 @@ impl Usage for UsageService {
         request: Request<v1::UsageByDayRequest>,
     ) -> Result<Response<v1::UsageByDayResponse>, Status> {
         let v1::UsageByDayRequest { from, to } = request.get_ref();
-        let parse_day = |field: &str, day: &str| -> Result<Option<Date>, Status> {
-            let day = (!day.is_empty()).then(|| parse_field(field, day));
-            day.transpose()
-        };
-        let from = parse_day("from", from)?;
-        let to = parse_day("to", to)?;
-        let is_in_range = |day: Option<Date>| match day {
-            Some(day) => from.is_none_or(|from| from <= day) && to.is_none_or(|to| day <= to),
-            // Usage without a date is shown only if the request has no range.
-            None => from.is_none() && to.is_none(),
-        };
+        let range = DayRange::parse(from, to)?;
         // The vendor bills all series, so the days from before a restore count, too.
         let mut sums: BTreeMap<Option<Date>, UsageCounts> = BTreeMap::new();
         self.context.consensus.read(|replica| {
             let days = replica.ledger.usage().all_totals().flat_map(|totals| totals.days.iter());
-            for (day, record) in days.filter(|(day, _)| is_in_range(*day)) {
+            for (day, record) in days.filter(|(day, _)| range.contains(*day)) {
                 sums.entry(day).or_default().add_all(&record.counted);
             }
         });
@@ -145,9 +134,10 @@ impl Usage for UsageService {
         // The journal also holds usage that engines (the licensed programs) have sent in numbered
         // reports. An engine may retry a report at several nodes, so these are kept outside the
         // segments, and the ledger deduplicates them.
-        let engine_reports: Vec<EngineReport> = journal.reports().cloned().collect();
-        for batch in engine_reports.chunks(REPORTS_PER_COMMAND_MAX) {
-            let count_reports = Command::CountReports { node, reports: batch.to_vec() };
+        while journal.reports().next().is_some() {
+            let reports = journal.oldest_reports();
+            journal.on_reports_counted(&reports);
+            let count_reports = Command::CountReports { node, reports };
             commit_with_retry(&self.context, count_reports)
                 .await?
                 .map_err(|refusal| refusal_status(&refusal))?;
@@ -167,6 +157,30 @@ impl UsageService {
         let silent = responses.iter().filter(|(_, journal)| journal.is_none());
         let silent = silent.map(|(node, _)| node.0).collect();
         (responses.into_values().flatten().collect(), silent)
+    }
+}
+
+/// The days that a request selects. Both ends are inclusive, and `None` is no limit.
+pub(super) struct DayRange {
+    pub(super) from: Option<Date>,
+    to: Option<Date>,
+}
+
+impl DayRange {
+    pub(super) fn parse(from: &str, to: &str) -> Result<Self, Status> {
+        let parse_day = |field: &str, day: &str| -> Result<Option<Date>, Status> {
+            (!day.is_empty()).then(|| parse_field(field, day)).transpose()
+        };
+        Ok(Self { from: parse_day("from", from)?, to: parse_day("to", to)? })
+    }
+
+    /// Usage without a date is shown only if the request has no limit.
+    pub(super) fn contains(&self, day: Option<Date>) -> bool {
+        let Self { from, to } = *self;
+        match day {
+            Some(day) => from.is_none_or(|from| from <= day) && to.is_none_or(|to| day <= to),
+            None => from.is_none() && to.is_none(),
+        }
     }
 }
 
@@ -234,7 +248,7 @@ fn add_reported(
 }
 
 /// Maps the name of each counter to its value, without those that are 0.
-fn by_counter_name(counts: &CounterValues) -> HashMap<String, u64> {
+pub(super) fn by_counter_name(counts: &CounterValues) -> HashMap<String, u64> {
     let counted =
         UsageCounter::ALL.into_iter().map(|counter| (counter.as_str(), counts.get(counter)));
     counted.filter(|(_, count)| *count > 0).map(|(name, count)| (name.to_owned(), count)).collect()

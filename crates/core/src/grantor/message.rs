@@ -83,6 +83,7 @@ pub struct FeatureWork {
 /// An engine's usage report, attributed to the features of its checkout.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AttributedUsage {
+    pub tenant: TenantId,
     pub counted: UsageCounts,
     /// Features in the report that the checkout does not have. Their work is not counted.
     pub unknown_features: Vec<FeatureId>,

@@ -27,12 +27,13 @@ use crate::entitlement::SetKind;
 use crate::grantor::Grantor;
 use crate::grantor::lease::catalog::CatalogCache;
 use crate::grantor::message::{AttributedUsage, Denial, DenialKind, EngineUsage, FeatureUnits};
+use crate::grantor::tenants::reserved_parts::PoolList;
 use crate::id::{CheckoutId, ClientId, FeatureId, PoolId, TenantId};
 use crate::ledger::Catalog;
 use crate::limits::OVERRUN_MS_PER_REPORT_MAX;
 use crate::receipt::{Receipt, ReceiptLine};
 use crate::time::{Moment, Now};
-use crate::usage::{CounterValues, UsageCounter, UsageCounts};
+use crate::usage::{CounterValues, MeteredUsage, UsageCounter};
 
 /// Usage that the journal has not collected yet. The maps stay small, because the journal collects
 /// several times a second.
@@ -40,7 +41,7 @@ use crate::usage::{CounterValues, UsageCounter, UsageCounts};
 pub(crate) struct UsageMeter {
     by_pool: BTreeMap<(TenantId, PoolId), CounterValues>,
     /// Counts that are already assigned to a feature and a kind of set (production or backup).
-    by_feature: UsageCounts,
+    by_feature: MeteredUsage,
 }
 
 impl UsageMeter {
@@ -54,9 +55,9 @@ impl UsageMeter {
     /// (the cluster-wide list of pools and license sets) changes, because the next catalog may have
     /// other pools and sets.
     pub(crate) fn assign_to_features(&mut self, catalog: &CatalogCache) {
-        for ((_tenant, pool), counts) in std::mem::take(&mut self.by_pool) {
+        for ((tenant, pool), counts) in std::mem::take(&mut self.by_pool) {
             if let Some((feature, kind)) = catalog.billing_key(pool) {
-                self.by_feature.add(feature, kind, &counts);
+                self.by_feature.add(tenant, feature, kind, &counts);
             }
         }
     }
@@ -64,14 +65,15 @@ impl UsageMeter {
 
 impl Grantor {
     /// Returns what was counted since the last call.
-    pub fn take_usage(&mut self) -> UsageCounts {
+    pub fn take_usage(&mut self) -> MeteredUsage {
         self.meter.assign_to_features(&self.catalog);
         std::mem::take(&mut self.meter.by_feature)
     }
 
     /// Puts back counts from [`Grantor::take_usage`] that did not reach the journal.
-    pub fn put_back_usage(&mut self, counts: &UsageCounts) {
-        self.meter.by_feature.add_all(counts);
+    pub fn put_back_usage(&mut self, usage: &MeteredUsage) {
+        self.meter.by_feature.counted.add_all(&usage.counted);
+        self.meter.by_feature.by_tenant.add_all(&usage.by_tenant);
     }
 
     /// Creates counters for the features of a catalog. Counters last as long as the process. Their
@@ -108,7 +110,7 @@ impl Grantor {
 
     /// One pool for each feature in these lines. A grant counts once for each feature, even if
     /// several pools serve it.
-    fn first_pool_per_feature(&self, lines: &[ReceiptLine]) -> Vec<PoolId> {
+    fn first_pool_per_feature(&self, lines: &[ReceiptLine]) -> PoolList {
         let feature_of = |line: &ReceiptLine| Some(&self.catalog.spec(line.pool)?.feature);
         let is_first_of_feature = |index: usize| {
             !lines[..index].iter().any(|earlier| feature_of(earlier) == feature_of(&lines[index]))
@@ -160,6 +162,9 @@ impl Grantor {
     }
 
     fn count_overrun(&mut self, tenant: TenantId, lines: &[ReceiptLine], overrun_ms: u64) {
+        if overrun_ms == 0 {
+            return;
+        }
         let overrun_ms = overrun_ms.min(OVERRUN_MS_PER_REPORT_MAX);
         self.add_overrun_to_status(lines, overrun_ms);
         for line in lines {
@@ -199,7 +204,8 @@ impl Grantor {
         // A key is `None` if the line's pool is not in the catalog.
         let billing_keys: Vec<Option<(&FeatureId, SetKind)>> =
             receipt.lines.iter().map(|line| self.catalog.billing_key(line.pool)).collect();
-        let mut attributed = AttributedUsage::default();
+        let tenant = self.tenant_of(receipt.client, receipt.tag);
+        let mut attributed = AttributedUsage { tenant, ..AttributedUsage::default() };
         for (feature, kind) in billing_keys.iter().flatten() {
             let overrun = CounterValues::single(UsageCounter::OverrunMilliseconds, overrun_ms);
             attributed.counted.add(feature, *kind, &overrun);
@@ -238,6 +244,7 @@ impl Grantor {
         counters.denied += 1;
         if let Some(counter) = denial.reason.usage_counter() {
             self.meter.by_feature.add(
+                denial.tenant,
                 feature,
                 SetKind::Production,
                 &CounterValues::single(counter, 1),

@@ -266,9 +266,12 @@ impl Command {
             Self::CloseLease { node, .. } => (1, Node(*node), false),
             Self::AggregateUsage { node, segment } => {
                 let level = if segment.day.is_some() { 2 } else { 1 };
-                (level, Node(*node), false)
+                (if segment.by_tenant.is_empty() { level } else { 3 }, Node(*node), false)
             }
-            Self::CountReports { node, .. } => (2, Node(*node), false),
+            Self::CountReports { node, reports } => {
+                let has_tenants = reports.iter().any(|report| !report.by_tenant.is_empty());
+                (if has_tenants { 3 } else { 2 }, Node(*node), false)
+            }
             Self::Announce { node, announcement } => {
                 let level = if announcement.has_stale_start_flag { 2 } else { 1 };
                 (level, Node(*node), false)

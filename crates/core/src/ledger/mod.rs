@@ -58,6 +58,7 @@ pub use record::event;
 use record::event::{EventKind, EventLog, OperatorOverride};
 pub(crate) use record::level::is_default;
 pub use record::level::{Level, SupportedLevels, UnsupportedLevel};
+pub use record::months::UsageByMonth;
 use record::outages::OutageLog;
 pub use record::outages::{OUTAGES_LEVEL, RecordedOutage, ServiceOutage};
 pub use record::report_dedup::ReportDeduplicator;

@@ -33,7 +33,11 @@ use serde::{Deserialize, Serialize};
 use crate::entitlement::Date;
 use crate::id::{EngineId, NodeId};
 use crate::limits::{FEATURES_PER_SEGMENT_MAX, REPORTS_PER_COMMAND_MAX, REPORTS_WAITING_MAX};
-use crate::usage::{EngineReport, Segment, Series, UsageCounts};
+use crate::usage::{EngineReport, MeteredUsage, Segment, Series, TenantUsage, UsageCounts};
+
+/// So many rows of tenants take about as much space as a report without any.
+const TENANT_ROWS_PER_REPORT: usize = 10;
+const MAX_TENANT_ROWS_PER_BATCH: usize = REPORTS_PER_COMMAND_MAX * TENANT_ROWS_PER_REPORT;
 
 /// One node's usage that is not known to be in the ledger yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,13 +107,14 @@ impl Journal {
     /// Adds usage to the open segment. `series` identifies the ledger's totals, which restart under
     /// a new id after a restore. If the open segment belongs to another series or day, it is sealed
     /// first, and a new one begins.
-    pub fn add_usage(&mut self, series: Series, day: Option<Date>, usage: &UsageCounts) {
+    pub fn add_usage(&mut self, series: Series, day: Option<Date>, usage: &MeteredUsage) {
         if (self.open.series, self.open.day) != (series, day) {
             self.seal_open();
             self.open.series = series;
             self.open.day = day;
         }
-        self.open.counted.add_all(usage);
+        self.open.counted.add_all(&usage.counted);
+        self.open.by_tenant.add_all(&usage.by_tenant);
     }
 
     /// Queues an engine's report, unless it is queued already or the queue is full.
@@ -117,7 +122,7 @@ impl Journal {
         if self.reports.iter().any(|queued| queued.id() == report.id()) {
             return AddReportOutcome::Duplicate;
         }
-        if self.reports.len() >= REPORTS_WAITING_MAX {
+        if self.report_backlog() >= REPORTS_WAITING_MAX {
             return AddReportOutcome::QueueFull;
         }
         self.reports.push_back(report);
@@ -127,7 +132,29 @@ impl Journal {
     /// The next batch of reports to propose: the oldest, as many as fit into one ledger command.
     #[must_use]
     pub fn oldest_reports(&self) -> Vec<EngineReport> {
-        self.reports.iter().take(REPORTS_PER_COMMAND_MAX).cloned().collect()
+        let mut tenant_rows = 0;
+        let batch = self.reports.iter().take(REPORTS_PER_COMMAND_MAX).take_while(|report| {
+            let has_room = tenant_rows < MAX_TENANT_ROWS_PER_BATCH;
+            tenant_rows += report.by_tenant.row_count();
+            has_room
+        });
+        batch.cloned().collect()
+    }
+
+    /// How many reports are queued. Reports with many tenants count as several.
+    #[must_use]
+    pub fn report_backlog(&self) -> usize {
+        self.reports.len().max(self.reported_tenant_rows() / TENANT_ROWS_PER_REPORT)
+    }
+
+    /// Whether the tenants of the queued reports fill a command, which should then not wait.
+    #[must_use]
+    pub fn has_full_tenant_batch(&self) -> bool {
+        self.reported_tenant_rows() >= MAX_TENANT_ROWS_PER_BATCH
+    }
+
+    fn reported_tenant_rows(&self) -> usize {
+        self.reports.iter().map(|report| report.by_tenant.row_count()).sum()
     }
 
     /// Removes reports that the ledger has counted, now or earlier.
@@ -143,17 +170,30 @@ impl Journal {
         self.sealed.is_empty() && self.seal_open()
     }
 
-    /// Seals the open usage, as several segments if it has too many features for one. Returns
-    /// whether there was any.
+    /// Seals the open usage, as several segments if it has too many features or tenants for one.
+    /// Returns whether there was any.
     fn seal_open(&mut self) -> bool {
         let had_usage = !self.open.counted.is_empty();
         while !self.open.counted.is_empty() {
             let Segment { series, number, day, .. } = self.open;
-            let counted = self.open.counted.take_features(FEATURES_PER_SEGMENT_MAX);
-            self.sealed.push_back(Segment { series, number, counted, day });
+            let (counted, by_tenant) = self.take_open_part();
+            self.sealed.push_back(Segment { series, number, counted, day, by_tenant });
             self.open.number = number.saturating_add(1);
         }
         had_usage
+    }
+
+    /// Takes as much of the open usage as fits into a segment. A tenant's row stays with its share of
+    /// the totals, so each segment adds up by itself.
+    fn take_open_part(&mut self) -> (UsageCounts, TenantUsage) {
+        let by_tenant = self.open.by_tenant.take_rows(FEATURES_PER_SEGMENT_MAX);
+        let mut counted = by_tenant.sum();
+        self.open.counted.subtract_all(&counted);
+        if self.open.by_tenant.is_empty() {
+            let room = FEATURES_PER_SEGMENT_MAX - counted.feature_count();
+            counted.add_all(&self.open.counted.take_features(room));
+        }
+        (counted, by_tenant)
     }
 
     /// The segment to propose next.
@@ -255,10 +295,10 @@ mod tests {
     fn one_segment_waits_and_the_next_one_grows_meanwhile() {
         let mut journal = Journal::new(NodeId(1), 4);
         assert!(!journal.seal(), "there is nothing to seal");
-        journal.add_usage(SERIES, None, &usage_with_recognitions(1));
+        journal.add_usage(SERIES, None, &usage_with_recognitions(1).into());
         assert!(journal.seal());
-        journal.add_usage(SERIES, None, &usage_with_recognitions(2));
-        journal.add_usage(SERIES, None, &usage_with_recognitions(3));
+        journal.add_usage(SERIES, None, &usage_with_recognitions(2).into());
+        journal.add_usage(SERIES, None, &usage_with_recognitions(3).into());
         assert!(!journal.seal());
         assert_eq!(
             (sealed_numbers(&journal), journal.pending_usage()),
@@ -274,11 +314,11 @@ mod tests {
     #[test]
     fn a_new_process_does_not_add_to_the_open_segment_that_it_finds() {
         let mut journal = Journal::new(NodeId(1), 0);
-        journal.add_usage(SERIES, None, &usage_with_recognitions(1));
+        journal.add_usage(SERIES, None, &usage_with_recognitions(1).into());
         journal.seal();
-        journal.add_usage(SERIES, None, &usage_with_recognitions(2));
+        journal.add_usage(SERIES, None, &usage_with_recognitions(2).into());
         let mut journal = journal.with_open_segment_sealed();
-        journal.add_usage(SERIES, None, &usage_with_recognitions(4));
+        journal.add_usage(SERIES, None, &usage_with_recognitions(4).into());
         assert_eq!(sealed_numbers(&journal), [1, 2]);
         assert_eq!(journal.sealed().nth(1).unwrap().counted, usage_with_recognitions(2));
         assert_eq!(journal.pending_usage(), usage_with_recognitions(7));
@@ -288,10 +328,10 @@ mod tests {
     fn journal_with_three_segments() -> Journal {
         let mut journal = Journal::new(NodeId(1), 0);
         for count in [1, 2] {
-            journal.add_usage(SERIES, None, &usage_with_recognitions(count));
+            journal.add_usage(SERIES, None, &usage_with_recognitions(count).into());
             journal = journal.with_open_segment_sealed();
         }
-        journal.add_usage(SERIES, None, &usage_with_recognitions(4));
+        journal.add_usage(SERIES, None, &usage_with_recognitions(4).into());
         journal
     }
 
@@ -313,7 +353,7 @@ mod tests {
         let mut journal = journal_with_three_segments();
         assert_eq!(journal.on_refused(9, 7), Some(DroppedSegments { first: 1, last: 3 }));
         assert!(journal.is_empty());
-        journal.add_usage(SERIES, None, &usage_with_recognitions(8));
+        journal.add_usage(SERIES, None, &usage_with_recognitions(8).into());
         journal.seal();
         assert_eq!(sealed_numbers(&journal), [10]);
     }
@@ -332,9 +372,9 @@ mod tests {
     #[test]
     fn a_journal_is_read_back_from_its_bytes() {
         let mut journal = Journal::new(NodeId(1), 4);
-        journal.add_usage(SERIES, None, &usage_with_recognitions(1));
+        journal.add_usage(SERIES, None, &usage_with_recognitions(1).into());
         journal.seal();
-        journal.add_usage(SERIES, None, &usage_with_recognitions(2));
+        journal.add_usage(SERIES, None, &usage_with_recognitions(2).into());
         assert_eq!(Journal::from_bytes(&journal.to_bytes()), Some(journal));
         assert_eq!(Journal::from_bytes(b"{}"), None);
     }
@@ -342,8 +382,8 @@ mod tests {
     #[test]
     fn each_segment_belongs_to_one_series() {
         let mut journal = Journal::new(NodeId(1), 0);
-        journal.add_usage(SERIES, None, &usage_with_recognitions(1));
-        journal.add_usage(Series(8), None, &usage_with_recognitions(2));
+        journal.add_usage(SERIES, None, &usage_with_recognitions(1).into());
+        journal.add_usage(Series(8), None, &usage_with_recognitions(2).into());
         journal = journal.with_open_segment_sealed();
         let series: Vec<_> =
             journal.sealed().map(|segment| (segment.series, segment.counted.clone())).collect();
@@ -361,7 +401,7 @@ mod tests {
             let counts = CounterValues::single(UsageCounter::Checkouts, 1);
             usage.add(&format!("asr.{number}").parse().unwrap(), SetKind::Backup, &counts);
         }
-        journal.add_usage(SERIES, None, &usage);
+        journal.add_usage(SERIES, None, &usage.clone().into());
         assert!(journal.seal());
         assert_eq!((sealed_numbers(&journal), journal.pending_usage()), (vec![1, 2], usage));
     }

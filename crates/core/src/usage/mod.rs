@@ -22,12 +22,14 @@
 pub mod history;
 pub mod journal;
 pub mod peaks;
+mod tenants;
 
 use std::collections::BTreeMap;
 
 pub use leasehold_types::names::Series;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
+pub use tenants::{MeteredUsage, TenantUsage};
 
 use crate::entitlement::{Date, SetKind};
 use crate::id::{EngineId, FeatureId};
@@ -213,6 +215,33 @@ impl UsageCounts {
         other.rows().for_each(|(feature, kind, counts)| self.add(feature, kind, counts));
     }
 
+    /// Subtracts as much of `wanted` as a row has, and returns that.
+    pub(crate) fn take(
+        &mut self,
+        feature: &FeatureId,
+        kind: SetKind,
+        wanted: &CounterValues,
+    ) -> CounterValues {
+        let Some(by_kind) = self.0.get_mut(feature) else { return CounterValues::default() };
+        let counts = match kind {
+            SetKind::Production => &mut by_kind.production,
+            SetKind::Backup => &mut by_kind.backup,
+        };
+        let rest = counts.saturating_sub(wanted);
+        let taken = std::mem::replace(counts, rest).saturating_sub(&rest);
+        if *by_kind == CountsByKind::default() {
+            self.0.remove(feature);
+        }
+        taken
+    }
+
+    /// No count falls below 0.
+    pub(crate) fn subtract_all(&mut self, other: &Self) {
+        for (feature, kind, counts) in other.rows() {
+            self.take(feature, kind, counts);
+        }
+    }
+
     /// The sum of both.
     #[must_use]
     pub fn plus(mut self, other: &Self) -> Self {
@@ -322,6 +351,9 @@ pub struct Segment {
     /// level 2, or if the day is not known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub day: Option<Date>,
+    /// The part of `counted` that has a tenant. It needs format level 3.
+    #[serde(default, skip_serializing_if = "TenantUsage::is_empty")]
+    pub by_tenant: TenantUsage,
 }
 
 impl Segment {
@@ -352,6 +384,9 @@ pub struct EngineReport {
     /// The day of the usage, as in a [`Segment`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub day: Option<Date>,
+    /// The part of `counted` that has a tenant. It needs format level 3.
+    #[serde(default, skip_serializing_if = "TenantUsage::is_empty")]
+    pub by_tenant: TenantUsage,
 }
 
 impl EngineReport {

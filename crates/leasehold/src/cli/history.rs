@@ -21,7 +21,8 @@ use serde::Serialize;
 use super::admin::AdminOptions;
 use super::print::{print_notice, write_stdout};
 use super::timespan::{self, TimeArgument};
-use super::{Failure, Output};
+use super::usage_months::TenantSelection;
+use super::{Failure, Output, tenant_history};
 
 #[derive(Debug, Args)]
 pub(super) struct HistoryOptions {
@@ -42,8 +43,10 @@ pub(super) struct HistoryOptions {
     #[arg(long, value_enum, default_value_t)]
     by: HistoryGrouping,
     /// Shows each site in rows of its own.
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["tenant", "all_tenants"])]
     sites: bool,
+    #[command(flatten)]
+    tenants: TenantSelection,
     /// Prints comma-separated values.
     #[arg(long)]
     csv: bool,
@@ -147,6 +150,12 @@ pub(super) async fn run(options: &HistoryOptions, output: Output) -> Result<(), 
         by_site: *sites,
         ..v1::ShowHistoryRequest::default()
     };
+    if options.tenants.is_by_tenant() {
+        let tenant = options.tenants.tenant.clone().unwrap_or_default();
+        let request = v1::ShowTenantHistoryRequest { tenant, query: Some(request) };
+        let response = target.call(target.tenant_usage().show_tenant_history(request)).await?;
+        return tenant_history::print(&response, *csv, output);
+    }
     let response = target.call(target.history().show_history(request)).await?;
     range.require_same_in(&response.rows)?;
     let history = HistoryOutput::from(response);

@@ -21,6 +21,7 @@ use super::admin::AdminOptions;
 use super::leaderless::LeaderCheck;
 use super::print::{print_notice, write_stdout};
 use super::timespan::{self, TimeArgument};
+use super::usage_months::{self, MonthsOptions};
 use super::{Failure, Output};
 
 #[derive(Debug, Subcommand)]
@@ -29,6 +30,8 @@ pub(super) enum UsageCommand {
     Totals(TotalsOptions),
     /// Shows what was used on each day, in the time zone of the nodes' configuration.
     Days(DaysOptions),
+    /// Shows what was used in each of the last 14 months, in total or by tenant.
+    Months(MonthsOptions),
     /// Adds to the totals what a lost node had counted and not sent, from its data directory. You
     /// can repeat this: no usage counts twice.
     Salvage(SalvageOptions),
@@ -60,9 +63,9 @@ pub(super) struct DaysOptions {
 
 /// The value of `--from` or `--to`. `None`: the text is empty, which sets no limit.
 #[derive(Clone, Debug)]
-struct DayLimit(Option<TimeArgument>);
+pub(super) struct DayLimit(Option<TimeArgument>);
 
-fn parse_day_limit(text: &str) -> Result<DayLimit, String> {
+pub(super) fn parse_day_limit(text: &str) -> Result<DayLimit, String> {
     (!text.is_empty()).then(|| text.parse()).transpose().map(DayLimit)
 }
 
@@ -139,6 +142,7 @@ pub(super) async fn run(command: UsageCommand, output: Output) -> Result<(), Fai
     match command {
         UsageCommand::Totals(options) => show_totals(options, output).await,
         UsageCommand::Days(options) => show_days(options, output).await,
+        UsageCommand::Months(options) => usage_months::run(options, output).await,
         UsageCommand::Salvage(options) => salvage(options, output).await,
     }
 }
@@ -175,7 +179,7 @@ async fn show_days(options: DaysOptions, output: Output) -> Result<(), Failure> 
     leader_check.print(output, &days, |days| days.text(zone_name))
 }
 
-fn days_request(
+pub(super) fn days_request(
     from: Option<DayLimit>,
     to: Option<DayLimit>,
     now: &ZonedDateTime,

@@ -195,6 +195,10 @@ impl JournalTask {
                         return Ok(());
                     }
                 }
+                if self.journal().has_full_tenant_batch() {
+                    self.next_aggregation_at =
+                        self.next_aggregation_at.min(Instant::now() + RETRY_DELAY);
+                }
                 // The next tick saves all reports that have arrived since the last one.
                 self.is_saved = false;
                 self.report_waiters.push(reply);
@@ -226,22 +230,22 @@ impl JournalTask {
     /// Takes the new counts from the grantor, and saves them. If that fails, they stay in memory
     /// for the next attempt.
     async fn save_new_counts(&mut self) -> Result<(), BoxError> {
-        let (counted, checked_in) = self.context.grantor.take_usage().await.unwrap_or_default();
+        let (usage, checked_in) = self.context.grantor.take_usage().await.unwrap_or_default();
         if !checked_in.is_empty() {
             // Store which checkouts (grants of licenses) have ended. Without these ids, a restarted
             // node could not tell a late renewal of an ended checkout from a valid renewal.
             let ids: Vec<[u8; 16]> = checked_in.into_iter().map(|id| id.0).collect();
             let _ = self.with_store(move |store| store.record_checked_in(&ids)).await?;
         }
-        if !counted.is_empty() {
-            record_usage_metrics(&counted);
+        if !usage.counted.is_empty() {
+            record_usage_metrics(&usage.counted);
             // The series identifies the totals that the counts belong to: after a restore, for
             // example, new totals begin. Counts get a day only if all nodes support engine reports.
             let (series, supports_days) = self.context.consensus.read(|replica| {
                 (replica.ledger.usage().totals.series, replica.ledger.supports_engine_reports())
             });
             let day = if supports_days { self.context.calendar.today() } else { None };
-            self.journal().add_usage(series, day, &counted);
+            self.journal().add_usage(series, day, &usage);
             self.is_saved = false;
         }
         self.save().await
@@ -261,7 +265,7 @@ impl JournalTask {
         let saved = self.with_store(move |store| store.save(&bytes)).await?;
         self.is_saved = saved.is_ok();
         if self.is_saved {
-            let waiting = self.journal().reports().count();
+            let waiting = self.journal().report_backlog();
             self.report_waiters.drain(..).for_each(|reply| reply.send(Some(waiting)));
         } else {
             self.report_waiters.retain(|reply| !reply.is_abandoned());
@@ -376,8 +380,9 @@ impl JournalTask {
         self.is_saved = false;
         let journal = self.journal();
         let is_empty = journal.oldest_sealed().is_none() && journal.reports().next().is_none();
-        let has_more =
-            journal.oldest_sealed().is_some() || reports.len() == REPORTS_PER_COMMAND_MAX;
+        let has_more = journal.oldest_sealed().is_some()
+            || reports.len() == REPORTS_PER_COMMAND_MAX
+            || journal.has_full_tenant_batch();
         if is_empty {
             self.unaggregated_since = None;
         }

@@ -234,7 +234,7 @@ impl LedgerOnlyCluster {
         let usage = self.ledger.usage();
         let series = usage.totals.series;
         let number = usage.last_segment_number(node) + 1;
-        let segment = Segment { series, number, counted, day: Some(day) };
+        let segment = Segment { series, number, counted, day: Some(day), ..Segment::default() };
         self.apply(Command::AggregateUsage { node, segment });
     }
 

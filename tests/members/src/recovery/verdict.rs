@@ -59,8 +59,12 @@ impl Past {
         let mut counted = UsageCounts::default();
         let counts = CounterValues::single(UsageCounter::Recognitions, 1_000);
         counted.add(&feature(), SetKind::Production, &counts);
-        let segment =
-            Segment { series: ledger.usage().totals.series, number: 1, counted, day: None };
+        let segment = Segment {
+            series: ledger.usage().totals.series,
+            number: 1,
+            counted,
+            ..Segment::default()
+        };
         Command::AggregateUsage { node: NodeId(1), segment }
     }
 

@@ -180,7 +180,7 @@ impl GrantorFixture {
     pub(super) fn counted_usage(&mut self, feature: &str) -> CounterValues {
         let usage = self.grantor.take_usage();
         self.grantor.put_back_usage(&usage);
-        usage.feature_total(&feature.parse().unwrap())
+        usage.counted.feature_total(&feature.parse().unwrap())
     }
 
     /// Renews a checkout, which must succeed at once. Returns the new lifetime.
@@ -382,6 +382,7 @@ pub(super) fn checkout_item(request: u64, lines: &[(&str, u64)]) -> CheckoutItem
         wait_ms: 0,
         engine_build: None,
         engine: EngineSlot::default(),
+        tenant: None,
     }
 }
 
@@ -423,8 +424,15 @@ pub(super) fn make_receipt(
 ) -> Vec<u8> {
     let checkout = CheckoutId::new(epoch, counter);
     let lines = ReceiptLines::new(lines.to_vec()).unwrap();
-    let receipt =
-        Receipt { checkout, node: NodeId(node), epoch, issued_ms: 5, client: CLIENT, lines };
+    let receipt = Receipt {
+        checkout,
+        node: NodeId(node),
+        epoch,
+        issued_ms: 5,
+        client: CLIENT,
+        lines,
+        tag: Default::default(),
+    };
     receipt.seal(&receipt_key())
 }
 

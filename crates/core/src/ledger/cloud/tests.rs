@@ -174,7 +174,8 @@ fn add_recognitions(ledger: &mut Ledger, number: u64, feature: &str, count: u64)
     let counts = CounterValues::single(UsageCounter::Recognitions, count)
         .plus(&CounterValues::single(UsageCounter::Checkouts, 1));
     counted.add(&feature.parse().unwrap(), SetKind::Production, &counts);
-    let segment = Segment { series: ledger.usage().totals.series, number, counted, day: None };
+    let segment =
+        Segment { series: ledger.usage().totals.series, number, counted, ..Segment::default() };
     apply_ok(ledger, &Command::AggregateUsage { node: NodeId(1), segment });
 }
 
@@ -216,7 +217,8 @@ fn each_day_is_reported_until_the_vendor_has_all_of_it() {
         counted.add(&"cpa".parse().unwrap(), SetKind::Production, &counts);
         let series = ledger.usage().totals.series;
         let number = numbers.next().unwrap();
-        let segment = Segment { series, number, counted, day: Some(date(day)) };
+        let segment =
+            Segment { series, number, counted, day: Some(date(day)), ..Segment::default() };
         apply_ok(ledger, &Command::AggregateUsage { node: NodeId(1), segment });
     };
     let days = |report: &Report| -> Vec<(String, u64)> {
@@ -234,7 +236,15 @@ fn each_day_is_reported_until_the_vendor_has_all_of_it() {
     );
     let engine = EngineId([1; 16]);
     let series = ledger.usage().totals.series;
-    let late = EngineReport { engine, number: 1, received_ms: 0, series, counted, day: None };
+    let late = EngineReport {
+        engine,
+        number: 1,
+        received_ms: 0,
+        series,
+        counted,
+        by_tenant: Default::default(),
+        day: None,
+    };
     apply_ok(&mut ledger, &Command::CountReports { node: NodeId(1), reports: vec![late] });
     let report = run_exchange(&mut ledger, &StubVendor::new());
     let [first_day, second_day] = ["2026-12-23", "2026-12-24"].map(str::to_owned);

@@ -7,6 +7,7 @@ pub(super) mod digest;
 pub(super) mod divergence;
 pub mod event;
 pub(super) mod level;
+pub(super) mod months;
 pub(super) mod outages;
 pub(super) mod report_dedup;
 pub mod sign_ins;

@@ -112,6 +112,7 @@ mod tests {
             received_ms,
             series: Series(7),
             counted: UsageCounts::default(),
+            by_tenant: Default::default(),
             day: None,
         }
     }

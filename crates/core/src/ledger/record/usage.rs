@@ -18,10 +18,10 @@ use crate::id::{FeatureId, NodeId};
 use crate::ledger::command::{CommandRefusal, MemberChange};
 use crate::ledger::event::EventKind;
 use crate::ledger::record::level::is_default;
-use crate::ledger::{Ledger, Level, ReportDeduplicator, UsageByDay};
+use crate::ledger::{Ledger, Level, ReportDeduplicator, UsageByDay, UsageByMonth};
 use crate::limits::{EARLIER_SERIES_MAX, SEGMENTS_SKIPPED_MAX};
 use crate::usage::journal::{DroppedSegments, Journal};
-use crate::usage::{EngineReport, Segment, Series, UsageCounts};
+use crate::usage::{EngineReport, Segment, Series, TenantUsage, UsageCounts};
 
 /// The usage that nodes have reported to the ledger.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +40,9 @@ pub struct AggregatedUsage {
     /// Which reports of engines the totals contain.
     #[serde(default, skip_serializing_if = "is_default")]
     reports: ReportDeduplicator,
+    /// `None` until usage has a tenant, which needs format level 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    months: Option<UsageByMonth>,
 }
 
 /// The usage of one series.
@@ -135,6 +138,12 @@ impl AggregatedUsage {
         missing
     }
 
+    /// The usage of all series, by month and tenant.
+    #[must_use]
+    pub fn months(&self) -> UsageByMonth {
+        self.months.clone().unwrap_or_else(|| UsageByMonth::from_days(self.all_totals()))
+    }
+
     pub fn all_totals(&self) -> impl Iterator<Item = &SeriesUsageTotals> {
         std::iter::once(&self.totals).chain(&self.earlier)
     }
@@ -205,7 +214,7 @@ impl Ledger {
         if !self.nodes.contains_key(&node) {
             return Err(CommandRefusal::UnknownNode { node });
         }
-        let Segment { series, number, counted, day } = segment;
+        let Segment { series, number, counted, day, by_tenant } = segment;
         let digest = segment.digest();
         let last = self.usage.last_segments.get(&node).copied().unwrap_or_default();
         let is_retry = *number == last.number && digest == last.digest;
@@ -224,7 +233,7 @@ impl Ledger {
         self.usage.last_segments.insert(node, LastSegment { number: *number, digest });
         // Segments from before format level 2 have no day.
         let has_day = day.is_some();
-        let is_series_known = self.add_to_totals(*series, counted, has_day, *day);
+        let is_series_known = self.add_to_totals(*series, counted, by_tenant, has_day, *day);
         if !is_series_known {
             let change =
                 MemberChange::UsageDropped(DroppedSegments { first: *number, last: *number });
@@ -252,13 +261,13 @@ impl Ledger {
             if !self.usage.reports.insert_if_new(report, self.clock_ms) {
                 continue;
             }
-            let is_series_known =
-                self.add_to_totals(report.series, &report.counted, true, report.day);
+            let EngineReport { series, counted, by_tenant, day, .. } = report;
+            let is_series_known = self.add_to_totals(*series, counted, by_tenant, true, *day);
             // A restored node may have received the report before it opened a lease. The series of
             // that time looked unused, so `begin_series` may have deleted it. Add the usage to the
             // current series instead.
             if !is_series_known {
-                self.add_to_totals(self.usage.totals.series, &report.counted, true, report.day);
+                self.add_to_totals(self.usage.totals.series, counted, by_tenant, true, *day);
             }
         }
         Ok(())
@@ -271,6 +280,7 @@ impl Ledger {
         &mut self,
         series: Series,
         counted: &UsageCounts,
+        by_tenant: &TenantUsage,
         has_day: bool,
         day: Option<Date>,
     ) -> bool {
@@ -279,6 +289,10 @@ impl Ledger {
             if self.is_known_feature(feature) {
                 accepted.add(feature, kind, counts);
             }
+        }
+        let by_tenant = self.of_known_tenants(by_tenant);
+        if self.usage.months.is_none() && !by_tenant.is_empty() {
+            self.usage.months = Some(self.usage.months());
         }
         let Some(totals) = self.usage.totals_mut(series) else { return false };
         let saturated_before = totals.counted.saturated_row_count();
@@ -289,7 +303,21 @@ impl Ledger {
         if totals.counted.saturated_row_count() > saturated_before {
             self.record_event(EventKind::UsageFull);
         }
+        if let Some(months) = &mut self.usage.months {
+            months.add(day, &accepted, &by_tenant);
+        }
         true
+    }
+
+    /// A restored ledger may lack a tenant that a journal has, and may give its number to another.
+    fn of_known_tenants(&self, usage: &TenantUsage) -> TenantUsage {
+        let mut known = TenantUsage::default();
+        for (tenant, feature, kind, counts) in usage.rows() {
+            if self.tenant_name(tenant).is_some() {
+                known.add(tenant, feature, kind, counts);
+            }
+        }
+        known
     }
 
     /// Whether the cluster has or had this feature. Usage of other features is not counted, because
@@ -317,7 +345,7 @@ mod tests {
             let counts = CounterValues::single(UsageCounter::Recognitions, *count);
             counted.add(&feature.parse().unwrap(), SetKind::Production, &counts);
         }
-        Segment { series: ledger.usage().totals.series, number, counted, day: None }
+        Segment { series: ledger.usage().totals.series, number, counted, ..Segment::default() }
     }
 
     fn apply_segment(ledger: &mut Ledger, node: u64, segment: &Segment) -> CommandOutcome {
@@ -520,7 +548,7 @@ mod tests {
         let series = ledger.usage().totals.series;
         let mut journal = Journal::new(NodeId(1), 0);
         for count in [5, 7] {
-            journal.add_usage(series, None, &segment(&ledger, 1, &[("cpa", count)]).counted);
+            journal.add_usage(series, None, &segment(&ledger, 1, &[("cpa", count)]).counted.into());
             journal = journal.with_open_segment_sealed();
         }
         let missing = |ledger: &Ledger| {

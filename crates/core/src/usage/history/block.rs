@@ -12,8 +12,9 @@
 //! | `+FEATURE` | lost calls, if there are any |
 //! | `=FEATURE` | the units bought plus 1, or 0 if they are not known; only for the whole cluster |
 //! | `!FEATURE` | the fields of [`Shortage`], if there is one; only for the whole cluster |
+//! | `~…` | see [`TenantColumns`] |
 //!
-//! Release 0.2.0 skips the parts with `+`, `=` or `!`, because no feature has such a name.
+//! Release 0.2.0 skips the parts with `+`, `=`, `!` or `~`, because no feature has such a name.
 //!
 //! ```text
 //! part = version u8, then for each location: length of the name u8, name, columns
@@ -25,7 +26,7 @@
 use std::collections::BTreeMap;
 
 use super::column::{self, Column};
-use super::{CallerCoverage, HistoryLocation, Shortage, UseRecord, UsedUnits};
+use super::{CallerCoverage, HistoryLocation, Shortage, TenantColumns, UseRecord, UsedUnits};
 use crate::id::FeatureId;
 
 /// The maximum number of slots in a block: one for each 15 minutes of a day.
@@ -61,6 +62,7 @@ pub struct HistoryBlock {
     callers: Option<[Column; 3]>,
     bought: BTreeMap<FeatureId, [Column; 1]>,
     shortages: BTreeMap<FeatureId, [Column; 3]>,
+    tenants: TenantColumns,
 }
 
 /// The usage of one feature at one location, slot by slot.
@@ -91,6 +93,7 @@ impl HistoryBlock {
             callers: None,
             bought: BTreeMap::new(),
             shortages: BTreeMap::new(),
+            tenants: TenantColumns::default(),
         }
     }
 
@@ -133,6 +136,8 @@ impl HistoryBlock {
                 name.strip_prefix(Self::SHORTAGE_PREFIX).map(str::parse)
             {
                 block.shortages.insert(feature, unpack_cluster(part, slots)?);
+            } else if let Some(name) = name.strip_prefix(TenantColumns::PREFIX) {
+                block.tenants.unpack(name, part, slots)?;
             } else if let Ok(feature) = name.parse() {
                 block.used.insert(feature, unpack_part(part, slots, filter)?);
             }
@@ -161,7 +166,13 @@ impl HistoryBlock {
         for (feature, columns) in &self.shortages {
             parts.push((format!("{}{feature}", Self::SHORTAGE_PREFIX), pack_cluster(columns)));
         }
+        parts.extend(self.tenants.pack());
         parts
+    }
+
+    #[must_use]
+    pub fn tenants(&self) -> &TenantColumns {
+        &self.tenants
     }
 
     /// Each feature, with a function that returns the units bought in a slot, if they are known.
@@ -201,6 +212,7 @@ impl HistoryBlock {
     #[must_use]
     pub fn weight(&self, slot: usize) -> u64 {
         let coverage_s = self.coverage_s.values().map(|column| value_at(column, slot));
+        let coverage_s = coverage_s.chain([self.tenants.known_s(slot)]);
         coverage_s.fold(self.caller_coverage(slot).recorded_s, u64::saturating_add)
     }
 
@@ -229,7 +241,8 @@ impl HistoryBlock {
             .filter(|(_, seconds)| *seconds > 0)
             .collect();
         let callers = self.caller_coverage(slot);
-        let mut record = UseRecord { coverage_s, callers, ..UseRecord::default() };
+        let tenants = self.tenants.get(slot);
+        let mut record = UseRecord { coverage_s, callers, tenants, ..UseRecord::default() };
         for (feature, bought_at) in self.bought() {
             record.bought.extend(bought_at(slot).map(|units| (feature.clone(), units)));
         }
@@ -283,6 +296,7 @@ impl HistoryBlock {
             set_slot(columns, slot, [recorded_s, denied_uncertain_s, lost_uncertain_s]);
         }
         self.set_capacity(slot, record);
+        self.tenants.set(slot, slots, &record.tenants);
     }
 
     fn set_capacity(&mut self, slot: usize, record: &UseRecord) {
@@ -316,11 +330,11 @@ impl UseBySlot<'_> {
     }
 }
 
-fn zero_columns<const N: usize>(slots: usize) -> [Column; N] {
+pub(super) fn zero_columns<const N: usize>(slots: usize) -> [Column; N] {
     [(); N].map(|()| vec![0; slots])
 }
 
-fn set_slot<const N: usize>(columns: &mut [Column; N], slot: usize, numbers: [u64; N]) {
+pub(super) fn set_slot<const N: usize>(columns: &mut [Column; N], slot: usize, numbers: [u64; N]) {
     columns.iter_mut().zip(numbers).for_each(|(column, number)| column[slot] = number);
 }
 
@@ -328,18 +342,18 @@ fn pack_locations<const N: usize>(locations: &BTreeMap<HistoryLocation, [Column;
     pack_part(locations.iter().map(|(location, columns)| (location, &columns[..])))
 }
 
-fn pack_cluster(columns: &[Column]) -> Vec<u8> {
+pub(super) fn pack_cluster(columns: &[Column]) -> Vec<u8> {
     pack_part([(&None, columns)].into_iter())
 }
 
-fn unpack_cluster<const N: usize>(
+pub(super) fn unpack_cluster<const N: usize>(
     part: &[u8],
     slots: usize,
 ) -> Result<[Column; N], MalformedHistory> {
     unpack_part(part, slots, LocationFilter::WholeCluster)?.remove(&None).ok_or(MalformedHistory)
 }
 
-fn value_at(column: &Column, slot: usize) -> u64 {
+pub(super) fn value_at(column: &Column, slot: usize) -> u64 {
     column.get(slot).copied().unwrap_or(0)
 }
 
@@ -390,6 +404,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::id::TenantId;
+    use crate::usage::history::TenantRecord;
 
     fn record(number: u64) -> UseRecord {
         let used = UsedUnits {
@@ -401,7 +417,10 @@ mod tests {
         };
         let shortage = Shortage { callers: 2, missing_units: 2, needed_units: 60 };
         let locations = BTreeMap::from([(None, used), (Some("east".parse().unwrap()), used)]);
+        let mut tenants = TenantRecord { known_s: 60, ..TenantRecord::default() };
+        *tenants.used_mut(TenantId(7), &"cpa".parse().unwrap()) = [60, 2].into();
         UseRecord {
+            tenants,
             coverage_s: locations.keys().map(|location| (location.clone(), 60)).collect(),
             used: BTreeMap::from([("cpa".parse().unwrap(), locations)]),
             callers: CallerCoverage { recorded_s: 60, denied_uncertain_s: 2, lost_uncertain_s: 0 },
@@ -446,7 +465,10 @@ mod tests {
         assert_eq!(parts["+cpa"], [&b"\x01\0"[..], two, b"\x04east", two].concat());
         assert_eq!(parts["=cpa"], [&b"\x01\0"[..], coverage].concat());
         assert_eq!(parts["!cpa"], [&b"\x01\0"[..], two, two, coverage].concat());
-        assert!(["+cpa", "=cpa", "!cpa"].iter().all(|name| name.parse::<FeatureId>().is_err()));
+        assert_eq!(parts["~"], [&b"\x01\0"[..], coverage].concat());
+        assert_eq!(parts["~7/cpa"], [&b"\x01\0"[..], coverage, two].concat());
+        let new_names = ["+cpa", "=cpa", "!cpa", "~", "~7/cpa"];
+        assert!(new_names.iter().all(|name| name.parse::<FeatureId>().is_err()));
     }
 
     proptest! {

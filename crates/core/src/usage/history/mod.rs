@@ -13,21 +13,27 @@ mod column;
 mod double_grants;
 mod feed;
 mod health;
+mod policy_denials;
 mod recorder;
 mod roster;
 mod shortage;
 mod state;
 mod sums;
+mod tenant_columns;
+mod tenants;
 
 use std::collections::BTreeMap;
 
 pub use block::{HistoryBlock, LocationFilter, MAX_SLOTS, MalformedHistory, UseBySlot};
 pub use health::{CallerHealth, HEALTH_WINDOW_S, HarmedCalls};
+pub use policy_denials::{PolicyDenials, RuleCount};
 pub use recorder::{HistoryRecorder, LatestNodeReport, POLL_INTERVAL_MS};
 pub use roster::ClusterRoster;
 use serde::{Deserialize, Serialize};
 pub use shortage::Shortage;
 pub use state::{MIN_OUTAGE_S, RecorderState, UNKNOWN_FEATURE};
+pub use tenant_columns::TenantColumns;
+pub use tenants::{TenantRecord, TenantUse};
 
 use crate::activity::CallFailure;
 use crate::id::{FeatureId, NodeId, ProcessId, SiteName};
@@ -78,6 +84,8 @@ pub struct UseRecord {
     pub bought: BTreeMap<FeatureId, u64>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub shortages: BTreeMap<FeatureId, Shortage>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tenants: TenantRecord,
 }
 
 /// What was used in one minute.
@@ -158,6 +166,7 @@ impl UseRecord {
     pub fn add(&mut self, other: &Self) {
         self.callers.add(other.callers);
         self.add_bought(&other.bought);
+        self.tenants.add(&other.tenants);
         for (feature, shortage) in &other.shortages {
             self.shortages.entry(feature.clone()).or_default().add(*shortage);
         }
@@ -175,7 +184,8 @@ impl UseRecord {
     /// How much the record knows. Of two records for one interval, the one that knows more is stored.
     #[must_use]
     pub fn weight(&self) -> u64 {
-        self.coverage_s.values().copied().fold(self.callers.recorded_s, u64::saturating_add)
+        let coverage_s = self.coverage_s.values().copied().chain([self.tenants.known_s]);
+        coverage_s.fold(self.callers.recorded_s, u64::saturating_add)
     }
 
     fn add_bought(&mut self, bought: &BTreeMap<FeatureId, u64>) {

@@ -23,7 +23,7 @@ use super::double_grants::{DoubleGrantDetector, LoggedGrant};
 use super::feed::{FeedEntry, NodeFeed};
 use super::shortage::{FeatureSupply, ShortageEstimator};
 use super::sums::UseSums;
-use super::{ClusterRoster, HistoryLocation, MinuteRecord, RecorderState, UseRecord};
+use super::{ClusterRoster, HistoryLocation, MinuteRecord, RecorderState, TenantRecord, UseRecord};
 use crate::activity::{Activity, ActivityPage, ActivityRequest, CallFailure, CallKey, CallRecord};
 use crate::grantor::message::GrantorReport;
 use crate::id::{CheckoutId, Epoch, FeatureId, NodeId, PoolId};
@@ -174,10 +174,12 @@ impl HistoryRecorder {
             let live_epoch = roster.members.get(node).and_then(|member| member.live_epoch);
             latest.age_ms <= MAX_REPORT_AGE_MS && live_epoch == Some(latest.epoch)
         };
-        let reports = reports.iter().filter(is_fresh);
-        for (node, latest) in reports.clone().filter(|(node, _)| without_log.contains(node)) {
+        let fresh = reports.iter().filter(is_fresh);
+        let reports = fresh.map(|(node, latest)| (*node, latest.report)).collect();
+        let tenant_sample = TenantRecord::sample(roster, &reports);
+        for (node, report) in reports.iter().filter(|(node, _)| without_log.contains(node)) {
             if let Some(feed) = self.feeds.get_mut(node) {
-                feed.add_report(latest.report, now_ms);
+                feed.add_report(report, now_ms);
             }
         }
         self.sums.learn_pools(roster);
@@ -187,14 +189,17 @@ impl HistoryRecorder {
         while self.state.health.as_of_s < until_s && completed.len() < MAX_MINUTES_PER_ADVANCE {
             let second = self.state.health.as_of_s;
             completed.extend(self.open_minute(second / 60));
-            self.record_second(second, roster);
+            let is_known = self.record_second(second, roster);
+            if is_known && now_ms <= second * 1_000 + MAX_REPORT_AGE_MS {
+                self.minute.record.tenants.add_second(&tenant_sample);
+            }
             // The roster says what is bought now, which may differ from a time long ago.
             if now_ms <= second * 1_000 + MAX_CLOCK_STEP_MS {
                 self.minute.record.add_bought(&roster.bought);
             }
             self.skip_silence(until_s);
         }
-        self.record_waiting(roster, reports.map(|(node, latest)| (*node, latest.report)));
+        self.record_waiting(roster, &reports);
         completed
     }
 
@@ -248,7 +253,8 @@ impl HistoryRecorder {
         self.state.health.as_of_s = next_s.max(silent_until_s.saturating_sub(1));
     }
 
-    fn record_second(&mut self, second: u64, roster: &ClusterRoster) {
+    /// Returns whether the use of the whole cluster is known.
+    fn record_second(&mut self, second: u64, roster: &ClusterRoster) -> bool {
         let span_ms = second * 1_000..(second + 1) * 1_000;
         self.state.health.advance(second);
         let mut entries: Vec<(u64, NodeId, FeedEntry)> = Vec::new();
@@ -283,6 +289,7 @@ impl HistoryRecorder {
         self.record_callers(second, roster);
         // A removed node has nothing more to say once its entries are recorded.
         self.feeds.retain(|node, _| roster.members.contains_key(node) || !silent.contains(node));
+        known.contains(&None)
     }
 
     fn apply(&mut self, (at_ms, node, entry): (u64, NodeId, FeedEntry), roster: &ClusterRoster) {
@@ -525,23 +532,17 @@ impl HistoryRecorder {
         let record = &mut self.minute.record;
         let sums = &self.sums;
         let recent_peaks = LazyCell::new(|| sums.recent_peaks());
-        for Verdict { call, is_counted, is_certain } in
-            self.callers.take_verdicts((second + 1) * 1_000)
-        {
-            if !is_certain {
-                state.health.mark_uncertain(call.failure, second + 1);
-            }
-            if is_counted {
-                state.health.count_harmed(&call);
-                if let Some(feature) = state.counted_feature(&call, roster) {
-                    record.count_call(call.failure, &feature, &call.site);
-                    let supply = FeatureSupply {
-                        bought: roster.bought.get(&feature).copied().unwrap_or(0),
-                        recent_peak: (*recent_peaks).get(&feature).copied().unwrap_or(0),
-                    };
-                    if let Some(shortage) = self.shortages.on_harmed(second, &call, supply) {
-                        record.shortages.entry(feature).or_default().add(shortage);
-                    }
+        for verdict in self.callers.take_verdicts((second + 1) * 1_000) {
+            let is_harmed = state.health.count_verdict(&verdict);
+            let Verdict { call, .. } = verdict;
+            if is_harmed && let Some(feature) = state.counted_feature(&call, roster) {
+                record.count_call(call.failure, &feature, &call.site);
+                let supply = FeatureSupply {
+                    bought: roster.bought.get(&feature).copied().unwrap_or(0),
+                    recent_peak: (*recent_peaks).get(&feature).copied().unwrap_or(0),
+                };
+                if let Some(shortage) = self.shortages.on_harmed(second, &call, supply) {
+                    record.shortages.entry(feature).or_default().add(shortage);
                 }
             }
             self.verdicts.entry(call.failure).or_default().push(call);
@@ -553,14 +554,14 @@ impl HistoryRecorder {
     }
 
     /// Samples the units that queued requests wait for.
-    fn record_waiting<'a>(
+    fn record_waiting(
         &mut self,
         roster: &ClusterRoster,
-        reports: impl Iterator<Item = (NodeId, &'a GrantorReport)>,
+        reports: &BTreeMap<NodeId, &GrantorReport>,
     ) {
         let mut sums: BTreeMap<(&FeatureId, HistoryLocation), u64> = BTreeMap::new();
         for (node, report) in reports {
-            let site = roster.members.get(&node).map(|member| &member.site);
+            let site = roster.members.get(node).map(|member| &member.site);
             for (feature, units) in report.waiting.iter().filter(|(_, units)| **units > 0) {
                 for location in [site.cloned(), None] {
                     let sum = sums.entry((feature, location)).or_default();

@@ -18,6 +18,7 @@ pub struct ClusterRoster {
     pub(super) max_units: BTreeMap<PoolId, u64>,
     /// After this time, a checkout that was not renewed has expired everywhere.
     pub(super) checkout_hold_ms: u64,
+    pub(super) has_policy: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -49,6 +50,7 @@ impl ClusterRoster {
         Self {
             max_units: bounded.map(|(id, pool)| (*id, pool.spec.entitled.get())).collect(),
             bought,
+            has_policy: !ledger.policy().is_empty(),
             members: members.collect(),
             features: pools.map(|(id, pool)| (*id, pool.spec.feature.clone())).collect(),
             checkout_hold_ms: ledger.timings().map_or(0, |timings| timings.unfreeze_after_ms()),

@@ -17,8 +17,10 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use leasehold_core::id::FeatureId;
-use leasehold_core::usage::history::{HistoryBlock, LocationFilter, MinuteRecord, UseRecord};
+use leasehold_core::id::{FeatureId, TenantId};
+use leasehold_core::usage::history::{
+    HistoryBlock, LocationFilter, MinuteRecord, TenantColumns, UseRecord,
+};
 use leasehold_proto::v1::HistoryDetail;
 use leasehold_storage::{HistoryStore, StorageError};
 
@@ -28,6 +30,8 @@ const MINUTE_S: u64 = 60;
 const MINUTES_PER_QUARTER: u64 = 15;
 const OPEN_MINUTE_KEY: &[u8] = b"b";
 const GAP_KEY: &[u8] = b"g";
+/// Sorts after each character in the name of a part.
+const END_OF_NAMES: char = '\x7f';
 /// How long minutes and quarters are kept.
 const MINUTE_RETENTION_S: u64 = 48 * 3_600;
 const QUARTER_RETENTION_S: u64 = 400 * 86_400;
@@ -44,6 +48,7 @@ pub(crate) enum Resolution {
 pub(crate) struct TimedBlock {
     /// When each slot began, in seconds since 1970. `None`: the slot was not asked for.
     pub(crate) slot_starts_s: Vec<Option<u64>>,
+    pub(crate) slot_minutes: u64,
     pub(crate) block: HistoryBlock,
 }
 
@@ -244,10 +249,11 @@ impl HistoryArchive {
         resolution: Resolution,
         number: u64,
     ) -> Result<HistoryBlock, StorageError> {
-        self.read_block(resolution, number, &[], LocationFilter::All, HistoryDetail::Capacity)
+        let parts = self.read_packed_parts(resolution, number)?;
+        Ok(unpack(resolution, number, LocationFilter::All, &parts))
     }
 
-    /// Reads a block with these features, or with all features if the list is empty.
+    /// Reads a block with these features, or with all features if the list is empty. It has no tenants.
     fn read_block(
         &self,
         resolution: Resolution,
@@ -258,32 +264,25 @@ impl HistoryArchive {
     ) -> Result<HistoryBlock, StorageError> {
         let mut parts = if detail == HistoryDetail::Shortages {
             self.scan_parts(resolution, number, HistoryBlock::SHORTAGE_PREFIX)?
+        } else if features.is_empty() {
+            self.scan_names(resolution, number, ""..TenantColumns::PREFIX)?
         } else {
-            self.read_packed_parts(resolution, number, features)?
+            self.read_named_parts(resolution, number, HistoryBlock::part_names(features))?
         };
         if detail == HistoryDetail::Capacity {
             let names = HistoryBlock::capacity_part_names(features);
             parts.extend(self.read_named_parts(resolution, number, names)?);
         }
-        let parts = parts.iter().map(|(name, part)| (name.as_str(), &part[..]));
-        let slots = as_slot(resolution.slots_per_block());
-        Ok(HistoryBlock::unpack(slots, locations, parts).unwrap_or_else(|error| {
-            tracing::warn!(%error, number, "a part of the history of use is skipped");
-            HistoryBlock::new(slots)
-        }))
+        Ok(unpack(resolution, number, locations, &parts))
     }
 
-    /// The stored parts of a block that these features need (empty: all), each with its name.
+    /// All stored parts of a block, each with its name.
     pub(crate) fn read_packed_parts(
         &self,
         resolution: Resolution,
         number: u64,
-        features: &[FeatureId],
     ) -> Result<Vec<(String, Vec<u8>)>, StorageError> {
-        if features.is_empty() {
-            return self.scan_parts(resolution, number, "");
-        }
-        self.read_named_parts(resolution, number, HistoryBlock::part_names(features))
+        self.scan_parts(resolution, number, "")
     }
 
     /// The parts whose names begin with `prefix`.
@@ -293,8 +292,18 @@ impl HistoryArchive {
         number: u64,
         prefix: &str,
     ) -> Result<Vec<(String, Vec<u8>)>, StorageError> {
+        self.scan_names(resolution, number, prefix..&format!("{prefix}{END_OF_NAMES}"))
+    }
+
+    fn scan_names(
+        &self,
+        resolution: Resolution,
+        number: u64,
+        names: Range<&str>,
+    ) -> Result<Vec<(String, Vec<u8>)>, StorageError> {
+        let [from, until] = [names.start, names.end].map(|name| resolution.key(number, name));
         let name_start = resolution.key(number, "").len();
-        let parts = self.store.scan_prefix(&resolution.key(number, prefix))?.into_iter();
+        let parts = self.store.scan(&from[..]..&until[..])?.into_iter();
         let name = |key: &[u8]| String::from_utf8_lossy(&key[name_start..]).into_owned();
         Ok(parts.map(|(key, part)| (name(&key), part)).collect())
     }
@@ -349,6 +358,48 @@ impl HistoryArchive {
         detail: HistoryDetail,
     ) -> Result<impl Iterator<Item = Result<TimedBlock, StorageError>> + use<'a>, StorageError>
     {
+        self.read_timed(range_s, now_s, move |resolution, number| {
+            self.read_block(resolution, number, features, locations, detail)
+        })
+    }
+
+    /// Like [`HistoryArchive::read`], but only the use of one tenant, or of all.
+    pub(crate) fn read_tenants(
+        &self,
+        range_s: Range<u64>,
+        now_s: u64,
+        tenant: Option<TenantId>,
+    ) -> Result<impl Iterator<Item = Result<TimedBlock, StorageError>>, StorageError> {
+        let prefix = tenant.map_or(TenantColumns::PREFIX.to_owned(), TenantColumns::prefix_of);
+        self.read_timed(range_s, now_s, move |resolution, number| {
+            let coverage = std::iter::once(TenantColumns::PREFIX.to_owned());
+            let mut parts = self.read_named_parts(resolution, number, coverage)?;
+            parts.extend(self.scan_parts(resolution, number, &prefix)?);
+            Ok(unpack(resolution, number, LocationFilter::WholeCluster, &parts))
+        })
+    }
+
+    /// The open minute as a block with one slot. `None`: the archive has that minute already.
+    pub(crate) fn open_block(
+        &self,
+        minute: &MinuteRecord,
+        range_s: &Range<u64>,
+    ) -> Option<TimedBlock> {
+        if minute.number == self.newest_minute {
+            return None;
+        }
+        let mut block = HistoryBlock::new(1);
+        block.set(0, &minute.record);
+        let start_s = Some(minute.number * MINUTE_S).filter(|start_s| range_s.contains(start_s));
+        Some(TimedBlock { slot_starts_s: vec![start_s], slot_minutes: 1, block })
+    }
+
+    fn read_timed(
+        &self,
+        range_s: Range<u64>,
+        now_s: u64,
+        read_block: impl Fn(Resolution, u64) -> Result<HistoryBlock, StorageError>,
+    ) -> Result<impl Iterator<Item = Result<TimedBlock, StorageError>>, StorageError> {
         // A quarter is downsampled only when a minute of a later quarter arrives. So the newest
         // quarter exists only as minutes, however old it is.
         let newest_quarter_s =
@@ -374,7 +425,8 @@ impl HistoryArchive {
         Ok(blocks.into_iter().map(move |(resolution, number, slot_starts_s)| {
             Ok(TimedBlock {
                 slot_starts_s,
-                block: self.read_block(resolution, number, features, locations, detail)?,
+                slot_minutes: resolution.seconds() / MINUTE_S,
+                block: read_block(resolution, number)?,
             })
         }))
     }
@@ -409,6 +461,21 @@ impl HistoryArchive {
         }
         Ok(())
     }
+}
+
+/// A malformed block counts as empty.
+fn unpack(
+    resolution: Resolution,
+    number: u64,
+    locations: LocationFilter,
+    parts: &[(String, Vec<u8>)],
+) -> HistoryBlock {
+    let parts = parts.iter().map(|(name, part)| (name.as_str(), &part[..]));
+    let slots = as_slot(resolution.slots_per_block());
+    HistoryBlock::unpack(slots, locations, parts).unwrap_or_else(|error| {
+        tracing::warn!(%error, number, "a part of the history of use is skipped");
+        HistoryBlock::new(slots)
+    })
 }
 
 /// Converts a slot number or a count of blocks, which is a few hundred at most.
@@ -469,7 +536,7 @@ pub(crate) mod tests {
         let day_s = DAY_S..DAY_S + 86_400;
         let detail = HistoryDetail::Unspecified;
         for timed in archive.read(day_s, now_s, &[], LocationFilter::All, detail).unwrap() {
-            let TimedBlock { slot_starts_s, block } = timed.unwrap();
+            let TimedBlock { slot_starts_s, block, .. } = timed.unwrap();
             for (slot, from_s) in slot_starts_s.into_iter().enumerate() {
                 let Some((from_s, record)) = from_s.zip(block.get(slot)) else { continue };
                 let used = record.used.values().find_map(|locations| locations.get(&None)).unwrap();

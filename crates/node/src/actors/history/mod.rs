@@ -15,12 +15,13 @@ mod backfill;
 pub mod query;
 pub mod recorder;
 mod recovery;
+pub mod tenant_query;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use archive::Resolution;
+use archive::{HistoryArchive, Resolution};
 pub(crate) use backfill::describe_gap;
 use backfill::{Backfill, BackfillEvent};
 use leasehold_actor::{BoxError, CancellationToken, Inbox, Mailbox, ReplyTo, mailbox};
@@ -34,7 +35,7 @@ use leasehold_proto::v1;
 use leasehold_storage::HistoryDirectory;
 use recovery::RecoveringArchive;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 use tonic::Status;
@@ -64,12 +65,25 @@ enum HistoryRequest {
     FetchBlock(wire::FetchRequest, ReplyTo<Option<wire::FetchResponse>>),
     Inventory(wire::InventoryRequest, ReplyTo<Option<wire::InventoryResponse>>),
     CurrentMinute(ReplyTo<Option<MinuteRecord>>),
+    Lend(ReplyTo<Result<LentArchive, Status>>),
     Query {
         request: v1::ShowHistoryRequest,
         /// The open minute, as the leader has it.
         current: Option<MinuteRecord>,
         reply: ReplyTo<Result<v1::ShowHistoryResponse, Status>>,
     },
+}
+
+/// The archive, for a query that the caller runs. It counts as in flight until this is dropped.
+struct LentArchive {
+    archive: HistoryArchive,
+    _in_flight: oneshot::Sender<()>,
+}
+
+impl std::fmt::Debug for LentArchive {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LentArchive").finish_non_exhaustive()
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -144,6 +158,26 @@ impl HistoryHandle {
 
     fn set_pool_peaks(&self, peaks: BTreeMap<PoolId, u64>) {
         self.pool_peaks.send_replace(peaks);
+    }
+
+    /// Runs a query on a thread of its own.
+    async fn read<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&HistoryArchive) -> Result<T, Status> + Send + 'static,
+    ) -> Result<T, Status> {
+        let lent = self.mailbox.ask(REQUEST_TIMEOUT, HistoryRequest::Lend).await;
+        let lent = lent.map_err(unavailable)??;
+        let answer = run_on_new_thread("history-read", move || {
+            let answer = query(&lent.archive);
+            drop(lent);
+            answer
+        });
+        let answer = tokio::time::timeout(REQUEST_TIMEOUT, answer).await.map_err(|_| {
+            Status::deadline_exceeded(
+                "reading the history takes too long: ask for one tenant or a shorter time",
+            )
+        })?;
+        answer.map_err(unavailable)?
     }
 
     /// # Errors
@@ -233,22 +267,35 @@ impl HistoryTask {
             HistoryRequest::FetchBlock(request, reply) => {
                 let resolution =
                     if request.quarters { Resolution::Quarter } else { Resolution::Minute };
-                let parts = self.archive.with_archive(|archive| {
-                    archive.read_packed_parts(resolution, request.block, &[])
-                });
+                let parts = self
+                    .archive
+                    .with_archive(|archive| archive.read_packed_parts(resolution, request.block));
                 reply.send(parts.map(pack_fetch_response));
             }
             HistoryRequest::CurrentMinute(reply) => {
                 reply.send(self.archive.with_archive(|archive| archive.open_minute()));
             }
-            HistoryRequest::Query { reply, .. } if self.queries.len() >= MAX_CONCURRENT_QUERIES => {
-                let text = "this node is busy with other questions about the history: ask again";
-                reply.send(Err(Status::resource_exhausted(text)));
-            }
+            HistoryRequest::Lend(reply) => reply.send(self.lend_archive()),
             HistoryRequest::Query { request, current, reply } => {
                 self.spawn_query(request, current, reply)
             }
         }
+    }
+
+    fn archive_for_query(&self) -> Result<HistoryArchive, Status> {
+        if self.queries.len() >= MAX_CONCURRENT_QUERIES {
+            let text = "this node is busy with other questions about the history: ask again";
+            return Err(Status::resource_exhausted(text));
+        }
+        let failure = || unavailable(self.archive.health.failure().unwrap_or_default());
+        self.archive.get().cloned().ok_or_else(failure)
+    }
+
+    fn lend_archive(&mut self) -> Result<LentArchive, Status> {
+        let archive = self.archive_for_query()?;
+        let (in_flight, dropped) = oneshot::channel();
+        self.queries.spawn(async move { dropped.await.unwrap_or_default() });
+        Ok(LentArchive { archive, _in_flight: in_flight })
     }
 
     fn spawn_query(
@@ -257,13 +304,9 @@ impl HistoryTask {
         current: Option<MinuteRecord>,
         reply: ReplyTo<Result<v1::ShowHistoryResponse, Status>>,
     ) {
-        let unavailable = |cause: String| {
-            Status::unavailable(format!(
-                "this node can't read its history, so ask another one: {cause}"
-            ))
-        };
-        let Some(archive) = self.archive.get().cloned() else {
-            return reply.send(Err(unavailable(self.archive.health.failure().unwrap_or_default())));
+        let archive = match self.archive_for_query() {
+            Ok(archive) => archive,
+            Err(status) => return reply.send(Err(status)),
         };
         let calendar = self.context.calendar.clone();
         let now_s = cluster_time_s(&self.context);
@@ -279,7 +322,7 @@ impl HistoryTask {
             Ok(response)
         });
         self.queries.spawn(async move {
-            reply.send(answer.await.unwrap_or_else(|error| Err(unavailable(error.to_string()))));
+            reply.send(answer.await.unwrap_or_else(|error| Err(unavailable(error))));
         });
     }
 
@@ -311,6 +354,10 @@ impl HistoryTask {
         }
         self.archive.with_archive(|archive| self.backfill.handle(archive, event));
     }
+}
+
+fn unavailable(cause: impl std::fmt::Display) -> Status {
+    Status::unavailable(format!("this node can't read its history, so ask another one: {cause}"))
 }
 
 /// The part without a name, the coverage, has a field of its own.

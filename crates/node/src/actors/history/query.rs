@@ -23,7 +23,7 @@ use crate::calendar::{Calendar, CalendarUnit};
 use crate::peers::parse_field;
 
 /// The maximum number of rows in a response, about five megabytes.
-const MAX_ROWS: usize = 100_000;
+pub(super) const MAX_ROWS: usize = 100_000;
 /// The maximum number of features that a request can name. Each one is looked up in each block.
 const MAX_FEATURES: usize = 1_000;
 
@@ -31,9 +31,9 @@ const MAX_FEATURES: usize = 1_000;
 const MAX_RECORDER_LAG_S: u64 = 5;
 
 /// A validated request. Times are in seconds since 1970.
-struct HistoryQuery {
+pub(super) struct HistoryQuery {
     /// Sorted. Empty: all features.
-    features: Vec<FeatureId>,
+    pub(super) features: Vec<FeatureId>,
     from_s: u64,
     until_s: u64,
     /// When each step begins.
@@ -83,35 +83,22 @@ pub fn run_query(
     request: &v1::ShowHistoryRequest,
 ) -> Result<v1::ShowHistoryResponse, Status> {
     let query = HistoryQuery::from_request(calendar, now_s, request)?;
-    let range_s = query.from_s..query.until_s;
-    // The text of a `StorageError` advises on a failure of the Raft log, which would mislead here.
-    // `leasehold status` shows the cause.
-    let unreadable = |_: leasehold_storage::StorageError| {
-        Status::unavailable("this node can't read its history: ask another node")
-    };
+    let range_s = query.range_s();
     let mut sums = QueryAccumulator::default();
     let locations = if query.by_site { LocationFilter::All } else { LocationFilter::WholeCluster };
     let blocks = archive.read(range_s.clone(), now_s, &query.features, locations, query.detail);
     for timed in blocks.map_err(unreadable)? {
         sums.add(&query, &timed.map_err(unreadable)?)?;
     }
-    let state = current.as_ref().and_then(|minute| minute.state.as_ref());
-    // Without a leader, the recorder falls behind. What it has not reached is then not exact.
-    let recorded_s = state.map_or(0..u64::MAX, |state| {
-        let is_current = now_s <= state.health.as_of_s + MAX_RECORDER_LAG_S;
-        state.since_s..if is_current { state.health.as_of_s } else { now_s }
-    });
-    // Add the current minute as a block with one slot, unless the archive has it already.
-    if let Some(minute) = current.filter(|minute| minute.number != archive.newest_minute()) {
-        let mut block = HistoryBlock::new(1);
-        let mut record = minute.record;
+    let recorded_s = recorded_range_s(current.as_ref(), now_s);
+    if let Some(mut minute) = current {
         if query.detail == HistoryDetail::Shortages {
-            record = UseRecord { shortages: record.shortages, ..UseRecord::default() };
+            minute.record =
+                UseRecord { shortages: minute.record.shortages, ..UseRecord::default() };
         }
-        block.set(0, &record);
-        let slot_starts_s =
-            vec![Some(minute.number * 60).filter(|start_s| range_s.contains(start_s))];
-        sums.add(&query, &TimedBlock { slot_starts_s, block })?;
+        if let Some(open) = archive.open_block(&minute, &range_s) {
+            sums.add(&query, &open)?;
+        }
     }
     let rows = sums.into_rows(&query, &recorded_s)?;
     Ok(v1::ShowHistoryResponse {
@@ -121,8 +108,22 @@ pub fn run_query(
     })
 }
 
+/// The text of a `StorageError` advises on a failure of the Raft log, which would mislead here.
+/// `leasehold status` shows the cause.
+pub(super) fn unreadable(_: leasehold_storage::StorageError) -> Status {
+    Status::unavailable("this node can't read its history: ask another node")
+}
+
+/// The time in which a second without a record is a gap.
+pub(super) fn recorded_range_s(current: Option<&MinuteRecord>, now_s: u64) -> Range<u64> {
+    let Some(state) = current.and_then(|minute| minute.state.as_ref()) else { return 0..u64::MAX };
+    // Without a leader, the recorder falls behind. What it has not reached is then not exact.
+    let is_current = now_s <= state.health.as_of_s + MAX_RECORDER_LAG_S;
+    state.since_s..if is_current { state.health.as_of_s } else { now_s }
+}
+
 impl HistoryQuery {
-    fn from_request(
+    pub(super) fn from_request(
         calendar: &Calendar,
         now_s: u64,
         request: &v1::ShowHistoryRequest,
@@ -182,7 +183,26 @@ impl HistoryQuery {
         Ok(Self { features, from_s, until_s, step_starts_s, by_site: request.by_site, detail })
     }
 
-    fn includes_feature(&self, feature: &FeatureId) -> bool {
+    pub(super) fn range_s(&self) -> Range<u64> {
+        self.from_s..self.until_s
+    }
+
+    /// When each step begins and ends.
+    pub(super) fn steps(&self) -> impl Iterator<Item = (&u64, &u64)> {
+        self.step_starts_s.iter().zip(self.step_starts_s.iter().skip(1).chain([&self.until_s]))
+    }
+
+    /// Each slot of a block that was asked for, when it began, and its step.
+    pub(super) fn slots(&self, slot_starts_s: &[Option<u64>]) -> Vec<(usize, u64, usize)> {
+        let steps = &self.step_starts_s;
+        let slots = slot_starts_s.iter().enumerate().filter_map(|(slot, at_s)| {
+            let at_s = (*at_s)?;
+            Some((slot, at_s, steps.partition_point(|start_s| *start_s <= at_s).checked_sub(1)?))
+        });
+        slots.collect()
+    }
+
+    pub(super) fn includes_feature(&self, feature: &FeatureId) -> bool {
         self.features.is_empty() || self.features.binary_search(feature).is_ok()
     }
 
@@ -229,15 +249,10 @@ impl QueryAccumulator {
     fn add(
         &mut self,
         query: &HistoryQuery,
-        TimedBlock { slot_starts_s, block }: &TimedBlock,
+        TimedBlock { slot_starts_s, block, .. }: &TimedBlock,
     ) -> Result<(), Status> {
         let steps = &query.step_starts_s;
-        // Each slot that was asked for, when it began, and its step.
-        let slots = slot_starts_s.iter().enumerate().filter_map(|(slot, at_s)| {
-            let at_s = (*at_s)?;
-            Some((slot, at_s, steps.partition_point(|start_s| *start_s <= at_s).checked_sub(1)?))
-        });
-        let slots: Vec<(usize, u64, usize)> = slots.collect();
+        let slots = query.slots(slot_starts_s);
         for (slot, _, step) in slots.iter().filter(|(slot, ..)| block.weight(*slot) > 0) {
             let coverage = block.caller_coverage(*slot);
             let callers = self.callers.entry(*step).or_default();
@@ -336,9 +351,8 @@ impl QueryAccumulator {
                 self.series_mut(query, feature, &location)?;
             }
         }
-        let ends = query.step_starts_s.iter().skip(1).chain([&query.until_s]);
         let mut rows = Vec::new();
-        for (step, (from_s, until_s)) in query.step_starts_s.iter().zip(ends).enumerate() {
+        for (step, (from_s, until_s)) in query.steps().enumerate() {
             let is_first_step = (*from_s..*until_s).contains(&recorded_s.start);
             let expected_from_s = if is_first_step { recorded_s.start } else { *from_s };
             let expected_s = recorded_s.end.min(*until_s).saturating_sub(expected_from_s);
@@ -407,7 +421,7 @@ pub(super) fn requested_range_s(
     now_s: u64,
     request: &v1::ShowHistoryRequest,
 ) -> Result<Range<u64>, Status> {
-    HistoryQuery::from_request(calendar, now_s, request).map(|query| query.from_s..query.until_s)
+    HistoryQuery::from_request(calendar, now_s, request).map(|query| query.range_s())
 }
 
 /// Adds the outages that overlap `range_s`, and their seconds to each row.
@@ -433,7 +447,7 @@ pub(super) fn add_outages(
     }));
 }
 
-fn too_many_rows_error() -> Status {
+pub(super) fn too_many_rows_error() -> Status {
     Status::invalid_argument(format!(
         "the answer would have more than {MAX_ROWS} rows: ask for one feature, a shorter time or a \
          longer step"

@@ -144,7 +144,7 @@ mod tests {
             }
             damage(&folder);
             history.with_archive(|archive| {
-                archive.read_packed_parts(Resolution::Minute, FIRST_MINUTE / 60, &[])
+                archive.read_packed_parts(Resolution::Minute, FIRST_MINUTE / 60)
             });
             assert!(!history.recover());
             assert!(history.health.failure().unwrap().starts_with("it is damaged"));

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use leasehold_core::grantor::message::EngineUsage;
 use leasehold_core::id::{ClientId, EngineId, FeatureId};
 use leasehold_core::limits::{REPORTS_WAITING_MAX, SEQUENCE_NUMBER_MAX};
-use leasehold_core::usage::{EngineReport, UsageCounts};
+use leasehold_core::usage::{EngineReport, MeteredUsage};
 use leasehold_proto::v1;
 use tonic::Status;
 
@@ -107,14 +107,14 @@ impl LicensingService {
             let v1::ReportItem { receipt, usage, overrun_ms } = item;
             ReportedItem::parse(index, receipt, usage, overrun_ms, bearer)
         });
-        let (counted, uncounted) =
+        let (MeteredUsage { counted, by_tenant }, uncounted) =
             self.attribute_usage(client, reports.collect::<Result<_, _>>()?).await?;
         // The series identifies the usage totals that the report is added to.
         let (received_ms, series) = self
             .consensus
             .read(|replica| (replica.ledger.clock_ms(), replica.ledger.usage().totals.series));
         let day = self.calendar.day_of_work(age_ms);
-        let report = EngineReport { engine, number, received_ms, series, counted, day };
+        let report = EngineReport { engine, number, received_ms, series, counted, day, by_tenant };
         let waiting = self.journal.store_report(report).await.map_err(ask_error_to_status)?;
         let waiting = waiting.ok_or_else(|| {
             Status::resource_exhausted(format!(
@@ -154,18 +154,18 @@ impl LicensingService {
         &self,
         client: ClientId,
         reports: Vec<ReportedItem>,
-    ) -> Result<(UsageCounts, Vec<v1::UncountedWork>), Status> {
+    ) -> Result<(MeteredUsage, Vec<v1::UncountedWork>), Status> {
         let work = reports.iter().map(|report| report.work.clone()).collect();
         let assigned =
             self.grantor.attribute_usage(client, work).await.map_err(ask_error_to_status)?;
-        let mut counted = UsageCounts::default();
+        let mut counted = MeteredUsage::default();
         let mut uncounted = Vec::new();
         for (ReportedItem { index: item, invalid_features, .. }, assigned) in
             reports.into_iter().zip(assigned)
         {
             let unknown_features = match assigned {
                 Ok(assigned) => {
-                    counted.add_all(&assigned.counted);
+                    counted.add_usage(assigned.tenant, &assigned.counted);
                     let unknown_features = assigned.unknown_features.into_iter().map(String::from);
                     invalid_features.into_iter().chain(unknown_features).collect()
                 }

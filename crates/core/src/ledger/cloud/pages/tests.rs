@@ -181,7 +181,7 @@ fn use_features(ledger: &mut Ledger, count: usize, day: &str) {
     }
     let series = ledger.usage().totals.series;
     let number = ledger.usage().last_segment_number(NodeId(1)) + 1;
-    let segment = Segment { series, number, counted, day: Some(date(day)) };
+    let segment = Segment { series, number, counted, day: Some(date(day)), ..Segment::default() };
     apply_ok(ledger, &Command::AggregateUsage { node: NodeId(1), segment });
 }
 

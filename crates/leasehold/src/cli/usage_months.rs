@@ -1,0 +1,156 @@
+//! `leasehold usage months`: the exact usage of each month, for the whole cluster or by tenant. With
+//! the usage that has no tenant, the tenants of a month add up to the vendor's numbers.
+
+use std::collections::BTreeMap;
+
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+use leasehold_display::{new_table, render_table, set_kind_name};
+use leasehold_proto::v1;
+use leasehold_types::spreadsheet::text_cell;
+use serde::Serialize;
+
+use super::admin::AdminOptions;
+use super::leaderless::LeaderCheck;
+use super::print::{print_notice, write_stdout};
+use super::usage::{DayLimit, days_request, parse_day_limit};
+use super::{Failure, Output, timespan};
+
+#[derive(Debug, Args)]
+pub(super) struct MonthsOptions {
+    #[command(flatten)]
+    tenants: TenantSelection,
+    /// The first month to show, such as 2026-11. A day stands for its whole month.
+    #[arg(long, value_name = "MONTH", value_parser = parse_day_limit)]
+    from: Option<DayLimit>,
+    /// The last month to show (inclusive).
+    #[arg(long, value_name = "MONTH", value_parser = parse_day_limit)]
+    to: Option<DayLimit>,
+    /// Prints comma-separated values.
+    #[arg(long)]
+    csv: bool,
+    #[command(flatten)]
+    connection: AdminOptions,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct TenantSelection {
+    /// Shows only this tenant.
+    // A script with an unset variable must not bill one tenant for all.
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    pub(super) tenant: Option<String>,
+    /// Shows each tenant in rows of its own.
+    #[arg(long, conflicts_with = "tenant")]
+    all_tenants: bool,
+}
+
+impl TenantSelection {
+    pub(super) fn is_by_tenant(&self) -> bool {
+        self.all_tenants || self.tenant.is_some()
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct MonthlyUsageOutput {
+    rows: Vec<MonthlyUsageRow>,
+    /// Why the rows may lack usage, or its tenant.
+    warnings: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct MonthlyUsageRow {
+    /// `null` if the month is not known.
+    month: Option<String>,
+    /// `null`: usage without a tenant, or all usage if no option asks for tenants.
+    tenant: Option<String>,
+    feature: String,
+    set_kind: &'static str,
+    counter: String,
+    counted: u64,
+}
+
+pub(super) async fn run(options: MonthsOptions, output: Output) -> Result<(), Failure> {
+    let MonthsOptions { tenants, from, to, csv, connection } = options;
+    let target = connection.target().await?;
+    let leader_check = LeaderCheck::fetch(&target).await?;
+    let now = timespan::fetch_node_time(&target).await?;
+    let v1::UsageByDayRequest { from, to } = days_request(from, to, &now)?;
+    let by_tenant = tenants.is_by_tenant();
+    let tenant = tenants.tenant.unwrap_or_default();
+    let request = v1::UsageByMonthRequest { from, to, tenant, by_tenant };
+    let months =
+        MonthlyUsageOutput::from(target.call(target.tenant_usage().usage_by_month(request)).await?);
+    if csv {
+        months.warnings.iter().for_each(|warning| print_notice(warning));
+        write_stdout(&months.csv())?;
+        return leader_check.require_leader();
+    }
+    let zone_name = now.time_zone().iana_name().unwrap_or("UTC");
+    let no_tenant = if by_tenant { "(none)" } else { "(all)" };
+    leader_check.print(output, &months, |months| months.text(zone_name, no_tenant))
+}
+
+impl From<v1::UsageByMonthResponse> for MonthlyUsageOutput {
+    fn from(response: v1::UsageByMonthResponse) -> Self {
+        let full = response.full_months.iter().map(|month| {
+            let month = if month.is_empty() { "the unknown month" } else { month };
+            format!(
+                "{month} has too many tenants and features: further ones count without a tenant"
+            )
+        });
+        let incomplete = response.incomplete_months.iter().map(|month| {
+            format!(
+                "{month} may lack usage whose day the cluster doesn't have: see the month `unknown`"
+            )
+        });
+        let hidden = response.hides_unknown_month.then(|| {
+            "some usage has no known month: it is shown only without --from and --to".to_owned()
+        });
+        let warnings = full.chain(incomplete).chain(hidden).collect();
+        let rows = response.rows.into_iter().flat_map(|row| {
+            let set_kind = set_kind_name(row.set_kind());
+            let v1::UsageOfMonth { month, tenant, feature, counted, .. } = row;
+            BTreeMap::from_iter(counted).into_iter().map(move |(counter, counted)| {
+                MonthlyUsageRow {
+                    month: (!month.is_empty()).then(|| month.clone()),
+                    tenant: (!tenant.is_empty()).then(|| tenant.clone()),
+                    feature: feature.clone(),
+                    set_kind,
+                    counter,
+                    counted,
+                }
+            })
+        });
+        Self { rows: rows.collect(), warnings }
+    }
+}
+
+impl MonthlyUsageOutput {
+    fn csv(&self) -> String {
+        let lines = self.rows.iter().map(|row| {
+            let MonthlyUsageRow { set_kind, counter, counted, .. } = row;
+            let month = row.month.as_deref().unwrap_or_default();
+            let tenant = text_cell(row.tenant.as_deref().unwrap_or_default());
+            format!("{month},{tenant},{},{set_kind},{counter},{counted}\n", text_cell(&row.feature))
+        });
+        let header = "month,tenant,feature,set_kind,counter,counted\n".to_owned();
+        std::iter::once(header).chain(lines).collect()
+    }
+
+    fn text(&self, zone_name: &str, no_tenant: &str) -> String {
+        let warnings: String = self.warnings.iter().flat_map(|text| ["\n", text, "\n"]).collect();
+        if self.rows.is_empty() {
+            return format!("no usage is recorded for these months\n{warnings}");
+        }
+        let month_header = format!("MONTH ({zone_name})");
+        let headers = [&*month_header, "TENANT", "FEATURE", "SET KIND", "COUNTER", "COUNTED"];
+        let mut table = new_table(&headers, &["COUNTED"]);
+        table.add_rows(self.rows.iter().map(|row| {
+            let month = row.month.as_deref().unwrap_or("unknown");
+            let tenant = row.tenant.as_deref().unwrap_or(no_tenant);
+            [month, tenant, &row.feature, row.set_kind, &row.counter, &row.counted.to_string()]
+                .map(str::to_owned)
+        }));
+        render_table(&table) + &warnings
+    }
+}

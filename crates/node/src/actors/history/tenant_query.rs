@@ -1,0 +1,363 @@
+//! Range queries over the tenants' share of the history: their use by step, as in [`super::query`],
+//! and the days on which they would have exceeded proposed caps.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use leasehold_core::entitlement::Date;
+use leasehold_core::id::{FeatureId, TenantId, TenantName};
+use leasehold_core::tenants::Cap;
+use leasehold_core::usage::history::{MAX_SLOTS, MinuteRecord, TenantUse};
+use leasehold_proto::v1;
+use tonic::Status;
+
+use super::archive::{HistoryArchive, TimedBlock};
+use super::cluster_time_s;
+use super::query::{HistoryQuery, MAX_ROWS, recorded_range_s, too_many_rows_error, unreadable};
+use crate::actors::node_context::NodeContext;
+use crate::calendar::Calendar;
+
+/// [`days_above_caps`] reads so many days, with today. An operator waits while it decodes the records
+/// of all tenants.
+pub const CAP_HISTORY_DAYS: u64 = 30;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CapHistory {
+    /// On how many of the days the use of tenants was recorded.
+    pub recorded_days: usize,
+    /// In the order of the caps, the oldest day first.
+    pub days_by_cap: Vec<Vec<DayAboveCap>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DayAboveCap {
+    pub day: Date,
+    /// The highest one-minute average, rounded up. For several features it is an upper bound, once
+    /// only quarters of an hour are left.
+    pub peak: u64,
+    /// False: the cap was exceeded only if several features had their peaks in the same minute.
+    pub is_certain: bool,
+}
+
+/// The history of one tenant, or of all.
+///
+/// # Errors
+/// The request is not valid, the answer is too long, or this node can't read its history.
+pub async fn tenant_history(
+    context: &NodeContext,
+    tenant: Option<TenantId>,
+    request: &v1::ShowHistoryRequest,
+) -> Result<v1::ShowTenantHistoryResponse, Status> {
+    let query = TenantQuery::new(context, tenant, request).await?;
+    let consensus = context.consensus.clone();
+    let name_of = move |id| consensus.read(|replica| replica.ledger.tenant_name(id).cloned());
+    let rows = context.history.read(move |archive| query.rows(archive, name_of)).await?;
+    let time_zone = context.calendar.time_zone_name().to_owned();
+    Ok(v1::ShowTenantHistoryResponse { rows, time_zone })
+}
+
+/// The recent days on which each cap's tenant used more than the cap. It reads each block once.
+///
+/// # Errors
+/// This node can't read its history.
+pub async fn days_above_caps(context: &NodeContext, caps: Vec<Cap>) -> Result<CapHistory, Status> {
+    let request = v1::ShowHistoryRequest {
+        last_s: (CAP_HISTORY_DAYS - 1) * 86_400,
+        step: v1::HistoryStep::Day.into(),
+        ..v1::ShowHistoryRequest::default()
+    };
+    let query = TenantQuery::new(context, None, &request).await?;
+    let calendar = context.calendar.clone();
+    let day_of = move |unix_s: u64| {
+        calendar.day_at(jiff::Timestamp::from_second(unix_s.cast_signed()).ok()?)
+    };
+    context.history.read(move |archive| query.days_above(archive, &caps, day_of)).await
+}
+
+pub struct TenantQuery {
+    /// `None`: all tenants.
+    tenant: Option<TenantId>,
+    query: HistoryQuery,
+    open_minute: Option<MinuteRecord>,
+    now_s: u64,
+}
+
+/// The sums of one tenant and feature in one step.
+#[derive(Clone, Copy, Default)]
+struct TenantStep {
+    used: TenantUse,
+    peak_at_s: u64,
+}
+
+/// The features of one cap in one slot.
+#[derive(Clone, Copy, Default)]
+struct CappedUse {
+    /// Its peak is the highest of one feature.
+    merged: TenantUse,
+    peak_sum_unit_s: u64,
+}
+
+impl TenantQuery {
+    async fn new(
+        context: &NodeContext,
+        tenant: Option<TenantId>,
+        request: &v1::ShowHistoryRequest,
+    ) -> Result<Self, Status> {
+        let open_minute = context.current_history().await;
+        let stored = Self::of_archive(&context.calendar, cluster_time_s(context), tenant, request)?;
+        Ok(Self { open_minute, ..stored })
+    }
+
+    /// A query without the open minute.
+    ///
+    /// # Errors
+    /// The request is not valid.
+    pub fn of_archive(
+        calendar: &Calendar,
+        now_s: u64,
+        tenant: Option<TenantId>,
+        request: &v1::ShowHistoryRequest,
+    ) -> Result<Self, Status> {
+        let query = HistoryQuery::from_request(calendar, now_s, request)?;
+        Ok(Self { tenant, query, open_minute: None, now_s })
+    }
+
+    /// The blocks of the requested time, the oldest first. The open minute has all tenants.
+    fn blocks(
+        &self,
+        archive: &HistoryArchive,
+    ) -> Result<impl Iterator<Item = Result<TimedBlock, Status>>, Status> {
+        let range_s = self.query.range_s();
+        let open = self.open_minute.as_ref().and_then(|open| archive.open_block(open, &range_s));
+        let stored = archive.read_tenants(range_s, self.now_s, self.tenant).map_err(unreadable)?;
+        Ok(stored.map(|block| block.map_err(unreadable)).chain(open.map(Ok)))
+    }
+
+    /// # Errors
+    /// The answer is too long, or the archive can't be read.
+    pub fn rows(
+        &self,
+        archive: &HistoryArchive,
+        name_of: impl Fn(TenantId) -> Option<TenantName>,
+    ) -> Result<Vec<v1::TenantHistoryRow>, Status> {
+        let mut sums = TenantSums::new(self)?;
+        for block in self.blocks(archive)? {
+            sums.add(self, &block?)?;
+        }
+        let named: BTreeMap<(TenantName, FeatureId), Vec<TenantStep>> = (sums.used.into_iter())
+            .filter_map(|((tenant, feature), steps)| Some(((name_of(tenant)?, feature), steps)))
+            .collect();
+        let recorded_until_s = recorded_range_s(self.open_minute.as_ref(), self.now_s).end;
+        let mut rows = Vec::new();
+        for (step, (from_s, until_s)) in self.query.steps().enumerate() {
+            let known_s = sums.known_s[step];
+            let expected_s = recorded_until_s.min(*until_s).saturating_sub(*from_s);
+            rows.extend(named.iter().map(|((tenant, feature), steps)| v1::TenantHistoryRow {
+                from_unix_s: from_s.cast_signed(),
+                until_unix_s: until_s.cast_signed(),
+                tenant: tenant.to_string(),
+                feature: feature.to_string(),
+                known_s,
+                is_complete: known_s >= expected_s.max(1),
+                unit_s: steps[step].used.unit_s,
+                peak_minute_unit_s: steps[step].used.peak_minute_unit_s,
+                peak_unix_s: steps[step].peak_at_s.cast_signed(),
+            }));
+        }
+        Ok(rows)
+    }
+
+    fn days_above(
+        &self,
+        archive: &HistoryArchive,
+        caps: &[Cap],
+        day_of: impl Fn(u64) -> Option<Date>,
+    ) -> Result<CapHistory, Status> {
+        let mut recorded_days = BTreeSet::new();
+        let mut days_by_cap = vec![Vec::new(); caps.len()];
+        for timed in self.blocks(archive)? {
+            let TimedBlock { slot_starts_s, slot_minutes, block } = timed?;
+            let known_slots: Vec<(usize, Date)> = (slot_starts_s.into_iter().enumerate())
+                .filter(|(slot, _)| block.tenants().known_s(*slot) > 0)
+                .filter_map(|(slot, start_s)| Some((slot, day_of(start_s?)?)))
+                .collect();
+            recorded_days.extend(known_slots.iter().map(|(_, day)| *day));
+            let mut series_by_tenant: BTreeMap<TenantId, Vec<_>> = BTreeMap::new();
+            for (tenant, feature, use_at) in block.tenants().series() {
+                series_by_tenant.entry(tenant).or_default().push((feature, use_at));
+            }
+            for (cap, days) in caps.iter().zip(&mut days_by_cap) {
+                let Some(series) = series_by_tenant.get(&cap.tenant) else { continue };
+                let mut slots = [CappedUse::default(); MAX_SLOTS];
+                for (_, use_at) in series.iter().filter(|(name, _)| cap.features.matches(name)) {
+                    known_slots.iter().for_each(|(slot, _)| slots[*slot].add(use_at(*slot)));
+                }
+                for (slot, day) in &known_slots {
+                    slots[*slot].record_excess(cap, slot_minutes, *day, days);
+                }
+            }
+        }
+        Ok(CapHistory { recorded_days: recorded_days.len(), days_by_cap })
+    }
+}
+
+impl CappedUse {
+    fn add(&mut self, used: TenantUse) {
+        self.merged.add(used);
+        self.peak_sum_unit_s = self.peak_sum_unit_s.saturating_add(used.peak_minute_unit_s);
+    }
+
+    /// For example, two features have peaks of 4 and 3 in a quarter, and averages of 3 and 2. Their
+    /// common peak is then between 5 and 7.
+    fn record_excess(&self, cap: &Cap, slot_minutes: u64, day: Date, days: &mut Vec<DayAboveCap>) {
+        let peak = self.peak_sum_unit_s.div_ceil(60);
+        if peak <= cap.units.get() {
+            return;
+        }
+        let least_unit_s = self.merged.peak_minute_unit_s.max(self.merged.unit_s / slot_minutes);
+        let is_certain = least_unit_s.div_ceil(60) > cap.units.get();
+        if let Some(known) = days.last_mut().filter(|known| known.day == day) {
+            known.peak = known.peak.max(peak);
+            known.is_certain |= is_certain;
+        } else {
+            days.push(DayAboveCap { day, peak, is_certain });
+        }
+    }
+}
+
+/// Each list has an entry for each step.
+struct TenantSums {
+    known_s: Vec<u64>,
+    used: BTreeMap<(TenantId, FeatureId), Vec<TenantStep>>,
+}
+
+impl TenantSums {
+    /// If the request names a tenant and features, they get rows even without any use.
+    fn new(TenantQuery { tenant, query, .. }: &TenantQuery) -> Result<Self, Status> {
+        let mut sums = Self { known_s: vec![0; query.steps().count()], used: BTreeMap::new() };
+        if let Some(tenant) = tenant {
+            for feature in &query.features {
+                sums.steps_mut(*tenant, feature)?;
+            }
+        }
+        Ok(sums)
+    }
+
+    fn add(&mut self, selection: &TenantQuery, timed: &TimedBlock) -> Result<(), Status> {
+        let columns = timed.block.tenants();
+        let slots = selection.query.slots(&timed.slot_starts_s);
+        for (slot, _, step) in &slots {
+            self.known_s[*step] = self.known_s[*step].saturating_add(columns.known_s(*slot));
+        }
+        for (tenant, feature, use_at) in columns.series() {
+            let is_requested = selection.tenant.is_none_or(|only| only == tenant)
+                && selection.query.includes_feature(feature);
+            if !is_requested || slots.iter().all(|(slot, ..)| use_at(*slot).unit_s == 0) {
+                continue;
+            }
+            let steps = self.steps_mut(tenant, feature)?;
+            for (slot, at_s, step) in &slots {
+                let used = use_at(*slot);
+                let sum = &mut steps[*step];
+                if used.peak_minute_unit_s > sum.used.peak_minute_unit_s {
+                    sum.peak_at_s = *at_s;
+                }
+                sum.used.add(used);
+            }
+        }
+        Ok(())
+    }
+
+    fn steps_mut(
+        &mut self,
+        tenant: TenantId,
+        feature: &FeatureId,
+    ) -> Result<&mut [TenantStep], Status> {
+        let key = (tenant, feature.clone());
+        let step_count = self.known_s.len();
+        if !self.used.contains_key(&key) && (self.used.len() + 1) * step_count > MAX_ROWS {
+            return Err(too_many_rows_error());
+        }
+        Ok(self.used.entry(key).or_insert_with(|| vec![TenantStep::default(); step_count]))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::archive::tests::{DAY_S, FIRST_MINUTE, minute, open};
+    use super::*;
+    use crate::calendar::Calendar;
+
+    const ACME: TenantId = TenantId(2);
+    /// When the test day still has its minutes, and when it has only quarters.
+    const NEXT_DAY_S: u64 = DAY_S + 86_400;
+    const NEXT_WEEK_S: u64 = DAY_S + 7 * 86_400;
+
+    /// 61 minutes. Acme has one unit of each voice, but 4 of one in minute 20, and 3 of the other next.
+    fn filled_archive(home: &tempfile::TempDir) -> HistoryArchive {
+        let mut archive = open(home);
+        for number in 0..=60 {
+            let mut minute = minute(FIRST_MINUTE + number, 60, 20);
+            let tenants = &mut minute.record.tenants;
+            tenants.known_s = 60;
+            for (tenant, feature, units) in [
+                (ACME, "tts.anna", if number == 20 { 4 } else { 1 }),
+                (ACME, "tts.emma", if number == 21 { 3 } else { 1 }),
+                (TenantId(21), "tts.anna", 9),
+            ] {
+                *tenants.used_mut(tenant, &feature.parse().unwrap()) = [units * 60, 0].into();
+            }
+            archive.store_minute(&minute).unwrap();
+        }
+        archive
+    }
+
+    fn three_hours(tenant: Option<TenantId>, now_s: u64) -> TenantQuery {
+        let request = v1::ShowHistoryRequest {
+            feature: "tts.anna".to_owned(),
+            from: "2026-12-20".to_owned(),
+            until: "2026-12-20T03:00".to_owned(),
+            step: v1::HistoryStep::Hour.into(),
+            ..v1::ShowHistoryRequest::default()
+        };
+        let query = HistoryQuery::from_request(&Calendar::default(), now_s, &request).unwrap();
+        TenantQuery { tenant, query, open_minute: None, now_s }
+    }
+
+    #[test]
+    fn the_peak_of_a_tenant_outlasts_the_minutes_and_gaps_are_marked() {
+        let home = tempfile::tempdir().unwrap();
+        let archive = filled_archive(&home);
+        let name_of = |tenant: TenantId| format!("t{}", tenant.0).parse().ok();
+        for (now_s, peak_minute) in [(NEXT_DAY_S, 20), (NEXT_WEEK_S, 15)] {
+            let rows = three_hours(Some(ACME), now_s).rows(&archive, name_of).unwrap();
+            assert_eq!(rows[0].peak_unix_s.cast_unsigned(), DAY_S + peak_minute * 60);
+            let numbers: Vec<_> = (rows.iter())
+                .map(|row| (row.known_s, row.is_complete, row.unit_s, row.peak_minute_unit_s))
+                .collect();
+            assert_eq!(numbers, [(3_600, true, 3_780, 240), (60, false, 60, 60), (0, false, 0, 0)]);
+            assert_eq!(three_hours(None, now_s).rows(&archive, name_of).unwrap().len(), 6);
+        }
+    }
+
+    #[test]
+    fn a_day_is_certainly_above_a_cap_only_if_the_peaks_of_its_features_must_have_met() {
+        let home = tempfile::tempdir().unwrap();
+        let archive = filled_archive(&home);
+        for (now_s, pattern, units, expected) in [
+            (NEXT_DAY_S, "tts.*", 4_u64, Some((5, true))),
+            (NEXT_DAY_S, "tts.*", 5, None),
+            (NEXT_WEEK_S, "tts.*", 5, Some((7, false))),
+            (NEXT_WEEK_S, "tts.anna", 0, Some((4, true))),
+            (NEXT_WEEK_S, "tts.anna", 4, None),
+            (NEXT_WEEK_S, "asr.*", 0, None),
+        ] {
+            let features = pattern.parse().unwrap();
+            let caps = [Cap { tenant: ACME, features, units: units.try_into().unwrap() }];
+            let day = "2026-12-20".parse().unwrap();
+            let history = three_hours(None, now_s).days_above(&archive, &caps, |_| Some(day));
+            let days = expected.map(|(peak, is_certain)| DayAboveCap { day, peak, is_certain });
+            let expected = CapHistory { recorded_days: 1, days_by_cap: vec![Vec::from_iter(days)] };
+            assert_eq!(history.unwrap(), expected, "{pattern} {units}");
+        }
+    }
+}
