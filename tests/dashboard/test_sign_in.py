@@ -16,9 +16,9 @@ from playwright.sync_api import expect
 class Visitor:
     """Uses a link, and sends its cookie to any node, as a browser behind a load balancer does."""
 
-    def __init__(self, node, link):
+    def __init__(self, node, link, **form):
         self.cookie = ""
-        answer, _ = self.send(node, "/sign-in", token=link.split("link=")[1])
+        answer, _ = self.send(node, "/sign-in", token=link.split("link=")[1], **form)
         self.is_signed_in = answer.status == 303
         cookies = [it.split(";")[0] for it in answer.headers.get_all("set-cookie", [])]
         self.cookie = "; ".join(cookies)
@@ -209,6 +209,39 @@ def test_without_a_leader_sessions_stay_and_a_node_signs_people_in_and_out(three
     first.wait_until_live()
     until("the sign-out reaches the other node", lambda: leaving.status(first) == 401)
     assert staying.status(first) == 200
+
+
+@pytest.mark.full
+def test_a_browser_retries_a_sign_in_that_was_committed_too_late(three_sites, browser):
+    leader, followers = three_sites.leader(), three_sites.followers()
+    link = invite(leader, "Dana")
+    with browser.new_page() as page:
+        page.goto(link)
+        retry_key = page.locator("[name=retry]").input_value()
+        for node in followers:
+            node.process.send_signal(signal.SIGSTOP)
+        page.get_by_role("button", name="Sign in").click()
+        expect(page.locator("#live")).to_contain_text("Try again on this page")
+        for node in followers:
+            node.process.send_signal(signal.SIGCONT)
+        # An election may have dropped the entry. This commits it, and the browser gets no cookie.
+        until("the commit", lambda: Visitor(followers[0], link, retry=retry_key).is_signed_in)
+        assert not Visitor(leader, link).is_signed_in
+        assert not Visitor(leader, link, retry="of another browser").is_signed_in
+        page.get_by_role("button", name="Sign in").click()
+        expect(page.get_by_role("heading", name="Overview")).to_be_visible()
+        page.get_by_role("button", name="Sign out").click()
+        expect(page.get_by_role("heading", name="You have signed out")).to_be_visible()
+    assert not Visitor(leader, link, retry=retry_key).is_signed_in
+
+
+@pytest.mark.full
+def test_links_above_a_persons_rate_limit_work_only_at_their_node(one_node):
+    node = one_node.nodes[0]
+    links = [node.command("dashboard", holder="viewer") for _ in range(21)]
+    assert ["only at this node" in it.stderr for it in links] == [False] * 20 + [True]
+    assert Visitor(node, links[-1].stdout.strip()).status(node) == 200
+    assert node.ask("dashboard")["shared"]
 
 
 @pytest.mark.full

@@ -15,9 +15,9 @@ use crate::cookies::{CookieJar, CookieKind};
 use crate::server::{
     DashboardServer, HandlerResult, RejectionResponse, parse_query, read_form, render_without_menu,
 };
-use crate::sessions::is_shared;
+use crate::sessions::{SessionError, generate_secret, is_shared};
 
-/// Fits the link's secret, and the next page in URL encoding.
+/// Fits the link's secret, the retry key, and the next page in URL encoding.
 const MAX_SIGN_IN_BYTES: usize = 4 * MAX_NEXT_PAGE_BYTES;
 /// nginx allows 4 KiB for all headers of a response.
 const MAX_NEXT_PAGE_BYTES: usize = 1_024;
@@ -34,13 +34,7 @@ pub(crate) async fn show_form(
     let link = query.text("link");
     let text = Block::Text(server.backend.sessions.describe_link(link).await);
     let next_page = own_page(query.text("next"));
-    let form = Form {
-        action: "/sign-in".to_owned(),
-        token: Some(link.to_owned()),
-        hidden: next_page.iter().map(|page| ("next".to_owned(), page.clone())).collect(),
-        submit: "Sign in".to_owned(),
-        ..Form::default()
-    };
+    let form = sign_in_form(link, &new_retry_key()?, next_page.as_deref());
     let mut sections = vec![Section::new("Your link", [text, Block::Form(form)])];
     // People keep their used link as a bookmark.
     if let Ok(user) = server.authenticate(&head).await {
@@ -66,12 +60,26 @@ pub(crate) async fn sign_in(
     let form = read_form(&head, body, MAX_SIGN_IN_BYTES).await?;
     server.verify_origin(&head, None, "SignIn")?;
     let address = server.browser(&head)?.address.ip();
-    let signed_in = server.backend.sessions.sign_in(form.text("token"), address).await;
-    let (session, secret) = signed_in.map_err(|error| {
-        let reason = error.to_string();
-        let refusal = server.reject(&head, None, "SignIn", &reason);
-        if error.is_temporary() { RejectionResponse::unavailable(&reason) } else { refusal }
-    })?;
+    let link = form.text("token");
+    let next_page = own_page(form.text("next"));
+    let retry_key = match form.text("retry") {
+        "" => new_retry_key()?,
+        key => key.to_owned(),
+    };
+    let (session, secret) = match server.backend.sessions.sign_in(link, &retry_key, address).await {
+        Ok(signed_in) => signed_in,
+        Err(error) => {
+            let refusal = server.reject(&head, None, "SignIn", &error.to_string());
+            if !error.is_temporary() {
+                return Err(refusal);
+            }
+            let form = sign_in_form(link, &retry_key, next_page.as_deref());
+            let blocks = [Block::Text(error.to_string()), Block::Form(form)];
+            let page = Page::new("Sign in", [Section::new("Try again", blocks)]);
+            let label = server.backend.settings.label.as_deref();
+            return Ok(render_without_menu(StatusCode::SERVICE_UNAVAILABLE, label, &page));
+        }
+    };
     server.record_audit(&head, Some(&session.user), "SignIn", None);
 
     let mut cookies = server.cookies(&head);
@@ -83,7 +91,7 @@ pub(crate) async fn sign_in(
         cookies.set(CookieKind::NodeSession, &secret, session.cookie_lifetime);
     }
     let remembered_page = cookies.take(CookieKind::NextPage).and_then(own_page);
-    let next_page = own_page(form.text("next")).or(remembered_page);
+    let next_page = next_page.or(remembered_page);
     Ok(cookies.attach_to(http::redirect(next_page.as_deref().unwrap_or("/"))))
 }
 
@@ -119,6 +127,23 @@ pub(crate) fn remember_page(cookies: &mut CookieJar<'_>, head: &Parts) {
     {
         cookies.set(CookieKind::NextPage, &page, Some(NEXT_PAGE_LIFETIME));
     }
+}
+
+fn sign_in_form(link: &str, retry_key: &str, next_page: Option<&str>) -> Form {
+    let mut hidden = vec![("retry".to_owned(), retry_key.to_owned())];
+    hidden.extend(next_page.map(|page| ("next".to_owned(), page.to_owned())));
+    Form {
+        action: "/sign-in".to_owned(),
+        token: Some(link.to_owned()),
+        hidden,
+        submit: "Sign in".to_owned(),
+        ..Form::default()
+    }
+}
+
+fn new_retry_key() -> Result<String, RejectionResponse> {
+    generate_secret()
+        .ok_or_else(|| RejectionResponse::unavailable(&SessionError::NoRandomBytes.to_string()))
 }
 
 /// Prevents an open redirect: accepts only `/name?fields`, and encodes the fields again.

@@ -53,6 +53,7 @@ pub trait SharedSessions: Send + Sync {
     async fn find_link(&self, link: TokenKey) -> Result<SharedAccess, SessionError>;
 
     /// Turns a link into a session with the same number, and the secret whose hash is `session`.
+    /// A retry with the same `session` succeeds while that session lasts.
     async fn use_link(
         &self,
         link: TokenKey,
@@ -160,19 +161,24 @@ impl SessionStore {
     }
 
     /// Consumes a link. Returns the new session and its token.
+    ///
+    /// `retry_key` is a secret idempotency key. A shared session's secret is derived from it, so a
+    /// browser that got no confirmation can retry at any node, even if the commit has succeeded.
     pub(crate) async fn sign_in(
         &self,
         link: &str,
+        retry_key: &str,
         address: IpAddr,
     ) -> Result<(Arc<Session>, String), SessionError> {
-        let secret = generate_secret().ok_or(SessionError::NoRandomBytes)?;
         let Some((shared, key)) = self.shared_key(link) else {
+            let secret = generate_secret().ok_or(SessionError::NoRandomBytes)?;
             let user = self.local.use_link(link, &secret, address);
             return Ok((
                 self.session(user.ok_or(SessionError::InvalidLink)?, &secret, None),
                 secret,
             ));
         };
+        let secret = URL_SAFE_NO_PAD.encode(hash_secret(&format!("session\n{link}\n{retry_key}")));
         let access = shared.use_link(key, hash_secret(&secret), address).await?;
         let token = shared_token(key.number, &secret);
         Ok((self.shared_session(access, &token), token))
@@ -280,8 +286,9 @@ impl fmt::Display for SessionError {
             Self::Ended => "You are not signed in, or your session has ended.",
             Self::NodeIsBehind => "This node can't reach a leader, and doesn't know your sign-in.",
             Self::NoLeader => {
-                "This link needs a leader, and this node can't reach one. The link may be used \
-                 up anyway. A new link from `leasehold dashboard` works without a leader."
+                "No leader has confirmed your sign-in in time. Try again on this page, because the \
+                 link may not work a second time. A new link from `leasehold dashboard` works \
+                 without a leader."
             }
             Self::NoRandomBytes => "The node's operating system gave no random bytes.",
         })

@@ -24,6 +24,7 @@ use leasehold_transport::{ClientCertificate, Identity, Role, Transport};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
+use super::link_rate::LinkRateLimiter;
 use crate::service::orders::{commit_with_retry, refusal_status, wait_until_applied_for};
 
 /// How long a request waits for the replica. That covers the reconnect of a restarted node.
@@ -47,6 +48,7 @@ pub struct LedgerSessions {
     signed_out: Arc<Mutex<BTreeSet<SecretHash>>>,
     /// When the recent background commits began, by the number of their session.
     proposed_at: Mutex<BTreeMap<u64, Instant>>,
+    link_rate: Mutex<LinkRateLimiter>,
 }
 
 #[tonic::async_trait]
@@ -68,7 +70,14 @@ impl SharedSessions for LedgerSessions {
         session: SecretHash,
         address: IpAddr,
     ) -> Result<SharedAccess, SessionError> {
-        let access = self.find_link(link).await?;
+        let access = match self.find_link(link).await {
+            Ok(access) => access,
+            Err(error) => {
+                // An earlier attempt of this browser may have been committed.
+                let own = self.session_entry(TokenKey { hash: session, ..link });
+                return own.and_then(|entry| self.access(link.number, &entry)).ok_or(error);
+            }
+        };
         let address = ShortText::from_text_lossy(&address.to_string());
         let command =
             SignInCommand::UseLink { number: link.number, link: link.hash, session, address };
@@ -130,7 +139,13 @@ impl LedgerSessions {
             restored_process,
             signed_out: Arc::default(),
             proposed_at: Mutex::default(),
+            link_rate: Mutex::default(),
         })
+    }
+
+    /// Counts a request for a personal link, and returns whether it is within the rate limit.
+    pub(super) fn admit(&self, link: &SignInLink) -> bool {
+        lock(&self.link_rate).admit(link.name.to_string(), link.role, Instant::now())
     }
 
     /// Stores a link. Returns its number, and the lifetime in ms that the ledger has given it.

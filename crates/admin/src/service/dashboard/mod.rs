@@ -5,6 +5,7 @@
 //! An invitation has a name, a role and a lifetime of its own.
 
 mod ledger_sessions;
+mod link_rate;
 
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -60,7 +61,7 @@ impl Dashboard for DashboardService {
         let peer = peer_info(&request)?;
         let (link, secret) = self.personal_link(peer)?;
         let share = async {
-            if !self.shared_sessions.has_leader().await {
+            if !self.shared_sessions.has_leader().await || !self.shared_sessions.admit(&link) {
                 return None;
             }
             let (number, _) = self.shared_sessions.create(link).await.ok()?;
