@@ -66,16 +66,34 @@ def test_any_time_can_be_shown_without_script(one_node, sign_in):
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("route", ["direct"])
+def test_a_year_of_many_features_lists_five_on_a_page(one_node, sign_in):
+    voices = "".join(f'{{ feature = "tts.voice-{it}", units = 1 }},' for it in range(10))
+    one_node.install(license_sets().replace("features = [", "features = [" + voices, 1))
+    one_node.engine(one_node.nodes[0], "asr.tier2=4")
+    person = sign_in(one_node.nodes[0], "viewer")
+    person.open("/usage", range="year")
+    person.sees("Rows 1 to 5 of 13")
+    person.sees("Select a feature to see its chart.")
+    person.screenshot("year-of-many-features")
+    person.follow("asr.tier2")
+    person.sees("Use in the last 12 months")
+    person.sees("Peak 4, with 6 bought")
+
+
+@pytest.mark.full
 def test_capacity_counts_only_the_callers_whom_more_units_would_have_served(one_node, sign_in):
     node = one_node.nodes[0]
     one_node.engine(node, "asr.tier2=6")
     person = sign_in(node, "viewer")
     person.go_to("Capacity")
     person.sees("Peak 6, with 6 bought")
+    expect(person.page.locator("progress.warn, .plot .full")).to_have_count(2)
     # Three callers at the same time need 4 more units. The last one lacks another feature.
     for line in ["asr.tier2", "asr.tier2", "asr.tier2=2", "1e5"]:
         assert node.as_engine("checkout", line, check=False).returncode != 0
     person.sees("An estimated 10 units would have served them: 4 more than you have today.")
+    expect(person.page.locator("progress.bad, .plot .short")).to_have_count(2)
     one_node.install(license_sets().replace("units = 6", "units = 12"))
     person.sees("An estimated 10 units would have served them. Today you have 12.")
     person.screenshot("capacity")

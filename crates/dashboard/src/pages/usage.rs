@@ -26,8 +26,12 @@ use crate::view::{calls_cell, result_section, seconds_cell};
 const MAX_CHARTS_SHOWN: usize = 3;
 /// So many features always fit on one page.
 const FEW_FEATURES: usize = 12;
-/// A page of a larger cluster reads this many features times days: one feature's whole history.
-const MAX_FEATURE_DAYS: usize = 400;
+/// A longer period is expensive, so a page avoids reading it twice.
+const MAX_SHORT_PERIOD_S: i64 = 32 * DAY_S;
+/// A feature's history has a block for each day, and one for each of the last 48 hours.
+const HOURLY_BLOCKS: usize = 48;
+/// A page with more than [`FEW_FEATURES`] reads this many blocks: five features' whole history.
+const MAX_BLOCKS_PER_PAGE: usize = 5 * (400 + HOURLY_BLOCKS);
 
 pub(super) async fn page(context: &PageContext) -> Page {
     if context.query.text("show") == "billed" {
@@ -113,6 +117,12 @@ async fn all_features_usage(context: &PageContext, period: Period) -> Result<Vec
     let mut blocks = vec![Block::Table(table)];
     blocks.extend(inexact_count_note(sums.call_counts()));
     blocks.push(history_command("", period));
+    if is_long(period) && context.overview.features.len() > FEW_FEATURES {
+        blocks.push(Block::Buttons(time_range::move_buttons(&context.query, period)));
+        blocks.extend(sums.outages_table(context));
+        let section = Section::new(time_range::heading(Some(period)), blocks);
+        return Ok(vec![section.with_age("Select a feature to see its chart.")]);
+    }
 
     // Ranked by the use of the whole period, the charts don't change places with each call.
     features.sort_by_key(|name| Reverse(total(name).and_then(|row| Some(row.used?.unit_s))));
@@ -127,8 +137,13 @@ fn features_per_page(features: usize, period: Period) -> usize {
     if days <= 1 || features <= FEW_FEATURES {
         ROWS_PER_PAGE
     } else {
-        (MAX_FEATURE_DAYS / days).clamp(1, FEW_FEATURES)
+        (MAX_BLOCKS_PER_PAGE / (days + HOURLY_BLOCKS)).clamp(1, FEW_FEATURES)
     }
+}
+
+fn is_long(period: Period) -> bool {
+    let (from_s, until_s) = period.bounds_s();
+    until_s - from_s > MAX_SHORT_PERIOD_S
 }
 
 async fn feature_usage(
@@ -164,8 +179,7 @@ async fn site_blocks(
     feature: &str,
     period: Period,
 ) -> Result<Vec<Block>, Status> {
-    let (from_s, until_s) = period.bounds_s();
-    if until_s - from_s > 32 * DAY_S && !context.query.has("sites") {
+    if is_long(period) && !context.query.has("sites") {
         let url = context.query.url_with(&[("sites", "yes")]) + "#by-site";
         return Ok(vec![Block::Buttons(vec![Button::link("Show the sites", url)])]);
     }

@@ -127,8 +127,8 @@ pub struct Cell {
     detail: Option<String>,
     tone: Tone,
     href: Option<String>,
-    /// If set, the cell has a bar that is filled to this percentage.
-    percent: Option<u64>,
+    /// If set, the cell has a bar that is filled to this percentage, in this color.
+    bar: Option<(u64, Tone)>,
     /// The SVG path of a small chart.
     sparkline: Option<String>,
     buttons: Vec<Button>,
@@ -391,7 +391,17 @@ impl Cell {
     pub fn percentage(part: u64, whole: u64) -> Self {
         let percent = part.saturating_mul(100).checked_div(whole);
         let Some(percent) = percent else { return Self::unknown() };
-        Self { percent: Some(percent), ..Self::with_sort_key(format!("{percent} %"), percent) }
+        let tone = match percent {
+            ..TIGHT_PERCENT => Tone::Good,
+            TIGHT_PERCENT..100 => Tone::Warn,
+            100.. => Tone::Bad,
+        };
+        Self::bar(percent, tone)
+    }
+
+    /// Like [`Cell::percentage`], for a page that has its own rule for the color.
+    pub fn bar(percent: u64, tone: Tone) -> Self {
+        Self { bar: Some((percent, tone)), ..Self::with_sort_key(format!("{percent} %"), percent) }
     }
 
     /// A time that is sorted as an instant, because local times repeat when summer time ends.
@@ -452,14 +462,6 @@ impl Cell {
 
     fn is_long(&self) -> bool {
         self.text.len() > MAX_FIGURE_BYTES
-    }
-
-    fn bar_tone(&self) -> Tone {
-        match self.percent.unwrap_or(0) {
-            ..TIGHT_PERCENT => Tone::Good,
-            TIGHT_PERCENT..100 => Tone::Warn,
-            100.. => Tone::Bad,
-        }
     }
 }
 

@@ -89,6 +89,17 @@ impl CapacityFigures {
         known_call_count(self.short_callers()?).map(|_| self.shortage.missing_units)
     }
 
+    /// As in the chart, using all units is a warning, and only a shortage is bad.
+    fn peak_tone(&self) -> Tone {
+        if self.days_short > 0 {
+            Tone::Bad
+        } else if self.peak_percent >= Some(100) {
+            Tone::Warn
+        } else {
+            Tone::Good
+        }
+    }
+
     pub(super) fn cells(&self) -> [Cell; COLUMNS.len()] {
         let missing = self.missing_units().map(|units| match units {
             0 => Cell::from(units),
@@ -114,7 +125,7 @@ impl CapacityFigures {
         [
             bought.into(),
             self.peak.into(),
-            self.peak_percent.map(|percent| Cell::percentage(percent, 100)).into(),
+            self.peak_percent.map(|percent| Cell::bar(percent, self.peak_tone())).into(),
             none_seen(
                 self.went_without.map_or(0, |calls| calls.count),
                 self.went_without.map(calls_cell),
