@@ -19,6 +19,7 @@ import (
 type Error struct {
 	Status     string // Such as DENIED or UNAVAILABLE.
 	Reason     string // With DENIED: such as EXHAUSTED.
+	Rule       string // If the policy for tenants is the cause: such as CAP_REACHED.
 	RetryAfter time.Duration
 	Text       string
 }
@@ -130,6 +131,11 @@ func (c *Client) Check() (*ClusterCheck, error) {
 
 // Checkout gets the units of each feature, all or none. If they are in use, it waits up to `wait`.
 func (c *Client) Checkout(units map[string]uint64, wait time.Duration) (*License, error) {
+	return c.CheckoutFor("", units, wait)
+}
+
+// CheckoutFor is Checkout for a call of a tenant. A name that the policy does not declare counts as none.
+func (c *Client) CheckoutFor(tenant string, units map[string]uint64, wait time.Duration) (*License, error) {
 	defer runtime.KeepAlive(c)
 	var texts cTexts
 	defer texts.free()
@@ -141,7 +147,7 @@ func (c *Client) Checkout(units map[string]uint64, wait time.Duration) (*License
 	lines = append(lines, C.lh_line{})
 	var license License
 	var failure C.lh_error
-	if C.lh_checkout(c.handle, &lines[0], C.size_t(len(units)), C.uint32_t(wait.Milliseconds()), &license.handle, &failure) != C.LH_OK {
+	if C.lh_checkout_for(c.handle, texts.of(tenant), &lines[0], C.size_t(len(units)), C.uint32_t(wait.Milliseconds()), &license.handle, &failure) != C.LH_OK {
 		return nil, errorOf(&failure)
 	}
 	return &license, nil
@@ -163,6 +169,12 @@ func (c *Client) Close() error {
 func (l *License) IsValid() bool {
 	defer runtime.KeepAlive(l)
 	return bool(C.lh_license_is_valid(l.handle))
+}
+
+// Eviction is EVICTED or TOO_OLD if the license was taken back for good, and otherwise empty.
+func (l *License) Eviction() string {
+	defer runtime.KeepAlive(l)
+	return ruleName(C.lh_license_eviction(l.handle))
 }
 
 // Report counts work for the vendor's bill.
@@ -188,9 +200,17 @@ func errorOf(failure *C.lh_error) error {
 	return &Error{
 		Status:     C.GoString(C.lh_status_name(failure.status)),
 		Reason:     C.GoString(C.lh_reason_name(failure.reason)),
+		Rule:       ruleName(failure.rule),
 		RetryAfter: time.Duration(failure.retry_after_ms) * time.Millisecond,
 		Text:       C.GoString(&failure.text[0]),
 	}
+}
+
+func ruleName(rule C.lh_rule) string {
+	if rule == C.LH_RULE_NONE {
+		return ""
+	}
+	return C.GoString(C.lh_rule_name(rule))
 }
 
 // cBytes lends bytes to the C library for one call. It returns NULL if there are none.

@@ -63,7 +63,13 @@ public final class LeaseholdClient implements AutoCloseable {
     /** Gets all of these units or none. Tries for 10 s, unless a person has to act first. */
     public License checkout(Map<String, Integer> units)
             throws LicenseException, InterruptedException {
-        License license = new License(units);
+        return checkoutFor("", units);
+    }
+
+    /** The same for a call of a tenant. */
+    public License checkoutFor(String tenant, Map<String, Integer> units)
+            throws LicenseException, InterruptedException {
+        License license = new License(tenant, units);
         long giveUpAt = now() + CHECKOUT_MS;
         while (true) {
             checkout(license.node, List.of(license));
@@ -90,6 +96,7 @@ public final class LeaseholdClient implements AutoCloseable {
 
     /** The license of one call. The client renews it until you close it. */
     public final class License {
+        private final String tenant;
         private final Map<String, Integer> units;
         private final Map<String, FeatureUsage> work = new HashMap<>();    // not reported yet
         private long lapsedMs;              // time without a license, not reported yet
@@ -102,16 +109,22 @@ public final class LeaseholdClient implements AutoCloseable {
         private CheckinItem checkin;
         private volatile Node node = next(null);    // gets the next request
         private volatile ByteString receipt;
-        private volatile boolean takesReports, hasLapsed, isReturned;
+        private volatile boolean takesReports, hasLapsed, isEvicted, isReturned;
         private volatile long validUntil, closedAt = Long.MAX_VALUE;
 
-        private License(Map<String, Integer> units) {
+        private License(String tenant, Map<String, Integer> units) {
+            this.tenant = tenant;
             this.units = units;
         }
 
         /** If this is false, the call may go on to its end, but don't start another one with it. */
         public boolean isValid() {
             return now() < validUntil;
+        }
+
+        /** Whether the license was taken back for good. Then end the call. */
+        public boolean isEvicted() {
+            return isEvicted;
         }
 
         /** Whether the call was without a license for a time. Ask after close(). */
@@ -182,6 +195,8 @@ public final class LeaseholdClient implements AutoCloseable {
         for (License license : batch) {
             // A repeated request has the same id, so that a node does not grant the units twice.
             CheckoutItem.Builder item = request.addItemsBuilder().setRequestId(license.requestId);
+            item.setTenant(license.tenant);
+            if (license.receipt != null) item.setReplacedReceipt(license.receipt);
             license.units.forEach((name, n) -> item.addLinesBuilder().setFeature(name).setUnits(n));
         }
         long sentAt = now();
@@ -252,13 +267,23 @@ public final class LeaseholdClient implements AutoCloseable {
                         node.avoidUntil = now() + denied.getRetryAfterMs();
                 default -> pauseMs = license.isFinal ? AVOID_MS : RETRY_MS;
             }
+            switch (denied.getRule()) {
+                case POLICY_RULE_EVICTED, POLICY_RULE_TOO_OLD -> {
+                    license.isEvicted = true;
+                    license.validUntil = Math.min(license.validUntil, now());
+                }
+                case POLICY_RULE_CAP_REACHED -> pauseMs += denied.getRetryAfterMs();
+                default -> { }
+            }
         }
         license.node = next(node);
-        license.nextAt = now() + pauseMs;
+        license.nextAt = license.isEvicted ? Long.MAX_VALUE : now() + pauseMs;
     }
 
     /** What a person has to do before a checkout can succeed. Null if it can succeed anyway. */
     private static String remedy(Denied denied) {
+        if (denied.getRuleValue() != 0 && denied.getRetryAfterMs() == 0)
+            return "the operator's policy does not allow this: " + denied.getRule();
         long most = denied.getUnitsEntitled();
         return switch (denied.getReason()) {
             case REASON_NO_ENTITLEMENT -> "install an entitlement";

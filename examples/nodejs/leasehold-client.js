@@ -73,8 +73,8 @@ class LeaseholdClient {
   }
 
   /** Gets these units of each feature, or fails. @param {Record<string, number>} features */
-  async checkout(features, patienceMs = 10_000) {
-    const license = new License(features);
+  async checkout(features, patienceMs = 10_000, tenant = '') {
+    const license = new License(features, tenant);
     await this.#obtain(license, now() + patienceMs);
     license.isRunning = true;
     this.#licenses.add(license);
@@ -97,7 +97,8 @@ class LeaseholdClient {
   /** @param {License} license @param {number} giveUpAt */
   async #obtain(license, giveUpAt) {
     const lines = Object.entries(license.features).map(([feature, units]) => ({ feature, units }));
-    const item = { requestId: randomBytes(16), lines };
+    const { tenant, receipt } = license;
+    const item = { requestId: randomBytes(16), lines, tenant, replacedReceipt: receipt };
     let problem = 'no node answers';
     await this.#askAll(giveUpAt, async (node) => {
       const sent = now();
@@ -110,12 +111,16 @@ class LeaseholdClient {
         license.extend(node, sent, granted);
       }
       if (denied) {
-        const { reason, feature, field, expected, retryAfterMs } = denied;
+        const { reason, rule, feature, field, expected, retryAfterMs } = denied;
         problem = [reason, feature, field, expected].filter(Boolean).join(' ');
+        license.isEvicted = /EVICTED|TOO_OLD/.test(rule);
+        const isByPolicy = rule && rule !== 'POLICY_RULE_UNSPECIFIED';
+        if (isByPolicy) problem += ` ${rule}`;
+        if (isByPolicy && retryAfterMs === 0) throw new Error(`No license: ${problem}`);
         const advice = retryAfterMs === 0 && WHAT_TO_DO.get(reason);
         if (advice) throw new Error(`No license: ${problem}: ${advice}`);
         // No node has free units at the moment, so wait.
-        if (/EXHAUSTED|NOT_ENTITLED/.test(reason)) await sleep(retryAfterMs);
+        if (isByPolicy || /EXHAUSTED|NOT_ENTITLED/.test(reason)) await sleep(retryAfterMs);
       }
       return license.valid;
     });
@@ -125,7 +130,7 @@ class LeaseholdClient {
   /** Renews the licenses of which a third has passed: those of one node with one request. */
   #renewDue() {
     const time = now();
-    const idle = [...this.#licenses].filter((license) => !license.renewal && !license.checkin);
+    const idle = [...this.#licenses].filter((it) => !it.renewal && !it.checkin && !it.isEvicted);
     for (const node of this.nodes) {
       const due = idle.filter((license) => license.node === node && license.renewAt <= time);
       const batch = due.slice(0, MOST_ITEMS); // the others follow soon
@@ -149,13 +154,14 @@ class LeaseholdClient {
         if (renewed && license.valid) license.extend(node, sent, renewed);
         // An answer that comes after the license has lapsed does not extend it: return the units.
         else if (renewed) node.ask('Checkin', { items: [{ receipt: license.receipt }] });
+        license.isEvicted = /EVICTED|TOO_OLD/.test(denied?.rule);
         if (denied) license.keepWork(items[i]);
         if (/RECEIPT_(EXPIRED|INVALID)/.test(denied?.reason)) license.until = now();
       });
     };
     await this.#askAll(now(), renewOnce, last);
     // A call may go on without a license. Ask for a new one until the call ends.
-    const lapsed = licenses.filter((license) => !license.valid);
+    const lapsed = licenses.filter((license) => !license.valid && !license.isEvicted);
     await Promise.all(lapsed.map((it) => this.#obtain(it, now()).catch(() => sleep(1000))));
     for (const license of licenses) license.renewal = undefined;
   }
@@ -219,6 +225,7 @@ class License {
   until = 0; // when the license lapses
   renewAt = 0;
   hasLapsed = false; // at any time
+  isEvicted = false; // the license was taken back for good: end the call
   takesReports = true;
   isRunning = false; // from the checkout until the units are back
   /** @type {Promise<void> | undefined} */ renewal;
@@ -226,8 +233,9 @@ class License {
   /** @type {({ feature: string } & Required<Counts>)[]} */ #usage = []; // not reported yet
   #overrunMs = 0; // the time without a valid license, not reported yet
 
-  /** @param {Record<string, number>} features */
-  constructor(features) {
+  /** @param {Record<string, number>} features @param {string} tenant */
+  constructor(features, tenant) {
+    this.tenant = tenant;
     this.features = features;
   }
 

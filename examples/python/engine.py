@@ -28,6 +28,7 @@ def main() -> int:
     parser.add_argument("--cert", type=Path)
     parser.add_argument("--key", type=Path)
     parser.add_argument("--features", default="asr.tier1,tts.emma")
+    parser.add_argument("--tenant", default="", help="whose calls these are")
     parser.add_argument("--calls", type=int, default=10, help="how many run at the same time")
     parser.add_argument("--call-seconds", type=float, default=0, help="on average; 0: endless")
     options = parser.parse_args()
@@ -41,6 +42,7 @@ def main() -> int:
             options.cert.read_bytes() if options.cert else None,
         )
     features = options.features.split(",")
+    units = dict.fromkeys(features, 1)
     stopping = threading.Event()
     ended: list[License] = []
     moved: list[License] = []
@@ -50,6 +52,8 @@ def main() -> int:
         seconds = options.call_seconds * random.uniform(0, 2) or float("inf")
         recognitions, end, nodes = 0, time.monotonic() + seconds, {license.node}
         while time.monotonic() < end and not stopping.wait(random.uniform(0.1, 0.3)):
+            if license.is_evicted:
+                break
             recognitions += 1
             client.did(license, features[0], recognitions=1)
             nodes.add(license.node)
@@ -64,7 +68,7 @@ def main() -> int:
         recognitions = call(license)
         while not stopping.is_set():
             try:
-                license = client.checkout(dict.fromkeys(features, 1))
+                license = client.checkout(units, tenant=options.tenant)
             except NoLicense as error:
                 log.error("no new call: %s", error)
                 stopping.wait(1)
@@ -74,7 +78,7 @@ def main() -> int:
 
     client = Client(options.nodes.split(","), tls)
     try:
-        first = [client.checkout(dict.fromkeys(features, 1)) for _ in range(options.calls)]
+        first = [client.checkout(units, tenant=options.tenant) for _ in range(options.calls)]
     except NoLicense as error:
         print(f"no license: {error}", file=sys.stderr)
         client.close()

@@ -67,7 +67,9 @@ class NoLicense(Exception):
     def __init__(self, denied: v1.Denied) -> None:
         self.is_final = is_final(denied)
         advice = "try again later"
-        if self.is_final or denied.reason == v1.REASON_UNSPECIFIED:
+        if self.is_final and denied.rule:
+            advice = "the operator's policy does not allow this"
+        elif self.is_final or denied.reason == v1.REASON_UNSPECIFIED:
             advice = ADVICE.get(denied.reason, "correct the engine")
         super().__init__(f"{advice} ({' '.join(str(denied).split()) or 'no node answers'})")
 
@@ -82,6 +84,7 @@ class License:
     """The license of one call. Only the client changes it."""
 
     features: Mapping[str, int]
+    tenant: str = ""  # whose call it is; empty: the client's default tenant
     node: str = ""  # the node that granted or renewed it last
     receipt: bytes = b""
     sent: float = 0.0  # when the client sent the request that granted or renewed it last
@@ -91,6 +94,7 @@ class License:
     request_id: bytes = field(default_factory=lambda: os.urandom(16))
     denied: v1.Denied = field(default_factory=v1.Denied)  # the last denial
     has_ended: bool = False
+    is_evicted: bool = False  # the license was taken back for good: end the call
     has_lapsed: bool = False  # at any time since the call began
 
     @property
@@ -127,9 +131,11 @@ class Client:
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
-    def checkout(self, features: Mapping[str, int], patience: float = 10.0) -> License:
+    def checkout(
+        self, features: Mapping[str, int], patience: float = 10.0, tenant: str = ""
+    ) -> License:
         """Gets all these units or none. Raises NoLicense after `patience` seconds, or earlier."""
-        license = License(features)
+        license = License(features, tenant)
         give_up = now() + patience
         while True:
             self._send("Checkout", [license])
@@ -179,7 +185,7 @@ class Client:
         ended = [it for it in licenses if it.has_ended]
         due = [it for it in licenses if not it.has_ended and it.next_request <= now()]
         self._send("Renew", [it for it in due if it.is_valid])
-        lapsed = [it for it in due if not it.is_valid]
+        lapsed = [it for it in due if not it.is_valid and not it.is_evicted]
         # A lapsed license may still hold units, if the answer to its renewal came too late.
         self._send("Checkin", ended + lapsed)
         self._send("Checkout", lapsed)
@@ -229,7 +235,12 @@ class Client:
     def _item(self, kind: str, license: License, sent: float) -> Any:
         if kind == "Checkout":
             lines = [v1.CheckoutLine(feature=it, units=n) for it, n in license.features.items()]
-            return v1.CheckoutItem(request_id=license.request_id, lines=lines)
+            return v1.CheckoutItem(
+                request_id=license.request_id,
+                lines=lines,
+                tenant=license.tenant,
+                replaced_receipt=license.receipt,
+            )
         work = v1.ReportItem()
         if not license.takes_reports:
             # Older nodes take the work with this request. If the request fails, the work is not
@@ -259,6 +270,9 @@ class Client:
         if kind == "denied":
             license.denied = answer.denied
             license.next_request = now() + (answer.denied.retry_after_ms or 5000) / 1000
+            if answer.denied.rule in (v1.POLICY_RULE_EVICTED, v1.POLICY_RULE_TOO_OLD):
+                log.warning("a license was taken back: %s", v1.PolicyRule.Name(answer.denied.rule))
+                license.is_evicted = True
             if answer.denied.reason in (v1.REASON_DRAINING, v1.REASON_QUARANTINED):
                 self._avoid_until[node] = license.next_request
         if kind == "accepted" or is_final(answer.denied):
@@ -266,7 +280,7 @@ class Client:
             return True
         if getattr(item, "usage", None):  # the node did not count this work
             self._count(license, item.usage, item.overrun_ms)
-        return False
+        return bool(answer.denied.rule == v1.POLICY_RULE_CAP_REACHED)  # it holds at all nodes
 
     def _count(self, license: License, usage: Any, overrun_ms: int = 0) -> None:
         with self._lock:

@@ -59,8 +59,9 @@ class LeaseholdError extends Error {
     this.code = code;
     /**
      * Only with `DENIED`. The manual says what to do for each reason, such as `EXHAUSTED`.
+     * `rule`, such as `CAP_REACHED`, is set if the policy for tenants is the cause.
      * @type {{ reason: string, retryAfterMs: number, feature: string, unitsInUse: number,
-     *   unitsFrozen: number, unitsEntitled: number } | undefined}
+     *   unitsFrozen: number, unitsEntitled: number, rule?: string } | undefined}
      */
     this.denial = undefined;
   }
@@ -109,6 +110,14 @@ class License {
   /** For how long the license stays valid without a renewal. 0: it is not valid. */
   leftMs() {
     return addon.licenseLeftMs(this.#handle);
+  }
+
+  /**
+   * The rule that has taken the license back, if any. An evicted license stays lapsed: end the call,
+   * report its work, and check the license in.
+   */
+  eviction() {
+    return addon.licenseEviction(this.#handle);
   }
 
   /**
@@ -214,13 +223,14 @@ class Client {
    * Checks out all of the units, or none.
    * @param {string | string[] | Record<string, number>} features One unit of each, or the units by
    *   feature.
-   * @param {{ waitMs?: number, signal?: AbortSignal }} [options] If the units are in use, the
-   *   checkout waits up to `waitMs` (at most 60000) for them. `signal` cancels it: the error has
-   *   the code `CANCELED`, and its `cause` is an `AbortError`.
+   * @param {{ waitMs?: number, signal?: AbortSignal, tenant?: string | null }} [options] If the units
+   *   are in use, the checkout waits up to `waitMs` (at most 60000) for them. `signal` cancels it:
+   *   the error has the code `CANCELED`, and its `cause` is an `AbortError`. `tenant` says whose
+   *   call it is. A name that the operator's policy does not declare counts as none.
    * @returns {Promise<License>}
    */
   async checkout(features, options = {}) {
-    const { waitMs = 0, signal, ...unknown } = object('options', options);
+    const { waitMs = 0, signal, tenant, ...unknown } = object('options', options);
     refuse(unknown);
     if (signal !== undefined && !(signal instanceof AbortSignal)) {
       throw new LeaseholdError('INVALID', 'signal is not valid: expected an AbortSignal');
@@ -231,7 +241,15 @@ class Client {
     }));
     const [handle, id] = [this.#unlessClosed(), ++lastId];
     if (signal?.aborted) throw canceled(signal);
-    const ticket = check(addon.clientCheckout(handle, lines, whole('waitMs', waitMs), id));
+    const ticket = check(
+      addon.clientCheckout(
+        handle,
+        lines,
+        whole('waitMs', waitMs),
+        id,
+        text('tenant', tenant ?? ''),
+      ),
+    );
     const cancel = () => addon.clientCancel(handle, ticket);
     return new Promise((resolve, reject) => {
       callbacks.set(id, (answer) => {

@@ -15,6 +15,7 @@ const path = require('node:path');
  * @property {number} unitsInUse
  * @property {number} unitsFrozen
  * @property {number} unitsEntitled
+ * @property {string} [rule]
  */
 
 /**
@@ -26,7 +27,7 @@ const path = require('node:path');
  *   logId: number) => unknown} clientOpen
  * @property {(client: unknown, id: number) => Failure | undefined} clientCheck
  * @property {(client: unknown, lines: { feature: string, units: number }[], waitMs: number,
- *   id: number) => number | Failure} clientCheckout Returns the ticket.
+ *   id: number, tenant: string) => number | Failure} clientCheckout Returns the ticket.
  * @property {(client: unknown, ticket: number) => void} clientCancel
  * @property {(client: unknown, counts: object) => Failure | undefined} clientCounts Fills `counts`.
  * @property {(client: unknown, timeoutMs: number, id: number) => Failure | undefined} clientFlush
@@ -35,6 +36,7 @@ const path = require('node:path');
  * @property {(client: unknown) => void} clientFree
  * @property {(license: unknown) => boolean} licenseIsValid
  * @property {(license: unknown) => number} licenseLeftMs
+ * @property {(license: unknown) => 'EVICTED' | 'TOO_OLD' | undefined} licenseEviction
  * @property {(license: unknown, id: number) => Failure | undefined} licenseWatch
  * @property {(license: unknown, feature: string, recognitions: number, syntheses: number,
  *   cpaResults: number) => Failure | undefined} licenseReport

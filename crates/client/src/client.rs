@@ -52,7 +52,7 @@ pub struct ClientStatus {
     pub asking: usize,
     /// Granted, and still valid.
     pub active: usize,
-    /// Expired without a renewal. The client is trying to check out again.
+    /// Expired without a renewal. The client is trying to check out again, unless it was evicted.
     pub lapsed: usize,
     /// Being checked in.
     pub ending: usize,
@@ -197,6 +197,20 @@ impl Client {
         features: &[(&str, u64)],
         options: CheckoutOptions,
     ) -> Result<Guard, CheckoutError> {
+        self.checkout_for("", features, options).await
+    }
+
+    /// Like [`Client::checkout_with`], for a call of this tenant, such as `acme`. An empty name, or
+    /// one that the operator's policy does not declare, stands for the client's default tenant.
+    ///
+    /// # Errors
+    /// Like [`Client::checkout`]. If the policy is the cause, [`crate::Denial::rule`] says why.
+    pub async fn checkout_for(
+        &self,
+        tenant: &str,
+        features: &[(&str, u64)],
+        options: CheckoutOptions,
+    ) -> Result<Guard, CheckoutError> {
         let to_line = |(feature, units): &(&str, u64)| CheckoutLine {
             feature: (*feature).to_owned(),
             units: *units,
@@ -206,9 +220,10 @@ impl Client {
             wait_ms: options.wait_ms,
             build_date: options.build_date.unwrap_or_default(),
         };
+        let tenant = tenant.to_owned();
         let (pending, reply) = PendingCheckout::new(&self.releases);
         // Backpressure: if the mailbox is full, the checkout fails at once instead of waiting.
-        match self.requests.try_send(ClientRequest::Checkout { terms, reply }) {
+        match self.requests.try_send(ClientRequest::Checkout { tenant, terms, reply }) {
             Ok(()) => pending.wait().await,
             Err(TrySendError::Full(_)) => Err(CheckoutError::Overloaded { most: MAILBOX_CAPACITY }),
             Err(TrySendError::Closed(_)) => Err(CheckoutError::Stopped),

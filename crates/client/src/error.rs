@@ -5,11 +5,17 @@
 
 use std::fmt;
 
-use leasehold_proto::v1::{Denied, Reason};
+use leasehold_proto::v1::{Denied, PolicyRule, Reason};
 
 use crate::config::InvalidConfig;
+use crate::rule::{describe_rule, is_eviction};
 
-/// A node's definite answer that it granted nothing.
+/// Marks a [`Denial::fault`] that holds a rule. The rule has no field of its own, because released
+/// programs build a `Denial` with all of its fields.
+const RULE_FAULT: &str = "rule";
+
+/// A node's definite answer that it granted nothing. With [`PolicyRule::CapReached`], the numbers
+/// of units are those of the tenant and its cap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Denial {
     /// Why the node denied the request. [`Reason::Unspecified`] means that this version of the SDK
@@ -26,13 +32,15 @@ pub struct Denial {
     pub units_frozen: u64,
     /// Units of the feature that the cluster is entitled to.
     pub units_entitled: u64,
-    /// Only with [`Reason::BadRequest`]: the name of the invalid field, and the values that it may
-    /// have.
+    /// With [`Reason::BadRequest`]: the name of the invalid field, and the values that it may have.
+    /// With other reasons, it holds what [`Denial::rule`] returns.
     pub fault: Option<(String, String)>,
 }
 
 impl From<Denied> for Denial {
     fn from(denied: Denied) -> Self {
+        let rule = Some(denied.rule()).filter(|rule| *rule != PolicyRule::Unspecified);
+        let rule = rule.map(|rule| (RULE_FAULT.to_owned(), rule.as_str_name().to_owned()));
         Self {
             reason: denied.reason(),
             retry_after_ms: denied.retry_after_ms,
@@ -40,12 +48,33 @@ impl From<Denied> for Denial {
             units_frozen: denied.units_frozen,
             units_entitled: denied.units_entitled,
             feature: Some(denied.feature).filter(|feature| !feature.is_empty()),
-            fault: Some((denied.field, denied.expected)).filter(|(field, _)| !field.is_empty()),
+            fault: Some((denied.field, denied.expected))
+                .filter(|(field, _)| !field.is_empty())
+                .or(rule),
         }
     }
 }
 
 impl Denial {
+    /// The rule of the operator's policy for tenants that has caused the denial, if any.
+    #[must_use]
+    pub fn rule(&self) -> Option<PolicyRule> {
+        let (_, name) = self.fault.as_ref().filter(|(field, _)| field == RULE_FAULT)?;
+        PolicyRule::from_str_name(name)
+    }
+
+    /// Whether an operator or the tenant's `max_duration` has taken the call's license back.
+    #[must_use]
+    pub fn is_eviction(&self) -> bool {
+        self.rule().is_some_and(is_eviction)
+    }
+
+    /// Whether the request can be granted when other calls end, so that it is worth a wait.
+    pub(crate) fn is_shortage(&self) -> bool {
+        self.reason == Reason::Exhausted
+            || (self.rule() == Some(PolicyRule::CapReached) && self.retry_after_ms > 0)
+    }
+
     /// The placeholder for an answer from a newer node that this version of the SDK can't decode.
     pub(crate) fn unspecified() -> Self {
         Self {
@@ -62,21 +91,38 @@ impl Denial {
 
 impl fmt::Display for Denial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(describe_reason(self))?;
+        let rule = self.rule();
+        let is_cap = rule == Some(PolicyRule::CapReached);
+        f.write_str(match rule {
+            Some(_) if is_cap && self.retry_after_ms == 0 && self.feature.is_some() => {
+                "this checkout alone exceeds the tenant's cap"
+            }
+            Some(rule) => describe_rule(rule),
+            None => describe_reason(self),
+        })?;
         if let Some(feature) = &self.feature {
             write!(f, ": feature `{feature}`")?;
         }
-        if self.units_entitled > 0 {
+        if is_cap && self.feature.is_some() {
+            write!(f, ", cap {}", self.units_entitled)?;
+            if self.units_in_use > 0 {
+                write!(f, ", {} in use by the tenant", self.units_in_use)?;
+            }
+        } else if self.units_entitled > 0 {
             write!(f, ", {} of {} units in use", self.units_in_use, self.units_entitled)?;
         }
         if self.units_frozen > 0 {
             write!(f, ", {} frozen after nodes failed or restarted", self.units_frozen)?;
         }
-        if let Some((field, expected)) = &self.fault {
+        if let (Some((field, expected)), None) = (&self.fault, rule) {
             write!(f, ": {field}, expected {expected}")?;
         }
         if self.retry_after_ms > 0 {
             write!(f, "; try again in {} ms", self.retry_after_ms)?;
+        } else if self.is_eviction() {
+            f.write_str("; end the call, and don't check out again for it")?;
+        } else if rule.is_some() {
+            f.write_str("; `leasehold policy show` prints the policy")?;
         } else if self.reason == Reason::NotEntitled && self.units_entitled == 0 {
             f.write_str("; is its name misspelled? `leasehold set list` shows all features")?;
         }

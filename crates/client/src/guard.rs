@@ -7,14 +7,15 @@
 //! Dropping the guard tells the task to check the license in.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 
 use leasehold_clock::{Clock, SharedDeadline};
-use leasehold_proto::v1::Reason;
+use leasehold_proto::v1::{PolicyRule, Reason};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::error::{CheckinError, UnknownFeature};
 use crate::machine::CheckoutKey;
+use crate::rule::is_eviction;
 use crate::usage::{Unreported, Usage};
 
 /// Whether the engine may use what it checked out.
@@ -27,7 +28,7 @@ pub enum GuardState {
     },
     /// The license has expired. The engine may finish the phone call that is running and must start
     /// nothing new. The client keeps trying to get a new license. With the new license, the state
-    /// is `Active` again.
+    /// is `Active` again. After an eviction it stays `Lapsed`: see [`Guard::is_evicted`].
     Lapsed {
         /// When the license expired, on the engine's steady clock.
         since_ms: u64,
@@ -59,6 +60,8 @@ pub struct Guard {
 pub struct GuardProbe {
     deadline: SharedDeadline,
     is_released: AtomicBool,
+    /// A [`PolicyRule`]: see [`Guard::rule`].
+    rule: AtomicI32,
 }
 
 /// The writing side of a guard's state, which the client's task owns.
@@ -97,18 +100,35 @@ impl GuardProbe {
     pub fn left_ms(&self) -> u64 {
         if self.is_released.load(Ordering::SeqCst) { 0 } else { self.deadline.remaining_ms() }
     }
+
+    /// [`PolicyRule::Evicted`] or [`PolicyRule::TooOld`] if the license was taken back for good.
+    #[must_use]
+    pub fn eviction(&self) -> Option<PolicyRule> {
+        self.rule().filter(|rule| is_eviction(*rule))
+    }
+
+    fn rule(&self) -> Option<PolicyRule> {
+        let rule = PolicyRule::try_from(self.rule.load(Ordering::SeqCst)).ok();
+        rule.filter(|rule| *rule != PolicyRule::Unspecified)
+    }
 }
 
 impl GuardStateSender {
     pub(crate) fn new(clock: Clock, state: GuardState) -> Self {
-        let probe = GuardProbe { deadline: SharedDeadline::new(clock), is_released: false.into() };
+        let probe = GuardProbe {
+            deadline: SharedDeadline::new(clock),
+            is_released: false.into(),
+            rule: AtomicI32::default(),
+        };
         let sender = Self { state: watch::Sender::new(state), probe: Arc::new(probe) };
         // This sets the probe's deadline.
-        sender.send(state);
+        sender.send(state, None);
         sender
     }
 
-    pub(crate) fn send(&self, state: GuardState) {
+    pub(crate) fn send(&self, state: GuardState, rule: Option<PolicyRule>) {
+        // The rule comes first, so that a thread that sees the lapse also sees its cause.
+        self.probe.rule.store(rule.unwrap_or_default().into(), Ordering::SeqCst);
         self.probe.deadline.set(match state {
             GuardState::Active { valid_until_ms } => valid_until_ms,
             // A deadline of 0 has always passed.
@@ -137,6 +157,19 @@ impl Guard {
     #[must_use]
     pub fn is_valid(&self) -> bool {
         self.probe.is_valid()
+    }
+
+    /// Whether an operator or the tenant's `max_duration` has taken the license back. The guard
+    /// then stays lapsed: end the call, and drop the guard. Its usage is still reported.
+    #[must_use]
+    pub fn is_evicted(&self) -> bool {
+        self.probe.eviction().is_some()
+    }
+
+    /// While the license is lapsed: the rule that has evicted it, or has last denied a new one.
+    #[must_use]
+    pub fn rule(&self) -> Option<PolicyRule> {
+        self.probe.rule()
     }
 
     /// Returns a probe for threads that don't own the guard. A probe does not keep the license
@@ -186,7 +219,7 @@ impl Guard {
     }
 
     /// Waits until the license is valid, and returns its deadline. If the license is valid already,
-    /// this returns at once.
+    /// this returns at once. If it is evicted, this never returns.
     pub async fn active(&self) -> u64 {
         self.wait_for(|state| match state {
             GuardState::Active { valid_until_ms } => Some(valid_until_ms),

@@ -17,6 +17,7 @@
 //! * After the deadline, the guard is [`GuardState::Lapsed`], even if a late answer extends the
 //!   checkout. While the guard exists, the client tries to check the same features out again. It
 //!   reports to the cluster how long the engine ran without a license (the *overrun*).
+//! * The client never replaces a license that an operator has taken back ([`Guard::is_evicted`]).
 //! * The client renews after a third of the lifetime, and batches all renewals for a node in one
 //!   message. If a node fails or reports that it can't serve, the client fails over to another
 //!   node, preferably of the engine's own site (data center).
@@ -54,6 +55,7 @@ mod nodes;
 mod observer;
 mod pending;
 mod router;
+mod rule;
 mod task;
 mod trust;
 mod usage;
@@ -66,10 +68,11 @@ pub use config::{
 pub use connection::{CallError, Connection, new_request_id};
 pub use error::{CheckError, CheckinError, CheckoutError, ConnectError, Denial, UnknownFeature};
 pub use guard::{Guard, GuardProbe, GuardState};
-pub use leasehold_proto::v1::Reason;
+pub use leasehold_proto::v1::{PolicyRule, Reason};
 pub use leasehold_transport::PemSource;
 pub use leasehold_types::proof::{InvalidVendorKeys, VendorKeys};
 pub use observer::{Observer, Use};
+pub use rule::{describe_rule, rule_name};
 pub use usage::Usage;
 
 /// Compiles the examples in the documentation.

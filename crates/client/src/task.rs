@@ -15,7 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leasehold_clock::Clock;
-use leasehold_proto::v1::CheckoutLine;
+use leasehold_proto::v1::{CheckoutLine, PolicyRule};
+use leasehold_types::names::TenantName;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tonic::Code;
@@ -23,7 +24,7 @@ use tonic::Code;
 use crate::check::CheckPlan;
 use crate::client::ClientStatus;
 use crate::connection::{CallError, Connection};
-use crate::error::{CheckinError, CheckoutError};
+use crate::error::{CheckinError, CheckoutError, Denial};
 use crate::failure_reporter::FailureReporter;
 use crate::guard::{Guard, GuardRelease, GuardState, GuardStateSender, Release};
 use crate::machine::{
@@ -47,7 +48,7 @@ const INPUTS_PER_TURN_MAX: usize = 512;
 /// A message from a `Client` handle, with the channel for its reply.
 #[derive(Debug)]
 pub(crate) enum ClientRequest {
-    Checkout { terms: CheckoutTerms, reply: CheckoutReply },
+    Checkout { tenant: String, terms: CheckoutTerms, reply: CheckoutReply },
     PlanCheck { reply: oneshot::Sender<CheckPlan> },
     Flush { reply: oneshot::Sender<bool> },
     Status { reply: oneshot::Sender<ClientStatus> },
@@ -75,6 +76,7 @@ pub(crate) struct ClientTask {
     flush_waiters: Vec<(FlushBarrier, oneshot::Sender<bool>)>,
     /// Whether a node has rejected some usage since the last flush.
     has_uncounted_usage: bool,
+    has_logged_invalid_tenant: bool,
 }
 
 /// The channels through which the task reports on one checkout.
@@ -121,6 +123,7 @@ impl ClientTask {
             guards: HashMap::new(),
             flush_waiters: Vec::new(),
             has_uncounted_usage: false,
+            has_logged_invalid_tenant: false,
         }
     }
 
@@ -198,12 +201,13 @@ impl ClientTask {
         self.dispatch_notices();
     }
 
-    fn start_checkout(&mut self, terms: CheckoutTerms, reply: CheckoutReply) {
+    fn start_checkout(&mut self, tenant: String, terms: CheckoutTerms, reply: CheckoutReply) {
         if reply.is_abandoned() {
             return;
         }
         let lines = terms.lines.clone();
-        let Some(key) = self.machine.checkout(self.clock.now(), terms) else {
+        let tenant = self.valid_or_empty(tenant);
+        let Some(key) = self.machine.checkout_for(self.clock.now(), tenant, terms) else {
             return reply.send(Err(CheckoutError::Overloaded { most: MAX_PENDING_CHECKOUTS }));
         };
         if reply.set_key(key) {
@@ -213,6 +217,21 @@ impl ClientTask {
         } else {
             self.machine.cancel(key);
         }
+    }
+
+    /// Nodes ignore a text that is no tenant's name. It is neither sent nor logged, because it may be
+    /// too long for a request, or be data about the call.
+    fn valid_or_empty(&mut self, tenant: String) -> String {
+        if tenant.is_empty() || tenant.parse::<TenantName>().is_ok() {
+            return tenant;
+        }
+        if !std::mem::replace(&mut self.has_logged_invalid_tenant, true) {
+            tracing::warn!(
+                "a tenant's name is not valid, so its calls belong to the default tenant: expected \
+                 1 to 48 lower-case letters, digits, `-`, `_` and dots"
+            );
+        }
+        String::new()
     }
 
     /// Cancels a checkout, unless it was granted meanwhile. Then its guard is dropped instead.
@@ -225,7 +244,9 @@ impl ClientTask {
 
     fn handle_request(&mut self, request: ClientRequest) {
         match request {
-            ClientRequest::Checkout { terms, reply } => self.start_checkout(terms, reply),
+            ClientRequest::Checkout { tenant, terms, reply } => {
+                self.start_checkout(tenant, terms, reply)
+            }
             ClientRequest::PlanCheck { reply } => {
                 let _ = reply.send(self.nodes.plan_check(self.machine.node_order()));
             }
@@ -304,20 +325,11 @@ impl ClientTask {
                 self.notify_granted(key, sent_ms, at_ms, valid_until_ms);
             }
             ClientNotice::Extended { key, valid_until_ms } => {
-                self.set_state(key, GuardState::Active { valid_until_ms });
+                self.set_state(key, GuardState::Active { valid_until_ms }, None);
                 self.notify_observer(&Use::Extended { guard: key, at_ms, valid_until_ms });
             }
             ClientNotice::Lapsed { key, since_ms, denied } => {
-                let denied = denied.map(|denial| denial.reason);
-                self.set_state(key, GuardState::Lapsed { since_ms, denied });
-                // The first notice has no denial. Later ones say that a node denied a new license.
-                if denied.is_none() {
-                    tracing::warn!(
-                        guard = key,
-                        "the license has expired without a renewal: the client requests a new one"
-                    );
-                    self.notify_observer(&Use::Lapsed { guard: key, at_ms: since_ms });
-                }
+                self.notify_lapsed(key, since_ms, denied.as_ref());
             }
             ClientNotice::Refused { key, mut error } => {
                 if let CheckoutError::Unavailable { last, .. } = &mut error {
@@ -344,7 +356,7 @@ impl ClientTask {
 
     fn notify_granted(&mut self, key: CheckoutKey, sent_ms: u64, at_ms: u64, valid_until_ms: u64) {
         let state = GuardState::Active { valid_until_ms };
-        self.set_state(key, state);
+        self.set_state(key, state, None);
         let Some(entry) = self.guards.get_mut(&key) else { return };
         let lines = entry.lines.iter().map(|line| (line.feature.clone(), line.units)).collect();
         let features = entry.lines.iter().map(|line| line.feature.clone()).collect();
@@ -364,6 +376,28 @@ impl ClientTask {
         }
     }
 
+    /// The first notice of a lapse has no denial. Later ones say why there is no new license.
+    fn notify_lapsed(&self, key: CheckoutKey, since_ms: u64, denial: Option<&Denial>) {
+        // An engine that the first notice wakes must already find the eviction.
+        let eviction = self.machine.eviction(key);
+        let cause = denial.or(eviction);
+        let denied = cause.map(|cause| cause.reason);
+        self.set_state(key, GuardState::Lapsed { since_ms, denied }, cause.and_then(Denial::rule));
+        match (denial, eviction) {
+            (None, None) => tracing::warn!(
+                guard = key,
+                "the license has expired without a renewal: the client requests a new one"
+            ),
+            (Some(denial), Some(_)) => {
+                tracing::warn!(guard = key, "the license was taken back: {denial}");
+            }
+            (None, Some(_)) | (Some(_), None) => {}
+        }
+        if denial.is_none() {
+            self.notify_observer(&Use::Lapsed { guard: key, at_ms: since_ms });
+        }
+    }
+
     fn notify_checked_in(&mut self, key: CheckoutKey, result: Result<(), CheckinError>) {
         // No caller waits if the guard was dropped, or if the state machine checks in a license
         // whose grant arrived too late for a guard.
@@ -379,9 +413,9 @@ impl ClientTask {
         }
     }
 
-    fn set_state(&self, key: CheckoutKey, state: GuardState) {
+    fn set_state(&self, key: CheckoutKey, state: GuardState, rule: Option<PolicyRule>) {
         if let Some(sender) = self.guards.get(&key).and_then(|entry| entry.state.as_ref()) {
-            sender.send(state);
+            sender.send(state, rule);
         }
     }
 

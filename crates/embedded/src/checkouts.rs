@@ -1,7 +1,7 @@
 //! The checkouts in flight, and the task that runs them on the client's I/O thread.
 //!
 //! ```text
-//!  any thread ── Checkouts::submit ──▶ run ──▶ a task for each: Client::checkout_with
+//!  any thread ── Checkouts::submit ──▶ run ──▶ a task for each: Client::checkout_for
 //!      ▲                               │ ▲                  │
 //!      └────────── Recipient ◀─────────┘ └──────────────────┘
 //! ```
@@ -27,6 +27,7 @@ pub type CheckoutTicket = u64;
 /// A checkout that is within the limits.
 #[derive(Debug)]
 pub(crate) struct CheckoutRequest {
+    tenant: String,
     features: Vec<(FeatureId, u64)>,
     options: CheckoutOptions,
 }
@@ -60,6 +61,7 @@ impl CheckoutRequest {
     /// Nodes check the same limits, but they return no clear error for a request that is far too
     /// large.
     pub(crate) fn new(
+        tenant: &str,
         features: &[(&str, u64)],
         wait_ms: u64,
         build_date: Option<String>,
@@ -80,7 +82,11 @@ impl CheckoutRequest {
             .map(|(feature, units)| feature.parse::<FeatureId>().map(|feature| (feature, *units)))
             .collect::<Result<_, _>>()
             .map_err(|error| SdkError::Invalid(error.to_string()))?;
-        Ok(Self { features, options: CheckoutOptions { wait_ms, build_date } })
+        Ok(Self {
+            tenant: tenant.to_owned(),
+            features,
+            options: CheckoutOptions { wait_ms, build_date },
+        })
     }
 
     async fn send(self, client: Client) -> Result<Guard, SdkError> {
@@ -88,7 +94,9 @@ impl CheckoutRequest {
         for (borrowed, (feature, units)) in features.iter_mut().zip(&self.features) {
             *borrowed = (feature.as_str(), *units);
         }
-        Ok(client.checkout_with(&features[..self.features.len()], self.options).await?)
+        Ok(client
+            .checkout_for(&self.tenant, &features[..self.features.len()], self.options)
+            .await?)
     }
 }
 
@@ -209,7 +217,7 @@ mod tests {
     #[test]
     fn canceling_drops_the_future_of_a_checkout() {
         let (_node, client) = client_of_silent_node();
-        let ticket = client.start_checkout(FEATURES, 60_000).unwrap();
+        let ticket = client.start_checkout("", FEATURES, 60_000).unwrap();
         let task = running_task(&client);
         client.cancel(ticket);
         wait_for("the end of the task", || task.is_finished().then_some(()));
@@ -224,7 +232,7 @@ mod tests {
     #[test]
     fn dropping_a_pending_result_drops_the_future_of_its_checkout() {
         let (_node, client) = client_of_silent_node();
-        let pending = client.checkout(FEATURES, 60_000).unwrap();
+        let pending = client.checkout("", FEATURES, 60_000).unwrap();
         let task = running_task(&client);
         drop(pending);
         wait_for("the end of the task", || task.is_finished().then_some(()));
@@ -234,7 +242,7 @@ mod tests {
     #[test]
     fn closing_answers_the_caller_and_lets_the_request_go_on() {
         let (_node, client) = client_of_silent_node();
-        let pending = client.checkout(FEATURES, 60_000).unwrap();
+        let pending = client.checkout("", FEATURES, 60_000).unwrap();
         let task = running_task(&client);
         let state = client.state().unwrap();
         state.with_open(|open| open.checkouts.close(&state.events)).unwrap();

@@ -133,18 +133,20 @@ impl EmbeddedClient {
 
     /// Checks out all of `features`, or none. Each entry is a feature's name and a number of units.
     /// The request may wait up to `wait_ms` for units to become free. If the caller drops the
-    /// result, the checkout is canceled, or its license is checked in.
+    /// result, the checkout is canceled, or its license is checked in. An empty `tenant` stands for
+    /// the client's default tenant.
     ///
     /// # Errors
     /// The request is outside its limits, or the client is closed.
     pub fn checkout(
         &self,
+        tenant: &str,
         features: &[(&str, u64)],
         wait_ms: u64,
     ) -> Result<PendingResult<License>, SdkError> {
         let limit_ms = self.settings.deadlines.checkout_ms.saturating_add(wait_ms);
         let (sender, pending) = PendingResult::channel(Duration::from_millis(limit_ms));
-        let ticket = self.submit_checkout(features, wait_ms, Recipient::Caller(sender))?;
+        let ticket = self.submit_checkout(tenant, features, wait_ms, Recipient::Caller(sender))?;
         Ok(pending.canceling_on_drop(Arc::clone(self.state()?), ticket))
     }
 
@@ -154,10 +156,11 @@ impl EmbeddedClient {
     /// Like [`Self::checkout`]. Then no event follows.
     pub fn start_checkout(
         &self,
+        tenant: &str,
         features: &[(&str, u64)],
         wait_ms: u64,
     ) -> Result<CheckoutTicket, SdkError> {
-        self.submit_checkout(features, wait_ms, Recipient::EventQueue)
+        self.submit_checkout(tenant, features, wait_ms, Recipient::EventQueue)
     }
 
     /// Completes a started checkout with [`SdkError::Canceled`], unless it has completed already.
@@ -216,12 +219,14 @@ impl EmbeddedClient {
 
     fn submit_checkout(
         &self,
+        tenant: &str,
         features: &[(&str, u64)],
         wait_ms: u64,
         recipient: Recipient,
     ) -> Result<CheckoutTicket, SdkError> {
         let state = self.state()?;
-        let request = CheckoutRequest::new(features, wait_ms, self.settings.build_date.clone())?;
+        let request =
+            CheckoutRequest::new(tenant, features, wait_ms, self.settings.build_date.clone())?;
         let ticket = state.with_open(|open| {
             open.start(state).map(|()| open.checkouts.submit(request, recipient))
         })??;

@@ -30,7 +30,7 @@ pub use client::EmbeddedClient;
 pub use error::SdkError;
 pub use events::{ClientEvent, EventQueue, Severity};
 pub use leasehold_client::{
-    ClientStatus, ClusterCheck, Deadlines, Denial, Endpoint, Reason, Usage,
+    ClientStatus, ClusterCheck, Deadlines, Denial, Endpoint, PolicyRule, Reason, Usage,
 };
 pub use license::License;
 pub use pending::PendingResult;
@@ -41,4 +41,10 @@ pub use settings::ClientSettings;
 #[must_use]
 pub fn reason_name(reason: Reason) -> &'static str {
     reason.as_str_name().trim_start_matches("REASON_")
+}
+
+/// The name of a rule of the policy as the SDKs spell it, such as `CAP_REACHED`.
+#[must_use]
+pub fn rule_name(rule: PolicyRule) -> &'static str {
+    rule.as_str_name().trim_start_matches("POLICY_RULE_")
 }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use leasehold_client::{Guard, GuardProbe, Usage};
+use leasehold_client::{Guard, GuardProbe, PolicyRule, Usage};
 use leasehold_types::limits::COUNT_PER_REPORT_MAX;
 
 use crate::client::EmbeddedClientState;
@@ -47,6 +47,12 @@ impl License {
     #[must_use]
     pub fn left_ms(&self) -> u64 {
         self.client.get().map_or(0, |_| self.validity.left_ms())
+    }
+
+    /// The rule that has taken the license back for good. This neither locks nor allocates.
+    #[must_use]
+    pub fn eviction(&self) -> Option<PolicyRule> {
+        self.validity.eviction()
     }
 
     /// Records usage for the vendor's bill.

@@ -48,6 +48,7 @@ mod tests {
                 lines: vec![CheckoutLine { feature: "asr.tier1".to_owned(), units: 300 }],
                 wait_ms: 1_000,
                 engine_build_date: "2026-11-25".to_owned(),
+                ..CheckoutItem::default()
             }],
             engine_instance: vec![9; 16].into(),
             sdk_version: "1".to_owned(),

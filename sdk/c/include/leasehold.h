@@ -71,6 +71,17 @@ typedef enum lh_reason {
     LH_REASON_BAD_REQUEST = 15
 } lh_reason;
 
+/* The rule of the operator's policy for tenants that has caused a denial or an eviction. */
+typedef enum lh_rule {
+    LH_RULE_NONE = 0,        /* Another cause, or a rule that only newer nodes know. */
+    LH_RULE_CAP_REACHED = 1, /* The units in `lh_error` are those of the tenant and its cap. */
+    LH_RULE_TENANT_NOT_ALLOWED = 2,
+    LH_RULE_FEATURE_NOT_ALLOWED = 3,
+    LH_RULE_RESERVED_FOR_OTHERS = 4,
+    LH_RULE_EVICTED = 5,
+    LH_RULE_TOO_OLD = 6
+} lh_rule;
+
 /* The details of a failure. It needs no initialization and no clean-up. */
 typedef struct lh_error {
     lh_status status;
@@ -80,7 +91,8 @@ typedef struct lh_error {
     uint64_t units_in_use;   /* In the whole cluster, as far as the node knows. */
     uint64_t units_frozen;
     uint64_t units_entitled;
-    uint64_t reserved[4];
+    lh_rule rule;
+    uint32_t reserved[7];
     char feature[72]; /* Empty if the denial concerns no single feature. */
     char text[512];   /* For people: all of the above in a sentence. */
 } lh_error;
@@ -124,9 +136,10 @@ typedef void (*lh_on_log)(void *user, lh_level level, const char *text);
 const char *lh_version(void);
 /* The LH_ABI_VERSION of the library that is loaded. */
 uint32_t lh_abi_version(void);
-/* Such as "DENIED" and "EXHAUSTED". Never NULL. */
+/* Such as "DENIED", "EXHAUSTED" and "CAP_REACHED". Never NULL. */
 const char *lh_status_name(lh_status status);
 const char *lh_reason_name(lh_reason reason);
+const char *lh_rule_name(lh_rule rule);
 
 /* ---- Settings. If one is wrong, lh_client_open fails and names it. ---- */
 
@@ -207,6 +220,13 @@ lh_status lh_checkout(lh_client *client, const lh_line *lines, size_t count, uin
  * before this returns. `ticket` may be NULL. */
 lh_status lh_checkout_start(lh_client *client, const lh_line *lines, size_t count, uint32_t wait_ms,
                             lh_on_answer on_answer, void *user, uint64_t *ticket, lh_error *error);
+/* The same two for a call of a tenant, such as "acme". NULL, or a name that the operator's policy
+ * does not declare, stands for the client's default tenant. */
+lh_status lh_checkout_for(lh_client *client, const char *tenant, const lh_line *lines, size_t count,
+                          uint32_t wait_ms, lh_license **license, lh_error *error);
+lh_status lh_checkout_start_for(lh_client *client, const char *tenant, const lh_line *lines,
+                                size_t count, uint32_t wait_ms, lh_on_answer on_answer, void *user,
+                                uint64_t *ticket, lh_error *error);
 /* `on_answer` gets LH_CANCELED, unless the checkout has its answer already. */
 void lh_checkout_cancel(lh_client *client, uint64_t ticket);
 
@@ -218,6 +238,9 @@ void lh_checkout_cancel(lh_client *client, uint64_t ticket);
 bool lh_license_is_valid(const lh_license *license);
 /* For how long the license stays valid without a renewal. 0: it is not valid. */
 uint64_t lh_license_left_ms(const lh_license *license);
+/* LH_RULE_EVICTED or LH_RULE_TOO_OLD if the license was taken back, and otherwise LH_RULE_NONE. An
+ * evicted license stays lapsed: end the call, report its work, and free it. This takes no lock. */
+lh_rule lh_license_eviction(const lh_license *license);
 /* Calls `on_change` when the license lapses, and when it is valid again. Pass NULL or check the
  * license in to stop the callbacks. Both wait for a callback of this license that runs on another
  * thread. So afterwards you may free `user`, and you must not hold a lock that the callback takes.

@@ -25,7 +25,7 @@ class Error : public std::runtime_error {
     lh_status status() const noexcept {
         return error_.status;
     }
-    // With LH_DENIED, this has the reason and the time after which to retry.
+    // With LH_DENIED, this has the reason, the rule and the time after which to retry.
     const lh_error &details() const noexcept {
         return error_;
     }
@@ -132,6 +132,10 @@ class License {
     Milliseconds time_left() const noexcept {
         return Milliseconds(lh_license_left_ms(get()));
     }
+    // LH_RULE_NONE, unless the license was taken back for good.
+    lh_rule eviction() const noexcept {
+        return lh_license_eviction(get());
+    }
     void report(const std::string &feature, uint64_t recognitions, uint64_t syntheses = 0,
                 uint64_t cpa_results = 0) {
         detail::call(lh_license_report, get(), feature.c_str(), recognitions, syntheses,
@@ -186,8 +190,14 @@ class Client {
     }
     // Checks out all lines or none, such as `{{"asr.tier1", 1}}`. Waits up to `wait` for units.
     [[nodiscard]] License checkout(const std::vector<lh_line> &lines, Milliseconds wait = {}) {
+        return checkout_for({}, lines, wait);
+    }
+    // The same for a call of a tenant, such as "acme".
+    [[nodiscard]] License checkout_for(const std::string &tenant, const std::vector<lh_line> &lines,
+                                       Milliseconds wait = {}) {
         lh_license *license = nullptr;
-        detail::call(lh_checkout, get(), lines.data(), lines.size(), detail::to_ms(wait), &license);
+        detail::call(lh_checkout_for, get(), tenant.c_str(), lines.data(), lines.size(),
+                     detail::to_ms(wait), &license);
         return License(license);
     }
     lh_counts counts() const {

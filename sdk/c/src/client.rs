@@ -177,13 +177,29 @@ unsafe extern "C" fn lh_checkout(
     license: Out<'_, Option<Box<CLicense>>>,
     error: Out<'_, Error>,
 ) -> Status {
+    // SAFETY: the header has the same requirements for both functions.
+    unsafe { lh_checkout_for(client, std::ptr::null(), lines, count, wait_ms, license, error) }
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn lh_checkout_for(
+    client: Option<&CClient>,
+    tenant: *const c_char,
+    lines: *const Line,
+    count: usize,
+    wait_ms: u32,
+    license: Out<'_, Option<Box<CLicense>>>,
+    error: Out<'_, Error>,
+) -> Status {
     ffi_call(error, || {
         let license = non_null("license", license)?.write(None);
         let state = client_state(client)?;
         // SAFETY: the header requires that `lines` has `count` elements.
         let lines = unsafe { read_lines(lines, count) }?;
+        // SAFETY: the header requires NULL or a zero-terminated string.
+        let tenant = unsafe { c_str(tenant) }.unwrap_or_default().to_string_lossy();
         state.start()?;
-        let granted = state.client.checkout(&lines, wait_ms.into())?.wait()?;
+        let granted = state.client.checkout(&tenant, &lines, wait_ms.into())?.wait()?;
         *license = Some(CLicense::new(granted, &state.callbacks));
         Ok(())
     })
@@ -200,14 +216,44 @@ unsafe extern "C" fn lh_checkout_start(
     ticket: *mut u64,
     error: Out<'_, Error>,
 ) -> Status {
+    // SAFETY: the header has the same requirements for both functions.
+    unsafe {
+        lh_checkout_start_for(
+            client,
+            std::ptr::null(),
+            lines,
+            count,
+            wait_ms,
+            on_answer,
+            user,
+            ticket,
+            error,
+        )
+    }
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn lh_checkout_start_for(
+    client: Option<&CClient>,
+    tenant: *const c_char,
+    lines: *const Line,
+    count: usize,
+    wait_ms: u32,
+    on_answer: Option<OnAnswer>,
+    user: UserData,
+    ticket: *mut u64,
+    error: Out<'_, Error>,
+) -> Status {
     ffi_call(error, || {
         let state = client_state(client)?;
         // SAFETY: the header requires that `lines` has `count` elements.
         let lines = unsafe { read_lines(lines, count) }?;
+        // SAFETY: the header requires NULL or a zero-terminated string.
+        let tenant = unsafe { c_str(tenant) }.unwrap_or_default().to_string_lossy();
         let callback = Callback { function: non_null("on_answer", on_answer)?, user };
         state.start()?;
         state.callbacks.register_checkout(callback, || {
-            let new_ticket = state.client.start_checkout(&lines, wait_ms.into())?;
+            let new_ticket = state.client.start_checkout(&tenant, &lines, wait_ms.into())?;
             if !ticket.is_null() {
                 // SAFETY: the callback, which may free this memory, has not run yet.
                 unsafe { ticket.write(new_ticket) };

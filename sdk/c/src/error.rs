@@ -6,7 +6,7 @@ use std::ffi::{CStr, c_char};
 use std::mem::MaybeUninit;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use leasehold_embedded::SdkError;
+use leasehold_embedded::{Denial, SdkError};
 
 /// `lh_status`.
 #[derive(Clone, Copy, Debug)]
@@ -32,7 +32,8 @@ pub(crate) struct Error {
     units_in_use: u64,
     units_frozen: u64,
     units_entitled: u64,
-    reserved: [u64; 4],
+    rule: i32,
+    reserved: [u32; 7],
     feature: [u8; 72],
     text: [u8; 512],
 }
@@ -73,6 +74,17 @@ const REASON_NAMES: [&CStr; 16] = [
     c"BAD_REQUEST",
 ];
 
+/// Indexed by the number of the rule in the gRPC API.
+const RULE_NAMES: [&CStr; 7] = [
+    c"NONE",
+    c"CAP_REACHED",
+    c"TENANT_NOT_ALLOWED",
+    c"FEATURE_NOT_ALLOWED",
+    c"RESERVED_FOR_OTHERS",
+    c"EVICTED",
+    c"TOO_OLD",
+];
+
 #[unsafe(no_mangle)]
 extern "C" fn lh_status_name(status: u32) -> *const c_char {
     STATUS_NAMES.get(status as usize).unwrap_or(&c"UNKNOWN").as_ptr()
@@ -81,6 +93,11 @@ extern "C" fn lh_status_name(status: u32) -> *const c_char {
 #[unsafe(no_mangle)]
 extern "C" fn lh_reason_name(reason: u32) -> *const c_char {
     REASON_NAMES.get(reason as usize).unwrap_or(&REASON_NAMES[0]).as_ptr()
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn lh_rule_name(rule: u32) -> *const c_char {
+    RULE_NAMES.get(rule as usize).unwrap_or(&RULE_NAMES[0]).as_ptr()
 }
 
 /// Runs the body of a C function, and returns its status. On an error, also fills `out`, unless it
@@ -118,7 +135,8 @@ impl From<&SdkError> for Error {
             units_in_use: denial.map_or(0, |denial| denial.units_in_use),
             units_frozen: denial.map_or(0, |denial| denial.units_frozen),
             units_entitled: denial.map_or(0, |denial| denial.units_entitled),
-            reserved: [0; 4],
+            rule: denial.and_then(Denial::rule).map_or(0, i32::from),
+            reserved: [0; 7],
             feature: to_c_buffer(
                 denial.and_then(|denial| denial.feature.as_deref()).unwrap_or_default(),
             ),

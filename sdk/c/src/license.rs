@@ -43,6 +43,11 @@ extern "C" fn lh_license_left_ms(license: Option<&CLicense>) -> u64 {
 }
 
 #[unsafe(no_mangle)]
+extern "C" fn lh_license_eviction(license: Option<&CLicense>) -> i32 {
+    license.and_then(|handle| handle.license.eviction()).map_or(0, i32::from)
+}
+
+#[unsafe(no_mangle)]
 extern "C" fn lh_license_watch(
     license: Option<&CLicense>,
     on_change: Option<OnChange>,

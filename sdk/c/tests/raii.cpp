@@ -10,6 +10,8 @@ using namespace std::chrono_literals;
 
 static_assert(!std::is_copy_constructible_v<License> && !std::is_copy_constructible_v<Client>);
 static_assert(std::is_nothrow_move_constructible_v<License>);
+// The layout of ABI version 1.
+static_assert(sizeof(lh_error) == 656 && offsetof(lh_error, feature) == 72);
 
 static const std::vector<lh_line> LINES = {{"asr.tier1", 1}};
 static const char *address;
@@ -35,7 +37,8 @@ static uint64_t valid_licenses(Client &client) {
 static void an_exception_checks_the_license_in() {
     Client client = open_client();
     assert(throws(LH_INVALID, "ASR", [&] {
-        License license = client.checkout(LINES);
+        License license = client.checkout_for("acme", LINES);
+        assert(license.eviction() == LH_RULE_NONE);
         assert(license.is_valid() && license.time_left() > 0s && valid_licenses(client) == 1);
         license.report("ASR", 1);
     }));

@@ -22,15 +22,15 @@
  * that the process has loaded, which may be that of another jar. So `bind` looks them up. */
 /* clang-format off */
 #define FOR_EACH_FUNCTION(X) \
-    X(abi_version) X(version) X(reason_name) \
+    X(abi_version) X(version) X(reason_name) X(rule_name) \
     X(config_new) X(config_free) X(config_add_node) X(config_set_site) X(config_set_tls) \
     X(config_set_tls_pem) X(config_set_deadlines) X(config_set_learns_nodes) \
     X(config_set_build_date) X(config_set_engine_version) X(config_add_vendor_key) \
     X(config_set_log) X(config_use_event_loop) X(client_check) X(check_free) \
     X(client_open) X(client_flush) X(client_close) X(client_free) X(client_counts) \
-    X(client_dispatch) X(checkout) X(checkout_start) X(checkout_cancel) \
+    X(client_dispatch) X(checkout_for) X(checkout_start_for) X(checkout_cancel) \
     X(license_is_valid) X(license_left_ms) X(license_watch) X(license_report) \
-    X(license_checkin) X(license_checkin_wait) X(license_free)
+    X(license_checkin) X(license_checkin_wait) X(license_eviction) X(license_free)
 #define DECLARE(name) __typeof__(lh_##name) *name;
 static struct { FOR_EACH_FUNCTION(DECLARE) } lh;
 /* clang-format on */
@@ -92,7 +92,7 @@ JNIEXPORT jint JNICALL JNI_OnLoad(JavaVM *loading, void *reserved) {
         jmethodID *id;
         const char *name, *type;
     } methods[] = {
-        {&failure_method, "failure", "(I[B[BJJJJ[B)Ljava/lang/Exception;"},
+        {&failure_method, "failure", "(I[B[B[BJJJJ[B)Ljava/lang/Exception;"},
         {&checked_method, "checked", "([B[B[BZ[[BZ)Lleasehold/sdk/ClusterCheck;"},
         {&answer_method, "onAnswer", "(JJLjava/lang/Exception;)V"},
         {&change_method, "onChange", "(JZ)V"},
@@ -144,14 +144,20 @@ static jbyteArray bytes_of(JNIEnv *env, const char *text) {
     return bytes;
 }
 
+/* Empty for no rule. */
+static jbyteArray rule_of(JNIEnv *env, lh_rule rule) {
+    return bytes_of(env, rule == LH_RULE_NONE ? "" : lh.rule_name(rule));
+}
+
 /* NULL if Java has no memory for it. Then an exception is pending. */
 static jthrowable exception_of(JNIEnv *env, const lh_error *error) {
     jbyteArray text = bytes_of(env, error->text);
     jbyteArray reason = bytes_of(env, lh.reason_name(error->reason));
+    jbyteArray rule = rule_of(env, error->rule);
     jbyteArray feature = bytes_of(env, error->feature);
     if ((*env)->ExceptionCheck(env)) return NULL;
     jthrowable exception = (*env)->CallStaticObjectMethod(
-        env, native_class, failure_method, (jint)error->status, text, reason,
+        env, native_class, failure_method, (jint)error->status, text, reason, rule,
         (jlong)error->retry_after_ms, (jlong)error->units_in_use, (jlong)error->units_frozen,
         (jlong)error->units_entitled, feature);
     return (*env)->ExceptionCheck(env) ? NULL : exception;
@@ -338,7 +344,8 @@ NATIVE(jobject, check)(WITH_HANDLE) {
 
 /* With `callback` 0, this waits and returns a license. Otherwise it returns a ticket. */
 NATIVE(jlong, checkout)
-(WITH_HANDLE, jobjectArray features, jlongArray units, jint wait_ms, jlong callback) {
+(WITH_HANDLE, jbyteArray tenant_name, jobjectArray features, jlongArray units, jint wait_ms,
+ jlong callback) {
     jsize count = (*env)->GetArrayLength(env, features);
     lh_line *lines = calloc((size_t)count + 1, sizeof *lines);
     if (lines == NULL) abort();
@@ -346,17 +353,20 @@ NATIVE(jlong, checkout)
         lines[at].feature = copy_at(env, features, at);
         (*env)->GetLongArrayRegion(env, units, at, 1, (jlong *)&lines[at].units);
     }
+    char *tenant = copy_of(env, tenant_name);
     lh_license *license = NULL;
     uint64_t ticket = 0;
     lh_error error;
     lh_client *client = HANDLE(client);
     lh_status status =
         callback == 0
-            ? lh.checkout(client, lines, (size_t)count, (uint32_t)wait_ms, &license, &error)
-            : lh.checkout_start(client, lines, (size_t)count, (uint32_t)wait_ms, on_answer,
-                                (void *)(intptr_t)callback, &ticket, &error);
+            ? lh.checkout_for(client, tenant, lines, (size_t)count, (uint32_t)wait_ms, &license,
+                              &error)
+            : lh.checkout_start_for(client, tenant, lines, (size_t)count, (uint32_t)wait_ms,
+                                    on_answer, (void *)(intptr_t)callback, &ticket, &error);
     for (jsize at = 0; at < count; at++) free((char *)lines[at].feature);
     free(lines);
+    free(tenant);
     throw_if(env, status, &error);
     return callback == 0 ? new_handle(NULL, license) : (jlong)ticket;
 }
@@ -394,6 +404,10 @@ NATIVE(jboolean, isValid)(WITH_HANDLE) {
 
 NATIVE(jlong, leftMs)(WITH_HANDLE) {
     return (jlong)lh.license_left_ms(HANDLE(license));
+}
+
+NATIVE(jbyteArray, eviction)(WITH_HANDLE) {
+    return rule_of(env, lh.license_eviction(HANDLE(license)));
 }
 
 NATIVE(void, watch)(WITH_HANDLE, jlong callback) {

@@ -86,6 +86,8 @@ static napi_value new_failure(napi_env env, const lh_error *error) {
     napi_set_named_property(env, it, "unitsInUse", new_number(env, error->units_in_use));
     napi_set_named_property(env, it, "unitsFrozen", new_number(env, error->units_frozen));
     napi_set_named_property(env, it, "unitsEntitled", new_number(env, error->units_entitled));
+    if (error->rule != LH_RULE_NONE)
+        napi_set_named_property(env, it, "rule", new_string(env, lh_rule_name(error->rule)));
     return it;
 }
 
@@ -265,6 +267,13 @@ static napi_value license_left_ms(napi_env env, napi_callback_info info) {
     return new_number(env, lh_license_left_ms(get_license(env, args[0])));
 }
 
+static napi_value license_eviction(napi_env env, napi_callback_info info) {
+    napi_value args[1];
+    get_arguments(env, info, 1, args);
+    lh_rule rule = lh_license_eviction(get_license(env, args[0]));
+    return rule == LH_RULE_NONE ? NULL : new_string(env, lh_rule_name(rule));
+}
+
 static napi_value license_watch(napi_env env, napi_callback_info info) {
     napi_value args[2];
     get_arguments(env, info, 2, args);
@@ -384,8 +393,8 @@ static napi_value client_check(napi_env env, napi_callback_info info) {
 }
 
 static napi_value client_checkout(napi_env env, napi_callback_info info) {
-    napi_value args[4];
-    get_arguments(env, info, 4, args);
+    napi_value args[5];
+    get_arguments(env, info, 5, args);
     client *self = get_handle(env, args[0]);
     uint32_t count = get_length(env, args[1]);
     lh_line *lines = allocate(count, sizeof *lines);
@@ -394,12 +403,15 @@ static napi_value client_checkout(napi_env env, napi_callback_info info) {
         lines[index].feature = get_string(env, get_field(env, line, "feature"));
         lines[index].units = get_integer(env, get_field(env, line, "units"));
     }
+    char *tenant = get_string(env, args[4]);
     uint64_t ticket;
     lh_error error;
-    lh_status status = lh_checkout_start(self->handle, lines, count, get_integer(env, args[2]),
-                                         on_answer, get_id(env, args[3]), &ticket, &error);
+    lh_status status =
+        lh_checkout_start_for(self->handle, tenant, lines, count, get_integer(env, args[2]),
+                              on_answer, get_id(env, args[3]), &ticket, &error);
     for (uint32_t index = 0; index < count; index++) free((char *)lines[index].feature);
     free(lines);
+    free(tenant);
     if (status != LH_OK) return new_failure(env, &error);
     add_pending(self);
     return new_number(env, ticket);
@@ -470,6 +482,7 @@ NAPI_MODULE_INIT() {
         {"clientFree", .method = client_free},
         {"licenseIsValid", .method = license_is_valid},
         {"licenseLeftMs", .method = license_left_ms},
+        {"licenseEviction", .method = license_eviction},
         {"licenseWatch", .method = license_watch},
         {"licenseReport", .method = license_report},
         {"licenseCheckinAndWait", .method = license_checkin_and_wait},

@@ -15,6 +15,7 @@ from ._base import (
     lines,
     milliseconds,
     poll_check,
+    tenant_name,
 )
 from ._errors import Invalid, unwrap
 from ._operations import pause_after
@@ -50,11 +51,15 @@ class AsyncClient(BaseClient):
             await asyncio.sleep(pause_after(loop.time() - began))
         return check
 
-    async def checkout(self, features: Features, *, wait: float = 0) -> AsyncLicense:
+    async def checkout(
+        self, features: Features, *, wait: float = 0, tenant: str | None = None
+    ) -> AsyncLicense:
         """Like `Client.checkout`. If the task is canceled, the checkout is, too."""
         loop = self._own_loop()
         self._early_flush.before_checkout()
-        ticket = unwrap(self._native.start_checkout(lines(features), milliseconds(wait)))
+        ticket = unwrap(
+            self._native.start_checkout(tenant_name(tenant), lines(features), milliseconds(wait))
+        )
         answer = self._answers[ticket] = loop.create_future()
         try:
             return AsyncLicense(unwrap(await answer), self)

@@ -69,6 +69,11 @@ class BaseLicense:
         """For how long the license stays valid without a renewal. 0: it is not valid."""
         return self._native.left_ms() / 1000
 
+    def eviction(self) -> str | None:
+        """`EVICTED` or `TOO_OLD` if the license was taken back. It then stays lapsed: end the call,
+        report its work, and check the license in."""
+        return self._native.eviction()
+
     def report(
         self, feature: str, *, recognitions: int = 0, syntheses: int = 0, cpa_results: int = 0
     ) -> None:
@@ -253,6 +258,12 @@ def lines(features: Features) -> list[tuple[str, int]]:
     if isinstance(features, Mapping):
         return [(feature, whole("units", units)) for feature, units in features.items()]
     return [(feature, 1) for feature in ([features] if isinstance(features, str) else features)]
+
+
+def tenant_name(tenant: str | None) -> str:
+    if tenant is not None and not isinstance(tenant, str):
+        raise Invalid("tenant is not valid: expected a string or None")
+    return tenant or ""
 
 
 def milliseconds(seconds: float) -> int:

@@ -18,6 +18,8 @@ class Denied(LeaseholdError):
 
     reason: str
     """Such as `EXHAUSTED`. The manual says what to do for each reason."""
+    rule: str | None
+    """The rule of the policy for tenants that is the cause, if any, such as `CAP_REACHED`."""
     retry_after: float
     """When to ask again. 0: that does not help."""
     feature: str | None
@@ -33,11 +35,13 @@ class Denied(LeaseholdError):
         retry_after_ms: int,
         feature: str | None,
         units: tuple[int, int, int],
+        rule: str | None = None,
     ) -> None:
-        # With all arguments here, the exception can be pickled.
+        # With all required arguments here, the exception can be pickled.
         super().__init__(text, reason, retry_after_ms, feature, units)
         self.reason, self.retry_after, self.feature = reason, retry_after_ms / 1000, feature
         self.units_in_use, self.units_frozen, self.units_entitled = units
+        self.rule = rule
 
     def __str__(self) -> str:
         return str(self.args[0])
@@ -72,5 +76,12 @@ def unwrap(outcome: T | Failure) -> T:
         return outcome
     if outcome.kind == "Denied":
         units = (outcome.units_in_use, outcome.units_frozen, outcome.units_entitled)
-        raise Denied(outcome.text, outcome.reason, outcome.retry_after_ms, outcome.feature, units)
+        raise Denied(
+            outcome.text,
+            outcome.reason,
+            outcome.retry_after_ms,
+            outcome.feature,
+            units,
+            outcome.rule,
+        )
     raise CLASSES.get(outcome.kind, LeaseholdError)(outcome.text)

@@ -26,6 +26,7 @@ from ._base import (
     lines,
     milliseconds,
     poll_check,
+    tenant_name,
 )
 from ._errors import Unavailable, unwrap
 from ._operations import pause_after, sleep, start_daemon
@@ -72,17 +73,22 @@ class Client(BaseClient):
             sleep(pause_after(time.monotonic() - began))
         return check
 
-    def checkout(self, features: Features, *, wait: float = 0) -> License:
+    def checkout(
+        self, features: Features, *, wait: float = 0, tenant: str | None = None
+    ) -> License:
         """Checks out all of the units, or none. If they are in use, this waits up to `wait`
         seconds (at most 60) for them. Raises `Denied` or `Unavailable`. An exception that ends the
-        wait, such as `KeyboardInterrupt`, cancels the checkout."""
+        wait, such as `KeyboardInterrupt`, cancels the checkout.
+
+        tenant: whose call it is, such as `acme`. `None`, or a name that the operator's policy does
+            not declare, stands for the client's default tenant."""
         wanted, wait_ms = lines(features), milliseconds(wait)
         self._start()
         self._early_flush.before_checkout()
         waiter, ticket = Waiter(), 0
         try:
             with self._lock:
-                ticket = unwrap(self._native.start_checkout(wanted, wait_ms))
+                ticket = unwrap(self._native.start_checkout(tenant_name(tenant), wanted, wait_ms))
                 self._waiters[ticket] = waiter
             answer = self._wait_for_answer(waiter, self._checkout_timeout + wait + ANSWER_GRACE)
             return License(unwrap(answer), self)

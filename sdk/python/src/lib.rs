@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use leasehold_embedded::{
     ClientEvent, ClientSettings, ClientStatus, ClusterCheck, Deadlines, EmbeddedClient, Endpoint,
-    License, PendingResult, ProcessLocal, SdkError, Usage, locked, reason_name,
+    License, PendingResult, ProcessLocal, SdkError, Usage, locked, reason_name, rule_name,
     spawn_without_signals,
 };
 use pyo3::IntoPyObjectExt;
@@ -93,6 +93,7 @@ struct Failure {
     text: String,
     /// This field and the following ones are set only for a denial.
     reason: &'static str,
+    rule: Option<&'static str>,
     retry_after_ms: u64,
     feature: Option<String>,
     units_in_use: u64,
@@ -153,12 +154,17 @@ impl NativeClient {
         self.0.check().map(|pending| PendingCheck(ProcessLocal::new(Mutex::new(pending)))).into()
     }
 
-    fn start_checkout(&self, lines: &Bound<'_, PyList>, wait_ms: u64) -> PyResult<Outcome<u64>> {
+    fn start_checkout(
+        &self,
+        tenant: String,
+        lines: &Bound<'_, PyList>,
+        wait_ms: u64,
+    ) -> PyResult<Outcome<u64>> {
         let lines: Vec<(String, u64)> =
             lines.iter().map(|line| line.extract()).collect::<PyResult<_>>()?;
         let lines: Vec<_> =
             lines.iter().map(|(feature, units)| (feature.as_str(), *units)).collect();
-        Ok(self.0.start_checkout(&lines, wait_ms).into())
+        Ok(self.0.start_checkout(&tenant, &lines, wait_ms).into())
     }
 
     fn cancel(&self, ticket: u64) {
@@ -227,6 +233,10 @@ impl NativeLicense {
 
     fn left_ms(&self) -> u64 {
         self.0.left_ms()
+    }
+
+    fn eviction(&self) -> Option<&'static str> {
+        self.0.eviction().map(rule_name)
     }
 
     fn report(
@@ -330,6 +340,7 @@ impl From<SdkError> for Failure {
                     kind: "Denied",
                     text,
                     reason: reason_name(denial.reason),
+                    rule: denial.rule().map(rule_name),
                     retry_after_ms: denial.retry_after_ms,
                     feature: denial.feature,
                     units_in_use: denial.units_in_use,

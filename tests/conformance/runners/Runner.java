@@ -50,8 +50,9 @@ public final class Runner {
         try {
             throw failure instanceof ExecutionException ? failure.getCause() : failure;
         } catch (DeniedException it) {
-            return String.format("denied %s %d %s %d %d %d", it.reason, it.retryAfter.toMillis(),
-                    it.feature, it.unitsInUse, it.unitsFrozen, it.unitsEntitled);
+            String rule = it.rule.isEmpty() ? "" : " " + it.rule;
+            return String.format("denied %s %d %s %d %d %d%s", it.reason, it.retryAfter.toMillis(),
+                    it.feature, it.unitsInUse, it.unitsFrozen, it.unitsEntitled, rule);
         } catch (LeaseholdException it) {
             return "unavailable " + it.getMessage();
         } catch (IllegalArgumentException it) {
@@ -65,6 +66,7 @@ public final class Runner {
 
     private Object step(String[] words) throws Exception {
         String name = words.length > 1 ? words[1] : "";
+        String tenant = words.length > 3 ? words[3] : null;
         License license = licenses.get(name);
         long began = System.nanoTime();
         switch (words[0]) {
@@ -76,14 +78,16 @@ public final class Runner {
                 break;
             case "open": open(words); break;
             case "check": return check();
-            case "checkout": return keep(name, client.checkout(units(words[2]), Duration.ZERO));
+            case "checkout":
+                return keep(name, client.checkoutFor(tenant, units(words[2]), Duration.ZERO));
             case "start":
-                started.put(name, client.checkoutAsync(units(words[2]), Duration.ZERO));
+                started.put(name, client.checkoutAsyncFor(tenant, units(words[2]), Duration.ZERO));
                 break;
             case "answer": return keep(name, started.remove(name).get());
             case "cancel": started.get(name).cancel(false); break;
             case "valid": return license.isValid() ? "yes" : "no";
             case "left": return license.timeLeft().toMillis();
+            case "eviction": return license.eviction().isEmpty() ? "NONE" : license.eviction();
             case "changes": return String.join(" ", changes.get(name));
             case "report":
                 license.reportRecognitions(words[2], Integer.parseInt(words[3]));

@@ -43,9 +43,11 @@ static pthread_cond_t answered = PTHREAD_COND_INITIALIZER;
 static void print_failure(const lh_error *it) {
     switch (it->status) {
     case LH_DENIED:
-        printf("denied %s %" PRIu64 " %s %" PRIu64 " %" PRIu64 " %" PRIu64 "\n",
+        printf("denied %s %" PRIu64 " %s %" PRIu64 " %" PRIu64 " %" PRIu64,
                lh_reason_name(it->reason), it->retry_after_ms, it->feature, it->units_in_use,
                it->units_frozen, it->units_entitled);
+        if (it->rule != LH_RULE_NONE) printf(" %s", lh_rule_name(it->rule));
+        puts("");
         break;
     case LH_CLOSED: puts("closed"); break;
     case LH_CANCELED: puts("canceled"); break;
@@ -143,7 +145,7 @@ static void print_check(void) {
     lh_check_free(it);
 }
 
-static lh_status check_out(call *it, char *text, bool blocks, lh_error *error) {
+static lh_status check_out(call *it, char *text, const char *tenant, bool blocks, lh_error *error) {
     lh_line lines[6];
     size_t count = 0;
     for (char *line = text, *next; line != NULL; line = next) {
@@ -151,6 +153,11 @@ static lh_status check_out(call *it, char *text, bool blocks, lh_error *error) {
         lines[count++] = (lh_line){line, atoi(cut(line, '='))};
     }
     it->is_answered = blocks;
+    if (tenant != NULL) {
+        return blocks ? lh_checkout_for(client, tenant, lines, count, 0, &it->license, error)
+                      : lh_checkout_start_for(client, tenant, lines, count, 0, on_answer, it,
+                                              &it->ticket, error);
+    }
     return blocks ? lh_checkout(client, lines, count, 0, &it->license, error)
                   : lh_checkout_start(client, lines, count, 0, on_answer, it, &it->ticket, error);
 }
@@ -219,6 +226,8 @@ static bool print_answer(char **words) {
         puts(lh_license_is_valid(named(words[1])->license) ? "yes" : "no");
     } else if (IS("left")) {
         printf("%" PRIu64 "\n", lh_license_left_ms(named(words[1])->license));
+    } else if (IS("eviction")) {
+        puts(lh_rule_name(lh_license_eviction(named(words[1])->license)));
     } else if (IS("changes")) {
         pthread_mutex_lock(&lock);
         unsigned changes = named(words[1])->changes;
@@ -254,10 +263,10 @@ static lh_status act(char **words, lh_error *error) {
     if (IS("close")) return lh_client_close(client, WAIT_MS, error);
     if (IS("crowd")) return crowd(atoi(words[1])), LH_OK;
     call *it = named(words[1]);
-    if (IS("start")) return check_out(it, words[2], false, error);
+    if (IS("start")) return check_out(it, words[2], words[3], false, error);
     if (IS("answer")) return answer(it, error);
     if (IS("checkout")) {
-        lh_status status = check_out(it, words[2], !uses_event_loop, error);
+        lh_status status = check_out(it, words[2], words[3], !uses_event_loop, error);
         return status == LH_OK ? answer(it, error) : status;
     }
     if (IS("report")) {

@@ -38,10 +38,10 @@ const commands = {
     const state = it.isProvisional ? 'provisional' : 'current';
     return [it.address, it.clusterId, it.site, vendor, state, ...it.features].join(' ');
   },
-  start(name, lines) {
+  start(name, lines, tenant) {
     const units = Object.fromEntries(pairs(lines, '=').map(([it, units]) => [it, Number(units)]));
     const controller = new AbortController();
-    const answer = client.checkout(units, { signal: controller.signal });
+    const answer = client.checkout(units, { signal: controller.signal, tenant });
     answer.catch(() => {});
     started.set(name, { answer, controller });
   },
@@ -52,13 +52,14 @@ const commands = {
     license.watch((isValid) => changes.get(name).push(isValid ? 'valid' : 'lapsed'));
     return 'granted';
   },
-  checkout(name, lines) {
-    commands.start(name, lines);
+  checkout(name, lines, tenant) {
+    commands.start(name, lines, tenant);
     return commands.answer(name);
   },
   cancel: (name) => started.get(name).controller.abort(),
   valid: (name) => (licenses.get(name).isValid() ? 'yes' : 'no'),
   left: (name) => licenses.get(name).leftMs(),
+  eviction: (name) => licenses.get(name).eviction() ?? 'NONE',
   changes: (name) => changes.get(name).join(' '),
   report(name, feature, ...counts) {
     const [recognitions, syntheses, cpaResults] = counts.map(Number);

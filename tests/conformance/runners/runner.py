@@ -54,14 +54,14 @@ class Engine:
         state = "provisional" if it.is_provisional else "current"
         return " ".join([it.address, it.cluster_id, it.site, vendor, state, *it.features])
 
-    def start(self, name, lines):
+    def start(self, name, lines, tenant=None):
         units = {feature: int(units) for feature, units in pairs(lines, "=")}
-        work = self.client.checkout(units) if self.is_async else self.on_thread(units)
-        self.started[name] = asyncio.ensure_future(work)
+        checkout = self.client.checkout if self.is_async else self.on_thread
+        self.started[name] = asyncio.ensure_future(checkout(units, tenant=tenant))
 
-    async def on_thread(self, units):
+    async def on_thread(self, units, **options):
         """A checkout that blocks can't be canceled, so its caller returns the license."""
-        answer = asyncio.ensure_future(asyncio.to_thread(self.client.checkout, units))
+        answer = asyncio.ensure_future(asyncio.to_thread(self.client.checkout, units, **options))
         try:
             return await asyncio.shield(answer)
         except asyncio.CancelledError:
@@ -74,8 +74,8 @@ class Engine:
         self.seen[name] = seen
         return "granted"
 
-    def checkout(self, name, lines):
-        self.start(name, lines)
+    def checkout(self, name, *terms):
+        self.start(name, *terms)
         return self.answer(name)
 
     def cancel(self, name):
@@ -86,6 +86,9 @@ class Engine:
 
     def left(self, name):
         return round(self.licenses[name].time_left() * 1000)
+
+    def eviction(self, name: str) -> str:
+        return self.licenses[name].eviction() or "NONE"
 
     def changes(self, name):
         return " ".join(self.seen[name])
@@ -154,7 +157,8 @@ async def result_of(engine, command, *words):
         result = await done(getattr(engine, command.replace("-", "_"))(*words))
     except leasehold.Denied as it:
         units = f"{it.units_in_use} {it.units_frozen} {it.units_entitled}"
-        return f"denied {it.reason} {round(it.retry_after * 1000)} {it.feature} {units}"
+        rule = f" {it.rule}" if it.rule else ""
+        return f"denied {it.reason} {round(it.retry_after * 1000)} {it.feature} {units}{rule}"
     except leasehold.Closed:
         return "closed"
     except asyncio.CancelledError:

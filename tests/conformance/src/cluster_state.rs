@@ -24,6 +24,8 @@ pub(crate) struct ScriptedClusterState {
     /// Recognitions, syntheses and results of call progress analysis.
     billed: [u64; 3],
     overrun_ms: u64,
+    /// The tenants that checkouts have named, in order and without repeats in a row. `-`: none.
+    tenants: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -51,6 +53,11 @@ impl ScriptedClusterState {
         let receipt = self.grant(node, lifetime);
         self.receipt_by_request.insert(request_key, receipt.clone());
         receipt
+    }
+
+    pub(crate) fn record_tenant(&mut self, tenant: &str) {
+        self.tenants.push(if tenant.is_empty() { "-" } else { tenant }.to_owned());
+        self.tenants.dedup();
     }
 
     fn grant(&mut self, node: &str, lifetime: Duration) -> Vec<u8> {
@@ -124,6 +131,7 @@ impl ScriptedClusterState {
                 ages_ms.max().unwrap_or(0).to_string()
             }
             "billed" => self.billed.map(|count| count.to_string()).join(" "),
+            "tenants" => self.tenants.join(" "),
             "overrun" => self.overrun_ms.to_string(),
             _ => return None,
         })

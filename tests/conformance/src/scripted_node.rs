@@ -19,7 +19,9 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::service::TowerToHyperService;
 use leasehold_proto::v1::licensing_server::{Licensing, LicensingServer};
 use leasehold_proto::v1::start_check_server::{self, StartCheck, StartCheckServer};
-use leasehold_proto::v1::{self, Reason, checkin_answer, checkout_answer, renew_answer};
+use leasehold_proto::v1::{
+    self, PolicyRule, Reason, checkin_answer, checkout_answer, renew_answer,
+};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
@@ -55,6 +57,10 @@ struct NodeScript {
     lifetime_ms: u64,
     /// The reason with which checkouts are denied. It may be one that no SDK knows.
     denial_reason: Option<i32>,
+    /// The rule in these denials, or 0.
+    denial_rule: i32,
+    /// The rule with which renewals, and replacements of expired checkouts, are denied.
+    eviction_rule: Option<i32>,
     /// Requests of this kind, such as "renewals", are executed, but their responses are held back.
     delayed_kind: String,
     /// Requests of this kind are executed, but the SDK gets an error instead of the response.
@@ -68,6 +74,15 @@ struct NodeScript {
 }
 
 impl NodeScript {
+    fn denial(&self) -> Option<v1::Denied> {
+        Some(v1::Denied { rule: self.denial_rule, ..sample_denial(self.denial_reason?) })
+    }
+
+    fn eviction(&self) -> Option<v1::Denied> {
+        let reason = Reason::ReceiptExpired.into();
+        Some(v1::Denied { reason, rule: self.eviction_rule?, ..Default::default() })
+    }
+
     fn count(&mut self, kind: &str, items: usize) {
         *self.item_counts.entry(kind.to_owned()).or_default() += items;
     }
@@ -111,13 +126,21 @@ impl ScriptedNode {
                     script.denial_reason = None;
                 });
             }
-            ["denies", reason] => {
+            ["denies", reason, ref rule @ ..] => {
                 // The reason is a name, or a number for a reason that no SDK knows.
                 let reason = match Reason::from_str_name(&format!("REASON_{reason}")) {
                     Some(named_reason) => named_reason.into(),
                     None => reason.parse()?,
                 };
-                script.send_modify(|script| script.denial_reason = Some(reason));
+                let rule = rule.first().map_or(Ok(0), |rule| parse_rule(rule))?;
+                script.send_modify(|script| {
+                    script.denial_reason = Some(reason);
+                    script.denial_rule = rule;
+                });
+            }
+            ["evicts", "as", rule] => {
+                let rule = parse_rule(rule)?;
+                script.send_modify(|script| script.eviction_rule = Some(rule));
             }
             ["is", "isolated"] => script.send_modify(|script| script.is_isolated = true),
             ["holds", kind] => {
@@ -242,6 +265,14 @@ impl ScriptedService {
     }
 }
 
+/// A name such as `CAP_REACHED`, or a number for a rule that no SDK knows.
+fn parse_rule(text: &str) -> Result<i32> {
+    match PolicyRule::from_str_name(&format!("POLICY_RULE_{text}")) {
+        Some(rule) => Ok(rule.into()),
+        None => Ok(text.parse()?),
+    }
+}
+
 /// A denial with fixed values, which scenarios expect the SDK to pass on.
 fn sample_denial(reason: i32) -> v1::Denied {
     v1::Denied {
@@ -266,8 +297,10 @@ impl Licensing for ScriptedService {
         let answers =
             self.handle_items("checkouts", &request.get_ref().items, |script, cluster, item| {
                 let lifetime = Duration::from_millis(script.lifetime_ms);
-                let answer = match script.denial_reason {
-                    Some(reason) => checkout_answer::Answer::Denied(sample_denial(reason)),
+                cluster.record_tenant(&item.tenant);
+                let eviction = script.eviction().filter(|_| !item.replaced_receipt.is_empty());
+                let answer = match eviction.or_else(|| script.denial()) {
+                    Some(denied) => checkout_answer::Answer::Denied(denied),
                     None => checkout_answer::Answer::Granted(v1::Granted {
                         receipt: cluster.check_out(self.name, &item.request_id, lifetime).into(),
                         valid_for_ms: script.lifetime_ms,
@@ -285,6 +318,9 @@ impl Licensing for ScriptedService {
     ) -> ScriptedResponse<v1::RenewResponse> {
         let answers =
             self.handle_items("renewals", &request.get_ref().items, |script, cluster, item| {
+                if let Some(denied) = script.eviction() {
+                    return v1::RenewAnswer { answer: Some(renew_answer::Answer::Denied(denied)) };
+                }
                 let valid_for_ms = script.lifetime_ms;
                 let lifetime = Duration::from_millis(valid_for_ms);
                 let answer = match cluster.renew(self.name, &item.receipt, lifetime) {
@@ -340,7 +376,7 @@ impl StartCheck for ScriptedService {
         &self,
         _: Request<v1::CheckClusterRequest>,
     ) -> ScriptedResponse<v1::CheckClusterResponse> {
-        let denied = self.script.borrow().denial_reason.map(sample_denial);
+        let denied = self.script.borrow().denial();
         let features = ["asr.tier1", "tts.emma"]
             .map(|name| v1::UsableFeature { name: name.to_owned(), units: 10 });
         Ok(Response::new(v1::CheckClusterResponse {

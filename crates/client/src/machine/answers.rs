@@ -195,7 +195,7 @@ impl ClientMachine {
     }
 
     /// Fails a session's first checkout if the denial is final. Otherwise schedules a retry. A
-    /// lapsed session always retries, because its guard still needs a license.
+    /// lapsed session retries unless it is evicted, because its guard still needs a license.
     fn on_checkout_denied(
         &mut self,
         now_ms: u64,
@@ -223,7 +223,7 @@ impl ClientMachine {
         match &mut session.stage {
             // The caller is willing to wait longer than the node has let it.
             SessionStage::Asking(asking)
-                if denial.reason == v1::Reason::Exhausted
+                if denial.is_shortage()
                     && asking.wait_left_ms(now_ms, &session.terms) >= WAIT_LEFT_MS_MIN =>
             {
                 // After a wait in the node's queue, the pause has passed already.
@@ -235,6 +235,7 @@ impl ClientMachine {
                 self.fail_checkout(key, CheckoutError::Denied(denial));
             }
             SessionStage::Asking(asking) => asking.last_denial = Some(denial),
+            SessionStage::Lapsed(_) if denial.is_eviction() => self.on_evicted(now_ms, key, denial),
             SessionStage::Lapsed(lapsed) => {
                 // Otherwise the id stays, so that nodes don't take the retries for new callers.
                 if denial.reason == v1::Reason::RequestReused {
@@ -390,6 +391,9 @@ impl ClientMachine {
         let Some(session) = self.sessions.get_mut(&key) else { return };
         // A node that denies a renewal has not counted the usage in it.
         session.restore_in_flight_usage();
+        if denial.is_eviction() {
+            return self.on_evicted(now_ms, key, denial.clone());
+        }
         let is_checkin_deferred = session.is_checkin_deferred;
         let SessionStage::Held(held) = &mut session.stage else { return };
         // This renewal was an attempt to move the checkout to a better node (failback). That node

@@ -2,7 +2,8 @@
 //!
 //! * **Batching.** A checkout joins an RPC that the driver has not taken yet. So a lone checkout
 //!   never waits for company. A response waits for all of its items, so only equal checkouts share
-//!   an RPC: an exhausted feature delays no other. A checkout that may wait for units goes alone.
+//!   an RPC: an exhausted feature or a tenant at its cap delays no other. A checkout that may wait
+//!   for units goes alone.
 //! * **Streams.** A connection carries 1,024 RPCs at a time, and further ones wait. Checkouts may use
 //!   three quarters of them, so a renewal never waits behind checkouts. A checkout that finds no
 //!   stream to wait in polls instead.
@@ -11,7 +12,7 @@
 
 use leasehold_proto::v1;
 
-use super::session::{AskingStage, CheckoutTerms, Hedge, SessionStage, SessionUsage};
+use super::session::{AskingStage, Hedge, Session, SessionStage, SessionUsage};
 use super::{CheckoutKey, ClientMachine, OutgoingRpc, RpcId, RpcItems};
 use crate::error::CheckoutError;
 use crate::router::{NodeIndex, RouteDecision};
@@ -60,7 +61,10 @@ impl ClientMachine {
         // A node's wait queue is for work that can't start without a license. This session's work
         // is already running, so it retries instead of queueing.
         let wait_ms = 0;
-        let item = checkout_item(&session.terms, lapsed.request_id, wait_ms);
+        let item = v1::CheckoutItem {
+            replaced_receipt: lapsed.receipt.clone().into(),
+            ..checkout_item(session, lapsed.request_id, wait_ms)
+        };
         // If an RPC fails without being executed, the session sends its `in_flight_usage` again. A
         // checkout carries no usage, but that field may still hold the usage of an earlier renewal.
         // Clear it, so that this usage can't be billed twice.
@@ -99,7 +103,7 @@ impl ClientMachine {
         let may_wait = self.links[node].waiting_count < WAITING_STREAMS_MAX;
         let wait_ms = if may_wait { asking.wait_left_ms(now_ms, &session.terms) } else { 0 };
         let timeout_ms = (self.timeouts.call_ms + wait_ms).min(asking.deadline_ms - now_ms);
-        let item = checkout_item(&session.terms, asking.request_id, wait_ms);
+        let item = checkout_item(session, asking.request_id, wait_ms);
         Some(self.queue_checkout(now_ms, node, timeout_ms, key, item))
     }
 
@@ -115,8 +119,9 @@ impl ClientMachine {
         let is_waiting = item.wait_ms > 0;
         let has_equal_checkouts = |rpc: &OutgoingRpc| {
             let RpcItems::Checkout(items) = &rpc.items else { return false };
-            let is_equal =
-                |first: &v1::CheckoutItem| first.wait_ms == 0 && first.lines == item.lines;
+            let is_equal = |first: &v1::CheckoutItem| {
+                first.wait_ms == 0 && first.lines == item.lines && first.tenant == item.tenant
+            };
             !is_waiting && rpc.deadline_ms == timeout_ms && items.first().is_some_and(is_equal)
         };
         let id = match self.joinable_rpc(node, has_equal_checkouts) {
@@ -199,11 +204,13 @@ impl ClientMachine {
     }
 }
 
-fn checkout_item(terms: &CheckoutTerms, request_id: [u8; 16], wait_ms: u64) -> v1::CheckoutItem {
+fn checkout_item(session: &Session, request_id: [u8; 16], wait_ms: u64) -> v1::CheckoutItem {
     v1::CheckoutItem {
         request_id: request_id.to_vec().into(),
-        lines: terms.lines.clone(),
+        lines: session.terms.lines.clone(),
         wait_ms,
-        engine_build_date: terms.build_date.clone(),
+        engine_build_date: session.terms.build_date.clone(),
+        tenant: session.tenant.clone(),
+        ..v1::CheckoutItem::default()
     }
 }

@@ -26,6 +26,7 @@
 //! | `answers.rs` | handles the results of RPCs |
 //! | `silence.rs`, `hedging.rs` | notice a node that has gone dark, and ask another one |
 //! | `verdict.rs` | the retry policy for each denial reason |
+//! | `eviction.rs` | a license that an operator has taken back |
 //! | `moves.rs` | failback of running checkouts to a better node |
 //! | `reports.rs`, `flush.rs` | usage reports for billing, and the wait for them |
 //! | `failures.rs` | given-up checkouts and lapses, for operators |
@@ -38,6 +39,7 @@
 
 mod answers;
 mod checkouts;
+mod eviction;
 mod failures;
 mod flush;
 mod hedging;
@@ -126,7 +128,8 @@ pub enum ClientNotice {
     /// A renewal has moved the deadline.
     Extended { key: CheckoutKey, valid_until_ms: u64 },
     /// The license has expired. The first notice has no `denied`. The notice is repeated with
-    /// `denied` each time a node denies a new license.
+    /// `denied` each time a node denies a new license. After [`Denial::is_eviction`], the session
+    /// stays lapsed.
     Lapsed { key: CheckoutKey, since_ms: u64, denied: Option<Denial> },
     /// The first checkout has failed, so there is no guard.
     Refused { key: CheckoutKey, error: CheckoutError },
@@ -244,6 +247,16 @@ impl ClientMachine {
 
     /// Starts a checkout. Returns `None` if too many are already waiting.
     pub fn checkout(&mut self, now_ms: u64, terms: CheckoutTerms) -> Option<CheckoutKey> {
+        self.checkout_for(now_ms, String::new(), terms)
+    }
+
+    /// Like [`ClientMachine::checkout`], for a call of this tenant.
+    pub fn checkout_for(
+        &mut self,
+        now_ms: u64,
+        tenant: String,
+        terms: CheckoutTerms,
+    ) -> Option<CheckoutKey> {
         if self.asking_count >= MAX_PENDING_CHECKOUTS {
             return None;
         }
@@ -258,7 +271,8 @@ impl ClientMachine {
             last_failure: None,
             hedge: Hedge::NotSent,
         };
-        let key = self.add_session(Session::new(terms, SessionStage::Asking(asking)));
+        let session = Session { tenant, ..Session::new(terms, SessionStage::Asking(asking)) };
+        let key = self.add_session(session);
         self.tick(now_ms);
         Some(key)
     }
@@ -386,15 +400,16 @@ impl ClientMachine {
         counts
     }
 
-    /// Moves a `Held` session to `Lapsed`, and requests a new license at once.
+    /// Moves a `Held` session to `Lapsed`, and requests a new license at once, unless it is evicted.
     fn become_lapsed(&mut self, now_ms: u64, key: CheckoutKey, since_ms: u64) {
         let request_id = self.new_request_id();
         let Some(session) = self.sessions.get_mut(&key) else { return };
         let SessionStage::Held(held) = &mut session.stage else { return };
         let receipt = std::mem::take(&mut held.receipt);
         let node = held.node;
-        // A call that has ended by now has lost nothing.
-        if !session.is_checkin_deferred {
+        let is_evicted = session.eviction.is_some();
+        // A call that has ended by now has lost nothing, and the cluster knows of an eviction.
+        if !session.is_checkin_deferred && !is_evicted {
             self.failures.add_lapse(since_ms, &receipt, request_id, held.last_denial);
         }
         // If usage travels in separate `Report` RPCs, queue what was used under this receipt.
@@ -414,7 +429,9 @@ impl ClientMachine {
         // more.
         session.in_flight_rpc = None;
         self.notices.push(ClientNotice::Lapsed { key, since_ms, denied: None });
-        self.send_checkout_after_lapse(now_ms, key);
+        if !is_evicted {
+            self.send_checkout_after_lapse(now_ms, key);
+        }
     }
 
     /// Moves a session to `Ending`, in which it sends its check-in.

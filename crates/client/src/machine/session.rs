@@ -37,6 +37,11 @@ pub struct CheckoutTerms {
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) terms: CheckoutTerms,
+    /// Empty: the client's default tenant. It is not in `terms`, which released programs build with
+    /// all of its fields.
+    pub(super) tenant: String,
+    /// The denial that has taken the license back. The session then never requests another.
+    pub(super) eviction: Option<Box<Denial>>,
     pub(super) stage: SessionStage,
     /// The RPC whose answer this session waits for.
     pub(super) in_flight_rpc: Option<RpcId>,
@@ -118,7 +123,8 @@ pub(super) struct HeldStage {
     pub(super) last_denial: Reason,
 }
 
-/// The license has expired, and the guard still exists. The client tries to get a new license.
+/// The license has expired, and the guard still exists. The client tries to get a new license,
+/// unless the call was evicted.
 #[derive(Debug)]
 pub(super) struct LapsedStage {
     pub(super) since_ms: u64,
@@ -163,6 +169,8 @@ impl Session {
     pub(super) fn new(terms: CheckoutTerms, stage: SessionStage) -> Self {
         Self {
             terms,
+            tenant: String::new(),
+            eviction: None,
             stage,
             in_flight_rpc: None,
             denied_until: BTreeMap::new(),
@@ -221,6 +229,7 @@ impl Session {
             // A renewal is in flight, but the license can expire before the answer arrives. That
             // matters only if the engine still holds the guard.
             SessionStage::Held(held) => (!self.is_checkin_deferred).then_some(held.valid_until_ms),
+            SessionStage::Lapsed(_) if self.eviction.is_some() => None,
             SessionStage::Lapsed(lapsed) => is_idle.then_some(lapsed.next_try_ms),
             SessionStage::Ending(ending) => {
                 is_idle.then(|| ending.next_try_ms.min(ending.deadline_ms))

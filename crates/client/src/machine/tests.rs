@@ -19,6 +19,7 @@ mod failures;
 mod hedging;
 mod moves;
 mod reports;
+mod tenants;
 
 /// The lifetime in all answers of nodes.
 const TTL_MS: u64 = 30_000;

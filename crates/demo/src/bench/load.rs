@@ -180,7 +180,7 @@ impl LoadWorker {
             request_id: id.to_vec().into(),
             lines: vec![v1::CheckoutLine { feature: self.feature.clone(), units: 1 }],
             wait_ms: CHECKOUT_WAIT_MS,
-            engine_build_date: String::new(),
+            ..v1::CheckoutItem::default()
         }
     }
 }

@@ -15,13 +15,14 @@ use clap::Args;
 use clap::builder::BoolishValueParser;
 use leasehold_client::{
     CallError, ClientConfig, Connection, Deadlines, Denial, Endpoint, Security, TlsFiles,
-    new_request_id,
+    new_request_id, rule_name,
 };
 use leasehold_display::reason_name;
 use leasehold_proto::v1;
 use leasehold_proto::v1::{checkin_answer, checkout_answer, renew_answer};
 use leasehold_types::file_text;
 use leasehold_types::limits::RECEIPT_BYTES_MAX;
+use leasehold_types::names::TenantName;
 use serde::Serialize;
 use tonic::Code;
 
@@ -82,6 +83,10 @@ pub(super) struct CheckoutArguments {
     /// grants all of them or none.
     #[arg(required = true, value_name = "FEATURE[=UNITS]")]
     lines: Vec<FeatureArgument>,
+    /// The tenant that the checkout belongs to. Without it, or if the policy does not declare the
+    /// name, that is the client's default tenant.
+    #[arg(long, value_name = "NAME")]
+    tenant: Option<TenantName>,
     /// How long to wait for units that are in use.
     #[arg(long, value_name = "MS", default_value_t = 0)]
     wait_ms: u64,
@@ -141,6 +146,9 @@ struct DenialOutput {
     units_entitled: u64,
     /// For `bad_request`: the field that is outside its limits.
     field: Option<String>,
+    /// The rule of the policy that has caused the denial.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rule: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -159,6 +167,8 @@ pub(super) async fn checkout(arguments: CheckoutArguments, output: Output) -> Re
             .collect(),
         wait_ms: arguments.wait_ms,
         engine_build_date: arguments.build_date.unwrap_or_default(),
+        tenant: arguments.tenant.map(String::from).unwrap_or_default(),
+        ..v1::CheckoutItem::default()
     };
     let answers = connection.checkout(vec![item]).await.map_err(|error| request_failure(&error))?;
     let answer = match answers.into_iter().next().and_then(|answer| answer.answer) {
@@ -356,16 +366,18 @@ impl EngineTlsOptions {
 
 impl From<v1::Denied> for DenialOutput {
     fn from(denied: v1::Denied) -> Self {
+        let field = Some(denied.field.clone()).filter(|field| !field.is_empty());
         let denial = Denial::from(denied);
         Self {
             reason: reason_name(denial.reason),
+            rule: denial.rule().map(rule_name),
             text: denial.to_string(),
             feature: denial.feature,
             retry_after_ms: denial.retry_after_ms,
             units_in_use: denial.units_in_use,
             units_frozen: denial.units_frozen,
             units_entitled: denial.units_entitled,
-            field: denial.fault.map(|(field, _)| field),
+            field,
         }
     }
 }

@@ -253,6 +253,7 @@ async fn what_a_node_has_counted_is_on_its_disk_after_200_ms() {
         lines: vec![FeatureUnits { feature: "cpa".parse().unwrap(), units: 1 }],
         wait_ms: 2_000,
         engine_build: None,
+        tenant: None,
         engine: EngineSlot::default(),
     };
     let is_granted = async |request| {

@@ -113,7 +113,7 @@ pub(crate) fn checkout_item(request: u8, units: u64) -> v1::CheckoutItem {
         request_id: vec![request; 16].into(),
         lines: vec![line("asr.tier1"), line("tts.chris")],
         wait_ms: 0,
-        engine_build_date: String::new(),
+        ..v1::CheckoutItem::default()
     }
 }
 

@@ -57,7 +57,7 @@ async fn send_waiting_request(
         request_id: leasehold_client::new_request_id().expect("random bytes").to_vec().into(),
         lines: vec![v1::CheckoutLine { feature: feature.to_owned(), units }],
         wait_ms: u64::try_from(wait.as_millis()).expect("some seconds"),
-        engine_build_date: String::new(),
+        ..v1::CheckoutItem::default()
     };
     let mut items = vec![v1::CheckoutItem::default(); item_count];
     items[0] = waiting_item;

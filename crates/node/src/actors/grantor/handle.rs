@@ -28,10 +28,10 @@ use leasehold_core::grantor::message::{
 use leasehold_core::grantor::{
     CheckoutPage, DryRun, EngineProcess, EngineSlot, GrantorStatus, NodeOffer, ReportedFailure,
 };
-use leasehold_core::id::{CheckoutId, ClientId, EngineId, NodeId, PoolId, SiteName};
+use leasehold_core::id::{CheckoutId, ClientId, EngineId, NodeId, PoolId, SiteName, TenantName};
 use leasehold_core::ledger::command::Command;
 use leasehold_core::limits::{ITEMS_IN_FLIGHT_MAX, WAIT_MS_MAX};
-use leasehold_core::usage::UsageCounts;
+use leasehold_core::usage::MeteredUsage;
 use leasehold_transport::{FairPermit, FairSemaphore, Identity};
 use tokio::sync::watch;
 
@@ -80,7 +80,7 @@ pub(crate) enum GrantorRequest {
         reply: ReplyTo<Option<Command>>,
     },
     TakeUsage {
-        reply: ReplyTo<(UsageCounts, Vec<CheckoutId>)>,
+        reply: ReplyTo<(MeteredUsage, Vec<CheckoutId>)>,
     },
     /// Restores the list of checkouts that were checked in before this node restarted.
     RestoreCheckedIn(BTreeSet<CheckoutId>),
@@ -109,6 +109,7 @@ pub(crate) enum GrantorRequest {
         reply: ReplyTo<ActivityPage>,
     },
     StartCheck {
+        client: ClientId,
         build: Option<Date>,
         permit: FairPermit,
         reply: ReplyTo<NodeOffer>,
@@ -117,6 +118,7 @@ pub(crate) enum GrantorRequest {
         requested: FeatureUnits,
         build: Option<Date>,
         client: Option<ClientId>,
+        tenant: Option<TenantName>,
         reply: ReplyTo<DryRun>,
     },
 }
@@ -124,7 +126,7 @@ pub(crate) enum GrantorRequest {
 /// One part of a request, which gets an answer of its own.
 #[derive(Debug)]
 pub(crate) enum GrantorItem {
-    Checkout(CheckoutItem),
+    Checkout(NewCheckout),
     /// The item could not be parsed. The denial is its answer.
     Malformed(Denial),
     Failure(ReportedFailure),
@@ -139,6 +141,20 @@ pub(crate) enum GrantorItem {
         receipt: Bytes,
         to: NodeId,
     },
+}
+
+/// An engine's request for a checkout.
+#[derive(Clone, Debug)]
+pub struct NewCheckout {
+    pub item: CheckoutItem,
+    /// The last receipt of a running call whose checkout has expired. Empty for a new call.
+    pub replaced_receipt: Bytes,
+}
+
+impl From<CheckoutItem> for NewCheckout {
+    fn from(item: CheckoutItem) -> Self {
+        Self { item, replaced_receipt: Bytes::new() }
+    }
 }
 
 /// An engine's request to renew a checkout. The receipt is its proof of the checkout.
@@ -206,12 +222,13 @@ impl GrantorHandle {
     ///
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
-    pub async fn checkout(
+    pub async fn checkout<Item: Into<NewCheckout>>(
         &self,
         client: impl Into<NamedClient>,
-        items: Vec<Result<CheckoutItem, Denial>>,
+        items: Vec<Result<Item, Denial>>,
     ) -> Result<Vec<GrantorResponse>, AskError> {
-        self.submit_engine_items(client, items, GrantorItem::Checkout, CHECKOUT_TIMEOUT).await
+        let into_item = |item: Item| GrantorItem::Checkout(item.into());
+        self.submit_engine_items(client, items, into_item, CHECKOUT_TIMEOUT).await
     }
 
     /// Renews checkouts. Items and answers are as for [`GrantorHandle::checkout`].
@@ -302,7 +319,7 @@ impl GrantorHandle {
     ///
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
-    pub async fn take_usage(&self) -> Result<(UsageCounts, Vec<CheckoutId>), AskError> {
+    pub async fn take_usage(&self) -> Result<(MeteredUsage, Vec<CheckoutId>), AskError> {
         self.ask_actor_thread(REQUEST_TIMEOUT, |reply| GrantorRequest::TakeUsage { reply }).await
     }
 
@@ -474,11 +491,13 @@ impl GrantorHandle {
         requested: FeatureUnits,
         build: Option<Date>,
         client: Option<ClientId>,
+        tenant: Option<TenantName>,
     ) -> Result<DryRun, AskError> {
         self.ask_actor_thread(REQUEST_TIMEOUT, |reply| GrantorRequest::DryRun {
             requested,
             build,
             client,
+            tenant,
             reply,
         })
         .await
@@ -494,7 +513,7 @@ impl GrantorHandle {
         build: Option<Date>,
     ) -> Result<NodeOffer, AskError> {
         let permit = self.reserve_items(client, ITEMS_PER_START_CHECK)?;
-        let request = |reply| GrantorRequest::StartCheck { build, permit, reply };
+        let request = |reply| GrantorRequest::StartCheck { client, build, permit, reply };
         self.ask_actor_thread(REQUEST_TIMEOUT, request).await
     }
 

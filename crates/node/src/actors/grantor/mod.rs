@@ -29,8 +29,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 pub use handle::{
-    Checkin, EngineDetails, GrantorHandle, GrantorInbox, NamedClient, ReceiptUsage, Renewal,
-    grantor_mailbox,
+    Checkin, EngineDetails, GrantorHandle, GrantorInbox, NamedClient, NewCheckout, ReceiptUsage,
+    Renewal, grantor_mailbox,
 };
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_clock::Clock;

@@ -172,7 +172,7 @@ impl GrantorState {
             GrantorRequest::Retire { reply } => reply.send(self.grantor.retire(now(&self.clock))),
             GrantorRequest::Status { reply } => reply.send(self.grantor.status()),
             GrantorRequest::ReadCheckouts { from, reply } => {
-                reply.send(self.grantor.read_checkout_page(from))
+                reply.send(self.grantor.read_checkout_page(now(&self.clock).steady, from))
             }
             GrantorRequest::RecentCalls { reply } => reply.send(self.grantor.recent_calls()),
             GrantorRequest::Engines { slots, reply } => {
@@ -183,12 +183,13 @@ impl GrantorState {
             GrantorRequest::ReadActivity { request, reply } => {
                 reply.send(self.grantor.read_activity(now(&self.clock), self.process, request));
             }
-            GrantorRequest::StartCheck { build, permit, reply } => {
-                reply.send(self.grantor.start_check(now(&self.clock), build));
+            GrantorRequest::StartCheck { client, build, permit, reply } => {
+                reply.send(self.grantor.start_check(now(&self.clock), client, build));
                 drop(permit);
             }
-            GrantorRequest::DryRun { requested, build, client, reply } => {
-                reply.send(self.grantor.dry_run(now(&self.clock), &requested, build, client));
+            GrantorRequest::DryRun { requested, build, client, tenant, reply } => {
+                let now = now(&self.clock);
+                reply.send(self.grantor.dry_run(now, &requested, build, client, tenant.as_ref()));
             }
             GrantorRequest::AttributeUsage { reports, permit, reply } => {
                 let now = now(&self.clock);
@@ -259,8 +260,12 @@ impl GrantorState {
                 self.pending_responses
                     .record_answer(ticket, GrantorResponse::Denied(DenialKind::NotReady.into()));
             }
-            ScheduledWork::Item(ticket, engine, GrantorItem::Checkout(item)) => {
-                self.grantor.handle_checkout(now, CheckoutItem { engine, ..item }, ticket);
+            ScheduledWork::Item(ticket, engine, GrantorItem::Checkout(checkout)) => {
+                let item = CheckoutItem { engine, ..checkout.item };
+                match &checkout.replaced_receipt[..] {
+                    [] => self.grantor.handle_checkout(now, item, ticket),
+                    receipt => self.grantor.handle_replacement(now, item, receipt, ticket),
+                }
             }
             ScheduledWork::Item(ticket, _, GrantorItem::Malformed(denial)) => {
                 self.grantor.handle_malformed(denial, ticket);

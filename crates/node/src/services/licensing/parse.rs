@@ -18,12 +18,13 @@ use leasehold_core::id::{ClientId, EngineId, FeatureId, RequestId, SiteName};
 use leasehold_core::limits::{
     COUNT_PER_REPORT_MAX, ITEMS_PER_REQUEST_MAX, SDK_VERSION_BYTES_MAX, WORK_PER_REPORT_MAX,
 };
+use leasehold_core::tenants::PolicyRule;
 use leasehold_core::time::Moment;
 use leasehold_proto::v1;
 use leasehold_transport::{PeerInfo, Role};
 use tonic::{Extensions, Status};
 
-use crate::actors::grantor::{Checkin, EngineDetails, NamedClient, Renewal};
+use crate::actors::grantor::{Checkin, EngineDetails, NamedClient, NewCheckout, Renewal};
 
 /// The client that sent a request: the name in its certificate, or else its address.
 pub(crate) fn client_of(extensions: &Extensions) -> ClientId {
@@ -86,7 +87,7 @@ pub(crate) fn require_valid(
 pub(crate) fn parse_checkout_item(
     item: v1::CheckoutItem,
     client: ClientId,
-) -> Result<CheckoutItem, Denial> {
+) -> Result<NewCheckout, Denial> {
     let request = <[u8; 16]>::try_from(&item.request_id[..]);
     let request = request.map_err(|_| InvalidRequestField::new("request_id", "16 random bytes"))?;
     let engine_build = parse_build_date(&item.engine_build_date)?;
@@ -98,7 +99,7 @@ pub(crate) fn parse_checkout_item(
             feature.map_err(|_| InvalidRequestField::new("feature", expected).in_line(index))?;
         Ok(FeatureUnits { feature, units: line.units })
     });
-    Ok(CheckoutItem {
+    let parsed = CheckoutItem {
         request: RequestId(request),
         client,
         // The grantor actor fills this in.
@@ -106,7 +107,12 @@ pub(crate) fn parse_checkout_item(
         lines: lines.collect::<Result<_, Denial>>()?,
         wait_ms: item.wait_ms,
         engine_build,
-    })
+        // No policy can declare a malformed name, so it counts as none, like any undeclared one.
+        tenant: Some(item.tenant)
+            .filter(|name| !name.is_empty())
+            .and_then(|name| name.parse().ok()),
+    };
+    Ok(NewCheckout { item: parsed, replaced_receipt: item.replaced_receipt })
 }
 
 /// `None` if the engine has sent no date.
@@ -234,6 +240,20 @@ pub(crate) fn wire_denial(denial: Denial) -> v1::Denied {
             .invalid_field
             .map(|invalid| invalid.expected.to_owned())
             .unwrap_or_default(),
+        rule: wire_rule(denial.rule).into(),
+    }
+}
+
+#[must_use]
+pub fn wire_rule(rule: Option<PolicyRule>) -> v1::PolicyRule {
+    match rule {
+        None => v1::PolicyRule::Unspecified,
+        Some(PolicyRule::CapReached) => v1::PolicyRule::CapReached,
+        Some(PolicyRule::TenantNotAllowed) => v1::PolicyRule::TenantNotAllowed,
+        Some(PolicyRule::FeatureNotAllowed) => v1::PolicyRule::FeatureNotAllowed,
+        Some(PolicyRule::ReservedForOthers) => v1::PolicyRule::ReservedForOthers,
+        Some(PolicyRule::Evicted) => v1::PolicyRule::Evicted,
+        Some(PolicyRule::TooOld) => v1::PolicyRule::TooOld,
     }
 }
 

@@ -66,7 +66,7 @@ public final class Client implements AutoCloseable {
      * {@code wait} (at most a minute) for them. An interrupt does not end the wait.
      */
     public License checkout(Map<String, Integer> units, Duration wait) throws LeaseholdException {
-        return License.of(ask(units, wait, 0), held);
+        return checkoutFor(null, units, wait);
     }
 
     /**
@@ -74,11 +74,26 @@ public final class Client implements AutoCloseable {
      * depends on it. Canceling the future cancels the checkout.
      */
     public CompletableFuture<License> checkoutAsync(Map<String, Integer> units, Duration wait) {
+        return checkoutAsyncFor(null, units, wait);
+    }
+
+    /**
+     * Like {@link #checkout(Map, Duration)}, for a call of a tenant. Null, or a name that the
+     * operator's policy does not declare, stands for the client's default tenant.
+     */
+    public License checkoutFor(String tenant, Map<String, Integer> units, Duration wait)
+            throws LeaseholdException {
+        return License.of(ask(tenant, units, wait, 0), held);
+    }
+
+    /** Like {@link #checkoutAsync}, for a call of a tenant. */
+    public CompletableFuture<License> checkoutAsyncFor(
+            String tenant, Map<String, Integer> units, Duration wait) {
         CompletableFuture<License> answer = new CompletableFuture<>();
         long callback = Native.CALLBACKS.incrementAndGet();
         Native.ANSWERS.put(callback, (granted, failure) -> complete(answer, granted, failure));
         try {
-            long ticket = ask(units, wait, callback);
+            long ticket = ask(tenant, units, wait, callback);
             answer.whenComplete((license, failure) -> Native.cancel(this, handle, ticket));
         } catch (LeaseholdException | RuntimeException failure) {
             Native.ANSWERS.remove(callback);
@@ -136,13 +151,13 @@ public final class Client implements AutoCloseable {
         }
     }
 
-    private long ask(Map<String, Integer> units, Duration wait, long callback)
+    private long ask(String tenant, Map<String, Integer> units, Duration wait, long callback)
             throws LeaseholdException {
         Map<String, Integer> lines = new LinkedHashMap<>(units);
         byte[][] features = Native.allBytes(lines.keySet().toArray());
         long[] numbers = lines.values().stream().mapToLong(Integer::longValue).toArray();
-        return Native.checkout(
-                this, handle, features, numbers, Native.milliseconds(wait), callback);
+        return Native.checkout(this, handle, Native.bytes(tenant), features, numbers,
+                Native.milliseconds(wait), callback);
     }
 
     private void complete(CompletableFuture<License> answer, long granted, Exception failure) {

@@ -9,6 +9,9 @@ public final class DeniedException extends LeaseholdException {
     /** Such as {@code EXHAUSTED}. The manual says what to do for each reason. */
     public final String reason;
 
+    /** The rule of the policy that is the cause, such as {@code CAP_REACHED}, or empty. */
+    public final String rule;
+
     /** When to ask again. Zero: that does not help. */
     public final Duration retryAfter;
 
@@ -18,9 +21,11 @@ public final class DeniedException extends LeaseholdException {
     /** Units of that feature in the whole cluster, as far as the node knows. */
     public final long unitsInUse, unitsFrozen, unitsEntitled;
 
-    DeniedException(String text, String reason, Duration retryAfter, String feature, long[] units) {
+    DeniedException(String text, String reason, String rule, Duration retryAfter, String feature,
+            long[] units) {
         super(text);
         this.reason = reason;
+        this.rule = rule;
         this.retryAfter = retryAfter;
         this.feature = feature;
         unitsInUse = units[0];

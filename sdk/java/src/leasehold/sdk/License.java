@@ -1,5 +1,7 @@
 package leasehold.sdk;
 
+import static java.nio.charset.StandardCharsets.UTF_8;
+
 import java.time.Duration;
 import java.util.Objects;
 import java.util.Set;
@@ -39,6 +41,14 @@ public final class License implements AutoCloseable {
     /** For how long the license stays valid without a renewal. Zero: it is not valid. */
     public Duration timeLeft() {
         return Duration.ofMillis(Native.leftMs(this, handle));
+    }
+
+    /**
+     * {@code EVICTED} or {@code TOO_OLD} if the license was taken back, and otherwise empty. An
+     * evicted license stays lapsed: end the call, report its work, and close the license.
+     */
+    public String eviction() {
+        return new String(Native.eviction(this, handle), UTF_8);
     }
 
     /**

@@ -40,8 +40,8 @@ final class Native {
     static native long open(byte[][] nodes, byte[][] texts, byte[][] pems, byte[][] vendorKeys,
             boolean learnsNodes, int connectMs, int requestMs, int checkoutMs);
     static native ClusterCheck check(Client owner, long handle) throws LeaseholdException;
-    static native long checkout(Client owner, long handle, byte[][] features, long[] units,
-            int waitMs, long callback) throws LeaseholdException;
+    static native long checkout(Client owner, long handle, byte[] tenant, byte[][] features,
+            long[] units, int waitMs, long callback) throws LeaseholdException;
     static native void cancel(Client owner, long handle, long ticket);
     static native boolean dispatch(Client owner, long handle);
     static native void counts(Client owner, long handle, long[] numbers);
@@ -50,6 +50,7 @@ final class Native {
 
     static native boolean isValid(License owner, long handle);
     static native long leftMs(License owner, long handle);
+    static native byte[] eviction(License owner, long handle);
     static native void watch(License owner, long handle, long callback);
     static native void report(License owner, long handle, byte[] feature, long recognitions,
             long syntheses, long cpaResults);
@@ -81,14 +82,14 @@ final class Native {
 
     // The C side calls the methods below.
 
-    private static Exception failure(int status, byte[] text, byte[] reason, long retryAfterMs,
-            long inUse, long frozen, long entitled, byte[] feature) {
+    private static Exception failure(int status, byte[] text, byte[] reason, byte[] rule,
+            long retryAfterMs, long inUse, long frozen, long entitled, byte[] feature) {
         String message = new String(text, UTF_8);
         switch (status) {
             case DENIED:
                 return new DeniedException(message, new String(reason, UTF_8),
-                        Duration.ofMillis(retryAfterMs), new String(feature, UTF_8),
-                        new long[] {inUse, frozen, entitled});
+                        new String(rule, UTF_8), Duration.ofMillis(retryAfterMs),
+                        new String(feature, UTF_8), new long[] {inUse, frozen, entitled});
             case UNAVAILABLE:
             case OVERLOADED: return new LeaseholdException(message);
             case INVALID: return new IllegalArgumentException(message);

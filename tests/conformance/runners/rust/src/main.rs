@@ -15,8 +15,8 @@ use std::time::Instant;
 
 use leasehold_client::{
     CheckError, CheckoutError, CheckoutOptions, Client, ClientConfig, ClientStatus, ClusterCheck,
-    Deadlines, Denial, Endpoint, Guard, GuardProbe, Observer, Security, TlsFiles, Usage, Use,
-    VendorKeys,
+    Deadlines, Denial, Endpoint, Guard, GuardProbe, Observer, PolicyRule, Security, TlsFiles,
+    Usage, Use, VendorKeys, rule_name,
 };
 use leasehold_clock::Clock;
 use tokio::runtime::Builder;
@@ -86,11 +86,11 @@ impl RunnerEngine {
                 return Some("closed".to_owned());
             }
             ["check"] => return Some(self.check().await),
-            ["checkout", name, lines] => {
-                self.start_checkout(name, lines);
+            ["checkout", name, ref terms @ ..] => {
+                self.start_checkout(name, terms);
                 return Some(self.await_checkout(name).await);
             }
-            ["start", name, lines] => self.start_checkout(name, lines),
+            ["start", name, ref terms @ ..] => self.start_checkout(name, terms),
             ["answer", name] => return Some(self.await_checkout(name).await),
             ["cancel", name] => self.pending_checkouts[name].abort(),
             ["valid", name] => {
@@ -98,6 +98,7 @@ impl RunnerEngine {
                 return Some(if is_valid { "yes" } else { "no" }.to_owned());
             }
             ["left", name] => return Some(self.probes[name].probe.left_ms().to_string()),
+            ["eviction", name] => return Some(describe_rule(self.probes[name].probe.eviction())),
             ["changes", name] => {
                 let guard_number = self.probes[name].guard_number;
                 return Some(self.changes.0.lock().unwrap()[&guard_number].join(" "));
@@ -177,15 +178,16 @@ impl RunnerEngine {
         self.client.clone().unwrap()
     }
 
-    /// `lines` has the form `FEATURE=UNITS,...`.
-    fn start_checkout(&mut self, name: &str, lines: &str) {
+    /// `terms` has the form `FEATURE=UNITS,... [TENANT]`.
+    fn start_checkout(&mut self, name: &str, terms: &[&str]) {
         let client = self.client();
-        let lines = lines.to_owned();
+        let lines = terms[0].to_owned();
+        let tenant = terms[1..].concat();
         let started = tokio::spawn(async move {
             let lines = lines.split(',').map(|line| line.split_once('=').unwrap());
             let lines: Vec<_> =
                 lines.map(|(feature, units)| (feature, parse_number(units))).collect();
-            client.checkout_with(&lines, CheckoutOptions::default()).await
+            client.checkout_for(&tenant, &lines, CheckoutOptions::default()).await
         });
         self.pending_checkouts.insert(name.to_owned(), started);
     }
@@ -214,9 +216,15 @@ impl RunnerEngine {
     }
 }
 
+fn describe_rule(rule: Option<PolicyRule>) -> String {
+    rule.map_or_else(|| "NONE".to_owned(), |rule| rule_name(rule).to_uppercase())
+}
+
 fn describe_denial(denial: Denial) -> String {
+    let rule =
+        denial.rule().map(|rule| format!(" {}", describe_rule(Some(rule)))).unwrap_or_default();
     format!(
-        "denied {} {} {} {} {} {}",
+        "denied {} {} {} {} {} {}{rule}",
         denial.reason.as_str_name().trim_start_matches("REASON_"),
         denial.retry_after_ms,
         denial.feature.unwrap_or_default(),
