@@ -1,13 +1,21 @@
 //! Formats durations, times, counts and lists, for the command line and the dashboard.
 
 use jiff::tz::TimeZone;
-use jiff::{SignedDuration, Timestamp};
+use jiff::{SignedDuration, Span, SpanRelativeTo, Timestamp};
 
 /// A duration, rounded up to the second, such as `1h 30m`.
 #[must_use]
 pub fn format_duration(ms: u64) -> String {
     let seconds = i64::try_from(ms.div_ceil(1_000)).unwrap_or(i64::MAX);
     format!("{:#}", SignedDuration::from_secs(seconds))
+}
+
+/// Reads what [`format_duration`] prints, and what people write, such as `90 min` or `2 days`.
+#[must_use]
+pub fn parse_duration_ms(text: &str) -> Option<u64> {
+    let span: Span = text.parse().ok()?;
+    let duration = span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
+    u64::try_from(duration.as_millis()).ok()
 }
 
 /// A duration in a single unit: the largest unit that fits into it at least twice. For example, 90

@@ -25,18 +25,19 @@ pub use callers::{
     history_lost_calls, history_went_without, known_call_count,
 };
 pub use denials::{
-    denied_caller_name, describe_denied_caller, describe_expectation, describe_obstacle,
-    describe_reason, reason_name,
+    denied_caller_name, describe_denied_caller, describe_dry_run_denial, describe_dry_run_tenant,
+    describe_expectation, describe_obstacle, describe_reason, is_intended_denial, policy_rule_name,
+    reason_name,
 };
 pub use diagnostics::{diagnostic_result_name, diagnostic_step_label, diagnostic_step_name};
 pub use format::{
     configured_time_zone, format_count, format_distinct_minute, format_duration, format_enum_name,
     format_list, format_local_minute, format_local_time, format_rough_duration, format_tenths,
-    format_time, format_timestamp, format_us_as_ms, ms_since, to_sentence,
+    format_time, format_timestamp, format_us_as_ms, ms_since, parse_duration_ms, to_sentence,
 };
 pub use states::{
     SiteState, contact_state_label, contact_state_name, lease_state_label, lease_state_name,
     node_role_label, node_role_name, recovery_advice, set_kind_label, set_kind_name,
     set_state_label, set_state_name,
 };
-pub use table::{new_table, render_table};
+pub use table::{new_table, new_tenant_table, render_table};

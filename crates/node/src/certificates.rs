@@ -114,6 +114,12 @@ impl Certificates {
         (earliest_s, CertificateExpiry::most_urgent(expiries(), now_s))
     }
 
+    /// Whether engines connect with TLS. Without it, no engine has a name.
+    #[must_use]
+    pub fn engines_use_tls(&self) -> bool {
+        self.engines.is_some()
+    }
+
     /// If engines can't connect because the certificate that they see has expired, returns its file
     /// and when it expired.
     pub fn expired_for_engines(&self) -> Option<(PathBuf, String)> {

@@ -20,7 +20,10 @@ use leasehold_admin::service::dashboard::DashboardService;
 use leasehold_admin::service::engines::EnginesService;
 use leasehold_admin::service::failover::FailoverService;
 use leasehold_admin::service::history::HistoryService;
+use leasehold_admin::service::policy::PolicyService;
 use leasehold_admin::service::recovery::RecoveryService;
+use leasehold_admin::service::tenant_usage::TenantUsageService;
+use leasehold_admin::service::tenants::TenantsService;
 use leasehold_admin::service::usage::UsageService;
 use leasehold_core::limits::ENGINE_REQUEST_BYTES_MAX;
 use leasehold_dashboard::{AdminServices, DashboardBackend, DashboardSettings, SessionStore};
@@ -38,8 +41,11 @@ use leasehold_proto::v1::failover_server::FailoverServer;
 use leasehold_proto::v1::failures_server::FailuresServer;
 use leasehold_proto::v1::history_server::HistoryServer;
 use leasehold_proto::v1::licensing_server::LicensingServer;
+use leasehold_proto::v1::policies_server::PoliciesServer;
 use leasehold_proto::v1::recovery_server::RecoveryServer;
 use leasehold_proto::v1::start_check_server::StartCheckServer;
+use leasehold_proto::v1::tenant_usage_server::TenantUsageServer;
+use leasehold_proto::v1::tenants_server::TenantsServer;
 use leasehold_proto::v1::usage_server::UsageServer;
 use leasehold_transport::{Listener, MeteringLayer, serve_grpc, serve_http};
 use tonic::body::Body;
@@ -110,12 +116,16 @@ impl OperatorsApi {
         let sessions = dashboard.sessions.clone();
         let failover = FailoverService { clock: clock.clone(), context: context.clone() };
         let recovery = RecoveryService::new(context.clone(), admin.membership.clone());
+        let policy = PolicyService::new(&admin);
         let routes = Routes::new(AdminServer::new(admin))
             .add_service(RecoveryServer::new(recovery))
+            .add_service(PoliciesServer::new(policy))
             .add_service(FailoverServer::new(failover))
             .add_service(UsageServer::new(UsageService { context: context.clone() }))
             .add_service(AuditServer::new(AuditService { context: context.clone() }))
             .add_service(EnginesServer::new(EnginesService { context: context.clone() }))
+            .add_service(TenantsServer::new(TenantsService { context: context.clone() }))
+            .add_service(TenantUsageServer::new(TenantUsageService { context: context.clone() }))
             .add_service(HistoryServer::new(HistoryService { context: context.clone() }))
             .add_service(CertificationServer::new(CertificationService {
                 context: context.clone(),

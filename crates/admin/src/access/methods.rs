@@ -61,10 +61,16 @@ const REQUIRED_ROLES: &[(&str, Role)] = &[
     ("/leasehold.v1.Failover/DrainSite", Operator),
     ("/leasehold.v1.Failover/ResumeSite", Operator),
     ("/leasehold.v1.History/ShowHistory", Viewer),
+    ("/leasehold.v1.Policies/ApplyPolicy", Admin),
+    ("/leasehold.v1.Policies/ShowPolicy", Viewer),
+    ("/leasehold.v1.Policies/Evict", Operator),
     ("/leasehold.v1.Recovery/SaveBackup", Admin),
     ("/leasehold.v1.Recovery/InspectSurvivor", Viewer),
     ("/leasehold.v1.Recovery/SealSurvivor", Admin),
     ("/leasehold.v1.Recovery/ResumeSurvivor", Admin),
+    ("/leasehold.v1.Tenants/ListTenants", Viewer),
+    ("/leasehold.v1.TenantUsage/UsageByMonth", Viewer),
+    ("/leasehold.v1.TenantUsage/ShowTenantHistory", Viewer),
     ("/leasehold.v1.Usage/UsageTotals", Viewer),
     ("/leasehold.v1.Usage/UsageByDay", Viewer),
     ("/leasehold.v1.Usage/SalvageUsage", Operator),
@@ -73,7 +79,7 @@ const REQUIRED_ROLES: &[(&str, Role)] = &[
 ];
 
 /// The gRPC services of the operators' API.
-pub const ADMIN_SERVICES: [&str; 11] = [
+pub const ADMIN_SERVICES: [&str; 14] = [
     "leasehold.v1.Admin",
     "leasehold.v1.Audit",
     "leasehold.v1.Certification",
@@ -83,7 +89,10 @@ pub const ADMIN_SERVICES: [&str; 11] = [
     "leasehold.v1.Engines",
     "leasehold.v1.Failover",
     "leasehold.v1.History",
+    "leasehold.v1.Policies",
     "leasehold.v1.Recovery",
+    "leasehold.v1.TenantUsage",
+    "leasehold.v1.Tenants",
     "leasehold.v1.Usage",
 ];
 

@@ -19,6 +19,7 @@ use leasehold_core::ledger::{
 };
 use leasehold_core::time::Timings;
 use leasehold_core::usage::journal::DroppedSegments;
+use leasehold_display::format_count;
 use leasehold_proto::v1;
 
 use crate::service::clocks::describe_skew;
@@ -128,18 +129,35 @@ fn kind_and_text(kind: &EventKind) -> KindAndText {
         EventKind::SiteUp { site, outage } => site_up(site, *outage),
         EventKind::SiteRecovered { site, outage } => site_recovered(site, *outage),
         EventKind::SiteDrained { site, for_ms } => site_drained(site, *for_ms),
-        EventKind::SiteResumed { site } => {
-            ("site.resumed", format!("site {site} is no longer drained"))
-        }
+        EventKind::SiteResumed { site } => site_resumed(site),
         EventKind::DrainsSuspended { is_suspended } => drains_suspended(*is_suspended),
         EventKind::StillOverridden { target, operator_override, days } => {
             still_overridden(target, operator_override, *days)
         }
+        EventKind::PolicySet { revision, tenants } => policy_set(*revision, *tenants),
+        EventKind::EvictionOrdered { calls } => eviction_ordered(calls.as_str()),
         EventKind::SetPlaced { set } => set_placed(set),
         EventKind::BackupStateChanged { set, state, causes } => {
             backup_state_changed(set, *state, causes)
         }
     }
+}
+
+fn site_resumed(site: &SiteName) -> KindAndText {
+    ("site.resumed", format!("site {site} is no longer drained"))
+}
+
+fn policy_set(revision: u64, tenants: u64) -> KindAndText {
+    let text = if tenants == 0 {
+        format!("the policy was removed (revision {revision})")
+    } else {
+        format!("policy revision {revision} is in force, with {}", format_count(tenants, "tenant"))
+    };
+    ("policy.set", text)
+}
+
+fn eviction_ordered(calls: &str) -> KindAndText {
+    ("eviction.ordered", format!("these running calls lose their licenses: {calls}"))
 }
 
 fn outage_ended(number: u64, for_s: u64) -> KindAndText {

@@ -25,7 +25,9 @@ use leasehold_proto::v1::diagnostics_client::DiagnosticsClient;
 use leasehold_proto::v1::engines_client::EnginesClient;
 use leasehold_proto::v1::failover_client::FailoverClient;
 use leasehold_proto::v1::history_client::HistoryClient;
+use leasehold_proto::v1::policies_client::PoliciesClient;
 use leasehold_proto::v1::recovery_client::RecoveryClient;
+use leasehold_proto::v1::tenant_usage_client::TenantUsageClient;
 use leasehold_proto::v1::usage_client::UsageClient;
 use leasehold_server::Certificates;
 use leasehold_server::config::NodeConfig;
@@ -102,6 +104,10 @@ const NODE_START_TIMEOUT: Duration = Duration::from_secs(5);
 const NODE_START_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Fits the largest number of history rows that a node sends, with a margin.
 const MAX_HISTORY_BYTES: usize = 32 << 20;
+/// 300,000 rows of monthly usage, with long names and all counters.
+const MAX_TENANT_USAGE_BYTES: usize = 128 << 20;
+/// Fits the dry run of a policy that changes and exceeds all caps, with a margin.
+const MAX_POLICY_RESPONSE_BYTES: usize = 32 << 20;
 /// Fits a run of diagnostics in a cluster of 100 nodes with the longest addresses, with a margin.
 const MAX_DIAGNOSTICS_BYTES: usize = 16 << 20;
 /// The timeout for bootstrapping a cluster. Its first node waits up to 15 s for an election.
@@ -252,6 +258,13 @@ impl AdminTarget {
         FailoverClient::new(self.channel.clone())
     }
 
+    /// Like [`AdminTarget::client`], for the tenants' policy and evictions.
+    #[must_use]
+    pub(super) fn policies(&self) -> PoliciesClient<Channel> {
+        PoliciesClient::new(self.channel.clone())
+            .max_decoding_message_size(MAX_POLICY_RESPONSE_BYTES)
+    }
+
     /// Like [`AdminTarget::client`], for usage.
     #[must_use]
     pub(super) fn usage(&self) -> UsageClient<Channel> {
@@ -268,6 +281,11 @@ impl AdminTarget {
     #[must_use]
     pub(super) fn history(&self) -> HistoryClient<Channel> {
         HistoryClient::new(self.channel.clone()).max_decoding_message_size(MAX_HISTORY_BYTES)
+    }
+
+    pub(super) fn tenant_usage(&self) -> TenantUsageClient<Channel> {
+        TenantUsageClient::new(self.channel.clone())
+            .max_decoding_message_size(MAX_TENANT_USAGE_BYTES)
     }
 
     /// Like [`AdminTarget::client`], for the node's dashboard.

@@ -25,6 +25,7 @@ mod doctor;
 mod engine;
 mod entitlement;
 mod events;
+mod evict;
 mod explain;
 mod failover;
 mod fallback_connector;
@@ -35,6 +36,7 @@ mod leaderless;
 mod log;
 mod node;
 mod outage;
+mod policy;
 mod print;
 mod profile;
 mod recover;
@@ -46,10 +48,12 @@ mod set;
 mod shell;
 mod site;
 mod status;
+mod tenant_history;
 #[cfg(test)]
 mod tests;
 mod timespan;
 mod usage;
+mod usage_months;
 mod who;
 
 use std::process::ExitCode;
@@ -125,6 +129,11 @@ enum CliCommand {
     /// Installs or shows the vendor's entitlement.
     #[command(subcommand)]
     Entitlement(entitlement::EntitlementCommand),
+    /// Sets and shows what each tenant may use: features, caps and reservations.
+    #[command(subcommand)]
+    Policy(policy::PolicyCommand),
+    /// Takes licenses back from the running calls that meet all conditions. Begin with `--dry-run`.
+    Evict(evict::EvictOptions),
     /// Connects the cluster with its vendor, who gets usage reports and sends entitlements.
     #[command(subcommand)]
     Cloud(cloud::CloudCommand),
@@ -201,6 +210,8 @@ async fn run_command(CliArguments { output, command }: CliArguments) -> Result<(
         CliCommand::Failover(command) => failover::run(command, output).await,
         CliCommand::Site(command) => site::run(command, output).await,
         CliCommand::Entitlement(command) => entitlement::run(command, output).await,
+        CliCommand::Policy(command) => Box::pin(policy::run(command, output)).await,
+        CliCommand::Evict(options) => evict::run(options, output).await,
         CliCommand::Cloud(command) => cloud::run(command, output).await,
         CliCommand::Usage(command) => usage::run(command, output).await,
         CliCommand::Events(options) => events::run(&options, output).await,

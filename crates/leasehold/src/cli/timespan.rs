@@ -11,8 +11,8 @@ use std::time::Duration;
 use jiff::civil::{Date, Time};
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::TimeZone;
-use jiff::{Span, SpanRelativeTo, Timestamp, ZonedDateTime};
-use leasehold_display::configured_time_zone;
+use jiff::{Span, Timestamp, ZonedDateTime};
+use leasehold_display::{configured_time_zone, parse_duration_ms};
 use leasehold_proto::v1;
 
 use super::{AdminTarget, Failure};
@@ -24,11 +24,7 @@ pub(super) fn parse(text: &str) -> Result<u64, String> {
 
 /// Like [`parse`], but also accepts zero: `0s`.
 pub(super) fn parse_or_zero(text: &str) -> Result<u64, String> {
-    let span: Span = text.parse().map_err(|_| invalid_duration_text())?;
-    let duration = span
-        .to_duration(SpanRelativeTo::days_are_24_hours())
-        .map_err(|_| invalid_duration_text())?;
-    u64::try_from(duration.as_millis()).map_err(|_| invalid_duration_text())
+    parse_duration_ms(text).ok_or_else(invalid_duration_text)
 }
 
 fn invalid_duration_text() -> String {

@@ -21,14 +21,14 @@ impl Drop for NodeProcess {
     }
 }
 
-struct DevelopmentNode {
+pub(crate) struct DevelopmentNode {
     process: NodeProcess,
     /// What the node printed when it was ready.
     ready: Value,
 }
 
 impl DevelopmentNode {
-    fn start(temp_dir: &Path, options: &[&str]) -> Self {
+    pub(crate) fn start(temp_dir: &Path, options: &[&str]) -> Self {
         let mut command = Command::new(PROGRAM);
         command.args(["serve", "--dev", "--free-ports"]).args(options).env("TMPDIR", temp_dir);
         let mut process = NodeProcess(command.stdout(Stdio::piped()).spawn().unwrap());
@@ -37,7 +37,7 @@ impl DevelopmentNode {
         Self { process, ready: serde_json::from_str(&line).expect(&line) }
     }
 
-    fn address(&self, listener: &str) -> &str {
+    pub(crate) fn address(&self, listener: &str) -> &str {
         self.ready[listener].as_str().unwrap()
     }
 
@@ -48,7 +48,7 @@ impl DevelopmentNode {
 }
 
 /// Runs a command that must succeed, and returns the JSON that it prints.
-fn json_of(arguments: &[&str]) -> Value {
+pub(crate) fn json_of(arguments: &[&str]) -> Value {
     let output = run(&[arguments, &["--output", "json"]].concat());
     assert!(output.status.success(), "{arguments:?}: {output:?}");
     assert!(String::from_utf8_lossy(&output.stderr).contains("using the development node"));

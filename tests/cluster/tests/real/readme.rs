@@ -23,8 +23,14 @@ const SKIPPED_PAGES: [(&str, &str); 2] = [
     ("writing.md", "has no commands"),
 ];
 /// Pages whose commands begin in an empty folder.
-const STANDALONE_PAGES: [&str; 5] =
-    ["configuration.md", "development.md", "install.md", "license-node.md", "license-node-api.md"];
+const STANDALONE_PAGES: [&str; 6] = [
+    "configuration.md",
+    "development.md",
+    "install.md",
+    "license-node.md",
+    "license-node-api.md",
+    "tenants.md",
+];
 const TUTORIAL: &str = "tutorial.md";
 /// Pages whose commands continue with the three nodes of the tutorial.
 const PAGES_AFTER_TUTORIAL: [&[&str]; 2] =

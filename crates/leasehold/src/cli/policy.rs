@@ -1,0 +1,281 @@
+//! `leasehold policy`: applies, shows and removes the tenants' policy. The node parses and checks
+//! the file, so programs that use the API get the same errors and warnings.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context;
+use clap::{Args, Subcommand};
+use leasehold_display::{format_count, format_list, new_table, render_table};
+use leasehold_proto::v1;
+use leasehold_types::limits::POLICY_FILE_BYTES_MAX;
+use serde::Serialize;
+
+use super::admin::AdminOptions;
+use super::evict::{MatchingCalls, SCAN_TIMEOUT};
+use super::files::home_path_parser;
+use super::print::{non_empty, print_notice};
+use super::{Failure, Output, timespan};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum PolicyCommand {
+    /// Replaces the whole policy by a file. If the file has a mistake, the old policy stays.
+    Apply {
+        /// The policy in TOML, or `-` for standard input.
+        #[arg(value_parser = home_path_parser())]
+        file: PathBuf,
+        #[command(flatten)]
+        options: PolicyChangeOptions,
+    },
+    /// Prints the policy as a file that you can edit and apply.
+    Show(AdminOptions),
+    /// Removes the policy, so that all clients share all units. Running calls continue.
+    Remove(PolicyChangeOptions),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct PolicyChangeOptions {
+    /// Changes nothing, and shows the difference, exceeded caps and calls that would be evicted.
+    #[arg(long)]
+    dry_run: bool,
+    /// Refuses the change if another revision is in force. Overrides a file's `replaces_revision`.
+    #[arg(long, value_name = "NUMBER")]
+    if_revision: Option<u64>,
+    /// How long to wait until all nodes have confirmed the change: at most 5m.
+    #[arg(long = "wait", value_name = "TIME", default_value = "10s")]
+    #[arg(value_parser = timespan::parse_or_zero)]
+    wait_ms: u64,
+    /// Why, for the event log: at most 200 bytes.
+    #[arg(long, value_name = "TEXT", default_value = "")]
+    reason: String,
+    #[command(flatten)]
+    connection: AdminOptions,
+}
+
+#[derive(Debug, Serialize)]
+struct PolicyOutput {
+    revision: u64,
+    unconfirmed_nodes: Vec<u64>,
+    warnings: Vec<String>,
+    tenants: toml::Value,
+    toml: String,
+}
+
+#[derive(Debug, Serialize)]
+struct PolicyChangeOutput {
+    revision: u64,
+    dry_run: bool,
+    changed: bool,
+    changes: Vec<ChangedRule>,
+    warnings: Vec<String>,
+    unconfirmed_nodes: Vec<u64>,
+    effects: Option<PolicyEffectsOutput>,
+}
+
+#[derive(Debug, Serialize)]
+struct ChangedRule {
+    tenant: String,
+    key: Option<String>,
+    before: Option<String>,
+    after: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct PolicyEffectsOutput {
+    exceeded_caps: Vec<ExceededCapRow>,
+    history_days: u64,
+    evicted: MatchingCalls,
+}
+
+#[derive(Debug, Serialize)]
+struct ExceededCapRow {
+    tenant: String,
+    features: String,
+    cap: u64,
+    in_use: u64,
+    days_above: Vec<String>,
+    peak: u64,
+    is_upper_bound: bool,
+}
+
+pub(super) async fn run(command: PolicyCommand, output: Output) -> Result<(), Failure> {
+    match command {
+        PolicyCommand::Apply { file, options } => change(read_file(&file)?, options, output).await,
+        PolicyCommand::Show(connection) => show(&connection, output).await,
+        PolicyCommand::Remove(options) => {
+            let request = v1::ApplyPolicyRequest { remove: true, ..Default::default() };
+            change(request, options, output).await
+        }
+    }
+}
+
+/// Reads at most one byte more than the node accepts.
+fn read_file(path: &Path) -> anyhow::Result<v1::ApplyPolicyRequest> {
+    let limit = POLICY_FILE_BYTES_MAX as u64 + 1;
+    let mut bytes = Vec::new();
+    let (file_name, result) = if path == Path::new("-") {
+        ("standard input".to_owned(), std::io::stdin().take(limit).read_to_end(&mut bytes))
+    } else {
+        let result = File::open(path).and_then(|file| file.take(limit).read_to_end(&mut bytes));
+        (path.display().to_string(), result)
+    };
+    result.with_context(|| format!("{file_name} can't be read"))?;
+    Ok(v1::ApplyPolicyRequest { file: bytes.into(), file_name, ..Default::default() })
+}
+
+async fn show(connection: &AdminOptions, output: Output) -> Result<(), Failure> {
+    let target = connection.target().await?;
+    let v1::ShowPolicyResponse { revision, toml, unconfirmed_nodes, warnings } =
+        target.call(target.policies().show_policy(v1::ShowPolicyRequest {})).await?;
+    let mut document: toml::Table = toml.parse().context("the node's policy is not TOML")?;
+    let tenants = document.remove("tenants").unwrap_or_else(|| toml::Table::new().into());
+    let shown = PolicyOutput { revision, unconfirmed_nodes, warnings, tenants, toml };
+    output.print(&shown, |shown| shown.toml.clone())?;
+    print_warnings(&shown.warnings, &shown.unconfirmed_nodes, revision);
+    Ok(())
+}
+
+async fn change(
+    request: v1::ApplyPolicyRequest,
+    options: PolicyChangeOptions,
+    output: Output,
+) -> Result<(), Failure> {
+    let PolicyChangeOptions { dry_run, if_revision, wait_ms, reason, connection } = options;
+    let is_removal = request.remove;
+    let request = v1::ApplyPolicyRequest { dry_run, if_revision, wait_ms, reason, ..request };
+    let target = connection.target().await?;
+    let timeout = SCAN_TIMEOUT + Duration::from_millis(wait_ms);
+    let v1::ApplyPolicyResponse { revision, changes, warnings, unconfirmed_nodes, effects } =
+        target.call_with_timeout(timeout, target.policies().apply_policy(request)).await?;
+    let changed = !dry_run && !changes.is_empty();
+    let changes = changes.into_iter().map(|change| ChangedRule {
+        tenant: change.tenant,
+        key: non_empty(change.key),
+        before: non_empty(change.before),
+        after: non_empty(change.after),
+    });
+    let result = PolicyChangeOutput {
+        revision,
+        dry_run,
+        changed,
+        changes: changes.collect(),
+        warnings,
+        unconfirmed_nodes,
+        effects: effects.map(PolicyEffectsOutput::from_wire),
+    };
+    output.print(&result, |result| result.text(is_removal))?;
+    if let Some(effects) = &result.effects {
+        effects.evicted.warn_if_incomplete();
+    }
+    print_warnings(&result.warnings, &result.unconfirmed_nodes, revision);
+    Ok(())
+}
+
+/// Call this after the result is printed, which may fill many screens.
+fn print_warnings(warnings: &[String], unconfirmed_nodes: &[u64], revision: u64) {
+    warnings.iter().for_each(|warning| print_notice(warning));
+    if !unconfirmed_nodes.is_empty() {
+        let nodes = Vec::from_iter(unconfirmed_nodes.iter().map(u64::to_string)).join(", ");
+        print_notice(&format!(
+            "nodes that have not confirmed revision {revision}: {nodes}. They may follow an \
+             earlier policy, so caps can be exceeded. See `leasehold node list`"
+        ));
+    }
+}
+
+impl PolicyChangeOutput {
+    fn text(&self, is_removal: bool) -> String {
+        let revision = self.revision;
+        let state = if is_removal {
+            format!("the cluster has no policy (revision {revision})")
+        } else {
+            format!("policy revision {revision} is in force")
+        };
+        if self.changes.is_empty() {
+            return format!("unchanged: {state}\n");
+        }
+        let by_tenant = self.changes.chunk_by(|first, second| first.tenant == second.tenant);
+        let difference: String = by_tenant.map(tenant_difference).collect();
+        match &self.effects {
+            Some(effects) => format!(
+                "{difference}\n{}\nNothing was changed. To make exactly this change, replace \
+                 --dry-run by --if-revision {revision}\n",
+                effects.text()
+            ),
+            None if self.unconfirmed_nodes.is_empty() => {
+                format!("{difference}\n{state}, and all nodes have confirmed it\n")
+            }
+            None => format!("{difference}\n{state}\n"),
+        }
+    }
+}
+
+/// The changes of one tenant, in the style of `diff`.
+fn tenant_difference(changes: &[ChangedRule]) -> String {
+    let kept_tenant = changes.first().filter(|first| first.key.is_some());
+    let mut text =
+        kept_tenant.map(|first| format!("  [tenants.{}]\n", first.tenant)).unwrap_or_default();
+    for change in changes {
+        let key = change.key.as_ref().map(|key| format!("  {key} = ")).unwrap_or_default();
+        for (sign, value) in [('-', &change.before), ('+', &change.after)] {
+            text.extend(value.as_ref().map(|value| format!("{sign} {key}{value}\n")));
+        }
+    }
+    text
+}
+
+impl PolicyEffectsOutput {
+    fn from_wire(effects: v1::PolicyEffects) -> Self {
+        let v1::PolicyEffects {
+            exceeded_caps,
+            evicted,
+            silent_nodes,
+            may_lack_calls,
+            history_days,
+        } = effects;
+        let rows = exceeded_caps.into_iter().map(|cap| ExceededCapRow {
+            tenant: cap.tenant,
+            features: cap.features,
+            cap: cap.cap,
+            in_use: cap.units_in_use,
+            days_above: cap.days_above,
+            peak: cap.peak_units,
+            is_upper_bound: cap.is_upper_bound,
+        });
+        let evicted = MatchingCalls::new(evicted, silent_nodes, may_lack_calls);
+        Self { exceeded_caps: rows.collect(), history_days, evicted }
+    }
+
+    fn text(&self) -> String {
+        let evicted = self.evicted.text("would be evicted by max_duration.");
+        let when = format!("now or in {} of history", format_count(self.history_days, "day"));
+        if self.exceeded_caps.is_empty() {
+            return format!("No use above a new cap was found, {when}.\n{evicted}");
+        }
+        let headers = ["TENANT", "FEATURES", "CAP", "IN USE", "PEAK", "DAYS ABOVE", "DAYS"];
+        let mut table = new_table(&headers, &headers[2..6]);
+        for row in &self.exceeded_caps {
+            let days_mark = if row.is_upper_bound { "?" } else { "" };
+            // The peaks of a pattern's features may be from different minutes.
+            let peak_mark = if row.features.ends_with('*') { "?" } else { "" };
+            let has_days = !row.days_above.is_empty();
+            let if_days = |text: String| if has_days { text } else { "-".to_owned() };
+            table.add_row([
+                row.tenant.clone(),
+                row.features.clone(),
+                row.cap.to_string(),
+                format!("{}{}", row.in_use, if self.evicted.is_incomplete() { "?" } else { "" }),
+                if_days(format!("{}{peak_mark}", row.peak)),
+                if_days(format!("{}{days_mark}", row.days_above.len())),
+                if_days(format_list(&row.days_above)),
+            ]);
+        }
+        format!(
+            "Use above the new caps, {when}. Caps deny only new calls.\n{}\n\
+             {evicted}",
+            render_table(&table)
+        )
+    }
+}
