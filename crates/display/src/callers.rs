@@ -6,7 +6,10 @@
 
 use leasehold_proto::v1::{self, CallCount, CallerCondition, DeniedCaller, Reason};
 
-use crate::{describe_reason, format_count, format_duration, reason_name};
+use crate::{
+    describe_reason, format_count, format_duration, is_intended_denial, policy_rule_name,
+    reason_name,
+};
 
 /// The footnote of a table that has an inexact count.
 pub const INEXACT_COUNT_NOTE: &str = "? marks a count that is not exact: it is what the nodes have \
@@ -14,7 +17,7 @@ pub const INEXACT_COUNT_NOTE: &str = "? marks a count that is not exact: it is w
 /// The warning for a list of holders that may be incomplete.
 pub const UNLISTED_CALLS_NOTE: &str =
     "a node has restarted or lost its lease, so its calls are missing until they have renewed";
-/// The footnote of a table that has the age of a call.
+/// The footnote of a table that has the age of a call, unless ages survive moves.
 pub const CALL_AGE_NOTE: &str =
     "a call's age counts from its arrival at its node, so a call that has moved is older";
 
@@ -196,15 +199,18 @@ pub fn harmed_calls_advice(group: &v1::HarmedCalls) -> &'static str {
     }
 }
 
-/// The reason in a list of denials or lost calls, such as `EXHAUSTED (3 times)`.
+/// The reason in a list of denials or lost calls, such as `EXHAUSTED (3 times)` or `evicted`.
 #[must_use]
 pub fn describe_last_answer(call: &v1::DeniedCheckout) -> String {
-    match (call.reason(), call.caller()) {
-        (Reason::Unspecified, DeniedCaller::LostLicense) => "not renewed in time".to_owned(),
-        (Reason::Unspecified, _) => "no node reached".to_owned(),
-        (reason, _) if call.times > 1 => format!("{} ({} times)", reason_name(reason), call.times),
-        (reason, _) => reason_name(reason),
-    }
+    let cause = match (policy_rule_name(call.rule()), call.reason(), call.caller()) {
+        (Some(rule), ..) => rule.replace('_', " "),
+        (None, Reason::Unspecified, DeniedCaller::LostLicense) => {
+            return "not renewed in time".to_owned();
+        }
+        (None, Reason::Unspecified, _) => return "no node reached".to_owned(),
+        (None, reason, _) => reason_name(reason),
+    };
+    if call.times > 1 { format!("{cause} ({} times)", call.times) } else { cause }
 }
 
 /// Says for how long the present outage has lasted.
@@ -249,6 +255,10 @@ pub struct DenialTotals {
     pub undecided: u64,
     /// Callers of which the nodes can't tell whether they got a license.
     pub unknown: u64,
+    /// Callers that a cap or an access rule has denied, and that got no license later. Like
+    /// `evicted`, they are in no other sum.
+    pub denied_by_policy: u64,
+    pub evicted: u64,
     /// Whether older rows may be missing, because a list has reached its limit.
     pub is_cut: bool,
 }
@@ -258,8 +268,14 @@ impl DenialTotals {
     #[must_use]
     pub fn new(response: &v1::ListDenialsResponse, limit: u32) -> Self {
         const ROWS_KEPT_BY_A_NODE: u32 = 1_000;
+        let (by_policy, others): (Vec<&v1::DeniedCheckout>, Vec<_>) = response
+            .denials
+            .iter()
+            .partition(|row| is_intended_denial(row) && row.caller() != DeniedCaller::GotItLater);
+        let evicted =
+            response.lost_calls.iter().filter(|row| is_intended_denial(row)).count() as u64;
         let count = |callers: &[DeniedCaller]| {
-            response.denials.iter().filter(|row| callers.contains(&row.caller())).count() as u64
+            others.iter().filter(|row| callers.contains(&row.caller())).count() as u64
         };
         let undecided = count(&[DeniedCaller::Undecided]);
         let unknown = count(&[
@@ -274,7 +290,7 @@ impl DenialTotals {
         let longest = response.denials.len().max(response.lost_calls.len());
         Self {
             lost_calls: CallCount {
-                count: response.lost_calls.len() as u64,
+                count: response.lost_calls.len() as u64 - evicted,
                 is_exact: is_complete && !response.are_lost_calls_uncertain,
             },
             went_without: CallCount {
@@ -286,6 +302,8 @@ impl DenialTotals {
             got_it_later: count(&[DeniedCaller::GotItLater]),
             undecided,
             unknown,
+            denied_by_policy: by_policy.len() as u64,
+            evicted,
             is_cut: longest >= limit.min(ROWS_KEPT_BY_A_NODE) as usize,
         }
     }

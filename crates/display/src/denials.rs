@@ -3,7 +3,7 @@
 //! and what became of the caller. The commands `denials` and `explain` and the dashboard use them.
 
 use leasehold_client::Denial;
-use leasehold_proto::v1::{self, DeniedCaller, Expectation, SetObstacle};
+use leasehold_proto::v1::{self, DeniedCaller, Expectation, PolicyRule, SetObstacle};
 
 use crate::format_duration;
 
@@ -11,6 +11,60 @@ use crate::format_duration;
 #[must_use]
 pub fn describe_reason(reason: v1::Reason) -> String {
     Denial::from(v1::Denied { reason: reason.into(), ..v1::Denied::default() }).to_string()
+}
+
+/// The rule that has caused a denial, as a stable JSON value, such as `cap_reached`.
+#[must_use]
+pub fn policy_rule_name(rule: PolicyRule) -> Option<String> {
+    (rule != PolicyRule::Unspecified).then(|| leasehold_client::rule_name(rule))
+}
+
+/// Whether operators have asked for this denial, so that more licenses would not have helped.
+#[must_use]
+pub fn is_intended_denial(call: &v1::DeniedCheckout) -> bool {
+    !matches!(call.rule(), PolicyRule::Unspecified | PolicyRule::ReservedForOthers)
+}
+
+/// Why a dry run was denied. It names the key of the policy that is the cause.
+#[must_use]
+pub fn describe_dry_run_denial(dry_run: &v1::SiteOutlook) -> String {
+    let tenant = &dry_run.tenant;
+    match dry_run.rule() {
+        PolicyRule::CapReached => format!("the checkout would exceed the `cap` of tenant {tenant}"),
+        PolicyRule::TenantNotAllowed => {
+            format!("this client is not in the `clients` of tenant {tenant}")
+        }
+        PolicyRule::FeatureNotAllowed => {
+            format!("this feature is not in the `features` of tenant {tenant}")
+        }
+        PolicyRule::ReservedForOthers => {
+            "the missing units are idle, but in the `reserve` of other tenants".to_owned()
+        }
+        PolicyRule::Unspecified | PolicyRule::Evicted | PolicyRule::TooOld => {
+            describe_reason(dry_run.reason())
+        }
+    }
+}
+
+/// The tenant of a dry run, and what the policy leaves to it. Returns `None` without a policy.
+#[must_use]
+pub fn describe_dry_run_tenant(dry_run: &v1::SiteOutlook) -> Option<String> {
+    let tenant = Some(&dry_run.tenant).filter(|tenant| !tenant.is_empty())?;
+    let mut text = match &dry_run.cap {
+        None => format!("tenant {tenant} has no cap for this feature"),
+        Some(v1::CapOutlook { features, units, units_in_use, units_free, units_frozen }) => {
+            format!(
+                "tenant {tenant} has a cap of {units} for {features}: {units_in_use} in use, \
+             {units_free} free, {units_frozen} frozen"
+            )
+        }
+    };
+    let reserved = dry_run.sets.iter().map(|set| set.units_reserved_for_others);
+    let reserved = reserved.fold(0, u64::saturating_add);
+    if reserved > 0 {
+        text += &format!("; idle units that are reserved for others: {reserved}");
+    }
+    Some(text)
 }
 
 /// Answers whether an engine could get units of a license set (a bundle of licenses): `yes`, or

@@ -20,6 +20,24 @@ pub fn new_table(headers: &[&str], right_aligned: &[&str]) -> Table {
     table
 }
 
+/// Like [`new_table`], with its rows. If any row has a tenant, the table gets `TENANT` as its last
+/// column, so that the others keep their positions.
+pub fn new_tenant_table<'a, const COLUMNS: usize>(
+    headers: [&str; COLUMNS],
+    right_aligned: &[&str],
+    rows: impl Iterator<Item = ([String; COLUMNS], Option<&'a str>)>,
+) -> Table {
+    let rows: Vec<_> = rows.collect();
+    let has_tenants = rows.iter().any(|(_, tenant)| tenant.is_some());
+    let headers: Vec<&str> = headers.into_iter().chain(has_tenants.then_some("TENANT")).collect();
+    let mut table = new_table(&headers, right_aligned);
+    for (cells, tenant) in rows {
+        let tenant = has_tenants.then(|| tenant.unwrap_or("-").to_owned());
+        table.add_row(cells.into_iter().chain(tenant));
+    }
+    table
+}
+
 /// Returns the table as text. No line has trailing spaces.
 #[must_use]
 pub fn render_table(table: &Table) -> String {

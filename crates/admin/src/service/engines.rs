@@ -5,9 +5,10 @@
 //! their responses.
 
 use leasehold_core::id::{FeatureId, SiteName};
+use leasehold_core::tenants::TENANTS_LEVEL;
 use leasehold_node::actors::history::cluster_time_s;
 use leasehold_node::actors::node_context::NodeContext;
-use leasehold_node::fanout::{denials, dry_run, holders};
+use leasehold_node::fanout::{denials, dry_run, holders, require_tenant};
 use leasehold_node::peers::parse_field;
 use leasehold_proto::v1;
 use leasehold_proto::v1::engines_server::Engines;
@@ -44,6 +45,16 @@ pub(super) fn require_known_names(
     })
 }
 
+impl EnginesService {
+    /// An empty name means no filter.
+    fn require_known_tenant(&self, name: &str) -> Result<(), Status> {
+        if !name.is_empty() {
+            self.context.consensus.read(|replica| require_tenant(&replica.ledger, name))?;
+        }
+        Ok(())
+    }
+}
+
 #[tonic::async_trait]
 impl Engines for EnginesService {
     async fn list_holders(
@@ -57,9 +68,13 @@ impl Engines for EnginesService {
             return Err(Status::invalid_argument(text));
         }
         require_known_names(&self.context, &request.feature, &request.site)?;
+        self.require_known_tenant(&request.tenant)?;
         let responses =
             self.context.survey(|node| self.context.fetch_holders(node, &request)).await;
-        Ok(Response::new(holders::merge_responses(responses, &request)))
+        let mut merged = holders::merge_responses(responses, &request);
+        merged.ages_survive_moves =
+            self.context.consensus.read(|replica| replica.ledger.level() >= TENANTS_LEVEL);
+        Ok(Response::new(merged))
     }
 
     async fn list_denials(
@@ -67,6 +82,7 @@ impl Engines for EnginesService {
         request: Request<v1::ListDenialsRequest>,
     ) -> Result<Response<v1::ListDenialsResponse>, Status> {
         let request = request.into_inner();
+        self.require_known_tenant(&request.tenant)?;
         let responses =
             self.context.survey(|node| self.context.fetch_denials(node, &request)).await;
         let mut merged = denials::merge_responses(responses, &request);
@@ -84,7 +100,8 @@ impl Engines for EnginesService {
         let sources = StatusSources::gather(&self.context, &self.context.clock).await;
         let merged = self.context.consensus.read(|replica| {
             let pools = cluster_pool_statuses(&replica.ledger, &sources);
-            dry_run::merge_responses(responses, &request, &replica.ledger, &pools)
+            let live = sources.live_reports(&replica.ledger);
+            dry_run::merge_responses(responses, &request, &replica.ledger, &pools, &live.reports)
         });
         merged.map(Response::new)
     }

@@ -28,9 +28,9 @@ pub(crate) fn sum_pool_use(
 ) -> HashMap<PoolId, ClusterPoolUse> {
     let mut allocations_by_node: HashMap<NodeId, Vec<(PoolId, u64)>> = HashMap::default();
     for (_, allocation) in ledger.allocations() {
-        if allocation.state == AllocationState::Live {
+        if allocation.state == AllocationState::Live && !allocation.pool.is_permits() {
             let of_node = allocations_by_node.entry(allocation.node).or_default();
-            of_node.push((allocation.pool, allocation.units.get()));
+            of_node.push((allocation.pool.whole(), allocation.units.get()));
         }
     }
     let mut sums: HashMap<PoolId, ClusterPoolUse> = HashMap::default();

@@ -18,6 +18,7 @@ use std::hash::Hash;
 use foldhash::HashMap;
 use leasehold_clock::Clock;
 use leasehold_consensus::ConsensusStatus;
+use leasehold_core::analysis::idle_units::available_by_tenant;
 use leasehold_core::entitlement::{LicenseSet, SetKind};
 use leasehold_core::grantor::GrantorStatus;
 use leasehold_core::grantor::message::{GrantorReport, RejectedEngines};
@@ -114,6 +115,10 @@ impl StatusSources {
         }
     }
 
+    pub(crate) fn live_reports(&self, ledger: &Ledger) -> LiveReports<'_> {
+        LiveReports::new(ledger, &self.reports)
+    }
+
     /// The sources of node 1 while node 2 is the leader.
     #[cfg(test)]
     pub(crate) fn for_follower(reports: NodeReports) -> Self {
@@ -202,6 +207,7 @@ pub(crate) fn status_from_replica(
         warnings: Vec::new(),
         typed_warnings: Vec::new(),
         certificate: super::certification::certificate_status(ledger),
+        has_policy: !ledger.policy().is_empty(),
         is_development: sources.purpose == Purpose::Development,
         counted_by_cluster_id: bytes::Bytes::new(),
         waiting_for: String::new(),
@@ -236,6 +242,7 @@ fn collect_warnings(
         .chain(recovery::warnings(replica, sources.now))
         .chain(warnings::collect(ledger, sources.node, certificates))
         .chain(rehearsal)
+        .chain(super::tenants::warnings::collect(ledger))
         .chain(clocks::warnings(replica, sources.now, &sources.reports))
         .chain(warnings::certificates_of_others(ledger, sources.node, &sources.reports))
         .chain(warnings::failing_dependencies(sources.node, &sources.failing_dependencies))
@@ -460,6 +467,7 @@ fn pool_statuses(
             pool_uses.get(id).copied().unwrap_or_default();
         // If reports are missing, the difference would count the use at silent nodes as free.
         let free_at_nodes = if live.is_complete { allocated - in_use - held_back } else { free };
+        let reserved = available_by_tenant(ledger, &live.reports, *id).map(|(_, units)| units);
         let overrun_ms = overrun_ms.get(id).copied().unwrap_or(0);
         let usable_at = ledger.sites().map(|(site, _)| site);
         let usable_at = usable_at.filter(|site| ledger.sets().check_draw(&pool.spec, site).is_ok());
@@ -475,6 +483,8 @@ fn pool_statuses(
             in_use,
             held_back,
             free_at_nodes,
+            free_reserved: saturating_sum(reserved)
+                .min(free_at_nodes.saturating_add_signed(reserve)),
             waiting: waiting.get(feature).copied().unwrap_or(0),
             denied: denied.get(feature).copied().unwrap_or(0),
             overrun_ms,

@@ -26,7 +26,11 @@ pub(crate) use repeats::{DenialRepeats, Repeat};
 use serde::{Deserialize, Serialize};
 
 use crate::grantor::message::{DenialKind, FeatureUnits};
-use crate::id::{CheckoutId, FeatureId, NodeId, PoolId, ProcessId, RequestId, ShortText, SiteName};
+use crate::id::{
+    CheckoutId, FeatureId, NodeId, PoolId, ProcessId, RequestId, ShortText, SiteName, TenantId,
+};
+use crate::ledger::is_default;
+use crate::tenants::PolicyRule;
 
 /// A denied caller went without a license if no node grants its request id within this time after
 /// its last denial. Clients retry after 5 s at the latest.
@@ -89,9 +93,21 @@ pub struct CallRecord {
     pub units_entitled: u64,
     pub denial_count: u32,
     pub outcome: CallOutcome,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tenant: TenantId,
+    /// Set if the policy or an eviction is the cause. At a cap, the units are those of the tenant.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rule: Option<PolicyRule>,
 }
 
 impl CallRecord {
+    /// Whether operators have asked for this failure, by an access rule, a cap or an eviction. Such
+    /// a call is listed, but counts neither as harm nor as demand for licenses.
+    #[must_use]
+    pub fn is_intended(&self) -> bool {
+        self.rule.is_some_and(|rule| !rule.shows_demand())
+    }
+
     /// The feature under which the call is counted, so that a sum over features has it once.
     #[must_use]
     pub fn counted_feature(&self) -> Option<&FeatureId> {

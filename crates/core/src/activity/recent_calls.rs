@@ -2,6 +2,7 @@
 //! replaces it when the leader's verdict arrives. All nodes get all verdicts, so a decided call
 //! outlives the node that saw it.
 
+use std::cmp::max_by_key;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
@@ -16,6 +17,9 @@ pub(crate) struct RecentCalls(BTreeMap<CallFailure, CallQueue>);
 #[derive(Debug, Default)]
 struct CallQueue {
     order: VecDeque<CallKey>,
+    /// Calls that the policy has failed. The longer of the two orders loses its oldest call, so a
+    /// dialer at its cap can't push out the callers of all other tenants.
+    intended_order: VecDeque<CallKey>,
     calls: BTreeMap<CallKey, Arc<CallRecord>>,
 }
 
@@ -40,19 +44,27 @@ impl RecentCalls {
         self.0.entry(call.failure).or_default().insert(Arc::new(call));
     }
 
+    pub(crate) fn get(&self, failure: CallFailure, key: CallKey) -> Option<&Arc<CallRecord>> {
+        self.0.get(&failure)?.calls.get(&key)
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<CallRecord>> {
-        self.0.values().flat_map(|queue| queue.order.iter().filter_map(|key| queue.calls.get(key)))
+        self.0.values().flat_map(|queue| {
+            queue.order.iter().chain(&queue.intended_order).filter_map(|key| queue.calls.get(key))
+        })
     }
 }
 
 impl CallQueue {
     fn insert(&mut self, call: Arc<CallRecord>) {
         let key = call.key;
+        let order = if call.is_intended() { &mut self.intended_order } else { &mut self.order };
         if self.calls.insert(key, call).is_none() {
-            self.order.push_back(key);
+            order.push_back(key);
         }
-        if self.order.len() > MAX_CALLS
-            && let Some(oldest) = self.order.pop_front()
+        let longer = max_by_key(&mut self.order, &mut self.intended_order, |order| order.len());
+        if self.calls.len() > MAX_CALLS
+            && let Some(oldest) = longer.pop_front()
         {
             self.calls.remove(&oldest);
         }

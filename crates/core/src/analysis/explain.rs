@@ -9,6 +9,7 @@ use crate::entitlement::{Date, SetKind};
 use crate::grantor::message::{Denial, DenialKind, FeatureUnits};
 use crate::id::{FeatureId, SiteName};
 use crate::ledger::{AwayPolicy, ContractPhase, Ledger, SetRecord, SetState};
+use crate::tenants::PolicyRule;
 
 /// Why no unit of the feature is granted at `site`, however many are free. `None` if the site may
 /// get units, although there may be too few for the request.
@@ -66,7 +67,15 @@ pub fn check_denial(
     let expected = denial_reason(ledger, site, &line.feature, engine_build);
     // A request for more units than are entitled can never succeed, so it must not invite a retry.
     let exceeds_entitlement = || denial.retry_after_ms == 0 && denial.units_entitled < line.units;
+    let rules = ledger.policy().rules(denial.tenant);
     let is_justified = match (expected, denial.reason) {
+        // A request that waits for permits is denied at its cap, even if its license set has gone.
+        _ if denial.rule == Some(PolicyRule::CapReached) => {
+            rules.is_some_and(|rules| rules.cap_for(&line.feature).is_some())
+        }
+        (None, _) if denial.rule == Some(PolicyRule::FeatureNotAllowed) => {
+            rules.is_some_and(|rules| !rules.allows(&line.feature))
+        }
         (Some(expected), reason) => expected == reason,
         (None, DenialKind::NotEntitled) => exceeds_entitlement(),
         (None, reason) => reason == DenialKind::Exhausted,

@@ -256,7 +256,8 @@ pub fn impact_by_feature(
             .filter(|(node, _)| !lost.contains(ledger, **node))
             .map(|(_, report)| report.pools.get_or_default(*id).free)
             .fold(0, u64::saturating_add);
-        let free = idle.saturating_add(ledger.reserve(*id).get());
+        // This includes units that are reserved for a tenant, because a running call may borrow them.
+        let free = idle.saturating_add(u64::try_from(pool.reserve).unwrap_or(0));
         match sets.get(&pool.spec.set).map(|set| set.kind) {
             Some(SetKind::Backup) => impact.backup = impact.backup.saturating_add(free),
             Some(SetKind::Production) | None => impact.free = impact.free.saturating_add(free),
@@ -298,7 +299,7 @@ fn units_allocated_to(ledger: &Ledger, lost: &FailureDomain) -> BTreeMap<PoolId,
     let mut allocated = BTreeMap::new();
     for (_, allocation) in ledger.allocations() {
         if allocation.state == AllocationState::Live && lost.contains(ledger, allocation.node) {
-            *allocated.entry(allocation.pool).or_default() += allocation.units.get();
+            *allocated.entry(allocation.pool.whole()).or_default() += allocation.license_units();
         }
     }
     allocated

@@ -21,6 +21,8 @@ pub struct DryRun {
     /// The license sets that have the feature and that this site may use, now or at other times
     /// (for example during an outage). The preferred set comes first.
     pub sets: Vec<SetDryRun>,
+    /// The permits of the tenant's cap that the leader could recall from this grantor.
+    pub idle_permits: u64,
 }
 
 /// How the grantor would answer the request.
@@ -88,6 +90,8 @@ impl Grantor {
             // An isolated node can't get more units from the leader.
             None => DryRunVerdict::Denied(DenialKind::CutOff.into()),
         };
-        DryRun { verdict, sets }
+        let permits = self.catalog.policy().permit_pool(tenant, &requested.feature);
+        let recallable = permits.filter(|_| right == GrantingRight::Leased);
+        DryRun { verdict, sets, idle_permits: recallable.map_or(0, |pool| self.free_permits(pool)) }
     }
 }

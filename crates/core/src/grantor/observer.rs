@@ -12,7 +12,7 @@ use crate::activity::{
     Activity, ActivityPage, ActivityRequest, CallFailure, CallKey, CallOutcome, CallRecord,
     Evidence, NodeStanding, Repeat, StaleCopy,
 };
-use crate::grantor::calls::checkout_table::{CheckoutState, CheckoutUsage};
+use crate::grantor::calls::checkout_table::{CheckoutOrigin, CheckoutState, CheckoutUsage};
 use crate::grantor::lease::granting_right::GrantingRight;
 use crate::grantor::message::{Denial, DenialKind, FeatureUnits};
 use crate::grantor::{EngineSlot, Grantor};
@@ -64,7 +64,11 @@ impl Grantor {
             ReportedFailure::GaveUp { request, lines, reason, age_ms } => {
                 let call = self.new_call(now, CallFailure::Denied, request.into(), engine, lines);
                 let unix_ms = call.unix_ms.saturating_sub_unsigned(age_ms);
-                let call = CallRecord { reason, unix_ms, denial_count: 0, ..call };
+                // A report names no tenant and no rule, but its denial does.
+                let denied = self.recent_calls.get(call.failure, call.key);
+                let (tenant, rule) =
+                    denied.map(|denied| (denied.tenant, denied.rule)).unwrap_or_default();
+                let call = CallRecord { reason, unix_ms, denial_count: 0, tenant, rule, ..call };
                 self.log_failure(now, call, Evidence::Reported { age_ms });
             }
             ReportedFailure::Lapsed { receipt, replacement, reason, age_ms } => {
@@ -72,9 +76,13 @@ impl Grantor {
                     .push(now.steady, Activity::Replacement { request: replacement.into() });
                 // Any client may name any receipt here, because that changes no checkout.
                 let Ok(receipt) = self.catalog.receipt_keys.open(&receipt) else { return };
-                let call = self.lost_call(now, receipt.checkout.into(), engine, &receipt.lines);
+                let call = self.lost_call_of(now, engine, &receipt);
                 let unix_ms = call.unix_ms.saturating_sub_unsigned(age_ms);
-                let call = CallRecord { reason, unix_ms, ..call };
+                let eviction = self.eviction_denial(now.steady, &receipt);
+                let rule = eviction
+                    .filter(|denial| Some(denial.reason) == reason)
+                    .and_then(|denial| denial.rule);
+                let call = CallRecord { reason, unix_ms, rule, ..call };
                 self.log_failure(now, call, Evidence::Reported { age_ms });
             }
             ReportedFailure::Omitted => {
@@ -200,10 +208,6 @@ impl Grantor {
         let sdk_version = self.engine(engine).map_or("", |process| process.sdk_version.as_str());
         let changes_id =
             SDKS_THAT_CHANGE_IDS.contains(&sdk_version) && denial.reason != DenialKind::Exhausted;
-        if changes_id && !denial.reason.is_node_specific() {
-            // The request may be one of many retries for a lapsed license.
-            self.activity.push(now.steady, Activity::Uncertain(CallFailure::Denied));
-        }
         let evidence = if denial.retry_after_ms == 0 {
             Evidence::Final
         } else if changes_id && denial.reason.is_node_specific() {
@@ -224,8 +228,14 @@ impl Grantor {
             units_in_use: denial.units_in_use,
             units_frozen: denial.units_frozen,
             units_entitled: denial.units_entitled,
+            tenant: denial.tenant,
+            rule: denial.rule,
             ..self.new_call(now, CallFailure::Denied, key, engine, lines)
         };
+        if changes_id && !denial.reason.is_node_specific() && !call.is_intended() {
+            // The request may be one of many retries for a lapsed license.
+            self.activity.push(now.steady, Activity::Uncertain(CallFailure::Denied));
+        }
         match self.denial_repeats.classify(now.steady, key, denial.reason) {
             Repeat::First => return self.log_failure(now, call, evidence),
             Repeat::Again { times } => {
@@ -252,10 +262,7 @@ impl Grantor {
             return;
         }
         let (call, evidence) = match self.catalog.receipt_keys.open(receipt_bytes) {
-            Ok(receipt) => (
-                self.lost_call(now, receipt.checkout.into(), engine, &receipt.lines),
-                Evidence::Final,
-            ),
+            Ok(receipt) => (self.lost_call_of(now, engine, &receipt), Evidence::Final),
             Err(_) => {
                 // A receipt ends with its MAC.
                 let key =
@@ -266,6 +273,7 @@ impl Grantor {
         self.log_failure(now, CallRecord { reason: Some(reason), ..call }, evidence);
     }
 
+    /// Records a renewal that an eviction denies. The leader joins it with the checkout's expiry.
     pub(crate) fn record_eviction(
         &mut self,
         now: Now,
@@ -273,8 +281,9 @@ impl Grantor {
         receipt: &Receipt,
         denial: &Denial,
     ) {
-        let call = self.lost_call(now, receipt.checkout.into(), engine, &receipt.lines);
-        self.log_failure(now, CallRecord { reason: Some(denial.reason), ..call }, Evidence::Final);
+        let call = self.lost_call_of(now, engine, receipt);
+        let call = CallRecord { reason: Some(denial.reason), rule: denial.rule, ..call };
+        self.log_failure(now, call, Evidence::Final);
     }
 
     /// Records that a running checkout has expired.
@@ -284,13 +293,24 @@ impl Grantor {
         if checkout.usage == CheckoutUsage::ContinuedElsewhere {
             return;
         }
-        if !self.activity.is_leased_since(checkout.renewed_at) {
+        let CheckoutOrigin { client, engine, tag, .. } = checkout.origin;
+        if self
+            .recent_calls
+            .get(CallFailure::LostLicense, id.into())
+            .is_some_and(|call| call.is_intended())
+        {
+            return;
+        }
+        // Another node may have denied the renewal, and a new leader would not know that.
+        let rule = self.eviction_rule(now.steady, client, tag, &checkout.lines);
+        if rule.is_none() && !self.activity.is_leased_since(checkout.renewed_at) {
             // Another node may have taken the call over, or this one has denied its check-in.
             self.activity.push(now.steady, Activity::Uncertain(CallFailure::LostLicense));
             return;
         }
         let evidence = Evidence::Unconfirmed;
-        let call = self.lost_call(now, id.into(), checkout.origin.engine, &checkout.lines);
+        let call = self.lost_call(now, id.into(), engine, &checkout.lines);
+        let call = CallRecord { tenant: self.tenant_of(client, tag), rule, ..call };
         // Only the leader knows whether the call has continued elsewhere, so this is not listed yet.
         self.activity.push(now.steady, Activity::Failed { call: Arc::new(call), evidence });
     }
@@ -299,6 +319,11 @@ impl Grantor {
         let call = Arc::new(call);
         self.recent_calls.add_seen(&call);
         self.activity.push(now.steady, Activity::Failed { call, evidence });
+    }
+
+    fn lost_call_of(&self, now: Now, engine: EngineSlot, receipt: &Receipt) -> CallRecord {
+        let call = self.lost_call(now, receipt.checkout.into(), engine, &receipt.lines);
+        CallRecord { tenant: self.tenant_of(receipt.client, receipt.tag), ..call }
     }
 
     fn lost_call(
@@ -348,6 +373,8 @@ impl Grantor {
             units_entitled: 0,
             denial_count: 1,
             outcome: CallOutcome::Undecided,
+            tenant: TenantId::NONE,
+            rule: None,
         }
     }
 }

@@ -3,16 +3,17 @@
 //! says whether the caller got a license soon afterwards.
 
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use leasehold_display::{
     DenialTotals, INEXACT_COUNT_NOTE, denied_caller_name, describe_denied_caller,
     describe_last_answer, format_call_count, format_list, format_timestamp, known_call_count,
-    new_table, reason_name, render_table,
+    new_tenant_table, policy_rule_name, reason_name, render_table,
 };
 use leasehold_proto::v1;
 use serde::{Serialize, Serializer};
 
 use super::admin::AdminOptions;
-use super::fanout::warn_of_silent_nodes;
+use super::fanout::{require_tenant_support, warn_of_silent_nodes};
 use super::print::non_empty;
 use super::{Failure, Output};
 
@@ -20,6 +21,9 @@ use super::{Failure, Output};
 pub(super) struct DenialsOptions {
     /// Shows only calls and callers that asked for this feature.
     feature: Option<String>,
+    /// Shows only calls and callers of this tenant.
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    tenant: Option<String>,
     /// How many lost calls and how many denials to show: the newest ones.
     #[arg(long, value_name = "NUMBER", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     limit: u32,
@@ -49,6 +53,11 @@ struct TotalsOutput {
     got_it_later: u64,
     undecided: u64,
     unknown: u64,
+    /// Callers that a cap or an access rule has denied. Like `evicted`, they are in no other sum.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    denied_by_policy: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    evicted: Option<u64>,
     /// Whether older rows may be missing.
     limit_reached: bool,
 }
@@ -65,6 +74,8 @@ fn serialize_totals<S: Serializer>(
         got_it_later: totals.got_it_later,
         undecided: totals.undecided,
         unknown: totals.unknown,
+        denied_by_policy: Some(totals.denied_by_policy).filter(|count| *count > 0),
+        evicted: Some(totals.evicted).filter(|count| *count > 0),
         limit_reached: totals.is_cut,
     };
     output.serialize(serializer)
@@ -75,6 +86,9 @@ struct DenialRow {
     at: Option<String>,
     /// The client's name or address. `null` if the node no longer stores it.
     client: Option<String>,
+    /// Absent without a policy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tenant: Option<String>,
     /// The engine's IP address. `null` if it is not known.
     address: Option<String>,
     site: String,
@@ -83,6 +97,9 @@ struct DenialRow {
     requested: Vec<RequestedFeature>,
     /// `UNSPECIFIED`: no request or renewal reached a node in time.
     reason: String,
+    /// The rule of the policy that is the cause, such as `cap_reached`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rule: Option<String>,
     /// The feature that the reason is about, with its units at that moment.
     feature: Option<String>,
     units_in_use: u64,
@@ -109,11 +126,16 @@ struct RequestedFeature {
 }
 
 pub(super) async fn run(options: &DenialsOptions, output: Output) -> Result<(), Failure> {
-    let DenialsOptions { feature, limit, connection } = options;
+    let DenialsOptions { feature, tenant, limit, connection } = options;
     let target = connection.target().await?;
     let feature = feature.clone().unwrap_or_default();
-    let request = v1::ListDenialsRequest { feature, limit: *limit };
+    let request = v1::ListDenialsRequest {
+        feature,
+        tenant: tenant.clone().unwrap_or_default(),
+        limit: *limit,
+    };
     let response = target.call(target.engines().list_denials(request)).await?;
+    require_tenant_support(tenant.is_some(), response.knows_tenants)?;
     warn_of_silent_nodes(&response.silent_nodes, "their denials are");
     output.print(&DenialsOutput::new(response, *limit), DenialsOutput::text)
 }
@@ -126,6 +148,8 @@ impl From<v1::DeniedCheckout> for DenialRow {
             caller_text: describe_denied_caller(denied.caller(), got_it_after_ms),
             caller: denied_caller_name(denied.caller()),
             reason: reason_name(denied.reason()),
+            rule: policy_rule_name(denied.rule()),
+            tenant: non_empty(denied.tenant),
             at: format_timestamp(denied.unix_ms),
             client: non_empty(denied.client),
             address: non_empty(denied.address),
@@ -168,13 +192,14 @@ impl DenialsOutput {
         }
         let mut text = String::new();
         if !self.lost_calls.is_empty() {
-            let mut table = new_table(&LOST_CALL_COLUMNS, &["NODE"]);
-            table.add_rows(self.lost_calls.iter().map(DenialRow::lost_call_cells));
+            let rows =
+                self.lost_calls.iter().map(|row| (row.lost_call_cells(), row.tenant.as_deref()));
+            let table = new_tenant_table(LOST_CALL_COLUMNS, &["NODE"], rows);
             text += &format!("running calls that lost their license:\n{}\n", render_table(&table));
         }
         if !self.denials.is_empty() {
-            let mut table = new_table(&DENIAL_COLUMNS, &["IN USE", "NODE"]);
-            table.add_rows(self.denials.iter().map(DenialRow::denial_cells));
+            let rows = self.denials.iter().map(|row| (row.denial_cells(), row.tenant.as_deref()));
+            let table = new_tenant_table(DENIAL_COLUMNS, &["IN USE", "NODE"], rows);
             let heading = if text.is_empty() { "" } else { "callers that were denied:\n" };
             text += &format!("{heading}{}\n", render_table(&table));
         }
@@ -182,8 +207,16 @@ impl DenialsOutput {
     }
 
     fn totals_text(&self) -> String {
-        let DenialTotals { lost_calls, went_without, got_it_later, undecided, unknown, is_cut } =
-            self.totals;
+        let DenialTotals {
+            lost_calls,
+            went_without,
+            got_it_later,
+            undecided,
+            unknown,
+            denied_by_policy,
+            evicted,
+            is_cut,
+        } = self.totals;
         let mut lines = Vec::new();
         if !self.lost_calls.is_empty() {
             lines.push(format!("calls that lost their license: {}", format_call_count(lost_calls)));
@@ -196,6 +229,13 @@ impl DenialsOutput {
                 format_call_count(went_without),
                 open.map(|(label, count)| format!("; {label}: {count}")).collect::<String>()
             ));
+        }
+        let intended = [
+            ("calls that were evicted", evicted),
+            ("callers that the policy denied", denied_by_policy),
+        ];
+        for (label, count) in intended.into_iter().filter(|(_, count)| *count > 0) {
+            lines.push(format!("in addition, {label}: {count}"));
         }
         if !went_without.is_exact {
             lines.push(INEXACT_COUNT_NOTE.to_owned());

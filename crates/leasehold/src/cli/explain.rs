@@ -4,18 +4,19 @@
 //! whether the engine may use it.
 
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use leasehold_display::{
-    describe_expectation, describe_obstacle, describe_reason, new_table, reason_name, render_table,
-    set_kind_name,
+    describe_dry_run_denial, describe_dry_run_tenant, describe_expectation, describe_obstacle,
+    new_table, policy_rule_name, reason_name, render_table, set_kind_name,
 };
 use leasehold_proto::v1;
 use leasehold_proto::v1::{Expectation, SetObstacle};
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::fanout::warn_of_silent_nodes;
+use super::fanout::{require_tenant_support, warn_of_silent_nodes};
 use super::leaderless::LeaderCheck;
-
+use super::print::non_empty;
 use super::{Failure, Output};
 
 #[derive(Debug, Args)]
@@ -32,9 +33,12 @@ pub(super) struct ExplainOptions {
     #[arg(long, value_name = "DAY")]
     build_date: Option<String>,
     /// The client that would ask: the name in its certificate, or its IP address. Its units count
-    /// toward the limit for one client. Default: a client that holds no units.
+    /// toward the limit for one client. Default: a client that holds no units, and may name any tenant.
     #[arg(long, value_name = "NAME")]
     client: Option<String>,
+    /// The tenant that the engine would name. Default: none, so the client's default tenant applies.
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    tenant: Option<String>,
     #[command(flatten)]
     connection: AdminOptions,
 }
@@ -56,6 +60,16 @@ struct SiteExplanation {
     reason: Option<String>,
     /// What the reason means.
     meaning: Option<String>,
+    /// The rule of the policy that is the cause, such as `cap_reached`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rule: Option<String>,
+    /// Absent without a policy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tenant: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cap: Option<CapExplanation>,
+    #[serde(skip)]
+    tenant_text: Option<String>,
     sets: Vec<SetExplanation>,
     /// Units that queued requests wait for, at all nodes.
     units_waiting: u64,
@@ -69,6 +83,16 @@ struct SiteExplanation {
     expectation_text: Option<String>,
 }
 
+/// The tenant's cap for the feature, in the whole cluster.
+#[derive(Debug, Serialize)]
+struct CapExplanation {
+    features: String,
+    units: u64,
+    units_in_use: u64,
+    units_free: u64,
+    units_frozen: u64,
+}
+
 #[derive(Debug, Serialize)]
 struct SetExplanation {
     set: String,
@@ -76,6 +100,9 @@ struct SetExplanation {
     units_entitled: u64,
     units_in_use: u64,
     units_free: u64,
+    /// Idle units that only other tenants may take. They are not in `units_free`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    units_reserved_for_others: Option<u64>,
     /// Units that belonged to a failed node, and are not free yet.
     units_frozen: u64,
     /// Why the engine may not use the set, such as `standby`. `null` if it may.
@@ -86,7 +113,7 @@ struct SetExplanation {
 }
 
 pub(super) async fn run(options: &ExplainOptions, output: Output) -> Result<(), Failure> {
-    let ExplainOptions { feature, site, units, build_date, client, connection } = options;
+    let ExplainOptions { feature, site, units, build_date, client, tenant, connection } = options;
     let target = connection.target().await?;
     let leader_check = LeaderCheck::fetch(&target).await?;
     let request = v1::ExplainRequest {
@@ -95,9 +122,11 @@ pub(super) async fn run(options: &ExplainOptions, output: Output) -> Result<(), 
         units: *units,
         engine_build_date: build_date.clone().unwrap_or_default(),
         client: client.clone().unwrap_or_default(),
+        tenant: tenant.clone().unwrap_or_default(),
     };
     let response = target.call(target.engines().explain(request)).await?;
     let v1::ExplainResponse { sites, silent_nodes } = response;
+    require_tenant_support(tenant.is_some(), sites.iter().any(|site| !site.tenant.is_empty()))?;
     warn_of_silent_nodes(&silent_nodes, "their answers are");
     let sites = sites.into_iter().map(SiteExplanation::from).collect();
     leader_check.print(output, &ExplainOutput { sites, silent_nodes }, ExplainOutput::text)
@@ -114,16 +143,27 @@ impl From<v1::SiteOutlook> for SiteExplanation {
         };
         Self {
             expectation_text: describe_expectation(&dry_run),
+            tenant_text: describe_dry_run_tenant(&dry_run),
+            meaning: reason.map(|_| describe_dry_run_denial(&dry_run)),
+            rule: policy_rule_name(dry_run.rule()),
+            tenant: non_empty(dry_run.tenant),
+            cap: dry_run.cap.map(CapExplanation::from),
             site: dry_run.site,
             node: Some(dry_run.node_id).filter(|node| *node > 0),
             granted: dry_run.granted,
             reason: reason.map(reason_name),
-            meaning: reason.map(describe_reason),
             sets: dry_run.sets.into_iter().map(SetExplanation::from).collect(),
             units_waiting: dry_run.units_waiting,
             expected_in_ms: dry_run.expected_in_ms,
             expectation: expectation.map(name),
         }
+    }
+}
+
+impl From<v1::CapOutlook> for CapExplanation {
+    fn from(cap: v1::CapOutlook) -> Self {
+        let v1::CapOutlook { features, units, units_in_use, units_free, units_frozen } = cap;
+        Self { features, units, units_in_use, units_free, units_frozen }
     }
 }
 
@@ -142,6 +182,8 @@ impl From<v1::SetOutlook> for SetExplanation {
             units_entitled: set.units_entitled,
             units_in_use: set.units_in_use,
             units_free: set.units_free,
+            units_reserved_for_others: Some(set.units_reserved_for_others)
+                .filter(|count| *count > 0),
             units_frozen: set.units_frozen,
             obstacle: obstacle.map(name),
         }
@@ -167,8 +209,8 @@ impl SiteExplanation {
             (Some(_) | None, _) => "not known".to_owned(),
         };
         let mut text = format!("{}: {verdict}\n", self.site);
-        if let Some(expected) = &self.expectation_text {
-            text += &format!("{expected}\n");
+        for line in [&self.tenant_text, &self.expectation_text].into_iter().flatten() {
+            text += &format!("{line}\n");
         }
         if self.units_waiting > 0 {
             text += &format!("{} units are being waited for at all nodes\n", self.units_waiting);

@@ -137,6 +137,9 @@ pub(super) struct PoolStatusRow {
     /// Units that nodes hold back for safety, because their calls have moved to other units. They
     /// are neither in use nor free.
     held_back: u64,
+    /// Of the free units, those that are reserved for tenants.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    free_reserved: Option<u64>,
     waiting: u64,
     denied: u64,
     /// The total time for which engines continued phone calls after their checkouts had expired.
@@ -300,6 +303,7 @@ impl From<v1::PoolStatus> for PoolStatusRow {
             reserve: pool.reserve,
             frozen: pool.frozen,
             held_back: pool.held_back,
+            free_reserved: Some(pool.free_reserved).filter(|count| *count > 0),
             waiting: pool.waiting,
             denied: pool.denied,
             overrun_ms: pool.overrun_ms,
@@ -542,7 +546,11 @@ pub(super) fn pools_table(pools: &[PoolStatusRow]) -> String {
             once_per_feature(pool.waiting),
             once_per_feature(pool.denied),
             format!("{} s", pool.overrun_ms / 1_000),
-            pool.withheld.as_ref().map_or(String::new(), |reason| format!("withheld: {reason}")),
+            match (&pool.withheld, pool.free_reserved) {
+                (Some(reason), _) => format!("withheld: {reason}"),
+                (None, None) => String::new(),
+                (None, Some(units)) => format!("{units} kept free for tenants"),
+            },
         ]);
     }
     render_table(&table)

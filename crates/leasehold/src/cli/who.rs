@@ -1,21 +1,22 @@
 //! `leasehold who`: lists the clients or engine processes that hold license units now, or their sums
-//! by site or by feature. The answering node collects the checkouts (grants of units) from all
+//! by site, feature or tenant. The answering node collects the checkouts (grants of units) from all
 //! nodes. It groups them into *holders*, one per client or process, feature and node, and returns
 //! one page of holders.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
 use jiff::Timestamp;
 use leasehold_display::{
     CALL_AGE_NOTE, UNLISTED_CALLS_NOTE, format_engine_instance, format_list, format_seconds,
-    format_timestamp, new_table, render_table,
+    format_timestamp, new_table, new_tenant_table, render_table,
 };
 use leasehold_proto::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::fanout::warn_of_silent_nodes;
+use super::fanout::{require_tenant_support, warn_of_silent_nodes};
 use super::print::{hex, non_empty, print_notice};
 use super::{Failure, Output, timespan};
 
@@ -26,6 +27,9 @@ pub(super) struct WhoOptions {
     /// Shows only what this client holds: the name in its certificate, or its IP address.
     #[arg(long, value_name = "NAME|ADDRESS")]
     client: Option<String>,
+    /// Shows only the calls of this tenant.
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    tenant: Option<String>,
     /// Shows only what nodes of this site grant.
     #[arg(long)]
     site: Option<String>,
@@ -53,6 +57,7 @@ enum HolderGrouping {
     Engine,
     Site,
     Feature,
+    Tenant,
 }
 
 #[derive(Debug, Serialize)]
@@ -66,6 +71,20 @@ struct HoldersOutput {
     silent_nodes: Vec<u64>,
     /// A node has restarted or lost its lease. Its calls are missing until they have renewed.
     may_lack_calls: bool,
+    /// The sums by tenant and feature. Only with `--by tenant`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tenants: Option<Vec<HeldByTenantRow>>,
+    #[serde(skip)]
+    ages_survive_moves: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct HeldByTenantRow {
+    /// `null` without a policy.
+    tenant: Option<String>,
+    feature: String,
+    units: u64,
+    checkouts: u64,
 }
 
 /// What a client or an engine process holds of one feature at one node.
@@ -73,12 +92,15 @@ struct HoldersOutput {
 struct HolderRow {
     /// The client's name or address. `null` if the node no longer stores it.
     client: Option<String>,
+    /// Absent without a policy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tenant: Option<String>,
     feature: String,
     site: String,
     node: u64,
     units: u64,
     checkouts: u64,
-    /// When the node granted the oldest checkout, or took it over from another node.
+    /// When the oldest call began. Below format level 3: when it came to its node.
     since: Option<String>,
     /// The seconds from `since` until now, on the cluster's clock. Only with `--by engine`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -106,12 +128,16 @@ struct HeldFeatureRow {
 }
 
 pub(super) async fn run(options: &WhoOptions, output: Output) -> Result<(), Failure> {
-    let WhoOptions { feature, client, site, by, oldest, limit, skip, connection } = options;
+    let WhoOptions { feature, client, tenant, site, by, oldest, limit, skip, connection } = options;
     let target = connection.target().await?;
+    let with_tenant_sums = *by == HolderGrouping::Tenant;
     let request = v1::ListHoldersRequest {
         feature: feature.clone().unwrap_or_default(),
         client: client.clone().unwrap_or_default(),
         site: site.clone().unwrap_or_default(),
+        tenant: tenant.clone().unwrap_or_default(),
+        by_tenant: true,
+        with_tenant_sums,
         skip: *skip,
         limit: *limit,
         oldest_first: *oldest,
@@ -119,13 +145,15 @@ pub(super) async fn run(options: &WhoOptions, output: Output) -> Result<(), Fail
         ..v1::ListHoldersRequest::default()
     };
     let response = target.call(target.engines().list_holders(request)).await?;
+    require_tenant_support(tenant.is_some() || with_tenant_sums, response.knows_tenants)?;
     // This machine's clock may differ from the cluster's.
     let now = if *by == HolderGrouping::Engine {
         Some(timespan::fetch_node_time(&target).await?.timestamp())
     } else {
         None
     };
-    let holders = HoldersOutput::new(response, now);
+    let mut holders = HoldersOutput::new(response, now);
+    holders.tenants = holders.tenants.filter(|_| with_tenant_sums);
     warn_of_silent_nodes(&holders.silent_nodes, "what they grant is");
     if holders.may_lack_calls {
         print_notice(UNLISTED_CALLS_NOTE);
@@ -135,6 +163,7 @@ pub(super) async fn run(options: &WhoOptions, output: Output) -> Result<(), Fail
         HolderGrouping::Engine => holders.engines_text(u64::from(*skip)),
         HolderGrouping::Site => holders.totals_text("SITE", |row| &row.site),
         HolderGrouping::Feature => holders.totals_text("FEATURE", |row| &row.feature),
+        HolderGrouping::Tenant => holders.tenants_text(),
     })
 }
 
@@ -153,6 +182,7 @@ impl HoldersOutput {
                 .then(|| hex(&holder.engine_instance)),
             short_instance: non_empty(format_engine_instance(&holder.engine_instance)),
             client: non_empty(holder.client),
+            tenant: non_empty(holder.tenant),
             feature: holder.feature,
             site: holder.site,
             node: holder.node_id,
@@ -168,12 +198,20 @@ impl HoldersOutput {
             checkouts: held.checkouts,
             clients: held.clients,
         };
+        let tenant_row = |held: v1::HeldByTenant| HeldByTenantRow {
+            tenant: non_empty(held.tenant),
+            feature: held.feature,
+            units: held.units,
+            checkouts: held.checkouts,
+        };
         Self {
             holders: response.holders.into_iter().map(holder_row).collect(),
             count: response.count,
             features: response.features.into_iter().map(feature_row).collect(),
             silent_nodes: response.silent_nodes,
             may_lack_calls: response.may_lack_calls,
+            tenants: Some(response.tenants.into_iter().map(tenant_row).collect()),
+            ages_survive_moves: response.ages_survive_moves,
         }
     }
 }
@@ -185,16 +223,16 @@ const ENGINE_COLUMNS: [&str; 8] =
 
 impl HoldersOutput {
     fn clients_text(&self, skipped: u64) -> String {
-        let mut table = new_table(&CLIENT_COLUMNS, &["NODE", "UNITS", "CHECKOUTS"]);
-        table.add_rows(self.holders.iter().map(HolderRow::client_cells));
+        let rows = self.holders.iter().map(|row| (row.client_cells(), row.tenant.as_deref()));
+        let table = new_tenant_table(CLIENT_COLUMNS, &["NODE", "UNITS", "CHECKOUTS"], rows);
         self.page_text(&render_table(&table), skipped)
     }
 
     fn engines_text(&self, skipped: u64) -> String {
-        let mut table = new_table(&ENGINE_COLUMNS, &["NODE", "UNITS", "OLDEST CALL"]);
-        table.add_rows(self.holders.iter().map(HolderRow::engine_cells));
+        let rows = self.holders.iter().map(|row| (row.engine_cells(), row.tenant.as_deref()));
+        let table = new_tenant_table(ENGINE_COLUMNS, &["NODE", "UNITS", "OLDEST CALL"], rows);
         let mut text = self.page_text(&render_table(&table), skipped);
-        if !self.holders.is_empty() {
+        if !self.holders.is_empty() && !self.ages_survive_moves {
             text += &format!("{CALL_AGE_NOTE}\n");
         }
         let of_older_nodes = self.holders.iter().filter(|holder| holder.engines.is_none());
@@ -204,6 +242,16 @@ impl HoldersOutput {
             text += &format!("nodes with older software show whole clients instead: {nodes}\n");
         }
         text
+    }
+
+    fn tenants_text(&self) -> String {
+        let headers = ["TENANT", "FEATURE", "UNITS", "CHECKOUTS"];
+        let mut table = new_table(&headers, &headers[2..]);
+        table.add_rows(self.tenants.iter().flatten().map(|row| {
+            let tenant = row.tenant.as_deref().unwrap_or("-").to_owned();
+            [tenant, row.feature.clone(), row.units.to_string(), row.checkouts.to_string()]
+        }));
+        render_table(&table)
     }
 
     /// A table of holders, with the total and the way to the next page.

@@ -41,9 +41,11 @@ use crate::actors::history::HistoryHandle;
 use crate::actors::journal::JournalHandle;
 use crate::actors::proposals::ProposalsHandle;
 use crate::calendar::Calendar;
+use crate::fanout::running_calls::{self, CallQuery, ClusterCalls};
 use crate::fanout::{denials, dry_run, holders};
 use crate::formation::Formation;
 use crate::observations::Observations;
+use crate::peers::tenant_use::ClusterTenantUse;
 use crate::peers::{NodeReports, PeerError, Peers};
 use crate::purpose::Purpose;
 use crate::removal_signal::RemovalSignal;
@@ -232,6 +234,25 @@ impl NodeContext {
         }
     }
 
+    /// The units that each tenant uses in the cluster. `None`: no leader answers.
+    pub async fn tenant_use(&self) -> Option<ClusterTenantUse> {
+        match self.leader().await? {
+            LeaderLocation::Local => self.sum_tenant_use().await,
+            LeaderLocation::Remote(node) => {
+                let sums = async { ok_or_log(self.peers.tenant_use(node).await) };
+                self.unless_unresponsive(node, sums).await
+            }
+        }
+    }
+
+    /// Like [`Self::tenant_use`], but `None` unless this node leads.
+    pub async fn sum_tenant_use(&self) -> Option<ClusterTenantUse> {
+        let reports = self.allocator.node_reports().await?;
+        let leases =
+            self.consensus.read(|replica| ClusterTenantUse::connected_leases(&replica.ledger));
+        Some(ClusterTenantUse::sum(&leases, &reports))
+    }
+
     /// Asks a node to return idle units. Returns how many units it will return of each pool (one
     /// feature of one license set).
     pub async fn recall(&self, node: NodeId, recalls: Vec<Recall>) -> Option<Vec<(PoolId, u64)>> {
@@ -282,6 +303,18 @@ impl NodeContext {
             return holders::local_response(self, request).await;
         }
         ok_or_log(self.peers.holders(node, request.clone()).await)
+    }
+
+    /// The sums of the running calls at a node, which may be this one.
+    pub(crate) async fn fetch_running_calls(
+        &self,
+        node: NodeId,
+        query: &CallQuery,
+    ) -> Option<ClusterCalls> {
+        if node == self.node {
+            return running_calls::local_response(self, query).await;
+        }
+        ok_or_log(self.peers.scan_calls(node, query).await)
     }
 
     /// The last checkouts (requests for license units) that a node has denied.

@@ -12,9 +12,9 @@ use leasehold_core::grantor::message::FeatureUnits;
 use leasehold_core::limits::WAIT_MS_MAX;
 use leasehold_proto::v1::{self, DeniedCaller};
 
-use super::{NodeResponses, effective_limit, silent_node_ids};
+use super::{NodeResponses, effective_limit, silent_node_ids, tenant_name};
 use crate::actors::node_context::NodeContext;
-use crate::services::licensing::wire_reason;
+use crate::services::licensing::{wire_reason, wire_rule};
 
 /// A caller waits for a minute at most. If no verdict has come in twice that time, none will come
 /// until there is a leader.
@@ -30,14 +30,19 @@ pub(crate) async fn local_response(
     let has_feature = |line: &FeatureUnits| line.feature.as_str() == request.feature;
     let undecided_from_ms = context.clock.wall_ms().saturating_sub_unsigned(MAX_UNDECIDED_MS);
     let mut response = v1::ListDenialsResponse::default();
-    for call in context.grantor.recent_calls().await.ok()? {
-        let is_requested = request.feature.is_empty() || call.lines.iter().any(has_feature);
+    let calls = context.grantor.recent_calls().await.ok()?;
+    let tenants: Vec<String> = context.consensus.read(|replica| {
+        calls.iter().map(|call| tenant_name(&replica.ledger, call.tenant).to_owned()).collect()
+    });
+    for (call, tenant) in calls.into_iter().zip(tenants) {
+        let is_requested = (request.feature.is_empty() || call.lines.iter().any(has_feature))
+            && (request.tenant.is_empty() || request.tenant == tenant);
         if is_requested && (is_joined || call.node == context.node) {
             let rows = match call.failure {
                 CallFailure::Denied => &mut response.denials,
                 CallFailure::LostLicense => &mut response.lost_calls,
             };
-            rows.push(wire_call(&call, undecided_from_ms));
+            rows.push(wire_call(&call, tenant, undecided_from_ms));
         }
     }
     keep_newest(&mut response.denials, request);
@@ -61,7 +66,13 @@ pub fn merge_responses(
         keep_newest(&mut rows, request);
         rows
     });
-    v1::ListDenialsResponse { denials, silent_nodes, lost_calls, ..Default::default() }
+    v1::ListDenialsResponse {
+        denials,
+        silent_nodes,
+        lost_calls,
+        knows_tenants: true,
+        ..Default::default()
+    }
 }
 
 /// Keeps one row for each call: that with the firmest verdict.
@@ -99,7 +110,7 @@ fn keep_newest(rows: &mut Vec<v1::DeniedCheckout>, request: &v1::ListDenialsRequ
     rows.drain(..rows.len().saturating_sub(effective_limit(request.limit)));
 }
 
-fn wire_call(call: &CallRecord, undecided_from_ms: i64) -> v1::DeniedCheckout {
+fn wire_call(call: &CallRecord, tenant: String, undecided_from_ms: i64) -> v1::DeniedCheckout {
     let wire_line = |line: &FeatureUnits| v1::WantedUnits {
         feature: line.feature.to_string(),
         units: line.units,
@@ -126,6 +137,8 @@ fn wire_call(call: &CallRecord, undecided_from_ms: i64) -> v1::DeniedCheckout {
         caller: caller.into(),
         got_it_after_ms,
         call_key: Some(call.key.0),
+        tenant,
+        rule: wire_rule(call.rule).into(),
         address: call.address.map(|address| address.to_string()).unwrap_or_default(),
     }
 }

@@ -9,6 +9,7 @@
 
 use std::collections::BTreeMap;
 
+use leasehold_core::analysis::loss::ReportsByNode;
 use leasehold_core::entitlement::{Date, SetKind};
 use leasehold_core::grantor::message::FeatureUnits;
 use leasehold_core::grantor::{DryRun, DryRunVerdict, SetUnavailableReason};
@@ -19,33 +20,34 @@ use leasehold_proto::v1;
 use tonic::Status;
 
 use super::holders::parse_client_id;
+use super::tenant_limits::TenantLimits;
 use super::{NodeResponses, silent_node_ids, site_of};
 use crate::actors::node_context::NodeContext;
 use crate::peers::parse_field;
-use crate::services::licensing::wire_reason;
+use crate::services::licensing::{wire_reason, wire_rule};
 
 /// The response that this node would give to a checkout. "Not granted" with an unspecified reason
 /// means that it depends on the units of other nodes. `None`: the grantor is too busy, or the
-/// request is not valid.
+/// request is not valid. Nodes of all sites answer, because each may hold permits of the cap.
 pub(crate) async fn local_response(
     context: &NodeContext,
     request: &v1::ExplainRequest,
 ) -> Option<v1::ExplainResponse> {
     let site = site_of(context, context.node)?;
-    if !request.site.is_empty() && request.site != site.as_str() {
-        return Some(v1::ExplainResponse::default());
-    }
     let feature = request.feature.parse().ok()?;
     let requested = FeatureUnits { feature, units: request.units.max(1) };
     let build = Some(&request.engine_build_date).filter(|date| !date.is_empty());
     let build = build.map(|date| date.parse()).transpose().ok()?;
     let client = (!request.client.is_empty()).then(|| parse_client_id(&request.client));
-    let DryRun { verdict: answer, sets } =
-        context.grantor.dry_run(requested, build, client).await.ok()?;
-    let (granted, reason) = match answer {
-        DryRunVerdict::Granted => (true, v1::Reason::Unspecified),
-        DryRunVerdict::DependsOnOtherNodes => (false, v1::Reason::Unspecified),
-        DryRunVerdict::Denied(denial) => (false, wire_reason(denial.reason)),
+    let DryRun { verdict: answer, sets, idle_permits } = context
+        .grantor
+        .dry_run(requested, build, client, request.tenant.parse().ok())
+        .await
+        .ok()?;
+    let (granted, reason, rule) = match answer {
+        DryRunVerdict::Granted => (true, v1::Reason::Unspecified, None),
+        DryRunVerdict::DependsOnOtherNodes => (false, v1::Reason::Unspecified, None),
+        DryRunVerdict::Denied(denial) => (false, wire_reason(denial.reason), denial.rule),
     };
     let sets = sets.into_iter().map(|set| v1::SetOutlook {
         set: set.set.into(),
@@ -58,6 +60,8 @@ pub(crate) async fn local_response(
         node_id: context.node.0,
         granted,
         reason: reason.into(),
+        rule: wire_rule(rule).into(),
+        cap: Some(v1::CapOutlook { units_free: idle_permits, ..v1::CapOutlook::default() }),
         sets: sets.collect(),
         ..v1::SiteOutlook::default()
     };
@@ -65,20 +69,22 @@ pub(crate) async fn local_response(
 }
 
 /// Merges the responses of all nodes into one result per site. `pools` has the totals of the whole
-/// cluster.
+/// cluster, and `reports` are those of the live nodes.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT`: a field is malformed. `NOT_FOUND`: no node is at the site.
+/// `INVALID_ARGUMENT`: a field is malformed. `NOT_FOUND`: the site or the tenant is unknown.
 pub fn merge_responses(
     responses: NodeResponses<v1::ExplainResponse>,
     request: &v1::ExplainRequest,
     ledger: &Ledger,
     pools: &[v1::PoolStatus],
+    reports: &ReportsByNode<'_>,
 ) -> Result<v1::ExplainResponse, Status> {
     let feature: FeatureId = parse_field("feature", &request.feature)?;
     if !request.engine_build_date.is_empty() {
         parse_field::<Date>("engine_build_date", &request.engine_build_date)?;
     }
+    let limits = TenantLimits::of_request(request, ledger, reports)?;
     let silent_nodes = silent_node_ids(&responses);
     let members = ledger.nodes().filter(|(_, node)| !node.removed);
     let sites = members.map(|(_, node)| node.site.clone());
@@ -90,7 +96,10 @@ pub fn merge_responses(
     if sites.is_empty() {
         return Err(Status::not_found(format!("no node is at the site `{}`", request.site)));
     }
+    let mut idle_permits: u64 = 0;
     for site_result in responses.into_values().flatten().flat_map(|answer| answer.sites) {
+        idle_permits =
+            idle_permits.saturating_add(site_result.cap.as_ref().map_or(0, |cap| cap.units_free));
         let Some(best) = sites.get_mut(site_result.site.as_str()) else { continue };
         // Keep the site's best response, because a client fails over to another node if one node
         // can't serve it.
@@ -100,7 +109,9 @@ pub fn merge_responses(
     }
     let sites = sites.into_iter().map(|(site, mut site_result)| {
         site.as_str().clone_into(&mut site_result.site);
-        add_cluster_totals(&mut site_result, &feature, pools);
+        limits.name().clone_into(&mut site_result.tenant);
+        site_result.cap = limits.cap(&feature, idle_permits);
+        add_cluster_totals(&mut site_result, &feature, pools, &limits);
         resolve_undecided(&mut site_result, request.units.max(1));
         if site_result.reason() == v1::Reason::Exhausted {
             let expected = estimate_next_free(ledger, &site, &feature, &site_result);
@@ -129,6 +140,7 @@ fn add_cluster_totals(
     site_result: &mut v1::SiteOutlook,
     feature: &FeatureId,
     pools: &[v1::PoolStatus],
+    limits: &TenantLimits<'_>,
 ) {
     let of_feature = pools.iter().filter(|pool| pool.feature == feature.as_str());
     for pool in of_feature {
@@ -144,21 +156,36 @@ fn add_cluster_totals(
             // The reserve (units that no node holds) can be negative after the vendor has reduced
             // the number of licensed units.
             let reserve = u64::try_from(pool.reserve).unwrap_or(0);
-            set.units_free = set.units_free.max(reserve.saturating_add(pool.free_at_nodes));
+            let free = reserve.saturating_add(pool.free_at_nodes);
+            set.units_reserved_for_others = limits.reserved_for_others(pool);
+            set.units_free = set.units_free.max(free.saturating_sub(set.units_reserved_for_others));
         }
     }
 }
 
-/// Decides a result that depended on the units of other nodes, by the free units of all sets.
+/// Decides a result that depended on the units of other nodes: first by the tenant's cap, as in a
+/// checkout, and then by the free units of all sets.
 fn resolve_undecided(site_result: &mut v1::SiteOutlook, requested: u64) {
     let has_response = site_result.node_id > 0;
     let is_undecided = !site_result.granted && site_result.reason() == v1::Reason::Unspecified;
-    if has_response && is_undecided {
-        let free = site_result.sets.iter().map(|set| set.units_free).fold(0, u64::saturating_add);
-        site_result.granted = free >= requested;
-        if !site_result.granted {
-            site_result.reason = v1::Reason::Exhausted.into();
+    if !has_response || !is_undecided {
+        return;
+    }
+    let sum = |units: fn(&v1::SetOutlook) -> u64| {
+        site_result.sets.iter().map(units).fold(0, u64::saturating_add)
+    };
+    let free = sum(|set| set.units_free);
+    let reserved = sum(|set| set.units_reserved_for_others);
+    if site_result.cap.as_ref().is_some_and(|cap| cap.units_free < requested) {
+        site_result.set_reason(v1::Reason::Quota);
+        site_result.set_rule(v1::PolicyRule::CapReached);
+    } else if free < requested {
+        site_result.set_reason(v1::Reason::Exhausted);
+        if free.saturating_add(reserved) >= requested {
+            site_result.set_rule(v1::PolicyRule::ReservedForOthers);
         }
+    } else {
+        site_result.granted = true;
     }
 }
 
@@ -264,7 +291,9 @@ mod tests {
             [(NodeId(1), Some(granted)), (NodeId(2), answer(2, "east", v1::Reason::Quota))];
         let request = v1::ExplainRequest { feature: "cpa".to_owned(), ..Default::default() };
         let ledger = cluster_ledger(&["east", "east"]);
-        let site = &merge_responses(responses.into(), &request, &ledger, &[]).unwrap().sites[0];
+        let site = &merge_responses(responses.into(), &request, &ledger, &[], &BTreeMap::new())
+            .unwrap()
+            .sites[0];
         assert_eq!((site.node_id, site.granted, site.reason()), (2, false, v1::Reason::Quota));
     }
 
@@ -289,7 +318,8 @@ mod tests {
                 units: 2,
                 ..v1::ExplainRequest::default()
             };
-            let merged = merge_responses(responses.clone(), &request, &ledger, &[pool])?;
+            let merged =
+                merge_responses(responses.clone(), &request, &ledger, &[pool], &BTreeMap::new())?;
             assert_eq!(merged.silent_nodes, [3]);
             let sites = merged.sites.into_iter();
             Ok::<_, Status>(

@@ -13,12 +13,15 @@
 pub mod denials;
 pub mod dry_run;
 pub mod holders;
+pub mod running_calls;
+mod tenant_limits;
 mod unresponsive;
 
 use std::collections::BTreeMap;
 
-use leasehold_core::id::{NodeId, SiteName};
-use leasehold_core::time::Moment;
+use leasehold_core::id::{NodeId, SiteName, TenantId};
+use leasehold_core::ledger::Ledger;
+use tonic::Status;
 
 use crate::actors::node_context::NodeContext;
 
@@ -43,8 +46,24 @@ fn site_of(context: &NodeContext, node: NodeId) -> Option<SiteName> {
     context.consensus.read(|replica| replica.ledger.site_of(node).cloned())
 }
 
-/// The Unix time of a moment on this node's steady clock.
-fn to_unix_ms(context: &NodeContext, at: Moment) -> i64 {
-    let (steady_ms, wall_ms) = context.clock.reading();
-    wall_ms.saturating_sub_unsigned(Moment(steady_ms).since(at))
+/// The number of a tenant that an operator names, also of one that was removed lately.
+///
+/// # Errors
+/// `NOT_FOUND`, because the empty result for a typo would suggest that the tenant is idle.
+pub fn require_tenant(ledger: &Ledger, name: &str) -> Result<TenantId, Status> {
+    ledger.tenant_id(name).ok_or_else(|| unknown_tenant_status(ledger, name))
+}
+
+fn unknown_tenant_status(ledger: &Ledger, name: &str) -> Status {
+    if ledger.policy().is_empty() {
+        return Status::not_found(
+            "the cluster has no policy, and so no tenants: see `leasehold policy apply`",
+        );
+    }
+    Status::not_found(format!("the policy has no tenant `{name:.64}`: see `leasehold policy show`"))
+}
+
+/// Empty for a call without a tenant.
+fn tenant_name(ledger: &Ledger, tenant: TenantId) -> &str {
+    ledger.tenant_name(tenant).map_or("", |name| name.as_str())
 }

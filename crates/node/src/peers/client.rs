@@ -37,7 +37,9 @@ use tokio::runtime::Handle;
 use tonic::{Request, Status};
 
 use super::connect::Dialer;
+use super::tenant_use::ClusterTenantUse;
 use super::{MAX_RESPONSE_BYTES, MembershipChange, NodeReports, decode, encode, node_reports};
+use crate::fanout::running_calls::{CallQuery, ClusterCalls};
 use crate::retry::{not_executed, was_not_executed};
 
 /// For requests to the leader's allocator: the time of a commit across sites. It can be short,
@@ -299,6 +301,18 @@ impl Peers {
         self.call(node, FANOUT_TIMEOUT, build_request, send).await
     }
 
+    /// Returns the sums of a node's running calls.
+    pub(crate) async fn scan_calls(
+        &self,
+        node: NodeId,
+        query: &CallQuery,
+    ) -> Result<ClusterCalls, PeerError> {
+        let mut fanout = self.fanout_client(node)?;
+        let build_request = |header| Ok(wire::ScanCallsRequest { header, payload: encode(query)? });
+        let send = async |request| decode(&fanout.scan_calls(request).await?.into_inner().payload);
+        self.call(node, FANOUT_TIMEOUT, build_request, send).await
+    }
+
     /// Returns the last checkouts that a node has denied.
     ///
     /// # Errors
@@ -411,6 +425,18 @@ impl Peers {
         let build_request = |header| Ok(wire::FiguresRequest { header, takes_lists: true });
         let send =
             async |request| node_reports::unpack(allocator.figures(request).await?.into_inner());
+        self.call(leader, NODE_REPORTS_TIMEOUT, build_request, send).await
+    }
+
+    /// Asks the leader for the units that each tenant uses.
+    ///
+    /// # Errors
+    /// No answer in time, or a refusal.
+    pub async fn tenant_use(&self, leader: NodeId) -> Result<ClusterTenantUse, PeerError> {
+        let mut allocator = self.allocator_client(leader, PeerLane::General)?;
+        let build_request = |header| Ok(wire::SumTenantUseRequest { header });
+        let send =
+            async |request| decode(&allocator.sum_tenant_use(request).await?.get_ref().payload);
         self.call(leader, NODE_REPORTS_TIMEOUT, build_request, send).await
     }
 

@@ -3,10 +3,11 @@
 //! In a large cluster, the unit counts per pool (one feature of one license set) are nearly all of
 //! this response, and each `leasehold status` reads it. So they are sent in columns, as protobuf
 //! lists of numbers, which decode many times faster than the MessagePack of the rest.
+//! The counts per tenant are left out: the leader [adds them up](super::tenant_use) on request.
 
 use std::collections::BTreeMap;
 
-use leasehold_core::grantor::message::PoolUse;
+use leasehold_core::grantor::message::{PolicyReport, PoolUse};
 use leasehold_core::id::{NodeId, PoolId};
 use leasehold_proto::internal::v1 as wire;
 use tonic::Status;
@@ -26,6 +27,10 @@ pub fn pack(
     if accepts_columns {
         let (reports, _) = &mut reports_and_lag;
         for (node, aged) in reports {
+            // A status needs only the free reserved units. The rest grows with nodes × tenants.
+            let mut free = std::mem::take(&mut aged.report.policy).free;
+            free.retain(|pool, _| pool.is_part());
+            aged.report.policy = PolicyReport { free, ..PolicyReport::default() };
             let used = std::mem::take(&mut aged.report.pools);
             pools.push(wire::PoolsOfNode {
                 node_id: node.0,
@@ -53,7 +58,9 @@ pub fn unpack(response: wire::FiguresResponse) -> Result<ReportsAndLag, Status> 
 #[cfg(test)]
 mod tests {
     use leasehold_core::grantor::message::GrantorReport;
-    use leasehold_core::id::Epoch;
+    use leasehold_core::id::{Epoch, TenantId};
+    use leasehold_core::limits::{CAPS_MAX, REPORTED_TENANT_POOLS_MAX, RESERVATIONS_MAX};
+    use leasehold_core::units::Units;
 
     use super::super::AgedReport;
     use super::*;
@@ -76,5 +83,29 @@ mod tests {
         {
             assert_eq!(reports[&NodeId(2)].report, report);
         }
+    }
+
+    #[test]
+    fn the_largest_report_about_tenants_fits_a_heartbeat_and_followers_get_its_free_parts() {
+        let part = PoolId(0).parts().start;
+        let pools = || (0..).map(|number| PoolId(u32::MAX - number));
+        let in_use = pools().map(|pool| (TenantId(u32::MAX), pool, 1_000_000));
+        let policy = PolicyReport {
+            confirmed_revision: 7,
+            free: pools()
+                .take(CAPS_MAX + RESERVATIONS_MAX)
+                .chain([part])
+                .map(|pool| (pool, 1_000_000))
+                .collect(),
+            borrowed: pools().take(RESERVATIONS_MAX).map(|pool| (pool, Units::MAX)).collect(),
+            in_use: in_use.take(REPORTED_TENANT_POOLS_MAX).collect(),
+        };
+        let report = GrantorReport { policy, ..GrantorReport::default() };
+        let bytes = encode(&report).unwrap().len();
+        assert!(bytes < 2 << 20, "{bytes} bytes are more than half of a heartbeat");
+        let aged = AgedReport { epoch: Epoch(1), age_ms: 9, report };
+        let packed = pack(([(NodeId(2), aged)].into(), BTreeMap::new()), true).unwrap();
+        let expected = PolicyReport { free: [(part, 1_000_000)].into(), ..PolicyReport::default() };
+        assert_eq!(unpack(packed).unwrap().0[&NodeId(2)].report.policy, expected);
     }
 }

@@ -27,7 +27,7 @@ use leasehold_transport::PeerInfo;
 use tonic::{Extensions, Request, Response, Status};
 
 use crate::actors::node_context::NodeContext;
-use crate::fanout::{denials, dry_run, holders};
+use crate::fanout::{denials, dry_run, holders, running_calls};
 use crate::peers::{decode, encode, node_reports};
 
 /// The services for other nodes, except Raft's and [membership](crate::services::members). These
@@ -139,6 +139,16 @@ impl Steward for PeerService {
         // `takes_lists` says that the sender can read the unit counts in their columnar encoding.
         node_reports::pack((reports, lag), request.get_ref().takes_lists).map(Response::new)
     }
+
+    async fn sum_tenant_use(
+        &self,
+        request: Request<wire::SumTenantUseRequest>,
+    ) -> Result<Response<wire::SumTenantUseResponse>, Status> {
+        self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let sums = self.context.sum_tenant_use().await;
+        let sums = sums.ok_or_else(|| Status::unavailable("not the leader"))?;
+        Ok(Response::new(wire::SumTenantUseResponse { payload: encode(&sums)? }))
+    }
 }
 
 #[tonic::async_trait]
@@ -232,6 +242,17 @@ impl Survey for PeerService {
         Ok(Response::new(wire::HoldersAnswer {
             response: Some(answer.ok_or_else(too_busy_status)?),
         }))
+    }
+
+    async fn scan_calls(
+        &self,
+        request: Request<wire::ScanCallsRequest>,
+    ) -> Result<Response<wire::ScanCallsResponse>, Status> {
+        self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let query = decode(&request.get_ref().payload)?;
+        let calls = running_calls::local_response(&self.context, &query).await;
+        let payload = encode(&calls.ok_or_else(too_busy_status)?)?;
+        Ok(Response::new(wire::ScanCallsResponse { payload }))
     }
 
     async fn denials(

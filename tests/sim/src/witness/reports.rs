@@ -94,8 +94,8 @@ impl ClusterReports {
             let Some(grantor) = node.grantor.as_ref().filter(|_| node.is_connected()) else {
                 continue;
             };
-            // The calls of these engines fit on one page.
-            let page = grantor.read_checkout_page(0);
+            // The calls of these engines fit on one page. Their ages are not judged here.
+            let page = grantor.read_checkout_page(Default::default(), 0);
             is_complete &= !cluster.replica.ledger.may_have_unlisted_calls(node.id, page.epoch);
             for checkout in page.checkouts {
                 let address = match self.mutation {

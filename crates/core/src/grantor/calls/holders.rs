@@ -25,6 +25,8 @@ pub struct RunningCheckout {
     /// When this node granted the checkout, or took it over from another node.
     pub since: Moment,
     pub tag: CallTag,
+    /// The age of the call. Below format level 3, it counts from `since`.
+    pub age_ms: u64,
 }
 
 /// One page of the running checkouts.
@@ -52,7 +54,8 @@ impl Grantor {
     /// Reads the page that begins at `from`. The first page begins at 0. A checkout that runs
     /// during the whole scan appears in exactly one page.
     #[must_use]
-    pub fn read_checkout_page(&self, from: usize) -> CheckoutPage {
+    pub fn read_checkout_page(&self, now: Moment, from: usize) -> CheckoutPage {
+        let clock_ms = self.ledger_clock.read(now).unwrap_or(0);
         let (records, next) = self.checkouts.page(from, MAX_RECORDS_PER_PAGE);
         let running = records.filter(|checkout| checkout.usage.is_in_use());
         let checkouts = running.map(|checkout| RunningCheckout {
@@ -61,6 +64,10 @@ impl Grantor {
             lines: checkout.lines.clone(),
             since: checkout.issued_at,
             tag: checkout.origin.tag,
+            // Both are lower bounds: the tag has whole seconds, on a clock that stops without a leader.
+            age_ms: now
+                .since(checkout.issued_at)
+                .max(checkout.origin.tag.age_ms(clock_ms).unwrap_or(0)),
         });
         CheckoutPage { checkouts: checkouts.collect(), next, epoch: self.lease.epoch() }
     }

@@ -17,15 +17,36 @@ pub(super) mod tenant_units;
 
 use crate::grantor::Grantor;
 use crate::grantor::calls::checkout_table::CheckoutOrigin;
-use crate::grantor::message::{Denial, DenialKind, FeatureUnits, PolicyReport};
+use crate::grantor::message::{
+    CheckoutItem, Denial, DenialKind, FeatureUnits, PolicyReport, ResponseTicket,
+};
 
 use crate::grantor::queue::wait_queue::{Waiter, WaiterKind};
 use crate::id::{ClientId, FeatureId, TenantId};
-use crate::receipt::Receipt;
+use crate::limits::REPORTED_TENANT_POOLS_MAX;
+use crate::receipt::{Receipt, ReceiptLine};
 use crate::tenants::{CallTag, PolicyRule};
 use crate::time::{Moment, Now};
 
 impl Grantor {
+    /// Like [`Grantor::handle_checkout`], for a running call whose checkout has expired. An evicted
+    /// call gets no new license, because its engine may have missed every denial of a renewal.
+    pub fn handle_replacement(
+        &mut self,
+        now: Now,
+        item: CheckoutItem,
+        replaced_receipt: &[u8],
+        ticket: ResponseTicket,
+    ) {
+        if let Ok(receipt) = self.open_receipt(now, item.client, replaced_receipt)
+            && let Some(denial) = self.eviction_denial(now.steady, &receipt)
+        {
+            self.record_eviction(now, item.engine, &receipt, &denial);
+            return self.deny(ticket, denial);
+        }
+        self.handle_checkout(now, item, ticket);
+    }
+
     /// Why the policy denies this request, however few units are in use. Without a `client`, any
     /// tenant may be named.
     pub(crate) fn access_denial(
@@ -81,19 +102,30 @@ impl Grantor {
     /// The denial for a call that must not be renewed. Its units stay in use until it expires,
     /// because the denial may be lost.
     pub(crate) fn eviction_denial(&self, now: Moment, receipt: &Receipt) -> Option<Denial> {
+        let rule = self.eviction_rule(now, receipt.client, receipt.tag, &receipt.lines)?;
+        Some(Denial { tenant: self.tenant_of(receipt.client, receipt.tag), ..rule.into() })
+    }
+
+    pub(crate) fn eviction_rule(
+        &self,
+        now: Moment,
+        client: ClientId,
+        tag: CallTag,
+        lines: &[ReceiptLine],
+    ) -> Option<PolicyRule> {
         if self.catalog.evictions().is_empty() && self.catalog.policy().is_empty() {
             return None;
         }
-        let tag = CallTag { tenant: self.tenant_of(receipt.client, receipt.tag), ..receipt.tag };
-        let specs = receipt.lines.iter().filter_map(|line| self.catalog.spec(line.pool));
+        let tag = CallTag { tenant: self.tenant_of(client, tag), ..tag };
+        let specs = lines.iter().filter_map(|line| self.catalog.spec(line.pool));
         let features = specs.map(|spec| &spec.feature);
         let mut orders = self.catalog.evictions().iter();
-        if orders.any(|order| order.matches(receipt.client, tag, features.clone())) {
-            return Some(Denial { tenant: tag.tenant, ..PolicyRule::Evicted.into() });
+        if orders.any(|order| order.matches(client, tag, features.clone())) {
+            return Some(PolicyRule::Evicted);
         }
         let max_ms = u64::from(self.catalog.policy().rules(tag.tenant)?.max_duration_s?) * 1_000;
         let age_ms = tag.age_ms(self.ledger_clock.read(now)?)?;
-        (age_ms > max_ms).then(|| Denial { tenant: tag.tenant, ..PolicyRule::TooOld.into() })
+        (age_ms > max_ms).then_some(PolicyRule::TooOld)
     }
 
     pub(crate) fn is_record_complete(
@@ -156,7 +188,7 @@ impl Grantor {
             confirmed_revision: if is_counted { self.catalog.policy().revision() } else { 0 },
             free: free_reserved.chain(free_permits).filter(|(_, free)| *free > 0).collect(),
             borrowed: self.borrowed_units(),
-            in_use: self.tenants_in_use.iter().collect(),
+            in_use: self.tenants_in_use.iter().take(REPORTED_TENANT_POOLS_MAX).collect(),
         }
     }
 }

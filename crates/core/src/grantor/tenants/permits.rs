@@ -155,7 +155,7 @@ impl Grantor {
     }
 
     /// 0 if the catalog does not have the cap, because then it is unknown which calls count.
-    pub(super) fn free_permits(&self, pool: PoolId) -> u64 {
+    pub(crate) fn free_permits(&self, pool: PoolId) -> u64 {
         let Some(cap) = self.catalog.policy().caps().get(&pool) else { return 0 };
         let awaited = self.queue.units_awaited_for(cap.tenant, &cap.features);
         self.unused_permits(pool).saturating_sub(awaited)

@@ -37,7 +37,7 @@ fn losses(fixture: &mut GrantorFixture) -> Vec<(Option<DenialKind>, Evidence)> {
 /// The units in use, those held back, and the checkouts that operators see.
 fn use_of(fixture: &GrantorFixture) -> (u64, u64, usize) {
     let report = fixture.grantor.status().report;
-    let listed = fixture.grantor.read_checkout_page(0).checkouts.len();
+    let listed = fixture.grantor.read_checkout_page(fixture.now().steady, 0).checkouts.len();
     (report.pools.get_or_default(FIRST_POOL).in_use, report.held_back.values().sum(), listed)
 }
 
@@ -125,7 +125,10 @@ fn engines_of_one_ipv6_network_keep_their_own_addresses_for_as_long_as_they_hold
         fixture.expect_renewed(&receipt);
         fixture.grantor.forget_idle_engines(fixture.now().steady);
     }
-    assert_eq!(fixture.grantor.read_checkout_page(0).checkouts[0].engine, holding);
+    assert_eq!(
+        fixture.grantor.read_checkout_page(fixture.now().steady, 0).checkouts[0].engine,
+        holding
+    );
     assert_eq!(
         [holding, idle].map(|slot| name(&fixture, slot)),
         [Some("2001:db8::1".into()), None]
@@ -157,7 +160,7 @@ fn paging_through_the_checkout_table_returns_each_checkout_once() {
     let mut cursor = Some(0);
     let mut page_count = 0;
     while let Some(position) = cursor {
-        let page = fixture.grantor.read_checkout_page(position);
+        let page = fixture.grantor.read_checkout_page(fixture.now().steady, position);
         clients.extend(page.checkouts.iter().map(|checkout| checkout.client.0));
         cursor = page.next;
         page_count += 1;

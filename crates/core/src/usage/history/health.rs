@@ -7,9 +7,12 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
+use super::PolicyDenials;
+use super::callers::Verdict;
 use crate::activity::{CallFailure, CallRecord, RETRY_WINDOW_MS};
 use crate::grantor::message::DenialKind;
 use crate::id::{FeatureId, ShortText};
+use crate::ledger::is_default;
 
 /// The length of the window. It moves in whole minutes, so it is up to a minute longer.
 pub const HEALTH_WINDOW_S: u64 = 600;
@@ -28,6 +31,8 @@ pub struct CallerHealth {
     minutes: VecDeque<MinuteOfCallers>,
     /// Counts since the history began, without clients and features.
     pub totals: Vec<HarmedCalls>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub policy_denials: PolicyDenials,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,8 +120,12 @@ impl CallerHealth {
     /// Empties the window, because the time of day has jumped.
     pub(super) fn restart_at(&mut self, second: u64) {
         let is_first_start = self.as_of_s == 0;
-        *self =
-            Self { as_of_s: second, totals: std::mem::take(&mut self.totals), ..Self::default() };
+        *self = Self {
+            as_of_s: second,
+            totals: std::mem::take(&mut self.totals),
+            policy_denials: std::mem::take(&mut self.policy_denials),
+            ..Self::default()
+        };
         if !is_first_start {
             self.mark_retries_uncertain();
         }
@@ -138,7 +147,27 @@ impl CallerHealth {
         }
     }
 
-    pub(super) fn count_harmed(&mut self, call: &CallRecord) {
+    /// Counts a call of the second that is being recorded. Returns whether it counts as harmed.
+    pub(super) fn count_verdict(&mut self, verdict: &Verdict) -> bool {
+        let Verdict { ref call, is_counted, is_certain } = *verdict;
+        // An earlier leader may have counted an eviction of which this one sees only late news.
+        let is_new = is_counted && (is_certain || call.failure == CallFailure::Denied);
+        if let Some(rule) = call.rule.filter(|_| is_new) {
+            self.policy_denials.count(self.as_of_s, call.tenant, rule);
+        }
+        if call.is_intended() {
+            return false;
+        }
+        if !is_certain {
+            self.mark_uncertain(call.failure, self.as_of_s);
+        }
+        if is_counted {
+            self.count_harmed(call);
+        }
+        is_counted
+    }
+
+    fn count_harmed(&mut self, call: &CallRecord) {
         let group = HarmedCalls {
             failure: call.failure,
             reason: call.reason,

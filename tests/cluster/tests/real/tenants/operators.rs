@@ -1,0 +1,49 @@
+//! What `who`, `denials`, `explain` and `status` say about tenants, at a node without their calls.
+
+use leasehold_cluster_tests::{Cluster, ClusterSettings, EngineGroup, run_cli, wait_until};
+
+use super::{ASR, TIMEOUT, check_out};
+
+const POLICY: &str = r#"
+    [tenants]
+    dialer = { clients = ["engine"], cap = { "asr.*" = 3 } }
+    menu = { clients = ["engine"], reserve = { "asr.tier1" = 4 } }
+    voices = { default_for = ["reader"], features = ["tts.*"] }
+"#;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn operators_see_each_tenants_calls_and_the_rule_that_denies_it() {
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 2, &[(ASR, 10)]).await;
+    cluster.apply_policy(1, POLICY).await;
+    let client = EngineGroup::new().client(&cluster.engine_config(&[1], ""));
+    let take = async |tenant, units| {
+        wait_until("a grant", TIMEOUT, async || check_out(&client, tenant, units).await.ok()).await
+    };
+    let _calls = [take("dialer", 3).await, take("menu", 1).await, take("", 3).await];
+    check_out(&client, "dialer", 1).await.unwrap_err();
+    for (command, expected) in [
+        ("who --by tenant", "default asr.tier1 3 1 dialer asr.tier1 3 1 menu asr.tier1 1 1"),
+        ("who --tenant menu", "menu units in use: 1"),
+        ("denials --tenant dialer", "cap reached 3 of 3"),
+        ("denials --tenant voices", "no such denial"),
+        ("status", "3 kept free for tenants"),
+        ("explain asr.tier1 --tenant dialer", "site-2: QUOTA"),
+        ("explain asr.tier1 --tenant dialer --site site-2", "asr.*: 3 in use, 0 free"),
+        ("explain asr.tier1 --tenant menu --units 3", "site-2: GRANTED"),
+        ("explain asr.tier1 --tenant menu --units 4", "site-2: EXHAUSTED: no unit is free"),
+        ("explain asr.tier1", "`reserve` of other tenants"),
+        ("explain asr.tier1 --client reader", "`features` of tenant voices"),
+        ("explain asr.tier1 --client reader --tenant menu", "`clients` of tenant menu"),
+        ("who --tenant dailer", "no tenant `dailer`"),
+        ("denials --tenant dailer", "no tenant `dailer`"),
+        ("explain asr.tier1 --tenant dailer", "no tenant `dailer`"),
+    ] {
+        let arguments: Vec<&str> = command.split(' ').collect();
+        wait_until(&format!("`{command}` says `{expected}`"), TIMEOUT, async || {
+            let output = run_cli(&mut cluster, 2, "admin", &arguments).await;
+            let text = output.stdout + &output.stderr;
+            text.split_whitespace().collect::<Vec<_>>().join(" ").contains(expected).then_some(())
+        })
+        .await;
+    }
+}
