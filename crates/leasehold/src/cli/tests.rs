@@ -201,6 +201,7 @@ fn example_node() -> v1::NodeStatus {
 fn example_status() -> v1::StatusResponse {
     let pool = v1::PoolStatus {
         held_back: 4,
+        free_reserved: 0,
         usable_at: Vec::new(),
         pool_id: 7,
         set: "production".to_owned(),

@@ -222,7 +222,7 @@ impl CallSums {
 #[cfg(test)]
 mod tests {
     use leasehold_core::id::AllocationId;
-    use leasehold_core::receipt::ReceiptLine;
+    use leasehold_core::receipt::{ReceiptLine, ReceiptLines};
     use leasehold_core::tenants::CallTag;
     use leasehold_core::time::Moment;
     use leasehold_core::units::Units;
@@ -273,7 +273,7 @@ mod tests {
         RunningCheckout {
             client: ClientId(client),
             engine: EngineSlot::default(),
-            lines: [line].into_iter().collect(),
+            lines: ReceiptLines::new([line]).unwrap(),
             since: Moment(0),
             tag: CallTag { tenant, started_s: 1 },
             age_ms: 60_000,

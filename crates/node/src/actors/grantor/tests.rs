@@ -19,7 +19,7 @@ use leasehold_core::ledger::SupportedLevels;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, yield_now};
 
-use super::{GrantorHandle, GrantorState, GrantorTask};
+use super::{GrantorHandle, GrantorState, GrantorTask, NewCheckout};
 use crate::actors::now;
 use crate::actors::tests::{bootstrap_with_feature, single_member_with_idle_grantor};
 
@@ -40,8 +40,9 @@ async fn start_grantor(
 
 /// Sends a checkout as an engine. Returns its answers if they were computed inline.
 fn try_checkout_inline(grantor: &GrantorHandle) -> Option<Vec<GrantorResponse>> {
-    let answers =
-        grantor.checkout(ClientId(1), vec![Err(DenialKind::BadRequest.into())]).now_or_never();
+    let answers = grantor
+        .checkout::<NewCheckout>(ClientId(1), vec![Err(DenialKind::BadRequest.into())])
+        .now_or_never();
     answers.map(Result::unwrap)
 }
 
