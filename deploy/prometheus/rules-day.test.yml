@@ -42,5 +42,5 @@ tests:
               runbook: docs/troubleshooting.md#leaseholdcheckouttooold
               summary: "Client ivr at 2001:db8::7 has held cpa for 5h 0m 0s"
               description: >-
-                The engine may hang, or may have missed a check-in. The age counts from the call's arrival at
+                The engine may hang, or may have missed a check-in. The call runs at
                 west. `leasehold who cpa --by engine --oldest` lists the engines.

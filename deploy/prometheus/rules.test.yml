@@ -705,3 +705,46 @@ tests:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 10m30s
         exp_samples: []
+
+  - name: LeaseholdReservationShort for the one short reservation, also under a new leader
+    interval: 1m
+    input_series:
+      - { series: 'leasehold_tenant_reservation_units{job="leasehold",instance="east",tenant="menu",feature="cpa",state="wanted"}', values: '10x3 stale' }
+      - { series: 'leasehold_tenant_reservation_units{job="leasehold",instance="east",tenant="menu",feature="cpa",state="reserved"}', values: '10 6x2 stale' }
+      - { series: 'leasehold_tenant_reservation_units{job="leasehold",instance="west",tenant="menu",feature="cpa",state="wanted"}', values: '_x4 10x8' }
+      - { series: 'leasehold_tenant_reservation_units{job="leasehold",instance="west",tenant="menu",feature="cpa",state="reserved"}', values: '_x4 6x4 10x3' }
+      - { series: 'leasehold_tenant_reservation_units{job="leasehold",instance="west",tenant="menu",feature="tts",state="wanted"}', values: '3x12' }
+      - { series: 'leasehold_tenant_reservation_units{job="leasehold",instance="west",tenant="menu",feature="tts",state="reserved"}', values: '3x12' }
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 5m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 10m
+        exp_samples: []
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: LeaseholdReservationShort
+        exp_alerts:
+          - exp_labels: { severity: warning, job: leasehold, tenant: menu, feature: cpa }
+            exp_annotations:
+              runbook: docs/troubleshooting.md#leaseholdreservationshort
+              summary: "The reservation of tenant menu lacks 4 units of cpa"
+              description: >-
+                The license sets have fewer units than the policy reserves. Correct the policy, or buy more units.
+
+  - name: LeaseholdPolicyUnconfirmed for an isolated node, but not for one that died during a rollout
+    interval: 10s
+    input_series:
+      - { series: 'leasehold_policy_unconfirmed_nodes{job="leasehold",instance="east"}', values: '3 1x4 0x5 1x17 0x6' }
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 50s
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 4m30s
+        exp_samples:
+          - { labels: 'ALERTS{alertname="LeaseholdPolicyUnconfirmed",alertstate="firing",severity="warning",job="leasehold"}', value: 1 }
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 5m30s
+        exp_samples: []

@@ -105,7 +105,7 @@ groups:
             Client {{ or $labels.client "unknown" }} at {{ or $labels.address "an unknown address" }} has held
             {{ $labels.feature }} for {{ $value | humanizeDuration }}
           description: >-
-            The engine may hang, or may have missed a check-in. The age counts from the call's arrival at
+            The engine may hang, or may have missed a check-in. The call runs at
             {{ $labels.instance }}. `leasehold who {{ $labels.feature }} --by engine --oldest` lists the engines.
 
   - name: leasehold-nodes
@@ -582,3 +582,31 @@ groups:
           description: >-
             After that, no engine and no other node can connect to it. `leasehold status` at that node names the
             file. Replace it: the node uses the new certificate within seconds.
+
+  # Only the leader has these metrics. A caller who is denied at a cap raises no alert, because you set that cap.
+  - name: leasehold-tenants
+    rules:
+      - alert: LeaseholdReservationShort
+        # The wait lets you apply a policy just before you install the entitlement for it.
+        expr: >-
+          max by (job, tenant, feature) (
+            leasehold_tenant_reservation_units{state="wanted"}
+            - ignoring (state) leasehold_tenant_reservation_units{state="reserved"}
+          ) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/troubleshooting.md#leaseholdreservationshort
+          summary: "The reservation of tenant {{ $labels.tenant }} lacks {{ $value }} units of {{ $labels.feature }}"
+          description: >-
+            The license sets have fewer units than the policy reserves. Correct the policy, or buy more units.
+      - alert: LeaseholdPolicyUnconfirmed
+        # A dead node counts until its units are released, which takes 41 s without an autonomy.
+        expr: max by (job) (leasehold_policy_unconfirmed_nodes) > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/troubleshooting.md#leaseholdpolicyunconfirmed
+          summary: "Nodes that have not confirmed the policy: {{ $value }}"
+          description: >-
+            They may follow the earlier policy, so tenants may exceed new caps. `leasehold status` names the nodes.

@@ -12,7 +12,7 @@ def test_lost_calls_come_first_with_their_client_and_reason(one_node, sign_in):
     person = sign_in(node, "operator")
     person.go_to("Engines")
     person.sees(re.compile(r"ivr-1127\.0\.0\.1\d+\.\d+\.\d+"), within="#table-holders")
-    person.sees("age counts from its arrival at its node")
+    person.sees_no("age counts from its arrival at its node")
     person.sees_all_well()
 
     node.as_engine("checkout", "tts.unbought", holder="ivr-2", check=False)

@@ -16,6 +16,7 @@ PAGES = {
     "wall": ("/", {"wall": 1}),
     "features": ("/features", {}),
     "feature": ("/feature", {"name": "asr.tier2"}),
+    "tenants-without-policy": ("/tenants", {}),
     "nodes": ("/nodes", {}),
     "node": ("/node", {"id": 1}),
     "sets": ("/sets", {"site": "west"}),

@@ -17,6 +17,8 @@ use leasehold_proto::v1::diagnostics_client::DiagnosticsClient;
 use leasehold_proto::v1::engines_client::EnginesClient;
 use leasehold_proto::v1::failover_client::FailoverClient;
 use leasehold_proto::v1::history_client::HistoryClient;
+use leasehold_proto::v1::tenant_usage_client::TenantUsageClient;
+use leasehold_proto::v1::tenants_client::TenantsClient;
 use leasehold_proto::v1::usage_client::UsageClient;
 use leasehold_transport::PeerInfo;
 use tonic::body::Body;
@@ -68,6 +70,14 @@ impl InProcessApi {
 
     pub(crate) fn history(&self) -> HistoryClient<Self> {
         HistoryClient::new(self.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES)
+    }
+
+    pub(crate) fn tenant_usage(&self) -> TenantUsageClient<Self> {
+        TenantUsageClient::new(self.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES)
+    }
+
+    pub(crate) fn tenants(&self) -> TenantsClient<Self> {
+        TenantsClient::new(self.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES)
     }
 
     pub(crate) fn usage(&self) -> UsageClient<Self> {

@@ -440,6 +440,9 @@ fn warning_button(overview: &ClusterOverview, warning: &v1::StatusWarning) -> Op
         WarningKind::Certificate if warning.node_id == overview.status.answering_node => {
             Button::link("Certificates", "/settings#certificates")
         }
+        WarningKind::ReservationShort | WarningKind::PolicyUnconfirmed => {
+            Button::link("Tenants", "/tenants")
+        }
         WarningKind::Address | WarningKind::Dependency => diagnostics_button(),
         WarningKind::Certificate
         | WarningKind::Clock

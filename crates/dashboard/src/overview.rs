@@ -43,6 +43,8 @@ pub(crate) struct FeatureAvailability {
     pub(crate) entitled: u64,
     pub(crate) in_use: u64,
     pub(crate) free: u64,
+    /// The free units that only one tenant may use.
+    pub(crate) free_reserved: u64,
     /// Units that a node held when its lease ended. They can't be granted again yet, because
     /// clients may still use them.
     pub(crate) frozen: u64,
@@ -311,6 +313,7 @@ impl FeatureAvailability {
             (0, v1::SetState::Active) => {
                 self.entitled += pool.entitled;
                 self.free += free_units(pool);
+                self.free_reserved = self.free_reserved.saturating_add(pool.free_reserved);
             }
             (0, _) => self.on_standby += pool.entitled,
             _ => {}

@@ -3,7 +3,9 @@
 //! It has two registries. The global recorder collects what any code records through the `metrics`
 //! crate. A second registry holds the metrics that describe the node's current state, and the
 //! monitor replaces it as a whole, so that stale series disappear.
+//! Metrics with very many series are only built when Prometheus asks for them.
 
+use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use leasehold_host::LogQueue;
@@ -18,8 +20,19 @@ pub struct Telemetry {
     handle: PrometheusHandle,
     /// The metrics that [`Telemetry::publish_state`] has set last.
     state: Arc<Mutex<Option<PrometheusHandle>>>,
+    deferred: Arc<Mutex<Option<DeferredMetrics>>>,
     process: Collector,
     log: Option<LogQueue>,
+}
+
+/// A function that sets metrics.
+#[derive(Clone)]
+struct DeferredMetrics(Arc<dyn Fn() + Send + Sync>);
+
+impl fmt::Debug for DeferredMetrics {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("DeferredMetrics")
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -41,8 +54,13 @@ impl Telemetry {
         let handle = recorder.handle();
         metrics::set_global_recorder(recorder)
             .map_err(|_| TelemetryInstallError::AlreadyInstalled)?;
-        let telemetry =
-            Self { handle, state: Arc::default(), process: Collector::default(), log: None };
+        let telemetry = Self {
+            handle,
+            state: Arc::default(),
+            deferred: Arc::default(),
+            process: Collector::default(),
+            log: None,
+        };
         telemetry.process.describe();
         leasehold_actor::describe_metrics();
         leasehold_transport::describe_metrics();
@@ -66,9 +84,12 @@ impl Telemetry {
     /// Runs `publish` with a new, empty registry, which then replaces the registry of the node's
     /// state. So the metrics of a removed license set or member disappear.
     pub fn publish_state(&self, publish: impl FnOnce()) {
-        let recorder = PrometheusBuilder::new().build_recorder();
-        metrics::with_local_recorder(&recorder, publish);
-        *self.state() = Some(recorder.handle());
+        *self.state() = Some(fill_registry(publish));
+    }
+
+    /// Runs `publish` with an empty registry at each scrape, until the next call replaces it.
+    pub fn publish_at_scrapes(&self, publish: impl Fn() + Send + Sync + 'static) {
+        *self.deferred() = Some(DeferredMetrics(Arc::new(publish)));
     }
 
     /// All metrics, in Prometheus's text format.
@@ -79,7 +100,13 @@ impl Telemetry {
         let state = self.state().clone();
         let global_metrics = self.handle.render();
         let state_metrics = state.map(|state| state.render()).unwrap_or_default();
-        global_metrics + &state_metrics
+        let deferred = self.deferred().clone();
+        let deferred_metrics = deferred.map(|publish| fill_registry(&*publish.0).render());
+        global_metrics + &state_metrics + &deferred_metrics.unwrap_or_default()
+    }
+
+    fn deferred(&self) -> MutexGuard<'_, Option<DeferredMetrics>> {
+        self.deferred.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn state(&self) -> MutexGuard<'_, Option<PrometheusHandle>> {
@@ -90,6 +117,12 @@ impl Telemetry {
     pub(super) fn upkeep(&self) {
         self.handle.run_upkeep();
     }
+}
+
+fn fill_registry(publish: impl FnOnce()) -> PrometheusHandle {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    metrics::with_local_recorder(&recorder, publish);
+    recorder.handle()
 }
 
 /// Buckets for durations: from the microseconds of an in-memory grant to the longest wait in a

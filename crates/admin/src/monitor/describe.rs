@@ -18,6 +18,31 @@ pub(super) fn all() {
     callers();
     cluster();
     dependencies();
+    tenants();
+}
+
+fn tenants() {
+    describe_gauge!("leasehold_policy_revision", "Revision of the policy. Only at the leader.");
+    describe_gauge!(
+        "leasehold_policy_unconfirmed_nodes",
+        "Nodes that may still follow an earlier policy. Only at the leader."
+    );
+    describe_gauge!(
+        "leasehold_tenant_in_use_units",
+        "Units in a tenant's calls at all nodes, absent if there are none. Only at the leader."
+    );
+    describe_gauge!(
+        "leasehold_tenant_cap_units",
+        "A tenant's cap, and the units under it that are in use or frozen. Only at the leader."
+    );
+    describe_gauge!(
+        "leasehold_tenant_reservation_units",
+        "Units of a tenant's reservation: wanted, reserved, idle and frozen. Only at the leader."
+    );
+    describe_counter!(
+        "leasehold_tenant_denials_total",
+        "Callers that a rule of the policy denied, and evicted calls. Only at the leader."
+    );
 }
 
 fn dependencies() {
@@ -305,8 +330,8 @@ fn engines() {
     );
     describe_gauge!(
         "leasehold_checkout_oldest_age_seconds",
-        "Age of the oldest checkout of each feature at this node, counted from its arrival at this \
-         node. The labels name its engine."
+        "Age of the oldest checkout of each feature at this node, including its time at other \
+         nodes. The labels name its engine."
     );
     describe_gauge!("leasehold_checkouts_waiting", "Requests in this node's queue.");
     describe_counter!("leasehold_checkouts_granted_total", "Checkouts granted.");

@@ -15,6 +15,7 @@ mod disk;
 mod oldest_checkouts;
 mod publish;
 mod shortfalls;
+mod tenants;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -45,6 +46,7 @@ use tokio::sync::watch;
 
 use crate::http::{Readiness, Telemetry};
 use crate::service::clocks::wrong_clocks;
+use crate::service::tenants::snapshot::TenantsSnapshot;
 
 /// With the default timings, the leader commits heartbeats each second.
 const RECENT_COMMIT_MS: u64 = 3_000;
@@ -224,6 +226,13 @@ impl Monitor {
         let (pools, callers) = context.consensus.read(|replica| {
             let ledger = &replica.ledger;
             (PoolsSnapshot::from_ledger(ledger), CallerSnapshot::new(ledger, health, unix_s))
+        });
+        let tenants = if is_leader { Some(TenantsSnapshot::gather(context).await) } else { None };
+        self.telemetry.publish_at_scrapes(move || {
+            if let Some(snapshot) = &tenants {
+                describe::all();
+                tenants::publish(snapshot, unix_s);
+            }
         });
         self.telemetry.publish_state(|| {
             // Each tick has a fresh registry, which needs the help texts again.

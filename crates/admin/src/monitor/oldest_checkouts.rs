@@ -31,15 +31,17 @@ pub(super) struct OldestCheckouts {
 
 struct OldestCheckout {
     feature: FeatureId,
-    since: Moment,
+    /// The age at `scanned_at`. A call that has moved may be older than this node's clock.
+    age_ms: u64,
+    scanned_at: Moment,
     /// `None`: the engine is not known.
     engine: Option<EngineProcess>,
 }
 
-/// When a checkout arrived at this node, and whose it is. The smallest is the oldest.
+/// How old a checkout is, and whose it is. The largest is the oldest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Arrival {
-    since: Moment,
+struct AgedCall {
+    age_ms: u64,
     client: ClientId,
     engine: EngineSlot,
 }
@@ -69,7 +71,7 @@ impl OldestCheckouts {
     }
 
     pub(super) fn publish(&self, now: Moment) {
-        for OldestCheckout { feature, since, engine } in &self.last_result {
+        for OldestCheckout { feature, age_ms, scanned_at, engine } in &self.last_result {
             let client = engine.as_ref().map(|engine| text_label(engine.name.as_str()));
             let address = engine.as_ref().map(|engine| engine.key.address.to_string());
             let labels = [
@@ -78,42 +80,47 @@ impl OldestCheckouts {
                 ("address", address.unwrap_or_default()),
             ];
             gauge!("leasehold_checkout_oldest_age_seconds", &labels)
-                .set(ms_to_seconds(now.since(*since)));
+                .set(ms_to_seconds(age_ms.saturating_add(now.since(*scanned_at))));
         }
     }
 }
 
 /// `None`: the grantor is too busy.
 async fn scan(context: &NodeContext) -> Option<Vec<OldestCheckout>> {
-    let mut by_pool: HashMap<PoolId, Arrival> = HashMap::default();
+    let mut by_pool: HashMap<PoolId, AgedCall> = HashMap::default();
     let mut from = Some(0);
     while let Some(position) = from {
         let page = context.grantor.read_checkouts(position).await.ok()?;
-        for RunningCheckout { client, engine, lines, since } in &page.checkouts {
-            let arrival = Arrival { since: *since, client: *client, engine: *engine };
+        for RunningCheckout { client, engine, lines, age_ms, .. } in &page.checkouts {
+            let call = AgedCall { age_ms: *age_ms, client: *client, engine: *engine };
             for line in lines.iter() {
-                let oldest = by_pool.entry(line.pool).or_insert(arrival);
-                *oldest = arrival.min(*oldest);
+                let oldest = by_pool.entry(line.pool.whole()).or_insert(call);
+                *oldest = call.max(*oldest);
             }
         }
         from = page.next;
     }
-    let mut by_feature: BTreeMap<FeatureId, Arrival> = BTreeMap::new();
+    let scanned_at = Moment(context.clock.now());
+    let mut by_feature: BTreeMap<FeatureId, AgedCall> = BTreeMap::new();
     context.consensus.read(|replica| {
-        for (id, arrival) in by_pool {
+        for (id, call) in by_pool {
             let Some(pool) = replica.ledger.pools().get(&id) else { continue };
-            let oldest = by_feature.entry(pool.spec.feature.clone()).or_insert(arrival);
-            *oldest = arrival.min(*oldest);
+            let oldest = by_feature.entry(pool.spec.feature.clone()).or_insert(call);
+            *oldest = call.max(*oldest);
         }
     });
-    let slots: Vec<EngineSlot> = by_feature.values().map(|arrival| arrival.engine).collect();
+    let slots: Vec<EngineSlot> = by_feature.values().map(|call| call.engine).collect();
     let engines = context.grantor.engines(&slots).await.ok()?;
-    let oldest = by_feature.into_iter().zip(engines).map(|((feature, arrival), engine)| {
+    let oldest = by_feature.into_iter().zip(engines).map(|((feature, call), engine)| {
         // An administrator may have moved another client's checkout here.
-        let is_holder = |engine: &EngineProcess| {
-            !arrival.client.is_named() || engine.key.client == arrival.client
-        };
-        OldestCheckout { feature, since: arrival.since, engine: engine.filter(is_holder) }
+        let is_holder =
+            |engine: &EngineProcess| !call.client.is_named() || engine.key.client == call.client;
+        OldestCheckout {
+            feature,
+            age_ms: call.age_ms,
+            scanned_at,
+            engine: engine.filter(is_holder),
+        }
     });
     Some(oldest.collect())
 }

@@ -15,7 +15,7 @@ use super::orders::{commit_order, parse_order, wait_until_applied};
 /// Callers are failing if one was harmed within this time.
 const FAILING_WITHIN_S: u64 = 60;
 /// The counts are stale after this time. The leader waits up to 7 s for a node that has gone silent.
-const MAX_AGE_S: u64 = 20;
+pub(crate) const MAX_AGE_S: u64 = 20;
 /// How many groups of calls, and how many outages, the status lists.
 const MAX_LISTED: usize = 20;
 

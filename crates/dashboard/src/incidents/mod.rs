@@ -86,7 +86,9 @@ pub(crate) fn warning_subject(
         WarningKind::NodeIsolated if has_leader => return None,
         WarningKind::NodeIsolated => return Some(Subject::Service),
         WarningKind::VendorContact => return Some(Subject::Vendor),
-        WarningKind::NodeFenced => overview.node(warning.node_id).map(|node| &node.site),
+        WarningKind::NodeFenced | WarningKind::PolicyUnconfirmed => {
+            overview.node(warning.node_id).map(|node| &node.site)
+        }
         WarningKind::SiteDrained => Some(&warning.site),
         WarningKind::NoFaultTolerance => down_sites.next().or_else(|| {
             overview.nodes().find(|node| node.lease() != LeaseState::Live).map(|node| &node.site)
@@ -115,6 +117,7 @@ pub(crate) fn warning_subject(
         | WarningKind::Maintenance
         | WarningKind::Rehearsal
         | WarningKind::RemovedNodeHoldsUnits
+        | WarningKind::ReservationShort
         | WarningKind::Sealed
         | WarningKind::SetNotPlaced
         | WarningKind::SiteServedElsewhere

@@ -3,13 +3,15 @@
 //! site. The commands `leasehold denials` and `leasehold explain` show the same.
 
 use leasehold_display::{
-    DenialTotals, describe_denied_caller, describe_expectation, describe_last_answer,
-    describe_obstacle, describe_reason, format_list, reason_name, to_sentence,
+    DenialTotals, describe_denied_caller, describe_dry_run_denial, describe_dry_run_tenant,
+    describe_expectation, describe_last_answer, describe_obstacle, format_list, is_intended_denial,
+    reason_name, to_sentence,
 };
 use leasehold_pages::{Block, Cell, Concern, FormField, Input, Page, Section, Table, Tone};
 use leasehold_proto::v1::{self, DeniedCaller};
 use tonic::Status;
 
+use super::tenants::with_tenant_column;
 use super::{JUST_FETCHED_TEXT, PageContext, inexact_count_note, or_dash};
 use crate::view::{calls_cell, failure_block, result_section};
 
@@ -18,12 +20,13 @@ const MAX_DENIALS_SHOWN: u32 = 100;
 
 pub(super) async fn page(context: &PageContext) -> Page {
     let text = |name| context.query.text(name);
-    let fields = vec![
+    let mut fields = vec![
         context.feature_field("Feature"),
         FormField::new("units", "Units (1 if empty)", text("units"), Input::Optional),
         context.site_field(),
         FormField::new("client", "Client (a new one if empty)", text("client"), Input::Optional),
     ];
+    fields.extend(context.tenant_field());
     let mut blocks = vec![context.query_form(fields, "Explain")];
     if text("feature").is_empty() {
         blocks.push(Block::Note("Choose a feature. The dry run takes no units.".to_owned()));
@@ -36,8 +39,10 @@ pub(super) async fn page(context: &PageContext) -> Page {
     let lists = list_sections(context).await;
     let mut sections =
         lists.unwrap_or_else(|status| vec![result_section("Last denials", Err(status))]);
-    // A user who has asked for an explanation should not have to scroll past the lists.
-    let position = if text("feature").is_empty() { sections.len() } else { 0 };
+    // A user who has asked for an explanation should not have to scroll past the lists. The form
+    // also shows what they are filtered by.
+    let is_unfiltered = text("feature").is_empty() && text("tenant").is_empty();
+    let position = if is_unfiltered { sections.len() } else { 0 };
     sections.insert(position, explanation);
     let sections = sections.into_iter().map(|section| section.with_age(JUST_FETCHED_TEXT));
     Page::new("Denials and explain", sections)
@@ -54,6 +59,7 @@ async fn explain_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
         feature: text("feature"),
         site: text("site"),
         client: text("client"),
+        tenant: text("tenant"),
         units: context.query.number("units"),
         ..v1::ExplainRequest::default()
     };
@@ -75,14 +81,21 @@ async fn explain_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
     let headers = ["Site", "Set", "#Entitled", "#In use", "#Free", "#Frozen", "Serves the engine"];
     let sets =
         Table::new("sets", &headers, rows).with_empty_text("No license set has this feature.");
-    let blocks = [
-        Block::Concerns(response.sites.iter().map(site_verdict).collect()),
+    let mut blocks = Vec::from_iter(context.silent_nodes_notice(&response.silent_nodes));
+    blocks.push(Block::Concerns(response.sites.iter().map(site_verdict).collect()));
+    let about_tenant = response.sites.iter().find_map(describe_dry_run_tenant);
+    blocks.extend(about_tenant.map(|text| Block::text(to_sentence(&text))));
+    let tenant_flag = match context.query.text("tenant") {
+        "" => String::new(),
+        tenant => format!(" --tenant {tenant}"),
+    };
+    blocks.extend([
         Block::Table(sets.apply_query(&context.query)),
         // Users copy this command into a shell. It needs no quoting, because the API has validated
-        // the feature name.
-        Block::command(format!("explain {}", text("feature"))),
-    ];
-    Ok(context.silent_nodes_notice(&response.silent_nodes).into_iter().chain(blocks).collect())
+        // the names.
+        Block::command(format!("explain {}{tenant_flag}", text("feature"))),
+    ]);
+    Ok(blocks)
 }
 
 /// The result of the dry run at one site. Its `node_id` is 0 if no node of the site has answered.
@@ -99,7 +112,7 @@ fn site_verdict(dry_run: &v1::SiteOutlook) -> Concern {
         return Concern::new(Tone::Good, format!("At {site}, the checkout is granted."), "");
     }
     let name = reason_name(dry_run.reason());
-    let meaning = describe_reason(dry_run.reason());
+    let meaning = describe_dry_run_denial(dry_run);
     let expected = describe_expectation(dry_run).map(|text| to_sentence(&text)).unwrap_or_default();
     Concern::new(
         Tone::Bad,
@@ -111,24 +124,28 @@ fn site_verdict(dry_run: &v1::SiteOutlook) -> Concern {
 /// The totals, the lost calls and the denials.
 async fn list_sections(context: &PageContext) -> Result<Vec<Section>, Status> {
     let feature = context.query.text("feature").to_owned();
-    let request = v1::ListDenialsRequest { feature, limit: MAX_DENIALS_SHOWN };
+    let tenant = context.query.text("tenant").to_owned();
+    let request = v1::ListDenialsRequest { feature, tenant, limit: MAX_DENIALS_SHOWN };
     let response = context.api.engines().list_denials(request).await?.into_inner();
     let totals = total_blocks(DenialTotals::new(&response, MAX_DENIALS_SHOWN));
     let totals = context.silent_nodes_notice(&response.silent_nodes).into_iter().chain(totals);
 
     let rows = response.lost_calls.iter().rev().map(|call| {
         let [time, client, address, held, reason, _, node, _] = denial_row(context, call);
-        [time, client, address, held, reason.with_tone(Tone::Bad), node]
+        let tone = if is_intended_denial(call) { Tone::Plain } else { Tone::Bad };
+        [time, client, address, held, reason.with_tone(tone), node]
     });
     let headers = ["Time", "Client", "Address", "Held", "Reason", "Node"];
-    let lost_calls = Table::new("calls", &headers, rows)
+    let tenants = response.lost_calls.iter().rev().map(|call| &call.tenant);
+    let lost_calls = with_tenant_column(Table::new("calls", &headers, rows), 2, tenants)
         .with_empty_text("The nodes know of no such call since they started.")
         .apply_query(&context.query);
 
     let rows = response.denials.iter().rev().map(|denied| denial_row(context, denied));
     let headers =
         ["Time", "Client", "Address", "Wanted", "Reason", "#In use then", "Node", "The caller"];
-    let denials = Table::new("denials", &headers, rows)
+    let tenants = response.denials.iter().rev().map(|denied| &denied.tenant);
+    let denials = with_tenant_column(Table::new("denials", &headers, rows), 2, tenants)
         .with_empty_text("The nodes know of no such denial since they started.")
         .apply_query(&context.query);
     Ok(vec![
@@ -139,13 +156,21 @@ async fn list_sections(context: &PageContext) -> Result<Vec<Section>, Status> {
 }
 
 fn total_blocks(totals: DenialTotals) -> Vec<Block> {
-    let mut blocks = vec![Block::Facts(vec![
+    let mut facts = vec![
         ("Lost calls", calls_cell(totals.lost_calls)),
         ("Went without", calls_cell(totals.went_without)),
         ("Got it soon after", totals.got_it_later.into()),
         ("Not decided yet", totals.undecided.into()),
         ("Outcome not known", totals.unknown.into()),
-    ])];
+    ];
+    for (label, count) in
+        [("Denied by policy", totals.denied_by_policy), ("Evicted", totals.evicted)]
+    {
+        if count > 0 {
+            facts.push((label, count.into()));
+        }
+    }
+    let mut blocks = vec![Block::Facts(facts)];
     blocks.extend(inexact_count_note([totals.lost_calls, totals.went_without]));
     if totals.is_cut {
         let note = "Older rows may be missing. The page Usage has totals for longer times.";
@@ -158,7 +183,13 @@ fn denial_row(context: &PageContext, denied: &v1::DeniedCheckout) -> [Cell; 8] {
     let requested = denied.wanted.iter().map(|item| format!("{} {}", item.units, item.feature));
     let in_use = format!("{} of {}", denied.units_in_use, denied.units_entitled);
     let outcome = describe_denied_caller(denied.caller(), Some(denied.got_it_after_ms));
-    let tone = if denied.caller() == DeniedCaller::WentWithout { Tone::Bad } else { Tone::Plain };
+    let outcome = if denied.caller() != DeniedCaller::WentWithout {
+        Cell::from(outcome)
+    } else if is_intended_denial(denied) {
+        Cell::from("denied by policy")
+    } else {
+        Cell::from(outcome).with_tone(Tone::Bad)
+    };
     [
         context.time_cell(denied.unix_ms),
         or_dash(&denied.client),
@@ -167,6 +198,6 @@ fn denial_row(context: &PageContext, denied: &v1::DeniedCheckout) -> [Cell; 8] {
         describe_last_answer(denied).into(),
         (denied.units_entitled > 0).then_some(in_use).into(),
         context.node_cell(denied.node_id),
-        Cell::from(outcome).with_tone(tone),
+        outcome,
     ]
 }

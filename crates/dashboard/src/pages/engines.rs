@@ -10,6 +10,7 @@ use leasehold_pages::{Block, Cell, FormField, Input, Page, ROWS_PER_PAGE, Sectio
 use leasehold_proto::v1;
 use tonic::Status;
 
+use super::tenants::with_tenant_column;
 use super::{JUST_FETCHED_TEXT, PageContext, feature_cell, or_dash};
 use crate::concerns::rejection_advice;
 use crate::view::failure_block;
@@ -19,16 +20,18 @@ pub(super) async fn page(context: &PageContext) -> Page {
     let sort_orders =
         [("", "by name"), ("units", "most units first"), ("oldest", "oldest call first")];
     let sort_orders = sort_orders.map(|(value, label)| (value.to_owned(), label.to_owned())).into();
-    let fields = vec![
+    let mut fields = vec![
         FormField::new("client", "Client name or address", text("client"), Input::Optional),
         context.feature_field("Feature"),
         context.site_field(),
         FormField::new("order", "Order", text("order"), Input::Choice(sort_orders)),
     ];
+    fields.splice(1..1, context.tenant_field());
     let request = v1::ListHoldersRequest {
         client: text("client").to_owned(),
         feature: text("feature").to_owned(),
         site: text("site").to_owned(),
+        tenant: text("tenant").to_owned(),
         match_part: true,
         sort_by_name: text("order").is_empty(),
         oldest_first: !matches!(text("order"), "" | "units"),
@@ -67,7 +70,9 @@ pub(super) async fn fetch_holders(
     // The API can add totals by node and feature, which may be most of the response. Only the page
     // of a single feature shows them, so omit them unless the request names a feature.
     let without_sums = request.feature.is_empty();
-    let request = v1::ListHoldersRequest { skip, limit, without_sums, by_engine: true, ..request };
+    let by_tenant = context.overview.status.has_policy;
+    let request =
+        v1::ListHoldersRequest { skip, limit, without_sums, by_engine: true, by_tenant, ..request };
     let response = context.api.engines().list_holders(request).await?.into_inner();
     let rows = response.holders.iter().map(|holder| {
         [
@@ -101,8 +106,9 @@ pub(super) async fn fetch_holders(
     let total_rows = usize::try_from(response.count).unwrap_or(usize::MAX);
     let table =
         Table::new("holders", &headers, rows).with_empty_text("No such client holds a license.");
+    let table = with_tenant_column(table, 1, response.holders.iter().map(|holder| &holder.tenant));
     let mut blocks = vec![Block::Table(table.with_pagination(&context.query, page, total_rows))];
-    if !response.holders.is_empty() {
+    if !response.holders.is_empty() && !response.ages_survive_moves {
         blocks.push(Block::Note(to_sentence(CALL_AGE_NOTE)));
     }
     if response.holders.iter().any(|holder| holder.engines == 0) {

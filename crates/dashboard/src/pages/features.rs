@@ -38,13 +38,12 @@ pub(super) fn features_table(context: &PageContext) -> Table {
     let mut features: Vec<_> = context.overview.features.iter().collect();
     features.sort_by_key(|(_, availability)| Reverse(availability.utilization_per_mille()));
     let rows = features.into_iter().map(|(name, availability)| {
-        let tone = if availability.is_exhausted() { Tone::Bad } else { Tone::Plain };
         [
             feature_cell(name),
             Cell::percentage(availability.entitled - availability.free, availability.entitled),
             availability.entitled.into(),
             availability.in_use.into(),
-            Cell::from(availability.free).with_tone(tone),
+            free_cell(availability),
             Cell::from(availability.frozen).warn_if_any(),
             availability.held_back.into(),
             Cell::from(availability.waiting).warn_if_any(),
@@ -64,6 +63,15 @@ pub(super) fn features_table(context: &PageContext) -> Table {
         "#On standby",
     ];
     Table::new("features", &headers, rows).with_empty_text("No entitlement is installed.")
+}
+
+fn free_cell(availability: &FeatureAvailability) -> Cell {
+    let tone = if availability.is_exhausted() { Tone::Bad } else { Tone::Plain };
+    let cell = Cell::from(availability.free).with_tone(tone);
+    match availability.free_reserved.min(availability.free) {
+        0 => cell,
+        reserved => cell.with_detail(format!("{reserved} reserved")),
+    }
 }
 
 /// Adds a column with the peaks of the last 24 hours. The first cell of each row must be the name
@@ -88,11 +96,10 @@ pub(super) async fn with_last_day_peaks(context: &PageContext, mut table: Table)
 pub(super) async fn detail_page(context: &PageContext) -> Option<Page> {
     let name = context.query.text("name");
     let availability = context.overview.features.get(name)?;
-    let free_tone = if availability.is_exhausted() { Tone::Bad } else { Tone::Plain };
     let facts = Block::Facts(vec![
         ("Entitled", availability.entitled.into()),
         ("In use", availability.in_use.into()),
-        ("Free", Cell::from(availability.free).with_tone(free_tone)),
+        ("Free", free_cell(availability)),
         ("Frozen", Cell::from(availability.frozen).warn_if_any()),
         ("Held back", availability.held_back.into()),
         ("Waiting", Cell::from(availability.waiting).warn_if_any()),

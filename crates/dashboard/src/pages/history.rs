@@ -112,11 +112,31 @@ impl FeatureHistory {
     ) -> Result<Self, Status> {
         let step = request.step();
         let response = context.api.history().show_history(request).await?.into_inner();
-        let mut rows: BTreeMap<String, Vec<v1::HistoryRow>> = BTreeMap::new();
-        for row in response.rows {
-            rows.entry(row.feature.clone()).or_default().push(row);
-        }
-        Ok(Self { rows, step, outages: response.outages })
+        Ok(Self { rows: group_by_feature(response.rows), step, outages: response.outages })
+    }
+
+    /// Like [`Self::fetch`]. The rows have only the use, and their peaks are one-minute averages.
+    pub(super) async fn fetch_of_tenant(
+        context: &PageContext,
+        tenant: &str,
+        query: v1::ShowHistoryRequest,
+    ) -> Result<Self, Status> {
+        let step = query.step();
+        let request =
+            v1::ShowTenantHistoryRequest { tenant: tenant.to_owned(), query: Some(query) };
+        let response = context.api.tenant_usage().show_tenant_history(request).await?.into_inner();
+        let rows = group_by_feature(response.rows.into_iter().map(from_tenant_row));
+        Ok(Self { rows, step, outages: Vec::new() })
+    }
+
+    pub(super) async fn fetch_for_tenant_chart(
+        context: &PageContext,
+        tenant: &str,
+        features: &[String],
+        period: Period,
+    ) -> Result<Self, Status> {
+        let fetch = |request| Self::fetch_of_tenant(context, tenant, request);
+        Self::fit_steps(features, period, MAX_CHART_STEPS, fetch).await
     }
 
     pub(super) async fn fetch_for_chart(
@@ -132,9 +152,20 @@ impl FeatureHistory {
     pub(super) async fn fetch_steps(
         context: &PageContext,
         features: &[String],
-        mut period: Period,
+        period: Period,
         max_steps: i64,
         detail: HistoryDetail,
+    ) -> Result<Self, Status> {
+        let detail = detail.into();
+        let fetch = |request| Self::fetch(context, v1::ShowHistoryRequest { detail, ..request });
+        Self::fit_steps(features, period, max_steps, fetch).await
+    }
+
+    async fn fit_steps<F: Future<Output = Result<Self, Status>>>(
+        features: &[String],
+        mut period: Period,
+        max_steps: i64,
+        fetch: impl Fn(v1::ShowHistoryRequest) -> F,
     ) -> Result<Self, Status> {
         if features.is_empty() {
             return Ok(Self::default());
@@ -143,8 +174,7 @@ impl FeatureHistory {
         loop {
             let mut request = period.request(features);
             request.set_step(step);
-            request.set_detail(detail);
-            let mut history = Self::fetch(context, request).await?;
+            let mut history = fetch(request).await?;
             let Period::Last(asked_s) = period else { return Ok(history) };
             let Some(recorded_s) = history.trim_to_records() else { return Ok(history) };
             period = Period::Last(recorded_s.min(asked_s));
@@ -245,6 +275,26 @@ pub(super) fn format_instant(unix_s: i64) -> String {
 
 pub(super) fn now_s() -> i64 {
     Timestamp::now().as_second()
+}
+
+fn group_by_feature(
+    rows: impl IntoIterator<Item = v1::HistoryRow>,
+) -> BTreeMap<String, Vec<v1::HistoryRow>> {
+    let mut by_feature: BTreeMap<String, Vec<v1::HistoryRow>> = BTreeMap::new();
+    for row in rows {
+        by_feature.entry(row.feature.clone()).or_default().push(row);
+    }
+    by_feature
+}
+
+fn from_tenant_row(row: v1::TenantHistoryRow) -> v1::HistoryRow {
+    let v1::TenantHistoryRow { from_unix_s, until_unix_s, feature, known_s, unit_s, .. } = row;
+    let used = (known_s > 0).then(|| {
+        // The peak of a minute that has only begun would be below its average.
+        let peak = row.peak_minute_unit_s.div_ceil(60).max(unit_s.div_ceil(known_s));
+        v1::HistoryUse { peak, unit_s, ..v1::HistoryUse::default() }
+    });
+    v1::HistoryRow { from_unix_s, until_unix_s, feature, known_s, used, ..Default::default() }
 }
 
 fn step_length_s(step: HistoryStep) -> Option<i64> {

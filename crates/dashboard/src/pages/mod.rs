@@ -17,6 +17,7 @@ pub(crate) mod people;
 mod report;
 mod sets;
 mod settings;
+mod tenants;
 mod time_range;
 mod usage;
 mod vendor;
@@ -45,6 +46,7 @@ pub(crate) const MENU: [MenuGroup; 4] = [
         heading: "Licenses",
         links: &[
             ("/features", "Features", Icon::Tag),
+            ("/tenants", "Tenants", Icon::Buildings),
             ("/engines", "Engines", Icon::Chip),
             ("/denials", "Denials", Icon::Denied),
             ("/usage", "Usage", Icon::Trend),
@@ -83,6 +85,8 @@ pub(crate) async fn render(context: &PageContext) -> Option<Page> {
         "/" => Box::pin(home::page(context)).await,
         "/features" => Box::pin(features::list_page(context)).await,
         "/feature" => Box::pin(features::detail_page(context)).await?,
+        "/tenants" => Box::pin(tenants::page(context)).await,
+        "/tenant" => Box::pin(tenants::detail::page(context)).await?,
         "/nodes" => nodes::list_page(context),
         "/node" => Box::pin(nodes::detail_page(context)).await?,
         "/sets" => Box::pin(sets::page(context)).await,
@@ -159,6 +163,13 @@ impl PageContext {
         let sites = sites.map(|site| (site.name.clone(), site.name.clone()));
         let choices = [(String::new(), "all sites".to_owned())].into_iter().chain(sites);
         FormField::new("site", "Site", self.query.text("site"), Input::Choice(choices.collect()))
+    }
+
+    /// The query field `tenant`, which a cluster without a policy does not need.
+    fn tenant_field(&self) -> Option<FormField> {
+        let text = self.query.text("tenant");
+        (self.overview.status.has_policy || !text.is_empty())
+            .then(|| FormField::new("tenant", "Tenant", text, Input::Optional))
     }
 
     /// A message of the admin API as a sentence, with the names of nodes in place of their ids.

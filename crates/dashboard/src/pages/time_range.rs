@@ -1,4 +1,4 @@
-//! The time that the page "Usage" shows: a preset in the URL's field `range`, or any time in `from`
+//! The time that a page's history shows: a preset in the URL's field `range`, or any time in `from`
 //! and `until`. Also the buttons and form fields that choose it.
 
 use jiff::Timestamp;
@@ -51,7 +51,7 @@ pub(super) fn heading(period: Option<Period>) -> String {
 
 pub(super) fn preset_buttons(query: &PageQuery, period: Option<Period>) -> Vec<Button> {
     let buttons = PRESETS.map(|(key, label, seconds)| {
-        let url = build_url(&query.path, &[("feature", query.text("feature")), ("range", key)]);
+        let url = url_for_time(query, &[("range", key)]);
         Button::link(format!("Last {label}"), url).current(period == Some(Period::Last(seconds)))
     });
     buttons.into()
@@ -63,8 +63,7 @@ pub(super) fn move_buttons(query: &PageQuery, period: Period) -> Vec<Button> {
     let length_s = until_s - from_s;
     let button = |label: &str, from_s: i64, until_s: i64| {
         let [from, until] = [from_s, until_s].map(format_instant);
-        let fields = [("feature", query.text("feature")), ("from", &from), ("until", &until)];
-        Button::link(label, build_url(&query.path, &fields))
+        Button::link(label, url_for_time(query, &[("from", &from), ("until", &until)]))
     };
     let mut buttons = vec![
         button("Earlier", from_s - length_s, from_s),
@@ -83,6 +82,12 @@ pub(super) fn time_fields(query: &PageQuery, zone: &TimeZone) -> [FormField; 2] 
         let input = Input::Time(unix_s.map(format_instant).unwrap_or_default());
         FormField::new(name, format!("{label} ({})", zone_name(zone)), &local, input)
     })
+}
+
+/// The page of the same tenant and feature, for another time.
+fn url_for_time(query: &PageQuery, time_fields: &[(&str, &str)]) -> String {
+    let subject = ["name", "feature"].map(|field| (field, query.text(field)));
+    build_url(&query.path, &[&subject[..], time_fields].concat())
 }
 
 /// A time without `Z` or an offset is in `zone`. Returns `None` for an empty text.

@@ -36,31 +36,52 @@ pub(crate) struct ChartSource<'a> {
 impl ChartSource<'_> {
     /// Peak and average over time. `events` are Unix times in seconds with texts, the oldest first.
     pub(crate) fn usage_chart(&self, events: &[(i64, String)]) -> Chart {
-        let highest = self.values(peak).flatten().max();
-        let most_bought = self.values(bought).flatten().max().unwrap_or(0);
-        let scale = Scale::up_to(match highest {
-            Some(peak) if peak > 0 && most_bought / MAX_BOUGHT_PER_PEAK > peak => peak,
-            Some(_) | None => most_bought.max(highest.unwrap_or(0)),
-        });
+        let mut chart = self.use_below(self.values(bought).flatten().max().unwrap_or(0));
         let strip = |row, count: fn(&HistoryRow) -> Option<CallCount>| {
             strip_path(
                 row,
                 self.values(count).map(|calls| calls.is_some_and(|calls| calls.count > 0)),
             )
         };
+        chart.layers.extend([
+            Layer::new("bought", "bought", chart.scale.line(self.values(bought))),
+            self.outage_bands(),
+            Layer::new("without", "callers went without", strip(0, history_went_without)),
+            Layer::new("lost", "lost calls", strip(1, history_lost_calls)),
+        ]);
+        chart.marks = self.marks(events);
+        chart
+    }
+
+    /// A tenant's peak and average over time, against the cap that it has now.
+    pub(crate) fn tenant_chart(&self, cap: Option<&v1::TenantCap>, zoom_url: String) -> Chart {
+        let mut chart = self.use_below(cap.map_or(0, |cap| cap.units));
+        if let Some(peak) = self.values(peak).flatten().max() {
+            chart.summary = format!("Peak {peak}");
+        }
+        if let Some(cap) = cap {
+            let line = chart.scale.line(self.rows.iter().map(|_| Some(cap.units)));
+            chart.layers.push(Layer::new("bought", "cap now", line));
+            chart.summary += &format!(". The cap for {} is {} now", cap.features, cap.units);
+        }
+        Chart { zoom_url: Some(zoom_url), ..chart }
+    }
+
+    /// Peak and average, on a scale that reaches `limit` unless the use is far below it.
+    fn use_below(&self, limit: u64) -> Chart {
+        let highest = self.values(peak).flatten().max();
+        let scale = Scale::up_to(match highest {
+            Some(peak) if peak > 0 && limit / MAX_BOUGHT_PER_PEAK > peak => peak,
+            Some(_) | None => limit.max(highest.unwrap_or(0)),
+        });
         let layers = vec![
             self.gaps(),
             Layer::new("average", "average", scale.in_tenths().area(self.values(average_tenths))),
             Layer::new("peak", "peak", scale.line(self.values(peak))),
-            Layer::new("bought", "bought", scale.line(self.values(bought))),
-            self.outage_bands(),
-            Layer::new("without", "callers went without", strip(0, history_went_without)),
-            Layer::new("lost", "lost calls", strip(1, history_lost_calls)),
         ];
         let mut chart = self.chart(format!("{} in use", self.feature), scale, layers);
         let averages = self.texts(|row| average_tenths(row).map(format_tenths));
         chart.readings.insert(1, ("Average", averages));
-        chart.marks = self.marks(events);
         chart
     }
 

@@ -17,6 +17,7 @@ mod client;
 mod connect;
 mod copies;
 pub mod node_reports;
+pub mod tenant_use;
 mod standby;
 
 use std::collections::BTreeMap;
@@ -40,13 +41,13 @@ const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// Encodes a payload as MessagePack with named fields. [`leasehold_consensus::MESSAGE_FORMAT`] is
 /// the version of this encoding.
-pub(crate) fn encode<T: Serialize>(value: &T) -> Result<bytes::Bytes, Status> {
+pub fn encode<T: Serialize>(value: &T) -> Result<bytes::Bytes, Status> {
     rmp_serde::to_vec_named(value)
         .map(bytes::Bytes::from)
         .map_err(|error| Status::internal(format!("a payload can't be encoded: {error}")))
 }
 
-pub(crate) fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, Status> {
+pub fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, Status> {
     rmp_serde::from_slice(payload)
         .map_err(|error| Status::invalid_argument(format!("payload: {error}")))
 }

@@ -20,13 +20,18 @@ fn vendor_key() -> SigningKey {
 /// A cluster on 2026-12-20. Each node has a live lease; `sites` has the site of node 1, 2 and so
 /// on.
 pub fn cluster_ledger(sites: &[&str]) -> Ledger {
+    cluster_ledger_at(Level(1), sites)
+}
+
+/// Like [`cluster_ledger`], at a given format level.
+pub fn cluster_ledger_at(level: Level, sites: &[&str]) -> Ledger {
     let mut ledger = Ledger::default();
     let config = BootstrapConfig {
         cluster: CLUSTER,
         timings: Timings::default(),
         receipt_key: [3; 32],
         trusted_keys: vec![vendor_key().verifying_key().to_bytes()],
-        level: Level(1),
+        level,
         contact_day_ms: leasehold_core::ledger::cloud::DAY_MS,
     };
     apply(&mut ledger, &Command::Bootstrap(config));

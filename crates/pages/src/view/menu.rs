@@ -10,6 +10,7 @@ pub struct MenuGroup {
 #[derive(Clone, Copy)]
 pub enum Icon {
     Bars,
+    Buildings,
     Chip,
     Clock,
     Cloud,
@@ -30,6 +31,7 @@ impl Icon {
     pub(super) fn outline(self) -> &'static str {
         match self {
             Self::Bars => "M3 3h14M5 17v-5m5 5V7m5 10v-7",
+            Self::Buildings => "M2 17h16M4 17V3h8v14m0-9h4v9M7 7h2m-2 3h2m-2 3h2",
             Self::Chip => "M5 5h10v10H5zM8 2v3m4-3v3M8 15v3m4-3v3M2 8h3m-3 4h3m10-4h3m-3 4h3",
             Self::Clock => "M3 10a7 7 0 1 0 14 0 7 7 0 1 0-14 0m7-4v4l3 2",
             Self::Cloud => "M6 16a4 4 0 0 1-.5-8 4.6 4.6 0 0 1 9 0 4 4 0 0 1-.5 8z",

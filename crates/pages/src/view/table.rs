@@ -140,6 +140,17 @@ impl Table {
         self.rows.iter_mut().for_each(|row| row.push(cell(row)));
     }
 
+    /// Inserts a column that only some tables of this kind need. `cells` has one for each row.
+    pub fn insert_column(
+        &mut self,
+        position: usize,
+        label: &str,
+        cells: impl Iterator<Item = Cell>,
+    ) {
+        self.headers.insert(position, ColumnHeader::new(label));
+        self.rows.iter_mut().zip(cells).for_each(|(row, cell)| row.insert(position, cell));
+    }
+
     /// Adds the filter form, and keeps the rows in which a cell contains the text, ignoring case.
     fn filter(&mut self, query: &PageQuery) {
         let field = self.query_key("filter");

@@ -202,7 +202,7 @@ impl Scene {
         self.secrets.push(("sign-in link", token.into()));
         self.secrets.push(("session", cookie.split_once('=').unwrap().1.into()));
         let pages = "/ /features /nodes /sets /engines /denials /usage /events /diagnostics /vendor \
-                     /settings /people /capacity /capacity.csv";
+                     /settings /people /tenants /capacity /capacity.csv";
         for path in pages.split(' ') {
             let page = request(&format!("GET {path}"), cookie, "").await;
             assert!(page.starts_with("HTTP/1.0 200"), "{path}: {page}");

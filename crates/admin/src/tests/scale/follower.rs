@@ -11,6 +11,7 @@ use leasehold_core::ledger::Replica;
 use leasehold_core::time::Moment;
 use leasehold_node::actors::history::archive::HistoryArchive;
 use leasehold_node::actors::history::query;
+use leasehold_node::actors::history::tenant_query::TenantQuery;
 use leasehold_node::calendar::Calendar;
 use leasehold_node::certificates::Certificates;
 use leasehold_node::fanout::{NodeResponses, denials, holders};
@@ -22,6 +23,7 @@ use leasehold_storage::MembershipState;
 use prost::Message;
 use tempfile::TempDir;
 
+use super::tenants::{FIRST_TENANT, TenantSources};
 use crate::doctor::store::DiagnosticRunStore;
 use crate::service::failover;
 use crate::service::status::{self, StatusSources};
@@ -37,6 +39,7 @@ pub(super) struct SimulatedFollower {
     node_reports: Bytes,
     holders: Vec<u8>,
     denials: Vec<u8>,
+    tenants: TenantSources,
     /// Complete gRPC responses, by method name.
     canned_responses: BTreeMap<&'static str, Bytes>,
 }
@@ -49,15 +52,17 @@ impl SimulatedFollower {
         reports: NodeReports,
     ) -> Self {
         let [client, feature, site] = ["ivr-1234.east.example", FEATURE, "a"].map(str::to_owned);
+        let tenant = if replica.ledger.policy().is_empty() { "" } else { FIRST_TENANT }.to_owned();
         let holder =
             v1::Holder { client: client.clone(), feature, site, node_id: 1, ..Default::default() };
         let holders = v1::ListHoldersResponse {
-            holders: vec![holder; 50],
+            holders: vec![v1::Holder { tenant: tenant.clone(), ..holder }; 50],
             count: 5_000,
             ..Default::default()
         };
         let wanted = vec![v1::WantedUnits { feature: FEATURE.to_owned(), units: 1 }];
-        let denied = v1::DeniedCheckout { client, wanted, node_id: 1, ..Default::default() };
+        let denied =
+            v1::DeniedCheckout { client, tenant, wanted, node_id: 1, ..Default::default() };
         let denials = v1::ListDenialsResponse { denials: vec![denied; 100], ..Default::default() };
         let text = "node 17 at site b has opened a lease with epoch 4711".to_owned();
         let entry =
@@ -87,6 +92,7 @@ impl SimulatedFollower {
         let holders = holders.encode_to_vec();
         let denials = denials.encode_to_vec();
         Self {
+            tenants: TenantSources::new(&replica.ledger, &reports),
             replica,
             archive,
             runs: Mutex::new(runs),
@@ -119,6 +125,12 @@ impl SimulatedFollower {
             }
             "ShowFailover" => grpc_frame(&failover::build_response(&self.replica, Moment(0))),
             "ShowHistory" => grpc_frame(&self.history(&Message::decode(request).unwrap())),
+            "ListTenants" => grpc_frame(
+                &self.tenants.list(&self.replica.ledger, &Message::decode(request).unwrap()),
+            ),
+            "ShowTenantHistory" => {
+                grpc_frame(&self.tenant_history(Message::decode(request).unwrap()))
+            }
             "ShowDiagnostics" => grpc_frame(
                 &self.runs.lock().unwrap().show(Message::decode(request).unwrap()).unwrap(),
             ),
@@ -132,6 +144,19 @@ impl SimulatedFollower {
             )),
             other => self.canned_responses.get(other).cloned().unwrap_or_else(|| grpc_frame(&())),
         }
+    }
+
+    fn tenant_history(
+        &self,
+        request: v1::ShowTenantHistoryRequest,
+    ) -> v1::ShowTenantHistoryResponse {
+        let ledger = &self.replica.ledger;
+        let now_s = Timestamp::now().as_second().cast_unsigned();
+        let tenant = Some(ledger.tenant_id(&request.tenant).unwrap_or_default());
+        let query =
+            TenantQuery::of_archive(&Calendar::default(), now_s, tenant, &request.query.unwrap());
+        let rows = query.unwrap().rows(&self.archive, |id| ledger.tenant_name(id).cloned());
+        v1::ShowTenantHistoryResponse { rows: rows.unwrap(), ..Default::default() }
     }
 
     fn history(&self, request: &v1::ShowHistoryRequest) -> v1::ShowHistoryResponse {

@@ -7,6 +7,7 @@
 
 mod follower;
 mod pages;
+mod tenants;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -20,7 +21,7 @@ use leasehold_core::entitlement::{Date, FeatureLine, LicenseSet, SetKind};
 use leasehold_core::grantor::message::{GrantorReport, PoolUse};
 use leasehold_core::id::{Incarnation, NodeId, ProcessId};
 use leasehold_core::ledger::command::{AllocationAction, Command, OperatorOrder};
-use leasehold_core::ledger::{Ledger, RecoveryEdit, RecoveryMode};
+use leasehold_core::ledger::{Ledger, Level, RecoveryEdit, RecoveryMode};
 use leasehold_core::time::{Moment, Now};
 use leasehold_core::units::Units;
 use leasehold_core::usage::history::{ClusterRoster, HistoryRecorder, MinuteRecord};
@@ -45,7 +46,7 @@ fn a_day_of_a_large_cluster() {
     let home = tempfile::tempdir().unwrap();
     let mut archive = HistoryArchive::open(open_store(&home)).unwrap();
     let mut storing = Duration::ZERO;
-    record_hours(&large_ledger(), 0..24, |minute| {
+    record_hours(&large_ledger(Level(1)), 0..24, |minute| {
         let began = thread_cpu_time();
         archive.store_minute(&minute).unwrap();
         storing += thread_cpu_time() - began;
@@ -67,7 +68,7 @@ fn a_day_of_a_large_cluster() {
 #[test]
 #[ignore = "measures a release build: make slow T=scale"]
 fn a_backup_of_a_large_cluster() {
-    let mut ledger = large_ledger();
+    let mut ledger = large_ledger(Level(1));
     ledger.recover(&keep_all_members(&ledger));
     let mut counted = UsageCounts::default();
     for pool in ledger.pools().values() {
@@ -80,7 +81,8 @@ fn a_backup_of_a_large_cluster() {
     let series = ledger.usage().totals.series;
     for number in 1..=400 {
         let day = Date::from_unix_ms(1_000 * (DAY_START_S + number * 86_400).cast_signed());
-        let segment = Segment { series, number, counted: counted.clone(), day };
+        let segment =
+            Segment { series, number, counted: counted.clone(), day, ..Segment::default() };
         ledgers::apply(&mut ledger, &Command::AggregateUsage { node: NodeId(1), segment });
     }
     let (cluster, node, level) = (ledgers::CLUSTER, NodeId(1), ledger.level());
@@ -134,8 +136,8 @@ fn thread_cpu_time() -> Duration {
 
 /// A ledger with 50 license sets of 20 features each, in which every node holds 300 units of every
 /// feature.
-fn large_ledger() -> Ledger {
-    let mut ledger = ledgers::cluster_ledger(&["a", "b", "c", "d", "e"].repeat(20));
+fn large_ledger(level: Level) -> Ledger {
+    let mut ledger = ledgers::cluster_ledger_at(level, &["a", "b", "c", "d", "e"].repeat(20));
     let sets = (0..50).map(|set| {
         let feature = |number| format!("engine.voice-{}", 20 * set + number).parse().unwrap();
         let features =

@@ -1,5 +1,6 @@
-//! Measures each page of the dashboard with a year of history, while all sites are up and while one
-//! is down. A page's time includes all that its node does, up to writing the page to a socket.
+//! Measures each page of the dashboard with a year of history: without a policy, with the largest
+//! one, and then with a site down. A page's time includes all that its node does, up to writing the
+//! page to a socket.
 //!
 //! The pages are saved in `target/dashboard/scale`, so that you can look at them.
 
@@ -14,6 +15,7 @@ use jiff::tz::TimeZone;
 use leasehold_actor::CancellationToken;
 use leasehold_core::ledger::command::Command;
 use leasehold_core::ledger::{Ledger, Replica};
+use leasehold_core::tenants::TENANTS_LEVEL;
 use leasehold_core::usage::history::{HistoryBlock, Shortage, UseRecord};
 use leasehold_dashboard::{AdminServices, DashboardBackend, DashboardSettings, SessionStore};
 use leasehold_node::actors::history::archive::HistoryArchive;
@@ -27,6 +29,7 @@ use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, Request, Response};
 
 use super::follower::SimulatedFollower;
+use super::tenants::{add_tenants, minute_of_tenants};
 use super::{large_ledger, open_store, record_hours, thread_cpu_time};
 use crate::access::required_role;
 
@@ -34,7 +37,7 @@ const MAX_BYTES: usize = 100 << 10;
 const MAX_CPU_TIME: Duration = Duration::from_millis(50);
 /// A development build checks only the sizes.
 const IS_TIMED: bool = !cfg!(debug_assertions);
-const REQUESTS_PER_PAGE: usize = 9;
+const REQUESTS_PER_PAGE: usize = if IS_TIMED { 9 } else { 1 };
 const SAVED_PAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/dashboard/scale");
 
 /// `MONTH` stands for the last whole month.
@@ -42,6 +45,10 @@ const PAGES: &[&str] = &[
     "/",
     "/features",
     "/feature?name=engine.voice-0",
+    "/tenants",
+    "/tenants?order=cap",
+    "/tenant?name=customer-0000",
+    "/tenant?name=customer-0000&range=year",
     "/nodes",
     "/node?id=5",
     "/sets",
@@ -71,16 +78,20 @@ const PAGES: &[&str] = &[
 #[ignore = "measures a release build: make slow T=scale"]
 async fn each_page_of_a_large_cluster_is_small_and_quick() {
     let home = tempfile::tempdir().unwrap();
-    let mut ledger = large_ledger();
+    let mut ledger = large_ledger(TENANTS_LEVEL);
     let mut minutes = Vec::new();
-    let mut reports = record_hours(&ledger, 12..13, |minute| minutes.push(minute.record));
+    let mut reports = record_hours(&ledger, 12..13, |minute| {
+        minutes.push(UseRecord { tenants: minute_of_tenants(minute.number), ..minute.record });
+    });
     let archive = repeat_for_a_year(&home, &minutes);
     let today = TimeZone::UTC.to_datetime(Timestamp::now()).date();
     let month = today.first_of_month().yesterday().unwrap().strftime("%Y-%m").to_string();
     std::fs::create_dir_all(SAVED_PAGES).unwrap();
     let mut over_the_limit = Vec::new();
-    for state in ["healthy", "site-down"] {
-        if state == "site-down" {
+    for state in ["healthy", "tenants", "site-down"] {
+        if state == "tenants" {
+            add_tenants(&mut ledger, &mut reports);
+        } else if state == "site-down" {
             lose_a_site(&mut ledger, &mut reports);
         }
         let replica = Replica { ledger: ledger.clone(), ..Replica::default() };

@@ -44,6 +44,21 @@ impl Ledger {
             .fold(Units::ZERO, |sum, (_, held)| sum.checked_add(held.units).unwrap_or(Units::MAX))
     }
 
+    /// The permits and reserved units that failed or isolated nodes hold, by pool.
+    #[must_use]
+    pub fn locked_tenant_units(&self) -> BTreeMap<PoolId, u64> {
+        let isolated = self.leases().filter(|(_, lease)| lease.is_isolated);
+        let withheld = isolated.flat_map(|(node, _)| self.allocations.live_of(node));
+        let locked = withheld.chain(self.allocations.frozen());
+        let mut sums: BTreeMap<PoolId, u64> = BTreeMap::new();
+        for held in locked.filter_map(|id| self.allocations.get(id)) {
+            if held.pool.is_permits() || held.pool.is_part() {
+                *sums.entry(held.pool).or_default() += held.units.get();
+            }
+        }
+        sums
+    }
+
     /// The caps under which no node may grant a new checkout.
     pub(crate) fn overdrawn_caps(&self) -> impl Iterator<Item = PoolId> {
         self.tenants.exceeded_caps.iter().copied().filter(|pool| self.permit_reserve(*pool) < 0)

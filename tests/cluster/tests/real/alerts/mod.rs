@@ -13,6 +13,7 @@ mod licenses;
 mod machines;
 mod recording;
 mod sites;
+mod tenants;
 mod vendor;
 mod week;
 
