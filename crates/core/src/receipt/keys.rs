@@ -167,6 +167,7 @@ mod tests {
             issued_ms: 6,
             client: ClientId(7),
             lines: ReceiptLines::new(vec![line]).unwrap(),
+            tag: Default::default(),
         };
         let keys = |secrets: &[[u8; 32]]| {
             let mut keys = ReceiptKeyring::default();

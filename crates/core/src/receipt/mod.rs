@@ -105,10 +105,11 @@ const _: () = assert!(
 impl ReceiptLines {
     /// Returns `None` if there are no lines, or too many for a receipt, or one has no units.
     #[must_use]
-    pub fn new(lines: Vec<ReceiptLine>) -> Option<Self> {
+    pub fn new(lines: impl AsRef<[ReceiptLine]>) -> Option<Self> {
+        let lines = lines.as_ref();
         let fits = (1..=LINES_PER_RECEIPT_MAX).contains(&lines.len());
         let is_valid = fits && lines.iter().all(|line| !line.units.is_zero());
-        is_valid.then(|| Self(SmallVec::from_slice(&lines)))
+        is_valid.then(|| Self(SmallVec::from_slice(lines)))
     }
 
     /// Like [`ReceiptLines::new`], after merging lines of the same allocation.
@@ -218,7 +219,7 @@ fn parse_body(version: u8, mut rest: &[u8], line_count: usize) -> Option<Receipt
         tag.tenant = TenantId(u32::from_be_bytes(take_array(&mut rest)?));
         tag.started_s = u32::from_be_bytes(take_array(&mut rest)?);
     }
-    let mut lines = Vec::with_capacity(line_count);
+    let mut lines = SmallVec::<[ReceiptLine; 2]>::new();
     for _ in 0..line_count {
         lines.push(ReceiptLine {
             pool: PoolId(u32::from_be_bytes(take_array(&mut rest)?)),
@@ -265,11 +266,13 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_receipt_is_not_longer_than_promised() {
-        let sealed = example_receipt(LINES_PER_RECEIPT_MAX).seal(&key());
-        assert_eq!(sealed.len(), 226);
-        assert!(sealed.len() <= RECEIPT_BYTES_MAX);
-        assert_eq!(Receipt::open(&sealed, &key()), Ok(example_receipt(LINES_PER_RECEIPT_MAX)));
+    fn the_longest_receipt_has_its_tag_after_the_client() {
+        let tag = CallTag { tenant: TenantId(7), started_s: 0x1234 };
+        let receipt = Receipt { tag, ..example_receipt(LINES_PER_RECEIPT_MAX) };
+        let sealed = receipt.seal(&key());
+        assert_eq!((sealed[0], sealed.len()), (3, 234));
+        assert_eq!(hex(&sealed[42..58]), "00000000000000c10000000700001234");
+        assert_eq!(Receipt::open(&sealed, &key()), Ok(receipt));
     }
 
     #[test]
@@ -289,7 +292,7 @@ mod tests {
             ("no line", good[..66].to_vec(), ReceiptError::Truncated { bytes: 66 }),
             ("nine lines", [&good[..], &[0; 160]].concat(), ReceiptError::Truncated { bytes: 246 }),
             ("far too long", vec![VERSION; 257], ReceiptError::TooLong { bytes: 257, max: 256 }),
-            ("version", altered(0), ReceiptError::UnknownVersion { version: 3 }),
+            ("version", [&[4], &good[1..]].concat(), ReceiptError::UnknownVersion { version: 4 }),
             ("key", altered(1), ReceiptError::UnknownKey { found: id ^ 1, expected: id }),
             ("units", altered(69), ReceiptError::Forged),
         ];
@@ -384,7 +387,7 @@ mod tests {
             allocation: AllocationId(0x1000 + u64::from(number)),
             units: Units::from(1 + number),
         };
-        let lines = (0..u32::try_from(lines).unwrap()).map(line).collect();
+        let lines: Vec<_> = (0..u32::try_from(lines).unwrap()).map(line).collect();
         Receipt {
             checkout: CheckoutId::new(Epoch(3), 99),
             node: NodeId(2),
@@ -392,6 +395,7 @@ mod tests {
             issued_ms: 123_456,
             client: ClientId(0xc1),
             lines: ReceiptLines::new(lines).unwrap(),
+            tag: Default::default(),
         }
     }
 
@@ -401,15 +405,19 @@ mod tests {
                 let units = Units::from(units);
                 ReceiptLine { pool: PoolId(pool), allocation: AllocationId(allocation), units }
             });
-        let header = any::<([u8; 16], u64, u64, u64, u64)>();
+        let header = any::<([u8; 16], u64, u64, u64, u64, Option<(u32, u32)>)>();
         (header, vec(line, 1..=LINES_PER_RECEIPT_MAX)).prop_map(
-            |((checkout, node, epoch, issued_ms, client), lines)| Receipt {
+            |((checkout, node, epoch, issued_ms, client, tag), lines)| Receipt {
                 checkout: CheckoutId(checkout),
                 node: NodeId(node),
                 epoch: Epoch(epoch),
                 issued_ms,
                 client: ClientId(client),
                 lines: ReceiptLines::new(lines).unwrap(),
+                tag: tag.map_or_else(CallTag::default, |(tenant, started_s)| CallTag {
+                    tenant: TenantId(tenant),
+                    started_s,
+                }),
             },
         )
     }

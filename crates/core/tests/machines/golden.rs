@@ -20,8 +20,8 @@ use leasehold_core::entitlement::{
     Date, Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey,
 };
 use leasehold_core::id::{
-    AllocationId, CheckoutId, ClusterId, EngineId, Epoch, NodeId, PoolId, ProcessId, Secret,
-    SetName, ShortText, SiteName, Url,
+    AllocationId, CheckoutId, ClientId, ClusterId, EngineId, Epoch, NodeId, PoolId, ProcessId,
+    Secret, SetName, ShortText, SiteName, Url,
 };
 use leasehold_core::ledger::cloud::command::{CloudCommand, ExchangeStep, FailedAttempt};
 use leasehold_core::ledger::command::{
@@ -31,8 +31,9 @@ use leasehold_core::ledger::command::{
 use leasehold_core::ledger::sign_ins::{Inviter, SignInCommand, SignInLink, SignInRole};
 use leasehold_core::ledger::{
     AwayPolicy, Catalog, FailoverMode, HomeSetting, Ledger, Level, NodeView, Placement,
-    RecoveryEdit, RecoveryMode, ServiceOutage, SupportedLevels,
+    RecoveryEdit, RecoveryMode, ServiceOutage, SupportedLevels, TenantCommand,
 };
+use leasehold_core::tenants::{CallTag, EvictionFilter};
 use leasehold_core::time::Timings;
 use leasehold_core::units::Units;
 use leasehold_core::usage::journal::DroppedSegments;
@@ -199,7 +200,13 @@ fn restores_with_usage(node: NodeId) -> Vec<Command> {
         let counts = CounterValues::single(UsageCounter::Recognitions, 1);
         counted.add(&"cpa".parse().unwrap(), SetKind::Production, &counts);
         let series = Series::from_random_bytes(process(100 + start).0);
-        let segment = Segment { series, number: u64::from(start) + 1, counted, day: Some(today) };
+        let segment = Segment {
+            series,
+            number: u64::from(start) + 1,
+            counted,
+            day: Some(today),
+            ..Segment::default()
+        };
         commands.push(Command::AggregateUsage { node, segment });
     }
     commands
@@ -219,6 +226,7 @@ fn duplicate_engine_reports(nodes: [NodeId; 2]) -> [Command; 2] {
         received_ms: 0,
         series: Series::from_random_bytes(process(117).0),
         counted,
+        by_tenant: Default::default(),
         day: None,
     };
     nodes.map(|node| Command::CountReports { node, reports: vec![report.clone()] })
@@ -343,8 +351,12 @@ fn aggregate_usage() -> Command {
             &CounterValues::single(UsageCounter::Recognitions, 70_000),
         );
     }
-    let segment =
-        Segment { series: Series::from_random_bytes(CLUSTER.0), number: 1, counted, day: None };
+    let segment = Segment {
+        series: Series::from_random_bytes(CLUSTER.0),
+        number: 1,
+        counted,
+        ..Segment::default()
+    };
     Command::AggregateUsage { node: NodeId(2), segment }
 }
 
@@ -397,7 +409,48 @@ fn history_of_level_3() -> Vec<Command> {
     let certificate = issued.to_text().into();
     commands.push(Command::Cloud(CloudCommand::InstallCertificate { certificate }));
     commands.extend(sign_in_commands().map(Command::SignIn));
+    add_tenant_commands(&mut commands);
     commands
+}
+
+/// Leaves a policy, a removed tenant, an eviction, and a moved call with permits and reserved units.
+fn add_tenant_commands(commands: &mut Vec<Command>) {
+    let ledger = replay(commands);
+    let feature = ledger.pools()[&PoolId(0)].spec.feature.as_str();
+    let rules = serde_json::json!({
+        "clients": ["ivr"], "default_for": ["acme-ivr"], "features": ["*"], "cap": {"*": 5},
+        "reserve": {feature: 3}, "reserve_site": "east", "max_duration_s": 14_400,
+    });
+    commands.push(Command::Reopen { closure: ledger.version() + 2 });
+    for (after, name) in [(0, "former"), (1, "acme")] {
+        let policy = serde_json::from_value(serde_json::json!({"tenants": {name: rules}})).unwrap();
+        commands.push(by_operator(Command::Tenants(TenantCommand::SetPolicy { after, policy })));
+    }
+    commands.push(open(HOLDER, 7, ledger.view(HOLDER).newest_epoch.0, None));
+    let ledger = replay(commands);
+    let epoch = ledger.view(HOLDER).newest_epoch;
+    let (&pool, cap) = ledger.policy().caps().first_key_value().unwrap();
+    let (&part, _) = ledger.reserved_parts().first_key_value().unwrap();
+    let tag = CallTag { tenant: cap.tenant, started_s: 1 };
+    let lines = vec![line(epoch.0 + 1, 2)];
+    let actions = vec![
+        draw(part, 2),
+        AllocationAction::Overdraw { pool, units: to_units(6) },
+        AllocationAction::HandOver { checkout: checkout(9), to: HOLDER, lines, tag },
+    ];
+    commands.push(operate(HOLDER, epoch.0, 1, actions));
+    let filter = EvictionFilter {
+        client: Some(ClientId::from_name("ivr")),
+        tenant: Some(cap.tenant),
+        features: "tts.*".parse().ok(),
+        started_by_s: 1,
+    };
+    let steps = [
+        TenantCommand::ConfirmPolicy { epoch, revision: 2, view_version: 1 },
+        TenantCommand::RecordBorrowed { node: HOLDER, epoch, parts: vec![(part, Units::ONE)] },
+        TenantCommand::Evict { filter, calls: ShortText::from_text_lossy("of ivr") },
+    ];
+    commands.extend(steps.map(Command::Tenants));
 }
 
 /// Leaves one session in the ledger.
@@ -523,11 +576,20 @@ fn return_units(allocation: u64, units: u64) -> AllocationAction {
 }
 
 fn hand_over(counter: u64, to: NodeId, allocation: u64) -> AllocationAction {
-    AllocationAction::HandOver { checkout: checkout(counter), to, lines: vec![line(allocation, 2)] }
+    AllocationAction::HandOver {
+        checkout: checkout(counter),
+        to,
+        lines: vec![line(allocation, 2)],
+        tag: Default::default(),
+    }
 }
 
 fn reclaim(counter: u64, allocation: u64) -> AllocationAction {
-    AllocationAction::Reclaim { checkout: checkout(counter), lines: vec![line(allocation, 2)] }
+    AllocationAction::Reclaim {
+        checkout: checkout(counter),
+        lines: vec![line(allocation, 2)],
+        tag: Default::default(),
+    }
 }
 
 fn merge(counter: u64, allocation: u64) -> AllocationAction {

@@ -170,5 +170,6 @@ fn full_report() -> GrantorReport {
             times: 18,
         }],
         failing_dependencies: [(text("resolver"), text("timeout"))].into(),
+        policy: Default::default(),
     }
 }

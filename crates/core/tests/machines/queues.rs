@@ -318,6 +318,7 @@ fn checkout_item(ticket: ResponseTicket, call: &PlannedCall) -> CheckoutItem {
         wait_ms: call.wait_ms,
         engine_build: None,
         engine: EngineSlot::default(),
+        tenant: None,
     }
 }
 

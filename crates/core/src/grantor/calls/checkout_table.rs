@@ -439,6 +439,7 @@ mod tests {
                 content_hash: u32::try_from(counter).unwrap(),
                 client: ClientId(counter),
                 engine: EngineSlot::default(),
+                tag: Default::default(),
             },
             issued_at: Moment(0),
             renewed_at: Moment(0),

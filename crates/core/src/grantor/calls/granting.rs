@@ -77,7 +77,7 @@ impl Grantor {
         if plan.len() > LINES_PER_RECEIPT_MAX {
             return Err(NotEnoughFreeUnits);
         }
-        let granted: Vec<ReceiptLine> = plan
+        let granted: SmallVec<[ReceiptLine; 2]> = plan
             .into_iter()
             .filter_map(|(pool, units)| {
                 self.mark_feature_dirty(pool);

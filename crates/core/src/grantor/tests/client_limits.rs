@@ -104,10 +104,11 @@ fn a_dry_run_applies_the_limit_for_one_client() {
     ] {
         let now = fixture.now();
         let line = &checkout_item(2, &[("cpa", units)]).lines[0];
-        let denied = match fixture.grantor.dry_run(now, line, None, client.map(ClientId)).verdict {
-            DryRunVerdict::Denied(denial) => Some(denial.reason),
-            DryRunVerdict::Granted | DryRunVerdict::DependsOnOtherNodes => None,
-        };
+        let denied =
+            match fixture.grantor.dry_run(now, line, None, client.map(ClientId), None).verdict {
+                DryRunVerdict::Denied(denial) => Some(denial.reason),
+                DryRunVerdict::Granted | DryRunVerdict::DependsOnOtherNodes => None,
+            };
         assert_eq!(denied, expected, "{units} units for {client:?}");
     }
 }

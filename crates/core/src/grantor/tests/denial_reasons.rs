@@ -85,7 +85,7 @@ fn predict_denial(
     build: Option<Date>,
     units: u64,
 ) -> Option<DenialKind> {
-    match fixture.grantor.start_check(fixture.now(), build).features {
+    match fixture.grantor.start_check(fixture.now(), Default::default(), build).features {
         Err(denial) => Some(denial.reason),
         Ok(features) if features.usable.iter().any(|feature| feature.units >= units) => None,
         Ok(features) => Some(

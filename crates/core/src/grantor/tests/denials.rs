@@ -45,7 +45,7 @@ fn a_dry_run_names_the_denial_that_a_checkout_then_gets() {
             continue;
         }
         let now = fixture.now();
-        match fixture.grantor.dry_run(now, line, item.engine_build, None).verdict {
+        match fixture.grantor.dry_run(now, line, item.engine_build, None, None).verdict {
             DryRunVerdict::Denied(expected) => assert_eq!(expected, denial, "{case}"),
             DryRunVerdict::DependsOnOtherNodes => {
                 assert!(

@@ -93,7 +93,7 @@ fn substitute_units_without_an_entry_in_the_queue_are_detected() {
     fixture.answer_hand_over(decode_receipt(&receipt).checkout, None);
     assert_eq!(fixture.grantor.check_invariants(), Ok(()));
     let substitute = vec![FeatureUnits { feature: "cpa".parse().unwrap(), units: 1 }];
-    let waiter = fixture.grantor.queue.substitute_waiter(&substitute).unwrap();
+    let (waiter, _) = fixture.grantor.queue.iter().next().unwrap();
     fixture.grantor.queue.remove(waiter).unwrap();
     assert_eq!(
         fixture.grantor.check_invariants(),

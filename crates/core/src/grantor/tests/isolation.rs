@@ -77,7 +77,8 @@ fn the_start_check_of_an_isolated_grantor_lists_only_features_with_an_autonomy()
     let mut fixture = home_fixture();
     fixture.is_connected = false;
     fixture.advance(AFTER_LEASE_MS);
-    let features = fixture.grantor.start_check(fixture.now(), None).features.unwrap();
+    let features =
+        fixture.grantor.start_check(fixture.now(), Default::default(), None).features.unwrap();
     assert!(features.is_provisional);
     assert_eq!(features.usable, checkout_item(0, &[("cpa", 10)]).lines);
     let [denial] = &features.unavailable[..] else { panic!("{features:?}") };

@@ -114,7 +114,7 @@ fn a_node_that_stops_during_a_merge_keeps_the_units_for_the_call() {
     let outcome = apply_next_operation(
         ledger,
         3,
-        &[AllocationAction::Reclaim { checkout, lines: vec![line] }],
+        &[AllocationAction::Reclaim { checkout, lines: vec![line], tag: Default::default() }],
     );
     assert_eq!(outcome, CommandOutcome::Operated(vec![ActionOutcome::Done]));
 }
@@ -131,7 +131,8 @@ fn a_call_that_leaves_a_node_twice_keeps_its_second_forwarding_record() {
     let left_at = fixture.now().steady;
     let at_node_2 = fixture.replica.ledger.view(NodeId(2)).allocations[0];
     let lines = vec![AllocationLine { allocation: at_node_2.allocation, units: at_node_2.units }];
-    let hand_back = AllocationAction::HandOver { checkout, to: NodeId(1), lines };
+    let hand_back =
+        AllocationAction::HandOver { checkout, to: NodeId(1), lines, tag: Default::default() };
     apply_next_operation(&mut fixture.replica.ledger, 2, &[hand_back]);
     for _ in 0..3 {
         renew_after(&mut fixture, &receipt, 9_000);

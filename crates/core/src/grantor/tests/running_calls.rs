@@ -186,6 +186,7 @@ fn a_substituted_calls_own_units_are_returned_after_its_old_receipt_has_expired(
         checkout,
         to: NodeId(1),
         lines: vec![AllocationLine { allocation, units: Units::from(2) }],
+        tag: Default::default(),
     };
     fixture.replica.ledger.apply(&operate(2, epoch, operation, &[moved]));
     let bound_units = |fixture: &GrantorFixture| {

@@ -13,7 +13,7 @@ fn a_start_check_lists_features_even_if_they_are_in_use_and_has_no_effect() {
     ]);
     fixture.expect_granted(1, &[("asr.tier1", 1)]);
     let before = format!("{:?}", fixture.grantor.status());
-    let offer = fixture.grantor.start_check(fixture.now(), None);
+    let offer = fixture.grantor.start_check(fixture.now(), Default::default(), None);
     assert_eq!(offer.site.as_str(), "east");
     assert!(offer.cluster.is_some());
     let features = offer.features.unwrap();
@@ -26,7 +26,12 @@ fn a_start_check_lists_features_even_if_they_are_in_use_and_has_no_effect() {
 #[test]
 fn a_node_that_grants_nothing_denies_the_start_check() {
     let reason = |fixture: &mut GrantorFixture| {
-        fixture.grantor.start_check(fixture.now(), None).features.unwrap_err().reason
+        fixture
+            .grantor
+            .start_check(fixture.now(), Default::default(), None)
+            .features
+            .unwrap_err()
+            .reason
     };
     let sets = || vec![production_set("all", &[("cpa", 2)])];
     assert_eq!(reason(&mut GrantorFixture::without_lease(sets())), DenialKind::NotReady);

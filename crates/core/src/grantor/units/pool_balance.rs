@@ -456,6 +456,7 @@ mod tests {
                         units: Units::from(units),
                         autonomy_ms: 0,
                         bound,
+                        tag: Default::default(),
                     },
                 )
             });

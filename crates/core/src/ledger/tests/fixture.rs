@@ -205,7 +205,11 @@ pub(crate) fn return_units(allocation: AllocationId, units: u64) -> AllocationAc
 /// Takes over checkout number `counter` from a node whose lease has ended. `lines` has the units
 /// that the checkout uses in each allocation.
 pub(crate) fn reclaim(counter: u64, lines: &[(AllocationId, u64)]) -> AllocationAction {
-    AllocationAction::Reclaim { checkout: checkout(counter), lines: allocation_lines(lines) }
+    AllocationAction::Reclaim {
+        checkout: checkout(counter),
+        lines: allocation_lines(lines),
+        tag: Default::default(),
+    }
 }
 
 /// Moves checkout number `counter`, with the units in `lines`, to node `to`.
@@ -214,6 +218,7 @@ pub(crate) fn hand_over(counter: u64, to: u64, lines: &[(AllocationId, u64)]) ->
         checkout: checkout(counter),
         to: NodeId(to),
         lines: allocation_lines(lines),
+        tag: Default::default(),
     }
 }
 
@@ -329,4 +334,8 @@ pub(crate) fn two_node_ledger() -> Ledger {
 /// Whether the event log contains this event.
 pub(crate) fn has_event(ledger: &Ledger, kind: &EventKind) -> bool {
     ledger.events().any(|event| event.kind == *kind)
+}
+
+pub(crate) fn at_tenants_level(ledger: Ledger) -> Ledger {
+    Ledger { level: crate::tenants::TENANTS_LEVEL, ..ledger }
 }

@@ -9,6 +9,7 @@
 //! | `failover` | site outages, backup license sets, and operators' overrides |
 //! | `recovery` | takeovers and rebuilds |
 //! | `sign_ins` | the dashboard's links and sessions |
+//! | `tenants` | the policy, permits, reserved parts and evictions |
 //! | `events` | the event log |
 //! | `model` | random commands, compared with a naive reference model |
 //! | `fixture` | shared builders for ledgers and commands |
@@ -22,3 +23,5 @@ mod outcomes;
 mod recovery;
 mod refusals;
 mod sign_ins;
+mod tenant_usage;
+mod tenants;

@@ -531,10 +531,11 @@ impl LedgerModel {
             AllocationAction::Return { allocation, units } => {
                 self.return_units(node, *allocation, units.get())
             }
-            AllocationAction::Reclaim { checkout, lines } => {
+            AllocationAction::Reclaim { checkout, lines, .. } => {
                 self.reclaim(node, epoch, *checkout, lines)
             }
-            AllocationAction::HandOver { checkout, to, lines } => {
+            AllocationAction::Overdraw { .. } => unreachable!("the model has no policy"),
+            AllocationAction::HandOver { checkout, to, lines, .. } => {
                 self.hand_over(node, *to, *checkout, lines)
             }
             AllocationAction::Forget { checkouts } => {

@@ -192,7 +192,7 @@ fn a_reclaim_or_hand_over_with_one_invalid_line_moves_no_line() {
     }
 }
 
-/// The number of variants of [`CommandRefusal`] without `Closed` and `SignIn`.
+/// The number of variants of [`CommandRefusal`] without `Closed`, `SignIn` and `Tenants`.
 const REFUSAL_COUNT: usize = 33;
 /// The number of variants of [`ActionRefusal`] without `Isolated`, which the tests in `autonomy`
 /// cover.
@@ -240,6 +240,8 @@ fn refusal_name(refusal: &CommandRefusal) -> &'static str {
         CommandRefusal::Cloud(_) => "Cloud",
         // `sign_ins` tests these.
         CommandRefusal::SignIn(_) => "SignIn",
+        // `tenants` tests these.
+        CommandRefusal::Tenants(_) => "Tenants",
     }
 }
 

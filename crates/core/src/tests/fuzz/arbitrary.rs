@@ -9,7 +9,7 @@ use proptest::collection::{btree_map, vec};
 use proptest::option;
 use proptest::prelude::*;
 
-use super::{cloud, failover};
+use super::{cloud, failover, tenants};
 use crate::entitlement::{Date, LicenseSet, SetKind};
 use crate::grantor::message::{
     AllocationRequest, AllocationResult, GrantorReport, HandOverOutcome, LedgerOperation,
@@ -66,7 +66,9 @@ pub(super) fn epoch() -> impl Strategy<Value = Epoch> {
 }
 
 pub(super) fn pool() -> impl Strategy<Value = PoolId> {
-    prop_oneof![8 => 0..4_u32, 1 => any::<u32>(), 1 => Just(u32::MAX)].prop_map(PoolId)
+    let any_pool =
+        prop_oneof![8 => 0..4_u32, 1 => any::<u32>(), 1 => Just(u32::MAX)].prop_map(PoolId);
+    prop_oneof![3 => any_pool, 1 => tenants::pool()].boxed()
 }
 
 pub(super) fn allocation() -> impl Strategy<Value = AllocationId> {
@@ -189,10 +191,13 @@ pub(super) fn action() -> impl Strategy<Value = AllocationAction> {
         4 => (pool(), units()).prop_map(|(pool, units)| AllocationAction::Draw { pool, units }),
         3 => (allocation(), units())
             .prop_map(|(allocation, units)| AllocationAction::Return { allocation, units }),
-        3 => (checkout(), checkout_lines())
-            .prop_map(|(checkout, lines)| AllocationAction::Reclaim { checkout, lines }),
-        3 => (checkout(), node(), checkout_lines())
-            .prop_map(|(checkout, to, lines)| AllocationAction::HandOver { checkout, to, lines }),
+        3 => (checkout(), checkout_lines(), tenants::tag())
+            .prop_map(|(checkout, lines, tag)| AllocationAction::Reclaim { checkout, lines, tag }),
+        3 => (checkout(), node(), checkout_lines(), tenants::tag()).prop_map(
+            |(checkout, to, lines, tag)| AllocationAction::HandOver { checkout, to, lines, tag }
+        ),
+        1 => (tenants::pool(), units())
+            .prop_map(|(pool, units)| AllocationAction::Overdraw { pool, units }),
         1 => vec(checkout(), 0..4).prop_map(|checkouts| AllocationAction::Forget { checkouts }),
         2 => (checkout(), vec(allocation(), 0..10))
             .prop_map(|(checkout, allocations)| AllocationAction::Merge { checkout, allocations }),
@@ -266,6 +271,7 @@ fn plain_command() -> impl Strategy<Value = Command> {
         }),
         1 => number().prop_map(|up_to| Command::AcknowledgeOutages { up_to }),
         3 => sign_in_command().prop_map(Command::SignIn),
+        3 => tenants::command().prop_map(Command::Tenants),
         5 => failover::command(),
         6 => cloud::command().prop_map(Command::Cloud),
         2 => (node(), epoch(), checkout_lines())
@@ -303,7 +309,7 @@ fn segment() -> impl Strategy<Value = Segment> {
     (series, number(), vec((feature(), kind, counts), 0..4)).prop_map(|(series, number, rows)| {
         let mut counted = UsageCounts::default();
         rows.iter().for_each(|(feature, kind, counts)| counted.add(feature, *kind, counts));
-        Segment { series, number, counted, day: None }
+        Segment { series, number, counted, ..Segment::default() }
     })
 }
 
@@ -316,6 +322,7 @@ fn engine_report() -> impl Strategy<Value = EngineReport> {
             received_ms,
             series,
             counted,
+            by_tenant: Default::default(),
             day: None,
         }
     })
@@ -348,6 +355,7 @@ fn allocation_views() -> impl Strategy<Value = Vec<AllocationView>> {
             units,
             autonomy_ms,
             bound,
+            tag: Default::default(),
         });
     (vec(allocation_view, 0..24), prop::bool::weighted(0.1)).prop_map(
         |(mut views, is_one_checkout)| {
@@ -390,6 +398,7 @@ pub(super) fn view() -> impl Strategy<Value = NodeView> {
                 wait_timings: wait_timings.map(Box::new),
                 fenced,
                 live_epochs,
+                clock_ms: (version % 4 > 0).then_some(version),
             }
         },
     )

@@ -17,7 +17,9 @@ use super::arbitrary::{
     allocation, checkout, epoch, feature, hand_over, node, number, operation_response, pool,
     recall, sets, timings, units, view,
 };
+use super::ledger::{ledger_with_leases, with_policy};
 use super::proptest_config;
+use super::tenants;
 use crate::entitlement::LicenseSet;
 use crate::grantor::EngineSlot;
 use crate::grantor::message::{
@@ -30,6 +32,7 @@ use crate::id::{CheckoutId, ClientId, Epoch, NodeId, RequestId};
 use crate::ledger::NodeView;
 use crate::ledger::tests::fixture::{CLUSTER, bootstrapped_ledger};
 use crate::receipt::{Receipt, ReceiptKey, ReceiptLine, ReceiptLines};
+use crate::tenants::Policy;
 use crate::time::{Moment, Now, Timings};
 
 /// One input for the grantor. Where a response is an `Option`, `None` means that it was lost.
@@ -80,10 +83,18 @@ fn fuzzed_receipt() -> impl Strategy<Value = FuzzedReceipt> {
     let line = (pool(), allocation(), units().prop_filter("some units", |units| !units.is_zero()))
         .prop_map(|(pool, allocation, units)| ReceiptLine { pool, allocation, units });
     let header = (checkout(), node(), epoch(), number(), number().prop_map(ClientId));
-    let synthetic = (header, vec(line, 1..=8)).prop_map(
-        |((checkout, node, epoch, issued_ms, client), lines)| {
+    let synthetic = (header, vec(line, 1..=8), tenants::tag()).prop_map(
+        |((checkout, node, epoch, issued_ms, client), lines, tag)| {
             let lines = ReceiptLines::new(lines).unwrap();
-            FuzzedReceipt::Synthetic(Receipt { checkout, node, epoch, issued_ms, client, lines })
+            FuzzedReceipt::Synthetic(Receipt {
+                checkout,
+                node,
+                epoch,
+                issued_ms,
+                client,
+                lines,
+                tag,
+            })
         },
     );
     prop_oneof![
@@ -97,14 +108,17 @@ fn checkout_item() -> impl Strategy<Value = CheckoutItem> {
     let line = (feature(), prop_oneof![4 => 1..3_u64, 1 => number()])
         .prop_map(|(feature, units)| FeatureUnits { feature, units });
     let wait_ms = prop_oneof![2 => Just(0), 1 => 0..60_000_u64, 1 => number()];
-    (0..40_u8, vec(line, 0..4), wait_ms).prop_map(|(request, lines, wait_ms)| CheckoutItem {
-        request: RequestId([request; 16]),
-        client: ClientId(u64::from(request % 3)),
-        lines,
-        wait_ms,
-        engine_build: None,
-        engine: EngineSlot::default(),
-    })
+    (0..40_u8, vec(line, 0..4), wait_ms, prop::option::of(tenants::name())).prop_map(
+        |(request, lines, wait_ms, tenant)| CheckoutItem {
+            request: RequestId([request; 16]),
+            client: ClientId(u64::from(request % 3)),
+            lines,
+            wait_ms,
+            engine_build: None,
+            engine: EngineSlot::default(),
+            tenant,
+        },
+    )
 }
 
 fn usage() -> impl Strategy<Value = EngineUsage> {
@@ -151,9 +165,10 @@ proptest! {
 
     #[test]
     fn no_messages_break_a_grantor(
+        policy in prop::option::of(tenants::policy()),
         steps in vec((step(), prop::bool::weighted(0.8)), 1..100),
     ) {
-        let mut fuzzer = GrantorFuzzer::new();
+        let mut fuzzer = GrantorFuzzer::new(policy);
         for (step, is_steered) in steps {
             fuzzer.apply_step(step, is_steered);
             fuzzer.check_effects();
@@ -184,7 +199,7 @@ struct GrantorFuzzer {
 }
 
 impl GrantorFuzzer {
-    fn new() -> Self {
+    fn new(policy: Option<Policy>) -> Self {
         let config = GrantorConfig {
             node: NodeId(1),
             site: "east".parse().unwrap(),
@@ -192,7 +207,7 @@ impl GrantorFuzzer {
         };
         let mut grantor = Grantor::new(config);
         let now = Now { steady: Moment(1_000), wall_ms: 1_795_608_000_000 };
-        let catalog = super::ledger::ledger_with_leases().catalog();
+        let catalog = with_policy(ledger_with_leases(), policy).catalog();
         let key = ReceiptKey::new(CLUSTER, &catalog.receipt_keys[0]);
         let catalog_version = catalog.version;
         grantor.on_catalog(now, catalog);

@@ -14,14 +14,15 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
 use super::arbitrary::{command, sign_in_command};
-use super::{cloud, proptest_config};
+use super::{cloud, proptest_config, tenants};
 use crate::id::{AllocationId, NodeId, SiteName};
 use crate::ledger::command::{AllocationAction, BootstrapConfig, Command};
 use crate::ledger::sign_ins::SIGN_INS_LEVEL;
 use crate::ledger::tests::fixture::{
-    bootstrapped_ledger, open_next_lease, production_set, test_bootstrap_config,
+    at_tenants_level, bootstrapped_ledger, open_next_lease, production_set, test_bootstrap_config,
 };
-use crate::ledger::{AllocationView, Ledger, Replica, check_transition};
+use crate::ledger::{AllocationView, Ledger, Replica, TenantCommand, check_transition};
+use crate::tenants::Policy;
 use crate::time::Moment;
 
 proptest! {
@@ -30,9 +31,11 @@ proptest! {
     #[test]
     fn no_command_breaks_the_ledger(
         is_bootstrapped in prop::bool::weighted(0.9),
+        policy in prop::option::of(tenants::policy()),
         steps in vec((command(), prop::bool::weighted(0.8), any::<Index>()), 1..60),
     ) {
         let ledger = if is_bootstrapped { ledger_with_leases() } else { Ledger::default() };
+        let ledger = with_policy(ledger, policy.filter(|_| is_bootstrapped));
         let mut fuzzer = LedgerFuzzer::new(ledger);
         for (command, is_steered, index) in steps {
             let command =
@@ -107,7 +110,7 @@ fn the_fuzz_tests_generate_every_command() {
 }
 
 /// The number of variants of [`Command`].
-const COMMAND_KINDS: usize = 35;
+const COMMAND_KINDS: usize = 36;
 
 /// The match has no `_`, so a new command does not compile until it is added here.
 fn command_name(command: &Command) -> &'static str {
@@ -146,6 +149,7 @@ fn command_name(command: &Command) -> &'static str {
         Command::RecordOutage(_) => "RecordOutage",
         Command::AcknowledgeOutages { .. } => "AcknowledgeOutages",
         Command::SignIn(_) => "SignIn",
+        Command::Tenants(_) => "Tenants",
         Command::Cloud(_) => "Cloud",
     }
 }
@@ -158,6 +162,14 @@ pub(super) fn ledger_with_leases() -> Ledger {
     for (node, _) in nodes {
         open_next_lease(&mut ledger, node, 1);
     }
+    ledger
+}
+
+/// With a policy, the ledger gets the level for tenants. It may still refuse the policy.
+pub(super) fn with_policy(ledger: Ledger, policy: Option<Policy>) -> Ledger {
+    let Some(policy) = policy else { return ledger };
+    let mut ledger = at_tenants_level(ledger);
+    ledger.apply(&Command::Tenants(TenantCommand::SetPolicy { after: 0, policy }));
     ledger
 }
 
@@ -262,6 +274,7 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
                 ledger.usage().last_segment_number(*node).saturating_add(index.index(3) as u64);
         }
         Command::Cloud(command) => cloud::steer(ledger, command, index.index(1 << 10)),
+        Command::Tenants(command) => tenants::steer(ledger, command),
         Command::ResumeSite { site, drain } => *drain = drain_number(ledger, site),
         Command::Bootstrap(_)
         | Command::Admit { .. }
@@ -318,7 +331,9 @@ fn steer_action(
             };
             *allocations = existing.iter().filter(is_of_checkout).take(3).copied().collect();
         }
-        AllocationAction::Draw { .. } | AllocationAction::Forget { .. } => {}
+        AllocationAction::Draw { .. }
+        | AllocationAction::Overdraw { .. }
+        | AllocationAction::Forget { .. } => {}
     }
 }
 

@@ -23,6 +23,7 @@ mod cloud;
 mod failover;
 mod grantor;
 mod ledger;
+mod tenants;
 
 use proptest::test_runner::Config;
 

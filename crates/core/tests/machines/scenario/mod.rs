@@ -3,4 +3,5 @@
 
 mod render;
 pub(crate) mod script;
+mod tenants;
 mod world;

@@ -28,6 +28,9 @@ pub(crate) fn receipt(ledger: &Ledger, receipt: &Receipt) -> String {
 
 pub(crate) fn denial(denial: &Denial) -> String {
     let mut text = format!("denied, {}", denial.reason.as_str());
+    if let Some(rule) = denial.rule {
+        text += &format!(" ({})", rule.as_str());
+    }
     if let Some(feature) = &denial.feature {
         text += &format!(" {feature}");
     }
@@ -146,6 +149,8 @@ fn event(ledger: &Ledger, kind: &EventKind) -> String {
         }
         EventKind::Leaderless { for_ms } => format!("no leader for {for_ms} ms"),
         EventKind::Recovered { mode, .. } => format!("recovered: {mode:?}"),
+        EventKind::PolicySet { revision, .. } => format!("policy {revision} set"),
+        EventKind::EvictionOrdered { calls } => format!("evicted: {calls}"),
         EventKind::Reopened => "reopened".to_owned(),
         EventKind::OutageEnded { number, for_s } => format!("outage {number} of {for_s} s"),
         EventKind::OutagesAcknowledged { up_to } => format!("outages up to {up_to} acknowledged"),
@@ -160,8 +165,16 @@ fn cause(cause: &ActivationCause) -> String {
     }
 }
 
-fn pool(ledger: &Ledger, id: PoolId) -> String {
-    ledger.pools().get(&id).map_or_else(
+/// A reserved part has its tenant in front, as in `acme:all/cpa`.
+pub(super) fn pool(ledger: &Ledger, id: PoolId) -> String {
+    if let Some(part) = ledger.reserved_parts().get(&id) {
+        return format!(
+            "{}:{}",
+            ledger.tenant_name(part.tenant).unwrap(),
+            pool(ledger, id.whole())
+        );
+    }
+    ledger.pools().get(&id.whole()).map_or_else(
         || format!("pool {id}"),
         |pool| format!("{}/{}", pool.spec.set, pool.spec.feature),
     )

@@ -15,9 +15,13 @@
 //! fence NAME [off]      unfence NAME      `off`: the operator has switched the machine off
 //! activate SET [for=60s]    stand-down SET    drain-site SITE [for=60s]    resume-site SITE
 //! place SET [home=SITE] [away=idle] [autonomy=60s]     an operator places a production set
+//! policy TENANT [cap:PATTERN=5] [reserve:FEATURE=2] [site=SITE] [client=ENGINE]
+//!        [default-for=ENGINE] [only=PATTERN] [max=60s] [| TENANT …]
+//! evict [client=ENGINE] [tenant=NAME] [feature=PATTERN] [older=20s]
+//! tenants                            print caps, reserved parts and missing confirmations
 //! day DAY                            set the leader's wall clock to this day
 //! wait 12s                           let time pass; also in ms, such as 300ms
-//! checkout ENGINE NODE FEATURE=UNITS… [wait=5s] [id=7] [build=DAY]
+//! checkout ENGINE NODE FEATURE=UNITS… [wait=5s] [id=7] [build=DAY] [tenant=NAME]
 //!                                    `E1..E9` as ENGINE: nine engines
 //! renew ENGINE NODE [age=31s] [forged]      checkin ENGINE NODE
 //! pools      grantor NAME      events   print the pools, a node's state, the new events
@@ -28,6 +32,7 @@ use std::str::FromStr;
 use leasehold_core::ledger::command::Command;
 use leasehold_core::ledger::{AwayPolicy, HomeSetting, Placement};
 
+use super::tenants;
 use super::world::{CheckoutSpec, ScenarioWorld};
 
 /// Runs a scenario. Returns its text with the real output in place of the expected one.
@@ -110,6 +115,13 @@ fn run_command(world: &mut ScenarioWorld, tokens: &[&str]) -> Result<(), String>
                 world.checkin(&engine, node);
             }
         }
+        ["policy", ref rest @ ..] => {
+            world.apply_operator_command(tenants::set_policy(world.ledger(), rest)?)
+        }
+        ["evict", ref rest @ ..] => {
+            world.apply_operator_command(tenants::evict(world.ledger(), rest)?)
+        }
+        ["tenants"] => world.show_tenants(),
         ["pools"] => world.show_pools(),
         ["grantor", name] => world.show_grantor(name),
         ["events"] => world.show_events(),
@@ -166,7 +178,7 @@ fn parse_placement(tokens: &[&str]) -> Result<Placement, String> {
 }
 
 fn parse_checkout(tokens: &[&str]) -> Result<CheckoutSpec, String> {
-    let is_option = |name: &str| ["wait", "id", "build"].contains(&name);
+    let is_option = |name: &str| ["wait", "id", "build", "tenant"].contains(&name);
     let lines = tokens
         .iter()
         .filter_map(|token| token.split_once('='))
@@ -176,6 +188,7 @@ fn parse_checkout(tokens: &[&str]) -> Result<CheckoutSpec, String> {
     Ok(CheckoutSpec {
         lines,
         wait_ms: find_option(tokens, "wait").map(parse_duration_ms).transpose()?.unwrap_or(0),
+        tenant: find_option(tokens, "tenant").map(parse).transpose()?,
         request: find_option(tokens, "id").map(parse_number).transpose()?,
         build: find_option(tokens, "build")
             .map(|day| day.parse().map_err(|error| error_text(&error)))
@@ -184,7 +197,7 @@ fn parse_checkout(tokens: &[&str]) -> Result<CheckoutSpec, String> {
 }
 
 /// The value of the token `name=VALUE`, if there is one.
-fn find_option<'a>(tokens: &[&'a str], name: &str) -> Option<&'a str> {
+pub(super) fn find_option<'a>(tokens: &[&'a str], name: &str) -> Option<&'a str> {
     tokens
         .iter()
         .filter_map(|token| token.split_once('='))
@@ -204,7 +217,7 @@ fn expand_engine_range(engines: &str) -> Result<Vec<String>, String> {
         .collect())
 }
 
-fn parse_duration_ms(text: &str) -> Result<u64, String> {
+pub(super) fn parse_duration_ms(text: &str) -> Result<u64, String> {
     if let Some(ms) = text.strip_suffix("ms") {
         return parse_number(ms);
     }
@@ -218,7 +231,7 @@ fn parse_number(text: &str) -> Result<u64, String> {
     text.parse().map_err(|_| format!("`{text}` is not a number"))
 }
 
-fn parse<T: FromStr<Err: ToString>>(text: &str) -> Result<T, String> {
+pub(super) fn parse<T: FromStr<Err: ToString>>(text: &str) -> Result<T, String> {
     text.parse().map_err(|error| error_text(&error))
 }
 

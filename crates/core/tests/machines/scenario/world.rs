@@ -23,9 +23,10 @@ use leasehold_core::grantor::message::{
 use leasehold_core::grantor::{Grantor, GrantorConfig};
 use leasehold_core::id::{
     CheckoutId, ClientId, ClusterId, NodeId, PoolId, ProcessId, RequestId, SetName, SiteName,
+    TenantName,
 };
 use leasehold_core::ledger::command::{BootstrapConfig, Command, CommandOutcome};
-use leasehold_core::ledger::{Placement, Replica, SupportedLevels};
+use leasehold_core::ledger::{Ledger, Placement, Replica, SupportedLevels};
 use leasehold_core::receipt::{Receipt, ReceiptKey};
 use leasehold_core::time::{Moment, Now, Timings};
 
@@ -49,6 +50,7 @@ pub(crate) struct CheckoutSpec {
     pub(crate) wait_ms: u64,
     pub(crate) request: Option<u64>,
     pub(crate) build: Option<Date>,
+    pub(crate) tenant: Option<TenantName>,
 }
 
 pub(crate) struct ScenarioWorld {
@@ -309,6 +311,7 @@ impl ScenarioWorld {
             wait_ms: spec.wait_ms,
             engine_build: spec.build,
             engine: EngineSlot::default(),
+            tenant: spec.tenant.clone(),
         };
         let now = self.now_at(at);
         self.grantor(at).handle_checkout(now, item, ticket);
@@ -348,6 +351,14 @@ impl ScenarioWorld {
         if grantor.next_wake() <= now.steady {
             grantor.on_tick(now);
         }
+    }
+
+    pub(crate) fn ledger(&self) -> &Ledger {
+        &self.replica.ledger
+    }
+
+    pub(crate) fn show_tenants(&mut self) {
+        self.output.extend(super::tenants::render(&self.replica.ledger));
     }
 
     pub(crate) fn show_pools(&mut self) {
@@ -681,7 +692,7 @@ impl ScenarioWorld {
         let valid = self.engines.values().filter(|engine| engine.valid_until_ms > self.now_ms);
         let valid_receipts = valid.filter_map(|engine| engine.receipt.as_ref());
         for line in valid_receipts.flat_map(|receipt| open_receipt(receipt).lines.to_vec()) {
-            *in_use.entry(line.pool).or_default() += line.units.get();
+            *in_use.entry(line.pool.whole()).or_default() += line.units.get();
         }
         for (pool, total) in ledger.all_pool_totals() {
             let in_use = in_use.get(&pool).copied().unwrap_or(0);
