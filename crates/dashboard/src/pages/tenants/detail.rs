@@ -92,7 +92,7 @@ fn caps_table(tenant: &v1::TenantStatus, exactness: Exactness) -> Table {
         };
         [
             Cell::from(&cap.features),
-            cap_share_cell(cap),
+            cap_share_cell(cap, exactness),
             units,
             exactness.use_cell(cap.in_use),
             Cell::from(cap.frozen_permits).warn_if_any(),

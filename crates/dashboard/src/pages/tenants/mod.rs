@@ -184,7 +184,7 @@ fn tenant_row(tenant: &v1::TenantStatus, exactness: Exactness) -> [Cell; 8] {
         let in_use = exactness.use_cell(cap.in_use).text;
         // A star by itself would look like a footnote.
         let features = if cap.features == "*" { "units" } else { &cap.features };
-        cap_share_cell(cap).with_detail(format!("{in_use} of {} {features}", cap.units))
+        cap_share_cell(cap, exactness).with_detail(format!("{in_use} of {} {features}", cap.units))
     });
     let reservations = tenant.reservations.iter();
     let wanted = sum(reservations.clone().map(|status| status.wanted));
@@ -205,8 +205,13 @@ fn tenant_row(tenant: &v1::TenantStatus, exactness: Exactness) -> [Cell; 8] {
     ]
 }
 
-fn cap_share_cell(cap: &v1::TenantCap) -> Cell {
-    if cap.units == 0 { "blocked".into() } else { Cell::percentage(cap.in_use, cap.units) }
+fn cap_share_cell(cap: &v1::TenantCap, exactness: Exactness) -> Cell {
+    if cap.units == 0 {
+        return "blocked".into();
+    }
+    let mut cell = Cell::percentage(cap.in_use, cap.units);
+    cell.text = marked(cell.text, cap.in_use, exactness.of_use).text;
+    cell
 }
 
 fn reserved_cell(reserved: u64, wanted: u64) -> Cell {
