@@ -190,6 +190,21 @@ impl CheckoutTable {
         self.by_engine.change(engine, 1);
     }
 
+    /// Points the replaced line of a bound allocation at the allocation that has its units after a
+    /// merge. Returns whether there is such a line.
+    pub(crate) fn merge_replaced_line(&mut self, from: AllocationId, into: AllocationId) -> bool {
+        if !self.units_in_use.contains_key(&from) {
+            return false;
+        }
+        let mut lines = self.replaced_lines.iter_mut().map(|(_, line)| line);
+        let Some(line) = lines.find(|line| line.allocation == from) else { return false };
+        let before = *line;
+        line.allocation = into;
+        self.subtract_units_in_use(&[before]);
+        self.add_units_in_use(&[ReceiptLine { allocation: into, ..before }]);
+        true
+    }
+
     pub(crate) fn by_tenant(&self) -> &TenantUnits {
         &self.by_tenant
     }

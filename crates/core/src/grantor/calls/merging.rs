@@ -109,7 +109,11 @@ impl Grantor {
         let is_running =
             self.checkouts.get(id).is_some_and(|checkout| checkout.state != CheckoutState::Ended);
         for (from, into) in allocations.iter().zip(into) {
-            self.balances.merge(*from, *into, is_running);
+            // An isolated node may have switched the checkout to other units during the merge.
+            let mut lines = self.checkouts.get(id).into_iter().flat_map(|record| &record.lines[..]);
+            let is_current = is_running && lines.any(|line| line.allocation == *from);
+            let is_in_use = is_current || self.checkouts.merge_replaced_line(*from, *into);
+            self.balances.merge(*from, *into, is_in_use);
         }
         // Point the checkout's lines at the allocations that have their units after the merge.
         if is_running && let Some(checkout) = self.checkouts.get(id) {
