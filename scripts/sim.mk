@@ -7,8 +7,12 @@ CASES ?= 100000
 RESULTS := docs/testing/results
 SIMULATOR := $(CARGO) run --locked --profile sim --package leasehold-sim --
 
-cluster: tools ## Nodes and engines under faults (SEEDS=100000)
+cluster: tools ## Nodes and engines under faults, with and without tenants (SEEDS=100000)
+	$(STAGE) "tenants, $(SEEDS) seeds" $(SIMULATOR) --tenants 0..$(SEEDS)
 	$(STAGE) "simulator, $(SEEDS) seeds" $(SIMULATOR) --seeds 0..$(SEEDS) $(ARGS)
+
+policies: tools ## Only the seeds with tenants; note the results (SEEDS=100000)
+	$(STAGE) "tenants, $(SEEDS) seeds" $(SIMULATOR) --tenants 0..$(SEEDS) --results $(RESULTS)/tenants.json
 
 mutations: tools ## The same with one rule removed at a time; note the results
 	$(STAGE) "removed rules" $(SIMULATOR) --mutations --results $(RESULTS)/mutations.json

@@ -192,6 +192,7 @@ impl FleetEngine {
                 lines: vec![FeatureUnits { feature: parse(FEATURE), units: UNITS_PER_CHECKOUT }],
                 wait_ms: 0,
                 engine_build: None,
+                tenant: None,
                 engine: EngineSlot::default(),
             };
             let client = item.client;

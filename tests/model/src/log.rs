@@ -18,6 +18,7 @@ use leasehold_core::ledger::command::{
     ActionOutcome, AllocationAction, AllocationLine, Command, CommandOutcome, Heartbeat,
 };
 use leasehold_core::ledger::{AllocationState, FrozenLease, Replica, check_transition};
+use leasehold_core::tenants::CallTag;
 use leasehold_core::time::Now;
 use leasehold_core::units::Units;
 
@@ -329,7 +330,7 @@ impl LeaseModel {
             checkout.0[0] = u8::try_from(epoch.0 * 16 + operation).unwrap_or(u8::MAX);
         }
         let moved_before = state.ledger().forwarding_records().any(|((_, id), _)| *id == checkout);
-        let actions = vec![AllocationAction::Reclaim { checkout, lines }];
+        let actions = vec![AllocationAction::Reclaim { checkout, lines, tag: CallTag::default() }];
         let command = Command::Operate { node: node_id(node), epoch, operation, actions };
         let outcome = self.commit(state, &command);
         let action_outcome = match &outcome {
@@ -390,7 +391,8 @@ impl LeaseModel {
     ) {
         let lines = vec![AllocationLine { allocation: receipt.allocation, units: Units::ONE }];
         let checkout = receipt.checkout;
-        let actions = vec![AllocationAction::HandOver { checkout, to: node_id(to), lines }];
+        let tag = CallTag::default();
+        let actions = vec![AllocationAction::HandOver { checkout, to: node_id(to), lines, tag }];
         let command = Command::Operate { node: node_id(node), epoch, operation, actions };
         let is_done =
             self.commit(state, &command) == CommandOutcome::Operated(vec![ActionOutcome::Done]);

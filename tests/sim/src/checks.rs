@@ -94,7 +94,7 @@ impl SimWorld {
                 // them when it learns of the freeze.
                 for line in receipt.lines.iter() {
                     if !self.ended_allocations.contains(&line.allocation) {
-                        *in_use.entry(line.pool).or_default() += line.units.get();
+                        *in_use.entry(line.pool.whole()).or_default() += line.units.get();
                     }
                 }
             }
@@ -131,7 +131,8 @@ impl SimWorld {
             return;
         }
         for (pool, _) in status.report.pools.iter() {
-            let allocations = view.allocations.iter().filter(|allocation| allocation.pool == *pool);
+            let allocations =
+                view.allocations.iter().filter(|allocation| allocation.pool.whole() == *pool);
             let units: u64 = allocations.map(|allocation| allocation.units.get()).sum();
             let granted = granted_units(&status.report, *pool);
             if granted > units {
@@ -144,10 +145,11 @@ impl SimWorld {
         }
     }
 
-    /// Liveness: no units are frozen any more.
+    /// Liveness: no licenses or permits are frozen any more.
     pub(crate) fn check_nothing_frozen(&mut self) {
-        let frozen: u64 =
-            self.raft.ledger.all_pool_totals().values().map(|total| total.frozen.get()).sum();
+        let allocations = self.raft.ledger.allocations().map(|(_, allocation)| allocation);
+        let frozen = allocations.filter(|allocation| allocation.state != AllocationState::Live);
+        let frozen: u64 = frozen.map(|allocation| allocation.units.get()).sum();
         if frozen > 0 {
             self.record_violation(format!(
                 "{frozen} units are still frozen long after the last fault"
@@ -262,6 +264,7 @@ impl SimWorld {
                 | Command::RecordOutage(_)
                 | Command::AcknowledgeOutages { .. }
                 | Command::SignIn(_)
+                | Command::Tenants(_)
                 | Command::Cloud(_)
                 | Command::SetDay { .. },
                 _,
@@ -282,6 +285,11 @@ impl SimWorld {
                 if self.ended_allocations.contains(allocation) =>
             {
                 "units returned that were frozen meanwhile"
+            }
+            (AllocationAction::Return { allocation, .. }, _)
+                if self.tenants.removed_permits.contains(allocation) =>
+            {
+                "permits returned whose cap was removed meanwhile"
             }
             (AllocationAction::Return { .. }, _) => {
                 self.record_violation(format!(
@@ -318,6 +326,8 @@ impl SimWorld {
             (AllocationAction::Forget { .. }, _) => "moves forgotten",
             (AllocationAction::Merge { .. }, ActionOutcome::Merged { .. }) => "moved units merged",
             (AllocationAction::Merge { .. }, _) => "merge refused",
+            (AllocationAction::Overdraw { .. }, ActionOutcome::Done) => "permits overdrawn",
+            (AllocationAction::Overdraw { .. }, _) => "overdraft refused",
         };
         self.event_counts.count(kind);
     }

@@ -219,9 +219,71 @@ const FAILURE_EXPLANATIONS: [&str; 27] = [
     "units became free while it was asked",
 ];
 
-/// All known kinds.
-pub(crate) fn known_kinds() -> impl Iterator<Item = String> {
-    let listed = REQUIRED_KINDS.into_iter().flat_map(|(_, kinds)| kinds).chain(&OPTIONAL_KINDS);
+/// Like [`REQUIRED_KINDS`], for runs with tenants. The last group need not occur.
+const TENANT_KINDS: [(u64, &[&str]); 3] = [
+    (100, FREQUENT_WITH_TENANTS),
+    (5_000, RARE_WITH_TENANTS),
+    (u64::MAX, &["scene played", "overdraft refused"]),
+];
+
+const FREQUENT_WITH_TENANTS: &[&str] = &[
+    "run with tenants",
+    "fault policy removed",
+    "fault policy replaced, SingleFault",
+    "fault policy replaced, Overlapping",
+    "fault policy replaced, LongPartitions",
+    "fault eviction ordered, SingleFault",
+    "fault eviction ordered, Overlapping",
+    "fault eviction ordered, LongPartitions",
+    "fault format level raised, SingleFault",
+    "fault format level raised, Overlapping",
+    "fault format level raised, LongPartitions",
+    "caps confirmed by all nodes",
+    "grant below a cap",
+    "cap filled",
+    "permits overdrawn",
+    "last unit of a pool with reservations drawn",
+    "reserved units granted",
+    "running call renewed on reserved units of another tenant",
+    "rest of a cap requested after the last fault",
+    "rest of a reservation requested after the last fault",
+    "call from before the policy joined a tenant",
+    "call from before the upgrade got a start",
+    "call renewed that no eviction names",
+    "call evicted",
+    "call evicted at another node",
+    "call evicted for its age",
+    "usage of a tenant compared",
+    "report to the vendor searched for tenants",
+    "denied quota",
+    "denied by rule cap_reached",
+    "denied by rule tenant_not_allowed",
+    "denied by rule feature_not_allowed",
+    "denied by rule reserved_for_others",
+    "denied by rule evicted",
+    "denied by rule too_old",
+];
+
+const RARE_WITH_TENANTS: &[&str] = &[
+    "cap exceeded by a call that moved across a partition",
+    "cap exceeded by a call of a site with an active backup set",
+    "permits returned whose cap was removed meanwhile",
+];
+
+/// The groups of kinds for a run, each with the number of seeds from which it is required.
+fn kind_groups(summary: &SeedsSummary) -> Vec<(u64, &'static [&'static str])> {
+    if summary.event_counts.get("run with tenants") == 0 {
+        return REQUIRED_KINDS.to_vec();
+    }
+    // Policies deny many requests, so the other kinds need more seeds.
+    let general = REQUIRED_KINDS.map(|(min_seeds, kinds)| (5 * min_seeds, kinds));
+    [general, TENANT_KINDS].concat()
+}
+
+/// All kinds that may occur in a run.
+pub(crate) fn known_kinds(summary: &SeedsSummary) -> impl Iterator<Item = String> {
+    let listed =
+        kind_groups(summary).into_iter().flat_map(|(_, kinds)| kinds).chain(&OPTIONAL_KINDS);
     let listed = listed.map(|kind| (*kind).to_owned());
     let with_explanations = |outcome: &'static str| {
         FAILURE_EXPLANATIONS.map(|explanation| format!("{outcome}: {explanation}"))
@@ -232,7 +294,8 @@ pub(crate) fn known_kinds() -> impl Iterator<Item = String> {
 /// Kinds that should have occurred in a run with this many seeds, and did not.
 #[must_use]
 pub fn missing_kinds(summary: &SeedsSummary) -> Vec<&'static str> {
-    let expected = REQUIRED_KINDS.into_iter().filter(|(min_seeds, _)| *min_seeds <= summary.seeds);
+    let expected =
+        kind_groups(summary).into_iter().filter(|(min_seeds, _)| *min_seeds <= summary.seeds);
     let kinds = expected.flat_map(|(_, kinds)| kinds).copied();
     kinds.filter(|kind| summary.event_counts.get(kind) == 0).collect()
 }
@@ -242,6 +305,7 @@ pub fn missing_kinds(summary: &SeedsSummary) -> Vec<&'static str> {
 #[must_use]
 pub fn unknown_kinds(summary: &SeedsSummary) -> Vec<String> {
     let counted = summary.event_counts.iter().map(|(counted_kind, _)| counted_kind);
-    let unknown = counted.filter(|counted_kind| known_kinds().all(|kind| kind != *counted_kind));
+    let unknown =
+        counted.filter(|counted_kind| known_kinds(summary).all(|kind| kind != *counted_kind));
     unknown.map(str::to_owned).collect()
 }

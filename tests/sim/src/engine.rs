@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use leasehold_core::grantor::EngineSlot;
 use leasehold_core::grantor::message::{CheckoutItem, FeatureUnits};
-use leasehold_core::id::{ClientId, NodeId, PoolId, RequestId};
+use leasehold_core::id::{NodeId, PoolId, RequestId};
 use leasehold_core::limits::WAIT_MS_MAX;
 use leasehold_core::time::Moment;
 
@@ -254,13 +254,14 @@ impl SimWorld {
         }
         let engine_build = self.rng.chance_per_mille(10).then_some(self.unmaintained_build);
         let request = RequestId(self.rng.bytes16());
-        let client = ClientId(engine as u64);
+        let (client, tenant) = self.next_caller(engine);
         let item = CheckoutItem {
             request,
             client,
             lines,
             wait_ms,
             engine_build,
+            tenant,
             engine: EngineSlot::default(),
         };
         self.start_checkout(engine, item, 0);
@@ -390,7 +391,7 @@ impl SimWorld {
 
     /// Ends the engine's call, and checks in. Sometimes the engine fails to check in, or does it
     /// twice or at another node.
-    fn end_call(&mut self, engine: EngineIndex) {
+    pub(crate) fn end_call(&mut self, engine: EngineIndex) {
         let idle = EngineStage::Idle { until: self.now + self.rng.below(SECOND) };
         let EngineStage::Licensed(licensed) =
             std::mem::replace(&mut self.engines[engine].stage, idle)

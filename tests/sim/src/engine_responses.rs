@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use leasehold_core::grantor::message::{Denial, DenialKind};
 use leasehold_core::id::{PoolId, RequestId};
+use leasehold_core::tenants::PolicyRule;
 use leasehold_core::time::{ENGINE_DRIFT_PPM, Moment, shorten_for_drift};
 
 use crate::clock::{MS, TrueTime};
@@ -76,6 +77,13 @@ impl SimWorld {
                 }
                 self.on_checkout_denied(engine, rpc_id, rpc.node, &denial);
             }
+            (
+                RpcKind::Renew { .. },
+                SimEngineResponse::Denied(Denial {
+                    rule: Some(PolicyRule::Evicted | PolicyRule::TooOld),
+                    ..
+                }),
+            ) => self.on_evicted(engine, rpc_id),
             (RpcKind::Renew { .. }, SimEngineResponse::Denied(denial)) => {
                 self.check_current_renewal_failure(engine, rpc_id, &rpc, denial.reason.as_str());
                 self.on_renewal_denied(engine, rpc_id, rpc.node, &denial);
@@ -94,6 +102,17 @@ impl SimWorld {
             ) => {}
         }
         self.set_engine_wake(engine);
+    }
+
+    /// Ends an evicted call. It does not count as lost.
+    fn on_evicted(&mut self, engine: EngineIndex, rpc_id: RpcId) {
+        if let EngineStage::Licensed(licensed) = &self.engines[engine].stage
+            && licensed.rpc_id == Some(rpc_id)
+        {
+            // The engine may fail to check in.
+            self.grant_abandoned_at = self.now;
+            self.end_call(engine);
+        }
     }
 
     /// Records a grant that no engine uses or checks in. Its units stay in use until it has
@@ -182,6 +201,7 @@ impl SimWorld {
     ) {
         let moment = self.engine_moment(engine);
         let valid_until = self.license_deadline(engine, rpc.sent, valid_for_ms);
+        self.record_grant_arrived(&receipt);
         // A grant with most of its TTL left can't expire in transit, unless a fault delayed it.
         let is_fresh = valid_for_ms > self.plan.timings.checkout_ttl_ms / 2;
         let has_expired = valid_until <= moment && rpc.delivery == DeliveryOutcome::Delivered;
@@ -262,12 +282,12 @@ impl SimWorld {
         self.check_units();
     }
 
-    /// The units of each pool that a receipt names. Empty if the receipt is invalid.
+    /// The units of each whole pool that a receipt names. Empty if the receipt is invalid.
     pub(crate) fn receipt_units(&self, receipt: &[u8]) -> BTreeMap<PoolId, u64> {
         let mut units = BTreeMap::new();
         if let Ok(receipt) = self.receipt_keys.open(receipt) {
             for line in receipt.lines.iter() {
-                *units.entry(line.pool).or_default() += line.units.get();
+                *units.entry(line.pool.whole()).or_default() += line.units.get();
             }
         }
         units
@@ -322,6 +342,7 @@ impl SimWorld {
                 licensed.is_late = is_late;
                 licensed.failed_renewals.clear();
                 self.event_counts.count("renewed");
+                self.record_renewed_call(engine);
                 self.check_units();
             }
             // The checkout has moved on since. A check-in with this answer's receipt would end it.

@@ -16,7 +16,7 @@ use leasehold_core::entitlement::{
 use leasehold_core::id::{ClusterId, FeatureId, NodeId, NodeName, SetName, SiteName};
 use leasehold_core::ledger::command::{BootstrapConfig, Command};
 use leasehold_core::ledger::{Level, SupportedLevels};
-use leasehold_core::receipt::ReceiptKeyring;
+use leasehold_core::receipt::{ReceiptKey, ReceiptKeyring};
 use leasehold_core::time::{Moment, Timings};
 
 use crate::plan::RunPlan;
@@ -197,6 +197,10 @@ pub(crate) fn node_name(node: NodeId) -> NodeName {
 /// The commands with which an operator removes `node`, and the cluster makes a new receipt key.
 pub(crate) fn removal_commands(node: NodeId) -> [Command; 2] {
     [Command::Remove { node }, Command::RotateReceiptKey { secret: secret_after_removal(node) }]
+}
+
+pub(crate) fn first_receipt_key() -> ReceiptKey {
+    ReceiptKey::new(CLUSTER, &FIRST_RECEIPT_KEY)
 }
 
 /// All keys that receipts of this cluster may ever be made with.

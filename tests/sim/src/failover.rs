@@ -165,7 +165,9 @@ impl SimWorld {
             let home = ledger.sets().get(&pool.spec.set).and_then(|set| set.home.as_ref());
             let mut remote_nodes =
                 ledger.nodes().filter(|(_, node)| home.is_some_and(|home| *home != node.site));
-            remote_nodes.any(|(node, _)| ledger.has_drawn(node, *id))
+            let parts = ledger.allocations().map(|(_, held)| held.pool);
+            let parts: Vec<_> = parts.filter(|part| part.whole() == *id).collect();
+            remote_nodes.any(|(node, _)| parts.iter().any(|part| ledger.has_drawn(node, *part)))
         })
     }
 

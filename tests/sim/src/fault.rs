@@ -8,6 +8,7 @@ use crate::clock::{MS, SECOND, TrueTime};
 use crate::event::{EngineIndex, MachineIndex};
 use crate::plan::{FaultProfile, RunPlan};
 use crate::rng::SeededRng;
+use crate::tenants::TenantFault;
 
 /// The machine that a fault hits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,6 +117,7 @@ pub(crate) enum SimFault {
     /// An operator sets other timings.
     ChangeTimings(Timings),
     Order(FailoverOrder),
+    Tenants(TenantFault),
 }
 
 /// An operator's order for sites and backup sets. Site 0 is the one that the backup set covers.

@@ -81,6 +81,7 @@ impl SimWorld {
             }
             SimFault::NewEntitlement => self.replace_entitlement(),
             SimFault::ChangeTimings(timings) => self.change_timings(timings),
+            SimFault::Tenants(fault) => self.apply_tenant_fault(fault),
             SimFault::Order(order) => self.apply_operator_order(order),
         }
     }

@@ -4,7 +4,7 @@
 //! * `Heal` ends all faults, and `UndoOverrides` takes back the operators' orders.
 //! * After the recovery time, `CheckAccounting` checks that no unit is frozen or leaked.
 //! * In `RequestAllFree`, an extra engine (the prober) requests all free units at one node, and
-//!   `CheckAllGranted` checks that it got them. This is done at each site.
+//!   `CheckAllGranted` checks that it got them. This is done at each site, and for each tenant.
 
 use std::collections::BTreeMap;
 
@@ -15,9 +15,10 @@ use leasehold_core::ledger::command::Command;
 
 use crate::clock::{MS, SECOND, TrueTime};
 use crate::engine::EngineStage;
-use crate::entitlements::{node_name, removal_commands};
+use crate::entitlements::{node_name, parse, removal_commands};
 use crate::event::{FinalCheckStep, SimEvent};
 use crate::plan::{DelayRange, FaultProfile};
+use crate::tenants::PROBED_TENANTS;
 use crate::world::SimWorld;
 
 /// The beginning of the violation for running calls that were lost in a run with one fault at a
@@ -125,6 +126,10 @@ impl SimWorld {
             self.schedule_final_check(recovered_at, FinalCheckStep::CheckAccounting);
             return;
         }
+        if self.has_call_with_deadline() {
+            self.schedule_final_check(self.now + SECOND, FinalCheckStep::CheckAccounting);
+            return;
+        }
         // How long a site must be healthy before its outage is over: a checkout's lifetime, on a
         // clock that may be slow.
         let timings = self.plan.timings;
@@ -141,6 +146,7 @@ impl SimWorld {
         }
         self.check_nothing_frozen();
         self.check_timings_settled();
+        self.check_policy_confirmed();
         // A grantor may not have the answer to its last operation yet. That is no leak, so wait for
         // it.
         let started_at = *self.accounting_started_at.get_or_insert(self.now);
@@ -182,15 +188,21 @@ impl SimWorld {
             self.finish();
             return;
         };
+        let (client, name) = PROBED_TENANTS[pass];
+        let client = ClientId::from_name(client);
+        let name = self.tenants.is_enabled.then(|| parse(name));
+        let tenant = self.raft.ledger.policy().resolve(client, name.as_ref());
         let mut free: BTreeMap<FeatureId, u64> = BTreeMap::new();
         for (pool_id, pool) in self.raft.ledger.pools() {
             if self.raft.ledger.sets().check_draw(&pool.spec, &site).is_ok() {
-                *free.entry(pool.spec.feature.clone()).or_default() += self.free_units(*pool_id);
+                *free.entry(pool.spec.feature.clone()).or_default() +=
+                    self.free_units_for(tenant, *pool_id);
             }
         }
         let lines = free.into_iter().filter(|(_, units)| *units > 0);
-        let lines: Vec<FeatureUnits> =
+        let mut lines: Vec<FeatureUnits> =
             lines.map(|(feature, units)| FeatureUnits { feature, units }).collect();
+        self.fit_to_policy(tenant, &mut lines);
         if lines.is_empty() {
             self.event_counts.count("nothing free to ask for");
             self.finish_pass(pass);
@@ -199,23 +211,30 @@ impl SimWorld {
         self.trace(|| format!("somebody asks for all that is free: {lines:?}"));
         self.drawable_pools_at_request = self.count_drawable_pools();
         let request = RequestId(self.rng.bytes16());
-        let client = ClientId::default();
         let item = CheckoutItem {
             request,
             client,
             lines,
             wait_ms: WAIT_MS,
             engine_build: None,
+            tenant: name,
             engine: EngineSlot::default(),
         };
         self.start_checkout(prober, item, node);
         self.set_engine_wake(prober);
-        let at = self.now + (WAIT_MS + 2_000) * MS;
+        // A tenant's call may have a longest duration, so it is checked as soon as it is granted.
+        let at = self.now + if self.tenants.is_enabled { 0 } else { (WAIT_MS + 2_000) * MS };
         self.schedule_final_check(at, FinalCheckStep::CheckAllGranted { pass });
     }
 
     fn check_all_granted(&mut self, pass: usize) {
         let prober = self.plan.engines;
+        if self.tenants.is_enabled
+            && matches!(self.engines[prober].stage, EngineStage::Requesting(_))
+        {
+            let step = FinalCheckStep::CheckAllGranted { pass };
+            return self.schedule_final_check(self.now + 100 * MS, step);
+        }
         let idle = EngineStage::Idle { until: u64::MAX };
         match std::mem::replace(&mut self.engines[prober].stage, idle) {
             EngineStage::Licensed(licensed) => {
@@ -251,7 +270,8 @@ impl SimWorld {
     }
 
     fn finish_pass(&mut self, pass: usize) {
-        if pass + 1 < PASSES {
+        let passes = if self.tenants.is_enabled { PROBED_TENANTS.len() } else { PASSES };
+        if pass + 1 < passes {
             let step = FinalCheckStep::RequestAllFree { pass: pass + 1 };
             self.schedule_final_check(self.now + SECOND, step);
         } else {
@@ -267,6 +287,7 @@ impl SimWorld {
             }
         }
         self.check_replicas();
+        self.check_tenant_usage();
         let losses = self.lost_calls.iter().filter(|loss| !loss.is_due_to_autonomy);
         let losses: Vec<&str> = losses.map(|loss| loss.description.as_str()).collect();
         if self.plan.profile == FaultProfile::SingleFault && !losses.is_empty() {

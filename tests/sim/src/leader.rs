@@ -300,8 +300,11 @@ impl SimWorld {
         let synced_version = self.processes[process].grantor.synced_version();
         let view = self.mutated_view(ledger.view_since(node, synced_version));
         let catalog_version = self.processes[process].grantor.catalog_version();
-        let catalog = (ledger.catalog_version() > catalog_version)
-            .then(|| self.mutated_catalog(ledger.catalog()));
+        let mut catalog = None;
+        if ledger.catalog_version() > catalog_version {
+            catalog = Some(self.mutated_catalog(ledger.catalog()));
+            self.processes[process].catalog = ledger.catalog();
+        }
         let is_diverged = self.processes[process].replica.divergence_detector.is_diverged(node);
         let grantor = &mut self.processes[process].grantor;
         grantor.on_ledger_compared(now, is_diverged);

@@ -23,6 +23,7 @@ use crate::clock::{MS, SECOND, TrueTime};
 use crate::engine::EngineStage;
 use crate::event::ProcessIndex;
 use crate::process::ReceivedRequest;
+use crate::tenants::free_at_node;
 use crate::world::SimWorld;
 
 /// How long a healthy node may take to learn that a pool may not be granted from any more. A
@@ -52,6 +53,12 @@ impl SimWorld {
             | Command::AcknowledgeOutages { .. }
             | Command::SignIn(_)
             | Command::Cloud(_) => {}
+            Command::Tenants(_) => {
+                let ids = before.allocations().map(|(id, _)| *id);
+                self.tenants
+                    .removed_permits
+                    .extend(ids.filter(|id| self.raft.ledger.allocation(*id).is_none()));
+            }
             Command::Unfreeze { allocations } => self.check_unfreeze(allocations, before),
             Command::Bootstrap(_)
             | Command::Admit { .. }
@@ -218,12 +225,13 @@ impl SimWorld {
                 let checkout = self.aliases.get(checkout).copied().unwrap_or(*checkout);
                 self.moved_at.insert(checkout, self.now);
             }
-            if let AllocationAction::Reclaim { checkout, lines } = action
+            if let AllocationAction::Reclaim { checkout, lines, .. } = action
                 && *outcome == ActionOutcome::Done
             {
                 let real_id = self.aliases.get(checkout).copied().unwrap_or(*checkout);
                 for AllocationLine { allocation, units } in lines {
                     let source = merged_into(before, *checkout, *allocation).unwrap_or(*allocation);
+                    self.record_reclaimed_call(real_id, source);
                     let is_first = self.reclaimed.insert((real_id, source));
                     let units = if is_first { units.get() } else { 0 };
                     *reclaimable.entry(source).or_default() += units;
@@ -353,14 +361,21 @@ impl SimWorld {
         }
         let status = state.grantor.status();
         let view = ledger.view(state.node);
-        if !status.is_isolated(now.steady) {
+        if !status.is_isolated(now.steady)
+            || !self.may_grant_isolated(process, received, &status.report)
+        {
             return;
         }
         let mut free: BTreeMap<&FeatureId, u64> = BTreeMap::new();
         // Bound units belong to a checkout that moved here, so no other engine can get them.
         for allocation in view.allocations.iter().filter(|allocation| allocation.bound.is_none()) {
-            let Some(pool) = ledger.pools().get(&allocation.pool) else { continue };
-            let is_open = ledger.sets().check_draw(&pool.spec, site).is_ok() && pool.reserve >= 0;
+            let Some(pool) = ledger.pools().get(&allocation.pool.whole()) else { continue };
+            let owner = ledger.reserved_parts().get(&allocation.pool).map(|part| part.tenant);
+            if allocation.pool.is_part() && owner != Some(received.tenant) {
+                continue;
+            }
+            let is_open = ledger.sets().check_draw(&pool.spec, site).is_ok()
+                && !view.overdrawn.contains(&allocation.pool);
             // An isolated node answers `CutOff` even if the engine is too new for its sets.
             let set = ledger.sets().get(&pool.spec.set);
             let is_maintained =
@@ -369,7 +384,7 @@ impl SimWorld {
                 && is_maintained
                 && state.grantor.would_grant_from(now, allocation.allocation)
             {
-                let units = status.report.pools.get_or_default(allocation.pool).free;
+                let units = free_at_node(&status.report, allocation.pool);
                 *free.entry(&pool.spec.feature).or_default() += units;
             }
         }
@@ -404,7 +419,7 @@ impl SimWorld {
         let machine = self.processes[process].machine;
         let Ok((ready_since, _)) = self.ready_since(machine) else { return };
         for line in receipt.lines.iter() {
-            let Some(closed_since) = self.pool_closed_since.get(&line.pool).copied() else {
+            let Some(closed_since) = self.pool_closed_since.get(&line.pool.whole()).copied() else {
                 continue;
             };
             if ready_since <= closed_since && closed_since + POOL_CLOSE_DELAY < self.now {

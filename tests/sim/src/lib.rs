@@ -22,11 +22,12 @@
 //! | `waiters` | waiting requests, which must not be denied idle units |
 //! | `event_counts`, `coverage` | counts of each kind of event, and the kinds that must occur |
 //! | `mutation`, `message_mutations` | rules that are removed to test the simulator |
+//! | `tenants` | policies and evictions among the faults, with their checks and scenes |
 //! | `metering` | a simulation of billed usage, which must be counted once |
 //! | `vendor` | a simulation of 200 days with a vendor that can't always be reached |
 //! | `crowd` | a simulation of many features and calls, with the real SDK in the engines |
 //! | `witness` | a simulation that compares the cluster's numbers with what engines saw |
-//! | `testbed` | the simpler cluster on which `crowd` and `witness` run |
+//! | `testbed` | the simpler cluster on which `crowd`, `witness` and the scenes run |
 //! | `runner`, `results` | many seeds on all cores, and their results |
 //!
 //! **Not simulated:** Raft, whose guarantees are assumed; disks; wire formats. Only `crowd` and
@@ -60,6 +61,7 @@ mod renewal_failures;
 pub mod results;
 mod rng;
 mod runner;
+mod tenants;
 mod testbed;
 mod trace;
 pub mod vendor;
@@ -73,5 +75,6 @@ pub use event_counts::EventCounts;
 pub use mutation::Mutation;
 pub use runner::{
     MAX_SEEDS, SeedReport, SeedsSummary, digest, find_detecting_seed, run, run_many,
-    run_metering_many, run_traced,
+    run_metering_many, run_tenants_many, run_traced,
 };
+pub use tenants::FIRST_TENANT_SEED;

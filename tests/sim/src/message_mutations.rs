@@ -16,6 +16,7 @@ use leasehold_core::units::Units;
 
 use crate::event::SimPeerRequest;
 use crate::mutation::Mutation;
+use crate::tenants::tampering;
 use crate::world::SimWorld;
 
 /// Views are changed only from this version of the ledger on, because units must be granted first.
@@ -23,6 +24,7 @@ const MIN_MUTATED_VERSION: u64 = 40;
 
 impl SimWorld {
     pub(crate) fn mutate_before_commit(&mut self, command: &mut Command) {
+        tampering::mutate_command(self.mutation, &self.raft.ledger, command);
         match self.mutation {
             Some(Mutation::FreezeWithoutCompare) => self.skip_freeze_compare(command),
             Some(Mutation::LedgerClockStopped) => {
@@ -85,6 +87,7 @@ impl SimWorld {
     }
 
     pub(crate) fn mutated_view(&self, mut view: NodeView) -> NodeView {
+        tampering::mutate_view(self.mutation, &self.raft.ledger, &mut view);
         match self.mutation {
             Some(Mutation::ReclaimedTwice) => {
                 // The grantor knows the checkout by its real id, so undo the alias.
@@ -122,36 +125,12 @@ impl SimWorld {
         view
     }
 
-    /// Mutates the view in a response of the leader. The response to an operation keeps its
-    /// operation number.
+    /// Mutates the view in a response of the leader.
     pub(crate) fn mutated_response(&self, response: PeerResponse) -> PeerResponse {
         if self.mutation.is_none() {
             return response;
         }
-        match response {
-            PeerResponse::Heartbeat(mut heartbeat) => {
-                heartbeat.view = self.mutated_view(heartbeat.view);
-                PeerResponse::Heartbeat(heartbeat)
-            }
-            PeerResponse::OpenLease(mut open) => {
-                open.view = self.mutated_view(open.view);
-                PeerResponse::OpenLease(open)
-            }
-            PeerResponse::Operated(OperationResponse::Applied { outcomes, results, view }) => {
-                let operation = view.operation;
-                let view = NodeView { operation, ..self.mutated_view(view) };
-                PeerResponse::Operated(OperationResponse::Applied { outcomes, results, view })
-            }
-            PeerResponse::Operated(OperationResponse::InquiryAnswered { results, view }) => {
-                let operation = view.operation;
-                let view = NodeView { operation, ..self.mutated_view(view) };
-                PeerResponse::Operated(OperationResponse::InquiryAnswered { results, view })
-            }
-            PeerResponse::Operated(_)
-            | PeerResponse::HandOver(_)
-            | PeerResponse::ForwardCheckin(_)
-            | PeerResponse::NoResponse => response,
-        }
+        map_view(response, |view| self.mutated_view(view))
     }
 
     /// Under the mutation `SameEpochAfterRestart`, answers a request for a lease with the lease of
@@ -224,5 +203,36 @@ fn drop_forwarding_records(
     if !checkouts.is_empty() {
         // The action comes last, because the outcomes are matched by their position.
         actions.push(AllocationAction::Forget { checkouts });
+    }
+}
+
+/// Changes the view in a response. The response to an operation keeps its operation number.
+pub(crate) fn map_view(
+    response: PeerResponse,
+    change: impl Fn(NodeView) -> NodeView,
+) -> PeerResponse {
+    match response {
+        PeerResponse::Heartbeat(mut heartbeat) => {
+            heartbeat.view = change(heartbeat.view);
+            PeerResponse::Heartbeat(heartbeat)
+        }
+        PeerResponse::OpenLease(mut open) => {
+            open.view = change(open.view);
+            PeerResponse::OpenLease(open)
+        }
+        PeerResponse::Operated(OperationResponse::Applied { outcomes, results, view }) => {
+            let operation = view.operation;
+            let view = NodeView { operation, ..change(view) };
+            PeerResponse::Operated(OperationResponse::Applied { outcomes, results, view })
+        }
+        PeerResponse::Operated(OperationResponse::InquiryAnswered { results, view }) => {
+            let operation = view.operation;
+            let view = NodeView { operation, ..change(view) };
+            PeerResponse::Operated(OperationResponse::InquiryAnswered { results, view })
+        }
+        PeerResponse::Operated(_)
+        | PeerResponse::HandOver(_)
+        | PeerResponse::ForwardCheckin(_)
+        | PeerResponse::NoResponse => response,
     }
 }

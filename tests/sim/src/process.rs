@@ -14,8 +14,8 @@ use leasehold_core::grantor::message::{
     OpenLeaseOutcome, OpenLeaseResponse, PeerRequest, PeerRequestKey, PeerResponse, ResponseTicket,
 };
 use leasehold_core::grantor::{Grantor, GrantorConfig};
-use leasehold_core::id::{ClientId, Epoch, NodeId, PoolId, ProcessId, RequestId};
-use leasehold_core::ledger::Replica;
+use leasehold_core::id::{ClientId, Epoch, NodeId, PoolId, ProcessId, RequestId, TenantId};
+use leasehold_core::ledger::{Catalog, Replica};
 use leasehold_core::time::{Moment, Now, Timings};
 
 use crate::clock::{MS, TrueTime};
@@ -47,6 +47,8 @@ pub(crate) struct SimProcess {
     pub(crate) applied: usize,
     pub(crate) is_apply_scheduled: bool,
     pub(crate) grantor: Grantor,
+    /// The last catalog that the grantor was sent, without any mutation.
+    pub(crate) catalog: Catalog,
     /// Set when the process has been elected: the term, and how many log entries it must apply
     /// before its allocator starts.
     pub(crate) elected: Option<(u64, usize)>,
@@ -76,6 +78,11 @@ pub(crate) struct ReceivedRequest {
     pub(crate) lines: Vec<FeatureUnits>,
     pub(crate) request: Option<RequestId>,
     pub(crate) engine_build: Option<Date>,
+    pub(crate) client: ClientId,
+    /// The tenant of a checkout, by the policy that the node had when the request arrived.
+    pub(crate) tenant: TenantId,
+    /// Only for a renewal.
+    pub(crate) receipt: Vec<u8>,
     /// When the grantor must have answered, on its own clock.
     pub(crate) deadline: Moment,
 }
@@ -119,6 +126,7 @@ impl SimProcess {
             applied: 0,
             is_apply_scheduled: false,
             grantor: Grantor::new(config),
+            catalog: Catalog::default(),
             elected: None,
             leader_state: None,
             leader: None,
@@ -151,6 +159,9 @@ impl SimWorld {
             lines: Vec::new(),
             request: None,
             engine_build: None,
+            client: ClientId::ANYONE,
+            tenant: TenantId::NONE,
+            receipt: Vec::new(),
             deadline: self.clock_of(process).steady + wait_ms,
         };
         let receiver = &mut self.processes[process];
@@ -174,7 +185,11 @@ impl SimWorld {
             SimEngineRequest::Checkout(item) => {
                 let ticket =
                     self.new_ticket(process, reply_to, item.wait_ms.max(DECISION_TIMEOUT_MS));
-                if let Some(received) = self.processes[process].requests.get_mut(&ticket) {
+                let state = &mut self.processes[process];
+                if let Some(received) = state.requests.get_mut(&ticket) {
+                    received.client = item.client;
+                    received.tenant =
+                        state.catalog.policy.resolve(item.client, item.tenant.as_ref());
                     received.lines.clone_from(&item.lines);
                     received.request = Some(item.request);
                     received.engine_build = item.engine_build;
@@ -183,9 +198,22 @@ impl SimWorld {
             }
             SimEngineRequest::Renew { receipt, age_ms } => {
                 let ticket = self.new_ticket(process, reply_to, MOVE_TIMEOUT_MS);
-                self.processes[process]
-                    .grantor
-                    .handle_renew(now, client, &receipt, age_ms, &no_usage, ticket);
+                let early_denial = self.early_denial(process, &receipt);
+                let state = &mut self.processes[process];
+                state
+                    .requests
+                    .entry(ticket)
+                    .and_modify(|received| received.receipt.clone_from(&receipt));
+                match early_denial {
+                    None => {
+                        state
+                            .grantor
+                            .handle_renew(now, client, &receipt, age_ms, &no_usage, ticket);
+                    }
+                    Some(reason) => {
+                        self.send_answer(process, ticket, GrantorResponse::Denied(reason.into()));
+                    }
+                }
             }
             SimEngineRequest::Checkin { receipt } => {
                 let ticket = self.new_ticket(process, reply_to, MOVE_TIMEOUT_MS);
@@ -339,6 +367,7 @@ impl SimWorld {
                 && (self.is_paused(process) || !self.perform_allocator_effects(process));
             for effect in effects {
                 self.check_answer(process, &effect);
+                self.check_tenant_answer(process, &effect);
                 self.maybe_pause_mid_step(process);
                 if self.is_paused(process) {
                     self.processes[process].deferred_effects.push(effect);
@@ -356,6 +385,7 @@ impl SimWorld {
             ));
         }
         self.check_grantor(process);
+        self.record_reported_calls(process);
         self.set_wake(process);
     }
 
@@ -446,8 +476,10 @@ impl SimWorld {
                     if self.now - received.received_at > MS {
                         self.event_counts.count("granted after waiting");
                     }
-                    if self.is_new_grant(process, *lifetime) {
-                        let pools: Vec<_> = self.receipt_units(receipt).into_keys().collect();
+                    if self.is_new_grant(process, *lifetime)
+                        && let Ok(receipt) = self.receipt_keys.open(receipt)
+                    {
+                        let pools: Vec<_> = receipt.lines.iter().map(|line| line.pool).collect();
                         self.record_served(process, &received, &pools);
                     }
                 }

@@ -189,6 +189,7 @@ impl SimWorld {
             let drawable_before = self.count_drawable_pools();
             let outcome = self.raft.ledger.apply(command);
             self.check_activation();
+            self.update_cap_promises();
             if self.count_drawable_pools() > drawable_before {
                 self.freed_at = self.now;
             }
@@ -208,6 +209,7 @@ impl SimWorld {
                     ));
                 }
                 self.check_reserves(&before, command);
+                self.check_divided_pools(&before);
                 self.record_command(command, &outcome, &before);
                 self.raft.last_compared = before;
             }

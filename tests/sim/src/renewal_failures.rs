@@ -230,7 +230,8 @@ impl SimWorld {
         let lines = lines
             .map(|line| AllocationLine { allocation: line.allocation, units: line.units })
             .collect();
-        let actions = vec![AllocationAction::Reclaim { checkout: receipt.checkout, lines }];
+        let actions =
+            vec![AllocationAction::Reclaim { checkout: receipt.checkout, lines, tag: receipt.tag }];
         match ledger.apply(&Command::Operate { node, epoch, operation, actions }) {
             CommandOutcome::Operated(mut outcomes) => outcomes.pop(),
             CommandOutcome::Done
@@ -247,14 +248,17 @@ impl SimWorld {
         let ledger = &self.raft.ledger;
         let site = &self.machines[machine].site;
         receipt.lines.iter().all(|line| {
-            let Some(pool) = ledger.pools().get(&line.pool) else { return false };
+            let Some(pool) = ledger.pools().get(&line.pool.whole()) else { return false };
             let may_draw = |pool: &Pool| ledger.sets().check_draw(&pool.spec, site).is_ok();
             let substitutes = ledger
                 .pools()
                 .iter()
                 .filter(|(_, other)| other.spec.feature == pool.spec.feature && may_draw(other));
-            let free: u64 = substitutes.map(|(id, _)| ledger.reserve(*id).get()).sum();
-            let same_pool = receipt.lines.iter().filter(|other| other.pool == line.pool);
+            // Reserved units count, too: no call may be lost to a reservation.
+            let free: u64 =
+                substitutes.map(|(_, other)| u64::try_from(other.reserve).unwrap_or(0)).sum();
+            let same_pool =
+                receipt.lines.iter().filter(|other| other.pool.whole() == line.pool.whole());
             free >= same_pool.map(|other| other.units.get()).sum()
         })
     }

@@ -72,7 +72,7 @@ pub fn simulation(header: LayerResults, summary: &SeedsSummary) -> LayerResults 
     let mut faults: BTreeMap<String, u64> = BTreeMap::new();
     let mut transitions = faults.clone();
     // Known kinds start at 0, so that the results also list those that never occurred.
-    let known = known_kinds().map(|kind| (kind, 0));
+    let known = known_kinds(summary).map(|kind| (kind, 0));
     let counted = summary.event_counts.iter().map(|(kind, times)| (kind.to_owned(), times));
     for (kind, times) in known.chain(counted) {
         match kind.strip_prefix(FAULT_PREFIX) {
@@ -92,6 +92,24 @@ pub fn simulation(header: LayerResults, summary: &SeedsSummary) -> LayerResults 
         ..header
     }
 }
+
+/// The results of the simulation of whole clusters with tenants.
+#[must_use]
+pub fn tenants(header: LayerResults, summary: &SeedsSummary) -> LayerResults {
+    let mut results = simulation(header, summary);
+    results.checks.extend(TENANT_CHECKS.map(str::to_owned));
+    results
+}
+
+const TENANT_CHECKS: [&str; 7] = [
+    "no checkout takes a tenant above a confirmed cap, with its two exceptions, at each grant",
+    "the parts of a pool never grow above the signed units, after every command",
+    "no cap or reservation explains a lost call, at each failed renewal",
+    "each tenant gets all that its caps and reservations leave it, after the last fault",
+    "usage by tenant adds up to the totals, and a report to the vendor names no tenant, at the end",
+    "a node that knows an eviction denies exactly the calls that it names, at each renewal",
+    "a new call has an allowed tenant and features, and no units of other tenants, at each grant",
+];
 
 /// The results of the simulation of billed usage.
 #[must_use]
@@ -187,7 +205,9 @@ pub fn mutations(
         MutationResult {
             name: mutation.name().to_owned(),
             caught: detected_by.is_some(),
-            seeds: report.as_ref().map_or(MAX_SEEDS, |report| report.seed + 1),
+            seeds: report
+                .as_ref()
+                .map_or(MAX_SEEDS, |report| report.seed - mutation.first_seed() + 1),
             by: detected_by.unwrap_or_default(),
         }
     };

@@ -15,6 +15,7 @@ use crate::clock::TrueTime;
 use crate::event_counts::EventCounts;
 use crate::metering;
 use crate::mutation::Mutation;
+use crate::tenants::{FIRST_TENANT_SEED, scenes};
 use crate::world::SimWorld;
 
 /// The result of one seed.
@@ -91,7 +92,7 @@ pub fn run_traced(seed: u64, mutation: Option<Mutation>) -> SeedReport {
     run_world(seed, mutation, true)
 }
 
-/// Runs the metering simulation and then that of the cluster. With a mutation, runs only the one
+/// Runs the metering simulation, any scene, and then the cluster. With a mutation, runs only the one
 /// that the mutation affects.
 fn run_world(seed: u64, mutation: Option<Mutation>, is_traced: bool) -> SeedReport {
     let mut world = SimWorld::new(seed, mutation, is_traced);
@@ -101,7 +102,13 @@ fn run_world(seed: u64, mutation: Option<Mutation>, is_traced: bool) -> SeedRepo
         if is_metering_mutation || mutation.is_none() {
             world.violation = metering::run(seed, mutation, &mut world.event_counts);
         }
-        if !is_metering_mutation && world.violation.is_none() {
+        let is_scene_mutation = mutation.is_some_and(Mutation::affects_scene);
+        if (is_scene_mutation || mutation.is_none())
+            && let Some(violation) = scenes::run(seed, mutation, &mut world.event_counts)
+        {
+            world.record_violation(violation);
+        }
+        if !is_metering_mutation && !is_scene_mutation && world.violation.is_none() {
             world.run();
         }
     }))
@@ -130,6 +137,12 @@ fn run_world(seed: u64, mutation: Option<Mutation>, is_traced: bool) -> SeedRepo
 #[must_use]
 pub fn run_many(seeds: Range<u64>, on_progress: SeedProgressFn<'_>) -> SeedsSummary {
     run_each(seeds, |seed| run(seed, None), on_progress)
+}
+
+/// Like [`run_many`], with the seeds counted from [`FIRST_TENANT_SEED`].
+#[must_use]
+pub fn run_tenants_many(seeds: Range<u64>, on_progress: SeedProgressFn<'_>) -> SeedsSummary {
+    run_each(seeds, |seed| run(FIRST_TENANT_SEED.saturating_add(seed), None), on_progress)
 }
 
 /// Runs only the simulation of billed usage, on all cores.
@@ -197,8 +210,10 @@ fn on_all_cores(seeds: Range<u64>, work: impl Fn(u64) -> bool + Sync) {
     });
 }
 
-/// Runs the seeds from 0 on, at most [`MAX_SEEDS`], until one of them detects the mutation.
+/// Runs at most [`MAX_SEEDS`] seeds, until one of them detects the mutation.
 #[must_use]
 pub fn find_detecting_seed(mutation: Mutation) -> Option<SeedReport> {
-    (0..MAX_SEEDS).map(|seed| run(seed, Some(mutation))).find(|report| report.violation.is_some())
+    (0..MAX_SEEDS)
+        .map(|offset| run(mutation.first_seed() + offset, Some(mutation)))
+        .find(|report| report.violation.is_some())
 }

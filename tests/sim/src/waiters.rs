@@ -16,6 +16,7 @@ use crate::engine::{EngineRpc, EngineStage};
 use crate::event::{EngineIndex, ProcessIndex, RpcId};
 use crate::network::DeliveryOutcome;
 use crate::process::ReceivedRequest;
+use crate::tenants::free_at_node;
 use crate::world::SimWorld;
 
 /// The most units of one feature that a request may take, even one of a careless engine.
@@ -81,7 +82,7 @@ impl SimWorld {
         self.fairness.surplus_since = surplus_since;
     }
 
-    /// By pool: the units in the reserve, and free units at healthy nodes.
+    /// By pool: the shared units in the reserve, and free ones at healthy nodes.
     fn idle_units(&self) -> BTreeMap<PoolId, u64> {
         let ledger = &self.raft.ledger;
         let reserve = |id: &PoolId| ledger.reserve(*id).get();
@@ -92,8 +93,9 @@ impl SimWorld {
             if self.ready_since(machine).is_err() {
                 continue;
             }
-            for (&pool, pool_use) in self.processes[process].grantor.status().report.pools.iter() {
-                *idle.entry(pool).or_default() += pool_use.free;
+            let report = self.processes[process].grantor.status().report;
+            for (&pool, _) in report.pools.iter() {
+                *idle.entry(pool).or_default() += free_at_node(&report, pool);
             }
         }
         idle
@@ -238,7 +240,9 @@ impl SimWorld {
             .iter()
             .filter(|(_, request)| !request.lines.is_empty());
         let (ticket, oldest) = waiting.min_by_key(|(_, request)| request.received_at)?;
-        (oldest.lines == [line.clone()]).then(|| (*ticket, self.now - oldest.received_at))
+        let competes =
+            oldest.lines == [line.clone()] && !self.is_capped(oldest.tenant, &oldest.lines);
+        competes.then(|| (*ticket, self.now - oldest.received_at))
     }
 
     /// Checks that each overtaken request is answered soon, unless a fault hits its node.

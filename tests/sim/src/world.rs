@@ -32,6 +32,7 @@ use crate::process::SimProcess;
 use crate::raft::AbstractRaft;
 use crate::renewal_failures::LostCall;
 use crate::rng::SeededRng;
+use crate::tenants::TenantOracle;
 use crate::waiters::FairnessTracker;
 
 #[derive(Debug)]
@@ -94,6 +95,7 @@ pub(crate) struct SimWorld {
     pub(crate) drawable_pools_at_request: usize,
     /// When an engine last got a grant that it neither uses nor gives back.
     pub(crate) grant_abandoned_at: TrueTime,
+    pub(crate) tenants: TenantOracle,
     pub(crate) fairness: FairnessTracker,
     /// The number of an outage for which the backup set is not active yet, and since when there has
     /// been a working leader during it.
@@ -183,6 +185,7 @@ impl SimWorld {
             freed_at: 0,
             drawable_pools_at_request: 0,
             grant_abandoned_at: 0,
+            tenants: TenantOracle::new(seed),
             fairness: FairnessTracker::default(),
             backup_pending: None,
             accounting_started_at: None,
@@ -205,8 +208,9 @@ impl SimWorld {
         for engine in 0..=self.plan.engines {
             self.add_engine(engine);
         }
-        let bootstrap =
+        let mut bootstrap =
             self.entitlements.bootstrap_commands(&self.plan, &self.machines, &mut self.rng);
+        self.plan_tenant_faults(&mut bootstrap);
         self.append(bootstrap, None);
         self.commit_next();
         for machine in 0..self.machines.len() {

@@ -14,11 +14,13 @@ use leasehold_results::LayerResults;
 use leasehold_sim::crowd::{self, CrowdSize};
 use leasehold_sim::{
     MAX_SEEDS, Mutation, SeedReport, SeedsSummary, digest, find_detecting_seed, missing_kinds,
-    results, run_many, run_metering_many, run_traced, unknown_kinds, vendor, witness,
+    results, run_many, run_metering_many, run_tenants_many, run_traced, unknown_kinds, vendor,
+    witness,
 };
 
 const USAGE: &str = "usage:
   leasehold-sim --seeds FIRST..END [--results FILE]
+  leasehold-sim --tenants FIRST..END [--results FILE]
   leasehold-sim --seed NUMBER [--trace] [--without RULE]
   leasehold-sim --mutations [--results FILE]
   leasehold-sim --metering FIRST..END [--results FILE]
@@ -149,7 +151,14 @@ struct SimLayer {
     requires_all_kinds: bool,
 }
 
-static LAYERS: [SimLayer; 4] = [
+static LAYERS: [SimLayer; 5] = [
+    SimLayer {
+        option: "--tenants",
+        name: "tenants",
+        run: run_tenants_many,
+        results: results::tenants,
+        requires_all_kinds: true,
+    },
     SimLayer {
         option: "--seeds",
         name: "simulation",

@@ -72,6 +72,7 @@ impl MeteringWorld {
                     received_ms: 0,
                     series: Series::default(),
                     counted,
+                    by_tenant: Default::default(),
                     day: None,
                 });
             }
@@ -160,7 +161,8 @@ impl MeteringWorld {
         let series = self.ledger.usage().totals.series;
         let received_ms = self.ledger.clock_ms();
         self.record_series(&report.counted);
-        let report = EngineReport { received_ms, series, ..report };
+        let by_tenant = self.attribute(&report.counted).by_tenant;
+        let report = EngineReport { received_ms, series, by_tenant, ..report };
         let outcome = self.nodes[node_index].journal.add_report(report);
         let has_room = outcome != AddReportOutcome::QueueFull;
         self.nodes[node_index].is_saved = false;

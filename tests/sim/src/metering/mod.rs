@@ -13,6 +13,7 @@
 //! acknowledged must be counted, whatever happens to that node's process.
 
 mod engines;
+mod tenants;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,6 +32,7 @@ use crate::entitlements::{bootstrap_command, install_command, node_name, parse, 
 use crate::event_counts::EventCounts;
 use crate::mutation::Mutation;
 use crate::rng::SeededRng;
+use crate::tenants::FIRST_TENANT_SEED;
 
 /// The work items in one run, which are as many as the features that a set may have.
 const WORK_ITEMS: usize = 100;
@@ -86,6 +88,9 @@ pub(crate) fn run(
     event_counts: &mut EventCounts,
 ) -> Option<String> {
     let mut metering = MeteringWorld::new(seed, mutation);
+    if seed >= FIRST_TENANT_SEED {
+        metering.declare_tenants();
+    }
     for _ in 0..STEPS {
         metering.step(event_counts);
         if metering.violation.is_some() {
@@ -94,7 +99,7 @@ pub(crate) fn run(
     }
     metering.drain();
     metering.check_nothing_missing();
-    metering.violation
+    metering.violation.take().or(metering.check_tenants().err())
 }
 
 impl MeteringWorld {
@@ -199,10 +204,11 @@ impl MeteringWorld {
     /// A node moves the usage that its grantor has counted into its journal.
     fn write_journal(&mut self, node_index: usize) {
         let series = self.ledger.usage().totals.series;
+        let usage = self.attribute(&self.nodes[node_index].counted);
         let node = &mut self.nodes[node_index];
         let counted = std::mem::take(&mut node.counted);
         if !counted.is_empty() {
-            node.journal.add_usage(series, None, &counted);
+            node.journal.add_usage(series, None, &usage);
             node.is_saved = false;
             self.record_series(&counted);
         }
@@ -283,7 +289,7 @@ impl MeteringWorld {
             let before = journal.pending_usage();
             let dropped = journal.on_refused(last, digest);
             if dropped.is_some() && self.mutation == Some(Mutation::UsageRenumbered) {
-                journal.add_usage(series, None, &before);
+                journal.add_usage(series, None, &before.clone().into());
             } else if dropped.is_some() && !self.has_disk_faults {
                 self.violation = Some("metering: usage was dropped without a reason".to_owned());
             }
@@ -451,7 +457,7 @@ impl MeteringNode {
     }
 }
 
-fn announcement(node: NodeId, process: ProcessId, provenance: Provenance) -> Command {
+pub(crate) fn announcement(node: NodeId, process: ProcessId, provenance: Provenance) -> Command {
     let announcement = Announcement {
         build: ShortText::from_text_lossy("0.1.0"),
         level: SupportedLevels::THIS_BUILD.highest,

@@ -2,7 +2,7 @@
 //! real grantors, the real allocator, and a log that commits every entry after a fixed delay. All
 //! nodes share one replica of the ledger. Time is in milliseconds.
 //!
-//! A driver (`crowd`, `witness`) owns the engines and injects the faults. It calls
+//! A driver (`crowd`, `witness`, a scene) owns the engines and injects the faults. It calls
 //! [`Testbed::next_event`] in a loop.
 //!
 //! | file | contents |
@@ -24,7 +24,7 @@ use leasehold_core::entitlement::{LicenseSet, SigningKey};
 use leasehold_core::grantor::message::{PeerRequest, PeerRequestKey, PeerResponse};
 use leasehold_core::id::NodeId;
 use leasehold_core::ledger::command::Command;
-use leasehold_core::ledger::{Replica, SupportedLevels};
+use leasehold_core::ledger::{NodeView, Replica, SupportedLevels};
 use leasehold_core::time::{Moment, Now, Timings};
 use nodes::{NodeProcess, TestbedNode};
 use service::PartialResponse;
@@ -33,6 +33,9 @@ pub(crate) use service::{CompletedRpc, engine_address};
 use crate::clock::{LocalClock, MS};
 use crate::entitlements::{bootstrap_command, install_command, parse};
 use crate::event::EngineIndex;
+use crate::message_mutations::map_view;
+use crate::mutation::Mutation;
+use crate::tenants::tampering;
 
 pub(crate) const NODES: usize = 3;
 /// The SDK's default deadlines.
@@ -40,6 +43,7 @@ pub(crate) const SDK_TIMEOUTS: MachineTimeouts =
     MachineTimeouts { call_ms: 2_000, checkout_ms: 5_000 };
 /// How long a message takes.
 const MESSAGE_MS: u64 = 1;
+const VENDOR_KEY: [u8; 32] = [5; 32];
 
 /// `Timer` is the type of the driver's own events.
 pub(crate) struct Testbed<Timer> {
@@ -52,6 +56,8 @@ pub(crate) struct Testbed<Timer> {
     pub(crate) engine_without_renewals: Option<EngineIndex>,
     /// This node's answers to engines are lost.
     pub(crate) mute_node: Option<NodeIndex>,
+    /// Only the mutations for tenants have an effect.
+    pub(crate) mutation: Option<Mutation>,
     pub(crate) traffic: ClusterTraffic,
     pub(crate) violations: Vec<String>,
     /// The clock of the replica and the allocator. It has no drift.
@@ -124,7 +130,7 @@ impl<Timer> Testbed<Timer> {
         let nodes: Vec<TestbedNode> = nodes
             .map(|((site, clock), id)| TestbedNode::new(NodeId(id), parse(site), clock))
             .collect();
-        let key = SigningKey::from_bytes(&[5; 32]);
+        let key = SigningKey::from_bytes(&VENDOR_KEY);
         let level = SupportedLevels::THIS_BUILD.highest;
         let mut commands = vec![bootstrap_command(&key, Timings::default(), level)];
         commands.extend(nodes.iter().map(TestbedNode::admission));
@@ -138,6 +144,7 @@ impl<Timer> Testbed<Timer> {
             cut_links: BTreeSet::new(),
             engine_without_renewals: None,
             mute_node: None,
+            mutation: None,
             traffic: ClusterTraffic::default(),
             violations: Vec::new(),
             clock,
@@ -178,16 +185,26 @@ impl<Timer> Testbed<Timer> {
                     self.on_hand_over_request(sender, key, process, &receipt);
                 }
                 TestbedEvent::PeerResponse(process, key, response) => {
+                    let response = map_view(response, |view| self.mutated_view(view));
                     self.with_grantor(process, |grantor, now| {
                         grantor.on_peer_response(now, key, response);
                     });
                 }
-                TestbedEvent::Committed { term, token, commands } => {
+                TestbedEvent::Committed { term, token, mut commands } => {
+                    for command in &mut commands {
+                        tampering::mutate_command(self.mutation, &self.replica.ledger, command);
+                    }
                     self.on_committed(term, token, &commands);
                 }
                 TestbedEvent::RefreshView(process) => self.refresh_view(process),
             }
         }
+    }
+
+    /// Proposes the next entitlement.
+    pub(crate) fn install(&mut self, sets: Vec<LicenseSet>) {
+        let serial = self.replica.ledger.entitlement_serial().unwrap_or(0) + 1;
+        self.propose(vec![install_command(&SigningKey::from_bytes(&VENDOR_KEY), serial, sets)]);
     }
 
     pub(crate) fn set_timer(&mut self, after_ms: u64, timer: Timer) {
@@ -201,6 +218,11 @@ impl<Timer> Testbed<Timer> {
 
     pub(crate) fn record_violation(&mut self, violation: &str) {
         self.violations.push(format!("after {} ms: {violation}", self.now_ms));
+    }
+
+    fn mutated_view(&self, mut view: NodeView) -> NodeView {
+        tampering::mutate_view(self.mutation, &self.replica.ledger, &mut view);
+        view
     }
 
     fn schedule(&mut self, after_ms: u64, event: TestbedEvent<Timer>) {

@@ -17,6 +17,7 @@ use super::{MESSAGE_MS, NODES, Testbed, TestbedEvent};
 use crate::clock::{LocalClock, MS};
 use crate::entitlements::{node_name, removal_commands};
 use crate::event::EngineIndex;
+use crate::tenants::tampering;
 
 /// How long a node waits for an answer that does not come.
 pub(super) const PEER_TIMEOUT_MS: u64 = 700;
@@ -318,11 +319,13 @@ impl<Timer> Testbed<Timer> {
         let node = &self.nodes[process.node];
         let Some(grantor) = node.grantor.as_ref().filter(|_| !node.is_isolated) else { return };
         let ledger = &self.replica.ledger;
-        let view = ledger.view_since(node.id, grantor.synced_version());
+        let view = self.mutated_view(ledger.view_since(node.id, grantor.synced_version()));
+        let mutation = self.mutation;
         let catalog =
             (ledger.catalog_version() > grantor.catalog_version()).then(|| ledger.catalog());
         self.with_grantor(process, |grantor, now| {
-            if let Some(catalog) = catalog {
+            if let Some(mut catalog) = catalog {
+                tampering::mutate_catalog(mutation, &mut catalog);
                 grantor.on_catalog(now, catalog);
             }
             grantor.on_view(now, &view);

@@ -38,6 +38,7 @@ pub(super) fn decode_item(item: &v1::CheckoutItem, engine: EngineSlot) -> Checko
         lines: item.lines.iter().map(decode_line).collect(),
         wait_ms: item.wait_ms,
         engine_build: None,
+        tenant: item.tenant.parse().ok(),
         engine,
     }
 }

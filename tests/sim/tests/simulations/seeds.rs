@@ -3,30 +3,45 @@
 //!
 //! `LEASEHOLD_SIM_SEEDS` sets the number of seeds. The default is 300.
 
-use leasehold_sim::{SeedReport, missing_kinds, run_many, run_traced, unknown_kinds};
+use leasehold_sim::{
+    FIRST_TENANT_SEED, SeedReport, SeedsSummary, missing_kinds, run_many, run_tenants_many,
+    run_traced, unknown_kinds,
+};
 
 /// The number of seeds in a plain `cargo test`. They take some seconds, and every frequent kind of
 /// event occurs in them.
 const DEFAULT_SEEDS: u64 = 300;
+/// Enough for every scene, and for every frequent kind of event with tenants.
+const TENANT_SEEDS: u64 = 120;
 
 #[test]
 fn no_unit_is_granted_twice_and_all_clusters_recover() {
     let seeds = std::env::var("LEASEHOLD_SIM_SEEDS").ok();
     let seeds = seeds.and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_SEEDS);
-    let summary = run_many(0..seeds, &|_, _| {});
+    require_success(&run_many(0..seeds, &|_, _| {}));
+}
+
+#[test]
+fn caps_reservations_and_evictions_hold_under_all_faults() {
+    require_success(&run_tenants_many(0..TENANT_SEEDS, &|_, _| {}));
+}
+
+#[expect(clippy::print_stdout, reason = "the counts explain a failure")]
+fn require_success(summary: &SeedsSummary) {
+    let seeds = summary.seeds;
     for (kind, times) in summary.event_counts.iter() {
         println!("{times:>10}  {kind}");
     }
     let failures: Vec<String> = summary.failures.iter().map(SeedReport::describe_failure).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
     let none: [&str; 0] = [];
-    assert_eq!(missing_kinds(&summary), none, "kinds that never occurred in {seeds} seeds");
-    assert_eq!(unknown_kinds(&summary), none, "kinds that coverage.rs must list");
+    assert_eq!(missing_kinds(summary), none, "kinds that never occurred in {seeds} seeds");
+    assert_eq!(unknown_kinds(summary), none, "kinds that coverage.rs must list");
 }
 
 #[test]
 fn equal_seeds_give_equal_runs() {
-    for seed in [0, 1, 2] {
+    for seed in [0, 1, 2, FIRST_TENANT_SEED + 1] {
         let first = run_traced(seed, None);
         let second = run_traced(seed, None);
         assert!(first.trace.len() > 100, "seed {seed} has {} lines", first.trace.len());
