@@ -227,6 +227,7 @@ impl Grantor {
         self.headroom.schedule_idle_return();
         self.operations.clear_results();
         self.deny_unservable_waiters(now);
+        self.update_scopes_of_waiters(now);
         // A new lease may have had to wait for this catalog: see `Grantor::on_open_response`.
         self.lease.open_soon(now.steady);
         self.on_tick(now);

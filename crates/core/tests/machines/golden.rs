@@ -38,7 +38,7 @@ use leasehold_core::time::Timings;
 use leasehold_core::units::Units;
 use leasehold_core::usage::journal::DroppedSegments;
 use leasehold_core::usage::{
-    CounterValues, EngineReport, Segment, Series, UsageCounter, UsageCounts,
+    CounterValues, EngineReport, Segment, Series, TenantUsage, UsageCounter, UsageCounts,
 };
 use leasehold_types::exchange::{ActivationCode, PublicKey};
 use leasehold_types::proof::{ClusterCertificate, ProofKey};
@@ -451,6 +451,19 @@ fn add_tenant_commands(commands: &mut Vec<Command>) {
         TenantCommand::Evict { filter, calls: ShortText::from_text_lossy("of ivr") },
     ];
     commands.extend(steps.map(Command::Tenants));
+    let mut by_tenant = TenantUsage::default();
+    let work = CounterValues::single(UsageCounter::CpaResults, 3);
+    by_tenant.add(cap.tenant, &feature.parse().unwrap(), SetKind::Production, &work);
+    let report = EngineReport {
+        engine: EngineId([6; 16]),
+        number: 1,
+        received_ms: 0,
+        series: ledger.usage().totals.series,
+        counted: by_tenant.sum(),
+        by_tenant,
+        day: ledger.today(),
+    };
+    commands.push(Command::CountReports { node: HOLDER, reports: vec![report] });
 }
 
 /// Leaves one session in the ledger.

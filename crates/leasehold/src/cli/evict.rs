@@ -22,6 +22,7 @@ pub(super) const SCAN_TIMEOUT: Duration = Duration::from_secs(30);
 #[command(group(ArgGroup::new("conditions").required(true).multiple(true)))]
 pub(super) struct EvictOptions {
     /// Only calls of this client: the name in its certificate, or its IP address if it has no name.
+    /// An IPv6 address stands for its /64 network.
     #[arg(long, group = "conditions", value_parser = NonEmptyStringValueParser::new())]
     client: Option<String>,
     /// Only calls of this tenant.

@@ -7,6 +7,7 @@
 //! that clock.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use leasehold_core::id::{ClientId, ShortText, TenantId};
@@ -31,6 +32,9 @@ use crate::service::orders::{commit_order, parse_order};
 const REPLICA_LAG_MS: u64 = 1_000;
 /// How far a grantor's clock may be behind this replica's: a round trip between distant sites.
 const GRANTOR_LAG_MS: u64 = 250;
+/// The longest commit wait and an election. The clock may take one more heartbeat to advance.
+const CLOCK_TIMEOUT_MS: u64 = 6_000;
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) async fn evict(
     context: &NodeContext,
@@ -47,11 +51,15 @@ pub(super) async fn evict(
     let filter =
         context.consensus.read(|replica| parse_filter(&replica.ledger, request, started_by_s))?;
     if !request.dry_run {
-        tokio::time::sleep(Duration::from_millis(wait_ms)).await;
+        wait_for_committed_clock(context, clock_ms + wait_ms).await?;
     }
     let query = CallQuery { by_client: true, eviction: Some(filter.clone()), ..Default::default() };
     let found = scan_cluster(context, &query).await;
-    let warnings = [idle_client_warning(&found, filter.client), old_sdk_warning(&found)];
+    let warnings = [
+        idle_client_warning(&found, filter.client),
+        old_sdk_warning(&found),
+        network_warning(&request.client),
+    ];
     if !request.dry_run {
         let command = Command::Tenants(TenantCommand::Evict { filter, calls });
         commit_order(context, order, command).await?;
@@ -67,6 +75,23 @@ pub(super) async fn evict(
             free_within_ms: timings.unfreeze_after_ms(),
         }
     }))
+}
+
+/// Sleeping would not do: the ledger's clock may lose the time without a leader. The order would
+/// then name calls that begin after it.
+async fn wait_for_committed_clock(context: &NodeContext, until_ms: u64) -> Result<(), Status> {
+    let has_passed = async {
+        while context.consensus.read(|replica| replica.ledger.clock_ms()) < until_ms {
+            tokio::time::sleep(CLOCK_POLL_INTERVAL).await;
+        }
+    };
+    let timings = context.consensus.read(|replica| replica.ledger.wait_timings());
+    let timeout_ms = CLOCK_TIMEOUT_MS + timings.unwrap_or_default().heartbeat_ms;
+    tokio::time::timeout(Duration::from_millis(timeout_ms), has_passed).await.map_err(|_| {
+        Status::unavailable(
+            "nothing was evicted, because no leader has confirmed the time: try again",
+        )
+    })
 }
 
 /// The order's `started_by_s`, and how long to wait before the commit.
@@ -132,6 +157,12 @@ pub(super) fn evicted_calls(
     }
     let rows = counts.into_iter();
     rows.map(|((tenant, client), calls)| v1::EvictedCalls { tenant, client, calls }).collect()
+}
+
+fn network_warning(client: &str) -> Option<String> {
+    let address: IpAddr = client.parse().ok()?;
+    let text = "an IPv6 address stands for all engines without a name in its /64 network";
+    address.to_canonical().is_ipv6().then(|| text.to_owned())
 }
 
 fn idle_client_warning(found: &ClusterCalls, client: Option<ClientId>) -> Option<String> {

@@ -334,10 +334,9 @@ impl Grantor {
         let Some(checkout) = self.checkouts.get(receipt.checkout) else {
             return self.renew_unknown(now, receipt, renewal, ticket);
         };
-        let state = checkout.state;
         let renewed_at = checkout.renewed_at;
         let is_complete = self.is_record_complete(now.steady, &checkout.origin, &receipt);
-        match state {
+        match checkout.state {
             // The receipt is from another node or an earlier lease of this node, so the checkout
             // may have continued elsewhere after it ended here.
             CheckoutState::Ended if !self.is_from_current_epoch(&receipt) => {

@@ -267,6 +267,9 @@ impl Grantor {
         self.serve_permit_queues(now, right);
         let is_lease_expired = self.lease.grant_until().is_some_and(|until| until <= now.steady);
         if right != GrantingRight::Leased && is_lease_expired {
+            // Recalled permits can't go back now, so they are free again.
+            self.permit_queue.schedule_serving_all(now.steady);
+            self.serve_permit_queues(now, right);
             // This node can't grant its units any longer, but other nodes may have free units.
             self.deny_new_waiters(now, DenialKind::CutOff);
         }
@@ -302,7 +305,9 @@ impl Grantor {
 
     /// Grants a request that has its permits and is in no queue. Returns it if it has to wait.
     pub(crate) fn serve_at_once(&mut self, now: Now, waiter: Waiter) -> Option<Waiter> {
-        if self.can_bypass_queue(now, &waiter.lines, waiter.scope)
+        // An isolated node holds no units back for waiting requests.
+        let is_isolated = self.granting_right(now) != GrantingRight::Leased;
+        if (is_isolated || self.can_bypass_queue(now, &waiter.lines, waiter.scope))
             && let Ok(granted) = self.take_units(now, &waiter.lines, waiter.scope)
         {
             self.serve_waiter(now, waiter, granted);
@@ -313,12 +318,13 @@ impl Grantor {
 
     /// Queues a request that has its permits, or denies it if the queue is full.
     pub(crate) fn wait_for_licenses(&mut self, now: Now, waiter: Waiter) {
+        let waiter = Waiter { scope: self.current_scope(&waiter), reported_in: None, ..waiter };
         if let WaiterKind::NewCheckout(origin) = waiter.kind
             && !self.queue.has_capacity(origin.client, &waiter.queue_key())
         {
             return self.deny_removed_waiter(now, waiter, DenialKind::Exhausted.into());
         }
-        self.queue.push(Waiter { reported_in: None, ..waiter });
+        self.queue.push(waiter);
         // Units may be reserved for older requests for a short time. Try again after that.
         self.queue.wake_after_priority_window(now.steady);
     }
@@ -375,10 +381,13 @@ impl Grantor {
     ) -> bool {
         lines.iter().all(|line| {
             reserved.get(&line.feature).is_none_or(|reserved| {
-                let free = self.grantable_in_pools(&self.pools_for(&line.feature, scope));
-                // The requests of other tenants can't hold a tenant's own units back.
-                free >= reserved.saturating_add(line.units)
-                    || self.grantable_in_pools(&self.own_parts(&line.feature, scope)) >= line.units
+                let mut pools = self.pools_for(&line.feature, scope);
+                if self.grantable_in_pools(&pools) >= reserved.saturating_add(line.units) {
+                    return true;
+                }
+                // Earlier requests hold no units of a reserved part back, because few may use them.
+                pools.retain(|pool| pool.is_part());
+                self.grantable_in_pools(&pools) >= line.units
             })
         })
     }

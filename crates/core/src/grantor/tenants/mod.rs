@@ -28,6 +28,9 @@ use crate::receipt::{Receipt, ReceiptLine};
 use crate::tenants::{CallTag, PolicyRule};
 use crate::time::{Moment, Now};
 
+/// How far one node's estimate of the ledger's clock may be ahead of another's.
+const MAX_CLOCK_LEAD_S: u32 = 10;
+
 impl Grantor {
     /// Like [`Grantor::handle_checkout`], for a running call whose checkout has expired. An evicted
     /// call gets no new license, because its engine may have missed every denial of a renewal.
@@ -63,8 +66,12 @@ impl Grantor {
             return Some(PolicyRule::TenantNotAllowed.into());
         }
         lines.iter().find_map(|line| {
-            let rule = policy.rule_against(tenant, &line.feature, line.units)?;
             let cap = policy.rules(tenant)?.cap_for(&line.feature);
+            let under_cap = lines
+                .iter()
+                .filter(|other| cap.is_some_and(|(pattern, _)| pattern.matches(&other.feature)));
+            let units = under_cap.map(|other| other.units).fold(0, u64::saturating_add);
+            let rule = policy.rule_against(tenant, &line.feature, units)?;
             let cap = cap.filter(|_| rule == PolicyRule::CapReached);
             Some(Denial {
                 feature: Some(line.feature.clone()),
@@ -90,11 +97,16 @@ impl Grantor {
         }
     }
 
-    /// Fills in what a tag lacks. A call with an unknown start begins now.
+    /// Fills in what a tag lacks. A call with an unknown start begins now. So does one that seems to
+    /// begin in the future: an isolated node dated it while the ledger's clock had no leader.
     pub(crate) fn complete_tag(&self, now: Moment, client: ClientId, tag: CallTag) -> CallTag {
-        let started_s = match tag.started_s {
-            0 => self.ledger_clock.read(now).map_or(0, CallTag::second_after),
-            known => known,
+        let started_s = match self.ledger_clock.read(now).map(CallTag::second_after) {
+            Some(now_s)
+                if !(1..=now_s.saturating_add(MAX_CLOCK_LEAD_S)).contains(&tag.started_s) =>
+            {
+                now_s
+            }
+            Some(_) | None => tag.started_s,
         };
         CallTag { tenant: self.tenant_of(client, tag), started_s }
     }
@@ -189,6 +201,25 @@ impl Grantor {
             free: free_reserved.chain(free_permits).filter(|(_, free)| *free > 0).collect(),
             borrowed: self.borrowed_units(),
             in_use: self.tenants_in_use.iter().take(REPORTED_TENANT_POOLS_MAX).collect(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::grantor::GrantorConfig;
+    use crate::id::NodeId;
+
+    #[test]
+    fn a_call_that_was_dated_ahead_of_the_ledger_begins_now() {
+        let site = "east".parse().unwrap();
+        let mut grantor =
+            Grantor::new(GrantorConfig { node: NodeId(1), site, max_units_per_client: None });
+        grantor.ledger_clock.correct(Moment(0), Moment(0), 99_000);
+        for (started_s, expected) in [(0, 100), (5, 5), (101, 101), (7_200, 100)] {
+            let tag = CallTag { started_s, ..CallTag::default() };
+            assert_eq!(grantor.complete_tag(Moment(0), ClientId(1), tag).started_s, expected);
         }
     }
 }

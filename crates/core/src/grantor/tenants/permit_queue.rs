@@ -34,6 +34,8 @@ pub(crate) struct PermitQueue {
 struct CapQueue {
     waiters: BTreeSet<WaiterId>,
     no_wait: BTreeSet<WaiterId>,
+    /// The requests that need other caps, too.
+    of_several_caps: BTreeSet<WaiterId>,
     units: u64,
     poll_at: Moment,
     /// Where the permits were when the leader last had too few, and when it was asked.
@@ -61,10 +63,12 @@ impl PermitQueue {
         self.by_cap.get(&pool).map_or(0, |queue| queue.units)
     }
 
-    /// At most `cap` requests wait, and each cap has room for one.
-    pub(super) fn has_room(&self, pool: PoolId, cap: u64) -> bool {
+    /// At most `cap` requests wait, and each cap has room for one. Requests that may be stuck at
+    /// another cap take no room from one that needs only this cap.
+    pub(super) fn has_room(&self, pool: PoolId, cap: u64, is_only_cap: bool) -> bool {
         self.by_cap.get(&pool).is_none_or(|queue| {
-            let own = queue.waiters.len();
+            let left_out = if is_only_cap { queue.of_several_caps.len() } else { 0 };
+            let own = queue.waiters.len() - left_out;
             (own as u64) < cap && own < fair_share_limit(WAITERS_MAX, self.len() - own)
         })
     }
@@ -76,6 +80,15 @@ impl PermitQueue {
 
     pub(super) fn no_wait_in(&self, pool: PoolId) -> Vec<WaiterId> {
         self.by_cap.get(&pool).into_iter().flat_map(|queue| &queue.no_wait).copied().collect()
+    }
+
+    /// The requests in a cap's queue that need other caps, too, with the permits that they need of it.
+    pub(super) fn of_several_caps(&self, pool: PoolId) -> impl Iterator<Item = (WaiterId, u64)> {
+        let ids = self.by_cap.get(&pool).into_iter().flat_map(|queue| &queue.of_several_caps);
+        ids.filter_map(move |id| {
+            let (_, needs) = self.get(*id)?;
+            needs.iter().find(|(needed, _)| *needed == pool).map(|(_, units)| (*id, *units))
+        })
     }
 
     /// How long the first request of a cap has waited.
@@ -91,6 +104,7 @@ impl PermitQueue {
             let queue = self.by_cap.entry(pool).or_default();
             queue.waiters.insert(id);
             queue.no_wait.extend(waiter.is_no_wait.then_some(id));
+            queue.of_several_caps.extend((needs.len() > 1).then_some(id));
             queue.units += units;
             self.poll_by(now, pool);
             self.schedule_serving(now, pool);
@@ -110,6 +124,7 @@ impl PermitQueue {
             let queue = entry.get_mut();
             queue.waiters.remove(&id);
             queue.no_wait.remove(&id);
+            queue.of_several_caps.remove(&id);
             queue.units -= units;
             if queue.waiters.is_empty() {
                 self.polls.remove(&(entry.remove().poll_at, pool));
@@ -151,6 +166,10 @@ impl PermitQueue {
         if self.by_cap.contains_key(&pool) {
             self.to_serve.entry(pool).or_insert(now);
         }
+    }
+
+    pub(crate) fn schedule_serving_all(&mut self, now: Moment) {
+        self.to_serve.extend(self.by_cap.keys().map(|pool| (*pool, now)));
     }
 
     pub(crate) fn needs_serving(&self) -> bool {

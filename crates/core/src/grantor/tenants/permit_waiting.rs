@@ -25,7 +25,8 @@ impl Grantor {
         let needs = self.permit_needs(waiter.tenant(), &waiter.lines);
         let caps = self.catalog.policy().caps();
         let is_full = |pool: &PoolId| {
-            !self.permit_queue.has_room(*pool, caps.get(pool).map_or(0, |cap| cap.units.get()))
+            let cap = caps.get(pool).map_or(0, |cap| cap.units.get());
+            !self.permit_queue.has_room(*pool, cap, needs.len() == 1)
         };
         if let Some(pool) = needs.iter().map(|(pool, _)| *pool).find(is_full) {
             let shortage = self.permit_queue.shortage_since(pool, Moment::default());
@@ -81,13 +82,14 @@ impl Grantor {
         now: Moment,
         requests: &mut Vec<AllocationRequest>,
     ) {
-        while requests.len() < MAX_PERMIT_REQUESTS
+        let limit = requests.len() + MAX_PERMIT_REQUESTS;
+        while requests.len() < limit
             && let Some(pool) = self.permit_queue.take_due_poll(now)
         {
             self.permit_queue.poll_by(now + POLL_INTERVAL_MS, pool);
             let Some(cap) = self.catalog.policy().caps().get(&pool) else { continue };
             let free = self.grantable_permits(GrantingRight::Leased, pool);
-            let needed_units = self.permit_queue.units_wanted(pool).saturating_sub(free);
+            let needed_units = self.permits_worth_drawing(pool).saturating_sub(free);
             if needed_units > 0 {
                 requests.push(AllocationRequest {
                     pools: vec![pool],
@@ -97,6 +99,17 @@ impl Grantor {
                 });
             }
         }
+    }
+
+    /// The permits that requests wait for. One that is stuck at a full cap asks only for that cap,
+    /// so that it keeps no permits of its other caps from calls that could use them.
+    fn permits_worth_drawing(&self, pool: PoolId) -> u64 {
+        let is_full = |cap: &PoolId| self.permit_queue.shortage_since(*cap, Moment(0)).is_some();
+        let stuck = self.permit_queue.of_several_caps(pool).filter(|(id, _)| {
+            let mut lacking = self.lacking_caps(GrantingRight::Leased, *id);
+            lacking.find(is_full).is_some_and(|full| full != pool)
+        });
+        self.permit_queue.units_wanted(pool) - stuck.map(|(_, units)| units).sum::<u64>()
     }
 
     /// Handles the leader's results for permits, after the view that came with them.

@@ -16,7 +16,9 @@ use crate::entitlement::Date;
 use crate::grantor::Grantor;
 use crate::grantor::lease::granting_right::GrantingRight;
 use crate::grantor::message::FeatureUnits;
+use crate::grantor::queue::wait_queue::Waiter;
 use crate::id::{FeatureId, PoolId, TenantId};
+use crate::time::Now;
 use crate::units::Units;
 
 /// All that selects the pools of a feature for a checkout. The default selects all shared units.
@@ -67,6 +69,28 @@ impl Grantor {
         scope
     }
 
+    /// The scope that a request for a new checkout would get now.
+    pub(crate) fn current_scope(&self, waiter: &Waiter) -> PoolScope {
+        self.pool_scope(
+            &waiter.lines,
+            waiter.scope.engine_build,
+            waiter.tenant(),
+            PoolReach::OwnFirst,
+        )
+    }
+
+    /// Queues the requests again whose tenant has gained or lost reserved units.
+    pub(crate) fn update_scopes_of_waiters(&mut self, now: Now) {
+        let outdated = self.queue.iter().filter(|(_, waiter)| {
+            waiter.tenant() != TenantId::NONE && waiter.scope != self.current_scope(waiter)
+        });
+        for id in outdated.map(|(id, _)| id).collect::<Vec<_>>() {
+            if let Some(waiter) = self.queue.remove(id) {
+                self.wait_for_licenses(now, waiter);
+            }
+        }
+    }
+
     /// The pools that may serve a line, the preferred one first.
     pub(crate) fn usable_pools(
         &self,
@@ -88,7 +112,7 @@ impl Grantor {
         pools
     }
 
-    pub(crate) fn own_parts(&self, feature: &FeatureId, scope: PoolScope) -> PoolList {
+    fn own_parts(&self, feature: &FeatureId, scope: PoolScope) -> PoolList {
         if scope.tenant == TenantId::NONE {
             return PoolList::new();
         }

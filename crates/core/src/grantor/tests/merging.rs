@@ -10,6 +10,7 @@
 //! manual clock.
 
 use super::harness::*;
+use crate::entitlement::LicenseSet;
 use crate::grantor::message::{GrantorResponse, HandOverOutcome, LedgerOperation};
 use crate::id::{AllocationId, NodeId};
 use crate::ledger::command::{ActionOutcome, AllocationAction, AllocationLine, CommandOutcome};
@@ -152,6 +153,24 @@ fn a_call_that_leaves_a_node_twice_keeps_its_second_forwarding_record() {
                 && fixture.replica.ledger.allocation(*from).is_some()
         });
     assert!(is_forwarded, "no forwarding record leads from the old allocation to node 2");
+}
+
+/// The old units stay in use while an old receipt may name them, and become free after that.
+#[test]
+fn a_call_that_switches_sets_during_its_merge_leaks_no_unit() {
+    let (mut fixture, receipt) = with_a_moved_call();
+    let set = |name| production_set(name, &[("cpa", 10)]);
+    let eastern = LicenseSet { autonomy_s: Some(60), ..with_home("east", set("eastern")) };
+    fixture.replica.ledger.apply(&install(2, vec![set("all"), eastern]));
+    fixture.deliver_catalog();
+    let merge_operation = start_merge_in_flight(&mut fixture, &receipt);
+    let switched = renew_after(&mut fixture, &receipt, 11_000);
+    assert_eq!(decode_receipt(&switched).lines[0].pool, SECOND_POOL);
+    fixture.is_connected = true;
+    fixture.deliver_operation(&merge_operation);
+    assert_eq!(fixture.grantor.status().report.held_back, [(FIRST_POOL, 2)].into());
+    (0..4).fold(switched, |receipt, _| renew_after(&mut fixture, &receipt, 9_000));
+    assert_eq!(fixture.grantor.status().report.held_back, [].into());
 }
 
 /// A grantor with a call that moved here from node 2, and the call's receipt.

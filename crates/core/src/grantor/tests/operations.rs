@@ -9,12 +9,14 @@
 
 use super::harness::*;
 use crate::grantor::message::{
-    AllocationRequest, DenialKind, GrantorResponse, LedgerOperation, OperationResponse,
-    PeerRequest, Recall,
+    AllocationRequest, AllocationResult, DenialKind, GrantorResponse, LedgerOperation,
+    OperationResponse, PeerRequest, Recall,
 };
-use crate::id::NodeId;
+use crate::grantor::units::operation_queue::OperationQueue;
+use crate::id::{NodeId, PoolId};
 use crate::ledger::command::AllocationAction;
 use crate::ledger::tests::fixture::*;
+use crate::time::Moment;
 
 #[test]
 fn an_operation_without_an_answer_is_retried_unchanged_and_applied_once() {
@@ -331,4 +333,15 @@ fn a_report_has_the_peak_of_units_that_were_in_use_since_the_last_one() {
     assert_eq!((in_use, report.peak(FIRST_POOL)), (0, 10));
     fixture.advance(4_000);
     assert_eq!(fixture.grantor.status().report.peak(FIRST_POOL), 0);
+}
+
+#[test]
+fn a_recall_of_permits_does_not_put_off_the_poll_for_licenses() {
+    let mut operations = OperationQueue::default();
+    operations.poll_now(Moment(100));
+    let pools = vec![PoolId::of_permits(2)];
+    let request = AllocationRequest { pools, needed_units: 1, headroom_units: 0, waited_ms: 0 };
+    let recalling = AllocationResult::Recalling(Default::default());
+    operations.record_results(Moment(90), &[request], &[recalling]);
+    assert!(operations.is_poll_due(Moment(100)));
 }

@@ -219,7 +219,12 @@ impl OperationQueue {
         requests: &[AllocationRequest],
         results: &[AllocationResult],
     ) {
-        if results.iter().any(|result| matches!(result, AllocationResult::Recalling(_))) {
+        // Permits have their own timers, and must not put off the poll for licenses.
+        let is_recalling_licenses = requests.iter().zip(results).any(|(request, result)| {
+            matches!(result, AllocationResult::Recalling(_))
+                && !request.pools.iter().any(|pool| pool.is_permits())
+        });
+        if is_recalling_licenses {
             self.next_poll_at = now + POLL_AFTER_RECALL_MS;
         }
         for (request, result) in requests.iter().zip(results) {

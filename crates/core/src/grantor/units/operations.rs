@@ -26,9 +26,9 @@ use crate::grantor::message::{
 };
 use crate::grantor::queue::wait_queue::{GroupDemand, WaiterId};
 use crate::grantor::tenants::reserved_parts::PoolScope;
-use crate::id::{CheckoutId, Epoch, FeatureId, PoolId};
+use crate::id::{CheckoutId, Epoch, FeatureId, PoolId, TenantId};
 use crate::ledger::command::{ActionOutcome, AllocationAction};
-use crate::limits::{ACTIONS_PER_OPERATION_MAX, WAIT_MS_MAX};
+use crate::limits::{ACTIONS_PER_OPERATION_MAX, RESERVATIONS_MAX, WAIT_MS_MAX};
 use crate::time::{Moment, Now};
 
 /// The maximum number of the grantor's own actions in one operation. The rest of the limit is left
@@ -207,6 +207,9 @@ impl Grantor {
             Some(first_unreported) => (false, *first_unreported),
             None => (true, demand.head.id),
         });
+        // Tenants with reserved units have their own room, because each has its own list of pools.
+        let mut shared_room = MAX_REQUESTS_PER_OPERATION;
+        let mut reserved_room = MAX_REQUESTS_PER_OPERATION + RESERVATIONS_MAX;
         for demand in demands {
             let lines = demand.key.lines.iter().map(|line| {
                 (self.pools_for(&line.feature, demand.key.scope), &line.feature, line.units)
@@ -214,9 +217,10 @@ impl Grantor {
             let lines: Vec<_> = lines.filter(|(pools, ..)| !pools.is_empty()).collect();
             let added_requests =
                 lines.iter().filter(|(pools, ..)| !requests.contains_key(pools)).count();
-            if requests.len() + added_requests > MAX_REQUESTS_PER_OPERATION {
-                continue;
-            }
+            let is_shared = demand.key.scope.tenant == TenantId::NONE;
+            let room = if is_shared { &mut shared_room } else { &mut reserved_room };
+            let Some(room_left) = room.checked_sub(added_requests) else { continue };
+            *room = room_left;
             let checkout_count = self.waiting_checkout_count(&demand);
             for (pools, feature, units) in lines {
                 let request = requests.entry(pools).or_insert_with_key(|pools| {

@@ -132,6 +132,7 @@ impl Ledger {
         // The old cluster may have had a leader long after this ledger's last heartbeat.
         self.events.renewed_ms = 0;
         self.last_number += NUMBERS_SKIPPED;
+        self.tenants.skip_numbers();
         // The vendor may have higher totals of the old series, which would hide new usage.
         self.usage.begin_series(edit.next_series, self.level);
         let wait_ms = self.rebuild_wait_ms(longest_checkout_ms);

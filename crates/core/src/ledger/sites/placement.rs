@@ -340,20 +340,26 @@ impl Ledger {
     #[must_use]
     pub fn reserve_available_to(&self, site: &SiteName, id: PoolId) -> Units {
         let reserve = self.reserve(id);
-        let set = self.pools.get(&id).and_then(|pool| self.sets.get(&pool.spec.set));
+        let whole = id.whole();
+        let set = self.pools.get(&whole).and_then(|pool| self.sets.get(&pool.spec.set));
         let Some(set) = set.filter(|set| set.keep > 0 && set.is_home_up) else { return reserve };
         let Some(home) = set.home.as_ref().filter(|home| *home != site) else { return reserve };
-        let reserved_for_home = set.keep.saturating_sub(self.units_drawn_by_site(home, id));
-        Units::new(reserve.get().saturating_sub(reserved_for_home)).unwrap_or_default()
+        let reserved_for_home = set.keep.saturating_sub(self.units_drawn_by_site(home, whole));
+        let unallocated = self.pools.get(&whole).map_or(0, |pool| pool.reserve);
+        reserve.min(Units::from_reserve(unallocated.saturating_sub_unsigned(reserved_for_home)))
     }
 
-    /// Units of a pool that nodes of `site` have drawn. Takes time in proportion to the nodes.
+    /// Units of a pool and its reserved parts that nodes of `site` have drawn.
+    /// Takes time in proportion to the nodes.
     pub(crate) fn units_drawn_by_site(&self, site: &SiteName, pool: PoolId) -> u64 {
         self.nodes
             .iter()
             .filter(|(_, node)| node.site == *site)
             // Leave out allocations that came with a checkout from another node.
-            .flat_map(|(node, _)| self.allocations.unbound_of(*node, pool))
+            .flat_map(|(node, _)| {
+                let pools = self.parts_of(pool).chain([pool]);
+                pools.flat_map(|pool| self.allocations.unbound_of(*node, pool))
+            })
             .filter_map(|id| self.allocations.get(id))
             .map(|allocation| allocation.units.get())
             .fold(0, u64::saturating_add)

@@ -29,6 +29,8 @@ use crate::units::Units;
 
 /// A removed tenant keeps its number for this long, which outlasts its 14 months of usage.
 const REMOVED_TENANT_DAYS: u64 = 15 * 31;
+/// Enough for twenty of the largest policies, each with new names.
+const NUMBERS_SKIPPED: u32 = 1 << 18;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TenantCommand {
@@ -68,7 +70,7 @@ pub enum TenantRefusal {
     EvictionInFuture,
 }
 
-/// It has its default until the first policy or eviction.
+/// It has its default until the first policy, eviction or rebuild.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TenantState {
     policy: Arc<ActivePolicy>,
@@ -96,6 +98,11 @@ impl TenantState {
     /// A copy for a ledger that forgets who holds which units.
     pub(crate) fn without_holders(&self) -> Self {
         Self { rollout: PolicyRollout::default(), borrowed: BTreeMap::new(), ..self.clone() }
+    }
+
+    /// For a rebuild. The lost log may have numbered further tenants, which histories still name.
+    pub(crate) fn skip_numbers(&mut self) {
+        self.numbers_used = self.numbers_used.saturating_add(NUMBERS_SKIPPED);
     }
 
     fn next_number(&mut self) -> u32 {

@@ -9,7 +9,7 @@ use crate::id::{ClientId, NodeId, PoolId, ShortText, TenantId};
 use crate::ledger::command::{
     AllocationAction, AllocationLine, Command, CommandOutcome, CommandRefusal,
 };
-use crate::ledger::{Ledger, TenantCommand, TenantRefusal};
+use crate::ledger::{AwayPolicy, Ledger, Placement, TenantCommand, TenantRefusal};
 use crate::limits::EVICTION_ORDERS_MAX;
 use crate::tenants::{CallTag, EvictionFilter};
 
@@ -120,6 +120,20 @@ fn reservations_are_taken_once_from_the_sets_in_force() {
     }
     apply_ok(&mut ledger, &Command::SetDay { day: date("2027-01-01") });
     assert_eq!(parts(&ledger), "acme new=30, menu new=10");
+}
+
+#[test]
+fn other_sites_leave_the_kept_units_of_a_reservation_to_the_home() {
+    let mut ledger = ledger_with(json!({"menu": {"reserve": {"cpa": 5}, "reserve_site": "east"}}));
+    ledger.apply(&install(2, vec![with_home("east", production_set("all", &[("cpa", 10)]))]));
+    let placement =
+        Placement { away: Some(AwayPolicy::Idle), keep: Some(8), ..Placement::default() };
+    apply_ok(&mut ledger, &Command::Place { set: "all".parse().unwrap(), after: 0, placement });
+    let part = ledger.parts_of(FIRST_POOL).next().unwrap();
+    let west = "west".parse().unwrap();
+    assert_eq!(ledger.reserve_available_to(&west, part).get(), 2);
+    draw_allocation(&mut ledger, 1, part, 5);
+    assert_eq!(ledger.reserve_available_to(&west, FIRST_POOL).get(), 2);
 }
 
 #[test]

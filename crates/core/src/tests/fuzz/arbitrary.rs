@@ -316,13 +316,17 @@ fn segment() -> impl Strategy<Value = Segment> {
 fn engine_report() -> impl Strategy<Value = EngineReport> {
     (0..3_u8, number(), number(), segment()).prop_map(|(engine, number, received_ms, segment)| {
         let Segment { series, counted, .. } = segment;
+        let mut by_tenant = crate::usage::TenantUsage::default();
+        if engine > 0 {
+            by_tenant.add_usage(crate::id::TenantId(engine.into()), &counted);
+        }
         EngineReport {
             engine: EngineId([engine; 16]),
             number,
             received_ms,
             series,
             counted,
-            by_tenant: Default::default(),
+            by_tenant,
             day: None,
         }
     })

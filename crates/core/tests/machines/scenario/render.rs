@@ -86,9 +86,7 @@ pub(crate) fn events(ledger: &Ledger, last_shown: u64) -> (u64, Vec<String>) {
 }
 
 fn event(ledger: &Ledger, kind: &EventKind) -> String {
-    let name = |node: &NodeId| {
-        ledger.node(*node).map_or_else(String::new, |record| record.name.to_string())
-    };
+    let name = |node: &NodeId| &ledger.node(*node).unwrap().name;
     match kind {
         EventKind::Bootstrapped { .. } => "bootstrapped".into(),
         EventKind::Admitted { node, site } => format!("admitted {} in {site}", name(node)),
