@@ -27,6 +27,8 @@ pub struct EngineGroup {
     stop: watch::Sender<bool>,
     tasks: JoinSet<()>,
     verifies_vendor: bool,
+    /// The tenant that the engines name. Empty: none.
+    tenant: &'static str,
 }
 
 /// The errors of failed checkouts, each with its time in ms on the engines' clock. Cheap to clone.
@@ -65,6 +67,7 @@ impl EngineGroup {
             stop,
             tasks: JoinSet::new(),
             verifies_vendor: false,
+            tenant: "",
         }
     }
 
@@ -72,6 +75,12 @@ impl EngineGroup {
     #[must_use]
     pub fn verifying_vendor() -> Self {
         Self { verifies_vendor: true, ..Self::new() }
+    }
+
+    /// A group whose engines name this tenant in their checkouts.
+    #[must_use]
+    pub fn for_tenant(tenant: &'static str) -> Self {
+        Self { tenant, ..Self::new() }
     }
 
     /// An empty group that shares this group's use log, errors and waits. It is for engines that
@@ -84,6 +93,7 @@ impl EngineGroup {
             errors: self.errors.clone(),
             waits: self.waits.clone(),
             verifies_vendor: self.verifies_vendor,
+            tenant: self.tenant,
             ..Self::new()
         }
     }
@@ -131,6 +141,7 @@ impl EngineGroup {
             for _ in 0..pattern.concurrent_calls {
                 let seed = u64::try_from(self.tasks.len()).expect("few tasks");
                 let call_loop = CallLoop {
+                    tenant: self.tenant,
                     pattern,
                     rng: SeededRng::new(seed),
                     use_log: Arc::clone(&self.use_log),
@@ -201,6 +212,7 @@ impl CheckoutWaits {
 
 /// One task of an engine. It makes one call after another.
 struct CallLoop {
+    tenant: &'static str,
     pattern: CallPattern,
     rng: SeededRng,
     use_log: Arc<UseLog>,
@@ -214,7 +226,7 @@ impl CallLoop {
             let options = CheckoutOptions { wait_ms: self.pattern.wait_ms, build_date: None };
             let requested_at = Instant::now();
             let requested_ms = Clock::Steady.now();
-            match client.checkout_with(self.pattern.features, options).await {
+            match client.checkout_for(self.tenant, self.pattern.features, options).await {
                 Ok(guard) => {
                     self.waits.add(requested_at.elapsed());
                     sleep_unless_stopped(self.next_call_duration(), &mut stop).await;

@@ -30,6 +30,7 @@ mod http;
 mod namespaces;
 mod network;
 mod operator;
+mod policy;
 mod process;
 mod release;
 mod settings;

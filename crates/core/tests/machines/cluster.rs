@@ -1,5 +1,5 @@
-//! A test fixture for `scale` and `queues`: a whole cluster in one thread, on a manual clock, that
-//! measures the CPU time of each part.
+//! A test fixture for `scale`, `queues` and `many_tenants`: a whole cluster in one thread, on a
+//! manual clock, that measures the CPU time of each part.
 //!
 //! Each node has a *grantor*, which grants license units to engines. The leader's *allocator* gives
 //! units to the nodes, through commands to the *ledger*. All three are state machines without I/O:
@@ -33,8 +33,14 @@ const PEER_TIMEOUT_MS: u64 = 700;
 /// How many renewals an engine sends in one request.
 pub(crate) const RENEWAL_BATCH_SIZE: usize = 512;
 
-/// Messages between these nodes arrive at once, and commits take no time.
+/// What happens when a delayed message arrives.
+type Delivery = Box<dyn FnOnce(&mut MeasuredCluster)>;
+
+/// By default, messages between these nodes arrive at once, and commits take no time.
 pub(crate) struct MeasuredCluster {
+    /// How long a message between nodes takes. A commit takes twice as long.
+    pub(crate) delay_ms: u64,
+    deliveries: BTreeMap<u64, Vec<Delivery>>,
     now_ms: u64,
     features: usize,
     units: u64,
@@ -80,6 +86,16 @@ fn tick_if_due(grantor: &mut Grantor, now: Now) {
 impl MeasuredCluster {
     /// Makes a cluster with the nodes 1 to `nodes`. It has `units` units of each feature.
     pub(crate) fn new(nodes: u64, features: usize, units: u64) -> Self {
+        Self::with_autonomy(nodes, features, units, None)
+    }
+
+    /// With an autonomy, the sets have their home at the site of the nodes.
+    pub(crate) fn with_autonomy(
+        nodes: u64,
+        features: usize,
+        units: u64,
+        autonomy_s: Option<u64>,
+    ) -> Self {
         let key = SigningKey::from_bytes(&[3; 32]);
         let config = BootstrapConfig {
             cluster: CLUSTER,
@@ -95,11 +111,13 @@ impl MeasuredCluster {
             site: "east".parse().unwrap(),
             name: format!("node-{node}").parse().unwrap(),
         }));
-        commands.push(install_command(1, "set", features, units));
+        commands.push(install_command(1, "set", features, units, autonomy_s));
         let now_ms = 1_000;
         let mut replica = Replica::default();
         replica.apply(Moment(now_ms), &commands);
         let mut cluster = Self {
+            delay_ms: 0,
+            deliveries: BTreeMap::new(),
             now_ms,
             features,
             units,
@@ -141,22 +159,37 @@ impl MeasuredCluster {
     pub(crate) fn advance(&mut self, ms: u64) {
         let until = self.now_ms + ms;
         while self.now_ms < until {
-            self.now_ms += TICK_MS;
-            self.time_out_hand_overs();
-            for node in self.grantors.keys().copied().collect::<Vec<_>>() {
-                self.with_grantor(node, |grantor, now| {
-                    if grantor.next_wake() <= now.steady {
-                        grantor.on_tick(now);
-                    }
-                });
-            }
-            self.with_allocator(|allocator, now, replica| {
-                if allocator.next_wake() <= now.steady {
-                    allocator.on_tick(now, replica);
-                }
-            });
-            self.run_until_idle();
+            self.tick(TICK_MS);
         }
+    }
+
+    /// Lets `ms` pass in one step. A machine that has nothing to do costs nothing.
+    pub(crate) fn tick(&mut self, ms: u64) {
+        self.now_ms += ms;
+        self.time_out_hand_overs();
+        while let Some(due) = self.deliveries.first_entry()
+            && *due.key() <= self.now_ms
+        {
+            due.remove().into_iter().for_each(|deliver| deliver(self));
+        }
+        for node in self.grantors.keys().copied().collect::<Vec<_>>() {
+            if self.grantors[&node].next_wake() <= self.now().steady {
+                self.with_grantor(node, Grantor::on_tick);
+            }
+        }
+        if self.allocator.next_wake() <= self.now().steady {
+            self.with_allocator(|allocator, now, replica| allocator.on_tick(now, replica));
+        }
+        self.run_until_idle();
+    }
+
+    /// Runs `deliver` after the time that so many messages take, one after the other.
+    fn after_hops(&mut self, hops: u64, deliver: impl FnOnce(&mut Self) + 'static) {
+        if self.delay_ms == 0 {
+            return deliver(self);
+        }
+        let due_ms = self.now_ms + hops * self.delay_ms;
+        self.deliveries.entry(due_ms).or_default().push(Box::new(deliver));
     }
 
     fn time_out_hand_overs(&mut self) {
@@ -185,14 +218,20 @@ impl MeasuredCluster {
 
     fn reinstall_entitlement(&mut self, name: &str) {
         self.serial += 1;
-        let command = install_command(self.serial, name, self.features, self.units);
-        let outcomes = self.replica.apply(Moment(self.now_ms), &[command]);
-        assert!(matches!(outcomes[..], [CommandOutcome::Installed { .. }]), "{outcomes:?}");
+        let command = install_command(self.serial, name, self.features, self.units, None);
+        let outcome = self.change_catalog(command);
+        assert!(matches!(outcome, CommandOutcome::Installed { .. }), "{outcome:?}");
+    }
+
+    /// Applies an operator's command, and gives all grantors the new catalog.
+    pub(crate) fn change_catalog(&mut self, command: Command) -> CommandOutcome {
+        let outcome = self.replica.apply(Moment(self.now_ms), &[command]).remove(0);
         let catalog = self.replica.ledger.catalog();
         for node in self.grantors.keys().copied().collect::<Vec<_>>() {
             self.with_grantor(node, |grantor, now| grantor.on_catalog(now, catalog.clone()));
         }
         self.run_until_idle();
+        outcome
     }
 
     /// Runs `work` on a node's grantor, and adds its CPU time to that node's cost.
@@ -222,16 +261,15 @@ impl MeasuredCluster {
         loop {
             let mut is_idle = true;
             for node in self.grantors.keys().copied().collect::<Vec<_>>() {
-                for effect in self.with_grantor(node, |grantor, _| grantor.take_effects()) {
+                for effect in self.grantors.get_mut(&node).unwrap().take_effects() {
                     is_idle = false;
                     self.perform_grantor_effect(node, effect);
                 }
             }
-            let mut effects = VecDeque::new();
-            self.with_allocator(|allocator, _, _| effects = allocator.take_effects());
-            for effect in effects {
+            for effect in self.allocator.take_effects() {
                 is_idle = false;
-                self.perform_allocator_effect(effect);
+                let hops = if matches!(effect, AllocatorEffect::Propose { .. }) { 2 } else { 1 };
+                self.after_hops(hops, |cluster| cluster.perform_allocator_effect(effect));
             }
             if is_idle {
                 return;
@@ -248,7 +286,9 @@ impl MeasuredCluster {
                     self.answers.insert(ticket, answer);
                 }
             }
-            GrantorEffect::SendRequest(request) => self.send_peer_request(node, request),
+            GrantorEffect::SendRequest(request) => {
+                self.after_hops(1, move |cluster| cluster.send_peer_request(node, request));
+            }
         }
     }
 
@@ -335,7 +375,9 @@ impl MeasuredCluster {
                     // After each commit, every grantor learns what has changed in its allocations.
                     let synced_version = self.grantors[&node].synced_version();
                     let view = self.replica.ledger.view_since(node, synced_version);
-                    self.with_grantor(node, |grantor, now| grantor.on_view(now, &view));
+                    self.after_hops(1, move |cluster| {
+                        cluster.with_grantor(node, |grantor, now| grantor.on_view(now, &view));
+                    });
                 }
             }
             AllocatorEffect::Recall { node, recalls } => {
@@ -343,8 +385,10 @@ impl MeasuredCluster {
                     self.with_grantor(node, |grantor, now| grantor.handle_recall(now, &recalls))
                 });
                 let pools: Vec<_> = recalls.iter().map(|recall| recall.pool).collect();
-                self.with_allocator(|allocator, _, _| {
-                    allocator.on_recall_response(node, &pools, returning.as_deref())
+                self.after_hops(1, move |cluster| {
+                    cluster.with_allocator(|allocator, _, _| {
+                        allocator.on_recall_response(node, &pools, returning.as_deref())
+                    });
                 });
             }
             AllocatorEffect::Respond { ticket, response } => {
@@ -393,6 +437,7 @@ impl MeasuredCluster {
             lines: features.iter().map(line).collect(),
             wait_ms: 5_000,
             engine_build: None,
+            tenant: None,
             engine: EngineSlot::default(),
         };
         self.with_grantor(NodeId(node), |grantor, now| grantor.handle_checkout(now, item, ticket));
@@ -534,17 +579,23 @@ pub(crate) fn feature_id(feature: usize) -> leasehold_core::id::FeatureId {
 }
 
 /// An entitlement with these features, in sets of at most 250.
-fn install_command(serial: u64, set_prefix: &str, features: usize, units: u64) -> Command {
+fn install_command(
+    serial: u64,
+    set_prefix: &str,
+    features: usize,
+    units: u64,
+    autonomy_s: Option<u64>,
+) -> Command {
     let all_features: Vec<usize> = (0..features).collect();
     let sets = all_features.chunks(250).enumerate().map(|(number, features)| LicenseSet {
         name: format!("{set_prefix}-{number}").parse().unwrap(),
         kind: SetKind::Production,
-        home: None,
+        home: autonomy_s.map(|_| "east".parse().unwrap()),
         covers: Vec::new(),
         starts: "2026-01-01".parse().unwrap(),
         contract_end: "2028-12-31".parse().unwrap(),
         maintenance_until: "2028-12-31".parse().unwrap(),
-        autonomy_s: None,
+        autonomy_s,
         features: features
             .iter()
             .map(|feature| FeatureLine { feature: feature_id(*feature), units })

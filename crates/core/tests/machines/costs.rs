@@ -8,8 +8,6 @@
 //! allocator. Commits take no time here, and the reserve always has the units that a grantor asks
 //! for.
 
-#![allow(clippy::print_stdout)] // Figures for people.
-
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -39,6 +37,8 @@ use leasehold_core::time::{Moment, Now, Timings};
 use leasehold_core::units::Units;
 use leasehold_core::usage::{CounterValues, Segment, UsageCounter, UsageCounts};
 use rustix::time::{ClockId, clock_gettime};
+
+use crate::cost_table::{CostTable, kilobytes};
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 /// How many renewals an engine sends in one request.
@@ -268,6 +268,7 @@ impl CostWorld {
             lines: features.iter().map(line).collect(),
             wait_ms: 60_000,
             engine_build: None,
+            tenant: None,
             engine: EngineSlot::default(),
         }
     }
@@ -459,58 +460,11 @@ impl MeasuredLeader<'_> {
     }
 }
 
-/// A table of `docs/testing/results/bench.txt`: a row for each cost, and a column for each size.
-struct CostTable {
-    /// The prefix of each printed line, by which `scripts/bench` finds the table.
-    name: &'static str,
-    header: String,
-    rows: Vec<CostRow>,
-}
-
-struct CostRow {
-    label: &'static str,
-    /// One value for each size, from the smallest to the largest.
-    values: Vec<f64>,
-    limit: Option<f64>,
-}
-
-impl CostTable {
-    /// Appends a value to the row with this label. The first value creates the row.
-    fn add(&mut self, label: &'static str, limit: Option<f64>, value: f64) {
-        match self.rows.iter_mut().find(|row| row.label == label) {
-            Some(row) => row.values.push(value),
-            None => self.rows.push(CostRow { label, values: vec![value], limit }),
-        }
-    }
-
-    /// Prints the table. Fails if a cost at the largest size is above its limit.
-    fn print_and_check(self) {
-        let print = |line: String| println!("{}: {line}", self.name);
-        print(format!("{} | limit |", self.header));
-        print(format!("|---|{}---:|", "---:|".repeat(self.header.matches('|').count() - 1)));
-        let mut over_limit = Vec::new();
-        for CostRow { label, values, limit } in &self.rows {
-            let cells: String = values.iter().map(|value| format!(" {value:.2} |")).collect();
-            let limit_cell = limit.map_or(String::new(), |limit| limit.to_string());
-            print(format!("| {label} |{cells} {limit_cell} |"));
-            if limit.is_some() && values.last() > limit.as_ref() {
-                over_limit.push(*label);
-            }
-        }
-        assert!(over_limit.is_empty(), "above their limits: {over_limit:?}");
-    }
-}
-
 /// The median of several measurements, because other programs use the same core and its caches.
 fn median_us(tries: usize, mut measure: impl FnMut() -> Duration) -> f64 {
     let mut samples: Vec<Duration> = (0..tries).map(|_| measure()).collect();
     samples.sort_unstable();
     as_micros(samples[tries / 2])
-}
-
-/// The size of a value in the log and in snapshots.
-fn kilobytes(value: &impl serde::Serialize) -> f64 {
-    rmp_serde::to_vec_named(value).unwrap().len() as f64 / 1_000.0
 }
 
 fn as_micros(elapsed: Duration) -> f64 {
@@ -618,7 +572,7 @@ fn thousands_of_different_queue_keys_do_not_slow_the_grantor() {
 #[ignore = "measures a release build: make bench"]
 fn cost_of_heartbeats_with_and_without_an_active_backup_set() {
     let header = "| µs of CPU | 3 nodes, 10 pools | 10, 100 | 100, 1,000".to_owned();
-    let mut table = CostTable { name: "by sites", header, rows: Vec::new() };
+    let mut table = CostTable::new("by sites", header);
     for (nodes, pools) in [(3, 10), (10, 100), (100, 1_000)] {
         let mut world = CostWorld::new(nodes, 0, pools, 10_000);
         world.draw_from_all_pools(1..=nodes);
@@ -645,7 +599,7 @@ fn cost_of_heartbeats_with_and_without_an_active_backup_set() {
 #[ignore = "measures a release build: make bench"]
 fn cost_of_a_node_that_becomes_isolated_and_returns() {
     let header = "| µs of CPU, pools with and without an autonomy, each | 5 | 50 | 500".to_owned();
-    let mut table = CostTable { name: "by autonomy", header, rows: Vec::new() };
+    let mut table = CostTable::new("by autonomy", header);
     for pools in [5, 50, 500] {
         let mut world =
             CostWorld::with_entitlement(3, 1, &homed_entitlement(&[Some(0), None], pools, 1_000));
@@ -739,7 +693,7 @@ fn the_units_of_a_thousand_pools_move_home_in_a_few_small_log_entries() {
 #[ignore = "measures a release build: make bench"]
 fn cost_of_moving_all_units_to_their_home_sites() {
     let header = "| ten sites of three nodes, pools of each site | 10 | 100".to_owned();
-    let mut table = CostTable { name: "by homes", header, rows: Vec::new() };
+    let mut table = CostTable::new("by homes", header);
     for pools in [10, 100] {
         let (entries, longest) = preallocate_at_home_sites(pools);
         table.add("entries until all units are at home", Some(10.0), entries.len() as f64);
@@ -753,7 +707,7 @@ fn cost_of_moving_all_units_to_their_home_sites() {
 #[ignore = "measures a release build: make bench"]
 fn cost_of_each_step_by_number_of_nodes_and_pools() {
     let header = "| µs of CPU | 3 nodes, 10 pools | 10, 100 | 100, 1,000".to_owned();
-    let mut table = CostTable { name: "by size", header, rows: Vec::new() };
+    let mut table = CostTable::new("by size", header);
     for (nodes, pools) in [(3, 10), (10, 100), (100, 1_000)] {
         let mut world = CostWorld::new(nodes, 1, pools, 10_000);
         world.draw_from_all_pools(2..=nodes);
@@ -823,7 +777,7 @@ fn cost_of_each_step_by_number_of_nodes_and_pools() {
 #[ignore = "measures a release build: make bench"]
 fn cost_of_requests_by_number_of_outstanding_checkouts() {
     let header = "| µs of the grantor's CPU | 100 outstanding | 10,000 | 1,000,000".to_owned();
-    let mut table = CostTable { name: "by checkouts", header, rows: Vec::new() };
+    let mut table = CostTable::new("by checkouts", header);
     for outstanding in [100, 10_000, 1_000_000] {
         let mut world = CostWorld::new(1, 1, 1, 2_000_000);
         let (receipts, _) = world.check_out(FIRST_NODE, outstanding, &[0]);
@@ -874,7 +828,7 @@ fn cost_of_requests_by_number_of_outstanding_checkouts() {
 fn longest_steps_of_the_grantor() {
     let header = "| ms of CPU of the grantor's longest step | 1,000,000 known requests | 2,000,000"
         .to_owned();
-    let mut table = CostTable { name: "by steps", header, rows: Vec::new() };
+    let mut table = CostTable::new("by steps", header);
     for checkouts in [1_000_000, 2_000_000] {
         let runs: Vec<_> = (0..5).map(|_| longest_steps(checkouts)).collect();
         for (row, (name, _)) in runs[0].iter().enumerate() {
@@ -912,8 +866,8 @@ fn longest_steps(checkouts: usize) -> Vec<(&'static str, Duration)> {
     let mut next_position = Some(0);
     let page_reads = std::iter::from_fn(|| {
         let position = next_position?;
-        Some(world.time_grantor(FIRST_NODE, |grantor, _| {
-            next_position = grantor.read_checkout_page(position).next
+        Some(world.time_grantor(FIRST_NODE, |grantor, now| {
+            next_position = grantor.read_checkout_page(now.steady, position).next
         }))
     });
     steps.push(("a page of `leasehold who`", page_reads.max().unwrap()));
@@ -960,7 +914,7 @@ fn max_duration(times: usize, step: impl FnMut(usize) -> Duration) -> Duration {
 #[ignore = "measures a release build: make bench"]
 fn cost_of_usage_by_number_of_features() {
     let header = "| 100 nodes, features in use | 20 | 200 | 1,000".to_owned();
-    let mut table = CostTable { name: "by features used", header, rows: Vec::new() };
+    let mut table = CostTable::new("by features used", header);
     for features in [20, 200, 1_000] {
         let mut world = CostWorld::new(100, 0, features, 1_000);
         let mut counted = UsageCounts::default();
@@ -976,7 +930,8 @@ fn cost_of_usage_by_number_of_features() {
         let mut log_kb = 0.0;
         table.add("µs of CPU to add a segment", Some(2_000.0), {
             median_us(100, || {
-                let segment = Segment { series, number: 1, counted: counted.clone(), day: None };
+                let segment =
+                    Segment { series, number: 1, counted: counted.clone(), ..Segment::default() };
                 let aggregate = Command::AggregateUsage { node: nodes.next().unwrap(), segment };
                 log_kb = kilobytes(&aggregate);
                 let started_at = thread_cpu_time();
@@ -996,7 +951,7 @@ fn cost_of_usage_by_number_of_features() {
 #[ignore = "measures a release build: make bench"]
 fn cost_of_a_takeover_by_number_of_calls() {
     let header = "| s of CPU, calls of two features | 100 calls | 10,000 | 100,000".to_owned();
-    let mut table = CostTable { name: "by calls", header, rows: Vec::new() };
+    let mut table = CostTable::new("by calls", header);
     for calls in [100, 10_000, 100_000] {
         let mut world = CostWorld::new(2, 2, 2, calls as u64 + 1_000);
         let (receipts, _) = world.check_out(FIRST_NODE, calls, &[0, 1]);

@@ -6,8 +6,10 @@
 #![expect(clippy::unwrap_used, reason = "a failed unwrap is how a test helper fails its test")]
 
 mod cluster;
+mod cost_table;
 mod costs;
 mod golden;
+mod many_tenants;
 mod messages;
 mod queues;
 mod scale;

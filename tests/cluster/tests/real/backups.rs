@@ -202,14 +202,14 @@ fn start_calls(mut engines: EngineGroup, cluster: &mut Cluster, nodes: &[u64]) -
 }
 
 /// Saves a backup at `node`, and returns its path.
-async fn save(cluster: &mut Cluster, node: u64) -> String {
+pub(crate) async fn save(cluster: &mut Cluster, node: u64) -> String {
     let file = cluster.path("backup").display().to_string();
     run_line(cluster, node, &format!("backup save {file}")).await.assert_exit(0, "is saved");
     file
 }
 
 /// Restores `file` into the data directory of `node`, with the shortest wait.
-async fn restore(cluster: &mut Cluster, node: u64, file: &str) -> CliOutput {
+pub(crate) async fn restore(cluster: &mut Cluster, node: u64, file: &str) -> CliOutput {
     let config = cluster.layout(node).config_path();
     let options = format!("--longest-checkout 8s --confirm {}", cluster.id());
     run_offline_line(&format!("backup restore {file} --config {} {options}", config.display()))

@@ -65,6 +65,8 @@ mod start_check;
 mod strangers;
 mod suppression;
 mod surroundings;
+mod tenant_usage;
+mod tenants;
 mod three_nodes;
 mod upgrade;
 mod usage;

@@ -149,11 +149,11 @@ async fn an_enrolled_cluster_is_upgraded_and_certified_while_old_engines_call() 
     .await;
 }
 
-fn released_programs() -> PathBuf {
+pub(crate) fn released_programs() -> PathBuf {
     std::env::var_os("LEASEHOLD_RELEASED").expect("set by `make slow T=upgrade`").into()
 }
 
-async fn start_released(released: &Path, node_count: u64) -> Cluster {
+pub(crate) async fn start_released(released: &Path, node_count: u64) -> Cluster {
     let mut cluster = Cluster::prepare(ClusterSettings::standard());
     cluster.set_program(&released.join("leasehold"));
     cluster.form(node_count, &[SOLD_UNITS]).await;
@@ -188,7 +188,7 @@ async fn upgrade_and_certify(
 }
 
 /// Restarts node `id` with this version, once some new calls have begun.
-async fn restart(cluster: &mut Cluster, id: u64, version: &Path, use_log: &UseLog) {
+pub(crate) async fn restart(cluster: &mut Cluster, id: u64, version: &Path, use_log: &UseLog) {
     wait_for_started_calls(use_log, use_log.calls_started() + CALLS_BETWEEN_RESTARTS, TIMEOUT)
         .await;
     cluster.stop(id).await;
@@ -226,7 +226,7 @@ async fn billed_recognitions(cluster: &mut Cluster) -> u64 {
 }
 
 /// A running `crates/client/examples/calls.rs`, built with the SDK of one version.
-struct EngineProgram {
+pub(crate) struct EngineProgram {
     process: Child,
     /// Copies the events that the program prints into the use log. Returns the number of
     /// recognitions.
@@ -235,9 +235,20 @@ struct EngineProgram {
 
 impl EngineProgram {
     fn start(programs: &Path, index: usize, cluster: &mut Cluster, use_log: &Arc<UseLog>) -> Self {
+        Self::start_with(programs, &[CALLS, FEATURE], index, cluster, use_log)
+    }
+
+    /// `load` has the program's arguments from the number of calls on.
+    pub(crate) fn start_with(
+        programs: &Path,
+        load: &[&str],
+        index: usize,
+        cluster: &mut Cluster,
+        use_log: &Arc<UseLog>,
+    ) -> Self {
         let addresses = [1, 2, 3].map(|id| cluster.layout(id).ports.engines.to_string());
         let mut command = Command::new(programs.join("calls"));
-        command.arg(addresses.join(",")).arg(cluster.path("certs")).args([CALLS, FEATURE]);
+        command.arg(addresses.join(",")).arg(cluster.path("certs")).args(load);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = command.spawn().unwrap();
         let lines = BufReader::new(process.stdout.take().unwrap()).lines();
@@ -260,7 +271,7 @@ impl EngineProgram {
     }
 
     /// Stops the program by closing its input, and returns the number of its recognitions.
-    fn stop(mut self) -> u64 {
+    pub(crate) fn stop(mut self) -> u64 {
         drop(self.process.stdin.take());
         let recognitions = self.reader.join().unwrap();
         assert!(self.process.wait().unwrap().success());
