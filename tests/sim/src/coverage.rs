@@ -189,7 +189,8 @@ const OPTIONAL_KINDS: [&str; 7] = [
 ];
 
 /// The faults that `renewal_failures` and `health` accept as the reason of a failed renewal.
-const FAILURE_EXPLANATIONS: [&str; 27] = [
+const FAILURE_EXPLANATIONS: [&str; 28] = [
+    "only reserved units were free, and the call had time to get its own",
     "a message between nodes was lost",
     "a node applied the log late",
     "its message was late",

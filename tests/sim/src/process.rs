@@ -198,6 +198,7 @@ impl SimWorld {
             }
             SimEngineRequest::Renew { receipt, age_ms } => {
                 let ticket = self.new_ticket(process, reply_to, MOVE_TIMEOUT_MS);
+                let usage = self.work_of_renewal();
                 let early_denial = self.early_denial(process, &receipt);
                 let state = &mut self.processes[process];
                 state
@@ -206,9 +207,7 @@ impl SimWorld {
                     .and_modify(|received| received.receipt.clone_from(&receipt));
                 match early_denial {
                     None => {
-                        state
-                            .grantor
-                            .handle_renew(now, client, &receipt, age_ms, &no_usage, ticket);
+                        state.grantor.handle_renew(now, client, &receipt, age_ms, &usage, ticket);
                     }
                     Some(reason) => {
                         self.send_answer(process, ticket, GrantorResponse::Denied(reason.into()));

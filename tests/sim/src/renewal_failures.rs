@@ -10,7 +10,7 @@
 //! hands it over if it is alive. If its lease has ended, the new node reclaims the units from the
 //! ledger. If neither is possible, the new node substitutes free units.
 
-use leasehold_core::id::NodeId;
+use leasehold_core::id::{NodeId, PoolId};
 use leasehold_core::ledger::Pool;
 use leasehold_core::ledger::command::{
     ActionOutcome, ActionRefusal, AllocationAction, AllocationLine, Command, CommandOutcome,
@@ -135,7 +135,9 @@ impl SimWorld {
             }
             ActionOutcome::Done if self.is_too_slow(2, 0) => Some(NETWORK_TOO_SLOW),
             ActionOutcome::LiveAt { node } => {
-                self.explain_hand_over_failure(node, machine, from, &receipt)
+                let asked_at = from.max(self.now.saturating_sub(REQUEST_TIMEOUT));
+                let age_ms = self.engines[engine].clock.moment(asked_at).since(licensed.sent);
+                self.explain_hand_over_failure(node, machine, from, &receipt, age_ms)
             }
             // The old node may still grant the units, so only a substitution can help.
             ActionOutcome::Withheld { allocations } if !self.can_substitute(machine, &receipt) => {
@@ -172,6 +174,7 @@ impl SimWorld {
         machine: MachineIndex,
         from: TrueTime,
         receipt: &Receipt,
+        age_ms: u64,
     ) -> Option<&'static str> {
         let holder_machine = self.machines.iter().rposition(|other| other.node == holder);
         if holder_machine == Some(machine) {
@@ -194,6 +197,12 @@ impl SimWorld {
             return Some(FORWARDED_ELSEWHERE);
         }
         if self.can_substitute(machine, receipt) {
+            // Such a call borrows only in the last quarter of its receipt's lifetime.
+            if 4 * age_ms <= 3 * self.plan.timings.checkout_ttl_ms
+                && self.needs_to_borrow(machine, receipt)
+            {
+                return Some("only reserved units were free, and the call had time to get its own");
+            }
             return (self.freed_at >= from).then_some("units became free while it was asked");
         }
         Some("its node lived, could not be reached, and no unit was free")
@@ -244,7 +253,28 @@ impl SimWorld {
     }
 
     /// Whether the reserve has enough units that this node could substitute for the checkout's own.
+    /// Units of all tenants count, because no call may be lost to a reservation.
     fn can_substitute(&self, machine: MachineIndex, receipt: &Receipt) -> bool {
+        let pools = self.raft.ledger.pools();
+        self.has_substitutes(machine, receipt, |id| u64::try_from(pools[&id].reserve).unwrap_or(0))
+    }
+
+    /// Whether the shared units and those of the checkout's tenant are too few for a substitute.
+    fn needs_to_borrow(&self, machine: MachineIndex, receipt: &Receipt) -> bool {
+        let ledger = &self.raft.ledger;
+        !self.has_substitutes(machine, receipt, |whole| {
+            let parts = ledger.reserved_parts().range(whole.parts());
+            let own = parts.filter(|(_, part)| part.tenant == receipt.tag.tenant);
+            own.map(|(id, _)| *id).chain([whole]).map(|id| ledger.reserve(id).get()).sum()
+        })
+    }
+
+    fn has_substitutes(
+        &self,
+        machine: MachineIndex,
+        receipt: &Receipt,
+        free_in: impl Fn(PoolId) -> u64,
+    ) -> bool {
         let ledger = &self.raft.ledger;
         let site = &self.machines[machine].site;
         receipt.lines.iter().all(|line| {
@@ -254,9 +284,7 @@ impl SimWorld {
                 .pools()
                 .iter()
                 .filter(|(_, other)| other.spec.feature == pool.spec.feature && may_draw(other));
-            // Reserved units count, too: no call may be lost to a reservation.
-            let free: u64 =
-                substitutes.map(|(_, other)| u64::try_from(other.reserve).unwrap_or(0)).sum();
+            let free: u64 = substitutes.map(|(id, _)| free_in(*id)).sum();
             let same_pool =
                 receipt.lines.iter().filter(|other| other.pool.whole() == line.pool.whole());
             free >= same_pool.map(|other| other.units.get()).sum()

@@ -112,8 +112,8 @@ impl SimWorld {
                 self.event_counts.count("call from before the upgrade got a start");
                 call.tag.started_s = receipt.tag.started_s;
             }
-// A node corrects a start that lies in the future, but never makes a call younger.
-call.tag.started_s = call.tag.started_s.min(receipt.tag.started_s);
+            // A node corrects a start that lies in the future, but never makes a call younger.
+            call.tag.started_s = call.tag.started_s.min(receipt.tag.started_s);
             call.epoch = receipt.epoch;
         }
     }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use leasehold_core::grantor::message::{EngineUsage, FeatureWork};
 use leasehold_core::id::{NodeId, TenantId};
 use leasehold_core::ledger::Ledger;
 use leasehold_core::ledger::cloud::ReportSeed;
@@ -15,6 +16,17 @@ use crate::mutation::Mutation;
 use crate::world::SimWorld;
 
 impl SimWorld {
+    /// Without work, a report to the vendor would have no usage.
+    pub(crate) fn work_of_renewal(&self) -> EngineUsage {
+        let work = self.tenants.is_enabled.then(|| FeatureWork {
+            feature: self.features[0].clone(),
+            recognitions: 1,
+            syntheses: 0,
+            cpa_results: 0,
+        });
+        EngineUsage { work: Vec::from_iter(work), overrun_ms: 0 }
+    }
+
     pub(crate) fn check_tenant_usage(&mut self) {
         if !self.tenants.is_enabled {
             return;
