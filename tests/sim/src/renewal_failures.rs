@@ -60,6 +60,8 @@ const FORWARDED_ELSEWHERE: &str = "its old receipts led from that node to anothe
 const NETWORK_TOO_SLOW: &str = "the network was too slow for a checkout move";
 const WITHHELD_FOR_AUTONOMY: &str =
     "its isolated node may grant for as long as its autonomy, and no unit was free";
+const TOO_EARLY_TO_BORROW: &str =
+    "only reserved units were free, and the call had time to get its own";
 const WITHHELD: &str = "an unreachable node might grant its units, and no unit was free";
 
 impl SimWorld {
@@ -129,15 +131,19 @@ impl SimWorld {
         if moved_at.is_some_and(|at| at + MOVE_TIMEOUT > from) {
             return Some(MOVING);
         }
+        let asked_at = from.max(self.now.saturating_sub(REQUEST_TIMEOUT));
+        let age_ms = self.engines[engine].clock.moment(asked_at).since(licensed.sent);
+        // While its former node has a lease, a call borrows only in the last quarter of a lifetime.
+        let must_wait = 4 * age_ms <= 3 * self.plan.timings.checkout_ttl_ms
+            && self.needs_to_borrow(machine, &receipt);
+        let had_lease = self.tenants.connected_at.get(&receipt.epoch) >= Some(&asked_at);
         match self.dry_run_reclaim(self.machines[machine].node, &receipt)? {
             ActionOutcome::Done if self.lease_ended_at + PROPAGATION_DELAY > from => {
                 Some("the lease of its node had just ended")
             }
             ActionOutcome::Done if self.is_too_slow(2, 0) => Some(NETWORK_TOO_SLOW),
             ActionOutcome::LiveAt { node } => {
-                let asked_at = from.max(self.now.saturating_sub(REQUEST_TIMEOUT));
-                let age_ms = self.engines[engine].clock.moment(asked_at).since(licensed.sent);
-                self.explain_hand_over_failure(node, machine, from, &receipt, age_ms)
+                self.explain_hand_over_failure(node, machine, from, &receipt, must_wait)
             }
             // The old node may still grant the units, so only a substitution can help.
             ActionOutcome::Withheld { allocations } if !self.can_substitute(machine, &receipt) => {
@@ -146,6 +152,7 @@ impl SimWorld {
                 let is_due_to_autonomy = withheld.any(|allocation| allocation.autonomy_ms > 0);
                 Some(if is_due_to_autonomy { WITHHELD_FOR_AUTONOMY } else { WITHHELD })
             }
+            ActionOutcome::Withheld { .. } if must_wait && had_lease => Some(TOO_EARLY_TO_BORROW),
             ActionOutcome::Withheld { .. } if self.freed_at >= from => {
                 Some("units became free while it was asked")
             }
@@ -174,7 +181,7 @@ impl SimWorld {
         machine: MachineIndex,
         from: TrueTime,
         receipt: &Receipt,
-        age_ms: u64,
+        must_wait: bool,
     ) -> Option<&'static str> {
         let holder_machine = self.machines.iter().rposition(|other| other.node == holder);
         if holder_machine == Some(machine) {
@@ -197,11 +204,8 @@ impl SimWorld {
             return Some(FORWARDED_ELSEWHERE);
         }
         if self.can_substitute(machine, receipt) {
-            // Such a call borrows only in the last quarter of its receipt's lifetime.
-            if 4 * age_ms <= 3 * self.plan.timings.checkout_ttl_ms
-                && self.needs_to_borrow(machine, receipt)
-            {
-                return Some("only reserved units were free, and the call had time to get its own");
+            if must_wait {
+                return Some(TOO_EARLY_TO_BORROW);
             }
             return (self.freed_at >= from).then_some("units became free while it was asked");
         }
