@@ -17,8 +17,8 @@ mod client;
 mod connect;
 mod copies;
 pub mod node_reports;
-pub mod tenant_use;
 mod standby;
+pub mod tenant_use;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

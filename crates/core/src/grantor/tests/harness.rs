@@ -423,7 +423,7 @@ pub(super) fn make_receipt(
     lines: &[ReceiptLine],
 ) -> Vec<u8> {
     let checkout = CheckoutId::new(epoch, counter);
-    let lines = ReceiptLines::new(lines.to_vec()).unwrap();
+    let lines = ReceiptLines::new(lines).unwrap();
     let receipt = Receipt {
         checkout,
         node: NodeId(node),
@@ -443,7 +443,7 @@ pub(super) fn receipt_after_move(
     epoch: Epoch,
     lines: &[ReceiptLine],
 ) -> Vec<u8> {
-    let lines = ReceiptLines::new(lines.to_vec()).unwrap();
+    let lines = ReceiptLines::new(lines).unwrap();
     Receipt { node, epoch, lines, ..receipt.clone() }.seal(&receipt_key())
 }
 

@@ -35,11 +35,11 @@ use leasehold_core::time::Moment;
 use leasehold_proto::v1;
 use leasehold_proto::v1::licensing_server::Licensing;
 use metrics::Histogram;
-pub use parse::{wire_reason, wire_rule};
 use parse::{
     bearer_of, client_of, named_client_of, parse_checkin, parse_checkout_item, parse_renewal,
     require_valid, wire_checkin_answer, wire_checkout_answer, wire_renew_answer,
 };
+pub use parse::{wire_reason, wire_rule};
 use reports::{ReportedItem, UncountedWorkLog};
 use tonic::{Request, Response, Status};
 
