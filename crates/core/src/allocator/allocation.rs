@@ -167,7 +167,12 @@ impl Allocator {
         let mut draws = Vec::new();
         for pool in drawable_pools(ledger, node, request) {
             let available = self.available_reserve(ledger, node, request.waited_ms, pool);
-            let for_need = remaining_need.min(available);
+            // Permits of a call that has just ended may come back in an entry that is not applied
+            // yet. So ask for all that are needed, and let the ledger give what it has by then.
+            let may_have_all =
+                pool.is_permits() && self.units_held_back(node, request.waited_ms, pool) == 0;
+            let for_need =
+                remaining_need.min(if may_have_all { Units::MAX.get() } else { available });
             // Pass a wait of 0 ms, so that units are held back for every checkout that waits at
             // another node.
             let uncontended =
@@ -175,7 +180,7 @@ impl Allocator {
             let for_headroom = remaining_headroom.min(uncontended / live_node_count.max(1));
             remaining_need -= for_need;
             remaining_headroom -= for_headroom;
-            // The sum fits into `Units`, because it is at most the reserve.
+            // The sum fits into `Units`, because headroom comes only from what the need leaves.
             let units = Units::new(for_need + for_headroom).unwrap_or_default();
             if !units.is_zero() {
                 draws.push(AllocationAction::Draw { pool, units });
@@ -193,11 +198,14 @@ impl Allocator {
         waited_ms: u64,
         pool: PoolId,
     ) -> u64 {
-        let now = self.last_tick.time.steady;
-        let held_back = self.recent_requests.reserved_for_older_waiters(now, node, waited_ms, pool);
         let reserve =
             ledger.site_of(node).map_or(0, |site| ledger.reserve_available_to(site, pool).get());
-        reserve.saturating_sub(held_back)
+        reserve.saturating_sub(self.units_held_back(node, waited_ms, pool))
+    }
+
+    fn units_held_back(&self, node: NodeId, waited_ms: u64, pool: PoolId) -> u64 {
+        let now = self.last_tick.time.steady;
+        self.recent_requests.reserved_for_older_waiters(now, node, waited_ms, pool)
     }
 
     /// Answers an inquiry: a read-only check, without a commit, of whether units are still short.

@@ -62,17 +62,13 @@ impl SimWorld {
 
     /// The units of a pool that no engine uses, and that are not set aside for other tenants.
     pub(crate) fn free_units_for(&self, tenant: TenantId, pool: PoolId) -> u64 {
-        let free = self.free_units(pool);
-        let mut own = 0;
-        let mut shared = free;
-        for (id, part) in self.raft.ledger.reserved_parts().range(pool.parts()) {
-            let unused = part.units.get().saturating_sub(self.units_used_by(part.tenant, *id));
-            shared = shared.saturating_sub(unused);
-            if part.tenant == tenant {
-                own = unused.min(free);
-            }
-        }
-        own + shared
+        // Until running calls have made room for all reservations, any of them may have the free units.
+        let parts = self.raft.ledger.reserved_parts().range(pool.parts());
+        let foreign = parts.filter(|(_, part)| part.tenant != tenant);
+        let unused = foreign.map(|(id, part)| {
+            part.units.get().saturating_sub(self.units_used_by(part.tenant, *id))
+        });
+        self.free_units(pool).saturating_sub(unused.sum())
     }
 
     fn units_used_by(&self, tenant: TenantId, part: PoolId) -> u64 {

@@ -105,6 +105,9 @@ impl Grantor {
         if scope.reach != PoolReach::OwnFirst || is_scarce(&pools) {
             pools.extend(self.catalog.directory.open_pools(feature, scope.engine_build));
         }
+        if right != GrantingRight::Leased {
+            pools.extend(self.former_parts(feature, scope.engine_build));
+        }
         if scope.reach == PoolReach::Borrowing && is_scarce(&pools) {
             let parts = self.open_parts(feature, scope.engine_build);
             pools.extend(parts.filter(|(_, owner)| *owner != scope.tenant).map(|(part, _)| part));
@@ -129,6 +132,20 @@ impl Grantor {
         let pools = self.catalog.directory.open_pools(feature, engine_build);
         let parts = pools.flat_map(|whole| self.catalog.reserved_parts().range(whole.parts()));
         parts.map(|(id, part)| (*id, part.tenant))
+    }
+
+    /// The parts that this node still holds of removed reservations. An isolated node can't return
+    /// their units to the shared ones, so it grants them as such.
+    fn former_parts(
+        &self,
+        feature: &FeatureId,
+        engine_build: Option<Date>,
+    ) -> impl Iterator<Item = PoolId> {
+        let pools = self.catalog.directory.open_pools(feature, engine_build);
+        pools
+            .filter(|whole| !self.headroom.is_overdrawn(*whole))
+            .flat_map(|whole| self.balances.parts_of(whole))
+            .filter(|part| !self.catalog.reserved_parts().contains_key(part))
     }
 
     /// How many free units of a part this node keeps for requests to come.

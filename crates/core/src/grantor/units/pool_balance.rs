@@ -172,6 +172,11 @@ impl PoolBalances {
         self.pools.get(&pool)
     }
 
+    /// The reserved parts of a pool that have a balance here.
+    pub(crate) fn parts_of(&self, whole: PoolId) -> impl Iterator<Item = PoolId> {
+        self.pools.range(whole.parts()).map(|(part, _)| *part)
+    }
+
     /// Units that moved here with their checkouts, by pool.
     pub(crate) fn bound_units_by_pool(&self) -> impl Iterator<Item = (PoolId, u64)> {
         self.bound_units_by_pool.iter().map(|(pool, units)| (*pool, *units))
