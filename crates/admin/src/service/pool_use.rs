@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use foldhash::HashMap;
 use leasehold_core::grantor::message::GrantorReport;
 use leasehold_core::id::{NodeId, PoolId};
-use leasehold_core::ledger::{AllocationState, Ledger};
+use leasehold_core::ledger::Ledger;
 
 /// A pool's units at the nodes that have reported. Together, they are at most the allocated units.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -21,28 +21,18 @@ pub(crate) struct ClusterPoolUse {
     pub(crate) free: u64,
 }
 
-/// Takes one pass over the allocations, and one over the reports.
+/// A merge join of each node's report with its licenses, which are both sorted by pool.
 pub(crate) fn sum_pool_use(
     ledger: &Ledger,
     reports: &BTreeMap<NodeId, &GrantorReport>,
 ) -> HashMap<PoolId, ClusterPoolUse> {
-    let mut allocations_by_node: HashMap<NodeId, Vec<(PoolId, u64)>> = HashMap::default();
-    for (_, allocation) in ledger.allocations() {
-        if allocation.state == AllocationState::Live && !allocation.pool.is_permits() {
-            let of_node = allocations_by_node.entry(allocation.node).or_default();
-            of_node.push((allocation.pool.whole(), allocation.units.get()));
-        }
-    }
     let mut sums: HashMap<PoolId, ClusterPoolUse> = HashMap::default();
-    // One small table for all nodes stays in the processor's cache.
-    let mut allocated: HashMap<PoolId, u64> = HashMap::default();
     for (node, report) in reports {
-        allocated.clear();
-        for (pool, units) in allocations_by_node.get(node).into_iter().flatten() {
-            *allocated.entry(*pool).or_default() += units;
-        }
+        let mut licenses = ledger.live_licenses_of(*node).peekable();
         for (pool, reported) in report.pools.iter() {
-            let Some(allocated) = allocated.get(pool).copied() else { continue };
+            while licenses.next_if(|(held, _)| held < pool).is_some() {}
+            let Some((_, allocated)) = licenses.next_if(|(held, _)| held == pool) else { continue };
+            let allocated = allocated.get();
             let in_use = reported.in_use.min(allocated);
             let held_back = report.held_back.get(pool).copied().unwrap_or(0);
             let held_back = held_back.min(allocated - in_use);

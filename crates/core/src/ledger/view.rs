@@ -318,6 +318,12 @@ impl Ledger {
         self.allocations.units_of(node)
     }
 
+    /// The live license units of a node, in the order of the whole pools. Pools without any are
+    /// left out.
+    pub fn live_licenses_of(&self, node: NodeId) -> impl Iterator<Item = (PoolId, Units)> {
+        self.allocations.live_licenses_of(node)
+    }
+
     /// Where the units of a pool, a reserved part or a cap are. A whole pool includes its parts.
     #[must_use]
     pub fn pool_totals(&self, pool: PoolId) -> Option<PoolTotals> {

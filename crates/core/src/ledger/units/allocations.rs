@@ -38,6 +38,8 @@ pub(crate) struct AllocationTable {
     pool_sums: BTreeMap<PoolId, AllocatedSums>,
     /// Licenses only.
     node_sums: BTreeMap<NodeId, AllocatedSums>,
+    /// The live units of each node by whole pool, unless they are 0.
+    live_licenses: BTreeMap<(NodeId, PoolId), u128>,
     changes: BTreeMap<NodeId, NodeChangeLog>,
     /// `changes` covers the commands after this ledger version. `None` before the first command.
     tracked_since: Option<u64>,
@@ -198,6 +200,11 @@ impl AllocationTable {
         (live.try_into().unwrap_or(u64::MAX), frozen.try_into().unwrap_or(u64::MAX))
     }
 
+    pub(crate) fn live_licenses_of(&self, node: NodeId) -> impl Iterator<Item = (PoolId, Units)> {
+        let keys = (node, PoolId(0))..=(node, PoolId(u32::MAX));
+        self.live_licenses.range(keys).map(|((_, pool), units)| (*pool, clamp_to_units(*units)))
+    }
+
     /// Allocations of a node that have changed since `version`. `None` if the change log does not
     /// go back that far.
     pub(crate) fn changed_since(
@@ -265,8 +272,17 @@ impl AllocationTable {
         if pool.is_part() {
             change(self.pool_sums.entry(pool.whole()).or_default().sum_mut(state));
         }
-        if !pool.is_permits() {
-            change(self.node_sums.entry(node).or_default().sum_mut(state));
+        if pool.is_permits() {
+            return;
+        }
+        change(self.node_sums.entry(node).or_default().sum_mut(state));
+        if state == AllocationState::Live {
+            let key = (node, pool.whole());
+            let units = self.live_licenses.entry(key).or_default();
+            change(units);
+            if *units == 0 {
+                self.live_licenses.remove(&key);
+            }
         }
     }
 
@@ -381,6 +397,7 @@ mod tests {
                 prop_assert_eq!(&table.live, &rebuilt.live);
                 prop_assert_eq!(&table.unbound, &rebuilt.unbound);
                 prop_assert_eq!(&table.frozen, &rebuilt.frozen);
+                prop_assert_eq!(&table.live_licenses, &rebuilt.live_licenses);
                 for pool in (0..3).map(PoolId) {
                     prop_assert_eq!(table.pool_sums(pool), rebuilt.pool_sums(pool));
                 }

@@ -25,6 +25,12 @@ impl TenantColumns {
         format!("{}{}/", Self::PREFIX, tenant.0)
     }
 
+    /// The names of the parts that a query for these features of a tenant needs.
+    pub fn part_names(tenant: TenantId, features: &[FeatureId]) -> impl Iterator<Item = String> {
+        let names = features.iter().map(move |feature| Self::prefix_of(tenant) + feature.as_str());
+        std::iter::once(Self::PREFIX.to_owned()).chain(names)
+    }
+
     #[must_use]
     pub fn known_s(&self, slot: usize) -> u64 {
         self.known_s.as_ref().map_or(0, |[column]| value_at(column, slot))

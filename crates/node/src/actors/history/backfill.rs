@@ -164,8 +164,8 @@ impl Backfill {
         }
         let open_minute = request.wants_open_minute.then(|| archive.open_minute()).transpose()?;
         Ok(wire::InventoryResponse {
-            minute_blocks: archive.block_numbers(Resolution::Minute)?,
-            quarter_blocks: archive.block_numbers(Resolution::Quarter)?,
+            minute_blocks: archive.block_numbers(Resolution::Minute).collect(),
+            quarter_blocks: archive.block_numbers(Resolution::Quarter).collect(),
             newest_minute: archive.newest_minute(),
             gap: archive.gap(),
             copied_from: self.copied_from.iter().map(|node| node.0).collect(),

@@ -47,8 +47,8 @@ pub(super) struct HistoryQuery {
 struct QueryAccumulator {
     coverage_s: BTreeMap<HistoryLocation, Vec<u64>>,
     used: BTreeMap<(FeatureId, HistoryLocation), Vec<StepUsage>>,
-    /// By step. A step without any record has no entry.
-    callers: BTreeMap<usize, StepCallers>,
+    /// `None`: the step has no record.
+    callers: Vec<Option<StepCallers>>,
 }
 
 /// How well the calls of one step are known.
@@ -86,8 +86,7 @@ pub fn run_query(
     let range_s = query.range_s();
     let mut sums = QueryAccumulator::default();
     let locations = if query.by_site { LocationFilter::All } else { LocationFilter::WholeCluster };
-    let blocks = archive.read(range_s.clone(), now_s, &query.features, locations, query.detail);
-    for timed in blocks.map_err(unreadable)? {
+    for timed in archive.read(range_s.clone(), now_s, &query.features, locations, query.detail) {
         sums.add(&query, &timed.map_err(unreadable)?)?;
     }
     let recorded_s = recorded_range_s(current.as_ref(), now_s);
@@ -195,11 +194,17 @@ impl HistoryQuery {
     /// Each slot of a block that was asked for, when it began, and its step.
     pub(super) fn slots(&self, slot_starts_s: &[Option<u64>]) -> Vec<(usize, u64, usize)> {
         let steps = &self.step_starts_s;
-        let slots = slot_starts_s.iter().enumerate().filter_map(|(slot, at_s)| {
-            let at_s = (*at_s)?;
-            Some((slot, at_s, steps.partition_point(|start_s| *start_s <= at_s).checked_sub(1)?))
-        });
-        slots.collect()
+        let mut slots = Vec::with_capacity(slot_starts_s.len());
+        let mut begun_steps = 0;
+        for (slot, at_s) in slot_starts_s.iter().enumerate() {
+            let Some(at_s) = *at_s else { continue };
+            // Most slots are in the same step as the one before.
+            if steps.get(begun_steps).is_some_and(|start_s| *start_s <= at_s) {
+                begun_steps = steps.partition_point(|start_s| *start_s <= at_s);
+            }
+            slots.extend(begun_steps.checked_sub(1).map(|step| (slot, at_s, step)));
+        }
+        slots
     }
 
     pub(super) fn includes_feature(&self, feature: &FeatureId) -> bool {
@@ -253,9 +258,10 @@ impl QueryAccumulator {
     ) -> Result<(), Status> {
         let steps = &query.step_starts_s;
         let slots = query.slots(slot_starts_s);
+        self.callers.resize(steps.len(), None);
         for (slot, _, step) in slots.iter().filter(|(slot, ..)| block.weight(*slot) > 0) {
             let coverage = block.caller_coverage(*slot);
-            let callers = self.callers.entry(*step).or_default();
+            let callers = self.callers[*step].get_or_insert_default();
             callers.coverage.add(coverage);
             callers.has_older_records |= coverage.recorded_s == 0;
             callers.records += 1;
@@ -356,7 +362,7 @@ impl QueryAccumulator {
             let is_first_step = (*from_s..*until_s).contains(&recorded_s.start);
             let expected_from_s = if is_first_step { recorded_s.start } else { *from_s };
             let expected_s = recorded_s.end.min(*until_s).saturating_sub(expected_from_s);
-            let callers = self.callers.get(&step);
+            let callers = self.callers.get(step).and_then(Option::as_ref);
             let is_whole = callers.is_some_and(|callers| {
                 !callers.has_older_records && callers.coverage.recorded_s >= expected_s
             });

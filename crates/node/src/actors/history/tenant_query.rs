@@ -122,14 +122,14 @@ impl TenantQuery {
     }
 
     /// The blocks of the requested time, the oldest first. The open minute has all tenants.
-    fn blocks(
-        &self,
-        archive: &HistoryArchive,
-    ) -> Result<impl Iterator<Item = Result<TimedBlock, Status>>, Status> {
+    fn blocks<'a>(
+        &'a self,
+        archive: &'a HistoryArchive,
+    ) -> impl Iterator<Item = Result<TimedBlock, Status>> + use<'a> {
         let range_s = self.query.range_s();
         let open = self.open_minute.as_ref().and_then(|open| archive.open_block(open, &range_s));
-        let stored = archive.read_tenants(range_s, self.now_s, self.tenant).map_err(unreadable)?;
-        Ok(stored.map(|block| block.map_err(unreadable)).chain(open.map(Ok)))
+        let stored = archive.read_tenants(range_s, self.now_s, self.tenant, &self.query.features);
+        stored.map(|block| block.map_err(unreadable)).chain(open.map(Ok))
     }
 
     /// # Errors
@@ -140,7 +140,7 @@ impl TenantQuery {
         name_of: impl Fn(TenantId) -> Option<TenantName>,
     ) -> Result<Vec<v1::TenantHistoryRow>, Status> {
         let mut sums = TenantSums::new(self)?;
-        for block in self.blocks(archive)? {
+        for block in self.blocks(archive) {
             sums.add(self, &block?)?;
         }
         let named: BTreeMap<(TenantName, FeatureId), Vec<TenantStep>> = (sums.used.into_iter())
@@ -174,7 +174,7 @@ impl TenantQuery {
     ) -> Result<CapHistory, Status> {
         let mut recorded_days = BTreeSet::new();
         let mut days_by_cap = vec![Vec::new(); caps.len()];
-        for timed in self.blocks(archive)? {
+        for timed in self.blocks(archive) {
             let TimedBlock { slot_starts_s, slot_minutes, block } = timed?;
             let known_slots: Vec<(usize, Date)> = (slot_starts_s.into_iter().enumerate())
                 .filter(|(slot, _)| block.tenants().known_s(*slot) > 0)

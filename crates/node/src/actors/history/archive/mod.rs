@@ -14,15 +14,15 @@
 //!
 //! Of two records for one slot, the one that knows more seconds wins.
 
+mod time_range;
+
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-use leasehold_core::id::{FeatureId, TenantId};
-use leasehold_core::usage::history::{
-    HistoryBlock, LocationFilter, MinuteRecord, TenantColumns, UseRecord,
-};
-use leasehold_proto::v1::HistoryDetail;
+use leasehold_core::usage::history::{HistoryBlock, LocationFilter, MinuteRecord, UseRecord};
 use leasehold_storage::{HistoryStore, StorageError};
+pub(crate) use time_range::TimedBlock;
 
 use crate::peers::{decode, encode};
 
@@ -37,25 +37,18 @@ const MINUTE_RETENTION_S: u64 = 48 * 3_600;
 const QUARTER_RETENTION_S: u64 = 400 * 86_400;
 
 /// The time span of one record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Resolution {
     Minute,
     Quarter,
-}
-
-/// A block, and the times of its slots.
-#[derive(Debug)]
-pub(crate) struct TimedBlock {
-    /// When each slot began, in seconds since 1970. `None`: the slot was not asked for.
-    pub(crate) slot_starts_s: Vec<Option<u64>>,
-    pub(crate) slot_minutes: u64,
-    pub(crate) block: HistoryBlock,
 }
 
 /// A clone reads the same database, so that a query can run on another thread.
 #[derive(Clone)]
 pub struct HistoryArchive {
     store: Arc<HistoryStore>,
+    /// The stored blocks. To find them on the disk, each query would need a seek for each block.
+    blocks: BTreeSet<(Resolution, u64)>,
     /// The newest stored minute, counted since 1970. 0: there is none.
     newest_minute: u64,
     /// The minute after which this node has missed records, for example while it was down. It
@@ -120,13 +113,15 @@ impl HistoryArchive {
     pub fn open(store: HistoryStore) -> Result<Self, StorageError> {
         let gap =
             store.get(GAP_KEY)?.and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
-        let mut archive = Self { store: Arc::new(store), newest_minute: 0, gap };
+        let mut blocks = find_blocks(&store, Resolution::Minute)?;
+        blocks.append(&mut find_blocks(&store, Resolution::Quarter)?);
+        let mut archive = Self { store: Arc::new(store), blocks, newest_minute: 0, gap };
         archive.newest_minute = archive.find_newest_minute()?;
         Ok(archive)
     }
 
     fn find_newest_minute(&self) -> Result<u64, StorageError> {
-        let Some(hour) = self.block_numbers(Resolution::Minute)?.pop() else { return Ok(0) };
+        let Some(hour) = self.block_numbers(Resolution::Minute).next_back() else { return Ok(0) };
         let block = self.read_whole_block(Resolution::Minute, hour)?;
         let slots = Resolution::Minute.slots_per_block();
         let newest_slot = (0..slots).rev().find(|slot| block.get(as_slot(*slot)).is_some());
@@ -147,7 +142,7 @@ impl HistoryArchive {
     /// An archive that has read nothing yet, and so assumes that its store is empty.
     #[cfg(test)]
     pub(crate) fn without_loading(store: HistoryStore) -> Self {
-        Self { store: Arc::new(store), newest_minute: 0, gap: None }
+        Self { store: Arc::new(store), blocks: BTreeSet::new(), newest_minute: 0, gap: None }
     }
 
     /// The first storage error that this archive or one of its clones has had.
@@ -202,7 +197,7 @@ impl HistoryArchive {
     }
 
     /// Adds up the 15 minutes of a quarter, and stores the sum as the quarter's record.
-    fn downsample(&self, quarter: u64) -> Result<(), StorageError> {
+    fn downsample(&mut self, quarter: u64) -> Result<(), StorageError> {
         let mut sum = UseRecord::default();
         let first = quarter * MINUTES_PER_QUARTER;
         let block = self
@@ -218,7 +213,7 @@ impl HistoryArchive {
 
     /// Stores a record, unless the one in its slot has more coverage.
     fn store_record(
-        &self,
+        &mut self,
         resolution: Resolution,
         number: u64,
         record: &UseRecord,
@@ -234,14 +229,16 @@ impl HistoryArchive {
     }
 
     fn store_block(
-        &self,
+        &mut self,
         resolution: Resolution,
         number: u64,
         block: &HistoryBlock,
     ) -> Result<(), StorageError> {
         let parts =
             block.pack().into_iter().map(|(name, part)| (resolution.key(number, &name), part));
-        self.store.put_batch(&parts.collect::<Vec<_>>())
+        self.store.put_batch(&parts.collect::<Vec<_>>())?;
+        self.blocks.insert((resolution, number));
+        Ok(())
     }
 
     fn read_whole_block(
@@ -251,29 +248,6 @@ impl HistoryArchive {
     ) -> Result<HistoryBlock, StorageError> {
         let parts = self.read_packed_parts(resolution, number)?;
         Ok(unpack(resolution, number, LocationFilter::All, &parts))
-    }
-
-    /// Reads a block with these features, or with all features if the list is empty. It has no tenants.
-    fn read_block(
-        &self,
-        resolution: Resolution,
-        number: u64,
-        features: &[FeatureId],
-        locations: LocationFilter,
-        detail: HistoryDetail,
-    ) -> Result<HistoryBlock, StorageError> {
-        let mut parts = if detail == HistoryDetail::Shortages {
-            self.scan_parts(resolution, number, HistoryBlock::SHORTAGE_PREFIX)?
-        } else if features.is_empty() {
-            self.scan_names(resolution, number, ""..TenantColumns::PREFIX)?
-        } else {
-            self.read_named_parts(resolution, number, HistoryBlock::part_names(features))?
-        };
-        if detail == HistoryDetail::Capacity {
-            let names = HistoryBlock::capacity_part_names(features);
-            parts.extend(self.read_named_parts(resolution, number, names)?);
-        }
-        Ok(unpack(resolution, number, locations, &parts))
     }
 
     /// All stored parts of a block, each with its name.
@@ -308,20 +282,6 @@ impl HistoryArchive {
         Ok(parts.map(|(key, part)| (name(&key), part)).collect())
     }
 
-    fn read_named_parts(
-        &self,
-        resolution: Resolution,
-        number: u64,
-        names: impl Iterator<Item = String>,
-    ) -> Result<Vec<(String, Vec<u8>)>, StorageError> {
-        let mut parts = Vec::new();
-        for name in names {
-            let part = self.store.get(&resolution.key(number, &name))?;
-            parts.extend(part.map(|part| (name, part)));
-        }
-        Ok(parts)
-    }
-
     /// Copies each record of another node's block that has more coverage than the local record.
     pub(crate) fn backfill(
         &mut self,
@@ -342,125 +302,44 @@ impl HistoryArchive {
         if is_changed { self.store_block(resolution, number, &block) } else { Ok(()) }
     }
 
-    /// The time from which minutes are retained. Before it, there are only quarters.
-    pub(crate) fn minute_retention_start_s(now_s: u64) -> u64 {
-        now_s.saturating_sub(MINUTE_RETENTION_S).next_multiple_of(Resolution::Quarter.seconds())
-    }
-
-    /// Reads the blocks of a time range, the oldest first: minutes as far back as they are
-    /// retained, and quarters before that.
-    pub(crate) fn read<'a>(
-        &'a self,
-        range_s: Range<u64>,
-        now_s: u64,
-        features: &'a [FeatureId],
-        locations: LocationFilter,
-        detail: HistoryDetail,
-    ) -> Result<impl Iterator<Item = Result<TimedBlock, StorageError>> + use<'a>, StorageError>
-    {
-        self.read_timed(range_s, now_s, move |resolution, number| {
-            self.read_block(resolution, number, features, locations, detail)
-        })
-    }
-
-    /// Like [`HistoryArchive::read`], but only the use of one tenant, or of all.
-    pub(crate) fn read_tenants(
-        &self,
-        range_s: Range<u64>,
-        now_s: u64,
-        tenant: Option<TenantId>,
-    ) -> Result<impl Iterator<Item = Result<TimedBlock, StorageError>>, StorageError> {
-        let prefix = tenant.map_or(TenantColumns::PREFIX.to_owned(), TenantColumns::prefix_of);
-        self.read_timed(range_s, now_s, move |resolution, number| {
-            let coverage = std::iter::once(TenantColumns::PREFIX.to_owned());
-            let mut parts = self.read_named_parts(resolution, number, coverage)?;
-            parts.extend(self.scan_parts(resolution, number, &prefix)?);
-            Ok(unpack(resolution, number, LocationFilter::WholeCluster, &parts))
-        })
-    }
-
-    /// The open minute as a block with one slot. `None`: the archive has that minute already.
-    pub(crate) fn open_block(
-        &self,
-        minute: &MinuteRecord,
-        range_s: &Range<u64>,
-    ) -> Option<TimedBlock> {
-        if minute.number == self.newest_minute {
-            return None;
-        }
-        let mut block = HistoryBlock::new(1);
-        block.set(0, &minute.record);
-        let start_s = Some(minute.number * MINUTE_S).filter(|start_s| range_s.contains(start_s));
-        Some(TimedBlock { slot_starts_s: vec![start_s], slot_minutes: 1, block })
-    }
-
-    fn read_timed(
-        &self,
-        range_s: Range<u64>,
-        now_s: u64,
-        read_block: impl Fn(Resolution, u64) -> Result<HistoryBlock, StorageError>,
-    ) -> Result<impl Iterator<Item = Result<TimedBlock, StorageError>>, StorageError> {
-        // A quarter is downsampled only when a minute of a later quarter arrives. So the newest
-        // quarter exists only as minutes, however old it is.
-        let newest_quarter_s =
-            self.newest_minute / MINUTES_PER_QUARTER * Resolution::Quarter.seconds();
-        let minutes_from_s = Self::minute_retention_start_s(now_s).min(newest_quarter_s);
-        let mut blocks = Vec::new();
-        for (resolution, span_s) in [
-            (Resolution::Quarter, range_s.start..range_s.end.min(minutes_from_s)),
-            (Resolution::Minute, range_s.start.max(minutes_from_s)..range_s.end),
-        ] {
-            for number in self.block_numbers(resolution)? {
-                let slots = number * resolution.slots_per_block()
-                    ..(number + 1) * resolution.slots_per_block();
-                let slot_starts_s: Vec<_> = slots
-                    .map(|slot| slot * resolution.seconds())
-                    .map(|start_s| span_s.contains(&start_s).then_some(start_s))
-                    .collect();
-                if slot_starts_s.iter().any(Option::is_some) {
-                    blocks.push((resolution, number, slot_starts_s));
-                }
-            }
-        }
-        Ok(blocks.into_iter().map(move |(resolution, number, slot_starts_s)| {
-            Ok(TimedBlock {
-                slot_starts_s,
-                slot_minutes: resolution.seconds() / MINUTE_S,
-                block: read_block(resolution, number)?,
-            })
-        }))
-    }
-
     /// The numbers of the blocks that are stored, the oldest first.
-    pub(crate) fn block_numbers(&self, resolution: Resolution) -> Result<Vec<u64>, StorageError> {
-        let mut numbers: Vec<u64> = Vec::new();
-        loop {
-            // Seek to the first key after the last block that was found, skipping its other parts.
-            let from = numbers.last().map_or(0, |last| last + 1);
-            let key = self.store.next_key(&resolution.key(from, ""))?;
-            match key
-                .and_then(|key| resolution.parse_block_number(&key))
-                .filter(|number| *number >= from)
-            {
-                Some(number) => numbers.push(number),
-                None => return Ok(numbers),
-            }
-        }
+    pub(crate) fn block_numbers(
+        &self,
+        resolution: Resolution,
+    ) -> impl DoubleEndedIterator<Item = u64> {
+        self.blocks.range((resolution, 0)..=(resolution, u64::MAX)).map(|(_, number)| *number)
     }
 
     /// Deletes the oldest blocks. Retention is based on the number of blocks and not on their age,
     /// so that a wrong clock can't delete the history.
-    fn prune(&self) -> Result<(), StorageError> {
+    fn prune(&mut self) -> Result<(), StorageError> {
         for resolution in [Resolution::Minute, Resolution::Quarter] {
-            let numbers = self.block_numbers(resolution)?;
-            let surplus = numbers.len().saturating_sub(as_slot(resolution.retained_blocks()) + 1);
-            if surplus > 0 {
-                self.store
-                    .delete_range(&resolution.key(0, ""), &resolution.key(numbers[surplus], ""))?;
-            }
+            let kept_count = as_slot(resolution.retained_blocks()) + 1;
+            let Some(newest_surplus) = self.block_numbers(resolution).nth_back(kept_count) else {
+                continue;
+            };
+            let [from, until] = [0, newest_surplus + 1].map(|number| resolution.key(number, ""));
+            self.store.delete_range(&from, &until)?;
+            self.blocks.retain(|&(other, number)| other != resolution || number > newest_surplus);
         }
         Ok(())
     }
+}
+
+fn find_blocks(
+    store: &HistoryStore,
+    resolution: Resolution,
+) -> Result<BTreeSet<(Resolution, u64)>, StorageError> {
+    let mut blocks = BTreeSet::new();
+    let mut from = 0;
+    while let Some(key) = store.next_key(&resolution.key(from, ""))?
+        && let Some(number) = resolution.parse_block_number(&key).filter(|number| *number >= from)
+    {
+        blocks.insert((resolution, number));
+        // The next seek skips the other parts of this block.
+        from = number + 1;
+    }
+    Ok(blocks)
 }
 
 /// A malformed block counts as empty.
@@ -489,6 +368,7 @@ pub(crate) mod tests {
 
     use leasehold_core::id::{Incarnation, NodeId};
     use leasehold_core::usage::history::UsedUnits;
+    use leasehold_proto::v1::HistoryDetail;
     use leasehold_storage::{DataDirectory, DirectoryOpenOptions};
     use tempfile::TempDir;
 
@@ -535,7 +415,7 @@ pub(crate) mod tests {
         let mut rows = Vec::new();
         let day_s = DAY_S..DAY_S + 86_400;
         let detail = HistoryDetail::Unspecified;
-        for timed in archive.read(day_s, now_s, &[], LocationFilter::All, detail).unwrap() {
+        for timed in archive.read(day_s, now_s, &[], LocationFilter::All, detail) {
             let TimedBlock { slot_starts_s, block, .. } = timed.unwrap();
             for (slot, from_s) in slot_starts_s.into_iter().enumerate() {
                 let Some((from_s, record)) = from_s.zip(block.get(slot)) else { continue };
@@ -593,8 +473,11 @@ pub(crate) mod tests {
             archive.store_minute(&minute(ahead + day * 1_440, 60, 5)).unwrap();
         }
         let block_counts = [Resolution::Minute, Resolution::Quarter]
-            .map(|resolution| archive.block_numbers(resolution).unwrap().len());
+            .map(|resolution| archive.block_numbers(resolution).count());
         assert_eq!(block_counts, [49, 401]);
+        let known_blocks = archive.blocks.clone();
+        drop(archive);
+        assert_eq!(open(&home).blocks, known_blocks);
     }
 
     #[test]
