@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::grantor::Grantor;
 use crate::grantor::calls::checkout_table::{CheckoutState, CheckoutTable, CheckoutUsage};
 use crate::grantor::invariant::GrantorInvariantError;
+use crate::grantor::lease::granting_right::GrantingRight;
 use crate::grantor::message::{GrantorResponse, HandOverOutcome, ResponseTicket};
 use crate::id::{CheckoutId, NodeId};
 use crate::ledger::command::{ActionOutcome, AllocationAction, AllocationLine};
@@ -107,6 +108,9 @@ impl Grantor {
             // take the checkout's units directly from the ledger.
             return Some(HandOverOutcome::NotNow);
         }
+        if self.reclaim_frozen_lines(id) {
+            return Some(HandOverOutcome::NotNow);
+        }
         let Some(checkout) = self.checkouts.get_mut(id) else {
             // Not in the table, and `has_ended_here` is true.
             return Some(HandOverOutcome::Ended);
@@ -126,6 +130,23 @@ impl Grantor {
         self.outgoing_moves.departing.insert(id, departing);
         self.operations.push(AllocationAction::HandOver { checkout: id, to, lines, tag });
         None
+    }
+
+    /// Gets back the lines of a running checkout that were frozen while this node was isolated, and
+    /// returns whether there are any. The ledger hands over only live lines, and lets no other node
+    /// reclaim a checkout that has one. So without this, the call could move nowhere.
+    fn reclaim_frozen_lines(&mut self, id: CheckoutId) -> bool {
+        let running =
+            self.checkouts.get(id).filter(|record| record.state == CheckoutState::Running);
+        let Some(checkout) = running else { return false };
+        let Some(frozen) = self.missing_lines(GrantingRight::Leased, id) else { return false };
+        // A move reclaims them anyway.
+        if self.moves.get(id).is_none() {
+            let lines = to_allocation_lines(&frozen);
+            let tag = checkout.origin.tag;
+            self.operations.push(AllocationAction::Reclaim { checkout: id, lines, tag });
+        }
+        true
     }
 
     /// Handles a request for a checkout that is already departing. If the same node retries its
