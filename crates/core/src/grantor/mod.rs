@@ -223,6 +223,7 @@ impl Grantor {
         if is_new_policy {
             self.on_policy_changed(now, had_policy);
         }
+        self.review_all_permits(now.steady);
         // The next operation returns free units that this site may no longer grant.
         self.headroom.schedule_idle_return();
         self.operations.clear_results();
@@ -262,10 +263,12 @@ impl Grantor {
         let may_send = self.operations.is_idle() && self.lease.grant_until().is_some();
         let operation_at = self.operations.next_wake(may_send && self.queue.len() > 0);
         let merge_at = if may_send { self.merges.next_wake() } else { None };
+        let return_at = if may_send { self.permits.next_wake() } else { None };
         let expiry_at = self.checkouts.next_expiry_check();
         let queue_at = self.queue.next_wake();
         let permits_at = self.permit_queue.next_wake(may_send);
-        [operation_at, merge_at, expiry_at, queue_at, permits_at, self.moves.next_deadline()]
+        let move_at = self.moves.next_deadline();
+        [operation_at, merge_at, return_at, expiry_at, queue_at, permits_at, move_at]
             .into_iter()
             .flatten()
             .fold(self.lease.next_wake(), Moment::min)

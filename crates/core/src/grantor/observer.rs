@@ -159,7 +159,9 @@ impl Grantor {
         lines: ReceiptLines,
     ) {
         self.stop_counting(now, id, CheckoutUsage::HeldBack);
+        self.review_permits_of(now, id);
         self.checkouts.replace_lines(id, lines);
+        self.review_permits_of(now, id);
         self.start_counting(now, id);
     }
 
@@ -302,7 +304,7 @@ impl Grantor {
             return;
         }
         // Another node may have denied the renewal, and a new leader would not know that.
-        let rule = self.eviction_rule(now.steady, client, tag, &checkout.lines);
+        let rule = self.eviction_rule(now.steady, id, client, tag, &checkout.lines);
         if rule.is_none() && !self.activity.is_leased_since(checkout.renewed_at) {
             // Another node may have taken the call over, or this one has denied its check-in.
             self.activity.push(now.steady, Activity::Uncertain(CallFailure::LostLicense));

@@ -79,6 +79,15 @@ impl ActivePolicy {
         FeaturePattern::stems_matching(feature).find_map(|stem| pools.get(stem).copied())
     }
 
+    /// The pools of all of a tenant's caps.
+    pub(crate) fn permit_pools(&self, tenant: TenantId) -> impl Iterator<Item = PoolId> {
+        self.tenants
+            .get(&tenant)
+            .into_iter()
+            .flat_map(|tenant| tenant.permit_pools.values())
+            .copied()
+    }
+
     /// The tenant of a client's requests that name none.
     #[must_use]
     pub fn default_tenant(&self, client: ClientId) -> TenantId {

@@ -202,6 +202,7 @@ impl Grantor {
         // scheduled. Records are deleted by checkout id, so the new record of this hand-over would
         // be deleted too early. So cancel that deletion. Both records are deleted at `forget_at`.
         self.merges.merged.remove(id);
+        self.review_permits_of(now.steady, id);
         if let Some(lines) = self.checkouts.end(id, now.steady) {
             lines.iter().for_each(|line| self.balances.remove_moved(line));
             self.checkouts.remove_ended(id);

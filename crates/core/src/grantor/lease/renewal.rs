@@ -382,7 +382,7 @@ impl Grantor {
         self.lease.next_heartbeat_at = now.steady + timings.heartbeat_ms;
         self.lease.early_heartbeat_at = None;
         self.headroom.schedule_idle_return();
-        self.review_all_permits(now.steady);
+        self.review_unbalanced_permits(now.steady);
         self.wall_clock.observe(now);
         let report = self.build_report();
         if let Some((epoch, seq, last_answered_seq)) = self.lease.local.record_sent(now, &timings) {

@@ -322,9 +322,15 @@ impl WaitQueue {
         self.waiters.iter().map(|(id, waiter)| (*id, waiter))
     }
 
-    /// Since when the oldest request for this feature has waited.
-    pub(crate) fn oldest_waiting_since(&self, feature: &FeatureId) -> Option<Moment> {
-        let demands = self.demands().filter(|demand| demand.units_of(feature) > 0);
+    /// Since when the oldest request for this feature has waited, among those whose scope counts.
+    pub(crate) fn oldest_waiting_since(
+        &self,
+        feature: &FeatureId,
+        counts: impl Fn(PoolScope) -> bool,
+    ) -> Option<Moment> {
+        let demands = self.demands();
+        let demands =
+            demands.filter(|demand| demand.units_of(feature) > 0 && counts(demand.key.scope));
         demands.map(|demand| demand.waiting_since).min()
     }
 

@@ -22,7 +22,7 @@ use crate::grantor::message::{
 };
 
 use crate::grantor::queue::wait_queue::{Waiter, WaiterKind};
-use crate::id::{ClientId, FeatureId, TenantId};
+use crate::id::{CheckoutId, ClientId, FeatureId, TenantId};
 use crate::limits::REPORTED_TENANT_POOLS_MAX;
 use crate::receipt::{Receipt, ReceiptLine};
 use crate::tenants::{CallTag, PolicyRule};
@@ -114,13 +114,15 @@ impl Grantor {
     /// The denial for a call that must not be renewed. Its units stay in use until it expires,
     /// because the denial may be lost.
     pub(crate) fn eviction_denial(&self, now: Moment, receipt: &Receipt) -> Option<Denial> {
-        let rule = self.eviction_rule(now, receipt.client, receipt.tag, &receipt.lines)?;
-        Some(Denial { tenant: self.tenant_of(receipt.client, receipt.tag), ..rule.into() })
+        let Receipt { checkout, client, tag, .. } = *receipt;
+        let rule = self.eviction_rule(now, checkout, client, tag, &receipt.lines)?;
+        Some(Denial { tenant: self.tenant_of(client, tag), ..rule.into() })
     }
 
     pub(crate) fn eviction_rule(
         &self,
         now: Moment,
+        id: CheckoutId,
         client: ClientId,
         tag: CallTag,
         lines: &[ReceiptLine],
@@ -137,7 +139,9 @@ impl Grantor {
         }
         let max_ms = u64::from(self.catalog.policy().rules(tag.tenant)?.max_duration_s?) * 1_000;
         let age_ms = tag.age_ms(self.ledger_clock.read(now)?)?;
-        (age_ms > max_ms).then_some(PolicyRule::TooOld)
+        let is_dated_here = self.lease.epoch() == Some(id.epoch());
+        let is_certain = is_dated_here || self.ledger_clock.can_tell_age(tag);
+        (age_ms > max_ms && is_certain).then_some(PolicyRule::TooOld)
     }
 
     pub(crate) fn is_record_complete(
@@ -188,14 +192,13 @@ impl Grantor {
                 self.wait_for_permits(now, waiter);
             }
         }
-        self.review_all_permits(now.steady);
     }
 
     pub(crate) fn policy_report(&self) -> PolicyReport {
         let parts = self.catalog.reserved_parts().keys();
         let free_reserved = parts.map(|part| (*part, self.balances.free(*part)));
-        let free_permits = self.permits.pools().map(|pool| (pool, self.free_permits(pool)));
-        let is_counted = self.caps_in_use().all(|pool| self.missing_permits(pool) == 0);
+        let free_permits = self.permits.unbalanced().map(|pool| (pool, self.free_permits(pool)));
+        let is_counted = self.permits.unbalanced().all(|pool| self.missing_permits(pool) == 0);
         PolicyReport {
             confirmed_revision: if is_counted { self.catalog.policy().revision() } else { 0 },
             free: free_reserved.chain(free_permits).filter(|(_, free)| *free > 0).collect(),

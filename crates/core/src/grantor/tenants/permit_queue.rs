@@ -195,6 +195,10 @@ impl PermitQueue {
         self.polls.pop_first().map(|(_, pool)| pool)
     }
 
+    pub(super) fn asked_at(&self) -> Moment {
+        self.asked_at
+    }
+
     pub(super) fn record_shortage(&mut self, pool: PoolId, breakdown: UnitBreakdown) {
         if let Some(queue) = self.by_cap.get_mut(&pool) {
             queue.shortage = Some((self.asked_at, breakdown));

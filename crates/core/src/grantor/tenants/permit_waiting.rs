@@ -112,47 +112,58 @@ impl Grantor {
         self.permit_queue.units_wanted(pool) - stuck.map(|(_, units)| units).sum::<u64>()
     }
 
-    /// Handles the leader's results for permits, after the view that came with them.
-    pub(crate) fn on_permit_results(
+    /// Records the leader's results for permits. Call this before the view that came with them is
+    /// applied, because that sends the next operation, and a poll that misses it waits for a commit.
+    pub(crate) fn record_permit_results(
+        &mut self,
+        now: Moment,
+        requests: &[AllocationRequest],
+        results: &[AllocationResult],
+    ) {
+        let asked_at = self.permit_queue.asked_at();
+        for (pool, result) in results_by_cap(requests, results) {
+            self.review_cap(now, pool);
+            let poll_at = match result {
+                AllocationResult::Fulfilled => Some(now),
+                AllocationResult::Recalling(breakdown) => {
+                    self.permit_queue.record_shortage(pool, breakdown);
+                    Some(asked_at + POLL_AFTER_RECALL_MS)
+                }
+                AllocationResult::Exhausted(breakdown) => {
+                    self.permit_queue.record_shortage(pool, breakdown);
+                    let no_wait = self.permit_queue.no_wait_in(pool).into_iter();
+                    let waiters = no_wait.filter_map(|id| self.permit_queue.get(id));
+                    waiters.map(|(waiter, _)| certain_at(waiter)).find(|at| *at > asked_at)
+                }
+                // The cap is gone, as the next catalog will say.
+                AllocationResult::NotServed => None,
+            };
+            if let Some(poll_at) = poll_at {
+                self.permit_queue.poll_by(poll_at.max(now), pool);
+            }
+        }
+    }
+
+    /// Denies the no-wait requests at the caps that these results report as full.
+    pub(crate) fn deny_no_wait_at_full_caps(
         &mut self,
         now: Now,
         requests: &[AllocationRequest],
         results: &[AllocationResult],
     ) {
-        for (request, result) in requests.iter().zip(results) {
-            let Some(&pool) = request.pools.first().filter(|pool| pool.is_permits()) else {
-                continue;
-            };
-            self.review_cap(now.steady, pool);
-            match *result {
-                AllocationResult::Fulfilled => self.permit_queue.poll_by(now.steady, pool),
-                AllocationResult::Recalling(breakdown) => {
-                    self.permit_queue.record_shortage(pool, breakdown);
-                    self.permit_queue.poll_by(now.steady + POLL_AFTER_RECALL_MS, pool);
-                }
-                AllocationResult::Exhausted(breakdown) => {
-                    self.permit_queue.record_shortage(pool, breakdown);
-                    self.deny_no_wait_at_cap(now, pool);
-                }
-                // The cap is gone, as the next catalog will say.
-                AllocationResult::NotServed => {}
-            }
-        }
-    }
-
-    fn deny_no_wait_at_cap(&mut self, now: Now, pool: PoolId) {
-        for id in self.permit_queue.no_wait_in(pool) {
-            let Some((waiter, _)) = self.permit_queue.get(id) else { continue };
-            if !self.lacking_caps(GrantingRight::Leased, id).any(|lacking| lacking == pool) {
+        for (pool, result) in results_by_cap(requests, results) {
+            if !matches!(result, AllocationResult::Exhausted(_)) {
                 continue;
             }
-            let certain_at = waiter.waiting_since + PERMIT_TRAVEL_MS;
-            match self.permit_queue.shortage_since(pool, certain_at) {
-                Some(shortage) => {
+            for id in self.permit_queue.no_wait_in(pool) {
+                if self.lacking_caps(GrantingRight::Leased, id).any(|lacking| lacking == pool)
+                    && let Some((waiter, _)) = self.permit_queue.get(id)
+                    && let Some(shortage) =
+                        self.permit_queue.shortage_since(pool, certain_at(waiter))
+                {
                     let denial = self.cap_denial(waiter, pool, shortage);
                     self.deny_permit_waiter(now, id, denial);
                 }
-                None => self.permit_queue.poll_by(certain_at.max(now.steady), pool),
             }
         }
     }
@@ -194,4 +205,18 @@ impl Grantor {
             ..denial
         }
     }
+}
+
+fn results_by_cap(
+    requests: &[AllocationRequest],
+    results: &[AllocationResult],
+) -> impl Iterator<Item = (PoolId, AllocationResult)> {
+    requests.iter().zip(results).filter_map(|(request, result)| {
+        request.pools.first().filter(|pool| pool.is_permits()).map(|pool| (*pool, *result))
+    })
+}
+
+/// From when on a full cap denies a no-wait request.
+fn certain_at(waiter: &Waiter) -> Moment {
+    waiter.waiting_since + PERMIT_TRAVEL_MS
 }

@@ -6,7 +6,8 @@
 //! ```
 //!
 //! If more units run than it holds permits, it *overdraws* the difference. It keeps at most
-//! cap / (2 × nodes) free permits, so those of a small cap go back as soon as a call ends.
+//! cap / (2 × nodes) free permits, so those of a small cap go back whenever a call ends. They linger
+//! for a moment, to share a commit with other changes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -25,6 +26,10 @@ use crate::receipt::{Receipt, ReceiptLine, ReceiptLines};
 use crate::time::Moment;
 use crate::units::Units;
 
+/// How long idle permits wait for an operation that is sent anyway. At a busy node, this saves the
+/// commit of most check-ins. Permits that another node asks for don't wait.
+const RETURN_LINGER_MS: u64 = 20;
+
 /// The permits that a request needs of each cap.
 pub(crate) type PermitNeeds = SmallVec<[(PoolId, u64); 2]>;
 
@@ -34,8 +39,14 @@ pub(crate) struct PermitAccount {
     pool_by_allocation: BTreeMap<AllocationId, PoolId>,
     /// Permits that the operation in flight returns.
     returning: BTreeMap<PoolId, u64>,
-    /// The caps of which the node may hold too many or too few permits.
-    to_review: BTreeSet<PoolId>,
+    /// The caps for which the next operation may need an action, and since when.
+    to_review: BTreeMap<PoolId, Moment>,
+    /// The caps whose permits may differ from their running units. Most caps are not among them, so
+    /// a heartbeat need not look at each.
+    unbalanced: BTreeSet<PoolId>,
+    /// The caps with idle permits to return, and when they go back at the latest.
+    lingering: BTreeSet<PoolId>,
+    return_at: Option<Moment>,
     /// Ended calls that still count, and until when: see [`Grantor::hold_permits_if_doubtful`].
     doubtful: VecDeque<(Moment, TenantId, ReceiptLines)>,
     doubtful_units: TenantUnits,
@@ -50,17 +61,25 @@ struct HeldPermits {
 }
 
 impl PermitAccount {
-    pub(crate) fn pools(&self) -> impl Iterator<Item = PoolId> {
-        self.held.keys().copied()
+    pub(super) fn unbalanced(&self) -> impl Iterator<Item = PoolId> {
+        self.unbalanced.iter().copied()
+    }
+
+    pub(crate) fn next_wake(&self) -> Option<Moment> {
+        self.return_at
     }
 
     fn get(&self, pool: PoolId) -> HeldPermits {
         self.held.get(&pool).copied().unwrap_or_default()
     }
 
+    pub(crate) fn returning(&self, pool: PoolId) -> u64 {
+        self.returning.get(&pool).copied().unwrap_or(0)
+    }
+
     /// The permits that the node holds and is not returning.
     fn staying(&self, pool: PoolId) -> u64 {
-        self.get(pool).units.saturating_sub(self.returning.get(&pool).copied().unwrap_or(0))
+        self.get(pool).units.saturating_sub(self.returning(pool))
     }
 
     pub(super) fn has_grown_recently(&self, now: Moment, pool: PoolId) -> bool {
@@ -186,11 +205,16 @@ impl Grantor {
         self.catalog.policy().permit_pool(tenant, &self.catalog.spec(licenses)?.feature)
     }
 
-    /// The caps under which checkouts run here.
-    pub(super) fn caps_in_use(&self) -> impl Iterator<Item = PoolId> + use<> {
+    /// The caps under which checkouts run here, or of which the node holds permits.
+    fn caps_in_use(&self) -> BTreeSet<PoolId> {
         let running = self.checkouts.by_tenant().iter();
         let pools = running.filter_map(|(tenant, pool, _)| self.permit_pool_for(tenant, pool));
-        pools.collect::<BTreeSet<PoolId>>().into_iter()
+        pools.chain(self.permits.held.keys().copied()).collect()
+    }
+
+    fn is_balanced(&self, pool: PoolId) -> bool {
+        self.permits.get(pool).units == self.units_under_cap(pool)
+            && !self.permits.returning.contains_key(&pool)
     }
 
     /// How many free units of a cap or a reserved part of this size a node keeps. Half of them stay
@@ -214,7 +238,8 @@ impl Grantor {
 
     /// Records that the free permits of a cap have changed.
     pub(crate) fn review_cap(&mut self, now: Moment, pool: PoolId) {
-        self.permits.to_review.insert(pool);
+        self.permits.to_review.entry(pool).or_insert(now);
+        self.permits.unbalanced.insert(pool);
         self.permit_queue.schedule_serving(now, pool);
     }
 
@@ -223,7 +248,12 @@ impl Grantor {
             return;
         }
         for line in lines {
-            if let Some(pool) = self.permit_pool_for(tenant, line.pool) {
+            if self.catalog.spec(line.pool).is_none() {
+                // Units of a pool that the catalog lacks count toward each of the tenant's caps.
+                for pool in self.catalog.policy().permit_pools(tenant).collect::<Vec<_>>() {
+                    self.review_cap(now, pool);
+                }
+            } else if let Some(pool) = self.permit_pool_for(tenant, line.pool) {
                 self.review_cap(now, pool);
             }
         }
@@ -235,15 +265,31 @@ impl Grantor {
         }
     }
 
-    /// Runs with each heartbeat, and takes time in proportion to the caps in use at this node.
+    /// A new catalog may change which calls count toward which cap.
     pub(crate) fn review_all_permits(&mut self, now: Moment) {
-        let account = &mut self.permits;
-        while let Some((_, tenant, lines)) = account.doubtful.pop_front_if(|(at, ..)| *at <= now) {
-            account.doubtful_units.subtract(tenant, &lines);
-        }
-        for pool in self.permits.pools().chain(self.caps_in_use()).collect::<Vec<_>>() {
+        for pool in self.caps_in_use() {
             self.review_cap(now, pool);
         }
+    }
+
+    /// Runs with each heartbeat.
+    pub(crate) fn review_unbalanced_permits(&mut self, now: Moment) {
+        while let Some((_, tenant, lines)) =
+            self.permits.doubtful.pop_front_if(|(until, ..)| *until <= now)
+        {
+            self.permits.doubtful_units.subtract(tenant, &lines);
+            self.review_permits(now, tenant, &lines);
+        }
+        for pool in std::mem::take(&mut self.permits.unbalanced) {
+            if !self.is_balanced(pool) {
+                self.review_cap(now, pool);
+            }
+        }
+        debug_assert!(
+            (self.caps_in_use().difference(&self.permits.unbalanced))
+                .all(|pool| self.is_balanced(*pool)),
+            "each change of a cap's permits or calls is reviewed"
+        );
     }
 
     /// Keeps the permits of a reclaimed call that is checked in with its former node's receipt. It
@@ -257,30 +303,68 @@ impl Grantor {
             self.permits.doubtful_units.add(tenant, &receipt.lines);
             let until = self.catalog.held_until(now);
             self.permits.doubtful.push_back((until, tenant, receipt.lines.clone()));
+            self.review_permits(now, tenant, &receipt.lines);
         }
     }
 
-    /// Builds up to `limit` actions that overdraw missing permits and return idle ones.
-    pub(crate) fn take_permit_actions(&mut self, limit: usize) -> Vec<AllocationAction> {
+    /// Builds up to `limit` actions that overdraw missing permits and return those that are wanted
+    /// elsewhere. Other idle permits begin to linger.
+    pub(crate) fn take_permit_actions(
+        &mut self,
+        now: Moment,
+        limit: usize,
+    ) -> Vec<AllocationAction> {
         let mut actions = Vec::new();
         while actions.len() < limit
-            && let Some(pool) = self.permits.to_review.pop_first()
+            && let Some((pool, changed_at)) = self.permits.to_review.pop_first()
         {
             let missing = Units::new(self.missing_permits(pool)).unwrap_or(Units::MAX);
-            let units = Units::new(self.take_returnable_permits(pool)).unwrap_or_default();
+            let recalled = self.headroom.take_recalled(pool);
+            let is_wanted = recalled > 0 || self.headroom.remote_wait_ms(now, pool).is_some();
             if !missing.is_zero() {
                 actions.push(AllocationAction::Overdraw { pool, units: missing });
-            } else if !units.is_zero() {
-                self.permits.returning.insert(pool, units.get());
-                let allocation = self.permits.get(pool).allocation;
-                actions.push(AllocationAction::Return { allocation, units });
+            } else if is_wanted {
+                actions.extend(self.start_permit_return(pool, recalled));
+            } else if self.returnable_permits(pool, 0) > 0 {
+                let due_at = changed_at + RETURN_LINGER_MS;
+                self.permits.lingering.insert(pool);
+                self.permits.return_at = Some(self.permits.return_at.unwrap_or(due_at).min(due_at));
             }
         }
         actions
     }
 
-    fn take_returnable_permits(&mut self, pool: PoolId) -> u64 {
-        let recalled = self.headroom.take_recalled(pool);
+    /// Builds up to `limit` actions that return lingering permits, if an operation `is_sent` anyway
+    /// or their time is up.
+    pub(crate) fn take_lingering_permits(
+        &mut self,
+        now: Moment,
+        is_sent: bool,
+        limit: usize,
+    ) -> Vec<AllocationAction> {
+        let mut actions = Vec::new();
+        if self.permits.return_at.is_none_or(|return_at| now < return_at && !is_sent) {
+            return actions;
+        }
+        while actions.len() < limit
+            && let Some(pool) = self.permits.lingering.pop_first()
+        {
+            actions.extend(self.start_permit_return(pool, 0));
+        }
+        if self.permits.lingering.is_empty() {
+            self.permits.return_at = None;
+        }
+        actions
+    }
+
+    fn start_permit_return(&mut self, pool: PoolId, recalled: u64) -> Option<AllocationAction> {
+        let units = Units::new(self.returnable_permits(pool, recalled)).ok();
+        let units = units.filter(|units| !units.is_zero())?;
+        *self.permits.returning.entry(pool).or_default() += units.get();
+        Some(AllocationAction::Return { allocation: self.permits.get(pool).allocation, units })
+    }
+
+    fn returnable_permits(&self, pool: PoolId, recalled: u64) -> u64 {
         let Some(cap) = self.catalog.policy().caps().get(&pool) else { return 0 };
         if self.headroom.is_overdrawn(pool) || self.lease.is_diverged {
             return self.unused_permits(pool);

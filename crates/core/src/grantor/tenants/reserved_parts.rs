@@ -153,14 +153,16 @@ impl Grantor {
         self.catalog.reserved_parts().get(&part).map_or(0, |part| self.idle_limit(part.units))
     }
 
+    pub(crate) fn may_take_part(&self, scope: PoolScope, part: PoolId) -> bool {
+        let part = self.catalog.reserved_parts().get(&part);
+        part.is_some_and(|part| scope.tenant == part.tenant || scope.reach == PoolReach::Borrowing)
+    }
+
     /// The units that waiting requests could take from a part.
     pub(crate) fn units_waiting_for_part(&self, part: PoolId) -> u64 {
-        let owner = self.catalog.reserved_parts().get(&part).map(|part| part.tenant);
         let Some(spec) = self.catalog.spec(part) else { return 0 };
-        let may_take = |scope: PoolScope| {
-            owner.is_some_and(|owner| scope.tenant == owner || scope.reach == PoolReach::Borrowing)
-        };
-        let demands = self.queue.demands().filter(|demand| may_take(demand.key.scope));
+        let demands = self.queue.demands();
+        let demands = demands.filter(|demand| self.may_take_part(demand.key.scope, part));
         demands.fold(0, |sum, demand| {
             let count = self.waiting_checkout_count(&demand);
             sum.saturating_add(demand.units_of(&spec.feature).saturating_mul(count))

@@ -16,6 +16,7 @@ mod lease;
 mod merging;
 mod operations;
 mod operators;
+mod permits;
 mod policy_denials;
 mod queue;
 mod running_calls;

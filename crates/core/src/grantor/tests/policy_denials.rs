@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 use super::harness::*;
 use crate::grantor::message::DenialKind;
 use crate::grantor::{EngineSlot, ReportedFailure};
-use crate::id::{ProcessId, RequestId, TenantId};
+use crate::id::{CheckoutId, ClientId, Epoch, ProcessId, RequestId, TenantId};
 use crate::ledger::TenantCommand;
 use crate::ledger::command::Command;
 use crate::ledger::tests::fixture::*;
-use crate::tenants::{Policy, PolicyRule};
+use crate::tenants::{CallTag, Policy, PolicyRule};
 use crate::usage::history::{ClusterRoster, HistoryRecorder, MinuteRecord};
 
 #[test]
@@ -43,6 +43,25 @@ fn the_expiry_of_a_call_that_was_evicted_at_another_node_is_no_loss() {
     scene.run_for_s(35);
     assert_eq!(scene.listed_rules(), [Some(PolicyRule::TooOld)]);
     assert_eq!(scene.counts(), (0, Vec::new()));
+}
+
+/// The ledger's clock may have stood still while the node heard nothing.
+#[test]
+fn an_isolated_node_does_not_guess_the_age_of_a_call_that_began_elsewhere_meanwhile() {
+    let scene = Scene::new(json!({"default": {"max_duration_s": 20}}));
+    let grantor = &scene.node.grantor;
+    let own_epoch = grantor.status().epoch.unwrap();
+    let a_minute_later = scene.node.now().steady + 60_000;
+    for (epoch, started_s, expected) in [
+        (Epoch(99), 1, Some(PolicyRule::TooOld)),
+        (Epoch(99), 30, None),
+        (own_epoch, 30, Some(PolicyRule::TooOld)),
+    ] {
+        let id = CheckoutId::new(epoch, 1);
+        let tag = CallTag { tenant: TenantId::DEFAULT, started_s };
+        let rule = grantor.eviction_rule(a_minute_later, id, ClientId(1), tag, &[]);
+        assert_eq!(rule, expected, "{epoch} {started_s}");
+    }
 }
 
 #[test]

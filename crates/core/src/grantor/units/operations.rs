@@ -40,17 +40,21 @@ pub(crate) const MAX_REQUESTS_PER_OPERATION: usize = 32;
 
 impl Grantor {
     /// Handles a recall: the leader asks for idle units, because other nodes need them. Returns the
-    /// units, by pool, that go back with the next operation.
+    /// units, by pool, that go back with the next operation, and the permits that are on their way.
     pub fn handle_recall(&mut self, now: Now, recalls: &[Recall]) -> Vec<(PoolId, u64)> {
         let mut returning = Vec::new();
         for recall in recalls {
             let recallable = self.recallable_units(now.steady, recall.pool).min(recall.units);
             if recallable > 0 {
                 self.headroom.recall(recall.pool, recallable);
-                returning.push((recall.pool, recallable));
                 if recall.pool.is_permits() {
                     self.review_cap(now.steady, recall.pool);
                 }
+            }
+            // Without the permits whose commit is pending, the leader would report a full cap.
+            let coming = recallable + self.permits.returning(recall.pool);
+            if coming > 0 {
+                returning.push((recall.pool, coming));
             }
             if recallable < recall.units {
                 // Remember the shortfall, so that units which become free soon can go to that node.
@@ -80,13 +84,14 @@ impl Grantor {
         balance.free().saturating_sub(reserved)
     }
 
-    /// Whether a request at another node has priority over all requests that wait here for this
-    /// pool's feature.
+    /// Whether a request at another node has priority over all requests that wait here, and could
+    /// use this pool.
     pub(crate) fn has_remote_waiter_priority(&self, now: Moment, pool: PoolId) -> bool {
         let Some(remote_waited_ms) = self.headroom.remote_wait_ms(now, pool) else { return false };
         // If this site may not use the pool now, no request here competes for its units.
         let Some(feature) = self.catalog.directory.open_feature_of(pool) else { return true };
-        let local_waiting_since = self.queue.oldest_waiting_since(feature).unwrap_or(now);
+        let may_take = |scope| !pool.is_part() || self.may_take_part(scope, pool);
+        let local_waiting_since = self.queue.oldest_waiting_since(feature, may_take).unwrap_or(now);
         has_priority_over(remote_waited_ms, now.since(local_waiting_since))
     }
 
@@ -111,7 +116,10 @@ impl Grantor {
             return;
         }
         let (requests, reported_waiters) = self.collect_allocation_requests(now);
-        let actions = self.collect_actions(now);
+        let mut actions = self.collect_actions(now);
+        let is_sent = !requests.is_empty() || !actions.is_empty();
+        let room = MAX_GRANTOR_ACTIONS - actions.len();
+        actions.extend(self.take_lingering_permits(now.steady, is_sent, room));
         if requests.is_empty() && actions.is_empty() {
             return;
         }
@@ -147,7 +155,7 @@ impl Grantor {
             actions.extend(self.adjust_for_merges(action));
         }
         actions.extend(self.take_reclaim_actions(now, MAX_GRANTOR_ACTIONS - actions.len()));
-        actions.extend(self.take_permit_actions(MAX_GRANTOR_ACTIONS - actions.len()));
+        actions.extend(self.take_permit_actions(now.steady, MAX_GRANTOR_ACTIONS - actions.len()));
         actions.extend(self.take_return_actions(now, MAX_GRANTOR_ACTIONS - actions.len()));
         actions.extend(self.take_merge_actions(now, MAX_GRANTOR_ACTIONS - actions.len()));
         actions
@@ -293,24 +301,26 @@ impl Grantor {
                 self.moves.apply_live_epochs(&view.live_epochs);
                 let reclaims = self.apply_outcomes(now, &operation.actions, &outcomes);
                 self.operations.record_results(now.steady, &operation.requests, &results);
+                self.record_permit_results(now.steady, &operation.requests, &results);
                 self.on_view(now, &view);
                 // A takeover fails if its units did not arrive with this view.
                 self.end_moves_without_units(now, &reclaims);
                 self.deny_no_wait_requests(now);
-                self.on_permit_results(now, &operation.requests, &results);
+                self.deny_no_wait_at_full_caps(now, &operation.requests, &results);
             }
             // An *inquiry* only asks whether units are available, and changes nothing in the
             // ledger.
             Some(OperationResponse::InquiryAnswered { results, view }) => {
                 let Some(operation) = self.operations.take_answered() else { return };
                 self.operations.record_results(now.steady, &operation.requests, &results);
+                self.record_permit_results(now.steady, &operation.requests, &results);
                 if results.contains(&AllocationResult::Fulfilled) {
                     // Units are available again, so draw them with an operation at once.
                     self.operations.poll_now(now.steady);
                 }
                 self.on_view(now, &view);
                 self.deny_no_wait_requests(now);
-                self.on_permit_results(now, &operation.requests, &results);
+                self.deny_no_wait_at_full_caps(now, &operation.requests, &results);
             }
         }
         self.on_tick(now);

@@ -1,0 +1,62 @@
+//! Tests of how a grantor gets and returns the permits of a cap while commits are slow.
+
+use serde_json::json;
+
+use super::harness::*;
+use crate::grantor::message::Recall;
+use crate::id::{PoolId, TenantId};
+use crate::ledger::TenantCommand;
+use crate::ledger::command::Command;
+use crate::ledger::tests::fixture::*;
+use crate::tenants::Policy;
+
+#[test]
+fn a_recall_learns_of_a_permit_whose_return_is_not_committed_yet() {
+    let mut node = node_with_caps_of_one();
+    let pool = permit_pool(&node, "cpa");
+    node.checkout(1, &[("cpa", 1)]);
+    node.advance(10);
+    // A retry gets the same grant.
+    let receipt = node.expect_granted(1, &[("cpa", 1)]);
+    node.is_connected = false;
+    node.checkin(&receipt);
+    node.advance(30);
+    let recall = Recall { pool, units: 1, waited_ms: 0 };
+    assert_eq!(node.grantor.handle_recall(node.now(), &[recall]), [(pool, 1)]);
+}
+
+/// A no-wait request has time for only two operations between distant sites.
+#[test]
+fn the_operation_after_a_slow_recall_asks_for_the_permit_again() {
+    let mut node = node_with_caps_of_one();
+    let pools = ["cpa", "tts"].map(|feature| permit_pool(&node, feature));
+    node.draw_at(2, pools[0], 1);
+    node.is_connected = false;
+    node.checkout(1, &[("cpa", 1)]);
+    node.advance(1);
+    let first = node.unanswered_operation();
+    node.checkout(2, &[("tts", 1)]);
+    node.advance(160);
+    node.deliver_operation(&first);
+    let requests = node.unanswered_operation().requests;
+    let mut asked: Vec<PoolId> = requests.into_iter().flat_map(|request| request.pools).collect();
+    asked.sort();
+    assert_eq!(asked, pools);
+}
+
+fn node_with_caps_of_one() -> GrantorFixture {
+    let sets = vec![production_set("all", &[("cpa", 9), ("tts", 9)])];
+    let mut node = GrantorFixture::without_lease(sets);
+    let mut ledger = at_tenants_level(node.replica.ledger.clone());
+    let tenants = json!({"default": {"cap": {"cpa": 1, "tts": 1}}});
+    let policy = Policy { tenants: serde_json::from_value(tenants).unwrap() };
+    apply_ok(&mut ledger, &Command::Tenants(TenantCommand::SetPolicy { after: 0, policy }));
+    node.replica.install(ledger, node.now().steady);
+    node.deliver_catalog();
+    node.advance(3_000);
+    node
+}
+
+fn permit_pool(node: &GrantorFixture, feature: &str) -> PoolId {
+    node.replica.ledger.policy().permit_pool(TenantId::DEFAULT, &feature.parse().unwrap()).unwrap()
+}
