@@ -210,6 +210,7 @@ impl SimWorld {
         }
         self.trace(|| format!("somebody asks for all that is free: {lines:?}"));
         self.drawable_pools_at_request = self.count_drawable_pools();
+        self.was_switching_at_request = self.is_switching_pools();
         let request = RequestId(self.rng.bytes16());
         let item = CheckoutItem {
             request,
@@ -244,7 +245,9 @@ impl SimWorld {
             }
             // A running call has got some of the free units. Its own units are about to become free
             // instead, so retry.
-            EngineStage::Idle { .. } | EngineStage::Requesting(_) if self.is_switching_pools() => {
+            EngineStage::Idle { .. } | EngineStage::Requesting(_)
+                if self.was_switching_at_request || self.is_switching_pools() =>
+            {
                 self.event_counts.count("a free unit went to a running call");
                 self.schedule_final_check(
                     self.now + SECOND,

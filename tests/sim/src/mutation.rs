@@ -265,6 +265,9 @@ mutations! {
     /// Caps: requests for permits have only the client's room in the queue for licenses.
     CapsShareOneQueue = ("all caps share one queue", 1_000_000_000)
         => ["scene: idle tenants served"],
+    /// Caps: a request that waits for a permit asks for its licenses, too.
+    LicensesBeforePermit = ("a request draws licenses before its permit", 1_000_000_017)
+        => ["scene: licenses drawn for a full tenant"],
     /// Caps: the queue of a cap is not limited to its size.
     PermitQueueUnbounded = ("any number of requests wait at a cap", 1_000_000_001)
         => ["scene: requests that wait at a full cap"],
@@ -295,6 +298,9 @@ mutations! {
     /// Reservations: a call whose units are withheld may use no foreign part.
     ReservedUnitsNotBorrowed = ("a running call can't borrow reserved units", 1_000_000_010)
         => ["scene: calls that survive"],
+    /// Reservations: a running call takes another tenant's part while shared units are free.
+    ReservedUnitsBorrowedFirst = ("a running call borrows reserved units first", 1_000_000_018)
+        => ["scene: calls on borrowed units"],
     /// Reservations: a part does not grow by the units that other tenants have borrowed.
     BorrowedUnitsNotReplaced = ("borrowed units are not replaced", 1_000_000_010)
         => ["scene: calls on reserved units"],

@@ -192,7 +192,7 @@ fn volume(summary: &SeedsSummary) -> BTreeMap<String, u64> {
     ])
 }
 
-/// For each mutation, the first seed that detected it, if one of the first [`MAX_SEEDS`] did.
+/// For each mutation, a seed that detected it, if there is one, and how many seeds were tried.
 #[must_use]
 pub fn mutations(
     header: LayerResults,
@@ -202,12 +202,15 @@ pub fn mutations(
         let detected_by = report.as_ref().map(|report| {
             format!("seed {}: {}", report.seed, report.violation.as_deref().unwrap_or_default())
         });
+        let searched = match report {
+            Some(report) if report.seed == mutation.known_seed() => 0,
+            Some(report) => report.seed - mutation.first_seed() + 1,
+            None => MAX_SEEDS,
+        };
         MutationResult {
             name: mutation.name().to_owned(),
             caught: detected_by.is_some(),
-            seeds: report
-                .as_ref()
-                .map_or(MAX_SEEDS, |report| report.seed - mutation.first_seed() + 1),
+            seeds: 1 + searched,
             by: detected_by.unwrap_or_default(),
         }
     };

@@ -210,10 +210,13 @@ fn on_all_cores(seeds: Range<u64>, work: impl Fn(u64) -> bool + Sync) {
     });
 }
 
-/// Runs at most [`MAX_SEEDS`] seeds, until one of them detects the mutation.
+/// Tries the mutation's known seed. That may give another run by now, so up to [`MAX_SEEDS`] others
+/// follow, until one of them detects the mutation.
 #[must_use]
 pub fn find_detecting_seed(mutation: Mutation) -> Option<SeedReport> {
-    (0..MAX_SEEDS)
-        .map(|offset| run(mutation.first_seed() + offset, Some(mutation)))
+    let others = (0..MAX_SEEDS).map(|offset| mutation.first_seed() + offset);
+    std::iter::once(mutation.known_seed())
+        .chain(others)
+        .map(|seed| run(seed, Some(mutation)))
         .find(|report| report.violation.is_some())
 }

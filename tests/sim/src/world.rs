@@ -93,6 +93,8 @@ pub(crate) struct SimWorld {
     pub(crate) freed_at: TrueTime,
     /// The value of `count_drawable_pools` when the final check asked for all free units.
     pub(crate) drawable_pools_at_request: usize,
+    /// Whether running calls were being switched to other pools at that time.
+    pub(crate) was_switching_at_request: bool,
     /// When an engine last got a grant that it neither uses nor gives back.
     pub(crate) grant_abandoned_at: TrueTime,
     pub(crate) tenants: TenantOracle,
@@ -184,6 +186,7 @@ impl SimWorld {
             lease_ended_at: 0,
             freed_at: 0,
             drawable_pools_at_request: 0,
+            was_switching_at_request: false,
             grant_abandoned_at: 0,
             tenants: TenantOracle::new(seed),
             fairness: FairnessTracker::default(),

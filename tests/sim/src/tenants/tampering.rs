@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use leasehold_core::grantor::message::DenialKind;
+use leasehold_core::grantor::message::{AllocationRequest, DenialKind};
 use leasehold_core::id::{NodeId, TenantId};
 use leasehold_core::ledger::command::{AllocationAction, Command};
 use leasehold_core::ledger::{
@@ -35,6 +35,9 @@ pub(crate) fn mutate_catalog(mutation: Option<Mutation>, catalog: &mut Catalog) 
         Some(Mutation::SharedUnitsFirst | Mutation::ReservedUnitsNotBorrowed) => {
             catalog.reserved_parts.clear();
         }
+        Some(Mutation::ReservedUnitsBorrowedFirst) => {
+            catalog.reserved_parts.values_mut().for_each(|part| part.tenant = TenantId::DEFAULT);
+        }
         Some(Mutation::EvictionIgnored) => catalog.evictions.clear(),
         Some(Mutation::EvictionIgnoresAge) => {
             catalog.evictions.iter_mut().for_each(|order| order.started_by_s = u32::MAX);
@@ -62,6 +65,21 @@ pub(crate) fn mutate_view(mutation: Option<Mutation>, ledger: &Ledger, view: &mu
         Some(Mutation::SharedUnitsNotReduced) => view.overdrawn.retain(|pool| !pool.is_whole()),
         Some(Mutation::NewReceiptBelowLevel) => view.clock_ms = Some(ledger.clock_ms()),
         Some(_) | None => {}
+    }
+}
+
+pub(crate) fn mutate_requests(
+    mutation: Option<Mutation>,
+    ledger: &Ledger,
+    requests: &mut Vec<AllocationRequest>,
+) {
+    let for_permits =
+        requests.iter().find(|request| request.pools.iter().any(|pool| pool.is_permits()));
+    if mutation == Some(Mutation::LicensesBeforePermit)
+        && let Some(for_permits) = for_permits.cloned()
+    {
+        let pools = ledger.pools().keys().copied().collect();
+        requests.push(AllocationRequest { pools, ..for_permits });
     }
 }
 

@@ -11,6 +11,7 @@ use leasehold_core::ledger::command::{AllocationAction, Command};
 
 use super::nodes::{NodeProcess, PEER_TIMEOUT_MS};
 use super::{MESSAGE_MS, NODES, Testbed, TestbedEvent};
+use crate::tenants::tampering::mutate_requests;
 
 const COMMIT_MS: u64 = 4;
 const ELECTION_MS: u64 = 1_500;
@@ -113,7 +114,8 @@ impl<Timer> Testbed<Timer> {
                 };
                 leader.allocator.handle_heartbeat(now, &self.replica, request, ticket);
             }
-            PeerRequest::Operate(operation) => {
+            PeerRequest::Operate(mut operation) => {
+                mutate_requests(self.mutation, &self.replica.ledger, &mut operation.requests);
                 let is_reclaim =
                     |action: &&AllocationAction| matches!(action, AllocationAction::Reclaim { .. });
                 self.traffic.reclaims += operation.actions.iter().filter(is_reclaim).count() as u64;

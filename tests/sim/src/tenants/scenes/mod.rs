@@ -1,6 +1,6 @@
 //! Scripted scenes for rules of tenants that need many tenants, a full queue or exact
-//! numbers. Each counts only what an engine gets. The seed selects a scene and its `size`, which is
-//! the cap or the reservation.
+//! numbers. They count what an engine gets, if a rule shows there. The seed selects a scene and its
+//! `size`, which is the cap or the reservation.
 //!
 //! The ledger divides pools inside `apply`, where no message can be changed. So the mutations of
 //! those rules give it the policy or entitlement that yields the wrong division.
@@ -27,7 +27,7 @@ const ROUND_TRIP_MS: u64 = 25;
 
 type SceneScript = fn(Option<Mutation>, u64) -> Result<(), String>;
 
-const SCENES: [SceneScript; 17] = [
+const SCENES: [SceneScript; 19] = [
     many_idle_tenants,
     full_tenant,
     small_cap,
@@ -45,6 +45,8 @@ const SCENES: [SceneScript; 17] = [
     restart,
     age_after_move,
     lost_eviction,
+    waiting_at_cap,
+    free_shared_units,
 ];
 
 /// Runs the scene of a seed, if it has tenants. Returns the first broken rule.
@@ -87,7 +89,7 @@ fn full_tenant(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
 fn small_cap(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
     let mut stage = stage_with_calls(mutation, capped(size), size);
     stage.end_calls("acme", size);
-    stage.wait(ROUND_TRIP_MS);
+    stage.wait(100);
     (0..size / 2).for_each(|_| stage.request(1, "acme", 1, 0));
     stage.wait(ROUND_TRIP_MS);
     stage.require("calls served without a recall", stage.running(), size / 2)
@@ -273,6 +275,25 @@ fn lost_eviction(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
     stage.wait(16_000);
     let granted = stage.begin_calls(0, OTHERS, size);
     stage.require("units free after 31 s", granted, size)
+}
+
+fn waiting_at_cap(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
+    let mut stage = stage_with_calls(mutation, capped(size), size);
+    (0..size).for_each(|_| stage.request(1, "acme", 1, 10_000));
+    stage.wait(100);
+    let node = stage.cluster.nodes[1].id;
+    let (drawn, _) = stage.cluster.replica.ledger.live_and_frozen_units(node);
+    stage.require("licenses drawn for a full tenant", drawn, 0)
+}
+
+fn free_shared_units(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
+    let mut stage = SceneStage::new(mutation, vec![autonomous(size), floating("main", 100)]);
+    stage.begin_calls(0, OTHERS, size);
+    stage.set_policy([("acme", reserved(size))]);
+    stage.cluster.power_off(0);
+    stage.wait(45_000);
+    stage.require("calls that survive", stage.running(), size)?;
+    stage.require("calls on borrowed units", stage.running_on_reserved_units(), 0)
 }
 
 /// A cluster with plenty of licenses, where the tenant `acme` has calls at node 0.

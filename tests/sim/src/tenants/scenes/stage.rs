@@ -8,11 +8,12 @@ use leasehold_client::machine::{NodeIndex, OutgoingRpc, RpcAnswers, RpcId, RpcIt
 use leasehold_core::entitlement::LicenseSet;
 use leasehold_core::ledger::TenantCommand;
 use leasehold_core::ledger::command::Command;
+use leasehold_core::receipt::Receipt;
 use leasehold_core::tenants::{Policy, TenantRules};
 use leasehold_proto::v1;
 
 use crate::clock::LocalClock;
-use crate::entitlements::parse;
+use crate::entitlements::{first_receipt_key, parse};
 use crate::mutation::Mutation;
 use crate::tenants::tampering::mutated_receipt;
 use crate::testbed::{CompletedRpc, DriverEvent, NODES, Testbed};
@@ -126,6 +127,14 @@ impl SceneStage {
 
     pub(super) fn running(&self) -> u64 {
         self.calls.len() as u64
+    }
+
+    pub(super) fn running_on_reserved_units(&self) -> u64 {
+        let key = first_receipt_key();
+        let receipts =
+            self.calls.values().filter_map(|call| Receipt::open(&call.receipt, &key).ok());
+        receipts.filter(|receipt| receipt.lines.iter().any(|line| line.pool.is_part())).count()
+            as u64
     }
 
     pub(super) fn unanswered(&self) -> u64 {
