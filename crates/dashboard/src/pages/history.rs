@@ -24,13 +24,15 @@ const MAX_CHART_STEPS: i64 = 240;
 const CLOCK_STEPS: [(HistoryStep, i64); 3] =
     [(HistoryStep::Minute, 60), (HistoryStep::Quarter, 900), (HistoryStep::Hour, 3_600)];
 /// The events that can explain a change in the use.
-const MARKED_EVENTS: [&str; 14] = [
+const MARKED_EVENTS: [&str; 16] = [
     "cluster.recovered",
     "contact.lapsed",
     "entitlement.installed",
+    "eviction.ordered",
     "lease.ended",
     "node.alone",
     "node.fenced",
+    "policy.set",
     "set.activated",
     "set.closed",
     "set.opened",
@@ -226,6 +228,17 @@ impl FeatureHistory {
 
     /// A chart for each feature.
     pub(super) async fn usage_charts(&self, context: &PageContext) -> Result<Vec<Block>, Status> {
+        let events = self.fetch_marked_events(context, &[]).await?;
+        let sources = self.rows.keys().map(|feature| self.chart_source(context, feature));
+        Ok(sources.map(|source| Block::Chart(source.usage_chart(&events))).collect())
+    }
+
+    /// The times and texts of the events to mark in the charts, the oldest first.
+    pub(super) async fn fetch_marked_events(
+        &self,
+        context: &PageContext,
+        further_kinds: &[&str],
+    ) -> Result<Vec<(i64, String)>, Status> {
         let rows = self.rows.values().next();
         let span_s =
             rows.and_then(|rows| Some(rows.first()?.from_unix_s..rows.last()?.until_unix_s));
@@ -233,14 +246,15 @@ impl FeatureHistory {
         let mut events = Vec::new();
         for event in context.fetch_events().await?.iter().rev() {
             let unix_s = event.unix_ms / 1_000;
-            if span_s.contains(&unix_s) && MARKED_EVENTS.contains(&event.kind.as_str()) {
+            let kind = event.kind.as_str();
+            let is_marked = MARKED_EVENTS.contains(&kind) || further_kinds.contains(&kind);
+            if is_marked && span_s.contains(&unix_s) {
                 // The first clause says what happened.
                 let text = event.text.split([':', ';']).next().unwrap_or_default();
                 events.push((unix_s, context.sentence(text)));
             }
         }
-        let sources = self.rows.keys().map(|feature| self.chart_source(context, feature));
-        Ok(sources.map(|source| Block::Chart(source.usage_chart(&events))).collect())
+        Ok(events)
     }
 
     pub(super) fn chart_source<'a>(

@@ -54,7 +54,12 @@ impl ChartSource<'_> {
     }
 
     /// A tenant's peak and average over time, against the cap that it has now.
-    pub(crate) fn tenant_chart(&self, cap: Option<&v1::TenantCap>, zoom_url: String) -> Chart {
+    pub(crate) fn tenant_chart(
+        &self,
+        cap: Option<&v1::TenantCap>,
+        events: &[(i64, String)],
+        zoom_url: String,
+    ) -> Chart {
         let mut chart = self.use_below(cap.map_or(0, |cap| cap.units));
         if let Some(peak) = self.values(peak).flatten().max() {
             chart.summary = format!("Peak {peak}");
@@ -64,7 +69,7 @@ impl ChartSource<'_> {
             chart.layers.push(Layer::new("bought", "cap now", line));
             chart.summary += &format!(". The cap for {} is {} now", cap.features, cap.units);
         }
-        Chart { zoom_url: Some(zoom_url), ..chart }
+        Chart { zoom_url: Some(zoom_url), marks: self.marks(events), ..chart }
     }
 
     /// Peak and average, on a scale that reaches `limit` unless the use is far below it.

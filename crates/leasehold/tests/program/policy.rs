@@ -52,7 +52,9 @@ fn an_operator_tries_applies_and_removes_a_policy_and_evicts_a_call() {
     assert_refused(&["evict", "--reason=x", "--tenant=acne", "--admin", admin], 1, &["acne"]);
     assert_eq!(operate(&["evict", "--older-than=1h", "--dry-run"])["calls"], 0);
     assert_eq!(operate(&["evict", "--feature=cpa", "--dry-run"])["calls"], 1);
-    assert_eq!(operate(&["evict", "--tenant=acme", "--reason=leak"])["calls"], 1);
+    assert_eq!(operate(&["evict", "--client=127.0.0.2", "--dry-run"])["calls"], 0);
+    let order = ["evict", "--client=127.0.0.1", "--tenant=acme", "--reason=leak"];
+    assert_eq!(operate(&order)["calls"], 1);
     let new_call = checkout();
     let [renew_old, renew_new] = [&old_call, &new_call]
         .map(|call| call["answer"]["granted"]["receipt"].as_str().unwrap())

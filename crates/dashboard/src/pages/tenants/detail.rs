@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use leasehold_display::format_duration;
-use leasehold_pages::{Block, Button, Cell, Concern, Page, Section, Table, Tone, build_url};
+use leasehold_pages::{Block, Button, Cell, Concern, Form, Page, Section, Table, Tone, build_url};
 use leasehold_proto::v1;
 use tonic::Status;
 
@@ -142,9 +142,21 @@ async fn history_section(context: &PageContext, tenant: &str, caps: &[v1::Tenant
         Ok(period) => history_blocks(context, tenant, caps, period).await,
         Err(status) => Err(status),
     };
-    let mut blocks = vec![Block::Buttons(buttons)];
+    let mut blocks = vec![time_form(context), Block::Buttons(buttons)];
     blocks.extend(history.unwrap_or_else(|status| vec![failure_block(&status)]));
     Section::new(time_range::heading(period), blocks)
+}
+
+fn time_form(PageContext { query, overview, .. }: &PageContext) -> Block {
+    let hidden =
+        ["name", "feature", "range"].map(|field| (field.to_owned(), query.text(field).to_owned()));
+    Block::Form(Form {
+        action: query.path.clone(),
+        hidden: hidden.into(),
+        fields: time_range::time_fields(query, &overview.time_zone).into(),
+        submit: "Show".to_owned(),
+        token: None,
+    })
 }
 
 /// Charts of the feature in the URL, or else of the most used ones.
@@ -167,9 +179,12 @@ async fn history_blocks(
     let history =
         FeatureHistory::fetch_for_tenant_chart(context, tenant, &features, period).await?;
     let zoom_url = context.query.url_with(&[("range", ""), ("from", ""), ("until", "")]);
+    // A tenant's history has no outages, which would be drawn as bands.
+    let events = history.fetch_marked_events(context, &["outage.ended"]).await?;
     let charts = history.rows.keys().map(|feature| {
         let cap = caps.iter().find(|cap| covers(cap, feature));
-        Block::Chart(history.chart_source(context, feature).tenant_chart(cap, zoom_url.clone()))
+        let source = history.chart_source(context, feature);
+        Block::Chart(source.tenant_chart(cap, &events, zoom_url.clone()))
     });
     let mut blocks: Vec<Block> = charts.collect();
     if totals.len() > blocks.len() {

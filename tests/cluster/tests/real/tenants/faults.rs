@@ -98,6 +98,9 @@ async fn run(settings: ClusterSettings, fault: SiteFault) {
     sleep_for(Duration::from_millis(failover_ms)).await;
     let failover = broken_ms..Clock::Steady.now();
     scene.print("during the failover", &failover);
+    // The menu has six callers at a time, so a further one got a unit that another had given back.
+    let menu_calls = scene.menu.use_log().summary();
+    assert!(menu_calls.count_started_between(failover.start, failover.end) > 6);
     scene.assert_both_are_served("without the site").await;
     scene.repair_site().await;
     scene.assert_both_are_served("after the repair").await;
