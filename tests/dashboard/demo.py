@@ -68,6 +68,7 @@ def take_picture() -> None:
             demo.command("kill east")
             expect(page.locator(".map .flow").first).to_be_attached()
             expect(page.locator(".incident .timeline").first).to_contain_text("activated")
+            expect(page.locator("#live")).not_to_contain_text("becomes active")
             page.screenshot(path=PICTURE)
             demo.command("status")
     print(f"{PICTURE.relative_to(ROOT)}: {PICTURE.stat().st_size // 1024} KiB")
