@@ -63,12 +63,10 @@ pub(super) fn decode(rest: &mut &[u8], slots: usize) -> Result<Column, Malformed
     let mut column = Column::with_capacity(slots);
     let mut last = 0;
     for _ in 0..count {
-        let bits_after_first = order + bits.skip_zeros();
-        if bits_after_first > u64::BITS {
-            return Err(MalformedHistory);
-        }
-        let code = bits.read_bits(bits_after_first + 1);
-        let delta = u64::try_from(code - (1 << order)).map_err(|_| MalformedHistory)?;
+        let delta = match bits.read_short_delta(order) {
+            Some(delta) => delta,
+            None => bits.read_any_delta(order)?,
+        };
         last = apply_zigzag_delta(last, delta);
         column.push(last);
     }
@@ -125,6 +123,29 @@ struct BitReader<'a> {
 }
 
 impl BitReader<'_> {
+    /// Reads a code that fits into one machine word, as nearly all do. A chart of a year decodes
+    /// half a million. `None`: the code is longer, or near the end, and nothing was read.
+    fn read_short_delta(&mut self, order: u32) -> Option<u64> {
+        let bytes = self.bytes.get(self.position / 8..)?.first_chunk()?;
+        let window = u64::from_be_bytes(*bytes) << (self.position % 8);
+        let width = 2 * window.leading_zeros() + order + 1;
+        // Up to 7 bits of the first byte were already read.
+        if width > u64::BITS - 7 {
+            return None;
+        }
+        self.position += width as usize;
+        Some((window >> (u64::BITS - width)) - (1 << order))
+    }
+
+    fn read_any_delta(&mut self, order: u32) -> Result<u64, MalformedHistory> {
+        let bits_after_first = order + self.skip_zeros();
+        if bits_after_first > u64::BITS {
+            return Err(MalformedHistory);
+        }
+        let code = self.read_bits(bits_after_first + 1);
+        u64::try_from(code - (1 << order)).map_err(|_| MalformedHistory)
+    }
+
     /// Skips to the next 1 bit, and returns how many zeros it skipped. If there is no 1 bit nearby,
     /// the result is larger than any valid code allows.
     fn skip_zeros(&mut self) -> u32 {
@@ -144,10 +165,9 @@ impl BitReader<'_> {
     /// already read.
     fn peek(&self) -> u128 {
         let bytes = self.bytes.get(self.position / 8..).unwrap_or_default();
-        let window = bytes
-            .first_chunk()
-            .copied()
-            .unwrap_or_else(|| std::array::from_fn(|index| bytes.get(index).copied().unwrap_or(0)));
+        let mut window = [0; 16];
+        let length = bytes.len().min(window.len());
+        window[..length].copy_from_slice(&bytes[..length]);
         u128::from_be_bytes(window) << (self.position % 8)
     }
 }
