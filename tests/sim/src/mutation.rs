@@ -239,7 +239,7 @@ mutations! {
     CheckoutNeedsNoPermit = ("a new checkout needs no permit", 1_000_000_002)
         => ["above its cap"],
     /// Caps: a node takes a call over only if a permit is free.
-    RunningCallNeedsPermit = ("a running call needs a permit", 1_000_000_061)
+    RunningCallNeedsPermit = ("a running call needs a permit", 1_000_000_069)
         => ["quota after"],
     /// Caps: the ledger gives no permits for running calls that lack them.
     PermitsNotOverdrawn = ("missing permits are not overdrawn", 1_000_000_011)
