@@ -423,8 +423,8 @@ impl Allocator {
     }
 
     /// Handles a node's response to a recall of `pools`. `returning` lists the units of each pool
-    /// that the node will return with its next operation. It is `None` if the node could not be
-    /// reached, which is treated as returning nothing.
+    /// that the node is returning, or will with its next operation. It is `None` if the node could
+    /// not be reached, which is treated as returning nothing.
     pub fn on_recall_response(
         &mut self,
         node: NodeId,

@@ -159,6 +159,7 @@ impl Grantor {
         lines: ReceiptLines,
     ) {
         self.stop_counting(now, id, CheckoutUsage::HeldBack);
+        // The old and the new lines may count toward different caps.
         self.review_permits_of(now, id);
         self.checkouts.replace_lines(id, lines);
         self.review_permits_of(now, id);

@@ -216,7 +216,7 @@ fn results_by_cap(
     })
 }
 
-/// From when on a full cap denies a no-wait request.
+/// The earliest time at which a full cap denies a no-wait request.
 fn certain_at(waiter: &Waiter) -> Moment {
     waiter.waiting_since + PERMIT_TRAVEL_MS
 }

@@ -84,8 +84,8 @@ impl Grantor {
         balance.free().saturating_sub(reserved)
     }
 
-    /// Whether a request at another node has priority over all requests that wait here, and could
-    /// use this pool.
+    /// Whether a request at another node has priority over all waiting requests here that could use
+    /// this pool.
     pub(crate) fn has_remote_waiter_priority(&self, now: Moment, pool: PoolId) -> bool {
         let Some(remote_waited_ms) = self.headroom.remote_wait_ms(now, pool) else { return false };
         // If this site may not use the pool now, no request here competes for its units.
