@@ -17,7 +17,7 @@ use crate::id::{EngineId, NodeId};
 use crate::ledger::command::{Command, CommandOutcome, CommandRefusal};
 use crate::ledger::tests::fixture::*;
 use crate::ledger::{Level, check_transition};
-use crate::limits::REPORT_ROWS_MAX;
+use crate::limits::{FEATURES_PER_SEGMENT_MAX, REPORT_ROWS_MAX};
 use crate::usage::{CounterValues, EngineReport, Segment, Series, UsageCounter, UsageCounts};
 
 /// A License Node that answers each report as the test has set it up.
@@ -170,10 +170,16 @@ fn count_events(ledger: &Ledger, event: &CloudEvent) -> usize {
 
 /// Adds segment `number` of node 1 to the totals: `count` recognitions with `feature`.
 fn add_recognitions(ledger: &mut Ledger, number: u64, feature: &str, count: u64) {
+    add_recognitions_of_each(ledger, number, &[feature.to_owned()], count);
+}
+
+fn add_recognitions_of_each(ledger: &mut Ledger, number: u64, features: &[String], count: u64) {
     let mut counted = UsageCounts::default();
     let counts = CounterValues::single(UsageCounter::Recognitions, count)
         .plus(&CounterValues::single(UsageCounter::Checkouts, 1));
-    counted.add(&feature.parse().unwrap(), SetKind::Production, &counts);
+    for feature in features {
+        counted.add(&feature.parse().unwrap(), SetKind::Production, &counts);
+    }
     let segment =
         Segment { series: ledger.usage().totals.series, number, counted, ..Segment::default() };
     apply_ok(ledger, &Command::AggregateUsage { node: NodeId(1), segment });
@@ -267,9 +273,8 @@ fn rows_without_room_in_a_report_follow_in_the_next_one() {
     apply_ok(&mut ledger, &Command::Cloud(enroll_command(1)));
     apply_ok(&mut ledger, &Command::Cloud(install_keys(1)));
     for round in 0..3 {
-        for (number, feature) in (1..).zip(&features) {
-            let number = round * 10_000 + number;
-            add_recognitions(&mut ledger, number, feature, 1);
+        for (number, features) in (1..).zip(features.chunks(FEATURES_PER_SEGMENT_MAX)) {
+            add_recognitions_of_each(&mut ledger, round * 10_000 + number, features, 1);
         }
         let first = run_exchange(&mut ledger, &StubVendor::new());
         assert!(first.usage.len() == REPORT_ROWS_MAX && ledger.has_report_backlog());
