@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use rocksdb::{
-    BlockBasedOptions, DB, Direction, Env, ErrorKind, IteratorMode, LogLevel, Options, WriteBatch,
+    DB, DBRawIterator, Direction, Env, ErrorKind, IteratorMode, LogLevel, Options, WriteBatch,
 };
 
 use crate::error::StorageError;
@@ -20,8 +20,6 @@ use crate::lock::DirectoryLock;
 /// At this size, RocksDB flushes a memtable to disk. Most values overwrite older ones, so only a
 /// part of it reaches the disk.
 const MEMTABLE_BYTES: usize = 2 << 20;
-/// Gives the Bloom filter a false positive rate of 1 %.
-const FILTER_BITS_PER_KEY: f64 = 10.0;
 /// Limits for RocksDB's own text log.
 const TEXT_LOG_FILES: usize = 2;
 const TEXT_LOG_BYTES: usize = 1 << 20;
@@ -45,6 +43,15 @@ pub struct HistoryStore {
     /// The first error of any operation.
     failure: OnceLock<StorageError>,
     _lock: Arc<DirectoryLock>,
+}
+
+/// Reads many ranges of keys from one snapshot of the store. Ranges in ascending order are cheapest:
+/// it seeks only if there are other keys between them.
+pub struct HistoryCursor<'a> {
+    store: &'a HistoryStore,
+    iterator: DBRawIterator<'a>,
+    /// The iterator is at the first key that is not below this one. `None`: it must seek.
+    last_end: Option<Vec<u8>>,
 }
 
 impl HistoryDirectory {
@@ -117,22 +124,10 @@ impl HistoryStore {
         self.db.get(key).map_err(|error| self.record_failure("reading the history", error))
     }
 
-    /// All keys in a range, and their values.
-    ///
-    /// # Errors
-    /// The disk can't be read.
-    #[allow(clippy::type_complexity, reason = "a list of keys and values")]
-    pub fn scan(&self, keys: Range<&[u8]>) -> Result<Vec<(Vec<u8>, Vec<u8>)>, StorageError> {
-        let mut pairs = Vec::new();
-        for item in self.db.iterator(IteratorMode::From(keys.start, Direction::Forward)) {
-            let (key, value) =
-                item.map_err(|error| self.record_failure("reading the history", error))?;
-            if *key >= *keys.end {
-                break;
-            }
-            pairs.push((key.into(), value.into()));
-        }
-        Ok(pairs)
+    /// The cursor keeps the present files from being deleted, so drop it soon.
+    #[must_use]
+    pub fn cursor(&self) -> HistoryCursor<'_> {
+        HistoryCursor { store: self, iterator: self.db.raw_iterator(), last_end: None }
     }
 
     /// The first key that is not below `from`.
@@ -173,6 +168,35 @@ impl HistoryStore {
     }
 }
 
+impl HistoryCursor<'_> {
+    /// Visits each key in a range, with its value.
+    ///
+    /// # Errors
+    /// The disk can't be read.
+    pub fn scan(
+        &mut self,
+        keys: Range<Vec<u8>>,
+        mut visit: impl FnMut(&[u8], &[u8]),
+    ) -> Result<(), StorageError> {
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let is_ascending = self.last_end.take().is_some_and(|last_end| last_end <= keys.start);
+        if !is_ascending || self.iterator.key().is_some_and(|key| *key < *keys.start) {
+            self.iterator.seek(&keys.start);
+        }
+        while let Some((key, value)) = self.iterator.item().filter(|(key, _)| **key < *keys.end) {
+            visit(key, value);
+            self.iterator.next();
+        }
+        // After an error, the iterator looks as if it had passed the last key.
+        let status = self.iterator.status();
+        status.map_err(|error| self.store.record_failure("reading the history", error))?;
+        self.last_end = Some(keys.end);
+        Ok(())
+    }
+}
+
 fn open(path: &Path) -> Result<DB, rocksdb::Error> {
     let mut shared_env = Env::new()?;
     shared_env.set_background_threads(BACKGROUND_THREADS);
@@ -182,13 +206,35 @@ fn open(path: &Path) -> Result<DB, rocksdb::Error> {
     // RocksDB would start 16 threads to open the files, and abort the process if it got none.
     options.set_max_file_opening_threads(1);
     options.set_write_buffer_size(MEMTABLE_BYTES);
-    // Without a filter, each lookup searches all files that are not compacted yet.
-    let mut table_options = BlockBasedOptions::default();
-    let is_block_based = false;
-    table_options.set_bloom_filter(FILTER_BITS_PER_KEY, is_block_based);
-    options.set_block_based_table_factory(&table_options);
     options.set_keep_log_file_num(TEXT_LOG_FILES);
     options.set_max_log_file_size(TEXT_LOG_BYTES);
     options.set_log_level(LogLevel::Warn);
     DB::open(&options, path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cursor_finds_the_keys_of_a_range_after_any_other_range() {
+        let home = tempfile::tempdir().unwrap();
+        let lock = Arc::new(DirectoryLock::acquire(home.path()).unwrap());
+        let store = HistoryDirectory::new(home.path(), lock).open().unwrap();
+        let stored = [1, 2, 5];
+        store.put_batch(&stored.map(|key| (vec![key], vec![10 * key]))).unwrap();
+        let ranges = (0..8).flat_map(|start| (0..8).map(move |end| start..end));
+        let pairs =
+            ranges.clone().flat_map(|first| ranges.clone().map(move |next| [first.clone(), next]));
+        for pair in pairs {
+            let mut cursor = store.cursor();
+            for range in &pair {
+                let mut found = Vec::new();
+                let keys = vec![range.start]..vec![range.end];
+                cursor.scan(keys, |key, value| found.push((key[0], value[0]))).unwrap();
+                let expected = stored.into_iter().filter(|key| range.contains(key));
+                assert_eq!(found, Vec::from_iter(expected.map(|key| (key, 10 * key))), "{pair:?}");
+            }
+        }
+    }
 }

@@ -44,7 +44,7 @@ mod usage;
 pub use directory::{DataDirectory, DirectoryOpenOptions};
 pub use error::{OpenError, StorageError};
 pub use flags::RecoveryFlag;
-pub use history::{HistoryDirectory, HistoryStore};
+pub use history::{HistoryCursor, HistoryDirectory, HistoryStore};
 pub use log::{LogStorage, LogStore, OnDurable, PurgeRecord, RawLogEntry};
 pub use metadata::{InvalidMembershipTransition, MembershipState, MembershipStore};
 pub use owner_only::create_files_for_owner_only;

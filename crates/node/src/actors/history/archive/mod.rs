@@ -21,7 +21,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use leasehold_core::usage::history::{HistoryBlock, LocationFilter, MinuteRecord, UseRecord};
-use leasehold_storage::{HistoryStore, StorageError};
+use leasehold_storage::{HistoryCursor, HistoryStore, StorageError};
 pub(crate) use time_range::TimedBlock;
 
 use crate::peers::{decode, encode};
@@ -256,30 +256,7 @@ impl HistoryArchive {
         resolution: Resolution,
         number: u64,
     ) -> Result<Vec<(String, Vec<u8>)>, StorageError> {
-        self.scan_parts(resolution, number, "")
-    }
-
-    /// The parts whose names begin with `prefix`.
-    fn scan_parts(
-        &self,
-        resolution: Resolution,
-        number: u64,
-        prefix: &str,
-    ) -> Result<Vec<(String, Vec<u8>)>, StorageError> {
-        self.scan_names(resolution, number, prefix..&format!("{prefix}{END_OF_NAMES}"))
-    }
-
-    fn scan_names(
-        &self,
-        resolution: Resolution,
-        number: u64,
-        names: Range<&str>,
-    ) -> Result<Vec<(String, Vec<u8>)>, StorageError> {
-        let [from, until] = [names.start, names.end].map(|name| resolution.key(number, name));
-        let name_start = resolution.key(number, "").len();
-        let parts = self.store.scan(&from[..]..&until[..])?.into_iter();
-        let name = |key: &[u8]| String::from_utf8_lossy(&key[name_start..]).into_owned();
-        Ok(parts.map(|(key, part)| (name(&key), part)).collect())
+        read_parts(&mut self.store.cursor(), resolution, number, &[names_with_prefix("")])
     }
 
     /// Copies each record of another node's block that has more coverage than the local record.
@@ -340,6 +317,28 @@ fn find_blocks(
         from = number + 1;
     }
     Ok(blocks)
+}
+
+fn names_with_prefix(prefix: &str) -> Range<String> {
+    prefix.to_owned()..format!("{prefix}{END_OF_NAMES}")
+}
+
+/// The parts of a block whose names are in one of these ranges, each with its name.
+fn read_parts(
+    cursor: &mut HistoryCursor<'_>,
+    resolution: Resolution,
+    number: u64,
+    name_ranges: &[Range<String>],
+) -> Result<Vec<(String, Vec<u8>)>, StorageError> {
+    let name_start = resolution.key(number, "").len();
+    let mut parts = Vec::new();
+    for names in name_ranges {
+        let keys = resolution.key(number, &names.start)..resolution.key(number, &names.end);
+        cursor.scan(keys, |key, part| {
+            parts.push((String::from_utf8_lossy(&key[name_start..]).into_owned(), part.to_vec()));
+        })?;
+    }
+    Ok(parts)
 }
 
 /// A malformed block counts as empty.

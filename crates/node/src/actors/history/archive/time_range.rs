@@ -9,7 +9,8 @@ use leasehold_proto::v1::HistoryDetail;
 use leasehold_storage::StorageError;
 
 use super::{
-    HistoryArchive, MINUTE_RETENTION_S, MINUTE_S, MINUTES_PER_QUARTER, Resolution, unpack,
+    HistoryArchive, MINUTE_RETENTION_S, MINUTE_S, MINUTES_PER_QUARTER, Resolution,
+    names_with_prefix, read_parts, unpack,
 };
 
 /// A block, and the times of its slots.
@@ -28,18 +29,17 @@ impl HistoryArchive {
     }
 
     /// Reads the blocks of a time range, the oldest first: minutes as far back as they are
-    /// retained, and quarters before that.
+    /// retained, and quarters before that. They have these features, or all if the list is empty, and
+    /// no tenants.
     pub(crate) fn read<'a>(
         &'a self,
         range_s: Range<u64>,
         now_s: u64,
-        features: &'a [FeatureId],
+        features: &[FeatureId],
         locations: LocationFilter,
         detail: HistoryDetail,
     ) -> impl Iterator<Item = Result<TimedBlock, StorageError>> + use<'a> {
-        self.read_timed(range_s, now_s, move |resolution, number| {
-            self.read_block(resolution, number, features, locations, detail)
-        })
+        self.read_timed(range_s, now_s, feature_part_names(features, detail), locations)
     }
 
     /// Like [`HistoryArchive::read`], but only the use of one tenant, or of all. It may return more
@@ -49,11 +49,10 @@ impl HistoryArchive {
         range_s: Range<u64>,
         now_s: u64,
         tenant: Option<TenantId>,
-        features: &'a [FeatureId],
+        features: &[FeatureId],
     ) -> impl Iterator<Item = Result<TimedBlock, StorageError>> + use<'a> {
-        self.read_timed(range_s, now_s, move |resolution, number| {
-            self.read_tenant_block(resolution, number, tenant, features)
-        })
+        let name_ranges = tenant_part_names(tenant, features);
+        self.read_timed(range_s, now_s, name_ranges, LocationFilter::WholeCluster)
     }
 
     /// The open minute as a block with one slot. `None`: the archive has that minute already.
@@ -75,7 +74,8 @@ impl HistoryArchive {
         &self,
         range_s: Range<u64>,
         now_s: u64,
-        read_block: impl Fn(Resolution, u64) -> Result<HistoryBlock, StorageError>,
+        mut name_ranges: Vec<Range<String>>,
+        locations: LocationFilter,
     ) -> impl Iterator<Item = Result<TimedBlock, StorageError>> {
         // A quarter is downsampled only when a minute of a later quarter arrives. So the newest
         // quarter exists only as minutes, however old it is.
@@ -91,73 +91,45 @@ impl HistoryArchive {
                 Some((resolution, number, requested_slot_starts_s(resolution, number, &span_s)?))
             })
         });
+        // In this order, the cursor reads neighboring parts, and skips missing ones, without a seek.
+        name_ranges.sort_by(|left, right| left.start.cmp(&right.start));
+        let mut cursor = self.store.cursor();
         blocks.map(move |(resolution, number, slot_starts_s)| {
+            let parts = read_parts(&mut cursor, resolution, number, &name_ranges)?;
             Ok(TimedBlock {
                 slot_starts_s,
                 slot_minutes: resolution.seconds() / MINUTE_S,
-                block: read_block(resolution, number)?,
+                block: unpack(resolution, number, locations, &parts),
             })
         })
     }
+}
 
-    /// Reads a block with these features, or with all features if the list is empty. It has no tenants.
-    fn read_block(
-        &self,
-        resolution: Resolution,
-        number: u64,
-        features: &[FeatureId],
-        locations: LocationFilter,
-        detail: HistoryDetail,
-    ) -> Result<HistoryBlock, StorageError> {
-        let mut parts = if detail == HistoryDetail::Shortages {
-            self.scan_parts(resolution, number, HistoryBlock::SHORTAGE_PREFIX)?
-        } else if features.is_empty() {
-            self.scan_names(resolution, number, ""..TenantColumns::PREFIX)?
-        } else {
-            self.read_named_parts(resolution, number, HistoryBlock::part_names(features))?
-        };
-        if detail == HistoryDetail::Capacity {
-            let names = HistoryBlock::capacity_part_names(features);
-            parts.extend(self.read_named_parts(resolution, number, names)?);
-        }
-        Ok(unpack(resolution, number, locations, &parts))
+fn feature_part_names(features: &[FeatureId], detail: HistoryDetail) -> Vec<Range<String>> {
+    if detail == HistoryDetail::Shortages {
+        return vec![names_with_prefix(HistoryBlock::SHORTAGE_PREFIX)];
     }
+    if features.is_empty() {
+        let before_tenants = String::new()..TenantColumns::PREFIX.to_owned();
+        return vec![before_tenants];
+    }
+    let mut names = Vec::from_iter(HistoryBlock::part_names(features));
+    if detail == HistoryDetail::Capacity {
+        names.extend(HistoryBlock::capacity_part_names(features));
+    }
+    names.into_iter().map(only_name).collect()
+}
 
-    fn read_tenant_block(
-        &self,
-        resolution: Resolution,
-        number: u64,
-        tenant: Option<TenantId>,
-        features: &[FeatureId],
-    ) -> Result<HistoryBlock, StorageError> {
-        let parts = match tenant {
-            None => self.scan_parts(resolution, number, TenantColumns::PREFIX)?,
-            Some(tenant) => {
-                let names = TenantColumns::part_names(tenant, features);
-                let mut parts = self.read_named_parts(resolution, number, names)?;
-                if features.is_empty() {
-                    let prefix = TenantColumns::prefix_of(tenant);
-                    parts.extend(self.scan_parts(resolution, number, &prefix)?);
-                }
-                parts
-            }
-        };
-        Ok(unpack(resolution, number, LocationFilter::WholeCluster, &parts))
-    }
+fn tenant_part_names(tenant: Option<TenantId>, features: &[FeatureId]) -> Vec<Range<String>> {
+    let Some(tenant) = tenant else { return vec![names_with_prefix(TenantColumns::PREFIX)] };
+    let all_features =
+        features.is_empty().then(|| names_with_prefix(&TenantColumns::prefix_of(tenant)));
+    TenantColumns::part_names(tenant, features).map(only_name).chain(all_features).collect()
+}
 
-    fn read_named_parts(
-        &self,
-        resolution: Resolution,
-        number: u64,
-        names: impl Iterator<Item = String>,
-    ) -> Result<Vec<(String, Vec<u8>)>, StorageError> {
-        let mut parts = Vec::new();
-        for name in names {
-            let part = self.store.get(&resolution.key(number, &name))?;
-            parts.extend(part.map(|part| (name, part)));
-        }
-        Ok(parts)
-    }
+fn only_name(name: String) -> Range<String> {
+    let next_name = format!("{name}\0");
+    name..next_name
 }
 
 /// When each slot of a block began, if that was within `span_s`. `None`: no slot did.
