@@ -14,7 +14,7 @@ use leasehold_proto::v1::{
 
 /// Identifies a path across runs: source node, target node, and the URL if the target is the
 /// vendor.
-type DiagnosticPathKey<'a> = (u64, u64, &'a str);
+type DiagnosticPathKey<'a> = (u64, u64, Option<&'a String>);
 
 /// The `to_node` of a path that leads to the vendor.
 const VENDOR_NODE_ID: u64 = 0;
@@ -52,7 +52,7 @@ fn checking_nodes(run: &DiagnosticRun) -> BTreeSet<u64> {
 }
 
 fn path_key(path: &DiagnosticPath) -> DiagnosticPathKey<'_> {
-    let vendor_url = if path.to_node == VENDOR_NODE_ID { &path.address } else { "" };
+    let vendor_url = (path.to_node == VENDOR_NODE_ID).then_some(&path.address);
     (path.from_node, path.to_node, vendor_url)
 }
 

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 
 use leasehold_core::id::NodeId;
 use leasehold_host::DependencyHealth;
-use leasehold_proto::v1::{self, DiagnosticRun, DiagnosticStep};
+use leasehold_proto::v1::{self, DiagnosticPath, DiagnosticRun, DiagnosticStep};
 use prost::Message as _;
 use tonic::Status;
 
@@ -114,14 +114,14 @@ impl DiagnosticRunStore {
             }
         };
         let (changes, compared_with) = compare(&run, baseline);
-        run.paths.retain_mut(|path| {
-            let is_whole =
-                shows_passed_from(path.from_node) || path.result() != v1::DiagnosticResult::Passed;
-            if !is_whole {
-                path.address.clear();
-            }
-            is_whole || request.with_all_round_trips
-        });
+        if request.with_all_round_trips {
+            run.paths
+                .iter_mut()
+                .filter(|path| !shows_passed_from(path.from_node))
+                .for_each(shorten);
+        } else {
+            run.paths.retain(|path| shows_passed_from(path.from_node) || !has_passed(path));
+        }
         Ok(v1::ShowDiagnosticsResponse { run: Some(run), changes, compared_with })
     }
 
@@ -197,6 +197,18 @@ impl DiagnosticRunStore {
     }
 }
 
+fn has_passed(path: &DiagnosticPath) -> bool {
+    path.result() == v1::DiagnosticResult::Passed
+}
+
+/// Keeps what an overview of all paths needs: the round trip, and the problems.
+fn shorten(path: &mut DiagnosticPath) {
+    path.steps.retain(is_problem);
+    if has_passed(path) {
+        path.address.clear();
+    }
+}
+
 /// The `needs_steps` predicate for a run that is only a baseline. A comparison ignores steps that
 /// have passed, so they need not be decoded for any node.
 fn omit_passed_steps(_from_node: u64) -> bool {
@@ -227,7 +239,7 @@ fn truncate_texts(run: &mut DiagnosticRun) {
 
 #[cfg(test)]
 mod tests {
-    use leasehold_proto::v1::{DiagnosticPath, DiagnosticResult};
+    use leasehold_proto::v1::DiagnosticResult;
     use tonic::Code;
 
     use super::*;
@@ -316,6 +328,31 @@ mod tests {
         assert_eq!((added.run.unwrap().number, added.compared_with), (26, 24));
         assert_eq!([show(0, 0), show(7, 0), show(9, 20)], [Ok((26, 24)), Ok((7, 0)), Ok((9, 20))]);
         assert_eq!([show(6, 0), show(9, 25)], [Err(Code::NotFound); 2]);
+    }
+
+    #[test]
+    fn only_paths_from_the_chosen_node_keep_their_passed_steps_with_all_round_trips() {
+        let [passed, failed] =
+            [DiagnosticResult::Passed, DiagnosticResult::Failed].map(|it| step(it, "s", ""));
+        let failing = |from| path(from, 3, "c:1", vec![passed.clone(), failed.clone()]);
+        let working =
+            DiagnosticPath { result: passed.result, ..path(2, 1, "a:1", vec![passed.clone()]) };
+        let home = tempfile::tempdir().unwrap();
+        let mut store = DiagnosticRunStore::new(NodeId(1), home.path().into());
+        store.add(DiagnosticRun {
+            paths: vec![failing(1), working, failing(2)],
+            ..Default::default()
+        });
+        let step_counts = [false, true].map(|with_all_round_trips| {
+            let request = v1::ShowDiagnosticsRequest {
+                passed_only_from: 1,
+                with_all_round_trips,
+                ..Default::default()
+            };
+            let paths = store.show(request).unwrap().run.unwrap().paths;
+            Vec::from_iter(paths.iter().map(|path| path.steps.len()))
+        });
+        assert_eq!(step_counts, [vec![2, 2], vec![2, 0, 1]]);
     }
 
     #[test]

@@ -56,8 +56,9 @@ fn group_by_cause(paths: &[v1::DiagnosticPath]) -> Vec<Vec<Problem<'_>>> {
             let is_general =
                 |word: &&str| *word != host && !word.bytes().any(|byte| byte.is_ascii_digit());
             let words = step.seen.split(' ').map(|word| word.trim_end_matches([':', ',']));
-            let words: String = words.filter(is_general).collect();
-            let key = (path.to_node == VENDOR, step.kind, step.result, words);
+            let mut general = String::with_capacity(step.seen.len());
+            general.extend(words.filter(is_general));
+            let key = (path.to_node == VENDOR, step.kind, step.result, general);
             causes.entry(key).or_default().push((path, step));
         }
     }

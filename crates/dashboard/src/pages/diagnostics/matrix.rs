@@ -12,7 +12,9 @@ use leasehold_pages::matrix::{Matrix, MatrixCell, MatrixHeader, MatrixRow};
 use leasehold_pages::{Block, Button, Tone};
 use leasehold_proto::v1;
 
-use super::{PageContext, VENDOR, is_selected, path_key, result_tone, run_url, step_label};
+use super::{
+    PageContext, VENDOR, is_selected, path_key, result_tone, run_url, selected_path, step_label,
+};
 
 /// The most nodes along one side. A matrix of this size takes about 45 kB.
 const MAX_NODES_PER_SIDE: usize = 20;
@@ -161,7 +163,8 @@ impl MatrixBuilder<'_> {
             let fields = [("from", query.text("from")), ("to", query.text("to")), ("path", &key)];
             run_url(self.context, &fields, "steps")
         };
-        let is_selected = paths.iter().any(|path| is_selected(self.context, path));
+        let selection = selected_path(self.context);
+        let is_selected = paths.iter().any(|path| is_selected(selection, path));
         Some(MatrixCell { text, tone, round_trip_us: worst.round_trip_us, href, is_selected })
     }
 }

@@ -80,7 +80,8 @@ fn result_sections(context: &PageContext, response: v1::ShowDiagnosticsResponse)
         context.overview.format_time(run.unix_ms)
     );
     let mut sections = vec![Section::new("Results", run_blocks(context, &run)).with_age(&age)];
-    if let Some(path) = run.paths.iter().find(|path| is_selected(context, path)) {
+    let selection = selected_path(context);
+    if let Some(path) = run.paths.iter().find(|path| is_selected(selection, path)) {
         sections.push(Section::new("Steps", step_blocks(context, &run, path)));
     }
     sections.extend(causes::sections(context, &run));
@@ -203,8 +204,8 @@ fn selected_path(context: &PageContext) -> Option<(u64, &str)> {
     Some((from.parse().ok()?, target))
 }
 
-fn is_selected(context: &PageContext, path: &v1::DiagnosticPath) -> bool {
-    selected_path(context).is_some_and(|(from, target)| {
+fn is_selected(selection: Option<(u64, &str)>, path: &v1::DiagnosticPath) -> bool {
+    selection.is_some_and(|(from, target)| {
         from == path.from_node && (target == path.address || target.parse() == Ok(path.to_node))
     })
 }
