@@ -63,7 +63,7 @@ pub(crate) fn recent_concerns(overview: &ClusterOverview) -> Vec<(Subject, Conce
 }
 
 /// Callers who found a feature exhausted belong to that incident. Lost calls always get their own.
-fn harm_subject(group: &v1::HarmedCalls) -> Subject {
+pub(crate) fn harm_subject(group: &v1::HarmedCalls) -> Subject {
     let is_exhausted = group.reason == v1::Reason::Exhausted as u32 && !group.feature.is_empty();
     if is_exhausted && !group.has_lost_license {
         Subject::Feature(group.feature.clone())

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use leasehold_pages::Concern;
 use leasehold_pages::incident::Incident;
 use leasehold_proto::v1::{self, LeaseState, WarningKind};
-pub(crate) use timeline::site_timeline;
+pub(crate) use timeline::timeline;
 
 use crate::concerns::mentioned_backup_sets;
 use crate::overview::ClusterOverview;

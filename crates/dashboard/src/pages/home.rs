@@ -38,16 +38,7 @@ async fn incident_blocks(context: &PageContext) -> Vec<Block> {
     let mut found = incidents::group(concerns::collect_all(context));
     let omitted = found.len().saturating_sub(MAX_INCIDENTS_SHOWN);
     found.truncate(MAX_INCIDENTS_SHOWN);
-    if found.iter().any(|(subject, _)| matches!(subject, Subject::Site(_))) {
-        // Without the events, a card still has its cause and its advice.
-        let events = context.fetch_events().await.unwrap_or_default();
-        let at_sites = found.iter_mut().filter_map(|(subject, incident)| {
-            if let Subject::Site(site) = subject { Some((site, incident)) } else { None }
-        });
-        for (site, incident) in at_sites.take(MAX_TIMELINES_SHOWN) {
-            incident.timeline = incidents::site_timeline(&context.overview, site, &events);
-        }
-    }
+    add_timelines(context, &mut found).await;
     // Other incidents must not push an outage off the page.
     let outages = callers::outage_concerns(context).into_iter().map(Incident::from);
     let cards = found.into_iter().map(|(_, incident)| incident).chain(outages).collect();
@@ -56,6 +47,24 @@ async fn incident_blocks(context: &PageContext) -> Vec<Block> {
         blocks.push(Block::text(format!("There are {omitted} more. See the other pages.")));
     }
     blocks
+}
+
+/// Sites get theirs first, because a failed site often explains the other incidents.
+async fn add_timelines(context: &PageContext, found: &mut [(Subject, Incident)]) {
+    let mut chosen: Vec<_> = found.iter_mut().filter(|(it, _)| *it != Subject::Other).collect();
+    if chosen.is_empty() {
+        return;
+    }
+    chosen.sort_by_key(|(subject, _)| !matches!(subject, Subject::Site(_)));
+    // Without the events, a card still has its cause and its advice.
+    let events = context.fetch_events().await.unwrap_or_default();
+    let timelines = chosen.into_iter().filter_map(|(subject, incident)| {
+        let steps = incidents::timeline(&context.overview, subject, &events);
+        (!steps.is_empty()).then_some((incident, steps))
+    });
+    for (incident, steps) in timelines.take(MAX_TIMELINES_SHOWN) {
+        incident.timeline = steps;
+    }
 }
 
 fn key_figures(overview: &ClusterOverview) -> Section {
