@@ -1,8 +1,10 @@
 //! What `who`, `denials`, `explain` and `status` say about tenants, at a node without their calls.
 
-use leasehold_cluster_tests::{Cluster, ClusterSettings, EngineGroup, run_cli, wait_until};
+use leasehold_cluster_tests::{
+    Cluster, ClusterSettings, EngineGroup, run_admin, run_cli, wait_until,
+};
 
-use super::{ASR, TIMEOUT, check_out};
+use super::{ASR, TIMEOUT, check_out, start_call};
 
 const POLICY: &str = r#"
     [tenants]
@@ -46,4 +48,27 @@ async fn operators_see_each_tenants_calls_and_the_rule_that_denies_it() {
         })
         .await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "records the use for a minute: make slow T=tenants"]
+async fn a_dry_run_names_the_day_on_which_a_tenant_was_above_a_new_cap() {
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 1, &[(ASR, 10)]).await;
+    cluster.apply_policy(1, POLICY).await;
+    let client = EngineGroup::new().client(&cluster.engine_config(&[1], ""));
+    let _call = start_call(&client, "dialer", 3).await;
+    let file = cluster.path("lower-cap.toml");
+    std::fs::write(&file, POLICY.replace("\"asr.*\" = 3", "\"asr.*\" = 1")).unwrap();
+    let dry_run = ["policy", "apply", file.to_str().unwrap(), "--dry-run", "--output", "json"];
+    let exceeded = wait_until("a day above the cap", TIMEOUT, async || {
+        let output = run_admin(&mut cluster, 1, &dry_run).await;
+        let report: serde_json::Value = serde_json::from_str(&output).unwrap();
+        let exceeded = report["effects"]["exceeded_caps"][0].clone();
+        exceeded["days_above"][0].is_string().then_some(exceeded)
+    })
+    .await;
+    assert_eq!(
+        (exceeded["tenant"].as_str(), exceeded["in_use"].as_u64()),
+        (Some("dialer"), Some(3))
+    );
 }
