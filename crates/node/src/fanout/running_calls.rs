@@ -24,6 +24,9 @@ pub struct CallQuery {
     /// `None`: the calls of all tenants.
     pub tenants: Option<BTreeSet<TenantId>>,
     pub by_client: bool,
+    /// Leaves [`CallSums::units`] and [`CallSums::calls_by_sdk`] empty. They are most of a response.
+    #[serde(default)]
+    pub omits_breakdown: bool,
     pub eviction: Option<EvictionFilter>,
     pub max_duration_s: BTreeMap<TenantId, u32>,
     /// For calls that have no tenant yet, this comes before `max_duration_s`. `None`: no limit.
@@ -190,6 +193,9 @@ impl ClusterCalls {
         {
             sums.calls += 1;
             sums.oldest_age_ms = sums.oldest_age_ms.max(call.age_ms);
+            if query.omits_breakdown {
+                continue;
+            }
             sums.count_sdk(engine.map_or("", |engine| engine.sdk_version.as_str()), 1);
             lines.clone().for_each(|(feature, units)| sums.add_units(feature, units));
         }

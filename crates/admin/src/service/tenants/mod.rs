@@ -65,7 +65,7 @@ impl<'a> TenantPage<'a> {
         let matching = snapshot.policy.tenants().iter().filter(|(_, tenant)| {
             let name = tenant.name.as_str();
             (request.name.is_empty() || request.name == name)
-                && name.to_lowercase().contains(&search)
+                && (search.is_empty() || name.to_lowercase().contains(&search))
         });
         let mut tenants: Vec<(&TenantId, &Tenant)> = matching.collect();
         tenants.sort_by_cached_key(|&(id, tenant)| {
@@ -79,7 +79,7 @@ impl<'a> TenantPage<'a> {
 
     pub(crate) fn call_query(&self) -> CallQuery {
         let tenants = self.tenants.iter().map(|(id, _)| **id).collect();
-        CallQuery { tenants: Some(tenants), ..CallQuery::default() }
+        CallQuery { tenants: Some(tenants), omits_breakdown: true, ..CallQuery::default() }
     }
 
     /// `now_s` is the cluster's time of day.
@@ -146,11 +146,7 @@ fn rank(snapshot: &TenantsSnapshot, id: TenantId, order: TenantOrder) -> Option<
         TenantOrder::MostUnits => {
             snapshot.units_in_use(id).into_values().reduce(u64::saturating_add)
         }
-        TenantOrder::FullestCap => {
-            let per_mille =
-                |cap: &v1::TenantCap| cap.in_use.saturating_mul(1_000) / cap.units.max(1);
-            snapshot.caps(id).iter().map(per_mille).max()
-        }
+        TenantOrder::FullestCap => snapshot.fullest_cap_per_mille(id),
         TenantOrder::MostIdle => {
             snapshot.reservations(id).map(|status| status.idle).reduce(u64::saturating_add)
         }

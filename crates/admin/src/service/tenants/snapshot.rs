@@ -80,12 +80,7 @@ impl TenantsSnapshot {
     /// pass over all permits of a cap.
     pub(crate) fn caps(&self, tenant: TenantId) -> Vec<v1::TenantCap> {
         let Some(declared) = self.policy.tenants().get(&tenant) else { return Vec::new() };
-        let mut in_use: BTreeMap<PoolId, u64> = BTreeMap::new();
-        for (feature, units) in self.units_in_use(tenant) {
-            let Some(pool) = self.policy.permit_pool(tenant, feature) else { continue };
-            let sum = in_use.entry(pool).or_default();
-            *sum = sum.saturating_add(units);
-        }
+        let in_use = self.units_by_permit_pool(tenant);
         let caps = declared.permit_pools.iter().map(|(features, pool)| v1::TenantCap {
             features: features.to_string(),
             units: declared.rules.cap.get(features).map_or(0, |units| units.get()),
@@ -94,6 +89,26 @@ impl TenantsSnapshot {
             backup_permits: 0,
         });
         caps.collect()
+    }
+
+    /// How much of its fullest cap a tenant uses, in thousandths. `None`: it has no cap.
+    pub(crate) fn fullest_cap_per_mille(&self, tenant: TenantId) -> Option<u64> {
+        let has_cap = !self.policy.tenants().get(&tenant)?.permit_pools.is_empty();
+        let shares = self.units_by_permit_pool(tenant).into_iter().filter_map(|(pool, in_use)| {
+            Some(in_use.saturating_mul(1_000) / self.policy.caps().get(&pool)?.units.get().max(1))
+        });
+        has_cap.then(|| shares.max().unwrap_or(0))
+    }
+
+    fn units_by_permit_pool(&self, tenant: TenantId) -> HashMap<PoolId, u64> {
+        let mut sums: HashMap<PoolId, u64> = HashMap::default();
+        for (pool, units) in self.in_use.of(tenant) {
+            let Some(feature) = self.features.get(&pool.whole()) else { continue };
+            let Some(permits) = self.policy.permit_pool(tenant, feature) else { continue };
+            let sum = sums.entry(permits).or_default();
+            *sum = sum.saturating_add(units);
+        }
+        sums
     }
 
     pub(crate) fn reservations(

@@ -49,9 +49,8 @@ impl Ledger {
     pub fn locked_tenant_units(&self) -> BTreeMap<PoolId, u64> {
         let isolated = self.leases().filter(|(_, lease)| lease.is_isolated);
         let withheld = isolated.flat_map(|(node, _)| self.allocations.live_of(node));
-        let locked = withheld.chain(self.allocations.frozen());
-        let mut sums: BTreeMap<PoolId, u64> = BTreeMap::new();
-        for held in locked.filter_map(|id| self.allocations.get(id)) {
+        let mut sums: BTreeMap<PoolId, u64> = self.allocations.frozen_tenant_units().collect();
+        for held in withheld.filter_map(|id| self.allocations.get(id)) {
             if held.pool.is_permits() || held.pool.is_part() {
                 *sums.entry(held.pool).or_default() += held.units.get();
             }

@@ -194,6 +194,13 @@ impl AllocationTable {
         self.pool_sums.get(&pool).copied().unwrap_or_default()
     }
 
+    /// Each pool of permits and each reserved part that has frozen units, with their number.
+    pub(crate) fn frozen_tenant_units(&self) -> impl Iterator<Item = (PoolId, u64)> {
+        let frozen =
+            self.pool_sums.iter().filter(|(pool, sums)| !pool.is_whole() && sums.frozen > 0);
+        frozen.map(|(pool, sums)| (*pool, sums.frozen().get()))
+    }
+
     /// The live and the frozen units of a node, over all pools.
     pub(crate) fn units_of(&self, node: NodeId) -> (u64, u64) {
         let AllocatedSums { live, frozen } = self.node_sums.get(&node).copied().unwrap_or_default();
