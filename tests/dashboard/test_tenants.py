@@ -104,6 +104,30 @@ def test_a_tenant_has_its_denials_by_rule_and_its_history(node: Node, sign_in: S
 
 
 @pytest.mark.full
+def test_a_year_of_a_tenant_with_many_features_charts_those_in_use_now(
+    one_node: Cluster, sign_in: SignIn
+) -> None:
+    node = one_node.nodes[0]
+    voices = "".join(f'{{ feature = "tts.voice-{it}", units = 9 }},' for it in range(10))
+    one_node.install(license_sets().replace("features = [", "features = [" + voices, 1))
+    apply_policy(node, '[tenants.dialer]\ndefault_for = ["ivr-1"]\n')
+    one_node.engine(node, *[f"tts.voice-{it}={it}" for it in range(1, 7)])
+    person = sign_in(node, "viewer")
+    person.open("/tenant", name="dialer")
+    expect(person.page.locator("#table-charts tbody tr")).to_have_count(6)
+    person.screenshot("tenant-many-features")
+    person.open("/tenant", name="dialer", range="year")
+    person.sees(re.compile("too many features.*voice-4.*voice-5.*voice-6", re.DOTALL))
+    expect(person.page.locator(".chart")).to_have_count(3)
+    person.screenshot("tenant-many-features-year")
+    for feature, shown in [("tts.voice-1", "Peak 1"), ("tts.vioce-1", "tts.vioce-1")]:
+        person.page.get_by_label("Feature (").fill(feature)
+        person.press("Show")
+        person.sees(shown)
+    expect(person.page.locator(".chart")).to_have_count(0)
+
+
+@pytest.mark.full
 def test_tenants_are_paged_sorted_and_found_without_script(node: Node, sign_in: SignIn) -> None:
     person = sign_in(node, "viewer", java_script_enabled=False)
     names = person.page.locator("#table-tenants td:first-child")

@@ -38,12 +38,13 @@ impl v1::tenant_usage_server::TenantUsage for TenantUsageService {
         &self,
         request: Request<v1::ShowTenantHistoryRequest>,
     ) -> Result<Response<v1::ShowTenantHistoryResponse>, Status> {
-        let v1::ShowTenantHistoryRequest { tenant, query } = request.into_inner();
+        let v1::ShowTenantHistoryRequest { tenant, query, max_series } = request.into_inner();
         let query = query.unwrap_or_default();
         if query.by_site {
             return Err(Status::invalid_argument("by_site: the history of tenants has no sites"));
         }
-        let response = tenant_history(&self.context, self.find_tenant(&tenant)?, &query).await?;
+        let response =
+            tenant_history(&self.context, self.find_tenant(&tenant)?, &query, max_series).await?;
         // A feature that is no longer licensed may still have a history.
         if response.rows.iter().all(|row| row.unit_s == 0) {
             let any_site = "";

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use leasehold_display::{history_lost_calls, history_went_without};
-use leasehold_pages::{Block, Table};
+use leasehold_pages::{Block, ROWS_PER_PAGE, Table};
 use leasehold_proto::v1::{self, HistoryDetail, HistoryStep};
 use tonic::Status;
 
@@ -19,6 +19,12 @@ pub(super) const DAY_S: i64 = 86_400;
 pub(super) const RETENTION_DAYS: i64 = 400;
 /// Nodes keep minutes for 48 hours. The rest is a margin for rounding and for clocks.
 const MINUTES_KEPT_S: i64 = 47 * 3_600;
+/// So many features always fit on one page.
+pub(super) const FEW_FEATURES: usize = 12;
+/// A feature's history has a block for each day, and one for each of the last 48 hours.
+const HOURLY_BLOCKS: usize = 48;
+/// With more than [`FEW_FEATURES`], a page reads this many blocks: five features' whole history.
+const MAX_BLOCKS_PER_PAGE: usize = 5 * (400 + HOURLY_BLOCKS);
 /// With more steps, they would be too narrow to point at.
 const MAX_CHART_STEPS: i64 = 240;
 const CLOCK_STEPS: [(HistoryStep, i64); 3] =
@@ -85,6 +91,17 @@ impl Period {
         }
     }
 
+    /// The most features that a page reads for this period, if the cluster has `all_features`.
+    pub(super) fn max_features(self, all_features: usize) -> usize {
+        let (from_s, until_s) = self.bounds_s();
+        let days = usize::try_from((until_s - from_s) / DAY_S).unwrap_or(0);
+        if days <= 1 || all_features <= FEW_FEATURES {
+            ROWS_PER_PAGE
+        } else {
+            (MAX_BLOCKS_PER_PAGE / (days + HOURLY_BLOCKS)).clamp(1, FEW_FEATURES)
+        }
+    }
+
     /// The finest step that is still stored, and of which at most `max_steps` cover the period.
     fn step(self, max_steps: i64) -> HistoryStep {
         let (from_s, until_s) = self.bounds_s();
@@ -117,27 +134,26 @@ impl FeatureHistory {
         Ok(Self { rows: group_by_feature(response.rows), step, outages: response.outages })
     }
 
-    /// Like [`Self::fetch`]. The rows have only the use, and their peaks are one-minute averages.
-    pub(super) async fn fetch_of_tenant(
-        context: &PageContext,
-        tenant: &str,
-        query: v1::ShowHistoryRequest,
-    ) -> Result<Self, Status> {
-        let step = query.step();
-        let request =
-            v1::ShowTenantHistoryRequest { tenant: tenant.to_owned(), query: Some(query) };
-        let response = context.api.tenant_usage().show_tenant_history(request).await?.into_inner();
-        let rows = group_by_feature(response.rows.into_iter().map(from_tenant_row));
-        Ok(Self { rows, step, outages: Vec::new() })
-    }
-
+    /// The rows have only the use, and their peaks are one-minute averages. Without `features`, it
+    /// fetches all, and fails with `OUT_OF_RANGE` if they are too many for one page.
     pub(super) async fn fetch_for_tenant_chart(
         context: &PageContext,
         tenant: &str,
         features: &[String],
         period: Period,
     ) -> Result<Self, Status> {
-        let fetch = |request| Self::fetch_of_tenant(context, tenant, request);
+        let max_features = period.max_features(context.overview.features.len());
+        let max_series = u32::try_from(max_features.max(features.len())).unwrap_or(u32::MAX);
+        let fetch = |mut query: v1::ShowHistoryRequest| async move {
+            // The API names a misspelled feature only in this field.
+            query.feature = query.more_features.pop().unwrap_or_default();
+            let step = query.step();
+            let tenant = tenant.to_owned();
+            let request = v1::ShowTenantHistoryRequest { tenant, query: Some(query), max_series };
+            let response = context.api.tenant_usage().show_tenant_history(request).await?;
+            let rows = response.into_inner().rows.into_iter().map(from_tenant_row);
+            Ok(Self { rows: group_by_feature(rows), step, outages: Vec::new() })
+        };
         Self::fit_steps(features, period, MAX_CHART_STEPS, fetch).await
     }
 
@@ -158,6 +174,9 @@ impl FeatureHistory {
         max_steps: i64,
         detail: HistoryDetail,
     ) -> Result<Self, Status> {
+        if features.is_empty() {
+            return Ok(Self::default());
+        }
         let detail = detail.into();
         let fetch = |request| Self::fetch(context, v1::ShowHistoryRequest { detail, ..request });
         Self::fit_steps(features, period, max_steps, fetch).await
@@ -169,9 +188,6 @@ impl FeatureHistory {
         max_steps: i64,
         fetch: impl Fn(v1::ShowHistoryRequest) -> F,
     ) -> Result<Self, Status> {
-        if features.is_empty() {
-            return Ok(Self::default());
-        }
         let mut step = period.step(max_steps);
         loop {
             let mut request = period.request(features);

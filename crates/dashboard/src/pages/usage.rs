@@ -13,25 +13,19 @@ use leasehold_display::{
     format_enum_name, format_rough_duration, format_tenths, history_lost_calls,
     history_went_without,
 };
-use leasehold_pages::{Block, Button, Cell, Form, Page, ROWS_PER_PAGE, Section, Table, build_url};
+use leasehold_pages::{Block, Button, Cell, Form, Page, Section, Table, build_url};
 use leasehold_proto::v1::{self, HistoryStep};
 use tonic::Status;
 
-use super::history::{DAY_S, FeatureHistory, Period, format_instant, known_percent};
+use super::history::{DAY_S, FEW_FEATURES, FeatureHistory, Period, format_instant, known_percent};
 use super::{JUST_FETCHED_TEXT, PageContext, feature_cell, inexact_count_note, time_range};
 use crate::view::chart::{average_tenths, format_in};
 use crate::view::{calls_cell, result_section, seconds_cell};
 
 /// Without a chosen feature, this many get a chart.
 const MAX_CHARTS_SHOWN: usize = 3;
-/// So many features always fit on one page.
-const FEW_FEATURES: usize = 12;
 /// A longer period is expensive, so a page avoids reading it twice.
 const MAX_SHORT_PERIOD_S: i64 = 32 * DAY_S;
-/// A feature's history has a block for each day, and one for each of the last 48 hours.
-const HOURLY_BLOCKS: usize = 48;
-/// A page with more than [`FEW_FEATURES`] reads this many blocks: five features' whole history.
-const MAX_BLOCKS_PER_PAGE: usize = 5 * (400 + HOURLY_BLOCKS);
 
 pub(super) async fn page(context: &PageContext) -> Page {
     if context.query.text("show") == "billed" {
@@ -96,7 +90,7 @@ async fn all_features_usage(context: &PageContext, period: Period) -> Result<Vec
         Cell::from(name).with_link(build_url("/usage", &[("feature", name), range, from, until]))
     };
     let rows = context.overview.features.keys().map(|name| [link(name)]);
-    let page_size = features_per_page(context.overview.features.len(), period);
+    let page_size = period.max_features(context.overview.features.len());
     let table = Table::new("features", &["Feature"], rows).with_page_size(page_size);
     let mut table = table.apply_query(&context.query);
     let mut features: Vec<String> = table.rows.iter().map(|row| row[0].text.clone()).collect();
@@ -129,16 +123,6 @@ async fn all_features_usage(context: &PageContext, period: Period) -> Result<Vec
     features.truncate(MAX_CHARTS_SHOWN);
     let charted = FeatureHistory::fetch_for_chart(context, &features, period).await?;
     Ok(vec![charts_section(context, &charted, period).await?, Section::new("By feature", blocks)])
-}
-
-fn features_per_page(features: usize, period: Period) -> usize {
-    let (from_s, until_s) = period.bounds_s();
-    let days = usize::try_from((until_s - from_s) / DAY_S).unwrap_or(0);
-    if days <= 1 || features <= FEW_FEATURES {
-        ROWS_PER_PAGE
-    } else {
-        (MAX_BLOCKS_PER_PAGE / (days + HOURLY_BLOCKS)).clamp(1, FEW_FEATURES)
-    }
 }
 
 fn is_long(period: Period) -> bool {

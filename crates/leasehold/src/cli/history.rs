@@ -152,7 +152,7 @@ pub(super) async fn run(options: &HistoryOptions, output: Output) -> Result<(), 
     };
     if options.tenants.is_by_tenant() {
         let tenant = options.tenants.tenant.clone().unwrap_or_default();
-        let request = v1::ShowTenantHistoryRequest { tenant, query: Some(request) };
+        let request = v1::ShowTenantHistoryRequest { tenant, query: Some(request), max_series: 0 };
         let response = target.call(target.tenant_usage().show_tenant_history(request)).await?;
         return tenant_history::print(&response, *csv, output);
     }

@@ -22,6 +22,7 @@ use leasehold_proto::v1;
 use leasehold_storage::MembershipState;
 use prost::Message;
 use tempfile::TempDir;
+use tonic::Status;
 
 use super::tenants::{FIRST_TENANT, TenantSources};
 use crate::doctor::store::DiagnosticRunStore;
@@ -106,8 +107,8 @@ impl SimulatedFollower {
         }
     }
 
-    pub(super) fn answer(&self, method: &str, request: &[u8]) -> Bytes {
-        match method {
+    pub(super) fn answer(&self, method: &str, request: &[u8]) -> Result<Bytes, Status> {
+        Ok(match method {
             "Status" => {
                 let response = FiguresResponse::decode(self.node_reports.clone()).unwrap();
                 let sources =
@@ -129,7 +130,7 @@ impl SimulatedFollower {
                 &self.tenants.list(&self.replica.ledger, &Message::decode(request).unwrap()),
             ),
             "ShowTenantHistory" => {
-                grpc_frame(&self.tenant_history(Message::decode(request).unwrap()))
+                grpc_frame(&self.tenant_history(Message::decode(request).unwrap())?)
             }
             "ShowDiagnostics" => grpc_frame(
                 &self.runs.lock().unwrap().show(Message::decode(request).unwrap()).unwrap(),
@@ -143,20 +144,21 @@ impl SimulatedFollower {
                 &Message::decode(request).unwrap(),
             )),
             other => self.canned_responses.get(other).cloned().unwrap_or_else(|| grpc_frame(&())),
-        }
+        })
     }
 
     fn tenant_history(
         &self,
         request: v1::ShowTenantHistoryRequest,
-    ) -> v1::ShowTenantHistoryResponse {
+    ) -> Result<v1::ShowTenantHistoryResponse, Status> {
         let ledger = &self.replica.ledger;
         let now_s = Timestamp::now().as_second().cast_unsigned();
         let tenant = Some(ledger.tenant_id(&request.tenant).unwrap_or_default());
         let query =
             TenantQuery::of_archive(&Calendar::default(), now_s, tenant, &request.query.unwrap());
-        let rows = query.unwrap().rows(&self.archive, |id| ledger.tenant_name(id).cloned());
-        v1::ShowTenantHistoryResponse { rows: rows.unwrap(), ..Default::default() }
+        let query = query?.with_max_series(request.max_series);
+        let rows = query.rows(&self.archive, |id| ledger.tenant_name(id).cloned())?;
+        Ok(v1::ShowTenantHistoryResponse { rows, ..Default::default() })
     }
 
     fn history(&self, request: &v1::ShowHistoryRequest) -> v1::ShowHistoryResponse {

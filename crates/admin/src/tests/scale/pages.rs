@@ -49,6 +49,8 @@ const PAGES: &[&str] = &[
     "/tenants?order=cap",
     "/tenant?name=customer-0000",
     "/tenant?name=customer-0000&range=year",
+    "/tenant?name=customer-0001",
+    "/tenant?name=customer-0001&range=year",
     "/nodes",
     "/node?id=5",
     "/sets",
@@ -97,8 +99,12 @@ async fn each_page_of_a_large_cluster_is_small_and_quick() {
         let replica = Replica { ledger: ledger.clone(), ..Replica::default() };
         let node = SimulatedFollower::new(replica, archive.clone(), &home, reports.clone());
         let (address, cookie) = serve_dashboard(Arc::new(node)).await;
-        for page in PAGES {
-            let (html, time) = measure(address, &page.replace("MONTH", &month), &cookie).await;
+        let urls: Vec<String> = PAGES.iter().map(|page| page.replace("MONTH", &month)).collect();
+        for (page, (html, time)) in PAGES.iter().zip(measure(address, &urls, &cookie).await) {
+            if state != "healthy" && page.starts_with("/tenant?") {
+                assert_eq!(html.matches("<figure class=\"chart").count(), 3, "{page}");
+                assert_eq!(html.contains("too many features"), page.contains("0001"), "{page}");
+            }
             let size_kib = html.len().div_ceil(1_024);
             let line =
                 format!("{state:<10} {page:<46} {size_kib:>4} KiB {:>4} ms", time.as_millis());
@@ -109,24 +115,34 @@ async fn each_page_of_a_large_cluster_is_small_and_quick() {
             let name = page.replace(|character: char| !character.is_alphanumeric(), "-");
             std::fs::write(format!("{SAVED_PAGES}/{state}{name}.html"), html).unwrap();
         }
-        let (style, _) = measure(address, "/style.css", &cookie).await;
+        let style = get(address, "/style.css", &cookie).await;
         std::fs::write(format!("{SAVED_PAGES}/style.css"), style).unwrap();
     }
     assert!(over_the_limit.is_empty(), "{over_the_limit:#?}");
 }
 
-/// Returns the body, and the median of the processor times.
-async fn measure(address: SocketAddr, page: &str, cookie: &str) -> (String, Duration) {
-    let mut times = Vec::new();
-    let mut response = String::new();
+/// Returns each page's body, and the median of its processor times. It requests the pages in rounds,
+/// so that none profits from caches that it has just filled, or gets all of a machine's slow seconds.
+async fn measure(address: SocketAddr, pages: &[String], cookie: &str) -> Vec<(String, Duration)> {
+    let mut measured = vec![(String::new(), Vec::new()); pages.len()];
     for _ in 0..REQUESTS_PER_PAGE {
-        let began = thread_cpu_time();
-        response = http_request(address, &format!("GET {page}"), cookie, "").await;
-        times.push(thread_cpu_time() - began);
-        assert!(response.starts_with("HTTP/1.1 200"), "{page}: {response}");
+        for (page, (body, times)) in pages.iter().zip(&mut measured) {
+            let began = thread_cpu_time();
+            *body = get(address, page, cookie).await;
+            times.push(thread_cpu_time() - began);
+        }
     }
-    times.sort();
-    (response.split_once("\r\n\r\n").unwrap().1.to_owned(), times[times.len() / 2])
+    let medians = measured.into_iter().map(|(body, mut times)| {
+        times.sort();
+        (body, times[times.len() / 2])
+    });
+    medians.collect()
+}
+
+async fn get(address: SocketAddr, page: &str, cookie: &str) -> String {
+    let response = http_request(address, &format!("GET {page}"), cookie, "").await;
+    assert!(response.starts_with("HTTP/1.1 200"), "{page}: {response}");
+    response.split_once("\r\n\r\n").unwrap().1.to_owned()
 }
 
 /// Fills the year up to now with copies of one busy hour. Twenty features run short on each day.
@@ -184,7 +200,11 @@ async fn serve_dashboard(node: Arc<SimulatedFollower>) -> (SocketAddr, String) {
         async move {
             let (head, body) = request.into_parts();
             let request = body.collect().await.unwrap().to_bytes();
-            let response = node.answer(head.uri.path().rsplit('/').next().unwrap(), &request[5..]);
+            let method = head.uri.path().rsplit('/').next().unwrap();
+            let response = match node.answer(method, &request[5..]) {
+                Ok(response) => response,
+                Err(status) => return Ok(status.into_http()),
+            };
             let ok = HeaderMap::from_iter([("grpc-status".parse().unwrap(), 0.into())]);
             let body = Full::new(response).with_trailers(std::future::ready(Some(Ok(ok))));
             Ok::<_, Infallible>(Response::new(Body::new(body)))

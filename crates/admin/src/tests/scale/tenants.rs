@@ -49,14 +49,11 @@ impl TenantSources {
         let in_use = decode(&self.in_use).unwrap();
         let snapshot = TenantsSnapshot::new(ledger, in_use, Some(self.health.clone()));
         let page = TenantPage::select(&snapshot, request);
-        let running = CallSums {
-            calls: 1,
-            oldest_age_ms: 200_000,
-            units: [(feature(0), 1)].into(),
-            calls_by_sdk: [("0.3.0".to_owned(), 1)].into(),
-        };
+        let query = page.call_query();
+        assert!(query.omits_breakdown);
+        let running = CallSums { calls: 1, oldest_age_ms: 200_000, ..CallSums::default() };
         let group = CallGroup { running, ..CallGroup::default() };
-        let tenants = page.call_query().tenants.into_iter().flatten();
+        let tenants = query.tenants.into_iter().flatten();
         let groups = tenants.map(|tenant| ((tenant, None), group.clone())).collect();
         let answer = encode(&ClusterCalls { groups, ..ClusterCalls::default() }).unwrap();
         let answers = ledger.nodes().map(|(node, _)| (node, decode(&answer).ok()));
@@ -97,14 +94,21 @@ pub(super) fn add_tenants(ledger: &mut Ledger, reports: &mut NodeReports) {
     }
 }
 
-/// A minute in which the first tenant uses five features, and each other tenant one.
+/// A minute in which the first tenant uses five features, the second all, and each other tenant one.
 pub(super) fn minute_of_tenants(minute: u64) -> TenantRecord {
     let mut record = TenantRecord { known_s: 60, ..TenantRecord::default() };
-    let tenants = (TenantId::DEFAULT.0 + 1..).map(TenantId).take(TENANTS_MAX);
+    // The ledger numbers each tenant, and then its caps.
+    let ids = (TenantId::DEFAULT.0 + 1..).step_by(1 + CAPS_PER_TENANT);
+    let tenants = ids.map(TenantId).take(TENANTS_MAX);
     for (number, tenant) in tenants.enumerate() {
         let unit_s = 6_000 + minute * 7_919 % 9_000;
-        for cap in 0..if number == 0 { CAPS_PER_TENANT } else { 1 } {
-            *record.used_mut(tenant, &feature(cap)) =
+        let feature_count = match number {
+            0 => CAPS_PER_TENANT,
+            1 => 1_000,
+            _ => 1,
+        };
+        for index in 0..feature_count {
+            *record.used_mut(tenant, &feature(index)) =
                 TenantUse { unit_s, peak_minute_unit_s: unit_s };
         }
     }

@@ -4,6 +4,7 @@
 //! units, and a *reservation* sets units aside for it. Nodes hold a cap as *permits*, which are
 //! *frozen* while their node is down or isolated.
 
+mod charts;
 pub(super) mod detail;
 
 use std::cmp::Reverse;

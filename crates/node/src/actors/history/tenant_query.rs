@@ -38,7 +38,7 @@ pub struct DayAboveCap {
     pub is_certain: bool,
 }
 
-/// The history of one tenant, or of all.
+/// The history of one tenant, or of all. See [`TenantQuery::with_max_series`] for the last argument.
 ///
 /// # Errors
 /// The request is not valid, the answer is too long, or this node can't read its history.
@@ -46,8 +46,9 @@ pub async fn tenant_history(
     context: &NodeContext,
     tenant: Option<TenantId>,
     request: &v1::ShowHistoryRequest,
+    max_series: u32,
 ) -> Result<v1::ShowTenantHistoryResponse, Status> {
-    let query = TenantQuery::new(context, tenant, request).await?;
+    let query = TenantQuery::new(context, tenant, request).await?.with_max_series(max_series);
     let consensus = context.consensus.clone();
     let name_of = move |id| consensus.read(|replica| replica.ledger.tenant_name(id).cloned());
     let rows = context.history.read(move |archive| query.rows(archive, name_of)).await?;
@@ -79,6 +80,7 @@ pub struct TenantQuery {
     query: HistoryQuery,
     open_minute: Option<MinuteRecord>,
     now_s: u64,
+    max_series: Option<usize>,
 }
 
 /// The sums of one tenant and feature in one step.
@@ -118,7 +120,13 @@ impl TenantQuery {
         request: &v1::ShowHistoryRequest,
     ) -> Result<Self, Status> {
         let query = HistoryQuery::from_request(calendar, now_s, request)?;
-        Ok(Self { tenant, query, open_minute: None, now_s })
+        Ok(Self { tenant, query, open_minute: None, now_s, max_series: None })
+    }
+
+    /// Makes [`Self::rows`] fail as soon as it finds more pairs of a tenant and a feature. 0: no limit.
+    #[must_use]
+    pub fn with_max_series(self, count: u32) -> Self {
+        Self { max_series: (count > 0).then_some(count as usize), ..self }
     }
 
     /// The blocks of the requested time, the oldest first. The open minute has all tenants.
@@ -228,12 +236,14 @@ impl CappedUse {
 struct TenantSums {
     known_s: Vec<u64>,
     used: BTreeMap<(TenantId, FeatureId), Vec<TenantStep>>,
+    max_series: Option<usize>,
 }
 
 impl TenantSums {
     /// If the request names a tenant and features, they get rows even without any use.
-    fn new(TenantQuery { tenant, query, .. }: &TenantQuery) -> Result<Self, Status> {
-        let mut sums = Self { known_s: vec![0; query.steps().count()], used: BTreeMap::new() };
+    fn new(TenantQuery { tenant, query, max_series, .. }: &TenantQuery) -> Result<Self, Status> {
+        let known_s = vec![0; query.steps().count()];
+        let mut sums = Self { known_s, used: BTreeMap::new(), max_series: *max_series };
         if let Some(tenant) = tenant {
             for feature in &query.features {
                 sums.steps_mut(*tenant, feature)?;
@@ -274,7 +284,13 @@ impl TenantSums {
     ) -> Result<&mut [TenantStep], Status> {
         let key = (tenant, feature.clone());
         let step_count = self.known_s.len();
-        if !self.used.contains_key(&key) && (self.used.len() + 1) * step_count > MAX_ROWS {
+        let series_count = self.used.len() + usize::from(!self.used.contains_key(&key));
+        if let Some(max) = self.max_series.filter(|max| series_count > *max) {
+            return Err(Status::out_of_range(format!(
+                "max_series: more than {max} pairs of a tenant and a feature were used"
+            )));
+        }
+        if series_count * step_count > MAX_ROWS {
             return Err(too_many_rows_error());
         }
         Ok(self.used.entry(key).or_insert_with(|| vec![TenantStep::default(); step_count]))
@@ -283,6 +299,8 @@ impl TenantSums {
 
 #[cfg(test)]
 mod tests {
+    use tonic::Code;
+
     use super::super::archive::tests::{DAY_S, FIRST_MINUTE, minute, open};
     use super::*;
     use crate::calendar::Calendar;
@@ -320,7 +338,7 @@ mod tests {
             ..v1::ShowHistoryRequest::default()
         };
         let query = HistoryQuery::from_request(&Calendar::default(), now_s, &request).unwrap();
-        TenantQuery { tenant, query, open_minute: None, now_s }
+        TenantQuery { tenant, query, open_minute: None, now_s, max_series: None }
     }
 
     #[test]
@@ -337,6 +355,23 @@ mod tests {
             assert_eq!(numbers, [(3_600, true, 3_780, 240), (60, false, 60, 60), (0, false, 0, 0)]);
             assert_eq!(three_hours(None, now_s).rows(&archive, name_of).unwrap().len(), 6);
         }
+    }
+
+    #[test]
+    fn the_limit_of_series_applies_before_that_of_rows() {
+        let home = tempfile::tempdir().unwrap();
+        let archive = filled_archive(&home);
+        // Two of the three series fit, with 38,400 steps each.
+        let request = v1::ShowHistoryRequest {
+            last_s: 400 * 86_400,
+            step: v1::HistoryStep::Quarter.into(),
+            ..v1::ShowHistoryRequest::default()
+        };
+        let failures = [0, 2, 3].map(|max_series| {
+            let query = TenantQuery::of_archive(&Calendar::default(), NEXT_DAY_S, None, &request);
+            query.unwrap().with_max_series(max_series).rows(&archive, |_| None).unwrap_err().code()
+        });
+        assert_eq!(failures, [Code::InvalidArgument, Code::OutOfRange, Code::InvalidArgument]);
     }
 
     #[test]
