@@ -8,13 +8,14 @@
 use std::collections::BTreeSet;
 
 use leasehold_proto::v1::{
-    DiagnosticChange, DiagnosticPath, DiagnosticResult, DiagnosticRun, DiagnosticStep,
-    DiagnosticStepKind as Kind,
+    DiagnosticChange, DiagnosticResult, DiagnosticStep, DiagnosticStepKind as Kind,
 };
+
+use super::partial_decode::{PathOutline, RunOutline};
 
 /// Identifies a path across runs: source node, target node, and the URL if the target is the
 /// vendor.
-type DiagnosticPathKey<'a> = (u64, u64, Option<&'a String>);
+type DiagnosticPathKey<'a> = (u64, u64, Option<&'a str>);
 
 /// The `to_node` of a path that leads to the vendor.
 const VENDOR_NODE_ID: u64 = 0;
@@ -24,41 +25,45 @@ const PRESENT_TENSE: [&str; 3] = ["passes", "fails", "warns"];
 const PAST_TENSE: [&str; 3] = ["passed", "failed", "warned"];
 
 /// The paths that differ between two runs. Times are not compared, because they always differ.
-pub(super) fn diff_runs(before: &DiagnosticRun, now: &DiagnosticRun) -> Vec<DiagnosticChange> {
+pub(super) fn diff_runs(before: &RunOutline<'_>, now: &RunOutline<'_>) -> Vec<DiagnosticChange> {
     // Skip a node that took part in only one of the runs. Otherwise all of its paths would be
     // reported as new or gone.
     let nodes_in_both = &checking_nodes(before) & &checking_nodes(now);
-    // Join the runs by key. Each row is (key, earlier path, later path), with one path set.
-    let earlier_rows = before.paths.iter().map(|path| (path_key(path), Some(path), None));
-    let later_rows = now.paths.iter().map(|path| (path_key(path), None, Some(path)));
-    let mut rows: Vec<_> = earlier_rows
-        .chain(later_rows)
-        .filter(|((from, ..), ..)| nodes_in_both.contains(from))
-        .collect();
-    // The sort is stable, so the row from the earlier run comes first among those of a path.
-    rows.sort_by_key(|(key, ..)| *key);
-    let rows_by_path = rows.chunk_by(|(key, ..), (next_key, ..)| key == next_key);
-    let changes = rows_by_path.filter_map(|path_rows| {
-        let (_, earlier_path, _) = path_rows.first()?;
-        let (_, _, later_path) = path_rows.last()?;
-        diff_path(*earlier_path, *later_path)
-    });
-    changes.collect()
+    let mut earlier = sorted_paths(before, &nodes_in_both).into_iter().peekable();
+    let mut changes = Vec::new();
+    // A merge join by key.
+    for path in sorted_paths(now, &nodes_in_both) {
+        let key = path_key(path);
+        while let Some(gone) = earlier.next_if(|other| path_key(other) < key) {
+            changes.extend(diff_path(Some(gone), None));
+        }
+        changes.extend(diff_path(earlier.next_if(|other| path_key(other) == key), Some(path)));
+    }
+    changes.extend(earlier.filter_map(|gone| diff_path(Some(gone), None)));
+    changes
+}
+
+/// The paths that begin at one of `nodes`, sorted by key.
+fn sorted_paths<'a>(run: &'a RunOutline<'_>, nodes: &BTreeSet<u64>) -> Vec<&'a PathOutline<'a>> {
+    let mut paths = Vec::from_iter(run.paths.iter().filter(|path| nodes.contains(&path.from_node)));
+    paths.sort_by_key(|path| path_key(path));
+    paths
 }
 
 /// The nodes that checked their own paths in this run.
-fn checking_nodes(run: &DiagnosticRun) -> BTreeSet<u64> {
-    run.paths.iter().map(|path| path.from_node).chain([run.node_id]).collect()
+fn checking_nodes(run: &RunOutline<'_>) -> BTreeSet<u64> {
+    let by_source = run.paths.chunk_by(|path, next| path.from_node == next.from_node);
+    by_source.map(|paths| paths[0].from_node).chain([run.summary.node_id]).collect()
 }
 
-fn path_key(path: &DiagnosticPath) -> DiagnosticPathKey<'_> {
-    let vendor_url = (path.to_node == VENDOR_NODE_ID).then_some(&path.address);
+fn path_key<'a>(path: &PathOutline<'a>) -> DiagnosticPathKey<'a> {
+    let vendor_url = (path.to_node == VENDOR_NODE_ID).then_some(path.address);
     (path.from_node, path.to_node, vendor_url)
 }
 
 fn diff_path(
-    before: Option<&DiagnosticPath>,
-    now: Option<&DiagnosticPath>,
+    before: Option<&PathOutline<'_>>,
+    now: Option<&PathOutline<'_>>,
 ) -> Option<DiagnosticChange> {
     let text = match (before, now) {
         (Some(before), Some(now)) => describe_difference(before, now)?,
@@ -68,13 +73,13 @@ fn diff_path(
         (Some(_), None) => "is gone".to_owned(),
         (None, None) => return None,
     };
-    let DiagnosticPath { from_node, to_node, address, .. } = now.or(before)?;
+    let PathOutline { from_node, to_node, address, .. } = now.or(before)?;
     // A run that lacks the path gets the result 0, which is `Unspecified`.
-    let result = |path: Option<&DiagnosticPath>| path.map_or(0, |path| path.result);
+    let result = |path: Option<&PathOutline<'_>>| path.map_or(0, |path| path.result);
     Some(DiagnosticChange {
         from_node: *from_node,
         to_node: *to_node,
-        address: address.clone(),
+        address: (*address).to_owned(),
         before: result(before),
         now: result(now),
         text,
@@ -82,10 +87,10 @@ fn diff_path(
 }
 
 /// Describes how a path that is in both runs has changed. `None` if it has not.
-fn describe_difference(before: &DiagnosticPath, now: &DiagnosticPath) -> Option<String> {
+fn describe_difference(before: &PathOutline<'_>, now: &PathOutline<'_>) -> Option<String> {
     let current_result = || describe_result(now, PRESENT_TENSE);
     let outcome = |step: &DiagnosticStep| (step.kind, step.result);
-    if !problem_steps(before).map(outcome).eq(problem_steps(now).map(outcome)) {
+    if !before.problems.iter().map(outcome).eq(now.problems.iter().map(outcome)) {
         return Some(format!(
             "{}, and {} before",
             current_result(),
@@ -105,24 +110,13 @@ fn describe_difference(before: &DiagnosticPath, now: &DiagnosticPath) -> Option<
     let has_other_repair = |(earlier, later): (&DiagnosticStep, &DiagnosticStep)| {
         earlier.repair != later.repair && !earlier.repair.is_empty() && !later.repair.is_empty()
     };
-    problem_steps(before)
-        .zip(problem_steps(now))
-        .any(has_other_repair)
-        .then(|| format!("{}, for another reason", current_result()))
-}
-
-/// The steps that have failed or have a warning.
-fn problem_steps(path: &DiagnosticPath) -> impl Iterator<Item = &DiagnosticStep> {
-    path.steps.iter().filter(|step| is_problem(step))
-}
-
-pub(super) fn is_problem(step: &DiagnosticStep) -> bool {
-    matches!(step.result(), DiagnosticResult::Failed | DiagnosticResult::Warned)
+    let mut problems = before.problems.iter().zip(&now.problems);
+    problems.any(has_other_repair).then(|| format!("{}, for another reason", current_result()))
 }
 
 /// Summarizes a path in the given tense, such as `fails at “connection”`.
-fn describe_result(path: &DiagnosticPath, [passes, fails, warns]: [&str; 3]) -> String {
-    let steps = problem_steps(path).map(|step| {
+fn describe_result(path: &PathOutline<'_>, [passes, fails, warns]: [&str; 3]) -> String {
+    let steps = path.problems.iter().map(|step| {
         let verb = if step.result() == DiagnosticResult::Failed { fails } else { warns };
         format!("{verb} at “{}”", step_name(step.kind()))
     });
@@ -145,6 +139,10 @@ fn step_name(kind: Kind) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use leasehold_proto::v1::{DiagnosticPath, DiagnosticRun};
+    use prost::Message;
+
+    use super::super::partial_decode::EncodedRun;
     use super::*;
 
     /// Source node, target node, address and repair. The path fails at "connection" if it has a
@@ -170,7 +168,7 @@ mod tests {
     fn each_kind_of_change_has_its_text() {
         let good = (1, 2, "b:1", "");
         let bad = (1, 2, "b:1", "open it");
-        let rows: [(&[PathRow], &[PathRow], &[&str]); 7] = [
+        let rows: [(&[PathRow], &[PathRow], &[&str]); 8] = [
             (&[bad], &[bad], &[]),
             (&[good], &[bad], &["fails at “connection”, and passed before"]),
             (&[bad], &[good], &["passes, and failed at “connection” before"]),
@@ -181,11 +179,15 @@ mod tests {
                 &[(1, 0, "http://b", "")],
                 &["is gone", "is new, and passes"],
             ),
+            (&[(1, 3, "c:1", ""), good], &[good], &["is gone"]),
             // Node 2 has checked its paths in only one of the runs.
             (&[good, (2, 1, "a:1", "open it")], &[good], &[]),
         ];
         for (before, now, expected) in rows {
-            let changes = diff_runs(&run(before), &run(now));
+            let encoded = [before, now].map(|rows| run(rows).encode_to_vec());
+            let runs = encoded.each_ref().map(|run| EncodedRun::split(run).unwrap());
+            let [earlier, later] = runs.map(|run| run.outline().unwrap());
+            let changes = diff_runs(&earlier, &later);
             let texts: Vec<&str> = changes.iter().map(|change| change.text.as_str()).collect();
             assert_eq!(texts, expected, "{before:?} {now:?}");
         }

@@ -14,12 +14,12 @@ use std::path::PathBuf;
 
 use leasehold_core::id::NodeId;
 use leasehold_host::DependencyHealth;
-use leasehold_proto::v1::{self, DiagnosticPath, DiagnosticRun, DiagnosticStep};
+use leasehold_proto::v1::{self, DiagnosticRun, DiagnosticStep};
 use prost::Message as _;
 use tonic::Status;
 
-use super::changes::{diff_runs, is_problem};
-use super::partial_decode::{decode_outline, decode_summary};
+use super::changes::diff_runs;
+use super::partial_decode::{EncodedRun, RunOutline, is_problem};
 
 /// How many runs are retained: enough to look back over the attempts at one repair.
 const MAX_STORED_RUNS: usize = 20;
@@ -55,11 +55,14 @@ impl DiagnosticRunStore {
     /// can't be written.
     pub(crate) fn add(&mut self, mut run: DiagnosticRun) -> v1::RunDiagnosticsResponse {
         // This also loads the summaries, and with them `last_number`, on first use.
-        let previous = self.newest_before(u64::MAX, omit_passed_steps);
+        let earlier = self.newest_first();
         self.last_number = self.last_number.saturating_add(1);
         run.number = self.last_number;
         truncate_texts(&mut run);
-        let write_result = self.write(&run);
+        let encoded = run.encode_to_vec();
+        let outline = EncodedRun::split(&encoded).and_then(EncodedRun::outline);
+        let comparison = outline.and_then(|outline| self.compare(&outline, &earlier));
+        let write_result = self.write(run.number, &encoded);
         self.health.record(&write_result);
         match write_result {
             Ok(()) => {
@@ -72,7 +75,7 @@ impl DiagnosticRunStore {
                 tracing::warn!(%error, "{directory}: run {} of the diagnostics is not kept", run.number);
             }
         }
-        let (changes, compared_with) = compare(&run, previous);
+        let (changes, compared_with) = comparison.unwrap_or_default();
         v1::RunDiagnosticsResponse { run: Some(run), changes, compared_with }
     }
 
@@ -89,55 +92,50 @@ impl DiagnosticRunStore {
         &mut self,
         request: v1::ShowDiagnosticsRequest,
     ) -> Result<v1::ShowDiagnosticsResponse, Status> {
-        let v1::ShowDiagnosticsRequest { number, compare_with, passed_only_from, .. } = request;
-        let node = self.node;
-        let not_found = |number| {
-            Status::not_found(match number {
-                0 => format!("node {node} has kept no run: start one with `leasehold doctor`"),
-                _ => format!(
-                    "node {node} has no run {number}: `leasehold doctor --list` shows its runs"
-                ),
+        let stored = self.newest_first();
+        let candidates = if request.number == 0 { &stored[..] } else { &[request.number] };
+        let shown = candidates.iter().find_map(|&number| {
+            let baselines = match request.compare_with {
+                0 => &stored[stored.partition_point(|other| *other >= number)..],
+                _ => &[request.compare_with],
+            };
+            self.read(number, |run| {
+                let run = run.outline()?;
+                let comparison = self.compare(&run, baselines);
+                Some((select_paths(run, request)?, comparison))
             })
-        };
-        let shows_passed_from = |from_node| passed_only_from == 0 || passed_only_from == from_node;
-        let run = match number {
-            0 => self.newest_before(u64::MAX, shows_passed_from),
-            _ => self.read(number, |bytes| decode_outline(bytes, shows_passed_from)),
-        };
-        let mut run = run.ok_or_else(|| not_found(number))?;
-        let baseline = match compare_with {
-            0 => self.newest_before(run.number, omit_passed_steps),
-            _ => {
-                let baseline =
-                    self.read(compare_with, |bytes| decode_outline(bytes, omit_passed_steps));
-                Some(baseline.ok_or_else(|| not_found(compare_with))?)
-            }
-        };
-        let (changes, compared_with) = compare(&run, baseline);
-        if request.with_all_round_trips {
-            run.paths
-                .iter_mut()
-                .filter(|path| !shows_passed_from(path.from_node))
-                .for_each(shorten);
-        } else {
-            run.paths.retain(|path| shows_passed_from(path.from_node) || !has_passed(path));
+        });
+        let (run, comparison) = shown.ok_or_else(|| self.not_found(request.number))?;
+        if request.compare_with != 0 && comparison.is_none() {
+            return Err(self.not_found(request.compare_with));
         }
+        let (changes, compared_with) = comparison.unwrap_or_default();
         Ok(v1::ShowDiagnosticsResponse { run: Some(run), changes, compared_with })
     }
 
-    /// The newest readable run with a number below `number`. A path that has passed is decoded with
-    /// its steps only if `needs_steps` is true for its source node.
-    fn newest_before(
-        &mut self,
-        number: u64,
-        needs_steps: impl Fn(u64) -> bool,
-    ) -> Option<DiagnosticRun> {
-        let earlier: Vec<u64> =
-            self.summaries().range(..number).map(|(number, _)| *number).collect();
-        earlier
-            .into_iter()
-            .rev()
-            .find_map(|number| self.read(number, |bytes| decode_outline(bytes, &needs_steps)))
+    fn not_found(&self, number: u64) -> Status {
+        let node = self.node;
+        Status::not_found(match number {
+            0 => format!("node {node} has kept no run: start one with `leasehold doctor`"),
+            _ => {
+                format!("node {node} has no run {number}: `leasehold doctor --list` shows its runs")
+            }
+        })
+    }
+
+    /// Returns the changes since the first of `baselines` that can be read, and its number.
+    fn compare(
+        &self,
+        run: &RunOutline<'_>,
+        baselines: &[u64],
+    ) -> Option<(Vec<v1::DiagnosticChange>, u64)> {
+        baselines.iter().find_map(|&number| {
+            self.read(number, |baseline| Some((diff_runs(&baseline.outline()?, run), number)))
+        })
+    }
+
+    fn newest_first(&mut self) -> Vec<u64> {
+        self.summaries().keys().rev().copied().collect()
     }
 
     /// The cached summaries, which are loaded from the folder on first use.
@@ -147,7 +145,7 @@ impl DiagnosticRunStore {
             self.last_number = numbers.last().copied().unwrap_or(0);
             let runs = numbers
                 .into_iter()
-                .filter_map(|number| Some((number, self.read(number, decode_summary)?)));
+                .filter_map(|number| self.read(number, |run| Some((number, run.summary))));
             self.summaries = Some(runs.collect());
         }
         self.summaries.get_or_insert_default()
@@ -163,24 +161,22 @@ impl DiagnosticRunStore {
         numbers
     }
 
-    fn read(
-        &self,
-        number: u64,
-        decode: impl Fn(&[u8]) -> Option<DiagnosticRun>,
-    ) -> Option<DiagnosticRun> {
+    /// Passes a stored run to `decode`. `None`: it is missing or malformed.
+    fn read<T>(&self, number: u64, decode: impl FnOnce(EncodedRun<'_>) -> Option<T>) -> Option<T> {
         let bytes = fs::read(self.path(number)).ok()?;
-        decode(bytes.strip_prefix(FILE_HEADER)?).filter(|run| run.number == number)
+        let run = EncodedRun::split(bytes.strip_prefix(FILE_HEADER)?)?;
+        if run.summary.number == number { decode(run) } else { None }
     }
 
     /// Writes atomically, by renaming a synced temporary file, because a truncated run could still
     /// decode.
-    fn write(&self, run: &DiagnosticRun) -> io::Result<()> {
+    fn write(&self, number: u64, encoded_run: &[u8]) -> io::Result<()> {
         fs::create_dir_all(&self.directory)?;
         let temp_path = self.directory.join("unfinished");
         let mut file = File::create(&temp_path)?;
-        file.write_all(&[FILE_HEADER, &run.encode_to_vec()].concat())?;
+        file.write_all(&[FILE_HEADER, encoded_run].concat())?;
         file.sync_data()?;
-        fs::rename(temp_path, self.path(run.number))
+        fs::rename(temp_path, self.path(number))
     }
 
     /// Deletes all but the newest [`MAX_STORED_RUNS`] runs.
@@ -197,37 +193,25 @@ impl DiagnosticRunStore {
     }
 }
 
-fn has_passed(path: &DiagnosticPath) -> bool {
-    path.result() == v1::DiagnosticResult::Passed
-}
-
-/// Keeps what an overview of all paths needs: the round trip, and the problems.
-fn shorten(path: &mut DiagnosticPath) {
-    path.steps.retain(is_problem);
-    if has_passed(path) {
-        path.address.clear();
+/// The run with the paths and steps that a request asks for. `None`: a step is malformed.
+fn select_paths(run: RunOutline<'_>, request: v1::ShowDiagnosticsRequest) -> Option<DiagnosticRun> {
+    let mut paths = Vec::with_capacity(run.paths.len());
+    for path in run.paths {
+        let is_chosen = [0, path.from_node].contains(&request.passed_only_from);
+        if !is_chosen && request.with_all_round_trips {
+            paths.push(path.into_short());
+        } else if is_chosen || !path.has_passed() {
+            paths.push(path.decode_whole()?);
+        }
     }
-}
-
-/// The `needs_steps` predicate for a run that is only a baseline. A comparison ignores steps that
-/// have passed, so they need not be decoded for any node.
-fn omit_passed_steps(_from_node: u64) -> bool {
-    false
-}
-
-/// Returns the changes since `baseline`, and its number. Without a baseline, the number is 0.
-fn compare(
-    run: &DiagnosticRun,
-    baseline: Option<DiagnosticRun>,
-) -> (Vec<v1::DiagnosticChange>, u64) {
-    baseline.map(|baseline| (diff_runs(&baseline, run), baseline.number)).unwrap_or_default()
+    Some(DiagnosticRun { paths, ..run.summary })
 }
 
 /// Drops the texts beyond [`MAX_TEXT_BYTES`]. Texts of failures and warnings have priority.
 fn truncate_texts(run: &mut DiagnosticRun) {
     let mut steps: Vec<&mut DiagnosticStep> =
         run.paths.iter_mut().flat_map(|path| &mut path.steps).collect();
-    steps.sort_by_key(|step| !is_problem(step));
+    steps.sort_by_key(|step| !is_problem(step.result));
     let mut total_bytes = 0;
     for step in steps {
         total_bytes += step.seen.len() + step.repair.len();
@@ -239,7 +223,7 @@ fn truncate_texts(run: &mut DiagnosticRun) {
 
 #[cfg(test)]
 mod tests {
-    use leasehold_proto::v1::DiagnosticResult;
+    use leasehold_proto::v1::{DiagnosticPath, DiagnosticResult};
     use tonic::Code;
 
     use super::*;
