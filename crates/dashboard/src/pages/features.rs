@@ -25,31 +25,43 @@ use crate::view::{calls_cell, result_section, seconds_cell};
 const LAST_DAY: Period = Period::Last(DAY_S);
 
 pub(super) async fn list_page(context: &PageContext) -> Page {
-    let table =
-        with_last_day_peaks(context, features_table(context).apply_query(&context.query)).await;
+    let table = empty_table().fill_page(&by_utilization(context), feature_row, &context.query);
+    let table = with_last_day_peaks(context, table).await;
     Page::new(
         "Features",
         [Section::new("Units of all license sets", [table, Block::command("status")])],
     )
 }
 
-/// A row for each feature, the highest utilization first.
-pub(super) fn features_table(context: &PageContext) -> Table {
-    let mut features: Vec<_> = context.overview.features.iter().collect();
-    features.sort_by_key(|(_, availability)| Reverse(availability.utilization_per_mille()));
-    let rows = features.into_iter().map(|(name, availability)| {
-        [
-            feature_cell(name),
-            Cell::percentage(availability.entitled - availability.free, availability.entitled),
-            availability.entitled.into(),
-            availability.in_use.into(),
-            free_cell(availability),
-            Cell::from(availability.frozen).warn_if_any(),
-            availability.held_back.into(),
-            Cell::from(availability.waiting).warn_if_any(),
-            availability.on_standby.into(),
-        ]
-    });
+/// The `count` features with the highest utilization.
+pub(super) async fn most_utilized_table(context: &PageContext, count: usize) -> Block {
+    let mut table = empty_table();
+    table.rows.extend(by_utilization(context).iter().take(count).map(feature_row));
+    with_last_day_peaks(context, table).await
+}
+
+/// All features, the highest utilization first.
+fn by_utilization(context: &PageContext) -> Vec<(&String, &FeatureAvailability)> {
+    let mut features = Vec::from_iter(&context.overview.features);
+    features.sort_by_cached_key(|(_, availability)| Reverse(availability.utilization_per_mille()));
+    features
+}
+
+fn feature_row((name, availability): &(&String, &FeatureAvailability)) -> Vec<Cell> {
+    vec![
+        feature_cell(name),
+        Cell::percentage(availability.entitled - availability.free, availability.entitled),
+        availability.entitled.into(),
+        availability.in_use.into(),
+        free_cell(availability),
+        Cell::from(availability.frozen).warn_if_any(),
+        availability.held_back.into(),
+        Cell::from(availability.waiting).warn_if_any(),
+        availability.on_standby.into(),
+    ]
+}
+
+fn empty_table() -> Table {
     // `#` marks a numeric column.
     let headers = [
         "Feature",
@@ -62,7 +74,7 @@ pub(super) fn features_table(context: &PageContext) -> Table {
         "#Waiting",
         "#On standby",
     ];
-    Table::new("features", &headers, rows).with_empty_text("No entitlement is installed.")
+    Table::without_rows("features", &headers).with_empty_text("No entitlement is installed.")
 }
 
 fn free_cell(availability: &FeatureAvailability) -> Cell {
@@ -76,7 +88,7 @@ fn free_cell(availability: &FeatureAvailability) -> Cell {
 
 /// Adds a column with the peaks of the last 24 hours. The first cell of each row must be the name
 /// of a feature.
-pub(super) async fn with_last_day_peaks(context: &PageContext, mut table: Table) -> Block {
+async fn with_last_day_peaks(context: &PageContext, mut table: Table) -> Block {
     let names: Vec<String> = table.rows.iter().map(|row| row[0].text.clone()).collect();
     let history =
         FeatureHistory::fetch_steps(context, &names, LAST_DAY, 24, HistoryDetail::Unspecified)

@@ -19,9 +19,7 @@ const MAX_FEATURES_SHOWN: usize = 8;
 
 pub(super) async fn page(context: &PageContext) -> Page {
     let overview = &context.overview;
-    let mut most_utilized = features::features_table(context);
-    most_utilized.rows.truncate(MAX_FEATURES_SHOWN);
-    let most_utilized = features::with_last_day_peaks(context, most_utilized).await;
+    let most_utilized = features::most_utilized_table(context, MAX_FEATURES_SHOWN).await;
     let mut sections = vec![key_figures(overview)];
     if !overview.status.sites.is_empty() {
         sections.push(Section::new("Cluster", [Block::Map(map::draw(overview))]));

@@ -89,10 +89,10 @@ async fn all_features_usage(context: &PageContext, period: Period) -> Result<Vec
     let link = |name: &str| {
         Cell::from(name).with_link(build_url("/usage", &[("feature", name), range, from, until]))
     };
-    let rows = context.overview.features.keys().map(|name| [link(name)]);
-    let page_size = period.max_features(context.overview.features.len());
-    let table = Table::new("features", &["Feature"], rows).with_page_size(page_size);
-    let mut table = table.apply_query(&context.query);
+    let names = Vec::from_iter(context.overview.features.keys());
+    let table = Table::without_rows("features", &["Feature"]);
+    let table = table.with_page_size(period.max_features(names.len()));
+    let mut table = table.fill_page(&names, |name| [link(name)], &context.query);
     let mut features: Vec<String> = table.rows.iter().map(|row| row[0].text.clone()).collect();
     if features.is_empty() {
         return Ok(vec![Section::new("By feature", [Block::Table(table)])]);

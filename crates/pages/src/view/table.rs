@@ -66,6 +66,11 @@ impl Table {
         }
     }
 
+    /// A table that gets its rows from [`Table::fill_page`].
+    pub fn without_rows(name: &'static str, headers: &[&str]) -> Self {
+        Self::new::<Vec<Cell>>(name, headers, [])
+    }
+
     pub fn with_empty_text(self, empty: &'static str) -> Self {
         Self { empty, ..self }
     }
@@ -77,14 +82,39 @@ impl Table {
 
     /// Filters and sorts the rows as the URL says, and keeps only the rows of the requested page.
     pub fn apply_query(mut self, query: &PageQuery) -> Self {
-        self.filter(query);
-        self.sort(query);
+        self.filter(query, self.rows.len());
         let total_rows = self.rows.len();
-        let last_page = total_rows.saturating_sub(1) / self.page_size;
-        let page = Self::requested_page(self.name, query).min(last_page);
+        self.sort(query, total_rows);
+        let page = self.shown_page(query, total_rows);
         self.rows.truncate((page + 1) * self.page_size);
         self.rows.drain(..page * self.page_size);
         self.with_pagination(query, page, total_rows)
+    }
+
+    /// Like [`Table::apply_query`] with a row for each item. Unless the URL filters or sorts, it
+    /// makes only the rows of the requested page.
+    pub fn fill_page<T, R: Into<Vec<Cell>>>(
+        mut self,
+        items: &[T],
+        to_row: impl Fn(&T) -> R,
+        query: &PageQuery,
+    ) -> Self {
+        let is_set = |setting| !query.text(&self.query_key(setting)).is_empty();
+        if items.len() <= self.page_size || is_set("filter") || is_set("sort") {
+            self.rows = items.iter().map(|item| to_row(item).into()).collect();
+            return self.apply_query(query);
+        }
+        let page = self.shown_page(query, items.len());
+        let shown = items.iter().skip(page * self.page_size).take(self.page_size);
+        self.rows = shown.map(|item| to_row(item).into()).collect();
+        self.filter(query, items.len());
+        self.sort(query, items.len());
+        self.with_pagination(query, page, items.len())
+    }
+
+    /// The requested page, or the last one if there are fewer.
+    fn shown_page(&self, query: &PageQuery, total_rows: usize) -> usize {
+        Self::requested_page(self.name, query).min(total_rows.saturating_sub(1) / self.page_size)
     }
 
     /// The page of a table that the URL asks for. The result counts from 0, and the URL from 1.
@@ -152,10 +182,10 @@ impl Table {
     }
 
     /// Adds the filter form, and keeps the rows in which a cell contains the text, ignoring case.
-    fn filter(&mut self, query: &PageQuery) {
+    fn filter(&mut self, query: &PageQuery, total_rows: usize) {
         let field = self.query_key("filter");
         let filter_text = query.text(&field);
-        if self.rows.len() < MIN_ROWS_FOR_FILTER && filter_text.is_empty() {
+        if total_rows < MIN_ROWS_FOR_FILTER && filter_text.is_empty() {
             return;
         }
         self.filter = Some(Form {
@@ -182,7 +212,7 @@ impl Table {
 
     /// Sorts by the column that the URL names, where a leading minus means descending. Also gives
     /// each header the link that sorts by it.
-    fn sort(&mut self, query: &PageQuery) {
+    fn sort(&mut self, query: &PageQuery, total_rows: usize) {
         let sort_field = self.query_key("sort");
         let page_field = self.query_key("page");
         let requested_order = query.text(&sort_field);
@@ -196,9 +226,10 @@ impl Table {
             let descends_next = if is_sorted { !is_descending } else { header.is_numeric };
             let next_order = format!("{}{}", if descends_next { "-" } else { "" }, header.label);
             // A column gets no sort link if all its cells have the same text, as with buttons.
-            let has_distinct_values =
-                self.rows.windows(2).any(|rows| rows[0][column].text != rows[1][column].text);
-            header.href = has_distinct_values
+            // Rows that were not made may differ.
+            let may_differ = self.rows.len() < total_rows
+                || self.rows.windows(2).any(|rows| rows[0][column].text != rows[1][column].text);
+            header.href = may_differ
                 .then(|| query.url_with(&[(&sort_field, &next_order), (&page_field, "")]));
             if is_sorted {
                 header.order = Some(if is_descending { "descending" } else { "ascending" });
@@ -236,8 +267,33 @@ mod tests {
     use super::*;
 
     fn table_for_url(url: &str) -> Table {
-        let rows = (1..=120_u64).map(|number| [format!("Voice-{number}").into(), number.into()]);
+        let rows = (1..=120).map(|number| voice_row(&number));
         Table::new("voices", &["Name", "#Units"], rows).apply_query(&PageQuery::from_url(url))
+    }
+
+    fn voice_row(number: &u64) -> [Cell; 2] {
+        [format!("Voice-{number}").into(), (*number).into()]
+    }
+
+    #[test]
+    fn a_filled_page_is_the_same_and_makes_other_rows_only_to_filter_or_sort() {
+        for (url, expected_rows_made) in [
+            ("/", 50),
+            ("/?voices.page=9", 20),
+            ("/?voices.sort=-Units&voices.page=2", 120),
+            ("/?voices.filter=voice-11", 120),
+        ] {
+            let rows_made = std::cell::Cell::new(0);
+            let to_row = |number: &u64| {
+                rows_made.set(rows_made.get() + 1);
+                voice_row(number)
+            };
+            let table = Table::without_rows("voices", &["Name", "#Units"]);
+            let table =
+                table.fill_page(&Vec::from_iter(1..=120), to_row, &PageQuery::from_url(url));
+            assert_eq!(format!("{table:?}"), format!("{:?}", table_for_url(url)), "{url}");
+            assert_eq!(rows_made.get(), expected_rows_made, "{url}");
+        }
     }
 
     #[test]

@@ -124,7 +124,7 @@ fn describe_directions(context: &PageContext, problems: &[Problem<'_>]) -> Strin
 }
 
 fn problems_table(context: &PageContext, problems: &[Problem<'_>]) -> Block {
-    let rows = problems.iter().map(|(path, step)| {
+    let row = |(path, step): &Problem<'_>| {
         [
             context.overview.node_name(path.from_node).into(),
             target_name(context, path.to_node).into(),
@@ -132,9 +132,9 @@ fn problems_table(context: &PageContext, problems: &[Problem<'_>]) -> Block {
             or_dash(&step.seen),
             path_key(path).into(),
         ]
-    });
+    };
     let headers = ["From", "To", "At step", "What was seen", "Details"];
-    let mut table = Table::new("paths", &headers, rows).apply_query(&context.query);
+    let mut table = Table::without_rows("paths", &headers).fill_page(problems, row, &context.query);
     // Names and links are made after pagination, because there may be ten thousand paths.
     for row in &mut table.rows {
         if let [.., seen, details] = row.as_mut_slice() {

@@ -115,7 +115,7 @@ fn run_blocks(context: &PageContext, run: &v1::DiagnosticRun) -> Vec<Block> {
 
 /// The paths that differ between two runs.
 fn changes_table(context: &PageContext, changes: &[v1::DiagnosticChange]) -> Block {
-    let rows = changes.iter().map(|change| {
+    let row = |change: &v1::DiagnosticChange| {
         [
             context.overview.node_name(change.from_node).into(),
             target_name(context, change.to_node).into(),
@@ -123,9 +123,10 @@ fn changes_table(context: &PageContext, changes: &[v1::DiagnosticChange]) -> Blo
             result_cell(change.now()),
             (&change.text).into(),
         ]
-    });
-    let table = Table::new("changes", &["From", "To", "Before", "After", "What differs"], rows);
-    Block::Table(table.with_empty_text("Nothing has changed.").apply_query(&context.query))
+    };
+    let table = Table::without_rows("changes", &["From", "To", "Before", "After", "What differs"]);
+    let table = table.with_empty_text("Nothing has changed.");
+    Block::Table(table.fill_page(changes, row, &context.query))
 }
 
 fn step_blocks(
