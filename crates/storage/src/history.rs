@@ -50,8 +50,8 @@ pub struct HistoryStore {
 pub struct HistoryCursor<'a> {
     store: &'a HistoryStore,
     iterator: DBRawIterator<'a>,
-    /// The iterator is at the first key that is not below this one. `None`: it must seek.
-    last_end: Option<Vec<u8>>,
+    /// The iterator is at the first key that is not below this one. Empty: it must seek.
+    last_end: Vec<u8>,
 }
 
 impl HistoryDirectory {
@@ -127,7 +127,7 @@ impl HistoryStore {
     /// The cursor keeps the present files from being deleted, so drop it soon.
     #[must_use]
     pub fn cursor(&self) -> HistoryCursor<'_> {
-        HistoryCursor { store: self, iterator: self.db.raw_iterator(), last_end: None }
+        HistoryCursor { store: self, iterator: self.db.raw_iterator(), last_end: Vec::new() }
     }
 
     /// The first key that is not below `from`.
@@ -175,15 +175,16 @@ impl HistoryCursor<'_> {
     /// The disk can't be read.
     pub fn scan(
         &mut self,
-        keys: Range<Vec<u8>>,
+        keys: Range<&[u8]>,
         mut visit: impl FnMut(&[u8], &[u8]),
     ) -> Result<(), StorageError> {
         if keys.is_empty() {
             return Ok(());
         }
-        let is_ascending = self.last_end.take().is_some_and(|last_end| last_end <= keys.start);
+        let is_ascending = !self.last_end.is_empty() && *self.last_end <= *keys.start;
+        self.last_end.clear();
         if !is_ascending || self.iterator.key().is_some_and(|key| *key < *keys.start) {
-            self.iterator.seek(&keys.start);
+            self.iterator.seek(keys.start);
         }
         while let Some((key, value)) = self.iterator.item().filter(|(key, _)| **key < *keys.end) {
             visit(key, value);
@@ -192,7 +193,7 @@ impl HistoryCursor<'_> {
         // After an error, the iterator looks as if it had passed the last key.
         let status = self.iterator.status();
         status.map_err(|error| self.store.record_failure("reading the history", error))?;
-        self.last_end = Some(keys.end);
+        self.last_end.extend(keys.end);
         Ok(())
     }
 }
@@ -230,7 +231,7 @@ mod tests {
             let mut cursor = store.cursor();
             for range in &pair {
                 let mut found = Vec::new();
-                let keys = vec![range.start]..vec![range.end];
+                let keys = &[range.start][..]..&[range.end][..];
                 cursor.scan(keys, |key, value| found.push((key[0], value[0]))).unwrap();
                 let expected = stored.into_iter().filter(|key| range.contains(key));
                 assert_eq!(found, Vec::from_iter(expected.map(|key| (key, 10 * key))), "{pair:?}");

@@ -24,6 +24,7 @@
 //! name. The `column` module defines how a column is encoded.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use super::column::{self, Column};
 use super::{CallerCoverage, HistoryLocation, Shortage, TenantColumns, UseRecord, UsedUnits};
@@ -328,6 +329,24 @@ impl UseBySlot<'_> {
             lost_calls: self.lost_calls.map_or(0, |column| value_at(column, slot)),
         }
     }
+
+    /// The [sum](UsedUnits::add) of some slots, and the first of them that has its peak.
+    #[must_use]
+    pub fn sum(self, slots: Range<usize>) -> (UsedUnits, usize) {
+        let [unit_s_steps, peaks, waiting, unlicensed_callers] =
+            self.used.each_ref().map(|column| column.get(slots.clone()).unwrap_or_default());
+        let lost_calls = self.lost_calls.and_then(|column| column.get(slots.clone()));
+        let total = |numbers: &[u64]| numbers.iter().copied().fold(0, u64::saturating_add);
+        let highest = |numbers: &[u64]| numbers.iter().copied().fold(0, u64::max);
+        let sum = UsedUnits {
+            unit_s: total(unit_s_steps).saturating_mul(UNIT_S_STEP),
+            peak: highest(peaks),
+            waiting: highest(waiting),
+            unlicensed_callers: total(unlicensed_callers),
+            lost_calls: lost_calls.map_or(0, total),
+        };
+        (sum, slots.start + peaks.iter().position(|peak| *peak == sum.peak).unwrap_or(0))
+    }
 }
 
 pub(super) fn zero_columns<const N: usize>(slots: usize) -> [Column; N] {
@@ -449,6 +468,16 @@ mod tests {
             assert_eq!(block.get(slot), expected, "slot {slot}");
         }
         assert_eq!(block.get(60), None);
+    }
+
+    #[test]
+    fn the_sum_of_slots_equals_adding_each_and_names_the_first_peak() {
+        let mut block = HistoryBlock::new(6);
+        (0..).zip([9, 2, 7, 3, 7, 8]).for_each(|(slot, number)| block.set(slot, &record(number)));
+        let (.., series) = block.series().next().unwrap();
+        let mut expected = UsedUnits::default();
+        (1..5).for_each(|slot| expected.add(&series.at(slot)));
+        assert_eq!(series.sum(1..5), (expected, 2));
     }
 
     #[test]

@@ -259,8 +259,11 @@ impl QueryAccumulator {
         let steps = &query.step_starts_s;
         let slots = query.slots(slot_starts_s);
         self.callers.resize(steps.len(), None);
-        for (slot, _, step) in slots.iter().filter(|(slot, ..)| block.weight(*slot) > 0) {
+        for (slot, _, step) in &slots {
             let coverage = block.caller_coverage(*slot);
+            if coverage.recorded_s == 0 && block.weight(*slot) == 0 {
+                continue;
+            }
             let callers = self.callers[*step].get_or_insert_default();
             callers.coverage.add(coverage);
             callers.has_older_records |= coverage.recorded_s == 0;
@@ -275,6 +278,9 @@ impl QueryAccumulator {
                 sums[*step] = sums[*step].saturating_add(coverage_s[*slot]);
             }
         }
+        // The requested slots have no gaps, so those of one step are a range.
+        let by_step = slots.chunk_by(|(.., step), (.., next_step)| step == next_step);
+        let by_step = Vec::from_iter(by_step.map(|run| (run[0].0..run[0].0 + run.len(), run[0].2)));
         for (feature, location, series) in block.series() {
             let is_requested = query.includes_feature(feature);
             let is_used =
@@ -283,11 +289,11 @@ impl QueryAccumulator {
                 continue;
             }
             let sums = self.series_mut(query, feature, location)?;
-            for (slot, at_s, step) in &slots {
-                let used = series.at(*slot);
+            for (step_slots, step) in &by_step {
+                let (used, peak_slot) = series.sum(step_slots.clone());
                 let sum = &mut sums[*step];
                 if used.peak > sum.used.peak {
-                    sum.peak_at_s = *at_s;
+                    sum.peak_at_s = slot_starts_s[peak_slot].unwrap_or_default();
                 }
                 sum.used.add(&used);
             }

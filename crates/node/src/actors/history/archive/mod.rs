@@ -330,11 +330,16 @@ fn read_parts(
     number: u64,
     name_ranges: &[Range<String>],
 ) -> Result<Vec<(String, Vec<u8>)>, StorageError> {
-    let name_start = resolution.key(number, "").len();
+    let mut start = resolution.key(number, "");
+    let mut end = start.clone();
+    let name_start = start.len();
     let mut parts = Vec::new();
     for names in name_ranges {
-        let keys = resolution.key(number, &names.start)..resolution.key(number, &names.end);
-        cursor.scan(keys, |key, part| {
+        for (key, name) in [(&mut start, &names.start), (&mut end, &names.end)] {
+            key.truncate(name_start);
+            key.extend(name.as_bytes());
+        }
+        cursor.scan(&start[..]..&end[..], |key, part| {
             parts.push((String::from_utf8_lossy(&key[name_start..]).into_owned(), part.to_vec()));
         })?;
     }
