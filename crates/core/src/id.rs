@@ -100,6 +100,8 @@ impl PoolId {
     const PERMITS_BIT: u32 = 1 << 31;
     const PART_BIT: u32 = 1 << 30;
     const SLOT_BITS: u32 = 8;
+    /// The ids that the reserved parts of all pools may have.
+    pub(crate) const ALL_PARTS: Range<Self> = Self(Self::PART_BIT)..Self(Self::PERMITS_BIT);
     pub(crate) const PERMIT_NUMBER_MAX: u32 = Self::PERMITS_BIT - 1;
 
     pub(crate) fn of_permits(number: u32) -> Self {

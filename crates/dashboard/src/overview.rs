@@ -62,7 +62,8 @@ pub(crate) struct FeatureAvailability {
 
 impl ClusterOverview {
     pub(crate) async fn fetch(api: &InProcessApi) -> Result<Self, Status> {
-        let mut status = api.admin().status(v1::StatusRequest {}).await?.into_inner();
+        let brief = v1::StatusRequest { is_brief: true };
+        let mut status = api.admin().status(brief).await?.into_inner();
         let leaderless = match status.leader {
             Some(_) => None,
             None => {
@@ -72,7 +73,7 @@ impl ClusterOverview {
         };
         if status.leader.is_none() && leaderless.is_none() {
             // An election has ended between the two requests.
-            status = api.admin().status(v1::StatusRequest {}).await?.into_inner();
+            status = api.admin().status(brief).await?.into_inner();
         }
         // A node that belongs to no cluster rejects these two requests, so errors give defaults.
         let failover = api.failover().show_failover(v1::ShowFailoverRequest {}).await;
@@ -291,6 +292,7 @@ impl FeatureAvailability {
     fn from_pools(pools: &[&v1::PoolStatus], sites: &[v1::SiteStatus]) -> Self {
         let granting_sites = sites.iter().filter(|site| site.live_nodes > 0 && !site.drained);
         // `max` is `None` at a site that may use none of the pools. Such a site is not exhausted.
+        // A brief status names no sites if all pools have free units, which has the same result.
         let exhausted_sites = granting_sites.map(|site| &site.name).filter(|site| {
             let usable = pools.iter().filter(|pool| pool.usable_at.contains(site));
             usable.map(|pool| free_units(pool)).max() == Some(0)

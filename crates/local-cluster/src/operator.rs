@@ -107,7 +107,11 @@ impl OperatorClient {
     /// # Errors
     /// If the node does not answer.
     pub async fn status(&self) -> anyhow::Result<v1::StatusResponse> {
-        self.await_response(REQUEST_TIMEOUT, self.admin.clone().status(v1::StatusRequest {})).await
+        self.await_response(
+            REQUEST_TIMEOUT,
+            self.admin.clone().status(v1::StatusRequest::default()),
+        )
+        .await
     }
 
     /// Returns the totals of all usage.

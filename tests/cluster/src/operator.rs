@@ -167,7 +167,7 @@ impl Cluster {
     pub async fn wait_for_voters_at(&mut self, via: u64, count: usize) {
         let mut admin = self.admin_client(via).await;
         wait_until(&format!("{count} nodes vote"), DEFAULT_TIMEOUT, async || {
-            let status = admin.status(v1::StatusRequest {}).await.ok()?.into_inner();
+            let status = admin.status(v1::StatusRequest::default()).await.ok()?.into_inner();
             let is_voter = |node: &&v1::NodeStatus| {
                 matches!(node.role(), v1::NodeRole::Leader | v1::NodeRole::Voter)
             };
@@ -215,7 +215,7 @@ impl Cluster {
         let mut admin = self.admin_client(id).await;
         let started_nodes = self.started_nodes();
         wait_until("a leader is known", DEFAULT_TIMEOUT, async || {
-            let status = admin.status(v1::StatusRequest {}).await.ok()?.into_inner();
+            let status = admin.status(v1::StatusRequest::default()).await.ok()?.into_inner();
             status.leader.filter(|leader| started_nodes.contains(leader))
         })
         .await
@@ -237,7 +237,7 @@ impl Cluster {
     /// # Panics
     /// If the node does not answer.
     pub async fn status(&mut self, id: u64) -> v1::StatusResponse {
-        let status = self.admin_client(id).await.status(v1::StatusRequest {}).await;
+        let status = self.admin_client(id).await.status(v1::StatusRequest::default()).await;
         status.expect("an answer").into_inner()
     }
 
@@ -265,7 +265,7 @@ impl Cluster {
 /// Whether the status of node `id` shows a leader and a live lease. The leader is checked because a
 /// node whose disk has failed, and that is about to exit, knows none.
 pub(crate) async fn is_live(admin: &mut AdminClient<Channel>, id: u64) -> bool {
-    let Ok(status) = admin.status(v1::StatusRequest {}).await else { return false };
+    let Ok(status) = admin.status(v1::StatusRequest::default()).await else { return false };
     let status = status.into_inner();
     let own_status = status.nodes.iter().find(|node| node.node_id == id);
     status.leader.is_some()

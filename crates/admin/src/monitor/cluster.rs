@@ -12,11 +12,11 @@ use leasehold_core::id::{FeatureId, NodeId, PoolId};
 use leasehold_core::ledger::{Ledger, PoolTotals};
 use leasehold_core::time::Moment;
 use leasehold_node::peers::NodeReports;
+use leasehold_node::peers::pool_use::{ClusterPoolUse, PoolUseSums};
 use metrics::{counter, gauge};
 
 use super::callers::CallerSnapshot;
 use super::publish::{PoolPeaks, PoolsSnapshot, to_gauge};
-use crate::service::pool_use::{ClusterPoolUse, sum_pool_use};
 use crate::service::status::LiveReports;
 
 /// The state that the leader carries from one tick of the monitor to the next.
@@ -79,7 +79,8 @@ impl ClusterTotals {
         let sum_over_nodes = |value_of: &dyn Fn(&GrantorReport) -> u64| {
             live.reports.values().map(|report| value_of(report)).fold(0, u64::saturating_add)
         };
-        let pool_uses = sum_pool_use(ledger, &live.reports);
+        let pool_uses =
+            PoolUseSums::new(ledger, live.reports.iter().map(|(id, report)| (*id, *report)));
         for (id, spec, ledger_totals) in pools.iter() {
             let set_units = |state, units| {
                 gauge!("leasehold_cluster_pool_units", &PoolsSnapshot::labels(spec, state))
@@ -88,8 +89,7 @@ impl ClusterTotals {
             for (state, units) in PoolsSnapshot::units_by_state(ledger_totals) {
                 set_units(state, units);
             }
-            let ClusterPoolUse { in_use, held_back, free } =
-                pool_uses.get(id).copied().unwrap_or_default();
+            let ClusterPoolUse { in_use, held_back, free } = pool_uses.of_pool(*id);
             for (state, units) in [("in_use", in_use), ("held_back", held_back), ("free", free)] {
                 set_units(state, to_gauge(units));
             }

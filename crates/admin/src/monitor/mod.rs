@@ -352,7 +352,7 @@ impl NodeReportsCache {
             return;
         }
         self.polled_at = Some(now);
-        if let Some((reports, _)) = context.node_reports().await {
+        if let Some(reports) = context.node_reports().await {
             self.newest = Some((now, reports));
         }
     }

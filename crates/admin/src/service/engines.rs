@@ -15,7 +15,7 @@ use leasehold_proto::v1::engines_server::Engines;
 use tonic::{Request, Response, Status};
 
 use crate::service::callers::mark_uncertain_lists;
-use crate::service::status::{StatusSources, cluster_pool_statuses};
+use crate::service::status::StatusSources;
 
 #[derive(Clone)]
 pub struct EnginesService {
@@ -99,7 +99,7 @@ impl Engines for EnginesService {
         let responses = self.context.survey(|node| self.context.dry_run_at(node, &request)).await;
         let sources = StatusSources::gather(&self.context, &self.context.clock).await;
         let merged = self.context.consensus.read(|replica| {
-            let pools = cluster_pool_statuses(&replica.ledger, &sources);
+            let pools = sources.pool_statuses(&replica.ledger);
             let live = sources.live_reports(&replica.ledger);
             dry_run::merge_responses(responses, &request, &replica.ledger, &pools, &live.reports)
         });

@@ -68,7 +68,7 @@ impl Failover for FailoverService {
         };
         let (reports, voters) =
             tokio::join!(self.context.node_reports(), self.context.survey_voters());
-        let (reports, _) = reports.ok_or_else(|| {
+        let reports = reports.ok_or_else(|| {
             Status::unavailable("the leader, which knows what nodes use, gave no answer")
         })?;
         self.context.consensus.read(|replica| {

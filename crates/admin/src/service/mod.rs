@@ -26,7 +26,7 @@ mod level;
 mod orders;
 mod placement;
 pub mod policy;
-pub(crate) mod pool_use;
+mod pool_status;
 pub mod recovery;
 pub(crate) mod status;
 pub mod tenant_usage;
@@ -134,10 +134,11 @@ impl Admin for AdminService {
 
     async fn status(
         &self,
-        _request: Request<v1::StatusRequest>,
+        request: Request<v1::StatusRequest>,
     ) -> Result<Response<v1::StatusResponse>, Status> {
         let sources = StatusSources::gather(&self.context, &self.clock).await;
-        let status = status::build_status(&self.context, &sources, &self.certificates);
+        let status =
+            status::build_status(&self.context, &sources, &self.certificates, *request.get_ref());
         Ok(Response::new(status))
     }
 

@@ -13,20 +13,15 @@
 //! `standing`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::Hash;
 
-use foldhash::HashMap;
 use leasehold_clock::Clock;
 use leasehold_consensus::ConsensusStatus;
-use leasehold_core::analysis::idle_units::available_by_tenant;
 use leasehold_core::entitlement::{LicenseSet, SetKind};
 use leasehold_core::grantor::GrantorStatus;
 use leasehold_core::grantor::message::{GrantorReport, RejectedEngines};
 use leasehold_core::id::{Address, NodeId};
 use leasehold_core::ledger::command::Announcement;
-use leasehold_core::ledger::{
-    Ledger, NodeRecord, NotServedReason, PoolTotals, Replica, SetRecord, SetState,
-};
+use leasehold_core::ledger::{Ledger, NodeRecord, Replica, SetRecord, SetState};
 use leasehold_core::time::Moment;
 use leasehold_core::usage::history::CallerHealth;
 use leasehold_node::actors::history::cluster_time_s;
@@ -35,13 +30,15 @@ use leasehold_node::actors::time_of_day_ms;
 use leasehold_node::certificates::Certificates;
 use leasehold_node::dependencies::DependencyFailures;
 use leasehold_node::formation::Formation;
+use leasehold_node::peers::node_reports::ReplicationLag;
+use leasehold_node::peers::summed_reports::SummedReports;
 use leasehold_node::peers::{AgedReport, NodeReports};
 use leasehold_node::purpose::Purpose;
 use leasehold_proto::v1::{self, WarningKind};
 use leasehold_storage::MembershipState;
 
 use crate::service::callers::caller_status;
-use crate::service::pool_use::{ClusterPoolUse, sum_pool_use};
+use crate::service::pool_status::{add_usable_sites, pool_statuses};
 use crate::service::timings::wire_timings;
 use crate::service::warnings::Warning;
 use crate::service::{clocks, fault_tolerance, placement, recovery, warnings};
@@ -62,9 +59,9 @@ pub(crate) struct StatusSources {
     /// The other fenced nodes that answer, and so still vote.
     running_fenced_nodes: BTreeSet<NodeId>,
     raft: ConsensusStatus,
-    reports: NodeReports,
-    /// How many log entries each node lags behind, according to the leader.
-    entries_behind: BTreeMap<NodeId, u64>,
+    summed: SummedReports,
+    /// According to the leader.
+    entries_behind: ReplicationLag,
     /// Until when this node may grant licenses while it is isolated. `None` if it is not isolated.
     isolated_until: Option<Moment>,
     /// This node's failing dependencies. They are separate from `reports`, because a node without a
@@ -81,19 +78,24 @@ impl StatusSources {
         // The grantor is the actor that serves this node's checkouts. Its numbers are newer than
         // its last report to the leader, so they replace that report below.
         let (reports, grantor, leader, running_fenced_nodes) = tokio::join!(
-            context.node_reports(),
+            context.summed_reports(),
             context.grantor.status(),
             context.leader_with_quorum(),
             fault_tolerance::probe_fenced_nodes(context)
         );
-        let (mut reports, entries_behind) = reports.unwrap_or_default();
+        let (mut summed, entries_behind) = reports.unwrap_or_default();
+        if !context.consensus.read(|replica| summed.fits(&replica.ledger, context.node)) {
+            // Otherwise, a node's units could count both as frozen and as in use.
+            summed = context.node_reports().await.unwrap_or_default().into();
+        }
         let now = Moment(clock.now());
         let isolated_until =
             if grantor.is_isolated(now) { grantor.grant_isolated_until } else { None };
         let GrantorStatus { epoch, mut report, .. } = grantor;
         report.clock.ms = clock.wall_ms();
         context.observations.add_to_report(now, &mut report);
-        reports.extend(epoch.map(|epoch| (context.node, AgedReport { epoch, age_ms: 0, report })));
+        let own_report = epoch.map(|epoch| (context.node, AgedReport { epoch, age_ms: 0, report }));
+        summed.reports.extend(own_report);
         let raft = context.consensus.status();
         let NodeContext { node, purpose, .. } = *context;
         let failing_dependencies = context.observations.dependencies.report();
@@ -106,7 +108,7 @@ impl StatusSources {
             is_sealed: context.consensus.is_sealed(),
             running_fenced_nodes,
             raft,
-            reports,
+            summed,
             entries_behind,
             isolated_until,
             failing_dependencies,
@@ -116,12 +118,21 @@ impl StatusSources {
     }
 
     pub(crate) fn live_reports(&self, ledger: &Ledger) -> LiveReports<'_> {
-        LiveReports::new(ledger, &self.reports)
+        let mut live = LiveReports::new(ledger, &self.summed.reports);
+        // The ledger may have applied an entry since `gather` checked this.
+        live.is_complete &= self.summed.fits(ledger, self.node);
+        live
+    }
+
+    /// The pools without `usable_at`.
+    pub(crate) fn pool_statuses(&self, ledger: &Ledger) -> Vec<v1::PoolStatus> {
+        let live = self.live_reports(ledger);
+        pool_statuses(ledger, &self.summed.reports, &live, &self.summed.pool_use(ledger))
     }
 
     /// The sources of node 1 while node 2 is the leader.
     #[cfg(test)]
-    pub(crate) fn for_follower(reports: NodeReports) -> Self {
+    pub(crate) fn for_follower(summed: SummedReports) -> Self {
         let node = NodeId(1);
         let leader = Some(NodeId(2));
         let now = Moment(0);
@@ -136,7 +147,7 @@ impl StatusSources {
             is_sealed: false,
             running_fenced_nodes: BTreeSet::new(),
             raft,
-            reports,
+            summed,
             entries_behind,
             isolated_until: None,
             failing_dependencies: DependencyFailures::new(),
@@ -150,10 +161,12 @@ pub(crate) fn build_status(
     NodeContext { consensus, formation, .. }: &NodeContext,
     sources: &StatusSources,
     certificates: &Certificates,
+    request: v1::StatusRequest,
 ) -> v1::StatusResponse {
     let membership_state = consensus.membership_state();
-    let mut status = consensus
-        .read(|replica| status_from_replica(replica, membership_state, sources, certificates));
+    let mut status = consensus.read(|replica| {
+        status_from_replica(replica, membership_state, sources, certificates, request)
+    });
     if let Some(lost) = consensus.lost_membership() {
         // This node has lost its data, and this cluster still contacts it as a member.
         status.counted_by_cluster_id = lost.cluster.0.to_vec().into();
@@ -168,9 +181,13 @@ pub(crate) fn status_from_replica(
     membership_state: MembershipState,
     sources: &StatusSources,
     certificates: &Certificates,
+    request: v1::StatusRequest,
 ) -> v1::StatusResponse {
     let ledger = &replica.ledger;
-    let live = LiveReports::new(ledger, &sources.reports);
+    let live = sources.live_reports(ledger);
+    let pool_use = sources.summed.pool_use(ledger);
+    let mut pools = pool_statuses(ledger, &sources.summed.reports, &live, &pool_use);
+    add_usable_sites(ledger, &mut pools, request.is_brief);
     let removed_units_free_at = replica.releases_of_removed_nodes().into_values().max();
     let nodes: Vec<v1::NodeStatus> = ledger
         .nodes()
@@ -179,6 +196,7 @@ pub(crate) fn status_from_replica(
             v1::NodeStatus {
                 units_lent: allocated,
                 units_frozen: frozen,
+                units_in_use: pool_use.in_use_at(id).filter(|_| live.reports.contains_key(&id)),
                 ..node_status(replica, id, node, sources, &live)
             }
         })
@@ -201,7 +219,7 @@ pub(crate) fn status_from_replica(
         figures_age_ms: live.age_ms,
         sites: site_statuses(ledger, &nodes),
         nodes,
-        pools: pool_statuses(ledger, &sources.reports, &live),
+        pools,
         closed_for_ms: replica.reopens_at().map(|at| at.since(sources.now)),
         removed_units_free_in_ms: removed_units_free_at.map(|at| at.since(sources.now)),
         warnings: Vec::new(),
@@ -243,8 +261,8 @@ fn collect_warnings(
         .chain(warnings::collect(ledger, sources.node, certificates))
         .chain(rehearsal)
         .chain(super::tenants::warnings::collect(ledger))
-        .chain(clocks::warnings(replica, sources.now, &sources.reports))
-        .chain(warnings::certificates_of_others(ledger, sources.node, &sources.reports))
+        .chain(clocks::warnings(replica, sources.now, &sources.summed.reports))
+        .chain(warnings::certificates_of_others(ledger, sources.node, &sources.summed.reports))
         .chain(warnings::failing_dependencies(sources.node, &sources.failing_dependencies))
         .chain(warnings::dependencies_of_others(sources.node, &live.reports))
         .chain(warnings::wrong_addresses(&live.reports))
@@ -347,8 +365,6 @@ fn node_status(
         is_contested: node.lease.as_ref().is_some_and(|lease| lease.is_contested()),
         entries_behind: sources.entries_behind.get(&id).copied(),
         alone_for_ms: isolated_until.map(|until| until.since(sources.now)),
-        units_in_use: report
-            .map(|report| saturating_sum(report.pools.iter().map(|(_, pool)| pool.in_use))),
         ..v1::NodeStatus::default()
     }
 }
@@ -434,104 +450,6 @@ fn site_statuses(ledger: &Ledger, nodes: &[v1::NodeStatus]) -> Vec<v1::SiteStatu
     sites.into_values().collect()
 }
 
-/// The pools, with what all nodes have reported.
-pub(crate) fn cluster_pool_statuses(
-    ledger: &Ledger,
-    sources: &StatusSources,
-) -> Vec<v1::PoolStatus> {
-    pool_statuses(ledger, &sources.reports, &LiveReports::new(ledger, &sources.reports))
-}
-
-fn pool_statuses(
-    ledger: &Ledger,
-    reports: &NodeReports,
-    live: &LiveReports<'_>,
-) -> Vec<v1::PoolStatus> {
-    let totals = ledger.all_pool_totals();
-    // Current use comes from live nodes only. Cumulative counters come from all reports.
-    let live_reports = live.reports.values();
-    let all_reports = reports.values().map(|aged| &aged.report);
-    let pool_uses = sum_pool_use(ledger, &live.reports);
-    let waiting = sum_by_key(live_reports.flat_map(|report| &report.waiting), |units| *units);
-    let denied = sum_by_key(all_reports.clone().flat_map(|report| &report.denied), |times| *times);
-    // Overrun is the time for which clients kept working after a checkout had expired.
-    let overrun_ms = sum_by_key(all_reports.flat_map(|report| &report.overrun_ms), |ms| *ms);
-    let pools = ledger.pools().iter().map(|(id, pool)| {
-        let totals = totals.get(id).copied().unwrap_or_default();
-        let PoolTotals { entitled, reserve, live: allocated, frozen } = totals;
-        let allocated = allocated.get();
-        let feature = &pool.spec.feature;
-        let set = ledger.sets().get(&pool.spec.set);
-        let not_granting = not_granting_reason(ledger.sets().check_grantable(&pool.spec));
-        let ClusterPoolUse { in_use, held_back, free } =
-            pool_uses.get(id).copied().unwrap_or_default();
-        // If reports are missing, the difference would count the use at silent nodes as free.
-        let free_at_nodes = if live.is_complete { allocated - in_use - held_back } else { free };
-        let reserved = available_by_tenant(ledger, &live.reports, *id).map(|(_, units)| units);
-        let overrun_ms = overrun_ms.get(id).copied().unwrap_or(0);
-        let usable_at = ledger.sites().map(|(site, _)| site);
-        let usable_at = usable_at.filter(|site| ledger.sets().check_draw(&pool.spec, site).is_ok());
-        v1::PoolStatus {
-            pool_id: id.0,
-            set: pool.spec.set.to_string(),
-            kind: set.map_or(v1::SetKind::Unspecified, |set| wire_set_kind(set.kind)).into(),
-            feature: feature.to_string(),
-            entitled: entitled.get(),
-            reserve,
-            lent: allocated,
-            frozen: frozen.get(),
-            in_use,
-            held_back,
-            free_at_nodes,
-            free_reserved: saturating_sum(reserved)
-                .min(free_at_nodes.saturating_add_signed(reserve)),
-            waiting: waiting.get(feature).copied().unwrap_or(0),
-            denied: denied.get(feature).copied().unwrap_or(0),
-            overrun_ms,
-            withheld_reason: u32::try_from(i32::from(not_granting)).unwrap_or(0),
-            state: wire_set_state(set).into(),
-            usable_at: usable_at.map(ToString::to_string).collect(),
-        }
-    });
-    pools.collect()
-}
-
-/// Adds up what all nodes report, by pool or by feature.
-fn sum_by_key<'a, K: Eq + Hash, V: 'a>(
-    entries: impl Iterator<Item = (&'a K, &'a V)>,
-    to_number: impl Fn(&V) -> u64,
-) -> HashMap<&'a K, u64> {
-    let mut sums: HashMap<&K, u64> = HashMap::default();
-    for (key, value) in entries {
-        let sum = sums.entry(key).or_default();
-        *sum = sum.saturating_add(to_number(value));
-    }
-    sums
-}
-
-/// Adds up numbers that nodes report. Nothing limits them, so the sum must not overflow.
-fn saturating_sum(numbers: impl Iterator<Item = u64>) -> u64 {
-    numbers.fold(0, u64::saturating_add)
-}
-
-/// Why a pool grants nothing, if that needs an operator's attention.
-fn not_granting_reason(grantable: Result<(), NotServedReason>) -> v1::Reason {
-    match grantable {
-        // These states are normal, such as a backup set on standby, or a set that
-        // serves only its home.
-        Ok(())
-        | Err(
-            NotServedReason::Standby
-            | NotServedReason::Draining
-            | NotServedReason::OtherSites
-            | NotServedReason::AwayFromHome
-            | NotServedReason::SiteDrained,
-        ) => v1::Reason::Unspecified,
-        Err(NotServedReason::ContractEnded) => v1::Reason::ContractEnded,
-        Err(NotServedReason::NotStarted | NotServedReason::NotEntitled) => v1::Reason::NotEntitled,
-    }
-}
-
 pub(crate) fn wire_set_state(set: Option<&SetRecord>) -> v1::SetState {
     match set.map(|set| set.state) {
         None => v1::SetState::Unspecified,
@@ -591,9 +509,28 @@ pub(crate) fn wire_set_kind(kind: SetKind) -> v1::SetKind {
 #[cfg(test)]
 mod tests {
     use leasehold_core::ledger::command::{Command, Heartbeat};
-    use leasehold_node::testing::ledgers::cluster_ledger;
+    use leasehold_node::testing::ledgers::{
+        cluster_ledger, freeze, ledger_with_reports, sum_at_leader,
+    };
 
     use super::*;
+
+    #[test]
+    fn sums_with_a_node_that_was_just_frozen_stay_in_bounds_and_count_as_incomplete() {
+        let (ledger, reports) = ledger_with_reports(&[9, 9, 9]);
+        let mut replica = Replica { ledger, ..Replica::default() };
+        let sources =
+            StatusSources::for_follower(sum_at_leader(&replica.ledger, NodeId(1), &reports));
+        let use_in_status = |replica: &Replica| {
+            let (fresh, request) = (MembershipState::Fresh, v1::StatusRequest::default());
+            let status =
+                status_from_replica(replica, fresh, &sources, &Certificates::default(), request);
+            (status.pools[0].in_use, status.nodes[2].units_in_use, status.cluster_wide)
+        };
+        assert_eq!(use_in_status(&replica), (27, Some(9), true));
+        freeze(&mut replica.ledger, NodeId(3));
+        assert_eq!(use_in_status(&replica), (20, None, false));
+    }
 
     /// Node 3 died an hour ago, and node 1 has just restarted.
     #[test]
@@ -603,7 +540,7 @@ mod tests {
         replica.install(cluster_ledger(&["east", "west", "north"]), Moment(0));
         let node = NodeId(3);
         let age_ms = |replica: &Replica, leader| {
-            let follower = StatusSources::for_follower(NodeReports::new());
+            let follower = StatusSources::for_follower(SummedReports::default());
             let sources = StatusSources { leader, wall_ms: 3 * HOUR_MS, ..follower };
             heartbeat_age_ms(replica, node, v1::LeaseState::Ended, 0, &sources)
         };

@@ -260,6 +260,36 @@ impl GrantorReport {
         let in_use = self.pools.get_or_default(pool).in_use;
         self.peaks.get(&pool).map_or(in_use, |peak| in_use.max(*peak))
     }
+
+    /// A copy without the use of each pool and tenant, which is nearly all of a large report.
+    #[must_use]
+    pub fn without_pool_use(&self) -> Self {
+        Self {
+            pools: UseByPool::default(),
+            held_back: BTreeMap::new(),
+            peaks: BTreeMap::new(),
+            policy: self.policy.free_parts(),
+            waiting: self.waiting.clone(),
+            denied: self.denied.clone(),
+            unserved_callers: self.unserved_callers.clone(),
+            overrun_ms: self.overrun_ms.clone(),
+            engine_sites: self.engine_sites.clone(),
+            wrong_addresses: self.wrong_addresses.clone(),
+            rejected_engines: self.rejected_engines.clone(),
+            failing_dependencies: self.failing_dependencies.clone(),
+            guest_checkouts: self.guest_checkouts.clone(),
+            ..*self
+        }
+    }
+}
+
+impl PolicyReport {
+    /// A copy with only the free units of reserved parts. The rest grows with the tenants.
+    #[must_use]
+    pub fn free_parts(&self) -> Self {
+        let free = self.free.range(PoolId::ALL_PARTS).map(|(part, units)| (*part, *units));
+        Self { free: free.collect(), ..Self::default() }
+    }
 }
 
 /// A node's connections to engines.

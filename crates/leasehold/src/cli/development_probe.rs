@@ -89,7 +89,7 @@ impl Api {
             }
             Self::Admin => {
                 let mut client = AdminClient::new(channel);
-                client.status(v1::StatusRequest {}).await?.get_ref().is_development
+                client.status(v1::StatusRequest::default()).await?.get_ref().is_development
             }
         })
     }

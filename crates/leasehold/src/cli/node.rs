@@ -206,7 +206,7 @@ impl NodeArgument {
             Self::Id(id) => return Ok(*id),
             Self::Name(name) => name,
         };
-        let status = target.call(target.client().status(v1::StatusRequest {})).await?;
+        let status = target.call(target.client().status(v1::StatusRequest::default())).await?;
         find_node_id(name, &status.nodes).map_err(Failure::failed)
     }
 }

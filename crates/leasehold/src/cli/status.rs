@@ -183,7 +183,7 @@ pub(super) async fn show_nodes(target: &AdminTarget, output: Output) -> Result<(
 /// # Errors
 /// If the node does not answer.
 pub(super) async fn fetch(target: &AdminTarget) -> Result<v1::StatusResponse, Failure> {
-    target.call(target.client().status(v1::StatusRequest {})).await
+    target.call(target.client().status(v1::StatusRequest::default())).await
 }
 
 impl ClusterStatus {

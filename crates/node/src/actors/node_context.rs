@@ -45,6 +45,8 @@ use crate::fanout::running_calls::{self, CallQuery, ClusterCalls};
 use crate::fanout::{denials, dry_run, holders};
 use crate::formation::Formation;
 use crate::observations::Observations;
+use crate::peers::node_reports::ReplicationLag;
+use crate::peers::summed_reports::SummedReports;
 use crate::peers::tenant_use::ClusterTenantUse;
 use crate::peers::{NodeReports, PeerError, Peers};
 use crate::purpose::Purpose;
@@ -216,19 +218,30 @@ impl NodeContext {
         }
     }
 
-    /// The status report in each node's latest heartbeat to the leader, and each node's replication
-    /// lag in log entries.
-    pub async fn node_reports(&self) -> Option<(NodeReports, BTreeMap<NodeId, u64>)> {
+    /// The status report in each node's latest heartbeat to the leader.
+    pub async fn node_reports(&self) -> Option<NodeReports> {
         // This node's own allocator is asked first. If this node is a leader without a quorum,
         // `leader` returns `None`, but the allocator still has the last reports and their age.
-        if let Some(reports) = self.allocator.node_reports().await {
-            return Some((reports, self.consensus.status().replication_lag()));
+        match self.allocator.node_reports().await {
+            Some(reports) => Some(reports),
+            None => self.fetch_reports(false).await.map(|(whole, _)| whole.reports),
         }
+    }
+
+    /// Like [`Self::node_reports`], with the use of pools added up, and with the replication lag.
+    pub async fn summed_reports(&self) -> Option<(SummedReports, ReplicationLag)> {
+        match self.allocator.summed_reports(self.node).await {
+            Some(summed) => Some((summed, self.consensus.status().replication_lag())),
+            None => self.fetch_reports(true).await,
+        }
+    }
+
+    async fn fetch_reports(&self, takes_sums: bool) -> Option<(SummedReports, ReplicationLag)> {
         match self.leader().await? {
             // This node leads, but its allocator doesn't run yet.
             LeaderLocation::Local => None,
             LeaderLocation::Remote(node) => {
-                let reports = async { ok_or_log(self.peers.node_reports(node).await) };
+                let reports = async { ok_or_log(self.peers.node_reports(node, takes_sums).await) };
                 self.unless_unresponsive(node, reports).await
             }
         }

@@ -37,8 +37,10 @@ use tokio::runtime::Handle;
 use tonic::{Request, Status};
 
 use super::connect::Dialer;
+use super::node_reports::ReplicationLag;
+use super::summed_reports::SummedReports;
 use super::tenant_use::ClusterTenantUse;
-use super::{MAX_RESPONSE_BYTES, MembershipChange, NodeReports, decode, encode, node_reports};
+use super::{MAX_RESPONSE_BYTES, MembershipChange, decode, encode, node_reports};
 use crate::fanout::running_calls::{CallQuery, ClusterCalls};
 use crate::retry::{not_executed, was_not_executed};
 
@@ -410,19 +412,21 @@ impl Peers {
         self.call(node, ACTIVITY_TIMEOUT, build_request, send).await
     }
 
-    /// Returns what every node last reported to the leader, and each node's replication lag in log
-    /// entries.
+    /// Returns what every node last reported to the leader, and each node's replication lag.
+    /// With `takes_sums`, a leader that is new enough adds up the use of pools.
     ///
     /// # Errors
     /// No answer in time, or a refusal.
     pub async fn node_reports(
         &self,
         leader: NodeId,
-    ) -> Result<(NodeReports, BTreeMap<NodeId, u64>), PeerError> {
+        takes_sums: bool,
+    ) -> Result<(SummedReports, ReplicationLag), PeerError> {
         let mut allocator = self.allocator_client(leader, PeerLane::General)?;
         // `Figures` is the wire name of the reports. `takes_lists` says that this node can read the
         // unit counts in their faster, columnar encoding.
-        let build_request = |header| Ok(wire::FiguresRequest { header, takes_lists: true });
+        let build_request =
+            |header| Ok(wire::FiguresRequest { header, takes_lists: true, takes_sums });
         let send =
             async |request| node_reports::unpack(allocator.figures(request).await?.into_inner());
         self.call(leader, NODE_REPORTS_TIMEOUT, build_request, send).await

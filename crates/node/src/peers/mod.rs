@@ -17,7 +17,9 @@ mod client;
 mod connect;
 mod copies;
 pub mod node_reports;
+pub mod pool_use;
 mod standby;
+pub mod summed_reports;
 pub mod tenant_use;
 
 use std::collections::BTreeMap;
@@ -62,12 +64,21 @@ pub type NodeReports = BTreeMap<NodeId, AgedReport>;
 
 /// What a node's grantor last reported to the leader, and how long ago.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct AgedReport {
+pub struct AgedReport<Report = GrantorReport> {
     /// The number of the node's lease at the time of the report.
     pub epoch: Epoch,
     /// The age of the report, as measured by the leader.
     pub age_ms: u64,
-    pub report: GrantorReport,
+    pub report: Report,
+}
+
+impl<Report> AgedReport<Report> {
+    pub fn map<'a, Other>(
+        &'a self,
+        convert: impl FnOnce(&'a Report) -> Other,
+    ) -> AgedReport<Other> {
+        AgedReport { epoch: self.epoch, age_ms: self.age_ms, report: convert(&self.report) }
+    }
 }
 
 /// A change of a member.

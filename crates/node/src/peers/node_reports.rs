@@ -1,36 +1,34 @@
 //! The wire encoding of the leader's response with the latest reports of all nodes.
 //!
 //! In a large cluster, the unit counts per pool (one feature of one license set) are nearly all of
-//! this response, and each `leasehold status` reads it. So they are sent in columns, as protobuf
-//! lists of numbers, which decode many times faster than the MessagePack of the rest.
+//! this response. So they are sent in columns, as protobuf lists of numbers, which decode many times
+//! faster than the MessagePack of the rest. A status gets only [their sums](super::summed_reports).
 //! The counts per tenant are left out: the leader [adds them up](super::tenant_use) on request.
 
 use std::collections::BTreeMap;
 
-use leasehold_core::grantor::message::{PolicyReport, PoolUse};
+use leasehold_core::grantor::message::PoolUse;
 use leasehold_core::id::{NodeId, PoolId};
 use leasehold_proto::internal::v1 as wire;
 use tonic::Status;
 
+use super::summed_reports::SummedReports;
 use super::{NodeReports, decode, encode};
 
-/// The reports, and each node's replication lag in log entries.
-pub(crate) type ReportsAndLag = (NodeReports, BTreeMap<NodeId, u64>);
+/// How many log entries each node lacks.
+pub type ReplicationLag = BTreeMap<NodeId, u64>;
 
 /// Encodes the response, whose wire name is `Figures`. `accepts_columns` is the request's field
 /// `takes_lists`. Older versions don't set it, and expect the pools inside the reports.
 pub fn pack(
-    mut reports_and_lag: ReportsAndLag,
+    SummedReports { mut reports, other_nodes }: SummedReports,
+    lag: ReplicationLag,
     accepts_columns: bool,
 ) -> Result<wire::FiguresResponse, Status> {
     let mut pools = Vec::new();
     if accepts_columns {
-        let (reports, _) = &mut reports_and_lag;
-        for (node, aged) in reports {
-            // A status needs only the free reserved units. The rest grows with nodes × tenants.
-            let mut free = std::mem::take(&mut aged.report.policy).free;
-            free.retain(|pool, _| pool.is_part());
-            aged.report.policy = PolicyReport { free, ..PolicyReport::default() };
+        for (node, aged) in &mut reports {
+            aged.report.policy = aged.report.policy.free_parts();
             let used = std::mem::take(&mut aged.report.pools);
             pools.push(wire::PoolsOfNode {
                 node_id: node.0,
@@ -40,24 +38,26 @@ pub fn pack(
             });
         }
     }
-    Ok(wire::FiguresResponse { payload: encode(&reports_and_lag)?, pools })
+    let sums = other_nodes.as_ref().map(encode).transpose()?.unwrap_or_default();
+    Ok(wire::FiguresResponse { payload: encode(&(reports, lag))?, pools, sums })
 }
 
 /// Decodes the response, and puts the columns back into the reports.
-pub fn unpack(response: wire::FiguresResponse) -> Result<ReportsAndLag, Status> {
-    let (mut reports, lag): ReportsAndLag = decode(&response.payload)?;
+pub fn unpack(response: wire::FiguresResponse) -> Result<(SummedReports, ReplicationLag), Status> {
+    let (mut reports, lag): (NodeReports, ReplicationLag) = decode(&response.payload)?;
     for wire::PoolsOfNode { node_id, pool_ids, in_use, free } in response.pools {
         let used = in_use.into_iter().zip(free).map(|(in_use, free)| PoolUse { in_use, free });
         if let Some(aged) = reports.get_mut(&NodeId(node_id)) {
             aged.report.pools = pool_ids.into_iter().map(PoolId).zip(used).collect();
         }
     }
-    Ok((reports, lag))
+    let other_nodes = if response.sums.is_empty() { None } else { Some(decode(&response.sums)?) };
+    Ok((SummedReports { reports, other_nodes }, lag))
 }
 
 #[cfg(test)]
 mod tests {
-    use leasehold_core::grantor::message::GrantorReport;
+    use leasehold_core::grantor::message::{GrantorReport, PolicyReport};
     use leasehold_core::id::{Epoch, TenantId};
     use leasehold_core::limits::{CAPS_MAX, REPORTED_TENANT_POOLS_MAX, RESERVATIONS_MAX};
     use leasehold_core::units::Units;
@@ -75,12 +75,13 @@ mod tests {
         };
         let aged = AgedReport { epoch: Epoch(1), age_ms: 9, report: report.clone() };
         let packed = |takes_lists| {
-            pack(([(NodeId(2), aged.clone())].into(), BTreeMap::new()), takes_lists).unwrap()
+            let reports = NodeReports::from([(NodeId(2), aged.clone())]);
+            pack(reports.into(), BTreeMap::new(), takes_lists).unwrap()
         };
-        let of_older_node: ReportsAndLag = decode(&packed(false).payload).unwrap();
-        for (reports, _) in
-            [of_older_node, unpack(packed(false)).unwrap(), unpack(packed(true)).unwrap()]
-        {
+        let unpacked = |takes_lists| unpack(packed(takes_lists)).unwrap().0.reports;
+        let (of_older_node, _): (NodeReports, ReplicationLag) =
+            decode(&packed(false).payload).unwrap();
+        for reports in [of_older_node, unpacked(false), unpacked(true)] {
             assert_eq!(reports[&NodeId(2)].report, report);
         }
     }
@@ -104,8 +105,9 @@ mod tests {
         let bytes = encode(&report).unwrap().len();
         assert!(bytes < 2 << 20, "{bytes} bytes are more than half of a heartbeat");
         let aged = AgedReport { epoch: Epoch(1), age_ms: 9, report };
-        let packed = pack(([(NodeId(2), aged)].into(), BTreeMap::new()), true).unwrap();
+        let reports = NodeReports::from([(NodeId(2), aged)]);
+        let packed = pack(reports.into(), BTreeMap::new(), true).unwrap();
         let expected = PolicyReport { free: [(part, 1_000_000)].into(), ..PolicyReport::default() };
-        assert_eq!(unpack(packed).unwrap().0[&NodeId(2)].report.policy, expected);
+        assert_eq!(unpack(packed).unwrap().0.reports[&NodeId(2)].report.policy, expected);
     }
 }

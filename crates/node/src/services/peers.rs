@@ -132,12 +132,17 @@ impl Steward for PeerService {
         &self,
         request: Request<wire::FiguresRequest>,
     ) -> Result<Response<wire::FiguresResponse>, Status> {
-        self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
-        let reports = self.context.allocator.node_reports().await;
+        let sender = self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let wire::FiguresRequest { takes_lists, takes_sums, .. } = *request.get_ref();
+        let allocator = &self.context.allocator;
+        let reports = if takes_sums {
+            allocator.summed_reports(sender).await
+        } else {
+            allocator.node_reports().await.map(Into::into)
+        };
         let reports = reports.ok_or_else(|| Status::unavailable("not the leader"))?;
         let lag = self.context.consensus.status().replication_lag();
-        // `takes_lists` says that the sender can read the unit counts in their columnar encoding.
-        node_reports::pack((reports, lag), request.get_ref().takes_lists).map(Response::new)
+        node_reports::pack(reports, lag, takes_lists).map(Response::new)
     }
 
     async fn sum_tenant_use(

@@ -6,10 +6,15 @@
 use leasehold_core::entitlement::{
     Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey,
 };
+use leasehold_core::grantor::message::{GrantorReport, PoolUse};
 use leasehold_core::id::{ClusterId, Epoch, NodeId, ProcessId};
 use leasehold_core::ledger::command::{BootstrapConfig, Command, CommandOutcome};
 use leasehold_core::ledger::{Ledger, Level};
 use leasehold_core::time::Timings;
+use leasehold_core::units::Units;
+
+use crate::peers::summed_reports::SummedReports;
+use crate::peers::{AgedReport, NodeReports};
 
 pub const CLUSTER: ClusterId = ClusterId([0x11; 16]);
 
@@ -64,6 +69,47 @@ pub fn production_set(name: &str, starts: &str, end: &str, units: u64) -> Licens
         autonomy_s: None,
         features: vec![FeatureLine { feature: "cpa".parse().unwrap(), units }],
     }
+}
+
+/// A cluster in which each node has 10 units of the only pool, and reports so many of them in use.
+///
+/// # Panics
+/// A node uses more than 10.
+#[must_use]
+pub fn ledger_with_reports(in_use_by_node: &[u64]) -> (Ledger, NodeReports) {
+    let mut ledger = cluster_ledger(&vec!["east"; in_use_by_node.len()]);
+    let set = production_set("main", "2026-01-01", "2026-12-31", 10 * in_use_by_node.len() as u64);
+    apply(&mut ledger, &install_command(1, vec![set]));
+    let pool = *ledger.pools().keys().next().unwrap();
+    let epochs = Vec::from_iter(ledger.leases().map(|(node, lease)| (node, lease.epoch)));
+    let mut reports = NodeReports::new();
+    for ((node, epoch), &in_use) in epochs.into_iter().zip(in_use_by_node) {
+        apply(
+            &mut ledger,
+            &Command::Allocate { node, epoch, pool, units: Units::new(10).unwrap() },
+        );
+        let pools = [(pool, PoolUse { in_use, free: 10 - in_use })].into_iter().collect();
+        let report = GrantorReport { pools, ..GrantorReport::default() };
+        reports.insert(node, AgedReport { epoch, age_ms: 0, report });
+    }
+    (ledger, reports)
+}
+
+/// What a leader with these reports answers to `asking_node`.
+#[must_use]
+pub fn sum_at_leader(ledger: &Ledger, asking_node: NodeId, reports: &NodeReports) -> SummedReports {
+    let borrowed = reports.iter().map(|(node, aged)| (*node, aged.map(|report| report)));
+    SummedReports::new(ledger, asking_node, borrowed)
+}
+
+/// Ends a node's lease, as if it had been silent.
+///
+/// # Panics
+/// The node has no lease.
+pub fn freeze(ledger: &mut Ledger, node: NodeId) {
+    let (_, lease) = ledger.leases().find(|(id, _)| *id == node).unwrap();
+    let freeze = Command::Freeze { node, epoch: lease.epoch, seq: lease.seq, silent_ms: 20_000 };
+    apply(ledger, &freeze);
 }
 
 /// The command that installs an entitlement (the vendor's signed list of license sets).

@@ -182,7 +182,7 @@ async fn wait_for_lease(observer: &WholeTestNode, node: u64, lease: v1::LeaseSta
     let began = Instant::now();
     loop {
         let status =
-            observer.admin().await.status(v1::StatusRequest {}).await.unwrap().into_inner();
+            observer.admin().await.status(v1::StatusRequest::default()).await.unwrap().into_inner();
         if status.nodes.iter().any(|member| member.node_id == node && member.lease() == lease) {
             return;
         }

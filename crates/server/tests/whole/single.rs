@@ -145,7 +145,8 @@ async fn the_status_shows_the_overrun_of_each_pool() {
     engine.renew(request).await.unwrap();
     let began = std::time::Instant::now();
     loop {
-        let status = node.admin().await.status(v1::StatusRequest {}).await.unwrap().into_inner();
+        let status =
+            node.admin().await.status(v1::StatusRequest::default()).await.unwrap().into_inner();
         if status.pools.iter().all(|pool| pool.overrun_ms == 2_500) {
             break;
         }

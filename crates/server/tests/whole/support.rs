@@ -204,7 +204,8 @@ async fn join_all(first: &WholeTestNode, others: &[WholeTestNode]) {
 pub(crate) async fn wait_for_leader(node: &WholeTestNode) -> u64 {
     let began = Instant::now();
     loop {
-        let status = node.admin().await.status(v1::StatusRequest {}).await.unwrap().into_inner();
+        let status =
+            node.admin().await.status(v1::StatusRequest::default()).await.unwrap().into_inner();
         if let Some(leader) = status.leader.filter(|leader| *leader != 1) {
             return leader;
         }
@@ -216,7 +217,8 @@ pub(crate) async fn wait_for_leader(node: &WholeTestNode) -> u64 {
 pub(crate) async fn wait_for_voters(node: &WholeTestNode, count: usize) {
     let began = Instant::now();
     loop {
-        let status = node.admin().await.status(v1::StatusRequest {}).await.unwrap().into_inner();
+        let status =
+            node.admin().await.status(v1::StatusRequest::default()).await.unwrap().into_inner();
         let is_voter = |node: &&v1::NodeStatus| {
             matches!(node.role(), v1::NodeRole::Leader | v1::NodeRole::Voter)
         };

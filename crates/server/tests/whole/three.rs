@@ -90,7 +90,7 @@ async fn a_node_without_a_majority_refuses_orders_because_there_is_no_leader() {
 }
 
 async fn status(admin: &mut AdminClient<Channel>) -> v1::StatusResponse {
-    admin.status(v1::StatusRequest {}).await.unwrap().into_inner()
+    admin.status(v1::StatusRequest::default()).await.unwrap().into_inner()
 }
 
 /// Waits until the status of this node shows the use of all nodes. Every node can show that, and

@@ -155,7 +155,7 @@ impl RecordedRelease {
         }
         let mut admin = cluster.admin_client(1).await;
         wait_until("every node has reported its checkouts", REPORT_TIMEOUT, async || {
-            let status = admin.status(v1::StatusRequest {}).await.ok()?.into_inner();
+            let status = admin.status(v1::StatusRequest::default()).await.ok()?.into_inner();
             let reported = status.nodes.iter().filter(|node| node.checkouts.is_some());
             (reported.count() as u64 == NODE_COUNT).then_some(())
         })

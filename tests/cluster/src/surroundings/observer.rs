@@ -97,7 +97,8 @@ impl NodeObserver {
 
     /// The warnings that `leasehold status` prints.
     pub(super) async fn warnings(&self) -> Result<Vec<String>, tonic::Status> {
-        let status = AdminClient::new(self.channel.clone()).status(v1::StatusRequest {}).await;
+        let status =
+            AdminClient::new(self.channel.clone()).status(v1::StatusRequest::default()).await;
         Ok(status?.into_inner().warnings)
     }
 

@@ -111,7 +111,7 @@ async fn entitlement_state(
 ) -> (v1::ShowEntitlementResponse, Vec<(String, u64)>, u64) {
     let installed_entitlement =
         admin.show_entitlement(v1::ShowEntitlementRequest {}).await.unwrap().into_inner();
-    let status = admin.status(v1::StatusRequest {}).await.unwrap().into_inner();
+    let status = admin.status(v1::StatusRequest::default()).await.unwrap().into_inner();
     let pools = status.pools.into_iter().map(|pool| (pool.feature, pool.entitled)).collect();
     let request = v1::EventsRequest { since: 0, follow: false };
     let mut events = admin.events(request).await.unwrap().into_inner();

@@ -182,7 +182,7 @@ async fn a_copied_directory_is_refused_and_a_moved_one_needs_a_flag() {
     let mut moved = moved.arg("--moved").kill_on_drop(true).spawn().unwrap();
     let mut admin = cluster.admin_client(1).await;
     wait_until("the moved node leads", TIMEOUT, async || {
-        admin.status(v1::StatusRequest {}).await.ok()?.into_inner().leader
+        admin.status(v1::StatusRequest::default()).await.ok()?.into_inner().leader
     })
     .await;
     moved.kill().await.unwrap();

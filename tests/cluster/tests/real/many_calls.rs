@@ -133,7 +133,7 @@ async fn wait_for_takeover(
         tokio::time::sleep(Duration::from_millis(100)).await;
         let mut running = 0;
         for node in &nodes {
-            let response = cluster.admin_client(*node).await.status(StatusRequest {}).await;
+            let response = cluster.admin_client(*node).await.status(StatusRequest::default()).await;
             let members = response.map(|status| status.into_inner().nodes).unwrap_or_default();
             let own = members.into_iter().find(|member| member.node_id == *node);
             running += own.and_then(|own| usize::try_from(own.checkouts?).ok()).unwrap_or(0);

@@ -31,7 +31,7 @@ async fn a_certificate_opens_only_the_ports_of_its_role() {
     let ports = cluster.layout(1).ports;
     for name in ["engine", "node-2"] {
         let channel = channel(ports.admin, cluster.client_tls(name));
-        let response = AdminClient::new(channel).status(v1::StatusRequest {}).await;
+        let response = AdminClient::new(channel).status(v1::StatusRequest::default()).await;
         response.expect_err("not an administrator");
     }
     for name in ["engine", "admin"] {
@@ -42,8 +42,9 @@ async fn a_certificate_opens_only_the_ports_of_its_role() {
     }
     let ca = std::fs::read(cluster.path("certs").join("ca.pem")).unwrap();
     let no_certificate = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca));
-    let response =
-        AdminClient::new(channel(ports.admin, no_certificate)).status(v1::StatusRequest {}).await;
+    let response = AdminClient::new(channel(ports.admin, no_certificate))
+        .status(v1::StatusRequest::default())
+        .await;
     response.expect_err("no certificate");
 
     for (listener, reason, min_count) in
@@ -80,7 +81,7 @@ async fn certificates_that_are_expired_or_of_another_authority_are_refused() {
         let response = engine.check_cluster(v1::CheckClusterRequest::default()).await;
         response.expect_err("a rejected client learns nothing of the features");
         let response =
-            AdminClient::new(channel(ports.admin, tls)).status(v1::StatusRequest {}).await;
+            AdminClient::new(channel(ports.admin, tls)).status(v1::StatusRequest::default()).await;
         response.expect_err("the certificate is invalid");
     }
     assert_rejections_counted(ports.http, "admin", "wrong_authority", 1).await;

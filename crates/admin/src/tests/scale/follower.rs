@@ -37,7 +37,8 @@ pub(super) struct SimulatedFollower {
     replica: Replica,
     archive: HistoryArchive,
     runs: Mutex<DiagnosticRunStore>,
-    node_reports: Bytes,
+    /// As the leader has them.
+    reports: NodeReports,
     holders: Vec<u8>,
     denials: Vec<u8>,
     tenants: TenantSources,
@@ -97,10 +98,7 @@ impl SimulatedFollower {
             replica,
             archive,
             runs: Mutex::new(runs),
-            node_reports: node_reports::pack((reports, BTreeMap::new()), true)
-                .unwrap()
-                .encode_to_vec()
-                .into(),
+            reports,
             holders,
             denials,
             canned_responses: canned_responses.into(),
@@ -109,21 +107,7 @@ impl SimulatedFollower {
 
     pub(super) fn answer(&self, method: &str, request: &[u8]) -> Result<Bytes, Status> {
         Ok(match method {
-            "Status" => {
-                let response = FiguresResponse::decode(self.node_reports.clone()).unwrap();
-                let sources =
-                    StatusSources::for_follower(node_reports::unpack(response).unwrap().0);
-                let membership_state = MembershipState::Member {
-                    cluster: ledgers::CLUSTER,
-                    generation: Default::default(),
-                };
-                grpc_frame(&status::status_from_replica(
-                    &self.replica,
-                    membership_state,
-                    &sources,
-                    &Certificates::default(),
-                ))
-            }
+            "Status" => grpc_frame(&self.status(Message::decode(request).unwrap())),
             "ShowFailover" => grpc_frame(&failover::build_response(&self.replica, Moment(0))),
             "ShowHistory" => grpc_frame(&self.history(&Message::decode(request).unwrap())),
             "ListTenants" => grpc_frame(
@@ -145,6 +129,24 @@ impl SimulatedFollower {
             )),
             other => self.canned_responses.get(other).cloned().unwrap_or_else(|| grpc_frame(&())),
         })
+    }
+
+    /// It includes the leader's work, because the leader also serves pages.
+    fn status(&self, request: v1::StatusRequest) -> v1::StatusResponse {
+        let summed = ledgers::sum_at_leader(&self.replica.ledger, NodeId(1), &self.reports);
+        let sent = node_reports::pack(summed, BTreeMap::new(), true).unwrap().encode_to_vec();
+        let received = FiguresResponse::decode(Bytes::from(sent)).unwrap();
+        let (summed, _) = node_reports::unpack(received).unwrap();
+        let sources = StatusSources::for_follower(summed);
+        let member =
+            MembershipState::Member { cluster: ledgers::CLUSTER, generation: Default::default() };
+        status::status_from_replica(
+            &self.replica,
+            member,
+            &sources,
+            &Certificates::default(),
+            request,
+        )
     }
 
     fn tenant_history(

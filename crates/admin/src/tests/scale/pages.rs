@@ -13,7 +13,6 @@ use http_body_util::{BodyExt, Full};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use leasehold_actor::CancellationToken;
-use leasehold_core::ledger::command::Command;
 use leasehold_core::ledger::{Ledger, Replica};
 use leasehold_core::tenants::TENANTS_LEVEL;
 use leasehold_core::usage::history::{HistoryBlock, Shortage, UseRecord};
@@ -177,16 +176,10 @@ fn repeat_for_a_year(home: &TempDir, minutes: &[UseRecord]) -> HistoryArchive {
 /// Ends the leases of the twenty nodes of site `e`, whose calls move to all other nodes.
 fn lose_a_site(ledger: &mut Ledger, reports: &mut NodeReports) {
     reports.retain(|node, _| !node.0.is_multiple_of(5));
-    let lost = ledger.leases().filter(|(node, _)| !reports.contains_key(node));
-    let freezes: Vec<Command> = lost
-        .map(|(node, lease)| Command::Freeze {
-            node,
-            epoch: lease.epoch,
-            seq: lease.seq,
-            silent_ms: 20_000,
-        })
-        .collect();
-    freezes.iter().for_each(|freeze| ledgers::apply(ledger, freeze));
+    let lost = ledger.leases().map(|(node, _)| node).filter(|node| !reports.contains_key(node));
+    for node in Vec::from_iter(lost) {
+        ledgers::freeze(ledger, node);
+    }
     for aged in reports.values_mut() {
         aged.report.running = 1_500;
         aged.report.guest_checkouts.insert("e".parse().unwrap(), 300);

@@ -16,6 +16,7 @@ use leasehold_core::grantor::message::{
 use leasehold_core::id::NodeId;
 
 use crate::peers::NodeReports;
+use crate::peers::summed_reports::SummedReports;
 
 /// Enough for all requests that can wait: each node has at most one heartbeat and one operation in
 /// flight, and no cluster has a thousand nodes.
@@ -29,6 +30,7 @@ pub(crate) enum AllocatorRequest {
     Heartbeat(Box<HeartbeatRequest>, ReplyTo<PeerResponse>),
     Operate(NodeId, LedgerOperation, ReplyTo<PeerResponse>),
     NodeReports(ReplyTo<Option<NodeReports>>),
+    SummedReports(NodeId, ReplyTo<Option<SummedReports>>),
 }
 
 impl AllocatorRequest {
@@ -39,6 +41,7 @@ impl AllocatorRequest {
                 reply.send(PeerResponse::NoResponse);
             }
             Self::NodeReports(reply) => reply.send(None),
+            Self::SummedReports(_, reply) => reply.send(None),
         }
     }
 }
@@ -83,6 +86,12 @@ impl AllocatorHandle {
     /// The status report in each node's latest heartbeat. `None` while this node does not lead.
     pub async fn node_reports(&self) -> Option<NodeReports> {
         self.mailbox.ask(REQUEST_TIMEOUT, AllocatorRequest::NodeReports).await.ok().flatten()
+    }
+
+    /// The reports for the status of `asking_node`. `None` while this node does not lead.
+    pub async fn summed_reports(&self, asking_node: NodeId) -> Option<SummedReports> {
+        let request = |reply| AllocatorRequest::SummedReports(asking_node, reply);
+        self.mailbox.ask(REQUEST_TIMEOUT, request).await.ok().flatten()
     }
 }
 

@@ -18,7 +18,7 @@ use leasehold_clock::Clock;
 use leasehold_consensus::Leadership;
 use leasehold_core::allocator::message::AllocatorEffect;
 use leasehold_core::allocator::{Allocator, NodeReport};
-use leasehold_core::grantor::message::{PeerResponse, ResponseTicket};
+use leasehold_core::grantor::message::{GrantorReport, PeerResponse, ResponseTicket};
 use leasehold_core::id::{NodeId, PoolId};
 use leasehold_core::ledger::command::CommandOutcome;
 use leasehold_core::time::Moment;
@@ -26,7 +26,8 @@ use tokio::task::JoinSet;
 
 use crate::actors::node_context::NodeContext;
 use crate::actors::{now, wake_at};
-use crate::peers::{AgedReport, NodeReports};
+use crate::peers::AgedReport;
+use crate::peers::summed_reports::SummedReports;
 
 /// How long this actor sleeps while its node does not lead, because nothing can be due then.
 const FOLLOWER_SLEEP: Duration = Duration::from_secs(3_600);
@@ -170,7 +171,16 @@ impl AllocatorTask {
                 reply
             }
             AllocatorRequest::NodeReports(reply) => {
-                reply.send(Some(node_reports(allocator, now.steady)));
+                let copies = aged_reports(allocator, now.steady)
+                    .map(|(node, aged)| (node, aged.map(|&report| report.clone())));
+                reply.send(Some(copies.collect()));
+                return;
+            }
+            AllocatorRequest::SummedReports(asking_node, reply) => {
+                let reports = aged_reports(allocator, now.steady);
+                let summed = consensus
+                    .read(|replica| SummedReports::new(&replica.ledger, asking_node, reports));
+                reply.send(Some(summed));
                 return;
             }
         };
@@ -231,13 +241,13 @@ impl AllocatorTask {
     }
 }
 
-/// Copies the status report from each node's latest heartbeat. A report has unit counts for all
-/// pools and can be large, so the reports are copied only on request.
-fn node_reports(allocator: &Allocator, now: Moment) -> NodeReports {
-    let reports = allocator.reports().iter().map(|(node, latest)| {
+/// The status report from each node's latest heartbeat.
+fn aged_reports(
+    allocator: &Allocator,
+    now: Moment,
+) -> impl Iterator<Item = (NodeId, AgedReport<&GrantorReport>)> + Clone {
+    allocator.reports().iter().map(move |(node, latest)| {
         let NodeReport { epoch, received_at, report, .. } = latest;
-        let age_ms = now.since(*received_at);
-        (*node, AgedReport { epoch: *epoch, age_ms, report: report.clone() })
-    });
-    reports.collect()
+        (*node, AgedReport { epoch: *epoch, age_ms: now.since(*received_at), report })
+    })
 }

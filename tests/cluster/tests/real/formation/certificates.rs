@@ -141,7 +141,7 @@ async fn the_secret_makes_no_administrator_and_the_operators_authority_makes_no_
     let status_as_admin = async |signer| {
         let identity = Identity::new(Role::Admin, "alice");
         let channel = channel_as(&deployment, deployment.ports[0].admin, signer, identity);
-        AdminClient::new(channel).status(v1::StatusRequest {}).await.map(drop)
+        AdminClient::new(channel).status(v1::StatusRequest::default()).await.map(drop)
     };
     status_as_admin(&of_nodes).await.expect_err("an administrator of the nodes' authority");
     status_as_admin(&of_clients).await.unwrap();
