@@ -2,6 +2,7 @@
 //! mark in its charts.
 
 use std::collections::BTreeMap;
+use std::fmt::{self, Display};
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -250,24 +251,27 @@ impl FeatureHistory {
     }
 
     /// The times and texts of the events to mark in the charts, the oldest first.
-    pub(super) async fn fetch_marked_events(
+    pub(super) async fn fetch_marked_events<'a>(
         &self,
-        context: &PageContext,
+        context: &'a PageContext,
         further_kinds: &[&str],
-    ) -> Result<Vec<(i64, String)>, Status> {
+    ) -> Result<Vec<(i64, impl Display + use<'a>)>, Status> {
         let rows = self.rows.values().next();
         let span_s =
             rows.and_then(|rows| Some(rows.first()?.from_unix_s..rows.last()?.until_unix_s));
         let Some(span_s) = span_s else { return Ok(Vec::new()) };
         let mut events = Vec::new();
-        for event in context.fetch_events().await?.iter().rev() {
+        for event in context.fetch_events().await?.into_iter().rev() {
             let unix_s = event.unix_ms / 1_000;
             let kind = event.kind.as_str();
             let is_marked = MARKED_EVENTS.contains(&kind) || further_kinds.contains(&kind);
             if is_marked && span_s.contains(&unix_s) {
-                // The first clause says what happened.
-                let text = event.text.split([':', ';']).next().unwrap_or_default();
-                events.push((unix_s, context.sentence(text)));
+                // A chart shows few of the texts, so each is made only when it is needed.
+                let text = fmt::from_fn(move |formatter| {
+                    let first_clause = event.text.split([':', ';']).next().unwrap_or_default();
+                    formatter.write_str(&context.sentence(first_clause))
+                });
+                events.push((unix_s, text));
             }
         }
         Ok(events)

@@ -139,12 +139,13 @@ async fn feature_usage(
     let by_site = site_blocks(context, feature, period).await?;
     let history = FeatureHistory::fetch_for_chart(context, &[feature.to_owned()], period).await?;
     let known_rows = history.feature_rows(feature).iter().rev().filter(|row| has_data(row));
-    let rows = known_rows.map(|row| {
+    let to_row = |row: &&v1::HistoryRow| {
         [vec![minute_cell(zone, row.from_unix_s)], usage_cells(zone, row).into()].concat()
-    });
-    let steps = Table::new("steps", &[&["From"], &USAGE_COLUMNS[..]].concat(), rows)
-        .with_empty_text("Nothing is known of this time.");
-    let mut blocks = vec![Block::Table(steps.apply_query(&context.query))];
+    };
+    let steps = Table::without_rows("steps", &[&["From"], &USAGE_COLUMNS[..]].concat())
+        .with_empty_text("Nothing is known of this time.")
+        .fill_page(&Vec::from_iter(known_rows), to_row, &context.query);
+    let mut blocks = vec![Block::Table(steps)];
     blocks.extend(inexact_count_note(history.call_counts()));
     // Users copy this command into a shell. It needs no quoting, because the API has validated the
     // feature name.

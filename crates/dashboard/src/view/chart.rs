@@ -2,6 +2,7 @@
 //! never as zero.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -35,7 +36,7 @@ pub(crate) struct ChartSource<'a> {
 
 impl ChartSource<'_> {
     /// Peak and average over time. `events` are Unix times in seconds with texts, the oldest first.
-    pub(crate) fn usage_chart(&self, events: &[(i64, String)]) -> Chart {
+    pub(crate) fn usage_chart(&self, events: &[(i64, impl Display)]) -> Chart {
         let mut chart = self.use_below(self.values(bought).flatten().max().unwrap_or(0));
         let strip = |row, count: fn(&HistoryRow) -> Option<CallCount>| {
             strip_path(
@@ -57,7 +58,7 @@ impl ChartSource<'_> {
     pub(crate) fn tenant_chart(
         &self,
         cap: Option<&v1::TenantCap>,
-        events: &[(i64, String)],
+        events: &[(i64, impl Display)],
         zoom_url: String,
     ) -> Chart {
         let mut chart = self.use_below(cap.map_or(0, |cap| cap.units));
@@ -184,8 +185,8 @@ impl ChartSource<'_> {
         (step, step as f64 + fraction.clamp(0.0, 1.0))
     }
 
-    fn marks(&self, events: &[(i64, String)]) -> Vec<Mark> {
-        let mut groups: BTreeMap<usize, (f64, Vec<&str>)> = BTreeMap::new();
+    fn marks(&self, events: &[(i64, impl Display)]) -> Vec<Mark> {
+        let mut groups: BTreeMap<usize, (f64, Vec<_>)> = BTreeMap::new();
         for (unix_s, text) in events {
             let (step, position) = self.locate(*unix_s);
             let group = step * MAX_MARKS / self.rows.len().max(1);
@@ -193,7 +194,7 @@ impl ChartSource<'_> {
         }
         let marks = groups.into_values().map(|(position, texts)| {
             let (shown, rest) = texts.split_at(texts.len().min(MAX_EVENTS_PER_MARK));
-            let mut text = shown.join("\nThen: ");
+            let mut text = Vec::from_iter(shown.iter().map(ToString::to_string)).join("\nThen: ");
             if !rest.is_empty() {
                 text += &format!("\nThen {} more.", rest.len());
             }
@@ -303,7 +304,7 @@ mod tests {
             zone: &TimeZone::get("Asia/Kolkata").unwrap(),
             outages: &[v1::HistoryOutage { from_unix_s: 75, until_unix_s: 105 }],
         };
-        let html = source.usage_chart(&[(90, "<b>".to_owned())]).to_string();
+        let html = source.usage_chart(&[(90, "<b>")]).to_string();
         for expected in [
             r#"class="gap" d="M0 400V0h2V400z""#,
             r#"class="outage" d="M1.25 0H1.75V400H1.25z""#,
