@@ -36,8 +36,6 @@ pub const MAX_SLOTS: usize = 96;
 /// The format version, which is the first byte of each part.
 const VERSION: u8 = 1;
 
-/// The first characters of the parts that release 0.2.0 does not have.
-const CALLS_PREFIX: &str = "+";
 const BOUGHT_PREFIX: &str = "=";
 /// Unit-seconds are stored in steps of this size, because smaller numbers take less space.
 const UNIT_S_STEP: u64 = 2;
@@ -81,6 +79,8 @@ pub struct MalformedHistory;
 impl HistoryBlock {
     /// Few features have such a part, so a scan for this prefix finds them quickly.
     pub const SHORTAGE_PREFIX: &str = "!";
+    /// The name of the callers' coverage. With a feature after it, it names that feature's lost calls.
+    pub const CALLS_PREFIX: &str = "+";
 
     /// An empty block.
     #[must_use]
@@ -101,7 +101,7 @@ impl HistoryBlock {
     /// The names of the parts that a query for these features needs.
     pub fn part_names(features: &[FeatureId]) -> impl Iterator<Item = String> {
         let names = features.iter().map(FeatureId::as_str).chain([""]);
-        names.flat_map(|name| [name.to_owned(), format!("{CALLS_PREFIX}{name}")])
+        names.flat_map(|name| [name.to_owned(), format!("{}{name}", Self::CALLS_PREFIX)])
     }
 
     /// The names of the parts with the units bought of these features, and their shortages.
@@ -121,29 +121,40 @@ impl HistoryBlock {
         parts: impl IntoIterator<Item = (&'a str, &'a [u8])>,
     ) -> Result<Self, MalformedHistory> {
         let mut block = Self::new(slots);
-        let slots = block.slots;
         for (name, part) in parts {
-            if name.is_empty() {
-                let coverage = unpack_part::<1>(part, slots, filter)?.into_iter();
-                block.coverage_s =
-                    coverage.map(|(location, [column])| (location, column)).collect();
-            } else if name == CALLS_PREFIX {
-                block.callers = unpack_part(part, slots, filter)?.remove(&None);
-            } else if let Some(Ok(feature)) = name.strip_prefix(CALLS_PREFIX).map(str::parse) {
-                block.lost_calls.insert(feature, unpack_part(part, slots, filter)?);
-            } else if let Some(Ok(feature)) = name.strip_prefix(BOUGHT_PREFIX).map(str::parse) {
-                block.bought.insert(feature, unpack_cluster(part, slots)?);
-            } else if let Some(Ok(feature)) =
-                name.strip_prefix(Self::SHORTAGE_PREFIX).map(str::parse)
-            {
-                block.shortages.insert(feature, unpack_cluster(part, slots)?);
-            } else if let Some(name) = name.strip_prefix(TenantColumns::PREFIX) {
-                block.tenants.unpack(name, part, slots)?;
-            } else if let Ok(feature) = name.parse() {
-                block.used.insert(feature, unpack_part(part, slots, filter)?);
-            }
+            block.add_part(filter, name, part)?;
         }
         Ok(block)
+    }
+
+    /// Decodes one more part. A part with an unknown name is skipped.
+    ///
+    /// # Errors
+    /// The part is malformed.
+    pub fn add_part(
+        &mut self,
+        filter: LocationFilter,
+        name: &str,
+        part: &[u8],
+    ) -> Result<(), MalformedHistory> {
+        let slots = self.slots;
+        if name.is_empty() {
+            let coverage = unpack_part::<1>(part, slots, filter)?.into_iter();
+            self.coverage_s = coverage.map(|(location, [column])| (location, column)).collect();
+        } else if name == Self::CALLS_PREFIX {
+            self.callers = unpack_part(part, slots, filter)?.remove(&None);
+        } else if let Some(Ok(feature)) = name.strip_prefix(Self::CALLS_PREFIX).map(str::parse) {
+            self.lost_calls.insert(feature, unpack_part(part, slots, filter)?);
+        } else if let Some(Ok(feature)) = name.strip_prefix(BOUGHT_PREFIX).map(str::parse) {
+            self.bought.insert(feature, unpack_cluster(part, slots)?);
+        } else if let Some(Ok(feature)) = name.strip_prefix(Self::SHORTAGE_PREFIX).map(str::parse) {
+            self.shortages.insert(feature, unpack_cluster(part, slots)?);
+        } else if let Some(name) = name.strip_prefix(TenantColumns::PREFIX) {
+            self.tenants.unpack(name, part, slots)?;
+        } else if let Ok(feature) = name.parse() {
+            self.used.insert(feature, unpack_part(part, slots, filter)?);
+        }
+        Ok(())
     }
 
     /// Encodes all parts, each with its name.
@@ -156,10 +167,12 @@ impl HistoryBlock {
             self.used.iter().map(|(feature, used)| (feature.to_string(), pack_locations(used))),
         );
         parts.extend(self.lost_calls.iter().map(|(feature, lost_calls)| {
-            (format!("{CALLS_PREFIX}{feature}"), pack_locations(lost_calls))
+            (format!("{}{feature}", Self::CALLS_PREFIX), pack_locations(lost_calls))
         }));
         parts.extend(
-            self.callers.iter().map(|columns| (CALLS_PREFIX.to_owned(), pack_cluster(columns))),
+            self.callers
+                .iter()
+                .map(|columns| (Self::CALLS_PREFIX.to_owned(), pack_cluster(columns))),
         );
         for (feature, columns) in &self.bought {
             parts.push((format!("{BOUGHT_PREFIX}{feature}"), pack_cluster(columns)));
@@ -369,7 +382,19 @@ pub(super) fn unpack_cluster<const N: usize>(
     part: &[u8],
     slots: usize,
 ) -> Result<[Column; N], MalformedHistory> {
-    unpack_part(part, slots, LocationFilter::WholeCluster)?.remove(&None).ok_or(MalformedHistory)
+    // The whole cluster comes first, and its name has the length 0.
+    unpack_columns(&mut part.strip_prefix(&[VERSION, 0]).ok_or(MalformedHistory)?, slots)
+}
+
+fn unpack_columns<const N: usize>(
+    rest: &mut &[u8],
+    slots: usize,
+) -> Result<[Column; N], MalformedHistory> {
+    let mut columns = [(); N].map(|()| Column::new());
+    for column in &mut columns {
+        *column = column::decode(rest, slots)?;
+    }
+    Ok(columns)
 }
 
 pub(super) fn value_at(column: &Column, slot: usize) -> u64 {
@@ -409,11 +434,7 @@ fn unpack_part<const N: usize>(
         let name = std::str::from_utf8(name).map_err(|_| MalformedHistory)?;
         let location =
             if name.is_empty() { None } else { Some(name.parse().map_err(|_| MalformedHistory)?) };
-        let mut columns = [(); N].map(|()| Column::new());
-        for column in &mut columns {
-            *column = column::decode(&mut rest, slots)?;
-        }
-        locations.insert(location, columns);
+        locations.insert(location, unpack_columns(&mut rest, slots)?);
     }
     Ok(locations)
 }

@@ -14,13 +14,17 @@
 //!
 //! Of two records for one slot, the one that knows more seconds wins.
 
+mod header;
 mod time_range;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use leasehold_core::usage::history::{HistoryBlock, LocationFilter, MinuteRecord, UseRecord};
+use header::BlockHeader;
+use leasehold_core::usage::history::{
+    HistoryBlock, LocationFilter, MalformedHistory, MinuteRecord, UseRecord,
+};
 use leasehold_storage::{HistoryCursor, HistoryStore, StorageError};
 pub(crate) use time_range::TimedBlock;
 
@@ -43,12 +47,13 @@ pub(crate) enum Resolution {
     Quarter,
 }
 
+type StoredBlocks = BTreeMap<(Resolution, u64), Arc<BlockHeader>>;
+
 /// A clone reads the same database, so that a query can run on another thread.
 #[derive(Clone)]
 pub struct HistoryArchive {
     store: Arc<HistoryStore>,
-    /// The stored blocks. To find them on the disk, each query would need a seek for each block.
-    blocks: BTreeSet<(Resolution, u64)>,
+    blocks: StoredBlocks,
     /// The newest stored minute, counted since 1970. 0: there is none.
     newest_minute: u64,
     /// The minute after which this node has missed records, for example while it was down. It
@@ -142,7 +147,7 @@ impl HistoryArchive {
     /// An archive that has read nothing yet, and so assumes that its store is empty.
     #[cfg(test)]
     pub(crate) fn without_loading(store: HistoryStore) -> Self {
-        Self { store: Arc::new(store), blocks: BTreeSet::new(), newest_minute: 0, gap: None }
+        Self { store: Arc::new(store), blocks: BTreeMap::new(), newest_minute: 0, gap: None }
     }
 
     /// The first storage error that this archive or one of its clones has had.
@@ -234,10 +239,11 @@ impl HistoryArchive {
         number: u64,
         block: &HistoryBlock,
     ) -> Result<(), StorageError> {
-        let parts =
-            block.pack().into_iter().map(|(name, part)| (resolution.key(number, &name), part));
-        self.store.put_batch(&parts.collect::<Vec<_>>())?;
-        self.blocks.insert((resolution, number));
+        let parts = block.pack();
+        let header = BlockHeader::new(&parts);
+        let values = parts.into_iter().map(|(name, part)| (resolution.key(number, &name), part));
+        self.store.put_batch(&values.collect::<Vec<_>>())?;
+        self.blocks.insert((resolution, number), Arc::new(header));
         Ok(())
     }
 
@@ -247,7 +253,10 @@ impl HistoryArchive {
         number: u64,
     ) -> Result<HistoryBlock, StorageError> {
         let parts = self.read_packed_parts(resolution, number)?;
-        Ok(unpack(resolution, number, LocationFilter::All, &parts))
+        let parts = parts.iter().map(|(name, part)| (name.as_str(), &part[..]));
+        let slots = as_slot(resolution.slots_per_block());
+        let block = HistoryBlock::unpack(slots, LocationFilter::All, parts);
+        Ok(block.unwrap_or_else(|error| replace_malformed(resolution, number, error)))
     }
 
     /// All stored parts of a block, each with its name.
@@ -284,7 +293,15 @@ impl HistoryArchive {
         &self,
         resolution: Resolution,
     ) -> impl DoubleEndedIterator<Item = u64> {
-        self.blocks.range((resolution, 0)..=(resolution, u64::MAX)).map(|(_, number)| *number)
+        self.headers(resolution).map(|(number, _)| number)
+    }
+
+    fn headers(
+        &self,
+        resolution: Resolution,
+    ) -> impl DoubleEndedIterator<Item = (u64, &BlockHeader)> {
+        let blocks = self.blocks.range((resolution, 0)..=(resolution, u64::MAX));
+        blocks.map(|((_, number), header)| (*number, &**header))
     }
 
     /// Deletes the oldest blocks. Retention is based on the number of blocks and not on their age,
@@ -297,22 +314,22 @@ impl HistoryArchive {
             };
             let [from, until] = [0, newest_surplus + 1].map(|number| resolution.key(number, ""));
             self.store.delete_range(&from, &until)?;
-            self.blocks.retain(|&(other, number)| other != resolution || number > newest_surplus);
+            self.blocks
+                .retain(|&(other, number), _| other != resolution || number > newest_surplus);
         }
         Ok(())
     }
 }
 
-fn find_blocks(
-    store: &HistoryStore,
-    resolution: Resolution,
-) -> Result<BTreeSet<(Resolution, u64)>, StorageError> {
-    let mut blocks = BTreeSet::new();
+fn find_blocks(store: &HistoryStore, resolution: Resolution) -> Result<StoredBlocks, StorageError> {
+    let mut blocks = StoredBlocks::new();
+    let mut cursor = store.cursor();
     let mut from = 0;
     while let Some(key) = store.next_key(&resolution.key(from, ""))?
         && let Some(number) = resolution.parse_block_number(&key).filter(|number| *number >= from)
     {
-        blocks.insert((resolution, number));
+        let parts = read_parts(&mut cursor, resolution, number, &BlockHeader::source_names())?;
+        blocks.insert((resolution, number), Arc::new(BlockHeader::new(&parts)));
         // The next seek skips the other parts of this block.
         from = number + 1;
     }
@@ -323,6 +340,11 @@ fn names_with_prefix(prefix: &str) -> Range<String> {
     prefix.to_owned()..format!("{prefix}{END_OF_NAMES}")
 }
 
+fn only_name(name: String) -> Range<String> {
+    let next_name = format!("{name}\0");
+    name..next_name
+}
+
 /// The parts of a block whose names are in one of these ranges, each with its name.
 fn read_parts(
     cursor: &mut HistoryCursor<'_>,
@@ -330,35 +352,40 @@ fn read_parts(
     number: u64,
     name_ranges: &[Range<String>],
 ) -> Result<Vec<(String, Vec<u8>)>, StorageError> {
+    let mut parts = Vec::new();
+    visit_parts(cursor, resolution, number, name_ranges, |name, part| {
+        parts.push((name.to_owned(), part.to_vec()));
+    })?;
+    Ok(parts)
+}
+
+/// Like [`read_parts`], without copying them.
+fn visit_parts<'a>(
+    cursor: &mut HistoryCursor<'_>,
+    resolution: Resolution,
+    number: u64,
+    name_ranges: impl IntoIterator<Item = &'a Range<String>>,
+    mut visit: impl FnMut(&str, &[u8]),
+) -> Result<(), StorageError> {
     let mut start = resolution.key(number, "");
     let mut end = start.clone();
     let name_start = start.len();
-    let mut parts = Vec::new();
     for names in name_ranges {
         for (key, name) in [(&mut start, &names.start), (&mut end, &names.end)] {
             key.truncate(name_start);
             key.extend(name.as_bytes());
         }
         cursor.scan(&start[..]..&end[..], |key, part| {
-            parts.push((String::from_utf8_lossy(&key[name_start..]).into_owned(), part.to_vec()));
+            visit(&String::from_utf8_lossy(&key[name_start..]), part);
         })?;
     }
-    Ok(parts)
+    Ok(())
 }
 
 /// A malformed block counts as empty.
-fn unpack(
-    resolution: Resolution,
-    number: u64,
-    locations: LocationFilter,
-    parts: &[(String, Vec<u8>)],
-) -> HistoryBlock {
-    let parts = parts.iter().map(|(name, part)| (name.as_str(), &part[..]));
-    let slots = as_slot(resolution.slots_per_block());
-    HistoryBlock::unpack(slots, locations, parts).unwrap_or_else(|error| {
-        tracing::warn!(%error, number, "a part of the history of use is skipped");
-        HistoryBlock::new(slots)
-    })
+fn replace_malformed(resolution: Resolution, number: u64, error: MalformedHistory) -> HistoryBlock {
+    tracing::warn!(%error, number, "a part of the history of use is skipped");
+    HistoryBlock::new(as_slot(resolution.slots_per_block()))
 }
 
 /// Converts a slot number or a count of blocks, which is a few hundred at most.
@@ -368,8 +395,6 @@ fn as_slot(number: u64) -> usize {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use std::collections::BTreeMap;
-
     use leasehold_core::id::{Incarnation, NodeId};
     use leasehold_core::usage::history::UsedUnits;
     use leasehold_proto::v1::HistoryDetail;
@@ -452,6 +477,29 @@ pub(crate) mod tests {
         assert_eq!((minutes.len(), minutes[10]), (24, [17, 60, 17, 1]));
         let quarters = read(&archive, DAY_S + 4 * 86_400);
         assert_eq!(quarters, [[0, 600, 9, 10], [15, 780, 29, 13], [30, 60, 30, 1]]);
+    }
+
+    #[test]
+    fn a_query_for_a_feature_gets_the_same_records_from_the_headers_also_after_a_restart() {
+        let home = tempfile::tempdir().unwrap();
+        let mut archive = open(&home);
+        let features = ["cpa".parse().unwrap()];
+        let mut stored = Vec::new();
+        for (hour, lost_calls) in [(0, 0), (1, 3)] {
+            let mut minute = minute(FIRST_MINUTE + 60 * hour, 60, 5);
+            minute.record.callers.recorded_s = 50 + hour;
+            let used = minute.record.used.values_mut().flat_map(BTreeMap::values_mut);
+            used.for_each(|used| used.lost_calls = lost_calls);
+            archive.store_minute(&minute).unwrap();
+            stored.push(minute.record);
+        }
+        let records = |archive: HistoryArchive| {
+            let (all, detail) = (LocationFilter::All, HistoryDetail::Unspecified);
+            let blocks = archive.read(DAY_S..u64::MAX, DAY_S + 7_200, &features, all, detail);
+            Vec::from_iter(blocks.filter_map(|timed| timed.unwrap().block.get(0)))
+        };
+        assert_eq!(records(archive), stored);
+        assert_eq!(records(open(&home)), stored);
     }
 
     #[test]

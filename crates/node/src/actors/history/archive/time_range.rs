@@ -6,11 +6,12 @@ use std::ops::Range;
 use leasehold_core::id::{FeatureId, TenantId};
 use leasehold_core::usage::history::{HistoryBlock, LocationFilter, MinuteRecord, TenantColumns};
 use leasehold_proto::v1::HistoryDetail;
-use leasehold_storage::StorageError;
+use leasehold_storage::{HistoryCursor, StorageError};
 
+use super::header::{BlockHeader, HeaderLookup};
 use super::{
-    HistoryArchive, MINUTE_RETENTION_S, MINUTE_S, MINUTES_PER_QUARTER, Resolution,
-    names_with_prefix, read_parts, unpack,
+    HistoryArchive, MINUTE_RETENTION_S, MINUTE_S, MINUTES_PER_QUARTER, Resolution, as_slot,
+    names_with_prefix, only_name, replace_malformed, visit_parts,
 };
 
 /// A block, and the times of its slots.
@@ -20,6 +21,15 @@ pub(crate) struct TimedBlock {
     pub(crate) slot_starts_s: Vec<Option<u64>>,
     pub(crate) slot_minutes: u64,
     pub(crate) block: HistoryBlock,
+}
+
+/// The parts of each block that a query needs.
+struct PartSelection {
+    /// Each has one name. In ascending order, the cursor reads neighboring parts, and skips missing
+    /// ones, without a seek.
+    single_names: Vec<Range<String>>,
+    more_names: Option<Range<String>>,
+    locations: LocationFilter,
 }
 
 impl HistoryArchive {
@@ -39,7 +49,7 @@ impl HistoryArchive {
         locations: LocationFilter,
         detail: HistoryDetail,
     ) -> impl Iterator<Item = Result<TimedBlock, StorageError>> + use<'a> {
-        self.read_timed(range_s, now_s, feature_part_names(features, detail), locations)
+        self.read_timed(range_s, now_s, PartSelection::of_features(features, detail, locations))
     }
 
     /// Like [`HistoryArchive::read`], but only the use of one tenant, or of all. It may return more
@@ -51,8 +61,7 @@ impl HistoryArchive {
         tenant: Option<TenantId>,
         features: &[FeatureId],
     ) -> impl Iterator<Item = Result<TimedBlock, StorageError>> + use<'a> {
-        let name_ranges = tenant_part_names(tenant, features);
-        self.read_timed(range_s, now_s, name_ranges, LocationFilter::WholeCluster)
+        self.read_timed(range_s, now_s, PartSelection::of_tenants(tenant, features))
     }
 
     /// The open minute as a block with one slot. `None`: the archive has that minute already.
@@ -74,8 +83,7 @@ impl HistoryArchive {
         &self,
         range_s: Range<u64>,
         now_s: u64,
-        mut name_ranges: Vec<Range<String>>,
-        locations: LocationFilter,
+        selection: PartSelection,
     ) -> impl Iterator<Item = Result<TimedBlock, StorageError>> {
         // A quarter is downsampled only when a minute of a later quarter arrives. So the newest
         // quarter exists only as minutes, however old it is.
@@ -87,49 +95,92 @@ impl HistoryArchive {
             (Resolution::Minute, range_s.start.max(minutes_from_s)..range_s.end),
         ];
         let blocks = spans_s.into_iter().flat_map(|(resolution, span_s)| {
-            self.block_numbers(resolution).filter_map(move |number| {
-                Some((resolution, number, requested_slot_starts_s(resolution, number, &span_s)?))
+            self.headers(resolution).filter_map(move |(number, header)| {
+                let slot_starts_s = requested_slot_starts_s(resolution, number, &span_s)?;
+                Some((resolution, number, header, slot_starts_s))
             })
         });
-        // In this order, the cursor reads neighboring parts, and skips missing ones, without a seek.
-        name_ranges.sort_by(|left, right| left.start.cmp(&right.start));
         let mut cursor = self.store.cursor();
-        blocks.map(move |(resolution, number, slot_starts_s)| {
-            let parts = read_parts(&mut cursor, resolution, number, &name_ranges)?;
-            Ok(TimedBlock {
-                slot_starts_s,
-                slot_minutes: resolution.seconds() / MINUTE_S,
-                block: unpack(resolution, number, locations, &parts),
-            })
+        blocks.map(move |(resolution, number, header, slot_starts_s)| {
+            let block = selection.read(&mut cursor, resolution, number, header)?;
+            Ok(TimedBlock { slot_starts_s, slot_minutes: resolution.seconds() / MINUTE_S, block })
         })
     }
 }
 
-fn feature_part_names(features: &[FeatureId], detail: HistoryDetail) -> Vec<Range<String>> {
-    if detail == HistoryDetail::Shortages {
-        return vec![names_with_prefix(HistoryBlock::SHORTAGE_PREFIX)];
+impl PartSelection {
+    fn new(
+        mut single_names: Vec<String>,
+        more_names: Option<Range<String>>,
+        locations: LocationFilter,
+    ) -> Self {
+        single_names.sort();
+        Self {
+            single_names: single_names.into_iter().map(only_name).collect(),
+            more_names,
+            locations,
+        }
     }
-    if features.is_empty() {
-        let before_tenants = String::new()..TenantColumns::PREFIX.to_owned();
-        return vec![before_tenants];
-    }
-    let mut names = Vec::from_iter(HistoryBlock::part_names(features));
-    if detail == HistoryDetail::Capacity {
-        names.extend(HistoryBlock::capacity_part_names(features));
-    }
-    names.into_iter().map(only_name).collect()
-}
 
-fn tenant_part_names(tenant: Option<TenantId>, features: &[FeatureId]) -> Vec<Range<String>> {
-    let Some(tenant) = tenant else { return vec![names_with_prefix(TenantColumns::PREFIX)] };
-    let all_features =
-        features.is_empty().then(|| names_with_prefix(&TenantColumns::prefix_of(tenant)));
-    TenantColumns::part_names(tenant, features).map(only_name).chain(all_features).collect()
-}
+    fn of_features(
+        features: &[FeatureId],
+        detail: HistoryDetail,
+        locations: LocationFilter,
+    ) -> Self {
+        if detail == HistoryDetail::Shortages {
+            let shortages = names_with_prefix(HistoryBlock::SHORTAGE_PREFIX);
+            return Self::new(Vec::new(), Some(shortages), locations);
+        }
+        if features.is_empty() {
+            let before_tenants = String::new()..TenantColumns::PREFIX.to_owned();
+            return Self::new(Vec::new(), Some(before_tenants), locations);
+        }
+        let mut names = Vec::from_iter(HistoryBlock::part_names(features));
+        if detail == HistoryDetail::Capacity {
+            names.extend(HistoryBlock::capacity_part_names(features));
+        }
+        Self::new(names, None, locations)
+    }
 
-fn only_name(name: String) -> Range<String> {
-    let next_name = format!("{name}\0");
-    name..next_name
+    fn of_tenants(tenant: Option<TenantId>, features: &[FeatureId]) -> Self {
+        let locations = LocationFilter::WholeCluster;
+        let Some(tenant) = tenant else {
+            return Self::new(
+                Vec::new(),
+                Some(names_with_prefix(TenantColumns::PREFIX)),
+                locations,
+            );
+        };
+        let all_features =
+            features.is_empty().then(|| names_with_prefix(&TenantColumns::prefix_of(tenant)));
+        Self::new(TenantColumns::part_names(tenant, features).collect(), all_features, locations)
+    }
+
+    /// Decodes the selected parts of one block, from its header or else from the disk.
+    fn read(
+        &self,
+        cursor: &mut HistoryCursor<'_>,
+        resolution: Resolution,
+        number: u64,
+        header: &BlockHeader,
+    ) -> Result<HistoryBlock, StorageError> {
+        let mut block = HistoryBlock::new(as_slot(resolution.slots_per_block()));
+        let mut decoded = Ok(());
+        let mut add_part = |name: &str, part: &[u8]| {
+            decoded = decoded.and_then(|()| block.add_part(self.locations, name, part));
+        };
+        let mut on_disk = Vec::new();
+        for names in &self.single_names {
+            match header.look_up(&names.start) {
+                HeaderLookup::Found(part) => add_part(&names.start, part),
+                HeaderLookup::Missing => {}
+                HeaderLookup::Unknown => on_disk.push(names),
+            }
+        }
+        on_disk.extend(&self.more_names);
+        visit_parts(cursor, resolution, number, on_disk, add_part)?;
+        Ok(decoded.map_or_else(|error| replace_malformed(resolution, number, error), |()| block))
+    }
 }
 
 /// When each slot of a block began, if that was within `span_s`. `None`: no slot did.
