@@ -5,6 +5,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use leasehold_client::Client;
 use leasehold_cluster_tests::{
     Cluster, ClusterSettings, fetch_metric, leasehold_program, wait_until,
 };
@@ -42,6 +43,7 @@ async fn nodes_of_two_versions_lead_replicate_change_members_and_take_snapshots(
         cluster.draw_units(id, "cpa", 5).await;
         let snapshots = cluster.layout(id).data_dir().join("snapshots");
         assert!(snapshots.read_dir().unwrap().next().is_some(), "node {id} got no snapshot");
+        wait_until_status_has_a_call_of_node_2(&mut cluster, id).await;
     }
     for (removed, leader) in [(2, 3), (3, 1)] {
         make_leader(&mut cluster, leader).await;
@@ -60,6 +62,18 @@ async fn nodes_of_two_versions_lead_replicate_change_members_and_take_snapshots(
             );
         }
     }
+}
+
+/// Only a leader of the current build adds up the use, and only for a node of that build.
+async fn wait_until_status_has_a_call_of_node_2(cluster: &mut Cluster, id: u64) {
+    let client = Client::connect(&cluster.engine_config(&[2], "")).unwrap();
+    let check_out = async || client.checkout(&[("cpa", 7)]).await.ok();
+    let license = wait_until("node 2 grants", TIMEOUT, check_out).await;
+    wait_until("the status has the call", TIMEOUT, async || {
+        (cluster.pool(id, "cpa").await.in_use == 7).then_some(())
+    })
+    .await;
+    license.checkin().await.unwrap();
 }
 
 /// Restarts one leader after another, until node `target` is elected.
