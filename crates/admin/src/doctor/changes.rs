@@ -6,6 +6,7 @@
 //! [`diff_runs`] when a run is added or shown.
 
 use std::collections::BTreeSet;
+use std::fmt::{self, Display};
 
 use leasehold_proto::v1::{
     DiagnosticChange, DiagnosticResult, DiagnosticStep, DiagnosticStepKind as Kind,
@@ -115,13 +116,18 @@ fn describe_difference(before: &PathOutline<'_>, now: &PathOutline<'_>) -> Optio
 }
 
 /// Summarizes a path in the given tense, such as `fails at “connection”`.
-fn describe_result(path: &PathOutline<'_>, [passes, fails, warns]: [&str; 3]) -> String {
-    let steps = path.problems.iter().map(|step| {
-        let verb = if step.result() == DiagnosticResult::Failed { fails } else { warns };
-        format!("{verb} at “{}”", step_name(step.kind()))
-    });
-    let steps: Vec<String> = steps.collect();
-    if steps.is_empty() { passes.to_owned() } else { steps.join(", ") }
+fn describe_result(path: &PathOutline<'_>, [passes, fails, warns]: [&str; 3]) -> impl Display {
+    fmt::from_fn(move |formatter| {
+        if path.problems.is_empty() {
+            return formatter.write_str(passes);
+        }
+        for (index, step) in path.problems.iter().enumerate() {
+            let separator = if index > 0 { ", " } else { "" };
+            let verb = if step.result() == DiagnosticResult::Failed { fails } else { warns };
+            write!(formatter, "{separator}{verb} at “{}”", step_name(step.kind()))?;
+        }
+        Ok(())
+    })
 }
 
 fn step_name(kind: Kind) -> &'static str {
@@ -162,6 +168,20 @@ mod tests {
         };
         let paths = rows.iter().map(path).collect();
         DiagnosticRun { node_id: 1, paths, ..DiagnosticRun::default() }
+    }
+
+    #[test]
+    fn a_result_lists_each_problem() {
+        let step = |kind: Kind, result: DiagnosticResult| DiagnosticStep {
+            kind: kind.into(),
+            result: result.into(),
+            ..DiagnosticStep::default()
+        };
+        let mut path = PathOutline::default();
+        path.problems.push(step(Kind::Name, DiagnosticResult::Warned));
+        path.problems.push(step(Kind::Tls, DiagnosticResult::Failed));
+        let text = describe_result(&path, PAST_TENSE).to_string();
+        assert_eq!(text, "warned at “name”, failed at “TLS”");
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! the paths and steps in the wire format itself, and decodes only the steps that are needed.
 
 use leasehold_proto::v1::{DiagnosticPath, DiagnosticResult, DiagnosticRun, DiagnosticStep};
-use prost::{Message, decode_length_delimiter as decode_varint};
+use prost::{Message, decode_length_delimiter};
 
 /// The number of the field `DiagnosticRun.paths`.
 const RUN_PATHS: usize = 8;
@@ -141,12 +141,13 @@ fn has_problem(mut step: &[u8]) -> Option<bool> {
 }
 
 /// Splits off a message's first field, and returns its number and value. `None`: it is malformed.
+#[inline]
 fn next_field<'a>(rest: &mut &'a [u8]) -> Option<(usize, FieldValue<'a>)> {
-    let key = decode_varint(&mut *rest).ok()?;
+    let key = next_varint(rest)?;
     let value = match key % (1 << WIRE_TYPE_BITS) {
-        WIRE_TYPE_VARINT => FieldValue::Number(decode_varint(rest).ok()? as u64),
+        WIRE_TYPE_VARINT => FieldValue::Number(next_varint(rest)? as u64),
         WIRE_TYPE_LENGTH_DELIMITED => {
-            let length = decode_varint(&mut *rest).ok()?;
+            let length = next_varint(rest)?;
             FieldValue::Bytes(rest.split_off(..length)?)
         }
         // Only a later release can have written these.
@@ -155,6 +156,15 @@ fn next_field<'a>(rest: &mut &'a [u8]) -> Option<(usize, FieldValue<'a>)> {
         _ => return None,
     };
     Some((key >> WIRE_TYPE_BITS, value))
+}
+
+/// Nearly all of a run's keys, lengths and numbers have one byte.
+#[inline]
+fn next_varint(rest: &mut &[u8]) -> Option<usize> {
+    match rest.first()? {
+        ..0x80 => rest.split_off_first().copied().map(usize::from),
+        _ => decode_length_delimiter(rest).ok(),
+    }
 }
 
 #[cfg(test)]

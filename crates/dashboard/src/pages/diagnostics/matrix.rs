@@ -5,7 +5,7 @@
 //! then leads to the matrix of the nodes of its two groups. The query fields `from` and `to` select
 //! these groups, each by one of its nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use leasehold_display::{format_count, format_us_as_ms};
 use leasehold_pages::matrix::{Matrix, MatrixCell, MatrixHeader, MatrixRow};
@@ -49,9 +49,10 @@ pub(super) fn blocks(context: &PageContext, run: &v1::DiagnosticRun) -> Vec<Bloc
 
 /// The nodes of the run, which may have left the cluster since.
 fn nodes_by_site<'a>(context: &'a PageContext, run: &v1::DiagnosticRun) -> Vec<SiteAndNode<'a>> {
-    let mut ids = BTreeSet::new();
-    ids.extend(run.paths.iter().flat_map(|path| [path.from_node, path.to_node]));
-    ids.remove(&VENDOR);
+    let mut ids = Vec::from_iter(run.paths.iter().flat_map(|path| [path.from_node, path.to_node]));
+    ids.sort_unstable();
+    ids.dedup();
+    ids.retain(|id| *id != VENDOR);
     let site = |id| context.overview.node(id).map_or("", |node| node.site.as_str());
     let mut nodes: Vec<_> = ids.into_iter().map(|id| (site(id), id)).collect();
     nodes.sort_unstable();
