@@ -20,7 +20,10 @@ const DOWNTIME: Duration = Duration::from_secs(3);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn engines_keep_every_running_call_through_kill_9_and_a_restart_of_their_node() {
-    let settings = ClusterSettings::quick();
+    let mut settings = ClusterSettings::quick();
+    // A checkout has at least two thirds of this left. That must cover the downtime and the start,
+    // which takes 3 s on a busy machine.
+    settings.timings.checkout_ttl_ms = 12_000;
     let mut cluster = Cluster::start(settings, 1, &ENTITLED).await;
     let config = cluster.engine_config(&[1], "");
     let mut engines = EngineGroup::new();
