@@ -64,7 +64,7 @@ pub(crate) struct StatusSources {
     entries_behind: ReplicationLag,
     /// Until when this node may grant licenses while it is isolated. `None` if it is not isolated.
     isolated_until: Option<Moment>,
-    /// This node's failing dependencies. They are separate from `reports`, because a node without a
+    /// This node's failing dependencies. They are separate from `summed`, because a node without a
     /// lease has no report.
     failing_dependencies: DependencyFailures,
     caller_health: Option<CallerHealth>,
@@ -74,6 +74,7 @@ pub(crate) struct StatusSources {
 
 impl StatusSources {
     /// Collects what can be learned within a second. This node's own report is always included.
+    /// If a lease has just begun or ended, it asks the leader a second time.
     pub(crate) async fn gather(context: &NodeContext, clock: &Clock) -> Self {
         // The grantor is the actor that serves this node's checkouts. Its numbers are newer than
         // its last report to the leader, so they replace that report below.

@@ -16,7 +16,7 @@ pub struct PoolUse {
     pub free: u64,
 }
 
-/// Sorted by pool, without duplicates. In a large cluster, the leader copies and reads 100,000
+/// Sorted by pool, without duplicates. In a large cluster, the leader adds up 100,000
 /// entries for each status request. That would take several times as long with a `BTreeMap`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "BTreeMap<PoolId, PoolUse>")]

@@ -1,6 +1,6 @@
 //! What the archive keeps in memory of each stored block.
 //!
-//! A query for a year reads 400 blocks, and spends most of its time on seeks from part to part. The
+//! A query for a year reads 400 blocks, and spends much of its time on seeks from part to part. The
 //! header saves those for the parts that every query needs, and for lost calls, which most days lack.
 
 use std::ops::Range;
