@@ -40,7 +40,7 @@ impl SimWorld {
     ) {
         self.record_moves(command, outcome, before);
         if self.tenants.is_enabled {
-            let connected = before.leases().filter(|(_, lease)| lease.is_live_and_connected());
+            let connected = before.connected_leases();
             self.tenants.connected_at.extend(connected.map(|(_, lease)| (lease.epoch, self.now)));
         }
         let reserve_before = |id| before.pools().get(id).map_or(0, |pool| pool.reserve);

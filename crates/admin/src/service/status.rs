@@ -292,7 +292,7 @@ pub(crate) struct LiveReports<'a> {
 impl<'a> LiveReports<'a> {
     pub(crate) fn new(ledger: &Ledger, reports: &'a NodeReports) -> Self {
         let mut live = Self { reports: BTreeMap::new(), is_complete: true, age_ms: None };
-        for (node, lease) in ledger.leases().filter(|(_, lease)| lease.is_live_and_connected()) {
+        for (node, lease) in ledger.connected_leases() {
             // A report from another epoch belongs to a different lease of that node.
             match reports.get(&node).filter(|aged| aged.epoch == lease.epoch) {
                 Some(aged) => {

@@ -160,8 +160,7 @@ impl Allocator {
         node: NodeId,
         request: &AllocationRequest,
     ) -> Vec<AllocationAction> {
-        let live_node_count =
-            ledger.leases().filter(|(_, lease)| lease.is_live_and_connected()).count() as u64;
+        let live_node_count = ledger.connected_leases().count() as u64;
         let mut remaining_need = request.needed_units;
         let mut remaining_headroom = request.headroom_units;
         let mut draws = Vec::new();
@@ -345,8 +344,8 @@ impl Allocator {
         requester: NodeId,
     ) -> impl Iterator<Item = (NodeId, Option<&'a NodeReport>)> {
         ledger
-            .leases()
-            .filter(move |(node, lease)| lease.is_live_and_connected() && *node != requester)
+            .connected_leases()
+            .filter(move |(node, _)| *node != requester)
             .map(|(node, lease)| (node, self.report_in_epoch(node, lease.epoch)))
     }
 

@@ -306,8 +306,7 @@ impl Allocator {
             return;
         }
         self.heartbeat_batch.push(BatchedHeartbeat { heartbeat, since, ticket, policy_commands });
-        let live_node_count =
-            replica.ledger.leases().filter(|(_, lease)| lease.is_live_and_connected()).count();
+        let live_node_count = replica.ledger.connected_leases().count();
         // If all nodes with a lease have sent a heartbeat, there is nothing more to wait for.
         if self.heartbeat_batch.len() >= live_node_count {
             self.flush_heartbeats(now, replica);

@@ -94,8 +94,8 @@ impl Allocator {
         pool: PoolId,
     ) -> Option<FreeUnitsByNode> {
         let mut free_by_node = FreeUnitsByNode::new();
-        for (node, lease) in ledger.leases() {
-            if lease.is_live_and_connected() && ledger.site_of(node) == Some(home) {
+        for (node, lease) in ledger.connected_leases() {
+            if ledger.site_of(node) == Some(home) {
                 let report = self.report_in_epoch(node, lease.epoch)?;
                 free_by_node.insert(node, report.free_units(pool));
             }

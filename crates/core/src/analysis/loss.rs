@@ -146,7 +146,7 @@ pub fn displaced_connections(
 ) -> DisplacedConnections {
     let mut displaced =
         DisplacedConnections { is_complete: true, ..DisplacedConnections::default() };
-    for (node, _) in ledger.leases().filter(|(_, lease)| lease.is_live_and_connected()) {
+    for (node, _) in ledger.connected_leases() {
         let connections = reports.get(&node).and_then(|report| report.connections);
         let (Some(connections), Some(site)) = (connections, ledger.site_of(node)) else {
             displaced.is_complete = false;
@@ -287,8 +287,7 @@ pub fn unreplaced_units_by_site(
 
 /// The sites that have a node which may grant licenses and is not lost.
 fn remaining_sites<'a>(ledger: &'a Ledger, lost: &FailureDomain) -> BTreeSet<&'a SiteName> {
-    let live =
-        ledger.leases().filter(|(_, lease)| lease.is_live_and_connected()).map(|(node, _)| node);
+    let live = ledger.connected_leases().map(|(node, _)| node);
     live.filter(|node| !lost.contains(ledger, *node))
         .filter_map(|node| ledger.site_of(node))
         .collect()

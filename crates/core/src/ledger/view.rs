@@ -165,7 +165,6 @@ impl Ledger {
             // The full view.
             None => (0, self.allocations.live_of(node).filter_map(view_of).collect(), Vec::new()),
         };
-        let connected_leases = self.leases().filter(|(_, lease)| lease.is_live_and_connected());
         NodeView {
             version: self.version(),
             newest_epoch: lease.epoch,
@@ -179,7 +178,7 @@ impl Ledger {
             catalog_version: self.catalog_version,
             wait_timings: self.pending_timings_change().map(|(_, timings)| Box::new(timings)),
             fenced,
-            live_epochs: connected_leases.map(|(node, lease)| (node, lease.epoch)).collect(),
+            live_epochs: self.connected_leases().map(|(node, lease)| (node, lease.epoch)).collect(),
             clock_ms: (self.level >= TENANTS_LEVEL).then_some(self.clock_ms),
         }
     }
@@ -252,7 +251,7 @@ impl Ledger {
     /// Whether a node has a live lease and is not isolated.
     #[must_use]
     pub fn is_live_and_connected(&self, node: NodeId) -> bool {
-        self.lease(node).is_some_and(LeaseRecord::is_live_and_connected)
+        self.connected_epoch(node).is_some()
     }
 
     pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &NodeRecord)> {
@@ -262,6 +261,17 @@ impl Ledger {
     /// The newest lease of every node that opened one.
     pub fn leases(&self) -> impl Iterator<Item = (NodeId, &LeaseRecord)> {
         self.nodes().filter_map(|(id, node)| node.lease.as_ref().map(|lease| (id, lease)))
+    }
+
+    /// The live leases of the nodes that are not isolated.
+    pub fn connected_leases(&self) -> impl Iterator<Item = (NodeId, &LeaseRecord)> {
+        self.leases().filter(|(_, lease)| lease.is_live_and_connected())
+    }
+
+    /// The epoch of a node's live lease, unless the node is isolated.
+    #[must_use]
+    pub fn connected_epoch(&self, node: NodeId) -> Option<Epoch> {
+        self.lease(node).filter(|lease| lease.is_live_and_connected()).map(|lease| lease.epoch)
     }
 
     #[must_use]

@@ -71,8 +71,7 @@ impl SummedReports {
 }
 
 fn is_live(ledger: &Ledger, node: NodeId, epoch: Epoch) -> bool {
-    let lease = ledger.node(node).and_then(|node| node.lease.as_ref());
-    lease.is_some_and(|lease| lease.is_live_and_connected() && lease.epoch == epoch)
+    ledger.connected_epoch(node) == Some(epoch)
 }
 
 #[cfg(test)]

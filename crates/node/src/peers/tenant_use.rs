@@ -23,8 +23,7 @@ impl ClusterTenantUse {
     /// The leases whose reports count. The units of all others are frozen or unavailable.
     #[must_use]
     pub fn connected_leases(ledger: &Ledger) -> BTreeMap<NodeId, Epoch> {
-        let connected = ledger.leases().filter(|(_, lease)| lease.is_live_and_connected());
-        connected.map(|(node, lease)| (node, lease.epoch)).collect()
+        ledger.connected_leases().map(|(node, lease)| (node, lease.epoch)).collect()
     }
 
     /// Adds up the leader's own `reports`. The copies that other nodes get have no tenants.
