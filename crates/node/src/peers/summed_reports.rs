@@ -78,9 +78,13 @@ fn is_live(ledger: &Ledger, node: NodeId, epoch: Epoch) -> bool {
 mod tests {
     use std::collections::BTreeMap;
 
+    use leasehold_core::entitlement::LicenseSet;
+
     use super::super::node_reports::{pack, unpack};
     use super::*;
-    use crate::testing::ledgers::{freeze, ledger_with_reports, sum_at_leader};
+    use crate::testing::ledgers::{
+        apply, freeze, install_command, ledger_with_reports, production_set, sum_at_leader,
+    };
 
     const ASKING_NODE: NodeId = NodeId(1);
 
@@ -98,6 +102,21 @@ mod tests {
             assert!(received.fits(&ledger, ASKING_NODE));
             assert_eq!(units_in_use(&received, &ledger), 1 + 2);
         }
+    }
+
+    #[test]
+    fn the_use_at_an_isolated_node_is_not_in_the_sums() {
+        let (mut ledger, reports) = ledger_with_reports(&[1, 2, 4]);
+        let autonomous = LicenseSet {
+            home: Some("east".parse().unwrap()),
+            autonomy_s: Some(900),
+            ..production_set("main", "2026-01-01", "2026-12-31", 30)
+        };
+        apply(&mut ledger, &install_command(2, vec![autonomous]));
+        freeze(&mut ledger, NodeId(3));
+        assert!(ledger.leases().all(|(_, lease)| lease.live));
+        let summed = sum_at_leader(&ledger, ASKING_NODE, &reports);
+        assert_eq!(units_in_use(&summed, &ledger), 1 + 2);
     }
 
     #[test]

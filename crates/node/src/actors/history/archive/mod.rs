@@ -395,7 +395,7 @@ fn as_slot(number: u64) -> usize {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use leasehold_core::id::{Incarnation, NodeId};
+    use leasehold_core::id::{FeatureId, Incarnation, NodeId};
     use leasehold_core::usage::history::UsedUnits;
     use leasehold_proto::v1::HistoryDetail;
     use leasehold_storage::{DataDirectory, DirectoryOpenOptions};
@@ -441,10 +441,19 @@ pub(crate) mod tests {
     /// The records of the test day, each as: start in minutes, coverage in seconds, peak, and
     /// callers without a license.
     fn read(archive: &HistoryArchive, now_s: u64) -> Vec<[u64; 4]> {
+        read_features(archive, now_s, &[])
+    }
+
+    /// Like [`read`]. A query that names its features uses the blocks' headers.
+    fn read_features(
+        archive: &HistoryArchive,
+        now_s: u64,
+        features: &[FeatureId],
+    ) -> Vec<[u64; 4]> {
         let mut rows = Vec::new();
         let day_s = DAY_S..DAY_S + 86_400;
         let detail = HistoryDetail::Unspecified;
-        for timed in archive.read(day_s, now_s, &[], LocationFilter::All, detail) {
+        for timed in archive.read(day_s, now_s, features, LocationFilter::All, detail) {
             let TimedBlock { slot_starts_s, block, .. } = timed.unwrap();
             for (slot, from_s) in slot_starts_s.into_iter().enumerate() {
                 let Some((from_s, record)) = from_s.zip(block.get(slot)) else { continue };
@@ -550,5 +559,23 @@ pub(crate) mod tests {
         archive.backfill(Resolution::Minute, block, &others).unwrap();
         let rows = read(&archive, DAY_S + 86_400);
         assert_eq!(rows, [[0, 60, 60, 1], [1, 60, 60, 1], [2, 60, 60, 1]]);
+        assert_eq!(read_features(&archive, DAY_S + 86_400, &["cpa".parse().unwrap()]), rows);
+    }
+
+    #[test]
+    fn a_block_with_a_malformed_header_counts_as_empty_until_it_is_written_again() {
+        let home = tempfile::tempdir().unwrap();
+        let mut archive = open(&home);
+        for number in [FIRST_MINUTE, FIRST_MINUTE + 60] {
+            archive.store_minute(&minute(number, 60, 5)).unwrap();
+        }
+        let key = Resolution::Minute.key(Resolution::Minute.block_of(FIRST_MINUTE + 60), "");
+        archive.store.put_batch(&[(key, vec![0xff; 3])]).unwrap();
+        drop(archive);
+        let mut archive = open(&home);
+        let (now_s, features) = (DAY_S + 7_200, ["cpa".parse().unwrap()]);
+        assert_eq!(read_features(&archive, now_s, &features), [[0, 60, 5, 1]]);
+        archive.store_minute(&minute(FIRST_MINUTE + 61, 60, 7)).unwrap();
+        assert_eq!(read_features(&archive, now_s, &features), [[0, 60, 5, 1], [61, 60, 7, 1]]);
     }
 }
