@@ -3,5 +3,6 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
+    leasehold_heap::configure();
     leasehold::cli::main()
 }

@@ -43,6 +43,7 @@ const DAY_START_S: u64 = 1_797_724_800;
 #[test]
 #[ignore = "measures a release build: make slow T=scale"]
 fn a_day_of_a_large_cluster() {
+    leasehold_heap::configure();
     let home = tempfile::tempdir().unwrap();
     let mut archive = HistoryArchive::open(open_store(&home)).unwrap();
     let mut storing = Duration::ZERO;
@@ -68,6 +69,7 @@ fn a_day_of_a_large_cluster() {
 #[test]
 #[ignore = "measures a release build: make slow T=scale"]
 fn a_backup_of_a_large_cluster() {
+    leasehold_heap::configure();
     let mut ledger = large_ledger(Level(1));
     ledger.recover(&keep_all_members(&ledger));
     let mut counted = UsageCounts::default();
