@@ -1,4 +1,4 @@
-//! The memory allocator of the program `leasehold`, and of the benchmarks that stand for it.
+//! The memory allocator of the program `leasehold`, and of the benchmark of its dashboard.
 //!
 //! Pages and statuses of a large cluster make many small allocations, for which mimalloc is faster
 //! than glibc. Only Rust code uses it, so RocksDB and AWS-LC keep the allocator of glibc.
