@@ -2,7 +2,11 @@
 
 use std::process::ExitCode;
 
+use leasehold_heap::SegregatedHeap;
+
+#[global_allocator]
+static HEAP: SegregatedHeap = SegregatedHeap;
+
 fn main() -> ExitCode {
-    leasehold_heap::configure();
     leasehold::cli::main()
 }

@@ -26,6 +26,7 @@ use leasehold_core::time::{Moment, Now};
 use leasehold_core::units::Units;
 use leasehold_core::usage::history::{ClusterRoster, HistoryRecorder, MinuteRecord};
 use leasehold_core::usage::{CounterValues, Segment, Series, UsageCounter, UsageCounts};
+use leasehold_heap::SegregatedHeap;
 use leasehold_local_cluster::rng::SeededRng;
 use leasehold_node::actors::history::archive::HistoryArchive;
 use leasehold_node::actors::history::query;
@@ -37,13 +38,16 @@ use leasehold_storage::{DataDirectory, DirectoryOpenOptions, HistoryStore};
 use rustix::time::{ClockId, clock_gettime};
 use tempfile::TempDir;
 
+/// The same as in the program `leasehold`, so that the times hold for it.
+#[global_allocator]
+static HEAP: SegregatedHeap = SegregatedHeap;
+
 /// The start of the simulated day as Unix time: 2026-12-20, midnight.
 const DAY_START_S: u64 = 1_797_724_800;
 
 #[test]
 #[ignore = "measures a release build: make slow T=scale"]
 fn a_day_of_a_large_cluster() {
-    leasehold_heap::configure();
     let home = tempfile::tempdir().unwrap();
     let mut archive = HistoryArchive::open(open_store(&home)).unwrap();
     let mut storing = Duration::ZERO;
@@ -69,7 +73,6 @@ fn a_day_of_a_large_cluster() {
 #[test]
 #[ignore = "measures a release build: make slow T=scale"]
 fn a_backup_of_a_large_cluster() {
-    leasehold_heap::configure();
     let mut ledger = large_ledger(Level(1));
     ledger.recover(&keep_all_members(&ledger));
     let mut counted = UsageCounts::default();

@@ -78,7 +78,6 @@ const PAGES: &[&str] = &[
 #[tokio::test]
 #[ignore = "measures a release build: make slow T=scale"]
 async fn each_page_of_a_large_cluster_is_small_and_quick() {
-    leasehold_heap::configure();
     let home = tempfile::tempdir().unwrap();
     let mut ledger = large_ledger(TENANTS_LEVEL);
     let mut minutes = Vec::new();
