@@ -49,7 +49,6 @@ impl<T> PagedSlab<T> {
         }
     }
 
-    /// Returns the record's number.
     pub(super) fn for_each_mut(&mut self, mut visit: impl FnMut(&mut T)) {
         for number in 0..self.slot_count() {
             if self.get(number).is_some() {
@@ -58,6 +57,7 @@ impl<T> PagedSlab<T> {
         }
     }
 
+    /// Returns the record's number.
     pub(super) fn insert(&mut self, record: T) -> usize {
         self.len += 1;
         let Some(number) = self.first_vacant else {
