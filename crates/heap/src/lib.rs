@@ -110,12 +110,12 @@ mod tests {
     #[test]
     fn a_block_keeps_a_large_alignment_in_both_allocators() {
         #[repr(align(256))]
-        struct Aligned(u8);
+        struct OveralignedByte(u8);
 
         let mut block = Vec::new();
         for value in 0..32 {
             block.reserve_exact(1);
-            block.push(Aligned(value));
+            block.push(OveralignedByte(value));
             assert!(block.as_ptr().addr().is_multiple_of(256));
         }
         assert!(block.iter().map(|aligned| aligned.0).eq(0..32));
