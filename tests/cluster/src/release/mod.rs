@@ -28,6 +28,7 @@ use leasehold_proto::v1;
 use serde_json::Value;
 pub use transcript::differences;
 
+use crate::cli::run_admin;
 use crate::cluster::Cluster;
 use crate::process::leasehold_program;
 use crate::wait::wait_until;
@@ -153,6 +154,7 @@ impl RecordedRelease {
         for id in 1..=NODE_COUNT {
             cluster.wait_until_live(id).await;
         }
+        make_node_1_follow(&mut cluster).await;
         let mut admin = cluster.admin_client(1).await;
         wait_until("every node has reported its checkouts", REPORT_TIMEOUT, async || {
             let status = admin.status(v1::StatusRequest::default()).await.ok()?.into_inner();
@@ -208,6 +210,17 @@ impl RecordedRelease {
             LicenseNode::new(fill::LICENSE_NODE_ADDRESS, &leasehold_program(), folder);
         (cluster, license_node.expect("its program"))
     }
+}
+
+/// Node 1 answers all commands, and a leader fills fields that a follower leaves empty.
+async fn make_node_1_follow(cluster: &mut Cluster) {
+    if cluster.leader(1).await == 1 {
+        run_admin(cluster, 1, &["node", "step-down", "1"]).await;
+    }
+    wait_until("another node leads", REPORT_TIMEOUT, async || {
+        cluster.status(1).await.leader.filter(|leader| *leader != 1)
+    })
+    .await;
 }
 
 /// Takes a file lock on the fixed addresses of these tests, and waits while another run holds it.
