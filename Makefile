@@ -112,7 +112,7 @@ bench: build packages ## Measure the release build and the SDK, also beside Redi
 	$(STAGE) "tools" scripts/setup bench
 	$(STAGE) "measurements" scripts/bench
 
-record: programs ## Record a commit as a release whose data and programs every later version must serve (COMMIT=HEAD)
+record: test-packages programs ## Record a commit as a release whose data and programs every later version must serve (COMMIT=HEAD)
 	$(STAGE) "tools" scripts/setup lint
 	$(STAGE) "release" scripts/record-release $(COMMIT)
 

@@ -9,7 +9,6 @@ STOPS ?= 50
 # How many minutes `clients` runs. The default of MINUTES is that of `make chaos`.
 CLIENT_MINUTES := $(if $(filter command line,$(origin MINUTES)),$(MINUTES),10)
 
-FIRST_RELEASE := 1-609a143
 SLOW_PROFILE := scripts/nextest --workspace --profile slow
 SLOW_TESTS := $(SLOW_PROFILE) --run-ignored all
 # One test after the other, and each shows what it measures.
@@ -89,17 +88,12 @@ stops: test-programs ## Stop the leader, also while another node is frozen or st
 takeover: build test-programs ## A node with tens of thousands of calls ends, on the release build; note the results
 	$(STAGE) "takeovers" scripts/takeover
 
-tenants: test-programs ## Caps, reservations and evictions through faults, with engines of all releases, and 1,000 small caps
-	$(STAGE) "programs of the release" scripts/released-programs
-	$(STAGE) "the first release's engine" scripts/released-programs --engine $(FIRST_RELEASE)
-	$(STAGE) "tenants" env LEASEHOLD_RELEASED="$$(scripts/released-programs)" \
-		LEASEHOLD_FIRST_RELEASED="$$(scripts/released-programs --engine $(FIRST_RELEASE))" \
-		$(MEASURED_TESTS) --test real --filterset 'test(/^tenants::/)'
+tenants: test-programs ## Caps, reservations and evictions through faults, with engines of earlier releases, and 1,000 small caps
+	$(STAGE) "tenants" $(MEASURED_TESTS) --test real --filterset 'test(/^tenants::/)'
 
 upgrade: test-programs ## From the newest release to this version and back, while engines of both call (UPGRADES=10)
-	$(STAGE) "programs of the release" scripts/released-programs
-	$(STAGE) "upgrades" env LEASEHOLD_UPGRADES=$(UPGRADES) LEASEHOLD_RELEASED="$$(scripts/released-programs)" \
-		$(MEASURED_TESTS) --test real upgrade:: backups::a_cluster_of_the_newest_release
+	$(STAGE) "upgrades" env LEASEHOLD_UPGRADES=$(UPGRADES) $(MEASURED_TESTS) --test real \
+		upgrade:: mixed_versions:: doctor::nodes_of_the_newest_release backups::a_cluster_of_release
 
 vendor-chart: $(if $(PROGRAMS),,build) ## The License Node's image and chart on a real Kubernetes, with both databases, as root (PROGRAMS=DIR)
 	$(STAGE) "the License Node's chart" tests/install/kubernetes/run license-node

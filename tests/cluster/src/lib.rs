@@ -56,7 +56,7 @@ pub use process::{
     StartupFailure, cpu_time, exit, expect_startup_failure, expect_startup_failure_with,
     leasehold_program, node_command,
 };
-pub use release::{ObservedBehavior, REQUIRED_PREFIX, RecordedRelease, differences};
+pub use release::{ObservedBehavior, REQUIRED_PREFIX, RecordedRelease, Release, differences};
 pub use settings::{ClusterSettings, NetworkMode};
 pub use wait::{
     sleep_checkout_ttl, sleep_for, wait_for_running_calls, wait_for_started_calls, wait_until,

@@ -8,11 +8,13 @@
 //!
 //! `make record` makes the recording with the released programs, once for each release. It covers a
 //! cluster and a License Node (the vendor's server). `said.json` holds the exit code and JSON
-//! output of each command. Every later version must pass the test.
+//! output of each command. Every later version must pass the test. `tests/formats` does the same
+//! for the formats of self-formed clusters, backups and PostgreSQL.
 
 mod commands;
 mod fill;
 mod metrics;
+mod programs;
 mod transcript;
 
 use std::collections::BTreeSet;
@@ -25,6 +27,7 @@ use std::time::{Duration, Instant};
 pub use commands::REQUIRED_PREFIX;
 use leasehold_local_cluster::license_node::LicenseNode;
 use leasehold_proto::v1;
+pub use programs::Release;
 use serde_json::Value;
 pub use transcript::differences;
 

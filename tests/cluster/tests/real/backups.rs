@@ -2,14 +2,13 @@
 //! with new ids and directories continue from the file.
 
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
 use std::time::Duration;
 
 use leasehold_client::CheckError;
 use leasehold_cluster_tests::{
-    CallPattern, CliOutput, Cluster, ClusterSettings, EngineGroup, SOLD_UNITS, assert_none_lost,
-    assert_not_over_issued, assert_not_over_issued_together, leasehold_program, run_admin, run_cli,
-    run_offline_cli, start_enrolled, wait_for_running_calls, wait_until,
+    CallPattern, CliOutput, Cluster, ClusterSettings, EngineGroup, Release, SOLD_UNITS,
+    assert_none_lost, assert_not_over_issued, assert_not_over_issued_together, leasehold_program,
+    run_admin, run_cli, run_offline_cli, start_enrolled, wait_for_running_calls, wait_until,
 };
 
 use crate::recovery::{assert_billed_once, run_line};
@@ -162,13 +161,11 @@ async fn a_backup_from_before_a_rekey_needs_a_new_activation_code_and_both_sides
     assert!(cluster.status(2).await.entitlement_serial > serial, "the order has not arrived");
 }
 
-/// `LEASEHOLD_RELEASED` names the folder with the release's programs.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes 20 seconds: make slow T=upgrade"]
-async fn a_cluster_of_the_newest_release_is_upgraded_saved_and_restored() {
-    let released = std::env::var_os("LEASEHOLD_RELEASED").expect("set by `make slow T=upgrade`");
+async fn a_cluster_of_release_0_2_is_upgraded_saved_and_restored() {
     let mut cluster = Cluster::prepare(ClusterSettings::quick());
-    cluster.set_program(&Path::new(&released).join("leasehold"));
+    cluster.set_program(&Release::Second.programs().join("leasehold"));
     cluster.form(3, &[SOLD_UNITS]).await;
     let mut engines = start_calls(EngineGroup::new(), &mut cluster, &[1, 2, 3, 4]);
     wait_for_running_calls(engines.use_log(), LARGE_CALLS.concurrent_calls, TIMEOUT).await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use leasehold_client::Client;
 use leasehold_cluster_tests::{
-    Cluster, ClusterSettings, fetch_metric, leasehold_program, wait_until,
+    Cluster, ClusterSettings, Release, fetch_metric, leasehold_program, wait_until,
 };
 use leasehold_proto::v1::SetNodeAddressRequest;
 
@@ -15,13 +15,10 @@ use leasehold_proto::v1::SetNodeAddressRequest;
 const ENTRIES_PER_SNAPSHOT: u64 = 100;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// `LEASEHOLD_RELEASED` names the folder with the release's programs.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "builds an earlier release: make slow T=upgrade"]
 async fn nodes_of_two_versions_lead_replicate_change_members_and_take_snapshots() {
-    let Some(released) = std::env::var_os("LEASEHOLD_RELEASED").map(PathBuf::from) else {
-        return println!("skipped: run it by `make test`, in a clone with history");
-    };
-    let old_program = released.join("leasehold");
+    let old_program = released_program();
     let new_program = leasehold_program();
     let settings = ClusterSettings {
         snapshot_every: Some(ENTRIES_PER_SNAPSHOT),
@@ -64,7 +61,7 @@ async fn nodes_of_two_versions_lead_replicate_change_members_and_take_snapshots(
     }
 }
 
-/// Only a leader of the current build adds up the use, and only for a node of that build.
+/// The leader adds up the use for node `id`, which has the other version.
 async fn wait_until_status_has_a_call_of_node_2(cluster: &mut Cluster, id: u64) {
     let client = Client::connect(&cluster.engine_config(&[2], "")).unwrap();
     let check_out = async || client.checkout(&[("cpa", 7)]).await.ok();
@@ -97,7 +94,7 @@ async fn make_leader(cluster: &mut Cluster, target: u64) {
 }
 
 fn released_program() -> PathBuf {
-    PathBuf::from(std::env::var_os("LEASEHOLD_RELEASED").unwrap_or_default()).join("leasehold")
+    Release::Newest.programs().join("leasehold")
 }
 
 /// Fills the log, so that a new node needs a snapshot. Each request is a log entry.

@@ -5,8 +5,14 @@
 //! command may require a new argument.
 
 use std::collections::BTreeSet;
+use std::process::Stdio;
 
-use leasehold_cluster_tests::{ObservedBehavior, REQUIRED_PREFIX, RecordedRelease, differences};
+use leasehold_cluster_tests::{
+    ObservedBehavior, REQUIRED_PREFIX, RecordedRelease, differences, leasehold_program,
+};
+use serde_json::Value;
+
+use crate::scripts::in_repository;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_and_scripts_of_every_release_work_as_they_did() {
@@ -29,6 +35,25 @@ async fn data_and_scripts_of_every_release_work_as_they_did() {
             .extend(new_requirements.map(|line| format!("command line: `{line}` is new")));
         incompatibilities.extend(missing_lines("metric", metrics, &now.metrics));
         assert!(incompatibilities.is_empty(), "{release:?}: {incompatibilities:#?}");
+    }
+}
+
+#[test]
+fn secrets_policies_sessions_backups_and_statements_of_every_release_are_read() {
+    let mut releases = RecordedRelease::all();
+    // 0.1.0 and 0.2.0 have none of these formats.
+    releases.retain(|release| release.file("formats.tar.gz").exists());
+    assert_eq!(releases.len(), RecordedRelease::all().len() - 2);
+    for release in releases {
+        let mut read = in_repository("scripts/with-postgres");
+        read.arg("tests/formats/read").arg(leasehold_program().parent().unwrap());
+        read.arg(release.file("formats.tar.gz")).stderr(Stdio::inherit());
+        let output = read.output().unwrap();
+        assert!(output.status.success(), "{release:?} can't be read");
+        let recorded = std::fs::read(release.file("formats.json")).unwrap();
+        let [before, now]: [Value; 2] =
+            [recorded, output.stdout].map(|json| serde_json::from_slice(&json).unwrap());
+        assert_eq!(differences(&before, &now), [""; 0], "{release:?}");
     }
 }
 

@@ -2,10 +2,10 @@
 //! cluster and the vendor's License Node, while engines with the SDKs of both versions make calls.
 //! No call may be lost, and no usage billed twice.
 //!
-//! After an upgrade, a cluster also gets the certificate for engines that verify their vendor.
+//! After an upgrade from 0.2.0, a cluster gets the certificate for engines that verify their vendor.
 
 use std::io::{BufRead, BufReader};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use leasehold_client::{CheckError, Observer as _, Use};
 use leasehold_cluster_tests::{
-    Cluster, ClusterSettings, EngineGroup, SOLD_UNITS, assert_no_loss_or_over_issue, enroll,
-    leasehold_program, run_admin, sleep_checkout_ttl, vendor_key, wait_for_started_calls,
+    Cluster, ClusterSettings, EngineGroup, Release, SOLD_UNITS, assert_no_loss_or_over_issue,
+    enroll, leasehold_program, run_admin, sleep_checkout_ttl, vendor_key, wait_for_started_calls,
     wait_until,
 };
 use leasehold_local_cluster::license_node::LicenseNode;
@@ -33,15 +33,12 @@ const CALLS: &str = "22";
 const CALLS_BETWEEN_RESTARTS: usize = 20;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// `LEASEHOLD_RELEASED` names the folder with the release's programs. `LEASEHOLD_UPGRADES` is the
-/// number of upgrades. If there are several, the cluster goes back to the release after each.
+/// `LEASEHOLD_UPGRADES` is the number of upgrades. If there are several, the cluster goes back to
+/// the release after each.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "builds an earlier release: make slow T=upgrade"]
 async fn an_upgrade_and_a_rollback_lose_no_call_and_bill_nothing_twice() {
-    let Some(released) = std::env::var_os("LEASEHOLD_RELEASED").map(PathBuf::from) else {
-        return println!(
-            "skipped: run it by `make test` or `make slow T=upgrade`, in a clone with history"
-        );
-    };
+    let released = Release::Newest.programs();
     let rounds = std::env::var("LEASEHOLD_UPGRADES").map_or(1, |rounds| rounds.parse().unwrap());
     let old_program = released.join("leasehold");
     let new_program = leasehold_program();
@@ -105,10 +102,9 @@ async fn an_upgrade_and_a_rollback_lose_no_call_and_bill_nothing_twice() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_of_the_newest_release_has_no_start_check_and_no_proof() {
-    let Some(released) = std::env::var_os("LEASEHOLD_RELEASED").map(PathBuf::from) else {
-        return println!("skipped: run it by `make test`, in a clone with history");
-    };
+#[ignore = "builds an earlier release: make slow T=upgrade"]
+async fn a_node_of_release_0_2_has_no_start_check_and_no_proof() {
+    let released = Release::Second.programs();
     let mut cluster = start_released(&released, 1).await;
     let config = cluster.engine_config(&[1], "");
     let address = config.endpoints[0].address.clone();
@@ -120,7 +116,7 @@ async fn a_node_of_the_newest_release_has_no_start_check_and_no_proof() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes a minute: make slow T=upgrade"]
 async fn a_cluster_with_files_is_upgraded_and_certified_while_old_engines_call() {
-    let released = released_programs();
+    let released = Release::Second.programs();
     let mut cluster = start_released(&released, 3).await;
     upgrade_and_certify(&released, &mut cluster, async |cluster| cluster.certify().await).await;
 }
@@ -128,7 +124,7 @@ async fn a_cluster_with_files_is_upgraded_and_certified_while_old_engines_call()
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes a minute: make slow T=upgrade"]
 async fn an_enrolled_cluster_is_upgraded_and_certified_while_old_engines_call() {
-    let released = released_programs();
+    let released = Release::Second.programs();
     let mut cluster = start_released(&released, 3).await;
     let folder = cluster.path("license-node");
     let old_program = released.join("leasehold");
@@ -147,10 +143,6 @@ async fn an_enrolled_cluster_is_upgraded_and_certified_while_old_engines_call() 
         run_admin(cluster, 1, &["cloud", "sync"]).await;
     })
     .await;
-}
-
-pub(crate) fn released_programs() -> PathBuf {
-    std::env::var_os("LEASEHOLD_RELEASED").expect("set by `make slow T=upgrade`").into()
 }
 
 pub(crate) async fn start_released(released: &Path, node_count: u64) -> Cluster {

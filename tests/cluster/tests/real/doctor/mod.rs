@@ -9,10 +9,9 @@ mod between_nodes;
 mod network;
 mod to_the_vendor;
 
-use std::path::PathBuf;
-
 use leasehold_cluster_tests::{
-    Cluster, ClusterSettings, SOLD_UNITS, leasehold_program, run_admin, run_cli, start_enrolled,
+    Cluster, ClusterSettings, Release, SOLD_UNITS, leasehold_program, run_admin, run_cli,
+    start_enrolled,
 };
 use serde_json::{Value, json};
 
@@ -64,12 +63,10 @@ async fn a_healthy_cluster_passes_and_its_runs_are_compared_across_a_restart_wit
     assert_eq!(comparison.json["changes"][0]["before"], "failed");
 }
 
-/// `LEASEHOLD_RELEASED` names the folder with the release's programs.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "builds an earlier release: make slow T=upgrade"]
 async fn nodes_of_the_newest_release_and_of_this_version_check_each_other() {
-    let Some(released) = std::env::var_os("LEASEHOLD_RELEASED").map(PathBuf::from) else {
-        return println!("skipped: run it by `make test`, in a clone with history");
-    };
+    let released = Release::Newest.programs();
     let mut cluster = Cluster::prepare(ClusterSettings::quick());
     cluster.set_program(&released.join("leasehold"));
     cluster.form(1, &[SOLD_UNITS]).await;

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use leasehold_client::{Guard, PolicyRule};
 use leasehold_cluster_tests::{
-    CallPattern, Cluster, ClusterSettings, EngineGroup, assert_none_lost,
+    CallPattern, Cluster, ClusterSettings, EngineGroup, Release, assert_none_lost,
     assert_not_over_issued_together, run_admin, run_cli, sleep_for, wait_for_running_calls,
     wait_until,
 };
 use leasehold_local_cluster::use_log::UseLog;
 
 use super::{ASR, TIMEOUT, start_call};
-use crate::upgrade::{EngineProgram, released_programs};
+use crate::upgrade::EngineProgram;
 
 const POLICY: &str = r#"
     [tenants.hung]
@@ -99,6 +99,7 @@ async fn a_call_keeps_its_age_when_its_node_dies() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes a minute: make slow T=tenants"]
 async fn evicting_an_engine_of_an_earlier_release_warns_and_works_as_the_warning_says() {
+    let released = Release::Second.programs();
     let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &[(ASR, 2)]).await;
     let policy = r#"
         [tenants.other]
@@ -110,7 +111,7 @@ async fn evicting_an_engine_of_an_earlier_release_warns_and_works_as_the_warning
     cluster.apply_policy(1, policy).await;
     let use_log = Arc::new(UseLog::default());
     let load = ["2", ASR, "600"];
-    let engine = EngineProgram::start_with(&released_programs(), &load, 0, &mut cluster, &use_log);
+    let engine = EngineProgram::start_with(&released, &load, 0, &mut cluster, &use_log);
     wait_for_running_calls(&use_log, 2, TIMEOUT).await;
     cluster.apply_policy(1, &format!("{policy}features = []")).await;
     let evict = ["evict", "--tenant", "legacy", "--reason", "it hangs"];

@@ -1,12 +1,11 @@
 //! A policy through the life of a cluster: an upgrade, restarts, and a restore.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use leasehold_client::PolicyRule;
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::{
-    Cluster, ClusterSettings, EngineGroup, SOLD_UNITS, assert_no_loss_or_over_issue,
+    Cluster, ClusterSettings, EngineGroup, Release, SOLD_UNITS, assert_no_loss_or_over_issue,
     leasehold_program, run_admin, sleep_checkout_ttl, wait_for_running_calls,
     wait_for_started_calls, wait_until,
 };
@@ -14,7 +13,7 @@ use leasehold_local_cluster::use_log::UseLog;
 
 use super::{ASR, TIMEOUT, check_out, denying_rule, start_call};
 use crate::backups::{restore, save};
-use crate::upgrade::{EngineProgram, released_programs, restart, start_released};
+use crate::upgrade::{EngineProgram, restart, start_released};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes a minute: make slow T=tenants"]
@@ -46,7 +45,7 @@ async fn a_policy_survives_a_restart_and_a_restore() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes two minutes: make slow T=tenants"]
-async fn an_upgraded_cluster_caps_the_engines_of_both_earlier_releases() {
+async fn an_upgraded_cluster_caps_the_engines_of_releases_without_tenants() {
     // Each of the two engines wants 22 units.
     const CAP: u64 = 30;
     let policy = format!(
@@ -56,8 +55,7 @@ async fn an_upgraded_cluster_caps_the_engines_of_both_earlier_releases() {
         default = {{ features = [] }}
         "#
     );
-    let first = std::env::var_os("LEASEHOLD_FIRST_RELEASED").expect("set by `make slow T=tenants`");
-    let releases = [PathBuf::from(first), released_programs()];
+    let releases = [Release::FirstEngine, Release::Second].map(Release::programs);
     let mut cluster = start_released(&releases[1], 3).await;
     let use_log = Arc::new(UseLog::default());
     // The calls last long enough to renew.
