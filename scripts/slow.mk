@@ -72,7 +72,7 @@ license-nodes: test-packages test-programs ## Three License Nodes behind nginx t
 office-api: test-packages programs ## Fuzz the License Node's API with schemathesis, and sell licenses with a generated client
 	$(STAGE) "the vendor's API" tests/office-api/run --all
 
-scale: tools ## Measure history and dashboard with 1,000 features on 100 simulated nodes
+scale: tools ## Measure history and dashboard with 1,000 features on seven simulated nodes
 	$(STAGE) "a large cluster" $(RELEASE_CARGO) test --locked --release --package leasehold-admin --lib \
 		scale:: -- --ignored --nocapture
 

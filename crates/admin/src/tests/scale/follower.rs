@@ -29,7 +29,7 @@ use crate::doctor::store::DiagnosticRunStore;
 use crate::service::failover;
 use crate::service::status::{self, StatusSources};
 
-const NODES: u64 = 100;
+const NODES: u64 = super::NODE_SITES.len() as u64;
 const FEATURE: &str = "engine.voice-0";
 
 /// The node that serves the dashboard, with the encoded responses that other nodes would send it.

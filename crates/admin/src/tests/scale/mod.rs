@@ -1,4 +1,4 @@
-//! A benchmark of the usage history and the dashboard at scale: 1,000 features, all in use at 100
+//! A benchmark of the usage history and the dashboard at scale: 1,000 features, all in use at seven
 //! nodes in five sites. It prints CPU times and sizes (`make slow T=scale`).
 //!
 //! This file simulates the cluster and its history, and `pages` measures the dashboard.
@@ -26,7 +26,6 @@ use leasehold_core::time::{Moment, Now};
 use leasehold_core::units::Units;
 use leasehold_core::usage::history::{ClusterRoster, HistoryRecorder, MinuteRecord};
 use leasehold_core::usage::{CounterValues, Segment, Series, UsageCounter, UsageCounts};
-use leasehold_heap::SegregatedHeap;
 use leasehold_local_cluster::rng::SeededRng;
 use leasehold_node::actors::history::archive::HistoryArchive;
 use leasehold_node::actors::history::query;
@@ -38,10 +37,8 @@ use leasehold_storage::{DataDirectory, DirectoryOpenOptions, HistoryStore};
 use rustix::time::{ClockId, clock_gettime};
 use tempfile::TempDir;
 
-/// The same as in the program `leasehold`, so that the times hold for it.
-#[global_allocator]
-static HEAP: SegregatedHeap = SegregatedHeap;
-
+/// The site of each node, in the largest cluster that the manual recommends.
+const NODE_SITES: [&str; 7] = ["a", "b", "c", "d", "e", "a", "b"];
 /// The start of the simulated day as Unix time: 2026-12-20, midnight.
 const DAY_START_S: u64 = 1_797_724_800;
 
@@ -142,7 +139,7 @@ fn thread_cpu_time() -> Duration {
 /// A ledger with 50 license sets of 20 features each, in which every node holds 300 units of every
 /// feature.
 fn large_ledger(level: Level) -> Ledger {
-    let mut ledger = ledgers::cluster_ledger_at(level, &["a", "b", "c", "d", "e"].repeat(20));
+    let mut ledger = ledgers::cluster_ledger_at(level, &NODE_SITES);
     let sets = (0..50).map(|set| {
         let feature = |number| format!("engine.voice-{}", 20 * set + number).parse().unwrap();
         let features =

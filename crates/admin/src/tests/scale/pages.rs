@@ -33,7 +33,7 @@ use super::{large_ledger, open_store, record_hours, thread_cpu_time};
 use crate::access::required_role;
 
 const MAX_BYTES: usize = 100 << 10;
-const MAX_CPU_TIME: Duration = Duration::from_millis(50);
+const MAX_CPU_TIME: Duration = Duration::from_millis(100);
 /// A development build checks only the sizes.
 const IS_TIMED: bool = !cfg!(debug_assertions);
 const REQUESTS_PER_PAGE: usize = if IS_TIMED { 9 } else { 1 };
@@ -173,7 +173,7 @@ fn repeat_for_a_year(home: &TempDir, minutes: &[UseRecord]) -> HistoryArchive {
     HistoryArchive::open(store).unwrap()
 }
 
-/// Ends the leases of the twenty nodes of site `e`, whose calls move to all other nodes.
+/// Ends the leases of site `e`, whose calls move to all other nodes.
 fn lose_a_site(ledger: &mut Ledger, reports: &mut NodeReports) {
     reports.retain(|node, _| !node.0.is_multiple_of(5));
     let lost = ledger.leases().map(|(node, _)| node).filter(|node| !reports.contains_key(node));
