@@ -14,6 +14,7 @@ use rocksdb::{
     DB, DBRawIterator, Direction, Env, ErrorKind, IteratorMode, LogLevel, Options, WriteBatch,
 };
 
+use crate::compression::COMPRESSION;
 use crate::error::StorageError;
 use crate::lock::DirectoryLock;
 
@@ -207,6 +208,7 @@ fn open(path: &Path) -> Result<DB, rocksdb::Error> {
     // RocksDB would start 16 threads to open the files, and abort the process if it got none.
     options.set_max_file_opening_threads(1);
     options.set_write_buffer_size(MEMTABLE_BYTES);
+    options.set_compression_type(COMPRESSION);
     options.set_keep_log_file_num(TEXT_LOG_FILES);
     options.set_max_log_file_size(TEXT_LOG_BYTES);
     options.set_log_level(LogLevel::Warn);

@@ -27,6 +27,7 @@
 //! * after the first failed write or sync nothing more is acknowledged. The kernel may have
 //!   dropped the pages that it could not write, so a later sync that succeeds proves nothing.
 
+mod compression;
 mod directory;
 mod error;
 mod files;

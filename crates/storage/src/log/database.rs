@@ -12,6 +12,7 @@ use rocksdb::{
 };
 
 use super::{PurgeRecord, frame};
+use crate::compression::COMPRESSION;
 use crate::error::StorageError;
 
 pub(super) const LOGS_FAMILY: &str = "logs";
@@ -51,6 +52,7 @@ pub(super) fn open(path: &Path) -> Result<DB, StorageError> {
     let families = [LOGS_FAMILY, META_FAMILY].map(|name| {
         let mut options = Options::default();
         options.set_write_buffer_size(MEMTABLE_BYTES);
+        options.set_compression_type(COMPRESSION);
         ColumnFamilyDescriptor::new(name, options)
     });
     DB::open_cf_descriptors(&options, path, families)
