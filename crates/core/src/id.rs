@@ -1,5 +1,5 @@
 //! Newtypes for the ids of a cluster. Input is parsed once, when it arrives, into these types,
-//! which can't hold an invalid value. The ids that are also used outside of nodes are defined in
+//! which can't hold an invalid value. The ids that are also used without this crate are defined in
 //! [`leasehold_types`] and re-exported here.
 //!
 //! Counters (`number!`) are assigned by the *ledger*, the Raft state machine that records which
@@ -9,8 +9,8 @@
 use std::ops::Range;
 
 pub use leasehold_types::names::{
-    Address, ClientId, ClusterId, FeatureId, InvalidId, NodeId, NodeName, SetName, ShortText,
-    SiteName, TenantName, Url,
+    Address, ClientId, ClusterId, FeatureId, Generation, Incarnation, InvalidId, NodeId, NodeName,
+    ProcessId, SetName, ShortText, SiteName, TenantName, Url,
 };
 use leasehold_types::{bytes16, number};
 use serde::{Deserialize, Serialize};
@@ -44,20 +44,6 @@ number! {
     TenantId(u32)
 }
 
-bytes16! {
-    /// A cluster's secret id, generated at random at bootstrap. Every message between its nodes
-    /// carries it, and nothing outside of the cluster learns it.
-    Generation
-}
-bytes16! {
-    /// A data directory's id, generated at random with the directory. A node that lost its disk
-    /// comes back with a new id, so the other nodes can tell that it has forgotten its Raft votes.
-    Incarnation
-}
-bytes16! {
-    /// One run of a node's program. The id is generated at random when the program starts.
-    ProcessId
-}
 bytes16! {
     /// A checkout's id. It consists of the epoch in which the checkout was granted, and a counter,
     /// so it is unique in the cluster.

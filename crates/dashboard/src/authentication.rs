@@ -12,13 +12,13 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use leasehold_pages::{PageQuery, http};
 use leasehold_proto::v1;
+use leasehold_sessions::{Session, UserIdentity, generate_secret};
 use leasehold_transport::PeerInfo;
 use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
 
 use crate::api::InProcessApi;
 use crate::cookies::{CookieJar, CookieKind};
 use crate::server::{DashboardServer, RejectionResponse, read_form};
-use crate::sessions::{Session, UserIdentity, generate_secret};
 
 /// Fits the largest form: an entitlement (the vendor's license file) in Base64, and a few short
 /// fields.

@@ -24,7 +24,6 @@ mod node_names;
 mod overview;
 mod pages;
 mod server;
-pub mod sessions;
 mod sign_in;
 mod view;
 
@@ -32,9 +31,9 @@ use std::sync::Arc;
 
 pub use api::AdminServices;
 use leasehold_proto::v1;
+pub use leasehold_sessions::SessionStore;
 use leasehold_transport::{IdentityProxy, Role, TrustedProxies};
 pub use server::router;
-pub use sessions::{LINK_LIFETIME, SessionStore};
 use tokio_util::sync::CancellationToken;
 
 /// The services and settings that a node provides to its dashboard.

@@ -18,6 +18,7 @@ use axum::response::{Html, IntoResponse};
 use futures::stream::{self, StreamExt};
 use leasehold_pages::assets::{self, Asset};
 use leasehold_pages::{LiveFragment, LiveUpdates, PageQuery, build_url};
+use leasehold_sessions::SessionStore;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep};
 
@@ -25,7 +26,6 @@ use crate::authentication::SignedInUser;
 use crate::overview::ClusterOverview;
 use crate::pages::{self, PageContext};
 use crate::server::{DashboardServer, HandlerResult, parse_query};
-use crate::sessions::SessionStore;
 
 pub(crate) static SCRIPT: Asset = Asset::script("/live.js", include_str!("../assets/live.js"));
 

@@ -19,6 +19,7 @@ use axum::routing::{get, post};
 use leasehold_pages::http::{self, MAX_QUERY_BYTES, html_response};
 use leasehold_pages::{HtmlDocument, LiveFragment, LiveUpdates, Page, PageFrame, PageQuery};
 use leasehold_proto::v1;
+use leasehold_sessions::Session;
 use tonic::Code;
 use tower::ServiceExt;
 
@@ -28,7 +29,6 @@ use crate::cookies::CookieKind;
 use crate::live::{self, PageStreams};
 use crate::overview::ClusterOverview;
 use crate::pages::{self, MENU, PageContext};
-use crate::sessions::Session;
 use crate::view::result_section;
 use crate::{DashboardBackend, sign_in};
 

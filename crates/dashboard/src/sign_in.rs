@@ -9,13 +9,13 @@ use axum::http::StatusCode;
 use axum::http::header::ACCEPT;
 use axum::http::request::Parts;
 use leasehold_pages::{Block, Button, Form, Page, PageQuery, Section, http};
+use leasehold_sessions::{SessionError, generate_secret, is_shared};
 
 use crate::authentication::HOW_TO_SIGN_IN;
 use crate::cookies::{CookieJar, CookieKind};
 use crate::server::{
     DashboardServer, HandlerResult, RejectionResponse, parse_query, read_form, render_without_menu,
 };
-use crate::sessions::{SessionError, generate_secret, is_shared};
 
 /// Fits the link's secret, the retry key, and the next page in URL encoding.
 const MAX_SIGN_IN_BYTES: usize = 4 * MAX_NEXT_PAGE_BYTES;

@@ -17,7 +17,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use leasehold_core::id::{Incarnation, NodeId, ProcessId};
+use leasehold_types::names::{Incarnation, NodeId, ProcessId};
 
 use crate::error::{OpenError, StorageError};
 use crate::flags::RecoveryFlag;
@@ -418,7 +418,7 @@ fn new_metadata(
 
 #[cfg(test)]
 mod tests {
-    use leasehold_core::id::{ClusterId, Generation};
+    use leasehold_types::names::{ClusterId, Generation};
 
     use super::*;
 

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use leasehold_core::id::NodeId;
+use leasehold_types::names::NodeId;
 use rustix::io::Errno;
 
 use crate::metadata::InvalidMembershipTransition;

@@ -30,7 +30,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use leasehold_core::id::{ClusterId, Generation, Incarnation, NodeId, ProcessId};
+use leasehold_types::names::{ClusterId, Generation, Incarnation, NodeId, ProcessId};
 
 use crate::error::OpenError;
 use crate::files;

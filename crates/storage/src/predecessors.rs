@@ -13,8 +13,8 @@
 use std::iter;
 use std::path::Path;
 
-use leasehold_core::id::ProcessId;
-use leasehold_core::limits::PREDECESSORS_MAX;
+use leasehold_types::limits::PREDECESSORS_MAX;
+use leasehold_types::names::ProcessId;
 
 use crate::error::OpenError;
 use crate::files;

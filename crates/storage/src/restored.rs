@@ -42,7 +42,7 @@ fn parse_max_checkout_ms(content: &[u8]) -> Option<u64> {
 mod tests {
     use std::fs;
 
-    use leasehold_core::id::{Incarnation, NodeId, ProcessId};
+    use leasehold_types::names::{Incarnation, NodeId, ProcessId};
 
     use super::*;
     use crate::{DataDirectory, DirectoryOpenOptions, MembershipStore};

@@ -205,7 +205,7 @@ fn load(mut file: &File, path: &Path) -> Result<Snapshot, StorageError> {
 
 #[cfg(test)]
 mod tests {
-    use leasehold_core::id::{Incarnation, NodeId};
+    use leasehold_types::names::{Incarnation, NodeId};
 
     use super::*;
     use crate::{DataDirectory, DirectoryOpenOptions};

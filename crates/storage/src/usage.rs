@@ -19,7 +19,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use leasehold_core::limits::CHECKED_IN_MAX;
+use leasehold_types::limits::CHECKED_IN_MAX;
 use rustix::fs::{StatVfsMountFlags, statvfs};
 
 use crate::error::{OpenError, StorageError};

@@ -14,10 +14,10 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use leasehold_core::id::{Incarnation, NodeId};
 use leasehold_storage::{
     DataDirectory, DirectoryOpenOptions, LogStorage, LogStore, PurgeRecord, RawLogEntry,
 };
+use leasehold_types::names::{Incarnation, NodeId};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 

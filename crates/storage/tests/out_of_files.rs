@@ -5,8 +5,8 @@
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use leasehold_core::id::{Incarnation, NodeId};
 use leasehold_storage::{DataDirectory, DirectoryOpenOptions, LogStorage};
+use leasehold_types::names::{Incarnation, NodeId};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 #[test]

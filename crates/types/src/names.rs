@@ -132,6 +132,20 @@ bytes16! {
     /// A cluster's id, made at random when the cluster is bootstrapped.
     ClusterId
 }
+bytes16! {
+    /// A cluster's secret id, generated at random at bootstrap. Every message between its nodes
+    /// carries it, and nothing outside of the cluster learns it.
+    Generation
+}
+bytes16! {
+    /// A data directory's id, generated at random with the directory. A node that lost its disk
+    /// comes back with a new id, so the other nodes can tell that it has forgotten its Raft votes.
+    Incarnation
+}
+bytes16! {
+    /// One run of a node's program. The id is generated at random when the program starts.
+    ProcessId
+}
 
 /// The id of an unbroken series of a cluster's usage totals. A cluster that was restored from an
 /// old copy begins a new series, so that new usage is not mistaken for what was counted before.

@@ -30,6 +30,7 @@ use leasehold_pages::{
     Block, Button, Cell, Form, FormField, Icon, Input, MenuGroup, Page, PageQuery, Tone, build_url,
 };
 use leasehold_proto::v1;
+use leasehold_sessions::Session;
 use leasehold_transport::Role;
 use tonic::Status;
 
@@ -38,7 +39,6 @@ use crate::api::InProcessApi;
 use crate::authentication::SignedInUser;
 use crate::changes::OperatorAction;
 use crate::overview::ClusterOverview;
-use crate::sessions::Session;
 
 pub(crate) const MENU: [MenuGroup; 4] = [
     MenuGroup { heading: "", links: &[("/", "Overview", Icon::Tiles)] },

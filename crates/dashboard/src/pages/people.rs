@@ -3,11 +3,11 @@
 
 use leasehold_pages::{Block, Button, Cell, FormField, Input, Page, Section, Table, Tone};
 use leasehold_proto::v1;
+use leasehold_sessions::format_remaining;
 use tonic::{Request, Status};
 
 use super::{PageContext, or_dash};
 use crate::changes::OperatorAction;
-use crate::sessions::format_remaining;
 use crate::view::{failure_block, result_section, time_ago_cell};
 
 const HOUR_MS: u64 = 3_600_000;

@@ -9,7 +9,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use leasehold_core::id::{Incarnation, NodeId, ProcessId};
+use leasehold_types::names::{Incarnation, NodeId, ProcessId};
 
 use super::file_checker::FileChecker;
 use super::tests::{append, copy_directory, entry, wait_until_durable};

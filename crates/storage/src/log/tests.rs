@@ -9,7 +9,7 @@ use std::sync::mpsc;
 use std::time::SystemTime;
 use std::{fs, io};
 
-use leasehold_core::id::{Incarnation, NodeId};
+use leasehold_types::names::{Incarnation, NodeId};
 
 use super::*;
 use crate::{DataDirectory, DirectoryOpenOptions};

@@ -8,7 +8,7 @@ use leasehold_core::ledger::sign_ins::SignInRole;
 use tokio::time::Instant;
 
 /// A link expires after this time.
-const WINDOW: Duration = leasehold_dashboard::sessions::LINK_LIFETIME;
+const WINDOW: Duration = leasehold_sessions::LINK_LIFETIME;
 /// A little more than the 16 unused links that the ledger stores for a person.
 const MAX_LINKS_PER_WINDOW: u32 = 20;
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use leasehold_proto::v1;
 use tokio::time::Instant;
 
-use super::{LINK_LIFETIME, MAX_SESSION_AGE, SecretHash, UserIdentity, hash_secret};
+use crate::{LINK_LIFETIME, MAX_SESSION_AGE, SecretHash, UserIdentity, hash_secret};
 
 /// A session ends after this time without a request. A visible page keeps its session alive.
 const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -22,7 +22,7 @@ const NUMBERS_PER_NODE: u64 = 1_000_000_000;
 const NODE_ID_MODULUS: u64 = 1_000_000;
 
 #[derive(Debug, Default)]
-pub(super) struct LocalSessions(Mutex<LocalTables>);
+pub(crate) struct LocalSessions(Mutex<LocalTables>);
 
 #[derive(Debug, Default)]
 struct LocalTables {
@@ -43,12 +43,12 @@ struct LocalEntry {
 }
 
 impl LocalSessions {
-    pub(super) fn new(node_id: u64) -> Self {
+    pub(crate) fn new(node_id: u64) -> Self {
         let last_number = (node_id % NODE_ID_MODULUS).max(1) * NUMBERS_PER_NODE;
         Self(Mutex::new(LocalTables { last_number, ..LocalTables::default() }))
     }
 
-    pub(super) fn add_link(&self, secret: &str, user: UserIdentity) {
+    pub(crate) fn add_link(&self, secret: &str, user: UserIdentity) {
         let mut tables = self.lock_and_prune();
         tables.last_number += 1;
         let entry = LocalEntry::new(tables.last_number, user, None);
@@ -56,7 +56,7 @@ impl LocalSessions {
     }
 
     /// Trades a link for a session with `secret`. Returns `None` if the link is not valid.
-    pub(super) fn use_link(
+    pub(crate) fn use_link(
         &self,
         link: &str,
         secret: &str,
@@ -70,7 +70,7 @@ impl LocalSessions {
     }
 
     /// Finds a session and resets its idle timer. Ends it if its certificate is no longer accepted.
-    pub(super) fn find(&self, secret: &str) -> Option<UserIdentity> {
+    pub(crate) fn find(&self, secret: &str) -> Option<UserIdentity> {
         let user = {
             let mut tables = self.lock_and_prune();
             let entry = tables.sessions.get_mut(&hash_secret(secret))?;
@@ -84,11 +84,11 @@ impl LocalSessions {
         Some(user)
     }
 
-    pub(super) fn sign_out(&self, secret: &str) {
+    pub(crate) fn sign_out(&self, secret: &str) {
         self.lock_and_prune().sessions.remove(&hash_secret(secret));
     }
 
-    pub(super) fn list(&self) -> Vec<v1::DashboardSession> {
+    pub(crate) fn list(&self) -> Vec<v1::DashboardSession> {
         let tables = self.lock_and_prune();
         let entries = tables.links.values().chain(tables.sessions.values());
         let mut listed: Vec<_> = entries.map(LocalEntry::to_wire).collect();
@@ -96,7 +96,7 @@ impl LocalSessions {
         listed
     }
 
-    pub(super) fn end(&self, number: u64) -> bool {
+    pub(crate) fn end(&self, number: u64) -> bool {
         let mut tables = self.lock_and_prune();
         let LocalTables { links, sessions, .. } = &mut *tables;
         let mut both = [links, sessions].into_iter();
@@ -165,7 +165,7 @@ mod tests {
     use tokio::time::advance;
 
     use super::*;
-    use crate::sessions::generate_secret;
+    use crate::generate_secret;
 
     const LOCALHOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 

@@ -96,14 +96,14 @@ pub enum SessionError {
 }
 
 #[derive(Debug)]
-pub(crate) struct Session {
-    pub(crate) user: UserIdentity,
+pub struct Session {
+    pub user: UserIdentity,
     /// Each form that changes something contains this secret, so other websites can't forge it.
     /// It is derived from the cookie, so all nodes compute the same one.
-    pub(crate) csrf_token: String,
-    pub(crate) stream_permits: Arc<Semaphore>,
+    pub csrf_token: String,
+    pub stream_permits: Arc<Semaphore>,
     /// How long the browser keeps the cookie. `None`: until the browser closes.
-    pub(crate) cookie_lifetime: Option<Duration>,
+    pub cookie_lifetime: Option<Duration>,
 }
 
 impl SessionStore {
@@ -139,12 +139,12 @@ impl SessionStore {
         self.local.end(number)
     }
 
-    pub(crate) fn cluster_id(&self) -> Option<String> {
+    pub fn cluster_id(&self) -> Option<String> {
         self.shared.as_ref()?.cluster_id()
     }
 
     /// Says whom a link signs in, without consuming it.
-    pub(crate) async fn describe_link(&self, link: &str) -> String {
+    pub async fn describe_link(&self, link: &str) -> String {
         let Some((shared, key)) = self.shared_key(link) else {
             return "You get the role of the certificate that asked for this link.".to_owned();
         };
@@ -164,7 +164,7 @@ impl SessionStore {
     ///
     /// `retry_key` is a secret idempotency key. A shared session's secret is derived from it, so a
     /// browser that got no confirmation can retry at any node, even if the commit has succeeded.
-    pub(crate) async fn sign_in(
+    pub async fn sign_in(
         &self,
         link: &str,
         retry_key: &str,
@@ -185,7 +185,7 @@ impl SessionStore {
     }
 
     /// Finds a session, and keeps it from becoming idle.
-    pub(crate) async fn find(&self, token: &str) -> Result<Arc<Session>, SessionError> {
+    pub async fn find(&self, token: &str) -> Result<Arc<Session>, SessionError> {
         Ok(match self.shared_key(token) {
             Some((shared, key)) => self.shared_session(shared.find_session(key).await?, token),
             None => self.session(self.local.find(token).ok_or(SessionError::Ended)?, token, None),
@@ -193,13 +193,13 @@ impl SessionStore {
     }
 
     /// The session of a user whom the identity proxy names in each request. It is not stored.
-    pub(crate) fn for_proxy(&self, user: UserIdentity, browser_secret: &str) -> Arc<Session> {
+    pub fn for_proxy(&self, user: UserIdentity, browser_secret: &str) -> Arc<Session> {
         let token = format!("{browser_secret}\n{}", user.name());
         self.session(user, &token, None)
     }
 
     /// Ends a session. Returns a warning for the user if other nodes may still accept it.
-    pub(crate) async fn sign_out(&self, token: &str) -> Option<&'static str> {
+    pub async fn sign_out(&self, token: &str) -> Option<&'static str> {
         let Some((shared, key)) = self.shared_key(token) else {
             self.local.sign_out(token);
             return None;
@@ -245,14 +245,14 @@ impl SessionStore {
 }
 
 impl Session {
-    pub(crate) fn has_csrf_token(&self, token: &str) -> bool {
+    pub fn has_csrf_token(&self, token: &str) -> bool {
         // Compares hashes, so that the timing reveals nothing about the token.
         hash_secret(token) == hash_secret(&self.csrf_token)
     }
 
     /// A flash message as the value of a cookie. It has a tag, because other servers on the same
     /// host can set cookies, too.
-    pub(crate) fn seal_notice(&self, notice: &str) -> String {
+    pub fn seal_notice(&self, notice: &str) -> String {
         let key = &self.csrf_token;
         let inner = hash_secret(&format!("{key}\n{notice}"));
         let tag = Sha256::new().chain_update(key).chain_update(inner).finalize();
@@ -260,7 +260,7 @@ impl Session {
     }
 
     /// `None` unless this session has sealed the message.
-    pub(crate) fn open_notice(&self, sealed: &str) -> Option<String> {
+    pub fn open_notice(&self, sealed: &str) -> Option<String> {
         let (encoded, _) = sealed.split_once('.')?;
         let notice = String::from_utf8(URL_SAFE_NO_PAD.decode(encoded).ok()?).ok()?;
         (hash_secret(&self.seal_notice(&notice)) == hash_secret(sealed)).then_some(notice)
@@ -269,7 +269,7 @@ impl Session {
 
 impl SessionError {
     /// Whether the same token may work later, or at another node.
-    pub(crate) fn is_temporary(self) -> bool {
+    pub fn is_temporary(self) -> bool {
         match self {
             Self::InvalidLink | Self::Ended => false,
             Self::NodeIsBehind | Self::NoLeader | Self::NoRandomBytes => true,
@@ -296,12 +296,12 @@ impl fmt::Display for SessionError {
 }
 
 /// Rounds up a little, so that a new lifetime of 30 days does not read `29 days`.
-pub(crate) fn format_remaining(ms: u64) -> String {
+pub fn format_remaining(ms: u64) -> String {
     format_rough_duration(ms.saturating_add((ms / 100).min(3_600_000)))
 }
 
 /// Whether a token is for all nodes.
-pub(crate) fn is_shared(token: &str) -> bool {
+pub fn is_shared(token: &str) -> bool {
     token.contains('.')
 }
 

@@ -9,9 +9,9 @@ use leasehold_types::names::ShortText;
 #[derive(Clone, Debug)]
 pub struct UserIdentity {
     /// `None` if the admin port is plain text on loopback, where clients have no certificate.
-    pub(crate) identity: Option<Arc<Identity>>,
-    pub(crate) certificate: Option<ClientCertificate>,
-    pub(crate) invitation: Option<InvitationNumber>,
+    pub identity: Option<Arc<Identity>>,
+    pub certificate: Option<ClientCertificate>,
+    pub invitation: Option<InvitationNumber>,
     /// How the audit trail names a person who has no certificate.
     person: Option<CertificateHolder>,
 }
@@ -39,7 +39,7 @@ impl UserIdentity {
     }
 
     /// `origin` tells the audit trail where the name comes from.
-    pub(crate) fn named(name: &str, role: Role, origin: &str) -> Self {
+    pub fn named(name: &str, role: Role, origin: &str) -> Self {
         Self::of_person(name, role, name, origin.to_owned())
     }
 
@@ -63,13 +63,13 @@ impl UserIdentity {
     }
 
     /// How the audit trail names the user.
-    pub(crate) fn holder(&self) -> CertificateHolder {
+    pub fn holder(&self) -> CertificateHolder {
         let of_certificate = || self.certificate.as_ref().map(ClientCertificate::holder);
         self.person.clone().or_else(of_certificate).unwrap_or_default()
     }
 
     /// Whether the node would still accept the user's certificate.
-    pub(super) fn is_accepted(&self) -> bool {
+    pub(crate) fn is_accepted(&self) -> bool {
         self.certificate.as_ref().is_none_or(ClientCertificate::is_accepted)
     }
 }
