@@ -7,10 +7,14 @@ use std::ops::Bound;
 
 use leasehold_types::names::ClientId;
 
+/// A client may have tens of thousands of items. One buffer for them would take many megabytes, and
+/// no other client would be served while it grows by copying.
+const ITEMS_PER_SEGMENT: usize = 128;
+
 #[derive(Debug)]
 pub struct FairQueue<T> {
-    /// A client without items has no entry.
-    clients: BTreeMap<ClientId, VecDeque<T>>,
+    /// Each client's items, in segments. No segment is empty, and no client is without one.
+    clients: BTreeMap<ClientId, VecDeque<VecDeque<T>>>,
     /// The client of the item that was popped last.
     last_served: ClientId,
 }
@@ -27,7 +31,11 @@ impl<T> FairQueue<T> {
     }
 
     pub fn push(&mut self, client: ClientId, item: T) {
-        self.clients.entry(client).or_default().push_back(item);
+        let segments = self.clients.entry(client).or_default();
+        match segments.back_mut() {
+            Some(newest) if newest.len() < ITEMS_PER_SEGMENT => newest.push_back(item),
+            Some(_) | None => segments.push_back(VecDeque::from([item])),
+        }
     }
 
     /// Removes and returns the oldest item of the next client.
@@ -37,9 +45,10 @@ impl<T> FairQueue<T> {
         let (&client, _) =
             self.clients.range(higher_ids).next().or_else(|| self.clients.first_key_value())?;
         self.last_served = client;
-        let items = self.clients.get_mut(&self.last_served)?;
-        let item = items.pop_front();
-        if items.is_empty() {
+        let segments = self.clients.get_mut(&self.last_served)?;
+        let item = segments.front_mut()?.pop_front();
+        segments.pop_front_if(|oldest| oldest.is_empty());
+        if segments.is_empty() {
             self.clients.remove(&self.last_served);
         }
         item
@@ -49,5 +58,20 @@ impl<T> FairQueue<T> {
 impl<T> Default for FairQueue<T> {
     fn default() -> Self {
         Self::new()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_queue_keeps_its_order_and_has_no_large_buffer() {
+        let mut queue = FairQueue::new();
+        (0..1_000).for_each(|item| queue.push(ClientId(1), item));
+        let largest = queue.clients.values().flatten().map(VecDeque::capacity).max();
+        assert_eq!(largest, Some(ITEMS_PER_SEGMENT));
+        assert!(std::iter::from_fn(|| queue.pop()).eq(0..1_000));
+        assert!(queue.is_empty());
     }
 }
