@@ -9,6 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -76,6 +77,10 @@ pub struct Backoff {
 
 /// What an actor's `run` may fail with.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A running actor. It is boxed, so that its supervisor and tokio's task code are compiled once, and
+/// not for each actor.
+pub(crate) type ActorFuture = Pin<Box<dyn Future<Output = Result<(), BoxError>> + Send>>;
 
 /// How an actor failed. If it was started with [`ShutdownStage::spawn`], the process has to end,
 /// because only a restart gives a known state.
@@ -187,6 +192,14 @@ impl ShutdownStage {
     where
         F: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
+        self.spawn_boxed(name, Box::new(|stop| Box::pin(actor(stop))))
+    }
+
+    fn spawn_boxed(
+        &self,
+        name: &'static str,
+        actor: Box<dyn FnOnce(CancellationToken) -> ActorFuture + Send>,
+    ) -> SupervisedActor {
         let stage = self.clone();
         self.supervise(name, |stop| async move {
             if let Err(failure) = stage.run_once(name, 1, &stop, actor).await {
@@ -209,6 +222,15 @@ impl ShutdownStage {
     where
         F: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
+        self.spawn_restartable_boxed(name, backoff, Box::new(move |stop| Box::pin(actor(stop))))
+    }
+
+    fn spawn_restartable_boxed(
+        &self,
+        name: &'static str,
+        backoff: Backoff,
+        mut actor: Box<dyn FnMut(CancellationToken) -> ActorFuture + Send>,
+    ) -> SupervisedActor {
         let stage = self.clone();
         self.supervise(name, |stop| async move {
             let mut wait = Duration::ZERO;
@@ -261,16 +283,13 @@ impl ShutdownStage {
     }
 
     /// Runs an actor once, in a task of its own, so that a panic ends nothing else.
-    async fn run_once<F>(
+    async fn run_once(
         &self,
         name: &'static str,
         run: u32,
         stop: &CancellationToken,
-        actor: impl FnOnce(CancellationToken) -> F,
-    ) -> Result<(), ActorFailure>
-    where
-        F: Future<Output = Result<(), BoxError>> + Send + 'static,
-    {
+        actor: impl FnOnce(CancellationToken) -> ActorFuture,
+    ) -> Result<(), ActorFailure> {
         self.reporter.set_state(name, ActorState::Running { run });
         let span = tracing::info_span!("actor", task = name, incarnation = run);
         let mut task = tokio::spawn(actor(stop.clone()).instrument(span));

@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::BoxError;
+use crate::system::ActorFuture;
 
 /// Runs `actor`, and all tasks that it spawns, on a thread of its own. Then no other task of this
 /// process can delay the actor, only the operating system's scheduler. This future ends when the
@@ -22,7 +23,7 @@ pub async fn run_on_dedicated_thread<F>(name: &'static str, actor: F) -> Result<
 where
     F: Future<Output = Result<(), BoxError>> + Send + 'static,
 {
-    run_on_new_runtime(name, Builder::new_current_thread(), actor).await
+    run_on_new_runtime(name, Builder::new_current_thread(), Box::pin(actor)).await
 }
 
 /// Like [`run_on_dedicated_thread`], for an actor that spawns many tasks, such as a listener. The
@@ -41,17 +42,14 @@ where
     let mut builder = Builder::new_multi_thread();
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     builder.thread_name(name).worker_threads(processors + 1);
-    run_on_new_runtime(name, builder, actor).await
+    run_on_new_runtime(name, builder, Box::pin(actor)).await
 }
 
-async fn run_on_new_runtime<F>(
+async fn run_on_new_runtime(
     name: &'static str,
     mut builder: Builder,
-    actor: F,
-) -> Result<(), BoxError>
-where
-    F: Future<Output = Result<(), BoxError>> + Send + 'static,
-{
+    actor: ActorFuture,
+) -> Result<(), BoxError> {
     let token = CancellationToken::new();
     // If the caller drops this future, `_guard` cancels the token, which ends the actor.
     let caller_gone = token.clone();

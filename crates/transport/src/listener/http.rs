@@ -6,11 +6,11 @@
 
 use std::convert::Infallible;
 use std::error::Error;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::body::{Body as HttpBody, Incoming};
+use hyper::body::{Body as HttpBody, Bytes, Incoming};
 use hyper::header::HeaderValue;
 use hyper::rt::Executor;
 use hyper::{Request, Response, StatusCode};
@@ -22,6 +22,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::{Code, Status};
+use tower::util::BoxCloneService;
 use tower::{Service, ServiceExt};
 
 use crate::connection::Socket;
@@ -49,16 +50,20 @@ const MAX_RESET_STREAMS: usize = STREAMS_PER_CONNECTION_MAX as usize;
 /// stop for longer.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
+/// All listeners have one type of service, because hyper's server is compiled for each type.
+type HttpService = BoxCloneService<Request<Incoming>, Response<Body>, Infallible>;
+
 /// Serves pages until `stop`, then lets requests in flight finish. The service finds a
 /// [`PeerInfo`] in the extensions of each request. If this panics, start it again with a clone of
 /// the listener, whose socket is still bound.
 pub async fn serve_http<S, B>(listener: Listener, service: S, stop: CancellationToken)
 where
-    S: Service<Request<Incoming>, Response = Response<B>> + Clone + Send + 'static,
+    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible>
+        + Clone
+        + Send
+        + 'static,
     S::Future: Send,
-    S::Error: Into<Box<dyn Error + Send + Sync>>,
-    B: HttpBody + Send + 'static,
-    B::Data: Send,
+    B: HttpBody<Data = Bytes> + Send + 'static,
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
     let tracked = tower::service_fn(move |request: Request<Incoming>| {
@@ -72,10 +77,10 @@ where
         async move {
             let response = responding.await;
             drop(in_flight);
-            response
+            Ok(response?.map(Body::new))
         }
     });
-    serve(listener, http1_builder, tracked, stop).await;
+    serve(listener, http1_builder, HttpService::new(tracked), stop).await;
 }
 
 /// Like [`serve_http`], for gRPC services such as tonic's `Routes`.
@@ -88,7 +93,7 @@ where
     S::Future: Send,
 {
     let service = service.map_request(|request: Request<Incoming>| request.map(Body::new));
-    serve(listener, http2_builder, service, stop).await;
+    serve(listener, http2_builder, HttpService::new(service), stop).await;
 }
 
 fn http1_builder(executor: ClientExecutor) -> Builder<ClientExecutor> {
@@ -112,19 +117,22 @@ fn http2_builder(executor: ClientExecutor) -> Builder<ClientExecutor> {
 }
 
 /// Serves each connection of `listener` in a task of its own until `stop`, then shuts down.
-async fn serve<S, B>(
+fn serve(
     listener: Listener,
     make_builder: fn(ClientExecutor) -> Builder<ClientExecutor>,
-    service: S,
+    service: HttpService,
     stop: CancellationToken,
-) where
-    S: Service<Request<Incoming>, Response = Response<B>> + Clone + Send + 'static,
-    S::Future: Send,
-    S::Error: Into<Box<dyn Error + Send + Sync>>,
-    B: HttpBody + Send + 'static,
-    B::Data: Send,
-    B::Error: Into<Box<dyn Error + Send + Sync>>,
-{
+) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+    // Without the box, each crate that awaits this future would compile it again.
+    Box::pin(serve_connections(listener, make_builder, service, stop))
+}
+
+async fn serve_connections(
+    listener: Listener,
+    make_builder: fn(ClientExecutor) -> Builder<ClientExecutor>,
+    service: HttpService,
+    stop: CancellationToken,
+) {
     let mut incoming = listener.incoming();
     let mut connection_tasks = JoinSet::new();
     loop {
