@@ -9,14 +9,14 @@
 
 use std::time::Duration;
 
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
 use crate::connection::{CallError, Connection};
 use crate::error::{CheckError, Denial};
-use crate::machine::verdict::{self, CheckoutVerdict};
+use crate::state_machine::verdict::{self, CheckoutVerdict};
 use crate::trust::add_proof_failure;
 
 /// What one node has answered to [`crate::Client::check`].

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use leasehold_clock::Clock;
-use leasehold_proto::v1::CheckoutLine;
 use leasehold_types::proof::VendorKeys;
+use leasehold_wire::v1::CheckoutLine;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
@@ -16,11 +16,11 @@ use crate::config::{ClientConfig, Deadlines, Endpoint, InvalidConfig, TlsSources
 use crate::connection::{SharedEngineVersion, random_bytes};
 use crate::error::{CheckError, CheckoutError, ConnectError};
 use crate::guard::{Guard, Release};
-use crate::machine::{CheckoutTerms, ClientMachine, MachineTimeouts};
 use crate::nodes::NodeConnections;
 use crate::observer::Observer;
 use crate::pending::PendingCheckout;
 use crate::router::Router;
+use crate::state_machine::{CheckoutTerms, ClientMachine, MachineTimeouts};
 use crate::task::{ClientRequest, ClientTask, MAILBOX_CAPACITY};
 
 /// The client of an engine: checks licenses out and keeps them renewed. Cheap to clone.

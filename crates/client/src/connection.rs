@@ -1,7 +1,7 @@
 //! A thin gRPC client for the licensing API of one node.
 //!
 //! Each method sends one RPC with a deadline, and never retries. Retries and failover are decided
-//! in [`crate::machine`]. The client of an engine (a program that needs licenses) sends its RPCs
+//! in [`crate::state_machine`]. The client of an engine (a program that needs licenses) sends its RPCs
 //! through a [`Connection`]. So do tools that check out, renew and check in by hand.
 //!
 //! A failure says whether the node certainly did not execute the RPC
@@ -15,15 +15,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use leasehold_proto::v1;
-use leasehold_proto::v1::failures_client::FailuresClient;
-use leasehold_proto::v1::licensing_client::LicensingClient;
-use leasehold_proto::v1::start_check_client::StartCheckClient;
 use leasehold_transport::{
     CertificateRejection, Connector, ConnectorError, Credentials, LastCertificateRejection,
     is_connection_limit_error, redacted, was_never_connected,
 };
 use leasehold_types::proof::VendorKeys;
+use leasehold_wire::v1;
+use leasehold_wire::v1::failures_client::FailuresClient;
+use leasehold_wire::v1::licensing_client::LicensingClient;
+use leasehold_wire::v1::start_check_client::StartCheckClient;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 use tonic_health::pb::HealthCheckRequest;
@@ -31,7 +31,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::config::{ClientConfig, Deadlines, InvalidConfig, TlsSources};
-use crate::machine::FailureReport;
+use crate::state_machine::FailureReport;
 use crate::trust::{NodeTrust, limit_grant, limit_renewal};
 
 /// A request that failed, so that none of its items has an answer.

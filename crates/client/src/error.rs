@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use leasehold_proto::v1::{Denied, PolicyRule, Reason};
+use leasehold_wire::v1::{Denied, PolicyRule, Reason};
 
 use crate::config::InvalidConfig;
 use crate::rule::{describe_rule, is_eviction};

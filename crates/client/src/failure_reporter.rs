@@ -5,8 +5,8 @@
 use tokio::task::JoinSet;
 use tonic::Code;
 
-use crate::machine::{ClientMachine, FailureReport};
 use crate::nodes::NodeConnections;
+use crate::state_machine::{ClientMachine, FailureReport};
 
 /// The least time from one report to the next.
 const REPORT_INTERVAL_MS: u64 = 500;

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 
 use leasehold_clock::{Clock, SharedDeadline};
-use leasehold_proto::v1::{PolicyRule, Reason};
+use leasehold_wire::v1::{PolicyRule, Reason};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::error::{CheckinError, UnknownFeature};
-use crate::machine::CheckoutKey;
 use crate::rule::is_eviction;
+use crate::state_machine::CheckoutKey;
 use crate::usage::{Unreported, Usage};
 
 /// Whether the engine may use what it checked out.

@@ -41,21 +41,23 @@
 //! The client does not stop an engine whose license has expired. The engine may finish the running
 //! phone call, and must start nothing new with that license.
 
-pub mod book;
 mod check;
 mod client;
 mod config;
-mod connection;
+#[doc(hidden)]
+pub mod connection;
 mod error;
 mod failure_reporter;
 mod guard;
 mod health;
-pub mod machine;
 mod nodes;
 mod observer;
 mod pending;
+mod released;
 mod router;
 mod rule;
+#[doc(hidden)]
+pub mod state_machine;
 mod task;
 mod trust;
 mod usage;
@@ -65,13 +67,15 @@ pub use client::{CheckoutOptions, Client, ClientStatus};
 pub use config::{
     ClientConfig, Deadlines, Endpoint, InvalidConfig, Security, TlsFiles, TlsSources,
 };
-pub use connection::{CallError, Connection, new_request_id};
+pub use connection::{CallError, new_request_id};
 pub use error::{CheckError, CheckinError, CheckoutError, ConnectError, Denial, UnknownFeature};
 pub use guard::{Guard, GuardProbe, GuardState};
 pub use leasehold_proto::v1::{PolicyRule, Reason};
 pub use leasehold_transport::PemSource;
 pub use leasehold_types::proof::{InvalidVendorKeys, VendorKeys};
 pub use observer::{Observer, Use};
+pub use released::connection::ReleasedConnection as Connection;
+pub use released::{book, machine};
 pub use rule::{describe_rule, rule_name};
 pub use usage::Usage;
 

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use leasehold_proto::v1::EngineNode;
 use leasehold_types::proof::VendorKeys;
+use leasehold_wire::v1::EngineNode;
 use tokio::task::JoinSet;
 
 use crate::check::CheckPlan;

@@ -8,7 +8,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::error::CheckoutError;
 use crate::guard::{Guard, Release};
-use crate::machine::CheckoutKey;
+use crate::state_machine::CheckoutKey;
 
 /// The values of the shared state other than the key of a session.
 const NOT_STARTED: u64 = 0;

@@ -1,6 +1,6 @@
 //! The rules of the operator's policy for tenants, as they appear in denials.
 
-use leasehold_proto::v1::PolicyRule;
+use leasehold_wire::v1::PolicyRule;
 
 /// The rule's name in JSON, logs and metrics, such as `cap_reached`.
 #[must_use]

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leasehold_clock::Clock;
-use leasehold_proto::v1::{CheckoutLine, PolicyRule};
 use leasehold_types::names::TenantName;
+use leasehold_wire::v1::{CheckoutLine, PolicyRule};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tonic::Code;
@@ -27,13 +27,13 @@ use crate::connection::{CallError, Connection};
 use crate::error::{CheckinError, CheckoutError, Denial};
 use crate::failure_reporter::FailureReporter;
 use crate::guard::{Guard, GuardRelease, GuardState, GuardStateSender, Release};
-use crate::machine::{
-    CheckoutKey, CheckoutTerms, ClientMachine, ClientNotice, FlushBarrier, MAX_PENDING_CHECKOUTS,
-    OutgoingRpc, ReportAnswer, RpcAnswers, RpcFailure, RpcId, RpcItems,
-};
 use crate::nodes::NodeConnections;
 use crate::observer::{Observer, Use};
 use crate::pending::CheckoutReply;
+use crate::state_machine::{
+    CheckoutKey, CheckoutTerms, ClientMachine, ClientNotice, FlushBarrier, MAX_PENDING_CHECKOUTS,
+    OutgoingRpc, ReportAnswer, RpcAnswers, RpcFailure, RpcId, RpcItems,
+};
 
 /// The capacity of the task's mailbox. The task needs microseconds for each request, so a full
 /// mailbox means that the engine's runtime is stalled.

@@ -3,8 +3,8 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use leasehold_proto::v1::{self, checkout_answer, renew_answer};
 use leasehold_transport::ConnectorError;
+use leasehold_wire::v1::{self, checkout_answer, renew_answer};
 use tonic::Status;
 
 use crate::connection::{Connection, connector_error};

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use leasehold_proto::v1::FeatureUsage;
 use leasehold_types::limits::COUNT_PER_REPORT_MAX;
+use leasehold_wire::v1::FeatureUsage;
 
 /// Work done with one feature. These are only counts, without any data about phone calls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub struct Usage {
 }
 
 /// The usage of each feature that no request has reported yet. The guard adds the counts, and the
-/// [state machine](crate::machine) takes them for its requests.
+/// [state machine](crate::state_machine) takes them for its requests.
 #[derive(Debug, Default)]
 pub struct Unreported(Mutex<BTreeMap<String, Usage>>);
 

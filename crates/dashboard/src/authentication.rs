@@ -11,10 +11,10 @@ use axum::body::Body;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use leasehold_pages::{PageQuery, http};
-use leasehold_proto::v1;
 use leasehold_sessions::{Session, UserIdentity, generate_secret};
 use leasehold_transport::PeerInfo;
 use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
+use leasehold_wire::v1;
 
 use crate::api::InProcessApi;
 use crate::cookies::{CookieJar, CookieKind};

@@ -9,7 +9,7 @@ use leasehold_display::{
     describe_recent_callers, format_count, harmed_calls_advice, to_sentence,
 };
 use leasehold_pages::{Button, Concern, Tone};
-use leasehold_proto::v1::{self, CallerCondition};
+use leasehold_wire::v1::{self, CallerCondition};
 
 use crate::changes::OperatorAction;
 use crate::incidents::Subject;

@@ -16,7 +16,7 @@ use leasehold_display::{
     to_sentence,
 };
 use leasehold_pages::{Button, Concern, Tone, build_url};
-use leasehold_proto::v1::{self, LeaseState, WarningKind, WarningSeverity};
+use leasehold_wire::v1::{self, LeaseState, WarningKind, WarningSeverity};
 
 use crate::callers;
 use crate::changes::OperatorAction;

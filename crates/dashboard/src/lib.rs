@@ -30,9 +30,9 @@ mod view;
 use std::sync::Arc;
 
 pub use api::AdminServices;
-use leasehold_proto::v1;
 pub use leasehold_sessions::SessionStore;
 use leasehold_transport::{IdentityProxy, Role, TrustedProxies};
+use leasehold_wire::v1;
 pub use server::router;
 use tokio_util::sync::CancellationToken;
 

@@ -14,7 +14,7 @@ use leasehold_display::{
     format_list, format_local_time, format_rough_duration, to_sentence,
 };
 use leasehold_pages::{Headline, Tone};
-use leasehold_proto::v1::{self, CallerCondition, LeaseState};
+use leasehold_wire::v1::{self, CallerCondition, LeaseState};
 use tokio::time::Instant;
 use tonic::Status;
 

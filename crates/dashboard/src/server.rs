@@ -18,8 +18,8 @@ use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{get, post};
 use leasehold_pages::http::{self, MAX_QUERY_BYTES, html_response};
 use leasehold_pages::{HtmlDocument, LiveFragment, LiveUpdates, Page, PageFrame, PageQuery};
-use leasehold_proto::v1;
 use leasehold_sessions::Session;
+use leasehold_wire::v1;
 use tonic::Code;
 use tower::ServiceExt;
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 /// The name in the client's certificate, or a placeholder if there is none.
 #[must_use]

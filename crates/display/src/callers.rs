@@ -4,7 +4,7 @@
 //! A count that is not exact is what the nodes have seen, and the true number may differ. It is
 //! shown as `4?`. An inexact 0 is shown as `?`, because a reader takes any 0 for "none".
 
-use leasehold_proto::v1::{self, CallCount, CallerCondition, DeniedCaller, Reason};
+use leasehold_wire::v1::{self, CallCount, CallerCondition, DeniedCaller, Reason};
 
 use crate::{
     describe_reason, format_count, format_duration, is_intended_denial, policy_rule_name,

@@ -3,7 +3,7 @@
 //! and what became of the caller. The commands `denials` and `explain` and the dashboard use them.
 
 use leasehold_client::Denial;
-use leasehold_proto::v1::{self, DeniedCaller, Expectation, PolicyRule, SetObstacle};
+use leasehold_wire::v1::{self, DeniedCaller, Expectation, PolicyRule, SetObstacle};
 
 use crate::format_duration;
 

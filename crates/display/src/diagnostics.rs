@@ -1,7 +1,7 @@
 //! Network diagnostics as text, for `leasehold doctor` and the dashboard's page of diagnostics.
 //! A node checks each network path in steps (name, connection, TLS, ...), and each has a result.
 
-use leasehold_proto::v1::{DiagnosticResult, DiagnosticStepKind};
+use leasehold_wire::v1::{DiagnosticResult, DiagnosticStepKind};
 
 /// A result as one word, such as `passed`.
 #[must_use]

@@ -7,7 +7,7 @@
 //! `Unspecified` is also how a value from a newer node is decoded. Most names report it as
 //! `unknown`, while most labels fall back to one of the known states.
 
-use leasehold_proto::v1::{self, ContactState, LeaseState, NodeRole, SetKind, SetState};
+use leasehold_wire::v1::{self, ContactState, LeaseState, NodeRole, SetKind, SetState};
 
 use crate::format_enum_name;
 

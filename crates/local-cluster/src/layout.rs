@@ -6,7 +6,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use leasehold_proto::v1::Timings;
+use leasehold_wire::v1::Timings;
 
 use crate::ports::free_address;
 

@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
-use leasehold_proto::v1;
-use leasehold_proto::v1::admin_client::AdminClient;
-use leasehold_proto::v1::dashboard_client::DashboardClient;
-use leasehold_proto::v1::usage_client::UsageClient;
 use leasehold_transport::{Connector, TlsFiles};
 use leasehold_types::names::ClusterId;
+use leasehold_wire::v1;
+use leasehold_wire::v1::admin_client::AdminClient;
+use leasehold_wire::v1::dashboard_client::DashboardClient;
+use leasehold_wire::v1::usage_client::UsageClient;
 use tokio::process::Command;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};

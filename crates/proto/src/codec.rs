@@ -12,7 +12,7 @@ use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 
 /// The codec that the generated code uses: `build.rs` names it there.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct SmallBuffers<T, U>(PhantomData<(T, U)>);
+pub struct SmallBuffers<T, U>(PhantomData<(T, U)>);
 
 /// The size of a new buffer. A buffer grows with its message.
 const BUFFER_BYTES: usize = 512;

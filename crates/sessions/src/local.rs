@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use tokio::time::Instant;
 
 use crate::{LINK_LIFETIME, MAX_SESSION_AGE, SecretHash, UserIdentity, hash_secret};

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use leasehold_client::{ClientConfig, Deadlines, Endpoint, Security};
 use leasehold_local_cluster::ca::{CertificateAuthority, engine_security};
-use leasehold_proto::v1;
-use leasehold_proto::v1::admin_client::AdminClient;
-use leasehold_proto::v1::cloud_client::CloudClient;
-use leasehold_proto::v1::licensing_client::LicensingClient;
+use leasehold_wire::v1;
+use leasehold_wire::v1::admin_client::AdminClient;
+use leasehold_wire::v1::cloud_client::CloudClient;
+use leasehold_wire::v1::licensing_client::LicensingClient;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint as Address, Identity};
 
 use crate::cluster::{Cluster, DEFAULT_TIMEOUT};

@@ -9,8 +9,8 @@ use std::time::Duration;
 use leasehold_core::entitlement::{Entitlement, LicenseSet, SigningKey};
 use leasehold_core::id::ClusterId;
 use leasehold_core::limits::FEATURES_PER_SET_MAX;
-use leasehold_proto::v1;
-use leasehold_proto::v1::admin_client::AdminClient;
+use leasehold_wire::v1;
+use leasehold_wire::v1::admin_client::AdminClient;
 use tonic::transport::Channel;
 
 use crate::cluster::{Cluster, DEFAULT_TIMEOUT};

@@ -3,7 +3,7 @@
 //! override single fields.
 
 use leasehold_core::time::Timings;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 /// The settings of a test cluster.
 #[derive(Clone, Copy, Debug)]

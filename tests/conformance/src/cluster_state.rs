@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use leasehold_proto::v1::ReportRequest;
+use leasehold_wire::v1::ReportRequest;
 
 #[derive(Debug, Default)]
 pub(crate) struct ScriptedClusterState {

@@ -17,11 +17,9 @@ use hyper::server::conn::http2;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::service::TowerToHyperService;
-use leasehold_proto::v1::licensing_server::{Licensing, LicensingServer};
-use leasehold_proto::v1::start_check_server::{self, StartCheck, StartCheckServer};
-use leasehold_proto::v1::{
-    self, PolicyRule, Reason, checkin_answer, checkout_answer, renew_answer,
-};
+use leasehold_wire::v1::licensing_server::{Licensing, LicensingServer};
+use leasehold_wire::v1::start_check_server::{self, StartCheck, StartCheckServer};
+use leasehold_wire::v1::{self, PolicyRule, Reason, checkin_answer, checkout_answer, renew_answer};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;

@@ -12,8 +12,8 @@ use leasehold_consensus::testing::{accept_vote_unchecked, max_term_vote_request}
 use leasehold_core::id::NodeId;
 use leasehold_core::ledger::SupportedLevels;
 use leasehold_core::ledger::command::OperatorOrder;
-use leasehold_proto::internal::v1::CallBackResponse;
 use leasehold_storage::MembershipState;
+use leasehold_wire::internal::v1::CallBackResponse;
 
 use crate::bug::InjectedBug;
 use crate::node::{MemberProcess, MemoryDirectory};

@@ -12,8 +12,8 @@ use leasehold_core::id::NodeId;
 use leasehold_core::ledger::command::OperatorOrder;
 use leasehold_core::ledger::event::EventKind;
 use leasehold_node::membership::MembershipChange;
-use leasehold_proto::internal::v1::RaftRequest;
-use leasehold_proto::internal::v1::raft_client::RaftClient;
+use leasehold_wire::internal::v1::RaftRequest;
+use leasehold_wire::internal::v1::raft_client::RaftClient;
 use tokio::time::{sleep, timeout};
 
 use crate::bug::InjectedBug;

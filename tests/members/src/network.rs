@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use http_body_util::{BodyExt, Full};
 use leasehold_consensus::{PeerChannelError, PeerGrpcChannel};
-use leasehold_proto::internal::v1::{CallBackResponse, DescribeResponse};
+use leasehold_wire::internal::v1::{CallBackResponse, DescribeResponse};
 use prost::Message;
 use tonic::Status;
 use tonic::body::Body;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use leasehold_core::id::ShortText;
-use leasehold_proto::FILE_DESCRIPTOR_SET;
+use leasehold_wire::FILE_DESCRIPTOR_SET;
 use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Kind, Value};
 
 /// The protobuf descriptors of the API.
@@ -84,7 +84,7 @@ fn format_value(field: &FieldDescriptor, value: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
-    use leasehold_proto::v1;
+    use leasehold_wire::v1;
     use tonic::codegen::Bytes;
 
     use super::*;

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
 
-use leasehold_proto::v1::{
+use leasehold_wire::v1::{
     DiagnosticChange, DiagnosticResult, DiagnosticStep, DiagnosticStepKind as Kind,
 };
 
@@ -145,7 +145,7 @@ fn step_name(kind: Kind) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use leasehold_proto::v1::{DiagnosticPath, DiagnosticRun};
+    use leasehold_wire::v1::{DiagnosticPath, DiagnosticRun};
     use prost::Message;
 
     use super::super::partial_decode::EncodedRun;

@@ -7,7 +7,7 @@
 
 use std::cmp::Ordering;
 
-use leasehold_proto::v1::DiagnosticStepKind as Kind;
+use leasehold_wire::v1::DiagnosticStepKind as Kind;
 
 use super::path_recorder::{PathRecorder, PathTarget, StepFinding};
 
@@ -101,7 +101,7 @@ fn describe_skew(subject: PathTarget, ahead_ms: i64, other: PathTarget) -> Strin
 #[cfg(test)]
 mod tests {
     use leasehold_core::id::NodeId;
-    use leasehold_proto::v1::DiagnosticResult::{self, Failed, Passed, Warned};
+    use leasehold_wire::v1::DiagnosticResult::{self, Failed, Passed, Warned};
     use tokio::time::Instant;
 
     use super::*;

@@ -4,7 +4,7 @@
 //! nodes that makes 70,000 steps, but a dashboard page shows a few hundred. So this module finds
 //! the paths and steps in the wire format itself, and decodes only the steps that are needed.
 
-use leasehold_proto::v1::{DiagnosticPath, DiagnosticResult, DiagnosticRun, DiagnosticStep};
+use leasehold_wire::v1::{DiagnosticPath, DiagnosticResult, DiagnosticRun, DiagnosticStep};
 use prost::{Message, decode_length_delimiter};
 
 /// The number of the field `DiagnosticRun.paths`.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use leasehold_core::id::NodeId;
-use leasehold_proto::v1::{
+use leasehold_wire::v1::{
     DiagnosticPath, DiagnosticResult, DiagnosticStep, DiagnosticStepKind as Kind,
 };
 use tokio::time::{Instant, timeout_at};

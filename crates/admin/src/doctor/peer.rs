@@ -12,13 +12,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use leasehold_core::id::NodeId;
-use leasehold_proto::internal::v1::doctor_client::DoctorClient;
-use leasehold_proto::internal::v1::{EchoRequest, EchoResponse};
-use leasehold_proto::v1::DiagnosticStepKind as Kind;
 use leasehold_transport::{
     CertificateRejection, ConnectorError, LastCertificateRejection, PeerConnectError, TlsFault,
     UnverifiedCertificate,
 };
+use leasehold_wire::internal::v1::doctor_client::DoctorClient;
+use leasehold_wire::internal::v1::{EchoRequest, EchoResponse};
+use leasehold_wire::v1::DiagnosticStepKind as Kind;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};

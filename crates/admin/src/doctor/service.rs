@@ -6,11 +6,11 @@
 
 use leasehold_core::id::ShortText;
 use leasehold_node::services::peers::PeerService;
-use leasehold_proto::internal::v1 as wire;
-use leasehold_proto::internal::v1::doctor_server::{self, DoctorServer};
-use leasehold_proto::v1;
-use leasehold_proto::v1::diagnostics_server::Diagnostics;
 use leasehold_transport::PeerInfo;
+use leasehold_wire::internal::v1 as wire;
+use leasehold_wire::internal::v1::doctor_server::{self, DoctorServer};
+use leasehold_wire::v1;
+use leasehold_wire::v1::diagnostics_server::Diagnostics;
 use tonic::{Extensions, Request, Response, Status};
 
 use crate::doctor::{Doctor, MAX_FILLER_BYTES};

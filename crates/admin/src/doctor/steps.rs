@@ -9,8 +9,8 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use leasehold_host::{LookupError, Resolver};
-use leasehold_proto::v1::DiagnosticStepKind as Kind;
 use leasehold_transport::{TlsFault, UnverifiedCertificate};
+use leasehold_wire::v1::DiagnosticStepKind as Kind;
 use tokio::net::TcpStream;
 
 use super::path_recorder::{PathAborted, PathRecorder, PathTarget, STEP_TIMEOUT, StepFinding};

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 
 use leasehold_core::id::NodeId;
 use leasehold_host::DependencyHealth;
-use leasehold_proto::v1::{self, DiagnosticRun, DiagnosticStep};
+use leasehold_wire::v1::{self, DiagnosticRun, DiagnosticStep};
 use prost::Message as _;
 use tonic::Status;
 
@@ -223,7 +223,7 @@ fn truncate_texts(run: &mut DiagnosticRun) {
 
 #[cfg(test)]
 mod tests {
-    use leasehold_proto::v1::{DiagnosticPath, DiagnosticResult};
+    use leasehold_wire::v1::{DiagnosticPath, DiagnosticResult};
     use tonic::Code;
 
     use super::*;

@@ -14,11 +14,11 @@ use futures::future::{join, join_all, maybe_done};
 use jiff::fmt::rfc2822::DateTimeParser;
 use leasehold_core::id::Url;
 use leasehold_core::ledger::cloud::command::ExchangeStep;
-use leasehold_proto::v1::DiagnosticStepKind as Kind;
 use leasehold_transport::{TlsFault, UnverifiedCertificate};
 use leasehold_vendor_client::{
     CloudSettingsError, FailureCause, KeySetProbeResult, VendorProbe, VendorRequestError,
 };
+use leasehold_wire::v1::DiagnosticStepKind as Kind;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 

@@ -12,7 +12,7 @@ use leasehold_core::grantor::message::DenialKind;
 use leasehold_core::id::FeatureId;
 use leasehold_core::ledger::Ledger;
 use leasehold_core::usage::history::{CallerHealth, HarmedCalls};
-use leasehold_proto::v1::{self, CallerCondition};
+use leasehold_wire::v1::{self, CallerCondition};
 use metrics::{counter, gauge};
 
 use super::publish::{bool_to_gauge, text_label, to_gauge};

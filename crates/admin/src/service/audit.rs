@@ -3,8 +3,8 @@
 
 use leasehold_node::actors::audit::list_cluster_audit;
 use leasehold_node::actors::node_context::NodeContext;
-use leasehold_proto::v1;
-use leasehold_proto::v1::audit_server::Audit;
+use leasehold_wire::v1;
+use leasehold_wire::v1::audit_server::Audit;
 use tonic::{Request, Response, Status};
 
 #[derive(Clone)]

@@ -7,7 +7,7 @@ use leasehold_core::ledger::{Ledger, OUTAGES_LEVEL, RecordedOutage};
 use leasehold_core::usage::history::{CallerHealth, HEALTH_WINDOW_S, HarmedCalls, MIN_OUTAGE_S};
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::services::licensing::wire_reason;
-use leasehold_proto::v1::{self, CallerCondition};
+use leasehold_wire::v1::{self, CallerCondition};
 use tonic::{Request, Status};
 
 use super::orders::{commit_order, parse_order, wait_until_applied};

@@ -6,9 +6,9 @@ use leasehold_core::ledger::Ledger;
 use leasehold_core::ledger::cloud::command::CloudCommand;
 use leasehold_core::ledger::command::Command;
 use leasehold_node::actors::node_context::NodeContext;
-use leasehold_proto::v1;
-use leasehold_proto::v1::certification_server::Certification;
 use leasehold_types::proof::ClusterCertificate;
+use leasehold_wire::v1;
+use leasehold_wire::v1::certification_server::Certification;
 use tonic::{Request, Response, Status};
 
 use crate::service::orders::{commit_order, parse_order, wait_until_applied};

@@ -6,7 +6,7 @@ use leasehold_core::ledger::Replica;
 use leasehold_core::time::Moment;
 use leasehold_node::actors::time_of_day_ms;
 use leasehold_node::peers::NodeReports;
-use leasehold_proto::v1::WarningKind;
+use leasehold_wire::v1::WarningKind;
 
 use crate::service::warnings::Warning;
 

@@ -22,8 +22,8 @@ use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::actors::now;
 use leasehold_node::purpose::Purpose;
 use leasehold_node::random::random;
-use leasehold_proto::v1;
-use leasehold_proto::v1::cloud_server::Cloud;
+use leasehold_wire::v1;
+use leasehold_wire::v1::cloud_server::Cloud;
 use tonic::{Request, Response, Status};
 
 use crate::service::not_bootstrapped;

@@ -10,8 +10,8 @@ use leasehold_node::actors::history::cluster_time_s;
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::fanout::{denials, dry_run, holders, require_tenant};
 use leasehold_node::peers::parse_field;
-use leasehold_proto::v1;
-use leasehold_proto::v1::engines_server::Engines;
+use leasehold_wire::v1;
+use leasehold_wire::v1::engines_server::Engines;
 use tonic::{Request, Response, Status};
 
 use crate::service::callers::mark_uncertain_lists;

@@ -13,7 +13,7 @@ use leasehold_core::entitlement::{ANY_SITE, Date, LicenseSet, SetKind};
 use leasehold_core::id::{SetName, SiteName};
 use leasehold_core::ledger::cloud::ContactState;
 use leasehold_core::ledger::{ExpiryKind, Ledger};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use crate::service::status;
 use crate::service::warnings::{missing_units, unplaced_successors};

@@ -20,7 +20,7 @@ use leasehold_core::ledger::{
 use leasehold_core::time::Timings;
 use leasehold_core::usage::journal::DroppedSegments;
 use leasehold_display::format_count;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use crate::service::clocks::describe_skew;
 use crate::service::warnings::describe_override;

@@ -25,8 +25,8 @@ use leasehold_core::ledger::{
 use leasehold_core::time::Moment;
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::peers::parse_field;
-use leasehold_proto::v1;
-use leasehold_proto::v1::failover_server::Failover;
+use leasehold_wire::v1;
+use leasehold_wire::v1::failover_server::Failover;
 use tonic::{Request, Response, Status};
 
 use crate::service::orders::{

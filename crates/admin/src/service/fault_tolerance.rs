@@ -12,7 +12,7 @@ use leasehold_core::analysis::loss::VoterHealth;
 use leasehold_core::id::NodeId;
 use leasehold_core::ledger::Ledger;
 use leasehold_node::actors::node_context::NodeContext;
-use leasehold_proto::v1::{self, LeaseState, NodeRole, WarningKind};
+use leasehold_wire::v1::{self, LeaseState, NodeRole, WarningKind};
 
 use crate::service::warnings::Warning;
 

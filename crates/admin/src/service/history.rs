@@ -2,8 +2,8 @@
 //! to this node's history actor, which stores them.
 
 use leasehold_node::actors::node_context::NodeContext;
-use leasehold_proto::v1;
-use leasehold_proto::v1::history_server::History;
+use leasehold_wire::v1;
+use leasehold_wire::v1::history_server::History;
 use tonic::{Request, Response, Status};
 
 use super::engines::require_known_names;

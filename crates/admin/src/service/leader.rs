@@ -8,7 +8,7 @@ use leasehold_core::analysis::loss::VoterHealth;
 use leasehold_core::ledger::Replica;
 use leasehold_core::time::Moment;
 use leasehold_node::actors::node_context::NodeContext;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use tokio::time::Instant;
 
 /// How long to wait for an election if a majority answers. With the default timings, an election is

@@ -9,7 +9,7 @@ use leasehold_core::allocator::RAISE_LEVEL_AFTER_MS;
 use leasehold_core::ledger::Replica;
 use leasehold_core::ledger::command::Command;
 use leasehold_core::time::Moment;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 /// The level in force, and the highest level that each member supports. `None` before the cluster
 /// is bootstrapped. The leader times the automatic raise by its own clock, so only the leader

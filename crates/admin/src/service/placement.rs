@@ -15,8 +15,8 @@ use leasehold_core::id::{SetName, SiteName};
 use leasehold_core::ledger::event::OperatorOverride;
 use leasehold_core::ledger::{AwayPolicy, FailoverMode, HomeSetting, Ledger, Placement, SetRecord};
 use leasehold_node::peers::parse_field;
-use leasehold_proto::v1;
-use leasehold_proto::v1::placement::Home as WireHome;
+use leasehold_wire::v1;
+use leasehold_wire::v1::placement::Home as WireHome;
 use tonic::Status;
 
 /// Returns who placed a license set, and the placement. Both are `None` if the set has no

@@ -8,7 +8,7 @@ use leasehold_core::id::FeatureId;
 use leasehold_core::ledger::{Ledger, NotServedReason, PoolTotals};
 use leasehold_node::peers::NodeReports;
 use leasehold_node::peers::pool_use::{ClusterPoolUse, PoolUseSums};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use crate::service::status::{LiveReports, wire_set_kind, wire_set_state};
 

@@ -34,8 +34,8 @@ use leasehold_node::peers::node_reports::ReplicationLag;
 use leasehold_node::peers::summed_reports::SummedReports;
 use leasehold_node::peers::{AgedReport, NodeReports};
 use leasehold_node::purpose::Purpose;
-use leasehold_proto::v1::{self, WarningKind};
 use leasehold_storage::MembershipState;
+use leasehold_wire::v1::{self, WarningKind};
 
 use crate::service::callers::caller_status;
 use crate::service::pool_status::{add_usable_sites, pool_statuses};

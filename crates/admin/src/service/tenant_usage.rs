@@ -10,7 +10,7 @@ use leasehold_core::usage::{TenantUsage, UsageCounts};
 use leasehold_node::actors::history::tenant_query::tenant_history;
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::fanout::require_tenant;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use tonic::{Request, Response, Status};
 
 use super::engines::require_known_names;

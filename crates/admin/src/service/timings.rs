@@ -8,7 +8,7 @@
 use leasehold_core::ledger::Ledger;
 use leasehold_core::ledger::command::CommandRefusal;
 use leasehold_core::time::{LOST_CHECKOUT_TTL_MS, Timings};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use tonic::Status;
 
 use crate::service::not_bootstrapped;

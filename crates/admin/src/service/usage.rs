@@ -19,8 +19,8 @@ use leasehold_core::usage::journal::Journal;
 use leasehold_core::usage::{CounterValues, UsageCounter, UsageCounts};
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::peers::parse_field;
-use leasehold_proto::v1;
-use leasehold_proto::v1::usage_server::Usage;
+use leasehold_wire::v1;
+use leasehold_wire::v1::usage_server::Usage;
 use tonic::{Request, Response, Status};
 
 use crate::service::orders::{commit_with_retry, refusal_status};

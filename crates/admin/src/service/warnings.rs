@@ -25,8 +25,8 @@ use leasehold_node::address_check::address_advice;
 use leasehold_node::certificates::Certificates;
 use leasehold_node::dependencies::{self, DependencyFailures};
 use leasehold_node::peers::NodeReports;
-use leasehold_proto::v1::{self, WarningKind, WarningSeverity};
 use leasehold_types::certificate::CertificateExpiry;
+use leasehold_wire::v1::{self, WarningKind, WarningSeverity};
 
 /// A sentence for the operator, and what programs such as the dashboard need to know about it.
 #[derive(Debug)]

@@ -14,7 +14,7 @@ use leasehold_core::analysis::loss::{
 use leasehold_core::id::{NodeId, SiteName};
 use leasehold_core::ledger::Ledger;
 use leasehold_node::peers::NodeReports;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use tonic::Status;
 
 use crate::service::not_bootstrapped;

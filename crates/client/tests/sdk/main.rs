@@ -5,6 +5,7 @@ mod calls;
 mod check;
 mod released;
 mod released_book;
+mod released_types;
 mod support;
 mod tls;
 mod trust;

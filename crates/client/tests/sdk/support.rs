@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex};
 
 use leasehold_client::{Client, ClientConfig, Deadlines, Endpoint, Observer, Security, Use};
 use leasehold_clock::Clock;
-use leasehold_proto::v1::licensing_server::{Licensing, LicensingServer};
-use leasehold_proto::v1::start_check_server::{StartCheck, StartCheckServer};
-use leasehold_proto::v1::*;
 use leasehold_transport::{Listener, serve_grpc};
+use leasehold_wire::v1::licensing_server::{Licensing, LicensingServer};
+use leasehold_wire::v1::start_check_server::{StartCheck, StartCheckServer};
+use leasehold_wire::v1::*;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_stream::wrappers::TcpListenerStream;

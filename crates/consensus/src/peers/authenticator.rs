@@ -16,8 +16,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use leasehold_core::id::{ClusterId, Generation, Incarnation, NodeId};
-use leasehold_proto::internal::v1::Header;
 use leasehold_storage::MembershipState;
+use leasehold_wire::internal::v1::Header;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::metadata::{MetadataMap, MetadataValue};

@@ -13,8 +13,8 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
 use leasehold_core::id::NodeId;
-use leasehold_proto::internal::v1::raft_client::RaftClient;
-use leasehold_proto::internal::v1::{Header, SnapshotChunk};
+use leasehold_wire::internal::v1::raft_client::RaftClient;
+use leasehold_wire::internal::v1::{Header, SnapshotChunk};
 use openraft::errors::{NetworkError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RPCTypes};
@@ -342,8 +342,8 @@ fn split_snapshot(
 
 #[cfg(test)]
 mod tests {
-    use leasehold_proto::internal::v1::raft_server::{Raft, RaftServer};
-    use leasehold_proto::internal::v1::{RaftRequest, RaftResponse};
+    use leasehold_wire::internal::v1::raft_server::{Raft, RaftServer};
+    use leasehold_wire::internal::v1::{RaftRequest, RaftResponse};
     use openraft::entry::RaftEntry;
     use openraft::errors::RPCError;
     use openraft::impls::leader_id_adv::LeaderId;

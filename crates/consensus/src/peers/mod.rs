@@ -19,8 +19,8 @@ mod server;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leasehold_proto::internal::v1::Header;
 pub use leasehold_types::certificate::{ExpectedPeer, PeerCertificate, WrongCertificate};
+use leasehold_wire::internal::v1::Header;
 use tonic::body::Body;
 use tonic::codegen::{StdError, http};
 use tonic::transport::{Channel, Endpoint};

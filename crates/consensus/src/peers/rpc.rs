@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
-use leasehold_proto::internal::v1::raft_client::RaftClient;
-use leasehold_proto::internal::v1::{Header, RaftRequest, RaftResponse};
+use leasehold_wire::internal::v1::raft_client::RaftClient;
+use leasehold_wire::internal::v1::{Header, RaftRequest, RaftResponse};
 use openraft::errors::{NetworkError, RPCError, Timeout, Unreachable};
 use openraft::network::RPCTypes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};

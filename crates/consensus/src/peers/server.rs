@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use leasehold_core::id::{ClusterId, Generation};
-use leasehold_proto::internal::v1::raft_server::{Raft as RaftRpc, RaftServer};
-use leasehold_proto::internal::v1::{Header, RaftRequest, RaftResponse, SnapshotChunk};
+use leasehold_wire::internal::v1::raft_server::{Raft as RaftRpc, RaftServer};
+use leasehold_wire::internal::v1::{Header, RaftRequest, RaftResponse, SnapshotChunk};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::RaftError;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, FlushPoint};

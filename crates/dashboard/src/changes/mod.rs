@@ -10,7 +10,7 @@ pub(crate) mod preview;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use leasehold_pages::{PageQuery, build_url};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use tonic::Status;
 
 use crate::api::InProcessApi;

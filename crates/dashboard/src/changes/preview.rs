@@ -14,7 +14,7 @@ use leasehold_display::{format_count, format_duration, format_list};
 use leasehold_pages::{
     Block, Button, Cell, Form, FormField, Input, Page, ROWS_PER_PAGE, Section, Table, Tone,
 };
-use leasehold_proto::v1::{self, Departure};
+use leasehold_wire::v1::{self, Departure};
 use tonic::Status;
 
 use super::{OperatorAction, decode_upload};

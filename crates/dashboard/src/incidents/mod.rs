@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use leasehold_pages::Concern;
 use leasehold_pages::incident::Incident;
-use leasehold_proto::v1::{self, LeaseState, WarningKind};
+use leasehold_wire::v1::{self, LeaseState, WarningKind};
 pub(crate) use timeline::timeline;
 
 use crate::concerns::mentioned_backup_sets;

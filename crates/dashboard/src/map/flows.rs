@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_proto::v1::LeaseState;
+use leasehold_wire::v1::LeaseState;
 
 use crate::overview::ClusterOverview;
 

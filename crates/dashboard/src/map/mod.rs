@@ -13,7 +13,7 @@ pub(crate) use flows::CheckoutFlows;
 use leasehold_display::{SiteState, format_list, format_rough_duration, lease_state_label};
 use leasehold_pages::Tone;
 use leasehold_pages::map::{ClusterMap, Flow, MapNode, MapSet, MapSite};
-use leasehold_proto::v1::{self, LeaseState, SetState};
+use leasehold_wire::v1::{self, LeaseState, SetState};
 
 use crate::overview::ClusterOverview;
 use crate::pages::node_url;

@@ -4,7 +4,7 @@
 use leasehold_display::{format_count, format_list};
 use leasehold_pages::Tone;
 use leasehold_pages::map::Resilience;
-use leasehold_proto::v1::{self, LeaseState, NodeRole};
+use leasehold_wire::v1::{self, LeaseState, NodeRole};
 
 use crate::overview::ClusterOverview;
 

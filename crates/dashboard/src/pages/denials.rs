@@ -8,7 +8,7 @@ use leasehold_display::{
     reason_name, to_sentence,
 };
 use leasehold_pages::{Block, Cell, Concern, FormField, Input, Page, Section, Table, Tone};
-use leasehold_proto::v1::{self, DeniedCaller};
+use leasehold_wire::v1::{self, DeniedCaller};
 use tonic::Status;
 
 use super::tenants::with_tenant_column;

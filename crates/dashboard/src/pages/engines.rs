@@ -7,7 +7,7 @@ use leasehold_display::{
     to_sentence,
 };
 use leasehold_pages::{Block, Cell, FormField, Input, Page, ROWS_PER_PAGE, Section, Table, Tone};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use tonic::Status;
 
 use super::tenants::with_tenant_column;

@@ -3,7 +3,7 @@
 
 use leasehold_display::{audit_user_label, describe_audit_action, describe_audit_result};
 use leasehold_pages::{Block, Cell, Page, Table, Tone};
-use leasehold_proto::v1::{self, AuditResult};
+use leasehold_wire::v1::{self, AuditResult};
 use tonic::Status;
 
 use super::{JUST_FETCHED_TEXT, PageContext, or_dash};

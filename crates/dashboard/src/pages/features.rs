@@ -12,7 +12,7 @@ use leasehold_display::{
     format_rough_duration, history_lost_calls, history_went_without, ms_since,
 };
 use leasehold_pages::{Block, Button, Cell, Page, Section, Table, Tone, build_url};
-use leasehold_proto::v1::{self, HistoryDetail};
+use leasehold_wire::v1::{self, HistoryDetail};
 use tonic::Status;
 
 use super::history::{DAY_S, FeatureHistory, Period};

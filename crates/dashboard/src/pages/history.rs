@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use leasehold_display::{history_lost_calls, history_went_without};
 use leasehold_pages::{Block, ROWS_PER_PAGE, Table};
-use leasehold_proto::v1::{self, HistoryDetail, HistoryStep};
+use leasehold_wire::v1::{self, HistoryDetail, HistoryStep};
 use tonic::Status;
 
 use super::PageContext;

@@ -4,7 +4,7 @@
 use leasehold_display::{describe_caller_window, format_rough_duration};
 use leasehold_pages::incident::{Incident, Incidents};
 use leasehold_pages::{Block, Cell, Page, Section};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use super::{PageContext, features};
 use crate::incidents::{self, Subject};

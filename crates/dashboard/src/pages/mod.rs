@@ -29,9 +29,9 @@ use leasehold_display::{INEXACT_COUNT_NOTE, format_list, to_sentence};
 use leasehold_pages::{
     Block, Button, Cell, Form, FormField, Icon, Input, MenuGroup, Page, PageQuery, Tone, build_url,
 };
-use leasehold_proto::v1;
 use leasehold_sessions::Session;
 use leasehold_transport::Role;
+use leasehold_wire::v1;
 use tonic::Status;
 
 use crate::DashboardBackend;

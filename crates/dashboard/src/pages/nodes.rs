@@ -7,7 +7,7 @@
 
 use leasehold_display::{SiteState, format_us_as_ms, lease_state_label, node_role_label};
 use leasehold_pages::{Block, Cell, Page, Section, Table, Tone};
-use leasehold_proto::v1::{self, LeaseState};
+use leasehold_wire::v1::{self, LeaseState};
 
 use super::{PageContext, events, or_dash};
 use crate::changes::OperatorAction;

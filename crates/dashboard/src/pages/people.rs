@@ -2,8 +2,8 @@
 //! administrator invites a person or a wall screen.
 
 use leasehold_pages::{Block, Button, Cell, FormField, Input, Page, Section, Table, Tone};
-use leasehold_proto::v1;
 use leasehold_sessions::format_remaining;
+use leasehold_wire::v1;
 use tonic::{Request, Status};
 
 use super::{PageContext, or_dash};

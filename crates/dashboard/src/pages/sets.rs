@@ -9,7 +9,7 @@ use leasehold_display::{
     format_duration, format_list, format_rough_duration, set_kind_label, set_state_label,
 };
 use leasehold_pages::{Block, Cell, FormField, Input, Page, Section, Table, Tone};
-use leasehold_proto::v1::{self, SetKind, SetState};
+use leasehold_wire::v1::{self, SetKind, SetState};
 use tonic::Status;
 
 use super::{PageContext, or_dash};

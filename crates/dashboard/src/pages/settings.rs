@@ -3,7 +3,7 @@
 
 use leasehold_display::ms_since;
 use leasehold_pages::{Block, Cell, Page, Section, Table, Tone};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use super::PageContext;
 use crate::view::result_section;

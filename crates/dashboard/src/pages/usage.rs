@@ -14,7 +14,7 @@ use leasehold_display::{
     history_went_without,
 };
 use leasehold_pages::{Block, Button, Cell, Form, Page, Section, Table, build_url};
-use leasehold_proto::v1::{self, HistoryStep};
+use leasehold_wire::v1::{self, HistoryStep};
 use tonic::Status;
 
 use super::history::{DAY_S, FEW_FEATURES, FeatureHistory, Period, format_instant, known_percent};

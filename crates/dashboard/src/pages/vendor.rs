@@ -6,8 +6,8 @@
 
 use leasehold_display::{contact_state_label, format_count, format_list, format_rough_duration};
 use leasehold_pages::{Block, Button, Cell, Form, FormField, Input, Page, Section, Table, Tone};
-use leasehold_proto::v1::{self, ContactState};
 use leasehold_types::exchange::Report;
+use leasehold_wire::v1::{self, ContactState};
 use tonic::Status;
 
 use super::{PageContext, or_dash, report};

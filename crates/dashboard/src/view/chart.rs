@@ -14,7 +14,7 @@ use leasehold_pages::chart::{
     AxisKind, Chart, Layer, MAX_TICKS, Mark, Scale, TimeAxis, band_path, shade_path,
     sparkline_path, strip_path,
 };
-use leasehold_proto::v1::{self, CallCount, HistoryRow};
+use leasehold_wire::v1::{self, CallCount, HistoryRow};
 
 /// If more than this many times the peak was bought, that line is left out: it would flatten the use.
 const MAX_BOUGHT_PER_PEAK: u64 = 5;

@@ -4,7 +4,7 @@ pub(crate) mod chart;
 
 use leasehold_display::{format_call_count, format_rough_duration, format_seconds, to_sentence};
 use leasehold_pages::{Block, Cell, Section, Tone};
-use leasehold_proto::v1::CallCount;
+use leasehold_wire::v1::CallCount;
 use tonic::Status;
 
 /// A section with the blocks, or with the error of the request that should have produced them.

@@ -6,10 +6,11 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use leasehold_client::{Connection, new_request_id};
+use leasehold_client::connection::Connection;
+use leasehold_client::new_request_id;
 use leasehold_display::reason_name;
-use leasehold_proto::v1;
-use leasehold_proto::v1::{checkin_answer, checkout_answer};
+use leasehold_wire::v1;
+use leasehold_wire::v1::{checkin_answer, checkout_answer};
 use tokio::task::JoinSet;
 
 use super::report::LatencySamples;

@@ -23,7 +23,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use echo::EchoServer;
-use leasehold_client::{ClientConfig, Connection, Deadlines, Endpoint, Security};
+use leasehold_client::connection::Connection;
+use leasehold_client::{ClientConfig, Deadlines, Endpoint, Security};
 pub use load::Load;
 use load::LoadMeasurement;
 use node::EmbeddedNode;

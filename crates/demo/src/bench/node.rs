@@ -10,11 +10,11 @@ use leasehold_local_cluster::cluster::ClusterProcesses;
 use leasehold_local_cluster::layout::{NodeLayout, NodePorts, PlainTextListeners};
 use leasehold_local_cluster::operator::OperatorClient;
 use leasehold_local_cluster::vendor;
-use leasehold_proto::v1;
 use leasehold_server::config::NodeConfig;
 use leasehold_server::{Certificates, Node, StartOptions, Telemetry};
 use leasehold_transport::{ListenerKind, Role, Transport};
 use leasehold_types::names::NodeId;
+use leasehold_wire::v1;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 

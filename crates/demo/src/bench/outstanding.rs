@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use leasehold_client::Connection;
+use leasehold_client::connection::Connection;
 use leasehold_display::{new_table, render_table};
 use serde::Serialize;
 

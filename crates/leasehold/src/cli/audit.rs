@@ -9,7 +9,7 @@ use leasehold_display::{
     audit_result_name, audit_user_label, describe_audit_action, describe_audit_result,
     format_timestamp, new_table, render_table,
 };
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;

@@ -10,11 +10,11 @@ use anyhow::Context;
 use clap::{Args, Subcommand};
 use leasehold_authority::KEY_MODE;
 use leasehold_display::{format_duration, format_time, ms_since};
-use leasehold_proto::internal::v1::SaveOwnBackupRequest;
-use leasehold_proto::v1;
 use leasehold_server::config::{IdSource, NodeConfig};
 use leasehold_server::{Backup, restore_backup};
 use leasehold_types::names::{ClusterId, ShortText};
+use leasehold_wire::internal::v1::SaveOwnBackupRequest;
+use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::{AdminOptions, AdminTarget};

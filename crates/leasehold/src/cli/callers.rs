@@ -6,7 +6,7 @@ use leasehold_display::{
     describe_recent_callers, format_count, format_timestamp, harmed_calls_reason, known_call_count,
     reason_name,
 };
-use leasehold_proto::v1::{self, CallerCondition};
+use leasehold_wire::v1::{self, CallerCondition};
 use serde::Serialize;
 
 use super::outage::OutageRow;

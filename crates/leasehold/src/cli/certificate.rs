@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::Args;
-use leasehold_proto::v1;
 use leasehold_types::entitlement::key_id;
+use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;

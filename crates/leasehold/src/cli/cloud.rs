@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use leasehold_display::{contact_state_name, format_timestamp, new_table, render_table};
-use leasehold_proto::v1;
 use leasehold_types::entitlement::key_id;
+use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;

@@ -10,10 +10,10 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use leasehold_display::{format_duration, new_table, render_table};
-use leasehold_proto::v1;
-use leasehold_proto::v1::admin_client::AdminClient;
 use leasehold_server::config::read_vendor_key;
 use leasehold_types::entitlement::key_id;
+use leasehold_wire::v1;
+use leasehold_wire::v1::admin_client::AdminClient;
 use serde::Serialize;
 use tonic::transport::Channel;
 

@@ -9,7 +9,7 @@ use leasehold_display::{
     describe_last_answer, format_call_count, format_list, format_timestamp, known_call_count,
     new_tenant_table, policy_rule_name, reason_name, render_table,
 };
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use serde::{Serialize, Serializer};
 
 use super::admin::AdminOptions;

@@ -7,10 +7,10 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use leasehold_proto::v1;
-use leasehold_proto::v1::admin_client::AdminClient;
-use leasehold_proto::v1::licensing_client::LicensingClient;
 use leasehold_transport::{Connector, was_never_connected};
+use leasehold_wire::v1;
+use leasehold_wire::v1::admin_client::AdminClient;
+use leasehold_wire::v1::licensing_client::LicensingClient;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 

@@ -12,7 +12,7 @@ use leasehold_display::{
     diagnostic_result_name, diagnostic_step_label, diagnostic_step_name, format_timestamp,
     format_us_as_ms, new_table, render_table,
 };
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;

@@ -13,16 +13,17 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use clap::builder::BoolishValueParser;
+use leasehold_client::connection::Connection;
 use leasehold_client::{
-    CallError, ClientConfig, Connection, Deadlines, Denial, Endpoint, Security, TlsFiles,
-    new_request_id, rule_name,
+    CallError, ClientConfig, Deadlines, Denial, Endpoint, Security, TlsFiles, new_request_id,
+    rule_name,
 };
 use leasehold_display::reason_name;
-use leasehold_proto::v1;
-use leasehold_proto::v1::{checkin_answer, checkout_answer, renew_answer};
 use leasehold_types::file_text;
 use leasehold_types::limits::RECEIPT_BYTES_MAX;
 use leasehold_types::names::TenantName;
+use leasehold_wire::v1;
+use leasehold_wire::v1::{checkin_answer, checkout_answer, renew_answer};
 use serde::Serialize;
 use tonic::Code;
 

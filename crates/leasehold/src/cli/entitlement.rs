@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use leasehold_proto::v1;
 use leasehold_types::entitlement::key_id;
 use leasehold_types::file_text;
 use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
+use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use jiff::Timestamp;
 use leasehold_display::format_local_time;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use leasehold_display::{format_count, format_duration, new_table, render_table};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;

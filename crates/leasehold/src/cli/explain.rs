@@ -9,8 +9,8 @@ use leasehold_display::{
     describe_dry_run_denial, describe_dry_run_tenant, describe_expectation, describe_obstacle,
     new_table, policy_rule_name, reason_name, render_table, set_kind_name,
 };
-use leasehold_proto::v1;
-use leasehold_proto::v1::{Expectation, SetObstacle};
+use leasehold_wire::v1;
+use leasehold_wire::v1::{Expectation, SetObstacle};
 use serde::Serialize;
 
 use super::admin::AdminOptions;

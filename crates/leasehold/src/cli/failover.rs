@@ -14,7 +14,7 @@ use clap::{Args, Subcommand};
 use leasehold_display::{
     format_duration, format_timestamp, new_table, render_table, set_state_name,
 };
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;

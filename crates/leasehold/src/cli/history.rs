@@ -14,8 +14,8 @@ use leasehold_display::{
     format_duration, format_local_minute, format_local_time, format_seconds, format_tenths,
     history_lost_calls, history_went_without, known_call_count, new_table, render_table,
 };
-use leasehold_proto::v1;
 use leasehold_types::spreadsheet::text_cell;
+use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;

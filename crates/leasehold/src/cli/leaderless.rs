@@ -5,7 +5,7 @@
 //! The command then prints the stale result anyway, and exits with code 3 so that scripts notice.
 
 use leasehold_display::{format_duration, recovery_advice};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::print::print_notice;

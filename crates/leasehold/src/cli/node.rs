@@ -8,8 +8,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use leasehold_proto::v1;
 use leasehold_types::names::NodeName;
+use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::{AdminOptions, BOOTSTRAP_TIMEOUT};

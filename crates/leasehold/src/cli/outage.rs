@@ -4,7 +4,7 @@
 
 use clap::{Args, Subcommand};
 use leasehold_display::{format_list, format_seconds, format_timestamp, new_table, render_table};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;

@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use leasehold_display::{format_count, format_list, new_table, render_table};
-use leasehold_proto::v1;
 use leasehold_types::limits::POLICY_FILE_BYTES_MAX;
+use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;

@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use leasehold_display::{format_duration, format_list, format_time};
-use leasehold_proto::v1;
 use leasehold_server::recovery::{
     CoordinatorError, LOST_CHECKOUT_TTL_MS, RecoveryChoice, RecoveryId, RecoveryMode, RecoveryPlan,
     RecoveryRequest, RecoveryStep, SurvivorLink, SurvivorState, inspect_and_plan, recover, wire,
 };
 use leasehold_types::names::{ClusterId, NodeId, ShortText};
+use leasehold_wire::v1;
 use serde::Serialize;
 use tonic::Status;
 

@@ -9,7 +9,7 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 use leasehold_display::{format_duration, new_table, render_table, set_kind_name, set_state_name};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use serde::Serialize;
 

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;

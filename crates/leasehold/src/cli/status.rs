@@ -14,7 +14,7 @@ use leasehold_display::{
     SiteState, format_duration, lease_state_name, new_table, node_role_name, reason_name,
     render_table, set_kind_name, set_state_name,
 };
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;

@@ -5,8 +5,8 @@ use jiff::tz::TimeZone;
 use leasehold_display::{
     format_distinct_minute, format_local_minute, format_tenths, new_table, render_table,
 };
-use leasehold_proto::v1;
 use leasehold_types::spreadsheet::text_cell;
+use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::print::write_stdout;

@@ -5,7 +5,7 @@
 //! `golden/`.
 
 use clap::{CommandFactory, Parser};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use super::leaderless::LeaderCheck;
 use super::print::to_pretty_json;

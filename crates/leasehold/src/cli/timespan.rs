@@ -13,7 +13,7 @@ use jiff::fmt::temporal::Pieces;
 use jiff::tz::TimeZone;
 use jiff::{Span, Timestamp, ZonedDateTime};
 use leasehold_display::{configured_time_zone, parse_duration_ms};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use super::{AdminTarget, Failure};
 

@@ -13,8 +13,8 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use jiff::ZonedDateTime;
 use leasehold_display::{new_table, render_table, set_kind_name};
-use leasehold_proto::v1;
 use leasehold_server::{StoredJournal, read_usage};
+use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use leasehold_display::{new_table, render_table, set_kind_name};
-use leasehold_proto::v1;
 use leasehold_types::spreadsheet::text_cell;
+use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;

@@ -12,7 +12,7 @@ use leasehold_display::{
     CALL_AGE_NOTE, UNLISTED_CALLS_NOTE, format_engine_instance, format_list, format_seconds,
     format_timestamp, new_table, new_tenant_table, render_table,
 };
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;

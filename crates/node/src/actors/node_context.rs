@@ -28,9 +28,9 @@ use leasehold_core::id::{NodeId, PoolId};
 use leasehold_core::ledger::command::{Command, CommandOutcome};
 use leasehold_core::usage::history::MinuteRecord;
 use leasehold_core::usage::journal::Journal;
-use leasehold_proto::v1;
 use leasehold_transport::Pseudonyms;
 use leasehold_vendor_client::RejectedProxyCredentials;
+use leasehold_wire::v1;
 use tonic::Status;
 
 use crate::actors::allocator::handle::AllocatorHandle;

@@ -10,7 +10,7 @@ use std::collections::btree_map::Entry;
 use leasehold_core::activity::{CallFailure, CallOutcome, CallRecord};
 use leasehold_core::grantor::message::FeatureUnits;
 use leasehold_core::limits::WAIT_MS_MAX;
-use leasehold_proto::v1::{self, DeniedCaller};
+use leasehold_wire::v1::{self, DeniedCaller};
 
 use super::{NodeResponses, effective_limit, silent_node_ids, tenant_name};
 use crate::actors::node_context::NodeContext;

@@ -16,7 +16,7 @@ use leasehold_core::grantor::{DryRun, DryRunVerdict, SetUnavailableReason};
 use leasehold_core::id::{FeatureId, SiteName};
 use leasehold_core::ledger::{Ledger, SetState};
 use leasehold_core::usage::UsageCounter;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use tonic::Status;
 
 use super::holders::parse_client_id;

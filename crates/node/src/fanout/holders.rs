@@ -11,7 +11,7 @@ use std::net::IpAddr;
 
 use leasehold_core::grantor::{EngineProcess, EngineSlot, RunningCheckout};
 use leasehold_core::id::{ClientId, FeatureId, PoolId, TenantId};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use super::running_calls::{features_by_pool, is_engine_of, scan_checkouts};
 use super::{NodeResponses, effective_limit, silent_node_ids, site_of, tenant_name};

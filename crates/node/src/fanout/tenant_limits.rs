@@ -5,7 +5,7 @@ use leasehold_core::analysis::idle_units::available_by_tenant;
 use leasehold_core::analysis::loss::ReportsByNode;
 use leasehold_core::id::{FeatureId, PoolId, TenantId};
 use leasehold_core::ledger::Ledger;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use tonic::Status;
 
 use super::holders::parse_client_id;

@@ -19,10 +19,10 @@ use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_consensus::Peer;
 use leasehold_core::id::{Address, ClusterId, NodeId, ShortText};
 use leasehold_core::ledger::command::OperatorOrder;
-use leasehold_proto::internal::v1 as wire;
-use leasehold_proto::internal::v1::membership_client::MembershipClient;
 use leasehold_storage::MembershipState;
 use leasehold_transport::TlsFault;
+use leasehold_wire::internal::v1 as wire;
+use leasehold_wire::internal::v1::membership_client::MembershipClient;
 
 use self::planner::{Answer, Description, FormationStep, Survey};
 use crate::bootstrap::Bootstrapper;

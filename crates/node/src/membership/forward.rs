@@ -3,7 +3,7 @@
 
 use leasehold_core::id::NodeId;
 use leasehold_core::ledger::command::OperatorOrder;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use tonic::Status;
 
 use super::{Membership, MembershipChange};

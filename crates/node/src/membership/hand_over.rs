@@ -10,8 +10,8 @@ use std::time::Duration;
 use futures::future::{join, join_all};
 use leasehold_core::id::NodeId;
 use leasehold_core::ledger::command::OperatorOrder;
-use leasehold_proto::internal::v1 as wire;
-use leasehold_proto::v1;
+use leasehold_wire::internal::v1 as wire;
+use leasehold_wire::v1;
 use tokio::time::Instant;
 use tonic::Status;
 

@@ -41,9 +41,9 @@ use leasehold_consensus::{Consensus, Peer, PeerGrpcChannel, node_removed_status}
 use leasehold_core::id::{Address, ClusterId, Generation, NodeId, ProcessId};
 use leasehold_core::ledger::command::{Command, OperatorOrder};
 use leasehold_core::ledger::{Level, SupportedLevels};
-use leasehold_proto::internal::v1 as wire;
-use leasehold_proto::internal::v1::membership_client::MembershipClient;
 use leasehold_storage::{MembershipState, MembershipStore};
+use leasehold_wire::internal::v1 as wire;
+use leasehold_wire::internal::v1::membership_client::MembershipClient;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tonic::Status;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use leasehold_core::id::NodeId;
-use leasehold_proto::internal::v1 as wire;
+use leasehold_wire::internal::v1 as wire;
 
 use super::Membership;
 

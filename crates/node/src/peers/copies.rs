@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use leasehold_core::id::NodeId;
-use leasehold_proto::internal::v1 as wire;
-use leasehold_proto::v1;
+use leasehold_wire::internal::v1 as wire;
+use leasehold_wire::v1;
 
 use super::{PeerError, Peers};
 

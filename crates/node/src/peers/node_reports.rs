@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use leasehold_core::grantor::message::PoolUse;
 use leasehold_core::id::{NodeId, PoolId};
-use leasehold_proto::internal::v1 as wire;
+use leasehold_wire::internal::v1 as wire;
 use tonic::Status;
 
 use super::summed_reports::SummedReports;

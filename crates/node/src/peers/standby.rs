@@ -12,8 +12,8 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use leasehold_consensus::{ConsensusStatus, PeerGrpcChannel};
 use leasehold_core::id::NodeId;
-use leasehold_proto::internal::v1::CallBackRequest;
-use leasehold_proto::internal::v1::membership_client::MembershipClient;
+use leasehold_wire::internal::v1::CallBackRequest;
+use leasehold_wire::internal::v1::membership_client::MembershipClient;
 use tokio::time::{Instant, MissedTickBehavior};
 use tonic::Request;
 

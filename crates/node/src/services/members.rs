@@ -6,8 +6,8 @@
 use leasehold_consensus::{Peer, node_removed_status};
 use leasehold_core::id::{Address, ClusterId, Incarnation, NodeId, ShortText};
 use leasehold_core::ledger::command::{Command, OperatorOrder, Proposer};
-use leasehold_proto::internal::v1 as wire;
-use leasehold_proto::internal::v1::membership_server::Membership as MembershipRpc;
+use leasehold_wire::internal::v1 as wire;
+use leasehold_wire::internal::v1::membership_server::Membership as MembershipRpc;
 use tonic::{Extensions, Request, Response, Status};
 
 use crate::actors::node_context::propose_error_to_status;

@@ -5,8 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-use leasehold_proto::v1;
-use leasehold_proto::v1::licensing_client::LicensingClient;
+use leasehold_wire::v1;
+use leasehold_wire::v1::licensing_client::LicensingClient;
 use tonic::transport::Channel;
 
 use crate::support::*;

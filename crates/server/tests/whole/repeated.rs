@@ -8,8 +8,8 @@ use std::fmt::Debug;
 use leasehold_core::entitlement::SigningKey;
 use leasehold_core::id::ClusterId;
 use leasehold_local_cluster::vendor;
-use leasehold_proto::v1;
-use leasehold_proto::v1::failover_client::FailoverClient;
+use leasehold_wire::v1;
+use leasehold_wire::v1::failover_client::FailoverClient;
 
 use crate::support::*;
 

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant, SystemTime};
 use leasehold_core::id::{Incarnation, NodeId};
 use leasehold_core::usage::history::{MinuteRecord, UsedUnits};
 use leasehold_node::actors::history::archive::HistoryArchive;
-use leasehold_proto::v1;
-use leasehold_proto::v1::audit_client::AuditClient;
-use leasehold_proto::v1::history_client::HistoryClient;
 use leasehold_storage::{DataDirectory, DirectoryOpenOptions};
+use leasehold_wire::v1;
+use leasehold_wire::v1::audit_client::AuditClient;
+use leasehold_wire::v1::history_client::HistoryClient;
 
 use crate::support::*;
 

@@ -6,8 +6,8 @@
 
 use std::time::{Duration, Instant};
 
-use leasehold_proto::v1;
-use leasehold_proto::v1::usage_client::UsageClient;
+use leasehold_wire::v1;
+use leasehold_wire::v1::usage_client::UsageClient;
 
 use crate::support::*;
 

@@ -4,7 +4,7 @@
 //! features. A *receipt* is the proof of a checkout, with which an engine renews it or checks it
 //! in. `tests/cluster` tests real processes, with TLS and kill -9.
 
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use tonic::transport::Endpoint;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus::{self, NotServing, Serving};

@@ -7,8 +7,8 @@
 
 use std::time::{Duration, Instant};
 
-use leasehold_proto::v1;
-use leasehold_proto::v1::admin_client::AdminClient;
+use leasehold_wire::v1;
+use leasehold_wire::v1::admin_client::AdminClient;
 use tonic::transport::Channel;
 
 use crate::support::*;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use leasehold_clock::Clock;
 use leasehold_core::entitlement::LicenseSet;
 use leasehold_local_cluster::vendor::backup_set;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use super::checker::time_above_units;
 use super::{ChaosRun, ENTITLED};

@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leasehold_proto::v1;
 use leasehold_results::LayerResults;
+use leasehold_wire::v1;
 
 use super::backup::entitled_units;
 use super::{ChaosFault, ChaosOutcome, ChaosRun};

@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 pub use commands::REQUIRED_PREFIX;
 use leasehold_local_cluster::license_node::LicenseNode;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 pub use programs::Release;
 use serde_json::Value;
 pub use transcript::differences;

@@ -9,11 +9,11 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use leasehold_proto::v1;
-use leasehold_proto::v1::admin_client::AdminClient;
-use leasehold_proto::v1::cloud_client::CloudClient;
-use leasehold_proto::v1::diagnostics_client::DiagnosticsClient;
-use leasehold_proto::v1::history_client::HistoryClient;
+use leasehold_wire::v1;
+use leasehold_wire::v1::admin_client::AdminClient;
+use leasehold_wire::v1::cloud_client::CloudClient;
+use leasehold_wire::v1::diagnostics_client::DiagnosticsClient;
+use leasehold_wire::v1::history_client::HistoryClient;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;

@@ -16,7 +16,7 @@ use leasehold_cluster_tests::{
 };
 use leasehold_core::entitlement::LicenseSet;
 use leasehold_local_cluster::vendor::production_set;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use crate::node_ids::next_node;
 

@@ -7,8 +7,8 @@
 use leasehold_cluster_tests::{Cluster, ClusterSettings, vendor_key};
 use leasehold_core::entitlement::{Entitlement, SigningKey};
 use leasehold_core::id::ClusterId;
-use leasehold_proto::v1;
-use leasehold_proto::v1::admin_client::AdminClient;
+use leasehold_wire::v1;
+use leasehold_wire::v1::admin_client::AdminClient;
 use tonic::transport::Channel;
 
 const ENTITLED: [(&str, u64); 2] = [("asr.tier1", 10), ("tts.chris", 5)];

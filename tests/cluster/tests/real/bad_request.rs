@@ -7,9 +7,9 @@
 use std::time::Duration;
 
 use leasehold_cluster_tests::{Cluster, ClusterSettings, wait_until};
-use leasehold_proto::v1;
-use leasehold_proto::v1::Reason;
-use leasehold_proto::v1::licensing_client::LicensingClient;
+use leasehold_wire::v1;
+use leasehold_wire::v1::Reason;
+use leasehold_wire::v1::licensing_client::LicensingClient;
 use tonic::transport::Channel;
 
 const ENTITLED: [(&str, u64); 1] = [("asr.tier1", 10)];

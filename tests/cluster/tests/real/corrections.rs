@@ -15,8 +15,8 @@ use leasehold_cluster_tests::{
 use leasehold_consensus::EntrySkip;
 use leasehold_consensus::testing::skip_for_newest_entry;
 use leasehold_core::id::{Incarnation, NodeId};
-use leasehold_proto::v1;
 use leasehold_storage::{DataDirectory, DirectoryOpenOptions};
+use leasehold_wire::v1;
 use tokio::process::Child;
 use tonic::Code;
 

@@ -12,7 +12,7 @@ use leasehold_cluster_tests::{
     Cluster, ClusterSettings, EngineGroup, SOLD_UNITS, enroll, run_admin, run_cli, sleep_for,
     start_enrolled, wait_until,
 };
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use crate::node_ids::other_nodes;
 use crate::usage::{aggregated_recognitions, report_recognitions};

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use leasehold_cluster_tests::{CliOutput, Cluster, ClusterSettings, run_cli, wait_until};
 use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
-use leasehold_proto::v1;
 use leasehold_transport::{Identity, Role};
+use leasehold_wire::v1;
 
 const ENTITLED: [(&str, u64); 1] = [("asr.tier1", 10)];
 /// How long to wait for the expected output. By then, the lease of a dead node has ended, and every

@@ -9,7 +9,7 @@ use leasehold_cluster_tests::{
     Cluster, ClusterSettings, EngineGroup, NodeLayout, NodePorts, expect_startup_failure, http_get,
     node_command, sleep_checkout_ttl, wait_until,
 };
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use tonic::Code;
 
 use crate::node_ids::next_node;

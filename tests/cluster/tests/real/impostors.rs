@@ -9,10 +9,10 @@ use leasehold_cluster_tests::{Cluster, ClusterSettings, NodeLayout, fetch_metric
 use leasehold_consensus::testing::max_term_vote_request;
 use leasehold_core::id::{ClusterId, NodeId};
 use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
-use leasehold_proto::internal::v1 as internal;
-use leasehold_proto::internal::v1::membership_client::MembershipClient;
-use leasehold_proto::internal::v1::raft_client::RaftClient;
 use leasehold_transport::Identity;
+use leasehold_wire::internal::v1 as internal;
+use leasehold_wire::internal::v1::membership_client::MembershipClient;
+use leasehold_wire::internal::v1::raft_client::RaftClient;
 use tonic::Code;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 

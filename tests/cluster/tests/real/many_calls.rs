@@ -10,7 +10,7 @@ use leasehold_cluster_tests::{
     CallPattern, Cluster, ClusterSettings, EngineGroup, assert_not_over_issued, cpu_time,
     wait_for_running_calls,
 };
-use leasehold_proto::v1::StatusRequest;
+use leasehold_wire::v1::StatusRequest;
 
 type FeatureUnitList = &'static [(&'static str, u64)];
 

@@ -9,7 +9,7 @@ use leasehold_client::Client;
 use leasehold_cluster_tests::{
     Cluster, ClusterSettings, Release, fetch_metric, leasehold_program, wait_until,
 };
-use leasehold_proto::v1::SetNodeAddressRequest;
+use leasehold_wire::v1::SetNodeAddressRequest;
 
 /// The smallest `snapshots.every_entries` that a node accepts.
 const ENTRIES_PER_SNAPSHOT: u64 = 100;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use leasehold_cluster_tests::{Cluster, wait_until};
 use leasehold_core::limits::{ITEMS_IN_FLIGHT_MAX, ITEMS_PER_REQUEST_MAX};
-use leasehold_proto::v1;
-use leasehold_proto::v1::licensing_client::LicensingClient;
+use leasehold_wire::v1;
+use leasehold_wire::v1::licensing_client::LicensingClient;
 use tokio::task::JoinSet;
 use tonic::Code;
 use tonic::transport::Channel;

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use leasehold_cluster_tests::{Cluster, ClusterSettings, wait_until};
-use leasehold_proto::v1::SetNodeAddressRequest;
-use leasehold_proto::v1::admin_client::AdminClient;
+use leasehold_wire::v1::SetNodeAddressRequest;
+use leasehold_wire::v1::admin_client::AdminClient;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 

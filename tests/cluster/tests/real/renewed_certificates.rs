@@ -14,9 +14,9 @@ use leasehold_cluster_tests::{
 };
 use leasehold_core::id::NodeId;
 use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
-use leasehold_proto::v1;
-use leasehold_proto::v1::licensing_client::LicensingClient;
 use leasehold_transport::Identity;
+use leasehold_wire::v1;
+use leasehold_wire::v1::licensing_client::LicensingClient;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 
 const CALLS: usize = 20;

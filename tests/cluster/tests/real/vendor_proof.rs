@@ -15,7 +15,7 @@ use leasehold_local_cluster::license_node::LicenseNode;
 use leasehold_local_cluster::link::{DuplexLink, FaultProxy};
 use leasehold_local_cluster::ports::free_address;
 use leasehold_local_cluster::vendor::production_set;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use crate::recovery::run_line;
 use crate::reverse_proxy::start_nginx_with;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use leasehold_core::id::NodeId;
 use leasehold_core::ledger::command::{Command, OperatorOrder};
 use leasehold_node::membership::MembershipChange;
-use leasehold_proto::internal::v1::DescribeResponse;
+use leasehold_wire::internal::v1::DescribeResponse;
 use tokio::time::timeout;
 
 use super::cluster::{ListedCluster, lease};

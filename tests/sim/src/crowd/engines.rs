@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_client::machine::{
+use leasehold_client::state_machine::{
     CheckoutKey, CheckoutTerms, ClientMachine, ClientNotice, OutgoingRpc, Router, RpcItems,
 };
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use super::CrowdSize;
 use super::world::{BACK_HOME_AT, CrowdTimer, CrowdWorld, feature};

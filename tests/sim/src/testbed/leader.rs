@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_client::machine::NodeIndex;
+use leasehold_client::state_machine::NodeIndex;
 use leasehold_core::allocator::Allocator;
 use leasehold_core::allocator::message::{AllocatorEffect, HeartbeatRequest, OpenLeaseRequest};
 use leasehold_core::grantor::message::{PeerRequest, PeerRequestKey, PeerResponse};

@@ -19,7 +19,7 @@ mod wire;
 use std::collections::{BTreeMap, BTreeSet};
 
 use leader::TestbedLeader;
-use leasehold_client::machine::{MachineTimeouts, NodeIndex, OutgoingRpc, RpcId};
+use leasehold_client::state_machine::{MachineTimeouts, NodeIndex, OutgoingRpc, RpcId};
 use leasehold_core::entitlement::{LicenseSet, SigningKey};
 use leasehold_core::grantor::message::{PeerRequest, PeerRequestKey, PeerResponse};
 use leasehold_core::id::NodeId;

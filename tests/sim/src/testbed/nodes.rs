@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_client::machine::{NodeIndex, RpcId};
+use leasehold_client::state_machine::{NodeIndex, RpcId};
 use leasehold_core::grantor::message::{
     GrantorEffect, GrantorResponse, PeerRequest, PeerRequestKey, PeerResponse, ResponseTicket,
 };

@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use leasehold_client::machine::{
+use leasehold_client::state_machine::{
     FailureReport, NodeIndex, OutgoingRpc, RpcAnswers, RpcFailure, RpcId, RpcItems,
 };
 use leasehold_core::grantor::message::{EngineUsage, GrantorResponse, ResponseTicket};

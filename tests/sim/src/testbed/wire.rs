@@ -1,13 +1,13 @@
 //! Converts between the messages of the gRPC API and those of the grantor.
 
-use leasehold_client::machine::RpcAnswers;
+use leasehold_client::state_machine::RpcAnswers;
 use leasehold_core::grantor::message::{
     CheckoutItem, Denial, DenialKind, FeatureUnits, GrantorResponse,
 };
 use leasehold_core::grantor::{EngineSlot, ReportedFailure};
 use leasehold_core::id::{ClientId, RequestId};
 use leasehold_core::time::Moment;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use crate::entitlements::parse;
 

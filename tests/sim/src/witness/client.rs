@@ -1,6 +1,8 @@
 //! What an engine needs from its license client, and the SDK's [`ClientMachine`] as one.
 
-use leasehold_client::machine::{CheckoutKey, CheckoutTerms, ClientMachine, ClientNotice, Router};
+use leasehold_client::state_machine::{
+    CheckoutKey, CheckoutTerms, ClientMachine, ClientNotice, Router,
+};
 
 use super::world::WitnessCluster;
 use crate::event::EngineIndex;

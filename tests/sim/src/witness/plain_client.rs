@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_client::machine::{
+use leasehold_client::state_machine::{
     CheckoutKey, CheckoutTerms, NodeIndex, OutgoingRpc, RpcAnswers, RpcId, RpcItems,
 };
 use leasehold_core::time::{ENGINE_DRIFT_PPM, shorten_for_drift};
-use leasehold_proto::v1::{self, checkin_answer, checkout_answer, renew_answer};
+use leasehold_wire::v1::{self, checkin_answer, checkout_answer, renew_answer};
 
 use super::client::{CallNews, LicenseClient};
 use super::world::WitnessCluster;

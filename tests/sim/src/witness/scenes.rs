@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use leasehold_client::machine::NodeIndex;
+use leasehold_client::state_machine::NodeIndex;
 use leasehold_core::entitlement::{FeatureLine, LicenseSet, SetKind};
 use leasehold_core::ledger::command::Command;
 

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_client::machine::{CheckoutKey, CheckoutTerms, RpcAnswers};
+use leasehold_client::state_machine::{CheckoutKey, CheckoutTerms, RpcAnswers};
 use leasehold_core::activity::{CallFailure, RETRY_WINDOW_MS};
 use leasehold_core::time::Timings;
 use leasehold_core::usage::history::POLL_INTERVAL_MS;
-use leasehold_proto::v1::{self, checkout_answer};
+use leasehold_wire::v1::{self, checkout_answer};
 
 use super::CountingMutation;
 use super::client::{CallNews, LicenseClient, SdkClient};

@@ -16,9 +16,9 @@ use leasehold_core::ledger::sign_ins::{SecretHash, SignIn, SignInCommand, SignIn
 use leasehold_core::time::Moment;
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::retry::retry_during_election;
-use leasehold_proto::v1;
 use leasehold_sessions::{SessionError, SharedAccess, SharedSessions, TokenKey, UserIdentity};
 use leasehold_transport::{ClientCertificate, Identity, Role, Transport};
+use leasehold_wire::v1;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 

@@ -17,13 +17,13 @@ use leasehold_core::ledger::cloud::DAY_MS;
 use leasehold_core::ledger::sign_ins::{Inviter, SignInLink, SignInRole};
 use leasehold_node::certificates::Certificates;
 use leasehold_node::peers::parse_field;
-use leasehold_proto::v1;
-use leasehold_proto::v1::dashboard_server::Dashboard;
 use leasehold_sessions::{
     InvitationNumber, LINK_LIFETIME, MAX_SESSION_AGE, SessionStore, UserIdentity, generate_secret,
     hash_secret, shared_token,
 };
 use leasehold_transport::{ClientCertificate, PeerInfo, Role};
+use leasehold_wire::v1;
+use leasehold_wire::v1::dashboard_server::Dashboard;
 pub use ledger_sessions::LedgerSessions;
 use tonic::{Request, Response, Status};
 

@@ -7,7 +7,7 @@ use leasehold_core::tenants::{ActivePolicy, Cap};
 use leasehold_node::actors::history::tenant_query::{CapHistory, days_above_caps};
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::fanout::running_calls::{CallQuery, ClusterCalls, scan_cluster};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use super::evict::{evicted_calls, old_sdk_warning};
 

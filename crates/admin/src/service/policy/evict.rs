@@ -21,7 +21,7 @@ use leasehold_node::fanout::holders::parse_client_id;
 use leasehold_node::fanout::require_tenant;
 use leasehold_node::fanout::running_calls::{CallQuery, ClusterCalls, scan_cluster};
 use leasehold_node::peers::parse_field;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use tonic::{Request, Status};
 
 use super::require_tenants_level;

@@ -7,7 +7,7 @@ use leasehold_core::id::TenantName;
 use leasehold_core::tenants::{ActivePolicy, DEFAULT_TENANT, Policy, TenantRules};
 use leasehold_core::units::Units;
 use leasehold_display::format_duration;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 pub(super) fn render_file(policy: &ActivePolicy) -> String {
     let comment = if policy.is_empty() {

@@ -14,10 +14,10 @@ use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::membership::Membership;
 use leasehold_node::recovery::Survivor;
 use leasehold_node::services::peers::peer_certificate;
-use leasehold_proto::internal::v1 as internal;
-use leasehold_proto::internal::v1::own_backup_server::{OwnBackup, OwnBackupServer};
-use leasehold_proto::v1::recovery_server::Recovery;
-use leasehold_proto::v1::{self, WarningKind};
+use leasehold_wire::internal::v1 as internal;
+use leasehold_wire::internal::v1::own_backup_server::{OwnBackup, OwnBackupServer};
+use leasehold_wire::v1::recovery_server::Recovery;
+use leasehold_wire::v1::{self, WarningKind};
 use tonic::{Request, Response, Status};
 
 use crate::service::not_bootstrapped;

@@ -10,7 +10,7 @@ use leasehold_core::recovery::{
     LogPosition, RecoveryChoice, RecoveryId, RecoveryRequest, Seal, SurvivorState,
 };
 use leasehold_core::units::Units;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use tonic::Status;
 
 #[must_use]

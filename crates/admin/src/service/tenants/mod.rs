@@ -17,8 +17,8 @@ use leasehold_node::actors::history::cluster_time_s;
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::fanout::running_calls::{CallQuery, ClusterCalls, scan_cluster};
 use leasehold_node::services::licensing::wire_rule;
-use leasehold_proto::v1::tenants_server::Tenants;
-use leasehold_proto::v1::{self, TenantOrder};
+use leasehold_wire::v1::tenants_server::Tenants;
+use leasehold_wire::v1::{self, TenantOrder};
 use snapshot::TenantsSnapshot;
 use tonic::{Request, Response, Status};
 

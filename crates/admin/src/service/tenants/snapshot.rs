@@ -14,7 +14,7 @@ use leasehold_core::tenants::{ActivePolicy, PolicyRule};
 use leasehold_core::usage::history::{CallerHealth, RuleCount};
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::peers::tenant_use::ClusterTenantUse;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use crate::service::callers::MAX_AGE_S;
 

@@ -3,7 +3,7 @@
 use leasehold_core::ledger::Ledger;
 use leasehold_core::ledger::event::EventKind;
 use leasehold_display::format_list;
-use leasehold_proto::v1::WarningKind;
+use leasehold_wire::v1::WarningKind;
 
 use crate::service::warnings::Warning;
 

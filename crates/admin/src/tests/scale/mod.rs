@@ -32,8 +32,8 @@ use leasehold_node::actors::history::query;
 use leasehold_node::calendar::Calendar;
 use leasehold_node::peers::{AgedReport, NodeReports};
 use leasehold_node::testing::ledgers;
-use leasehold_proto::v1;
 use leasehold_storage::{DataDirectory, DirectoryOpenOptions, HistoryStore};
+use leasehold_wire::v1;
 use rustix::time::{ClockId, clock_gettime};
 use tempfile::TempDir;
 

@@ -15,7 +15,7 @@ use leasehold_node::fanout::running_calls::{self, CallGroup, CallSums, ClusterCa
 use leasehold_node::peers::tenant_use::ClusterTenantUse;
 use leasehold_node::peers::{NodeReports, decode, encode};
 use leasehold_node::testing::ledgers;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use crate::service::tenants::TenantPage;
 use crate::service::tenants::snapshot::TenantsSnapshot;

@@ -3,7 +3,7 @@
 
 use leasehold_pages::Tone;
 use leasehold_pages::incident::Step;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use super::{event_steps, past_step, shorten};
 use crate::callers::harm_subject;

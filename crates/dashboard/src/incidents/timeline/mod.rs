@@ -9,7 +9,7 @@ mod vendor;
 use leasehold_display::{format_list, format_rough_duration, format_timestamp};
 use leasehold_pages::Tone;
 use leasehold_pages::incident::Step;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use super::Subject;
 use crate::overview::ClusterOverview;

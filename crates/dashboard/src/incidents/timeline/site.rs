@@ -4,7 +4,7 @@
 use leasehold_display::{format_count, format_list};
 use leasehold_pages::Tone;
 use leasehold_pages::incident::Step;
-use leasehold_proto::v1::{self, LeaseState};
+use leasehold_wire::v1::{self, LeaseState};
 
 use super::{event_steps, first_failure_of, first_since, future_step, past_step, shorten};
 use crate::incidents::covers_site;

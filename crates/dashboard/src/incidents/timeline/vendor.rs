@@ -3,7 +3,7 @@
 
 use leasehold_pages::Tone;
 use leasehold_pages::incident::Step;
-use leasehold_proto::v1::{ContactState, VendorExchange};
+use leasehold_wire::v1::{ContactState, VendorExchange};
 
 use super::{future_step, past_step};
 use crate::overview::ClusterOverview;

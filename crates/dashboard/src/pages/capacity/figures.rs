@@ -3,8 +3,8 @@
 use jiff::tz::TimeZone;
 use leasehold_display::{format_count, history_went_without, known_call_count};
 use leasehold_pages::{Cell, Tone};
-use leasehold_proto::v1::{CallCount, HistoryBought, HistoryRow, HistoryShortage};
 use leasehold_types::spreadsheet::text_cell;
+use leasehold_wire::v1::{CallCount, HistoryBought, HistoryRow, HistoryShortage};
 
 use crate::pages::history::{is_recorded, known_percent};
 use crate::view::calls_cell;
@@ -162,7 +162,7 @@ pub(super) fn csv_line(day: &HistoryRow, zone: &TimeZone) -> String {
 
 #[cfg(test)]
 mod tests {
-    use leasehold_proto::v1::{HistoryCalls, HistoryUse};
+    use leasehold_wire::v1::{HistoryCalls, HistoryUse};
 
     use super::*;
 

@@ -15,7 +15,7 @@ use leasehold_display::format_count;
 use leasehold_pages::{
     Block, Button, Cell, Concern, FormField, Input, Page, Section, Table, Tone, build_url,
 };
-use leasehold_proto::v1::{self, HistoryDetail, HistoryStep};
+use leasehold_wire::v1::{self, HistoryDetail, HistoryStep};
 use month::Month;
 use tonic::Status;
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use leasehold_display::{format_count, format_list, to_sentence};
 use leasehold_pages::{Block, Button, Cell, Concern, Section, Table, Tone};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use super::{
     PageContext, VENDOR, or_dash, path_key, result_tone, run_url, step_label, target_name,
@@ -152,7 +152,7 @@ fn list_url(context: &PageContext, cause: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use leasehold_proto::v1::DiagnosticResult::{Failed, Passed, Warned};
+    use leasehold_wire::v1::DiagnosticResult::{Failed, Passed, Warned};
 
     use super::*;
 

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use leasehold_display::{format_count, format_us_as_ms};
 use leasehold_pages::matrix::{Matrix, MatrixCell, MatrixHeader, MatrixRow};
 use leasehold_pages::{Block, Button, Tone};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use super::{
     PageContext, VENDOR, is_selected, path_key, result_tone, run_url, selected_path, step_label,

@@ -14,7 +14,7 @@ use leasehold_display::{
 use leasehold_pages::{
     Block, Button, Cell, FormField, Input, Page, Section, Table, Tone, build_url,
 };
-use leasehold_proto::v1::{self, DiagnosticResult, DiagnosticStepKind};
+use leasehold_wire::v1::{self, DiagnosticResult, DiagnosticStepKind};
 use tonic::{Code, Status};
 
 use super::{PageContext, or_dash};

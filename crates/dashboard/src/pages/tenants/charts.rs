@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use leasehold_pages::{Block, Button, Cell, Form, Section, Table};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use tonic::{Code, Status};
 
 use super::detail::paged;

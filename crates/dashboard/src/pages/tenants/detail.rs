@@ -2,7 +2,7 @@
 
 use leasehold_display::format_duration;
 use leasehold_pages::{Block, Button, Cell, Concern, Page, Section, Table, Tone, build_url};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use super::{
     DENIALS_NOTE, Exactness, cap_share_cell, charts, reserved_cell, rule_label, tenant_row,

@@ -13,7 +13,7 @@ use leasehold_display::{format_enum_name, format_list, format_rough_duration};
 use leasehold_pages::{
     Block, Cell, Concern, FormField, Input, Page, ROWS_PER_PAGE, Section, Table, Tone, build_url,
 };
-use leasehold_proto::v1::{self, TenantOrder, WarningKind};
+use leasehold_wire::v1::{self, TenantOrder, WarningKind};
 use tonic::Status;
 
 use super::PageContext;

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_proto::internal::v1::AuditDigests;
-use leasehold_proto::v1;
+use leasehold_wire::internal::v1::AuditDigests;
+use leasehold_wire::v1;
 
 use super::store::MAX_STORED_ENTRIES;
 

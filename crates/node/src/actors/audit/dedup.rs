@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use tokio::time::{Duration, Instant};
 
 /// The first refusal is written at once. Equal ones that follow within this time make one line.

@@ -3,7 +3,7 @@
 //! All audit outputs write this format. The node parses it to read the copy in its data directory.
 
 use jiff::Timestamp;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use serde_json::{Value, json};
 
 pub(super) fn format_entry(entry: &v1::AuditEntry) -> String {

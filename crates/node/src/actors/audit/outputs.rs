@@ -190,7 +190,7 @@ fn send_datagram(socket: &Path, message: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use leasehold_proto::v1;
+    use leasehold_wire::v1;
 
     use super::super::json_line::format_entry;
     use super::*;

@@ -15,8 +15,8 @@ use std::time::Duration;
 use futures::future::{join, join_all};
 use futures::{StreamExt, stream};
 use leasehold_core::id::NodeId;
-use leasehold_proto::internal::v1::AuditDigests;
-use leasehold_proto::v1;
+use leasehold_wire::internal::v1::AuditDigests;
+use leasehold_wire::v1;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 

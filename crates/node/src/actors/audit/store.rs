@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use leasehold_host::LineSink;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use super::copies::AuditCopies;
 use super::json_line::{format_entry, parse_entry};

@@ -14,8 +14,8 @@ use leasehold_core::usage::history::{
     CallerCoverage, HistoryBlock, HistoryLocation, LocationFilter, MinuteRecord, Shortage,
     UseRecord, UsedUnits,
 };
-use leasehold_proto::v1;
-use leasehold_proto::v1::{HistoryDetail, HistoryStep};
+use leasehold_wire::v1;
+use leasehold_wire::v1::{HistoryDetail, HistoryStep};
 use tonic::Status;
 
 use super::archive::{HistoryArchive, TimedBlock};

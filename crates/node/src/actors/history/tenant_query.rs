@@ -7,7 +7,7 @@ use leasehold_core::entitlement::Date;
 use leasehold_core::id::{FeatureId, TenantId, TenantName};
 use leasehold_core::tenants::Cap;
 use leasehold_core::usage::history::{MAX_SLOTS, MinuteRecord, TenantUse};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use tonic::Status;
 
 use super::archive::{HistoryArchive, TimedBlock};

@@ -4,8 +4,8 @@
 use leasehold_core::grantor::ReportedFailure;
 use leasehold_core::grantor::message::{DenialKind, FeatureUnits};
 use leasehold_core::id::RequestId;
-use leasehold_proto::v1;
-use leasehold_proto::v1::failures_server::Failures;
+use leasehold_wire::v1;
+use leasehold_wire::v1::failures_server::Failures;
 use tonic::{Request, Response, Status};
 
 use super::parse::{named_client_of, require_valid};

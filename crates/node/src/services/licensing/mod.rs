@@ -32,8 +32,8 @@ use leasehold_consensus::Consensus;
 use leasehold_core::grantor::ReportedFailure;
 use leasehold_core::id::{RequestId, SiteName};
 use leasehold_core::time::Moment;
-use leasehold_proto::v1;
-use leasehold_proto::v1::licensing_server::Licensing;
+use leasehold_wire::v1;
+use leasehold_wire::v1::licensing_server::Licensing;
 use metrics::Histogram;
 use parse::{
     bearer_of, client_of, named_client_of, parse_checkin, parse_checkout_item, parse_renewal,

@@ -20,8 +20,8 @@ use leasehold_core::limits::{
 };
 use leasehold_core::tenants::PolicyRule;
 use leasehold_core::time::Moment;
-use leasehold_proto::v1;
 use leasehold_transport::{PeerInfo, Role};
+use leasehold_wire::v1;
 use tonic::{Extensions, Status};
 
 use crate::actors::grantor::{Checkin, EngineDetails, NamedClient, NewCheckout, Renewal};

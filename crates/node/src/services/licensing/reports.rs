@@ -16,7 +16,7 @@ use leasehold_core::grantor::message::EngineUsage;
 use leasehold_core::id::{ClientId, EngineId, FeatureId};
 use leasehold_core::limits::{REPORTS_WAITING_MAX, SEQUENCE_NUMBER_MAX};
 use leasehold_core::usage::{EngineReport, MeteredUsage};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use tonic::Status;
 
 use super::parse::{parse_usage, require_valid};

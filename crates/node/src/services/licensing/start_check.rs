@@ -1,8 +1,8 @@
 //! The gRPC service by which an engine asks which features it may use, without taking a license.
 
 use leasehold_core::grantor::{NodeOffer, SiteFeatures};
-use leasehold_proto::v1;
-use leasehold_proto::v1::start_check_server::StartCheck;
+use leasehold_wire::v1;
+use leasehold_wire::v1::start_check_server::StartCheck;
 use tonic::{Request, Response, Status};
 
 use super::parse::{client_of, parse_build_date, wire_denial};

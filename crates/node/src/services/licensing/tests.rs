@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use leasehold_clock::Clock;
 use leasehold_core::ledger::{Level, SupportedLevels};
-use leasehold_proto::v1;
-use leasehold_proto::v1::licensing_server::Licensing;
+use leasehold_wire::v1;
+use leasehold_wire::v1::licensing_server::Licensing;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::time::sleep;
 use tonic::Request;

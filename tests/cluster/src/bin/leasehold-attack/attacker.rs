@@ -9,8 +9,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use h2::SendStream;
 use h2::client::{ResponseFuture, SendRequest};
-use leasehold_proto::v1::licensing_client::LicensingClient;
 use leasehold_transport::Connector;
+use leasehold_wire::v1::licensing_client::LicensingClient;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream};
 use tonic::codegen::http::{Request, Uri};

@@ -7,8 +7,8 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use leasehold_proto::v1;
 use leasehold_transport::{Connector, CredentialPaths, Credentials, TlsError};
+use leasehold_wire::v1;
 use tokio::task::JoinSet;
 use tonic::codegen::http::Uri;
 use tonic::codegen::{Bytes, Service};

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use leasehold_cluster_tests::{Cluster, run_admin, wait_until};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use super::{MonitoredCluster, TIMEOUT, cluster_settings};
 

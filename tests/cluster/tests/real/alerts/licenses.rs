@@ -15,8 +15,8 @@ use leasehold_core::entitlement::LicenseSet;
 use leasehold_core::id::NodeId;
 use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_local_cluster::vendor::production_set;
-use leasehold_proto::v1;
 use leasehold_transport::Identity;
+use leasehold_wire::v1;
 use tonic::codegen::Bytes;
 use tonic::transport::{ClientTlsConfig, Endpoint};
 

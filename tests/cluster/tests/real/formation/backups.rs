@@ -1,9 +1,9 @@
 //! A backup that a node's own user saves, and the return from it after all disks are lost.
 
 use leasehold_core::id::NodeId;
-use leasehold_proto::internal::v1::SaveOwnBackupRequest;
-use leasehold_proto::internal::v1::own_backup_client::OwnBackupClient;
 use leasehold_transport::Identity;
+use leasehold_wire::internal::v1::SaveOwnBackupRequest;
+use leasehold_wire::internal::v1::own_backup_client::OwnBackupClient;
 use tonic::Code;
 
 use super::certificates::{channel_as, signers};

@@ -8,11 +8,11 @@ use std::time::Duration;
 use leasehold_cluster_tests::{run_command, sleep_for, wait_until};
 use leasehold_core::id::NodeId;
 use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
-use leasehold_proto::internal::v1::DescribeRequest;
-use leasehold_proto::internal::v1::membership_client::MembershipClient;
-use leasehold_proto::v1;
-use leasehold_proto::v1::admin_client::AdminClient;
 use leasehold_transport::{Identity, Role, UnverifiedCertificate};
+use leasehold_wire::internal::v1::DescribeRequest;
+use leasehold_wire::internal::v1::membership_client::MembershipClient;
+use leasehold_wire::v1;
+use leasehold_wire::v1::admin_client::AdminClient;
 use tokio::net::TcpStream;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 

@@ -22,7 +22,7 @@ use leasehold_local_cluster::ca::{engine_security, tls_files_of};
 use leasehold_local_cluster::operator::OperatorClient;
 use leasehold_local_cluster::process::serve_command;
 use leasehold_local_cluster::vendor::{entitlement, production_set};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 use tempfile::TempDir;
 use tokio::process::Command;
 

@@ -3,8 +3,8 @@
 use leasehold_cluster_tests::{
     CallPattern, EngineGroup, NodePorts, wait_for_running_calls, wait_until,
 };
-use leasehold_proto::v1;
-use leasehold_proto::v1::admin_client::AdminClient;
+use leasehold_wire::v1;
+use leasehold_wire::v1::admin_client::AdminClient;
 use tonic::Code;
 
 use super::certificates::channel;

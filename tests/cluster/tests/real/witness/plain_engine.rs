@@ -8,8 +8,8 @@ use std::time::Duration;
 use leasehold_client::{ClientConfig, Observer, Use, new_request_id};
 use leasehold_clock::Clock;
 use leasehold_local_cluster::use_log::UseObserver;
-use leasehold_proto::v1::licensing_client::LicensingClient;
-use leasehold_proto::v1::{self, checkin_answer, checkout_answer, renew_answer};
+use leasehold_wire::v1::licensing_client::LicensingClient;
+use leasehold_wire::v1::{self, checkin_answer, checkout_answer, renew_answer};
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
 
 pub(super) const VERSION: &str = "plain";

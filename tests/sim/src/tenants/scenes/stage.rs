@@ -4,13 +4,13 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_client::machine::{NodeIndex, OutgoingRpc, RpcAnswers, RpcId, RpcItems};
+use leasehold_client::state_machine::{NodeIndex, OutgoingRpc, RpcAnswers, RpcId, RpcItems};
 use leasehold_core::entitlement::LicenseSet;
 use leasehold_core::ledger::TenantCommand;
 use leasehold_core::ledger::command::Command;
 use leasehold_core::receipt::Receipt;
 use leasehold_core::tenants::{Policy, TenantRules};
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use crate::clock::LocalClock;
 use crate::entitlements::{first_receipt_key, parse};

@@ -397,8 +397,8 @@ fn as_slot(number: u64) -> usize {
 pub(crate) mod tests {
     use leasehold_core::id::{FeatureId, Incarnation, NodeId};
     use leasehold_core::usage::history::UsedUnits;
-    use leasehold_proto::v1::HistoryDetail;
     use leasehold_storage::{DataDirectory, DirectoryOpenOptions};
+    use leasehold_wire::v1::HistoryDetail;
     use tempfile::TempDir;
 
     use super::*;

@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use leasehold_core::id::{FeatureId, TenantId};
 use leasehold_core::usage::history::{HistoryBlock, LocationFilter, MinuteRecord, TenantColumns};
-use leasehold_proto::v1::HistoryDetail;
 use leasehold_storage::{HistoryCursor, StorageError};
+use leasehold_wire::v1::HistoryDetail;
 
 use super::header::{BlockHeader, HeaderLookup};
 use super::{

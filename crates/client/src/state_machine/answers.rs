@@ -13,8 +13,8 @@
 //! this RPC (`is_awaited` is false). A late answer never makes a license valid. But the node has
 //! reserved units for it, so the machine checks its receipt in as an *orphan*.
 
-use leasehold_proto::v1::{self, checkin_answer, checkout_answer, renew_answer};
 use leasehold_types::sdk_contract::RENEWALS_PER_TTL;
+use leasehold_wire::v1::{self, checkin_answer, checkout_answer, renew_answer};
 
 use super::session::{HeldStage, SessionStage};
 use super::verdict::{self, CheckoutVerdict, RenewVerdict};

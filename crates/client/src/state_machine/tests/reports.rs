@@ -1,6 +1,6 @@
 //! When the usage of ended and of running calls is reported.
 
-use leasehold_proto::v1::ReportResponse;
+use leasehold_wire::v1::ReportResponse;
 
 use super::*;
 

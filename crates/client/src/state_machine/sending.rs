@@ -11,8 +11,8 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_proto::v1;
 use leasehold_types::limits::ITEMS_PER_REQUEST_MAX;
+use leasehold_wire::v1;
 
 use super::session::{HeldStage, SessionStage, SessionUsage};
 use super::{CheckoutKey, ClientMachine, InFlightRpc, OutgoingRpc, RpcId, RpcItems};

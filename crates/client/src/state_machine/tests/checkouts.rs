@@ -1,7 +1,7 @@
 //! Batches of checkouts, long waits, and checkouts that are canceled.
 
 use super::*;
-use crate::machine::checkouts::WAITING_STREAMS_MAX;
+use crate::state_machine::checkouts::WAITING_STREAMS_MAX;
 
 fn waiting_request(wait_ms: u64) -> CheckoutTerms {
     CheckoutTerms { wait_ms, ..checkout_request() }

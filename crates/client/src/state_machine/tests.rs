@@ -5,7 +5,7 @@
 //! `on_call_ended`, and checks the notices. Node 0 is in the engine's own site. Receipts are short
 //! texts such as "first".
 
-use leasehold_proto::v1::{
+use leasehold_wire::v1::{
     Accepted, CheckinAnswer, CheckoutAnswer, CheckoutLine, Denied, FeatureUsage, Granted, Reason,
     RenewAnswer, Renewed, checkin_answer, checkout_answer, renew_answer,
 };

@@ -1,6 +1,6 @@
 //! Tenants: waits at a full cap, and evictions. The conformance suite follows the tenant's name.
 
-use leasehold_proto::v1::PolicyRule;
+use leasehold_wire::v1::PolicyRule;
 
 use super::*;
 

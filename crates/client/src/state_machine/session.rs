@@ -13,7 +13,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use leasehold_proto::v1::{CheckoutLine, FeatureUsage, Reason};
+use leasehold_wire::v1::{CheckoutLine, FeatureUsage, Reason};
 
 use super::RpcId;
 use super::moves::PlannedMove;

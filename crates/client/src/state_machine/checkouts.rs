@@ -10,7 +10,7 @@
 //! * **Long waits.** A node ends a wait after half of a checkout's lifetime. If the caller wants to
 //!   wait longer, the client asks again.
 
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 
 use super::session::{AskingStage, Hedge, Session, SessionStage, SessionUsage};
 use super::{CheckoutKey, ClientMachine, OutgoingRpc, RpcId, RpcItems};

@@ -4,8 +4,8 @@
 
 use std::collections::VecDeque;
 
-use leasehold_proto::v1::{CheckoutLine, EngineFailure, Reason};
 use leasehold_types::limits::ITEMS_PER_REQUEST_MAX;
+use leasehold_wire::v1::{CheckoutLine, EngineFailure, Reason};
 
 use super::ClientMachine;
 use super::session::AskingStage;

@@ -58,7 +58,7 @@ use std::sync::Arc;
 use failures::FailureOutbox;
 pub use failures::FailureReport;
 pub(crate) use flush::FlushBarrier;
-use leasehold_proto::v1;
+use leasehold_wire::v1;
 pub use reports::ReportAnswer;
 use reports::ReportOutbox;
 use sending::RenewalBatches;

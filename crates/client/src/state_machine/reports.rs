@@ -19,8 +19,8 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_proto::v1::{FeatureUsage, ReportItem, ReportResponse, UncountedWork};
 use leasehold_types::limits::ITEMS_PER_REQUEST_MAX;
+use leasehold_wire::v1::{FeatureUsage, ReportItem, ReportResponse, UncountedWork};
 
 use super::session::{HeldStage, LapsedStage, Session, SessionStage, SessionUsage};
 use super::{ClientMachine, ClientNotice, RpcId, RpcItems};

@@ -2,8 +2,8 @@
 //! checkouts, renewals and check-ins. The response handlers in `answers.rs` look it up. This file
 //! also computes when a granted license expires on the client's clock.
 
-use leasehold_proto::v1::Reason;
 use leasehold_types::sdk_contract::usable_ms;
+use leasehold_wire::v1::Reason;
 
 /// Returns when a license expires. `valid_for_ms` is the lifetime that the node granted. The client
 /// uses only 99 % of it (`usable_ms`), because the client's clock may be slow. The lifetime is

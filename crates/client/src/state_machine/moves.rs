@@ -18,7 +18,7 @@
 
 use std::collections::BTreeSet;
 
-use leasehold_proto::v1::Reason;
+use leasehold_wire::v1::Reason;
 
 use super::session::{HeldStage, SessionStage};
 use super::{ClientMachine, RpcItems};
