@@ -87,8 +87,8 @@ impl ConsensusConfig {
             // With pre-vote, a node that returns after a partition can't depose a leader that still
             // has its quorum.
             enable_pre_vote: Some(true),
-            // A leader that restarts doesn't continue to lead, but must be elected again. Otherwise
-            // it could lead before it has applied every committed entry.
+            // A leader that restarts waits like any other voter. Otherwise it would start an
+            // election at once, without a pre-vote, and even if a recovery has sealed it.
             enable_leader_restore: Some(false),
             // A leader that has lost its quorum alternates between pausing and sending heartbeats,
             // each for this long. Suppose a one-way partition lets only the leader's messages

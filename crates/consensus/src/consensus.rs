@@ -64,7 +64,6 @@ pub(crate) struct ConsensusInner {
     /// A peer counts as unreachable if it has not responded for this long. The leader counts as
     /// unreachable if no message from it has arrived for this long.
     unreachable_timeout: Duration,
-    started_at: tokio::time::Instant,
     /// Tracks the tasks and stores that have the data directory open. `shutdown` waits for them.
     store_users: TaskTracker,
     watchdog: Mutex<Option<JoinHandle<()>>>,
@@ -170,6 +169,7 @@ impl Consensus {
             channels: network.channels(),
             members: BTreeSet::new(),
             participation: config.participation,
+            store_users: store_users.clone(),
             leadership,
             fatal,
         };
@@ -181,7 +181,6 @@ impl Consensus {
             network,
             quorum,
             unreachable_timeout: UNREACHABLE_AFTER_ELECTION_TIMEOUTS * election_max,
-            started_at: tokio::time::Instant::now(),
             machine,
             membership_state,
             authenticator,
@@ -220,9 +219,10 @@ impl Consensus {
             RaftError::APIError(RaftInitializeError::NotAllowed(_)) => {
                 InitializeError::AlreadyInitialized
             }
-            RaftError::APIError(RaftInitializeError::NotInMembers(_)) => {
-                InitializeError::NotAMember { node: self.inner.node }
-            }
+            // All founding members vote, so only an empty membership is invalid.
+            RaftError::APIError(
+                RaftInitializeError::NotInMembers(_) | RaftInitializeError::InvalidMembership(_),
+            ) => InitializeError::NotAMember { node: self.inner.node },
             RaftError::Fatal(_) => InitializeError::Stopped,
         })
     }
@@ -307,15 +307,12 @@ impl Consensus {
                     && self.inner.quorum.time_since_quorum_ack() <= self.inner.unreachable_timeout
             }
             Some(_) => {
-                // Each message from the leader refreshes the timestamp of the vote.
-                let query = self.inner.raft.with_raft_state(|state| state.vote_last_modified());
+                let query = self.inner.raft.with_raft_state(|state| state.last_leader_contact());
                 // The Raft core doesn't respond while it waits for its disk. The timeout keeps the
                 // caller from waiting for the disk, too.
                 let response = tokio::time::timeout(self.inner.unreachable_timeout, query).await;
                 let last_contact = response.ok().and_then(Result::ok).flatten();
-                // At the start, the stored vote gets a fresh timestamp, too. That is no contact.
-                let window = self.inner.started_at.elapsed().min(self.inner.unreachable_timeout);
-                last_contact.is_some_and(|at| at.elapsed() < window)
+                last_contact.is_some_and(|at| at.elapsed() < self.inner.unreachable_timeout)
             }
         }
     }
@@ -432,6 +429,8 @@ impl Consensus {
 
     /// Stops consensus. On return everything is on disk and the data directory is closed.
     pub async fn shutdown(&self) {
+        // This comes first, because it tells the watchdog that the core stops on request.
+        self.inner.store_users.close();
         if let Err(error) = self.inner.raft.shutdown().await {
             tracing::error!(%error, "the Raft core failed while it was stopping");
         }
@@ -442,7 +441,6 @@ impl Consensus {
         {
             tracing::error!(%error, "the watchdog of the Raft core failed while it was stopping");
         }
-        self.inner.store_users.close();
         self.inner.store_users.wait().await;
     }
 }

@@ -28,6 +28,7 @@ mod config;
 mod consensus;
 mod disk;
 mod error;
+mod joint;
 mod log;
 mod membership;
 mod peers;

@@ -1,5 +1,6 @@
 //! Raft membership changes and leadership transfer: add a learner, promote it to voter, remove a
-//! node, or make another voter the leader. A change of voters goes through joint consensus.
+//! node, or make another voter the leader. A change of voters goes through joint consensus
+//! (`joint.rs`).
 //!
 //! This file only executes changes. `node/src/membership` decides when to make them. A joining node
 //! is first recorded in the ledger (the replicated state machine), and then added to Raft as a
@@ -15,6 +16,7 @@ use openraft::{ChangeMembers, Precondition};
 
 use crate::consensus::Consensus;
 use crate::error::ProposeError;
+use crate::joint::MembershipStep;
 use crate::peers::MemberRecord;
 use crate::status::ConsensusStatus;
 use crate::types::{Peer, Vote};
@@ -170,17 +172,15 @@ impl Consensus {
     /// # Errors
     /// As [`Consensus::propose`], or another change is in progress.
     pub async fn finish_joint_consensus(&self) -> Result<(), ProposeError> {
-        // An empty change ends the unfinished one, and keeps the newer of the two sets of voters.
-        self.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), FormerVoters::Leave)
-            .await
+        self.change_membership(MembershipStep::leave_joint_consensus().0, FormerVoters::Leave).await
     }
 
     /// Proposes a membership change, and waits until it is committed.
     ///
-    /// Only a leader that has committed an entry of its own term may change the members. openraft
-    /// 0.10.0-alpha.37 doesn't check this rule, so this function does. Without the rule, a new
-    /// leader could make a change while an uncommitted change of the previous leader still exists
-    /// on other nodes. The quorums of the two memberships might then have no node in common.
+    /// Only a leader that has committed an entry of its own term may change the members.
+    /// Otherwise a new leader could make a change while an uncommitted change of the previous
+    /// leader still exists on other nodes. The quorums of the two memberships might then have no
+    /// node in common.
     async fn change_membership(
         &self,
         change: ChangeMembers<u64, Peer>,
@@ -194,30 +194,38 @@ impl Consensus {
         // openraft checks again that this node leads in this term, because that may have changed.
         let leader = LeaderId { term, node_id: self.inner.node.0 };
         let still_leader =
-            Precondition::CommittedLeaderId { committed_leader_id: leader.to_committed() };
+            || Precondition::CommittedLeaderId { committed_leader_id: leader.to_committed() };
         let retain = former_voters == FormerVoters::Stay;
-        self.inner.raft.change_membership_if(change, retain, [still_leader]).await?;
+        let raft = &self.inner.raft;
+        let first =
+            raft.change_membership_if(MembershipStep(change), retain, [still_leader()]).await?;
+        if first.membership.is_some_and(|members| members.get_joint_config().len() > 1) {
+            let unchanged =
+                Precondition::LastMembershipLogId { last_membership_log_id: Some(first.log_id) };
+            let leave = MembershipStep::leave_joint_consensus();
+            raft.change_membership_if(leave, retain, [still_leader(), unchanged]).await?;
+        }
         Ok(())
     }
 
-    /// Transfers leadership to `to`, and waits for one election timeout. Returns `true` if a node
-    /// leads in a later term by then, even if it is not `to`.
+    /// Transfers leadership to `to`, and waits for one election timeout. Returns `true` if another
+    /// node leads in a later term by then, even if it is not `to`.
     ///
     /// Otherwise this node starts an election, waits for up to another election timeout, and
     /// returns `false`. The second wait is for callers that stop this node next, which would
     /// interrupt the election.
     ///
-    /// In openraft 0.10.0-alpha.37, a leader that has started a transfer commits nothing until
-    /// another node leads. If its successor dies meanwhile, perhaps no other node has all entries,
-    /// and so no other node can be elected. The old leader has all entries and can be elected
-    /// again, so it starts an election after a timeout.
+    /// A leader that has started a transfer commits nothing more in its term. If no node takes
+    /// over, openraft asks for pre-votes to elect the old leader again. But a voter that has missed
+    /// the transfer rejects pre-votes for as long as it gets heartbeats. So after the timeout, this
+    /// node starts an election without a pre-vote.
     ///
     /// # Errors
     /// Consensus has stopped on this node.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<bool, ProposeError> {
         let mut leadership = self.leadership();
         let term = leadership.borrow().term;
-        // If `to` is this node itself, openraft would wait forever, and commit nothing.
+        // If `to` is this node itself, openraft would commit nothing until the next election.
         if to == self.inner.node || !leadership.borrow().is_leader {
             return Ok(false);
         }
@@ -226,12 +234,13 @@ impl Consensus {
             let new_leader =
                 leadership.wait_for(|current| current.term > term && current.leader.is_some());
             let waited = tokio::time::timeout(self.inner.quorum.election_max(), new_leader).await;
-            waited.map(|result| result.is_ok())
+            waited
+                .map(|result| result.map(|current| current.leader.as_ref().map(|(node, _)| *node)))
         };
         match wait_for_new_leader().await {
-            Ok(true) => Ok(true),
+            Ok(Ok(leader)) => Ok(leader != Some(self.inner.node)),
             // The channel is closed, so the watchdog that publishes the leader has stopped.
-            Ok(false) => Err(ProposeError::Stopped),
+            Ok(Err(_)) => Err(ProposeError::Stopped),
             // The timeout has passed without a new leader.
             Err(_) => {
                 self.start_election(term, to).await?;
@@ -246,11 +255,19 @@ impl Consensus {
     /// Raft core. It is the request that `successor` should have sent, for `term + 1`.
     async fn start_election(&self, term: u64, successor: NodeId) -> Result<(), ProposeError> {
         let stopped = |_| ProposeError::Stopped;
-        let last_log = self.inner.raft.with_raft_state(|state| state.log_ids.last().copied());
+        let query = self
+            .inner
+            .raft
+            .with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied()));
+        let (vote, last_log_id) = query.await.map_err(stopped)?;
+        if vote.leader_id.term > term && vote.leader_id.node_id == self.inner.node.0 {
+            // openraft has started the election.
+            return Ok(());
+        }
         let request = VoteRequest {
             vote: Vote::new(term + 1, successor.0),
-            last_log_id: last_log.await.map_err(stopped)?,
-            leadership_transfer: true,
+            last_log_id,
+            leadership_transfer_from: Some(Vote::new_committed(term, self.inner.node.0)),
         };
         let response = self.inner.raft.vote(request).await.map_err(|_| ProposeError::Stopped)?;
         if response.vote_granted {

@@ -60,7 +60,7 @@ impl ConsensusStatus {
         Self {
             is_joint: membership.get_joint_config().len() > 1,
             voters: peers(membership.voter_ids().collect()),
-            learners: peers(membership.learner_ids().collect()),
+            learners: peers(membership.non_write_voter_ids().collect()),
             ..self
         }
     }

@@ -8,6 +8,7 @@ use leasehold_core::ledger::command::{Command, CommandOutcome};
 use openraft::alias;
 use serde::{Deserialize, Serialize};
 
+use crate::joint::MembershipStep;
 use crate::runtime::DeterministicRuntime;
 
 openraft::declare_raft_types!(
@@ -18,6 +19,7 @@ openraft::declare_raft_types!(
         R = Vec<CommandOutcome>,
         NodeId = u64,
         Node = Peer,
+        MembershipEdit = MembershipStep,
         AsyncRuntime = DeterministicRuntime,
 );
 

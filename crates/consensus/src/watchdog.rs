@@ -18,6 +18,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::Fatal;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
+use tokio_util::task::TaskTracker;
 
 use crate::consensus::Consensus;
 use crate::disk::{LogStorage, SnapshotStorage};
@@ -60,6 +61,8 @@ pub(crate) struct RaftWatchdog {
     /// The members of the cluster at the last check.
     pub(crate) members: BTreeSet<u64>,
     pub(crate) participation: Participation,
+    /// `Consensus::shutdown` closes this tracker before it stops the core.
+    pub(crate) store_users: TaskTracker,
     pub(crate) leadership: watch::Sender<Leadership>,
     pub(crate) fatal: watch::Sender<Option<FatalError>>,
 }
@@ -77,13 +80,13 @@ impl RaftWatchdog {
                 break Some(FatalError::Storage(error));
             }
             if let Err(fatal) = self.process_metrics() {
-                break to_fatal_error(&fatal);
+                break self.to_fatal_error(&fatal);
             }
             tokio::select! {
                 biased;
                 _ = log_failure.changed() => {}
                 changed = self.metrics.changed() => if changed.is_err() {
-                    break to_fatal_error(&Fatal::Panicked);
+                    break self.to_fatal_error(&Fatal::Panicked);
                 },
                 _ = snapshot_check.tick() => self.ensure_snapshot().await,
                 _ = stall_check.tick() => {
@@ -110,6 +113,17 @@ impl RaftWatchdog {
             self.fatal.send_replace(Some(cause.clone()));
             tracing::error!(error = %cause, "consensus has failed on this node, so its process ends");
         }
+    }
+
+    /// `None` if the core was stopped on request.
+    fn to_fatal_error(&self, fatal: &Fatal<TypeConfig>) -> Option<FatalError> {
+        let reason = match fatal {
+            Fatal::Stopped if self.store_users.is_closed() => return None,
+            // openraft also reports `Stopped` if the state machine has panicked or failed.
+            Fatal::Stopped => "its state machine has stopped".to_owned(),
+            Fatal::StorageError(_) | Fatal::Panicked => fatal.to_string(),
+        };
+        Some(FatalError::Core { reason })
     }
 
     /// Requests a new snapshot if the newest one was emptied or deleted.
@@ -194,16 +208,6 @@ fn accumulate_stall_time(stalled_for: Duration, sync_duration: Duration) -> Dura
     }
 }
 
-/// `None` if the core was stopped on request.
-fn to_fatal_error(fatal: &Fatal<TypeConfig>) -> Option<FatalError> {
-    match fatal {
-        Fatal::Stopped => None,
-        Fatal::StorageError(_) | Fatal::Panicked => {
-            Some(FatalError::Core { reason: fatal.to_string() })
-        }
-    }
-}
-
 fn leadership_from_metrics(node: NodeId, metrics: &Metrics) -> Leadership {
     let membership = metrics.membership_config.membership();
     let leader =
@@ -222,7 +226,37 @@ fn leadership_from_metrics(node: NodeId, metrics: &Metrics) -> Leadership {
 
 #[cfg(test)]
 mod tests {
+    use leasehold_clock::Clock;
+    use leasehold_core::id::Incarnation;
+    use leasehold_storage::MembershipState;
+
     use super::*;
+    use crate::testing::{MemoryDisk, SyncBehavior};
+    use crate::{ConsensusConfig, DirectoryIdentity, connect_plaintext};
+
+    async fn start_fresh_node() -> Consensus {
+        let config = ConsensusConfig::new(NodeId(1));
+        let identity = DirectoryIdentity {
+            incarnation: Incarnation::default(),
+            membership_state: MembershipState::Fresh,
+        };
+        let stores = MemoryDisk::new(1, Duration::ZERO, SyncBehavior::AckAfterSync).open();
+        Consensus::start_with_stores(config, identity, stores, Clock::Steady, connect_plaintext())
+            .await
+            .unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_core_that_stops_is_a_failure_unless_the_node_shuts_down() {
+        let stopped = start_fresh_node().await;
+        stopped.shutdown().await;
+        assert!(stopped.failure().is_none());
+
+        let failed = start_fresh_node().await;
+        failed.inner.raft.shutdown().await.unwrap();
+        let cause = tokio::time::timeout(Duration::from_secs(1), failed.wait_for_failure()).await;
+        assert!(matches!(cause, Ok(FatalError::Core { .. })), "{cause:?}");
+    }
 
     /// A pause of the process counts as one check. Regression: a node was paused for 12 s during a
     /// sync. Then the node exited because of a stalled disk, though the disk was fast.

@@ -19,7 +19,7 @@ use openraft::errors::{NetworkError, ReplicationClosed, StreamingError, Unreacha
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RPCTypes};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory};
@@ -227,11 +227,14 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
+    ) -> Result<AppendResult<TypeConfig>, RpcError> {
         let call = self.prepare_append(&option)?;
+        let prev_log_id = request.prev_log_id;
+        let last_log_id = request.last_log_id();
         let response: message::WireAppendResponse =
             call.send(&message::WireAppendRequest::from(request), rpc::send_append).await?;
-        Ok(response.into())
+        let result = response.into_result(prev_log_id, last_log_id);
+        Ok(result.map_err(|error| NetworkError::new(&error))?)
     }
 
     fn stream_append<'s, S>(
@@ -269,7 +272,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let send =
             async |mut client: RaftClient<PeerGrpcChannel>, request| client.pre_vote(request).await;
-        let call = self.prepare_call(RPCTypes::Vote, RaftRpcKind::Other, option.hard_ttl())?;
+        let call = self.prepare_call(RPCTypes::PreVote, RaftRpcKind::Other, option.hard_ttl())?;
         let response: message::WireVoteResponse =
             call.send(&message::WireVoteRequest::from(request), send).await?;
         Ok(response.into())
@@ -367,11 +370,11 @@ mod tests {
     async fn entries_have_a_longer_timeout_than_heartbeats() {
         let mut client = client_with_mock_peer(|_| async {
             tokio::time::sleep(4 * HEARTBEAT).await;
-            AppendEntriesResponse::Success
+            message::WireAppendResponse::Success
         })
         .await;
         let response = client.append_entries(entry(0), RPCOption::new(HEARTBEAT)).await;
-        assert!(response.unwrap().is_success());
+        assert_eq!(response.unwrap(), Ok(Some(log_id(0))));
         let heartbeat = AppendEntriesRequest { entries: vec![], ..entry(0) };
         client.is_for_heartbeats = true;
         let late = client.append_entries(heartbeat, RPCOption::new(HEARTBEAT)).await;
@@ -393,10 +396,10 @@ mod tests {
                     rejected.subscribe().wait_for(|rejected| *rejected).await.unwrap();
                 } else if *accepted.borrow() != request.prev_log_id {
                     rejected.send_replace(true);
-                    return AppendEntriesResponse::Conflict;
+                    return message::WireAppendResponse::Conflict;
                 }
                 accepted.send_replace(request.entries.last().map(|entry| entry.log_id));
-                AppendEntriesResponse::Success
+                message::WireAppendResponse::Success
             }
         })
         .await;
@@ -424,7 +427,7 @@ mod tests {
     async fn client_with_mock_peer<F, R>(handler: F) -> PeerClient
     where
         F: Fn(AppendEntriesRequest<TypeConfig>) -> R + Send + Sync + 'static,
-        R: Future<Output = AppendEntriesResponse<TypeConfig>> + Send + 'static,
+        R: Future<Output = message::WireAppendResponse> + Send + 'static,
     {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let peer = Peer { address: listener.local_addr().unwrap().to_string(), ..Peer::default() };
@@ -445,7 +448,7 @@ mod tests {
     impl<F, R> Raft for MockAppendPeer<F>
     where
         F: Fn(AppendEntriesRequest<TypeConfig>) -> R + Send + Sync + 'static,
-        R: Future<Output = AppendEntriesResponse<TypeConfig>> + Send + 'static,
+        R: Future<Output = message::WireAppendResponse> + Send + 'static,
     {
         async fn append(
             &self,
@@ -453,8 +456,7 @@ mod tests {
         ) -> Result<Response<RaftResponse>, Status> {
             let append: message::WireAppendRequest =
                 codec::decode(&request.get_ref().payload, "an append").unwrap();
-            let response =
-                message::WireAppendResponse::from((self.0)(append.try_into().unwrap()).await);
+            let response = (self.0)(append.try_into().unwrap()).await;
             Ok(Response::new(RaftResponse { payload: codec::encode(&response).unwrap().into() }))
         }
 

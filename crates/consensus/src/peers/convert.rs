@@ -1,14 +1,14 @@
 //! Field-by-field conversions between openraft's RPC types and our wire types in `message.rs`.
 //!
 //! The Raft client and server convert every message here, so that an openraft upgrade can't change
-//! the bytes on the wire. Only conversions of a membership can fail, because openraft validates it.
+//! the bytes on the wire. A conversion fails for a message that no correct peer sends.
 //! The tests compare each message with the bytes that the first release sends.
 
 use std::io;
 
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::vote::RaftLeaderId;
@@ -61,6 +61,11 @@ impl TryFrom<WireMembership> for Membership<u64, Peer> {
     type Error = io::Error;
 
     fn try_from(WireMembership { configs, nodes }: WireMembership) -> io::Result<Self> {
+        if configs.iter().any(|voters| voters.is_empty()) {
+            return Err(codec::invalid_data(
+                "the membership has an empty set of voters".to_owned(),
+            ));
+        }
         Self::new(configs, nodes)
             .map_err(|error| codec::invalid_data(format!("the membership is not valid: {error}")))
     }
@@ -111,42 +116,56 @@ impl TryFrom<WireAppendRequest> for AppendEntriesRequest<TypeConfig> {
     }
 }
 
-impl From<AppendEntriesResponse<TypeConfig>> for WireAppendResponse {
-    fn from(response: AppendEntriesResponse<TypeConfig>) -> Self {
-        match response {
-            AppendEntriesResponse::Success => Self::Success,
-            AppendEntriesResponse::PartialSuccess(matched) => {
-                Self::PartialSuccess(matched.map(Into::into))
-            }
-            AppendEntriesResponse::Conflict => Self::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => Self::HigherVote(vote.into()),
+impl From<AppendResult<TypeConfig>> for WireAppendResponse {
+    fn from(result: AppendResult<TypeConfig>) -> Self {
+        match result {
+            // openraft accepts all entries of a request, or none.
+            Ok(_) => Self::Success,
+            // The wire has no field for openraft's hint, so the leader searches for the match.
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
         }
     }
 }
 
-impl From<WireAppendResponse> for AppendEntriesResponse<TypeConfig> {
-    fn from(wire_response: WireAppendResponse) -> Self {
-        match wire_response {
-            WireAppendResponse::Success => Self::Success,
-            WireAppendResponse::PartialSuccess(matched) => {
-                Self::PartialSuccess(matched.map(Into::into))
+impl WireAppendResponse {
+    /// The result of an append of the entries after `prev_log_id`, up to `last_log_id`.
+    pub(super) fn into_result(
+        self,
+        prev_log_id: Option<types::LogId>,
+        last_log_id: Option<types::LogId>,
+    ) -> io::Result<AppendResult<TypeConfig>> {
+        Ok(match self {
+            Self::Success => Ok(last_log_id),
+            Self::PartialSuccess(matched) => Ok(matched.map(Into::into)),
+            Self::Conflict => {
+                // A conflict means that the peer lacks `prev_log_id`, so there must be one.
+                let log_id = prev_log_id.ok_or_else(|| {
+                    codec::invalid_data("a peer refused the first entries of the log".to_owned())
+                })?;
+                Err(AppendError::Conflict { log_id, hint: None })
             }
-            WireAppendResponse::Conflict => Self::Conflict,
-            WireAppendResponse::HigherVote(vote) => Self::HigherVote(vote.into()),
-        }
+            Self::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
+        })
     }
 }
 
 impl From<VoteRequest<TypeConfig>> for WireVoteRequest {
     fn from(request: VoteRequest<TypeConfig>) -> Self {
-        let VoteRequest { vote, last_log_id, leadership_transfer } = request;
+        let VoteRequest { vote, last_log_id, leadership_transfer_from } = request;
+        let leadership_transfer = leadership_transfer_from.is_some();
         Self { vote: vote.into(), last_log_id: last_log_id.map(Into::into), leadership_transfer }
     }
 }
 
-impl From<WireVoteRequest> for VoteRequest<TypeConfig> {
-    fn from(WireVoteRequest { vote, last_log_id, leadership_transfer }: WireVoteRequest) -> Self {
-        Self { vote: vote.into(), last_log_id: last_log_id.map(Into::into), leadership_transfer }
+impl WireVoteRequest {
+    /// The wire doesn't name the leader that transfers its leadership, so the caller does.
+    pub(crate) fn into_request(
+        self,
+        leadership_transfer_from: Option<types::Vote>,
+    ) -> VoteRequest<TypeConfig> {
+        let last_log_id = self.last_log_id.map(Into::into);
+        VoteRequest { vote: self.vote.into(), last_log_id, leadership_transfer_from }
     }
 }
 
@@ -335,29 +354,43 @@ mod tests {
     fn responses_to_an_append_are_sent_as_the_first_release_sends_them() {
         let matched = format!(r"\x81\xaePartialSuccess{LOG_ID}");
         let higher = format!(r"\x81\xaaHigherVote{OTHER_VOTE}");
-        for (response, bytes) in [
-            (AppendEntriesResponse::Success, r"\xa7Success"),
-            (AppendEntriesResponse::PartialSuccess(Some(log_id(4))), &matched),
-            (AppendEntriesResponse::Conflict, r"\xa8Conflict"),
-            (AppendEntriesResponse::HigherVote(types::Vote::new(6, 2)), &higher),
-        ] {
-            let wire_response = WireAppendResponse::from(response.clone());
+        let previous = Some(log_id(3));
+        let last = Some(log_id(5));
+        let cases: [(AppendResult<TypeConfig>, &str); 3] = [
+            (Ok(last), r"\xa7Success"),
+            (Err(AppendError::Conflict { log_id: log_id(3), hint: None }), r"\xa8Conflict"),
+            (Err(AppendError::HigherVote(types::Vote::new(6, 2))), higher.as_str()),
+        ];
+        for (result, bytes) in cases {
+            let wire_response = WireAppendResponse::from(result.clone());
             assert_wire_bytes(&wire_response, bytes);
-            assert_eq!(AppendEntriesResponse::from(wire_response), response);
+            assert_eq!(wire_response.into_result(previous, last).unwrap(), result);
+        }
+        let partial = WireAppendResponse::PartialSuccess(Some(log_id(4).into()));
+        assert_wire_bytes(&partial, &matched);
+        assert_eq!(partial.into_result(previous, last).unwrap(), Ok(Some(log_id(4))));
+    }
+
+    #[test]
+    fn messages_that_no_correct_peer_sends_are_rejected() {
+        WireAppendResponse::Conflict.into_result(None, Some(log_id(4))).unwrap_err();
+        for voters in [BTreeSet::new(), BTreeSet::from([1])] {
+            let membership = WireMembership { configs: vec![voters], nodes: BTreeMap::new() };
+            Membership::<u64, Peer>::try_from(membership).unwrap_err();
         }
     }
 
     #[test]
     fn votes_and_snapshots_are_sent_as_the_first_release_sends_them() {
-        let mut request = VoteRequest::new(types::Vote::new(6, 2), Some(log_id(4)));
-        request.leadership_transfer = true;
+        let mut request = VoteRequest::<TypeConfig>::new(types::Vote::new(6, 2), Some(log_id(4)));
+        request.leadership_transfer_from = Some(types::Vote::new_committed(5, 1));
         let wire_request = WireVoteRequest::from(request.clone());
         let request_fields = format!(r"\xa4vote{OTHER_VOTE}\xablast_log_id{LOG_ID}");
         assert_wire_bytes(
             &wire_request,
             &format!(r"\x83{request_fields}\xb3leadership_transfer\xc3"),
         );
-        assert_eq!(VoteRequest::from(wire_request), request);
+        assert_eq!(wire_request.into_request(request.leadership_transfer_from), request);
 
         let response = VoteResponse::new(types::Vote::new(6, 2), None, true);
         let wire_response = WireVoteResponse::from(response.clone());

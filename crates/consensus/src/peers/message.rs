@@ -84,7 +84,7 @@ pub(super) enum WireAppendResponse {
 
 /// A request for a vote or a pre-vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct WireVoteRequest {
+pub(crate) struct WireVoteRequest {
     pub(super) vote: WireVote,
     pub(super) last_log_id: Option<WireLogId>,
     /// The leader has asked this candidate to take over, so voters should allow the election.

@@ -34,6 +34,7 @@ pub use self::authenticator::{
     LostMembership, MESSAGE_FORMAT, is_node_removed_status, node_removed_status,
 };
 pub(crate) use self::client::{PeerChannelCache, PeerNetwork};
+pub(crate) use self::message::WireVoteRequest;
 pub(crate) use self::quorum::QuorumMonitor;
 pub(crate) use self::server::new_raft_server;
 pub use self::server::{AdmissionCallback, PeerCertificateExtractor, RaftService};

@@ -20,7 +20,7 @@ use leasehold_wire::internal::v1::raft_client::RaftClient;
 use leasehold_wire::internal::v1::{Header, RaftRequest, RaftResponse};
 use openraft::errors::{NetworkError, RPCError, Timeout, Unreachable};
 use openraft::network::RPCTypes;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tonic::codegen::Bytes;
@@ -83,7 +83,7 @@ impl RaftRpcCall {
         SendFuture: Future<Output = Result<Response<RaftResponse>, Status>>,
     {
         // The message counts as unanswered if `in_flight` is dropped before the response. That also
-        // happens if openraft drops this future at its own deadline.
+        // happens if openraft drops this future.
         let in_flight = self.health.start_rpc(self.kind, payload.len());
         let request = RaftRequest { header: Some(self.header.clone()), payload };
         let result = tokio::time::timeout(self.timeout, send(self.client.clone(), request)).await;
@@ -147,7 +147,7 @@ const MAX_APPENDS_IN_FLIGHT: usize = 8;
 
 /// How far the peer's log matches the leader's, or why that is unknown. It is computed from the
 /// peer's response, a `message::WireAppendResponse`.
-pub(super) type AppendOutcome = Result<StreamAppendResult<TypeConfig>, RpcError>;
+pub(super) type AppendOutcome = Result<AppendResult<TypeConfig>, RpcError>;
 
 /// One append request to a peer, with what is needed to send it again and to check its response.
 pub(super) struct PendingAppend {
@@ -170,7 +170,7 @@ pub(super) struct PendingAppend {
 /// An append and the peer's response, before `resolve` has checked it.
 struct CompletedAppend {
     append: PendingAppend,
-    response: AppendEntriesResponse<TypeConfig>,
+    response: message::WireAppendResponse,
 }
 
 /// Sends each append as soon as `appends` supplies it. The stream of responses ends with the first
@@ -207,7 +207,7 @@ impl PendingAppend {
         may_overtake: bool,
     ) -> Result<Self, RpcError> {
         let prev_log_id = request.prev_log_id;
-        let last_log_id = request.entries.last().map_or(prev_log_id, |entry| Some(entry.log_id));
+        let last_log_id = request.last_log_id();
         let message = message::WireAppendRequest::from(request);
         let request_term = message.highest_term();
         let payload = codec::encode(&message).map_err(|error| NetworkError::new(&error))?.into();
@@ -227,7 +227,7 @@ impl PendingAppend {
         let payload = self.payload.clone();
         let response: message::WireAppendResponse =
             self.call.send_encoded(payload, self.request_term, send_append).await?;
-        Ok(CompletedAppend { append: self, response: response.into() })
+        Ok(CompletedAppend { append: self, response })
     }
 
     /// Hides responses that would mislead openraft after the peer's disk was rolled back. A
@@ -239,11 +239,13 @@ impl PendingAppend {
     /// gets the next rejected heartbeat, and then resets its match index for the peer.
     fn check_reversions(
         &self,
-        response: &AppendEntriesResponse<TypeConfig>,
+        response: &message::WireAppendResponse,
     ) -> Result<(), NetworkError<TypeConfig>> {
         let reversions = self.call.health.reversions();
         let is_misleading = match self.call.kind {
-            RaftRpcKind::Heartbeat => reversions.record_heartbeat(response.is_conflict()),
+            RaftRpcKind::Heartbeat => {
+                reversions.record_heartbeat(*response == message::WireAppendResponse::Conflict)
+            }
             RaftRpcKind::Other => reversions.rejection_count() != self.rejections_at_creation,
         };
         if is_misleading {
@@ -257,20 +259,13 @@ impl CompletedAppend {
     /// Returns the result of an append. If the append overtook an earlier one, the peer has
     /// rejected it. By now, all earlier appends have succeeded, so the rejected one is sent again.
     async fn resolve(self) -> AppendOutcome {
-        let has_overtaken = self.response.is_conflict() && self.append.may_overtake;
+        let has_overtaken =
+            self.response == message::WireAppendResponse::Conflict && self.append.may_overtake;
         let Self { append, response } =
             if has_overtaken { self.append.send().await? } else { self };
         append.check_reversions(&response)?;
-        let prev_log_id = append.prev_log_id;
-        let last_log_id = append.last_log_id;
-        if response.is_conflict() && prev_log_id.is_none() {
-            // A conflict means that the peer lacks `prev_log_id`, so a correct peer never reports
-            // one if there is no `prev_log_id`. Such a response would stop this leader, so openraft
-            // gets an error instead.
-            let reason = "a peer refused the first entries of the log";
-            return Err(NetworkError::from_string(reason).into());
-        }
-        Ok(response.into_stream_result(prev_log_id, last_log_id))
+        let result = response.into_result(append.prev_log_id, append.last_log_id);
+        Ok(result.map_err(|error| NetworkError::new(&error))?)
     }
 }
 

@@ -18,7 +18,7 @@ use leasehold_wire::internal::v1::raft_server::{Raft as RaftRpc, RaftServer};
 use leasehold_wire::internal::v1::{Header, RaftRequest, RaftResponse, SnapshotChunk};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::RaftError;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, FlushPoint};
+use openraft::raft::{AppendEntriesRequest, AppendResult, FlushPoint};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tonic::{Extensions, Request, Response, Status, Streaming};
@@ -120,14 +120,14 @@ impl RaftService {
     /// Handles a heartbeat. A successful response confirms two facts: this node accepts the sender
     /// as the leader, and its log holds the heartbeat's `prev_log_id`.
     ///
-    /// openraft 0.10.0-alpha.37 responds only when all entries that arrived before the heartbeat
-    /// are on disk. With slow disks, a leader that reaches every node would lose its quorum. So if
+    /// openraft's response can be queued behind work that waits for the disk, such as installing a
+    /// snapshot. With slow disks, a leader that reaches every node could lose its quorum. So if
     /// openraft takes long, this function checks the two facts itself, and responds as soon as
     /// `prev_log_id` is on disk.
     async fn handle_heartbeat(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RaftError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RaftError<TypeConfig>> {
         let vote = request.vote;
         let prev_log_id = request.prev_log_id;
         let mut raft_response = pin!(self.raft.append_entries(request));
@@ -149,7 +149,7 @@ impl RaftService {
         tokio::select! {
             biased;
             response = &mut raft_response => response,
-            Ok(_) = flush_progress.wait_until_ge(&flush_point) => Ok(AppendEntriesResponse::Success),
+            Ok(_) = flush_progress.wait_until_ge(&flush_point) => Ok(Ok(prev_log_id)),
         }
     }
 
@@ -232,7 +232,16 @@ impl RaftRpc for RaftService {
 
     async fn vote(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
         let vote_request: WireVoteRequest = self.accept_request(request)?;
-        encode_response::<WireVoteResponse, _, _>(self.raft.vote(vote_request.into()).await)
+        // While this node has a live leader, openraft votes only in a transfer from that leader.
+        // The wire names no leader, so each transfer counts as one from this node's leader.
+        let transfer_from = if vote_request.leadership_transfer {
+            // If the core has stopped, `vote` reports that.
+            self.raft.with_raft_state(|state| *state.vote_ref()).await.ok()
+        } else {
+            None
+        };
+        let result = self.raft.vote(vote_request.into_request(transfer_from)).await;
+        encode_response::<WireVoteResponse, _, _>(result)
     }
 
     async fn pre_vote(
@@ -240,7 +249,8 @@ impl RaftRpc for RaftService {
         request: Request<RaftRequest>,
     ) -> Result<Response<RaftResponse>, Status> {
         let vote_request: WireVoteRequest = self.accept_request(request)?;
-        encode_response::<WireVoteResponse, _, _>(self.raft.pre_vote(vote_request.into()).await)
+        let result = self.raft.pre_vote(vote_request.into_request(None)).await;
+        encode_response::<WireVoteResponse, _, _>(result)
     }
 
     async fn snapshot(

@@ -19,6 +19,7 @@ use openraft::raft::VoteRequest;
 
 use crate::codec;
 use crate::consensus::Consensus;
+use crate::peers::WireVoteRequest;
 use crate::skip::EntrySkip;
 use crate::types::{CommandBatch, Entry, TypeConfig, Vote};
 
@@ -42,7 +43,8 @@ pub fn skip_for_newest_entry(log: &LogStore) -> io::Result<Option<EntrySkip>> {
 /// # Errors
 /// None: this message can always be encoded.
 pub fn max_term_vote_request() -> io::Result<Vec<u8>> {
-    codec::encode(&VoteRequest::<TypeConfig>::new(Vote::new(u64::MAX, 1), None))
+    let request = VoteRequest::<TypeConfig>::new(Vote::new(u64::MAX, 1), None);
+    codec::encode(&WireVoteRequest::from(request))
 }
 
 /// Makes a node accept the message of [`max_term_vote_request`] without checking its term. This is
@@ -51,9 +53,9 @@ pub fn max_term_vote_request() -> io::Result<Vec<u8>> {
 /// # Errors
 /// The payload is not a vote request.
 pub async fn accept_vote_unchecked(consensus: &Consensus, payload: &[u8]) -> io::Result<()> {
-    let request: VoteRequest<TypeConfig> = codec::decode(payload, "a vote")?;
+    let request: WireVoteRequest = codec::decode(payload, "a vote")?;
     // The response doesn't matter.
-    drop(consensus.inner.raft.vote(request).await);
+    drop(consensus.inner.raft.vote(request.into_request(None)).await);
     Ok(())
 }
 

@@ -146,7 +146,7 @@ async fn a_leader_transfers_leadership_on_request() {
     stop_all(nodes).await;
 }
 
-/// Without this election, openraft's leader would commit nothing until another node leads.
+/// A leader that has started a transfer commits nothing more in its term.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_starts_an_election_if_its_successor_is_down() {
     let data_root = TestDataRoot::new();
