@@ -90,8 +90,8 @@ impl ConsensusConfig {
             // A leader that restarts waits like any other voter. Otherwise it would start an
             // election at once, without a pre-vote, and even if a recovery has sealed it.
             enable_leader_restore: Some(false),
-            // A leader that has lost its quorum alternates between pausing and sending heartbeats,
-            // each for this long. Suppose a one-way partition lets only the leader's messages
+            // A leader that has lost its quorum alternates between pausing and sending, each for
+            // this long. Suppose a one-way partition lets only the leader's messages
             // through. The leader can commit nothing, but without the pauses its followers would
             // never elect another leader.
             //

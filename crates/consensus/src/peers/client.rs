@@ -142,9 +142,8 @@ impl RaftNetworkFactory<TypeConfig> for PeerNetwork {
 
     async fn new_client(&mut self, target: u64, node: &Peer) -> PeerClient {
         let network = self.clone();
-        let peer = node.clone();
         let client = network.client(target, node);
-        PeerClient { client, network, target, peer, is_for_heartbeats: false }
+        PeerClient { client, network, target, is_for_heartbeats: false }
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &Peer) -> PeerClient {
@@ -156,32 +155,20 @@ impl RaftNetworkFactory<TypeConfig> for PeerNetwork {
 pub(crate) struct PeerClient {
     network: PeerNetwork,
     target: u64,
-    peer: Peer,
-    /// An error if the peer's address is invalid. The error stays until a change of the membership
-    /// corrects the address.
+    /// An error if the peer's address is invalid. openraft asks for a new client when a change of
+    /// the membership corrects the address.
     client: Result<(PeerHealthTracker, RaftClient<PeerGrpcChannel>), PeerChannelError>,
     /// Whether this client only sends heartbeats.
     is_for_heartbeats: bool,
 }
 
 impl PeerClient {
-    /// Prepares a message to the peer's newest address.
-    ///
-    /// When a member's address is corrected, openraft keeps using the old client. So this function
-    /// looks up the address in the log for each message. It also uses a correction that is not
-    /// committed yet, because the commit may need an acknowledgment from the member at the new
-    /// address.
     fn prepare_call(
-        &mut self,
+        &self,
         action: RPCTypes,
         kind: RaftRpcKind,
         timeout: Duration,
     ) -> Result<RaftRpcCall, RpcError> {
-        if let Some(peer) = self.network.quorum.peer(self.target).filter(|peer| *peer != self.peer)
-        {
-            self.client = self.network.client(self.target, &peer);
-            self.peer = peer;
-        }
         let (health, client) = self.client.as_ref().map_err(Unreachable::new)?;
         let authenticator = &self.network.authenticator;
         let header = authenticator.header_for(NodeId(self.target), health.peer().incarnation);
@@ -204,18 +191,13 @@ impl PeerClient {
     /// openraft's timeout is meant for heartbeats, which write nothing to the peer's disk. With
     /// that timeout, a peer with a slow disk would get the same entries again and again. So entries
     /// may take as long as the election timeout. A peer that takes even longer is useless anyway.
-    fn prepare_append(&mut self, option: &RPCOption) -> Result<RaftRpcCall, RpcError> {
+    fn prepare_append(&self, option: &RPCOption) -> Result<RaftRpcCall, RpcError> {
         let election_max = self.network.quorum.election_max();
         let (kind, timeout) = match self.is_for_heartbeats {
             true => (RaftRpcKind::Heartbeat, option.hard_ttl()),
             false => (RaftRpcKind::Other, option.hard_ttl().max(election_max)),
         };
-        // A leader without a quorum goes quiet at times, so that its followers can elect another
-        // one: see `quorum.rs`.
-        if self.network.quorum.must_pause() {
-            let reason = "not sent: no majority answers, so this leader pauses for an election";
-            return Err(Unreachable::from_string(reason).into());
-        }
+        self.network.quorum.note_append();
         self.prepare_call(RPCTypes::AppendEntries, kind, timeout)
     }
 }

@@ -6,10 +6,7 @@
 //! makes it `Reachable` again. The node logs one line when a peer becomes unreachable, and one when
 //! it is back. A leader sends to every peer several times a second. Other nodes only send vote
 //! requests, so their view may be stale.
-//!
-//! [`LogReversionDetector`], at the end of the file, notices a peer whose disk was rolled back.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -31,7 +28,6 @@ struct PeerHealthInner {
     /// The upper bound of the randomized election timeout.
     election_max: Duration,
     state: Mutex<PeerReachability>,
-    reversions: LogReversionDetector,
     metrics: PeerMetrics,
 }
 
@@ -77,20 +73,15 @@ pub(crate) struct InFlightRpcGuard {
 const REPORT_AFTER_ELECTION_TIMEOUTS: u32 = 2;
 /// If nothing was sent to a `Suspect` peer for this many times `election_max`, its earlier failures
 /// are forgotten. A leader without a quorum stops sending for twice `election_max` at a time
-/// (`quorum.rs`). This limit is longer, so such a leader still reports its silent peers.
+/// (`config.rs`). This limit is longer, so such a leader still reports its silent peers.
 const RESET_AFTER_ELECTION_TIMEOUTS: u32 = 6;
 
 impl PeerHealthTracker {
     pub(crate) fn new(node: NodeId, peer: Peer, election_max: Duration) -> Self {
         let metrics = PeerMetrics::for_node(node);
         let state = Mutex::new(PeerReachability::Reachable);
-        let reversions = LogReversionDetector::default();
-        let inner = PeerHealthInner { node, peer, election_max, state, reversions, metrics };
+        let inner = PeerHealthInner { node, peer, election_max, state, metrics };
         Self { inner: Arc::new(inner) }
-    }
-
-    pub(super) fn reversions(&self) -> &LogReversionDetector {
-        &self.inner.reversions
     }
 
     pub(crate) fn peer(&self) -> &Peer {
@@ -210,43 +201,6 @@ impl PeerMetrics {
     }
 }
 
-/// Detects that a peer's log became shorter, because its disk was rolled back. Such a peer rejects
-/// heartbeats with a conflict, because their `prev_log_id` is missing from its log.
-///
-/// On such a rejection, openraft 0.10.0-alpha.37 resets its match index for the peer. But a
-/// response that the peer sent before the rollback may still arrive. openraft would take it for the
-/// peer's current state, and could count a quorum that doesn't exist. So there are two steps:
-///
-/// 1. The first rejection is hidden from openraft. From then on, a response is discarded if its
-///    AppendEntries was sent before that rejection.
-/// 2. openraft gets the second rejection, and resets its match index.
-#[derive(Debug, Default)]
-pub(super) struct LogReversionDetector {
-    /// The number of rejected heartbeats.
-    rejected_heartbeats: AtomicU64,
-    /// Whether the peer rejected the newest heartbeat.
-    is_last_rejected: AtomicBool,
-}
-
-impl LogReversionDetector {
-    /// The number of rejected heartbeats. The caller reads it when it creates an AppendEntries, and
-    /// again when the response arrives. If the number has changed, the caller discards the
-    /// response.
-    pub(super) fn rejection_count(&self) -> u64 {
-        self.rejected_heartbeats.load(Ordering::SeqCst)
-    }
-
-    /// Records the response to a heartbeat. Returns `true` for the first rejection after a success,
-    /// which the caller must hide from openraft.
-    pub(super) fn record_heartbeat(&self, is_rejected: bool) -> bool {
-        if is_rejected {
-            self.rejected_heartbeats.fetch_add(1, Ordering::SeqCst);
-        }
-        let was_rejected = self.is_last_rejected.swap(is_rejected, Ordering::SeqCst);
-        is_rejected && !was_rejected
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -323,18 +277,5 @@ mod tests {
         let tracker = tracker();
         drop(tracker.start_rpc(RaftRpcKind::Heartbeat, 1));
         assert!(matches!(state(&tracker), PeerReachability::Suspect { .. }));
-    }
-
-    #[test]
-    fn the_first_rejected_heartbeat_is_hidden_and_invalidates_earlier_responses() {
-        let reversions = LogReversionDetector::default();
-        for _ in 0..2 {
-            let count_at_send = reversions.rejection_count();
-            assert!(!reversions.record_heartbeat(false));
-            assert_eq!(count_at_send, reversions.rejection_count());
-            assert!(reversions.record_heartbeat(true));
-            assert_ne!(count_at_send, reversions.rejection_count());
-            assert!(!reversions.record_heartbeat(true));
-        }
     }
 }

@@ -5,7 +5,7 @@
 //! * `message` is the wire format, and `convert` translates it to and from openraft's types.
 //! * `authenticator` checks each message's cluster, sender and receiver, because an address may
 //!   have been reassigned to another node or another cluster.
-//! * `health` tracks which peers respond, and `quorum` pauses a leader that has lost its quorum.
+//! * `health` tracks which peers respond, and `quorum` when a quorum last did.
 
 mod authenticator;
 mod client;

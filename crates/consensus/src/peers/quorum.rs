@@ -1,11 +1,5 @@
-//! A variant of Raft's CheckQuorum: a leader that has lost its quorum goes quiet at intervals, so
-//! that its followers can elect another leader. The Raft client asks [`QuorumMonitor::must_pause`]
-//! before each AppendEntries.
-//!
-//! This matters in a one-way partition, where the leader can send but not receive. openraft 0.10
-//! already pauses the heartbeats of such a leader, but it keeps resending entries that no node
-//! acknowledges. Each resent entry resets the followers' election timers, so no election starts
-//! until the connections time out. So the leader must pause its entries, too.
+//! A leader's view of its quorum: how long ago a quorum, or one peer, last acknowledged it.
+//! `Consensus` uses these times to report a lost quorum and silent members.
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
@@ -61,9 +55,14 @@ impl QuorumMonitor {
         metrics.membership_config.membership().get_node(&node).cloned()
     }
 
-    /// Whether this leader must pause now, so that its followers can elect another one.
-    pub(crate) fn must_pause(&self) -> bool {
-        is_in_pause_window(self.time_since_quorum_ack(), self.inner.election_max)
+    /// Notes that this node sends as the leader. The silence of a peer that never responds counts
+    /// from the first such message of the term.
+    pub(crate) fn note_append(&self) {
+        let Some(metrics) = self.inner.metrics.get() else { return };
+        let metrics = metrics.borrow_watched();
+        if metrics.state.is_leader() {
+            self.leader_since(&metrics);
+        }
     }
 
     /// The time since a quorum last acknowledged this leader. Zero on other nodes, and in a cluster
@@ -101,41 +100,5 @@ impl QuorumMonitor {
             Some((term, since)) if term == metrics.current_term => since,
             _ => leader_since.insert((metrics.current_term, Instant::now())).1,
         }
-    }
-}
-
-/// Whether a leader must pause if its last acknowledgment from a quorum is `since_quorum_ack` old.
-///
-/// The leader first keeps sending for `election_max`. Then it pauses for twice as long: its
-/// followers reject other candidates for one `election_max` after its last message, and need
-/// another one for an election. From then on it alternates. With an `election_max` of 1 s, it sends
-/// until 1 s, pauses until 3 s, sends until 5 s, pauses until 7 s, and so on.
-fn is_in_pause_window(since_quorum_ack: Duration, election_max: Duration) -> bool {
-    let Some(since_first_pause) = since_quorum_ack.checked_sub(election_max) else { return false };
-    let window = 2 * election_max;
-    let window_index = since_first_pause.as_nanos() / window.as_nanos();
-    window_index.is_multiple_of(2)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// A leader without a quorum must let its followers elect another leader. Regression: in a
-    /// one-way partition, such a leader kept its followers for 12 s. Meanwhile all leases ended,
-    /// and with them running calls.
-    #[test]
-    fn a_leader_without_a_quorum_pauses_for_an_election_and_then_sends_again() {
-        let election_max = Duration::from_millis(600);
-        let pauses = |ms| is_in_pause_window(Duration::from_millis(ms), election_max);
-        assert!(!pauses(0) && !pauses(599), "the leader may still get answers");
-        assert!(pauses(600) && pauses(1_799), "the followers need twice `election_max`");
-        assert!(!pauses(1_800) && !pauses(2_999), "the leader tries again for as long");
-        assert!(pauses(3_000));
-    }
-
-    #[test]
-    fn a_node_without_metrics_does_not_pause() {
-        assert!(!QuorumMonitor::new(Duration::from_millis(600)).must_pause());
     }
 }

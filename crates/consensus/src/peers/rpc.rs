@@ -162,9 +162,6 @@ pub(super) struct PendingAppend {
     last_log_id: Option<LogId>,
     /// Whether this append may overtake an earlier one. `false` only for the first in its stream.
     may_overtake: bool,
-    /// How many heartbeats the peer had rejected when this append was created: see
-    /// `LogReversionDetector` in `health.rs`.
-    rejections_at_creation: u64,
 }
 
 /// An append and the peer's response, before `resolve` has checked it.
@@ -211,16 +208,7 @@ impl PendingAppend {
         let message = message::WireAppendRequest::from(request);
         let request_term = message.highest_term();
         let payload = codec::encode(&message).map_err(|error| NetworkError::new(&error))?.into();
-        let rejections_at_creation = call.health.reversions().rejection_count();
-        Ok(Self {
-            call,
-            payload,
-            request_term,
-            prev_log_id,
-            last_log_id,
-            may_overtake,
-            rejections_at_creation,
-        })
+        Ok(Self { call, payload, request_term, prev_log_id, last_log_id, may_overtake })
     }
 
     async fn send(self) -> Result<CompletedAppend, RpcError> {
@@ -228,30 +216,6 @@ impl PendingAppend {
         let response: message::WireAppendResponse =
             self.call.send_encoded(payload, self.request_term, send_append).await?;
         Ok(CompletedAppend { append: self, response })
-    }
-
-    /// Hides responses that would mislead openraft after the peer's disk was rolled back. A
-    /// response from before the rollback confirms entries that the peer has lost, so openraft could
-    /// count a quorum that doesn't exist.
-    ///
-    /// The first rejected heartbeat is the sign of a rollback. This function returns an error for
-    /// that heartbeat, and for all appends that were created before the rejection arrived. openraft
-    /// gets the next rejected heartbeat, and then resets its match index for the peer.
-    fn check_reversions(
-        &self,
-        response: &message::WireAppendResponse,
-    ) -> Result<(), NetworkError<TypeConfig>> {
-        let reversions = self.call.health.reversions();
-        let is_misleading = match self.call.kind {
-            RaftRpcKind::Heartbeat => {
-                reversions.record_heartbeat(*response == message::WireAppendResponse::Conflict)
-            }
-            RaftRpcKind::Other => reversions.rejection_count() != self.rejections_at_creation,
-        };
-        if is_misleading {
-            return Err(NetworkError::from_string("the peer's log has become shorter"));
-        }
-        Ok(())
     }
 }
 
@@ -263,7 +227,6 @@ impl CompletedAppend {
             self.response == message::WireAppendResponse::Conflict && self.append.may_overtake;
         let Self { append, response } =
             if has_overtaken { self.append.send().await? } else { self };
-        append.check_reversions(&response)?;
         let result = response.into_result(append.prev_log_id, append.last_log_id);
         Ok(result.map_err(|error| NetworkError::new(&error))?)
     }
