@@ -27,6 +27,9 @@ arm64: programs ## Build the SDKs for arm64, too, and run the manual's C example
 attacks: build test-programs ## Attack both builds as a client without rights could; note the results (SECONDS=600)
 	$(STAGE) "attacks" scripts/attacks $(SECONDS)
 
+cargo-install: test-packages ## Install from a git URL with and without Cargo.lock, run the demo, and build an engine on the SDK
+	$(STAGE) "cargo install" tests/install/cargo/run
+
 clients: test-tools ## The engines in examples call while their nodes have faults (MINUTES=10)
 	$(STAGE) "engines in three languages" env LEASEHOLD_MINUTES=$(CLIENT_MINUTES) \
 		scripts/test-tools $(MEASURED_TESTS) --test real examples::engines_in_three_languages

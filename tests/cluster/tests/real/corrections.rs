@@ -25,8 +25,7 @@ use crate::vendor_proxy::VendorProxy;
 const ENTITLED: [(&str, u64); 1] = [("asr.tier1", 10)];
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The leader must use the corrected address without a restart. By itself, openraft would keep
-/// connecting to the old one.
+/// The leader must use the corrected address without a restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_gets_the_log_at_its_new_address_once_an_operator_has_corrected_it() {
     let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &ENTITLED).await;
