@@ -3,7 +3,7 @@ SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
 .PHONY: help demo screenshot build dist packages ivr sbom check test lint slow sim chaos bench record tools \
-	test-packages programs test-programs test-tools
+	ci release-check release-check-matrix quick-lint test-packages programs test-programs test-tools
 # Tests that measure time must not run beside a build.
 .NOTPARALLEL:
 
@@ -27,6 +27,9 @@ PROGRAMS ?=
 REVISION ?= 1
 # A second processor for `make packages`. Other build systems put MACHINE into the environment.
 ADDED_MACHINE := $(if $(filter command line,$(origin MACHINE)),$(MACHINE))
+
+# `scenes` is a part of `chaos`, and `traces` has no verdict.
+RELEASE_CHECKS = lint test demo dist $(filter-out scenes traces,$(call names,scripts/slow.mk scripts/sim.mk)) chaos bench
 
 STAGE := @scripts/stage
 # A shell in which cargo links the cached RocksDB.
@@ -69,9 +72,10 @@ check: ## After a change: formatting, clippy, in-process tests of the changed cr
 	$(STAGE) "tools" scripts/setup check
 	@. scripts/env; scripts/check $(BASE)
 
-test: test-tools ## Run the tests, as CI does (ARGS=partitions runs those with this in their name)
+test: test-tools ## Show that each part works (ARGS=partitions runs those with this in their name)
 	$(STAGE) "manual" scripts/check-manual
 	$(STAGE) "serialized names" scripts/check-serialized-names
+	$(STAGE) "the runner of release-check" tests/release-check
 	$(STAGE) "examples in the documentation" $(CARGO) test --locked --doc --quiet \
 		--package leasehold-client --package leasehold-features
 	$(STAGE) "tests" env LEASEHOLD_SIM_SEEDS=$(TEST_SEEDS) NEXTEST_TEST_THREADS=$(TEST_THREADS) \
@@ -79,23 +83,21 @@ test: test-tools ## Run the tests, as CI does (ARGS=partitions runs those with t
 	$(STAGE) "the License Node's tests on PostgreSQL" scripts/with-postgres \
 		scripts/nextest --workspace --profile postgres --run-ignored all --no-tests pass $(ARGS)
 
-lint: ## Formatting, clippy, crate arrows, shape, docs, dependencies: all without a warning
-	$(STAGE) "tools" scripts/setup lint
-	$(STAGE) "formatting" cargo fmt --all --check
-	$(STAGE) "crate arrows" scripts/check-layering
-	$(STAGE) "files and functions" scripts/check-shape
-	$(STAGE) "links in Markdown" scripts/check-links
+lint: quick-lint ## Formatting, clippy, crate arrows, shape, docs, dependencies: all without a warning
 	$(STAGE) "dependencies" scripts/check-dependencies
-	$(STAGE) "parts of the programs" scripts/sbom
-	$(STAGE) "shell scripts" scripts/check-shell
-	$(STAGE) "C" cc -fsyntax-only -Wall -Wextra -Werror $$(git ls-files "tests/cluster/*.c")
-	$(STAGE) "examples, and the script and tests of the dashboard" scripts/check-examples
-	$(STAGE) "SDKs" sdk/check
-	$(STAGE) "gRPC API" scripts/check-api
 	$(STAGE) "deploy" deploy/check
 	$(STAGE) "clippy" $(CARGO) clippy --locked --workspace --lib --bins --tests --examples -- --deny warnings
 	$(STAGE) "documentation" env RUSTDOCFLAGS="--deny warnings" \
 		$(CARGO) doc --locked --workspace --no-deps
+
+ci: ## What CI runs: the lints that compile no Rust, the tests, and the other lints
+	@scripts/built-dependencies take
+	@$(MAKE) --no-print-directory quick-lint test lint
+	@scripts/built-dependencies keep || echo "ci: the built dependencies could not be kept for the next run"
+
+release-check: ## Before a release: every test, simulation and benchmark, as root, for many hours; it can be continued (T=NAMES)
+	$(if $(filter-out $(RELEASE_CHECKS),$(T)),$(error T=$(T) is unknown. Expected some of: $(RELEASE_CHECKS)))
+	@scripts/release-check target/release-check $(or $(T),$(RELEASE_CHECKS))
 
 slow: ## Run one suite of long tests (T=NAME), or all suites: as root, for hours; some rewrite docs/testing/results
 	@$(call run,scripts/slow.mk,$(or $(T),$(call names,scripts/slow.mk)))
@@ -117,6 +119,23 @@ record: test-packages programs ## Record a commit as a release whose data and pr
 	$(STAGE) "release" scripts/record-release $(COMMIT)
 
 # Steps of other targets. Builds select the whole workspace, so that crates always have the same features.
+
+quick-lint:
+	$(STAGE) "tools" scripts/setup lint
+	$(STAGE) "formatting" cargo fmt --all --check
+	$(STAGE) "crate arrows" scripts/check-layering
+	$(STAGE) "files and functions" scripts/check-shape
+	$(STAGE) "links in Markdown" scripts/check-links
+	$(STAGE) "shell scripts" scripts/check-shell
+	$(STAGE) "workflows" scripts/check-workflows
+	$(STAGE) "C" cc -fsyntax-only -Wall -Wextra -Werror $$(git ls-files "tests/cluster/*.c")
+	$(STAGE) "gRPC API" scripts/check-api
+	$(STAGE) "examples, and the script and tests of the dashboard" scripts/check-examples
+	$(STAGE) "SDKs" sdk/check
+
+# For the nightly workflow.
+release-check-matrix:
+	@echo 'targets=[$(RELEASE_CHECKS:%="%")]' | tr ' ' ,
 
 tools:
 	$(STAGE) "tools" scripts/setup build
