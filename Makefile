@@ -32,10 +32,8 @@ ADDED_MACHINE := $(if $(filter command line,$(origin MACHINE)),$(MACHINE))
 RELEASE_CHECKS = lint test demo dist $(filter-out scenes traces,$(call names,scripts/slow.mk scripts/sim.mk)) chaos bench
 
 STAGE := @scripts/stage
-# A shell in which cargo links the cached RocksDB.
-CARGO := bash -c 'set -euo pipefail; . scripts/env; exec cargo "$$@"' cargo
-# The same for what users run: see scripts/env.
-RELEASE_CARGO := env AWS_LC_SYS_NO_JITTER_ENTROPY=0 $(CARGO)
+# For what users run: see .cargo/config.toml.
+RELEASE_CARGO := env AWS_LC_SYS_NO_JITTER_ENTROPY=0 cargo
 
 help: ## List the targets
 	@sed -nE 's/^([a-z-]+):.*## (.*)/  make \1\t\2/p' Makefile | expand -t 17
@@ -68,16 +66,15 @@ ivr: programs ## Hear it work: a phone menu with real speech engines, while a no
 sbom: tools ## List what each program of a release is made of, as CycloneDX, in target/release
 	$(STAGE) "parts of the programs" scripts/sbom
 
-check: ## After a change: formatting, clippy, in-process tests of the changed crates, 200 seeds (BASE=COMMIT)
+check: tools ## After a change: formatting, clippy, in-process tests of the changed crates, 200 seeds (BASE=COMMIT)
 	$(STAGE) "tools" scripts/setup check
-	@. scripts/env; scripts/check $(BASE)
+	@scripts/check $(BASE)
 
 test: test-tools ## Show that each part works (ARGS=partitions runs those with this in their name)
 	$(STAGE) "manual" scripts/check-manual
 	$(STAGE) "serialized names" scripts/check-serialized-names
 	$(STAGE) "the runner of release-check" tests/release-check
-	$(STAGE) "examples in the documentation" $(CARGO) test --locked --doc --quiet \
-		--package leasehold-client --package leasehold-features
+	$(STAGE) "examples in the documentation" cargo test --locked --doc --quiet --package leasehold-client
 	$(STAGE) "tests" env LEASEHOLD_SIM_SEEDS=$(TEST_SEEDS) NEXTEST_TEST_THREADS=$(TEST_THREADS) \
 		scripts/test-tools scripts/nextest --workspace $(ARGS)
 	$(STAGE) "the License Node's tests on PostgreSQL" scripts/with-postgres \
@@ -86,9 +83,9 @@ test: test-tools ## Show that each part works (ARGS=partitions runs those with t
 lint: quick-lint ## Formatting, clippy, crate arrows, shape, docs, dependencies: all without a warning
 	$(STAGE) "dependencies" scripts/check-dependencies
 	$(STAGE) "deploy" deploy/check
-	$(STAGE) "clippy" $(CARGO) clippy --locked --workspace --lib --bins --tests --examples -- --deny warnings
+	$(STAGE) "clippy" cargo clippy --locked --workspace --lib --bins --tests --examples -- --deny warnings
 	$(STAGE) "documentation" env RUSTDOCFLAGS="--deny warnings" \
-		$(CARGO) doc --locked --workspace --no-deps
+		cargo doc --locked --workspace --no-deps
 
 ci: ## What CI runs: the lints that compile no Rust, the tests, and the other lints
 	@scripts/built-dependencies take
@@ -139,12 +136,13 @@ release-check-matrix:
 
 tools:
 	$(STAGE) "tools" scripts/setup build
+	@scripts/rocksdb-archive >/dev/null
 
 programs: tools
-	$(STAGE) "programs" $(CARGO) build --locked --workspace
+	$(STAGE) "programs" cargo build --locked --workspace
 
 test-programs: tools
-	$(STAGE) "programs and tests" $(CARGO) build --locked --workspace --lib --bins --tests --examples
+	$(STAGE) "programs and tests" cargo build --locked --workspace --lib --bins --tests --examples
 
 test-packages:
 	$(STAGE) "tools of tests" scripts/setup test

@@ -5,7 +5,7 @@ SEEDS ?= 100000
 CASES ?= 100000
 
 RESULTS := docs/testing/results
-SIMULATOR := $(CARGO) run --locked --profile sim --package leasehold-sim --
+SIMULATOR := cargo run --locked --profile sim --package leasehold-sim --
 
 cluster: tools ## Nodes and engines under faults, with and without tenants (SEEDS=100000)
 	$(STAGE) "tenants, $(SEEDS) seeds" $(SIMULATOR) --tenants 0..$(SEEDS)
@@ -34,12 +34,12 @@ model: programs ## Every state of the small model; note the results (ARGS=--larg
 	$(STAGE) "exhaustive model" target/debug/leasehold-model $(ARGS) --results $(RESULTS)/model.json
 
 traces: tools ## Print a digest of all that the machines do in 1,000 seeds: a pure move does not change it
-	$(STAGE) "simulator" $(CARGO) build --locked --workspace --bin leasehold-sim
+	$(STAGE) "simulator" cargo build --locked --workspace --bin leasehold-sim
 	$(STAGE) "traces" target/debug/leasehold-sim --digest 0..1000
 
 cuts: tools ## 10,000 power cuts: each keeps another part of what was not synced
 	$(STAGE) "power cuts" env LEASEHOLD_POWER_CUTS=10000 scripts/nextest --profile slow \
-		--package leasehold-storage --package leasehold-features after_a_power_cut
+		--package leasehold-storage after_a_power_cut
 
 fuzz: tools ## Send the machines anything that a peer may send, in a release build (CASES=100000)
 	$(STAGE) "fuzzing, $(CASES) cases each" env LEASEHOLD_FUZZ_CASES=$(CASES) PROPTEST_CASES=$(CASES) \

@@ -1,8 +1,6 @@
-//! This package has no code. Selecting it turns on the same features as `--workspace` does.
+//! A "workspace hack": this package has no code, and depends on the libraries of all our crates.
 //!
-//! Cargo derives the features of all dependencies from the packages that a command selects. So
-//! `cargo test -p leasehold-node` builds about 50 crates again, with fewer features. With
-//! `-p leasehold-features` added, it reuses those of `make test`, and builds nothing more.
-//!
-//! The dependency on `proptest` does the same for `cargo build`, which ignores the dependencies of
-//! tests. `make lint` checks that no feature is missing here.
+//! Cargo derives the features of libraries from the packages that a command selects. So
+//! `cargo test -p leasehold-node` would build about 50 libraries again, with fewer features. Each
+//! crate with tests has this package as a dev-dependency, and so gets the features of the whole
+//! workspace. Releases and engines never build it. `make lint` checks that no feature is missing.

@@ -1,0 +1,25 @@
+//! In a clone, links the RocksDB that `scripts/rocksdb-archive` builds once for each machine.
+//! Elsewhere, as in `cargo install --git`, librocksdb-sys builds its own.
+
+use std::env;
+use std::error::Error;
+use std::process::{Command, Stdio};
+
+const SCRIPT: &str = "../../scripts/rocksdb-archive";
+
+fn main() -> Result<(), Box<dyn Error>> {
+    println!("cargo:rerun-if-env-changed=ROCKSDB_LIB_DIR");
+    // `.cargo/config.toml` sets this value.
+    if env::var("ROCKSDB_LIB_DIR").as_deref() != Ok("leasehold-cache") {
+        return Ok(());
+    }
+    let output = Command::new(SCRIPT).stderr(Stdio::inherit()).output()?;
+    if !output.status.success() {
+        return Err("RocksDB can't be built: `make tools` installs what it needs".into());
+    }
+    let folder = str::from_utf8(&output.stdout)?.trim_end();
+    println!("cargo:rustc-link-search=native={folder}");
+    println!("cargo:rerun-if-changed={SCRIPT}");
+    println!("cargo:rerun-if-changed={folder}/librocksdb.a");
+    Ok(())
+}
