@@ -14,14 +14,15 @@ pub(crate) const VERSION: u8 = 1;
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
     let mut bytes = vec![VERSION];
-    write_named(&mut bytes, value)?;
+    leasehold_codec::encode_into(&mut bytes, value)
+        .map_err(|error| invalid_data(error.to_string()))?;
     Ok(bytes)
 }
 
 /// Decodes the output of [`encode`]. `subject` names the value in errors, such as "a log entry".
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8], subject: &'static str) -> io::Result<T> {
     match bytes.split_first() {
-        Some((&VERSION, content)) => rmp_serde::from_slice(content)
+        Some((&VERSION, content)) => leasehold_codec::decode(content)
             .map_err(|error| invalid_data(format!("{subject} can't be decoded: {error}"))),
         Some((version, _)) => Err(invalid_data(format!(
             "{subject} has version {version}, this program knows {VERSION}: install the version of \
@@ -33,32 +34,11 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8], subject: &'static str) -
 
 /// How many bytes [`encode`] would give.
 pub(crate) fn encoded_len<T: Serialize>(value: &T) -> io::Result<usize> {
-    // One byte for the version.
-    let mut counter = ByteCounter(1);
-    write_named(&mut counter, value)?;
-    Ok(counter.0)
-}
-
-fn write_named<T: Serialize>(output: &mut impl io::Write, value: &T) -> io::Result<()> {
-    rmp_serde::encode::write_named(output, value).map_err(|error| invalid_data(error.to_string()))
+    Ok(encode(value)?.len())
 }
 
 pub(crate) fn invalid_data(reason: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
-}
-
-/// A writer that discards its input and only counts the bytes.
-struct ByteCounter(usize);
-
-impl io::Write for ByteCounter {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0 += bytes.len();
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 #[cfg(test)]

@@ -436,7 +436,7 @@ mod tests {
         assert_eq!(usage.rows().count(), 2);
         assert_eq!(usage.feature_total(&"cpa".parse().unwrap()).get(UsageCounter::Recognitions), 3);
         let bytes = rmp_serde::to_vec_named(&usage).unwrap();
-        assert_eq!(rmp_serde::from_slice::<UsageCounts>(&bytes).unwrap(), usage);
+        assert_eq!(leasehold_codec::decode::<UsageCounts>(&bytes).unwrap(), usage);
     }
 
     #[test]

@@ -138,7 +138,7 @@ pub(crate) fn encode_hex(value: &impl Serialize) -> String {
 pub(crate) fn decode_hex<T: DeserializeOwned>(hex: &str) -> T {
     let digits = hex.as_bytes().chunks(2).map(|pair| std::str::from_utf8(pair).unwrap());
     let bytes: Vec<u8> = digits.map(|pair| u8::from_str_radix(pair, 16).unwrap()).collect();
-    rmp_serde::from_slice(&bytes).unwrap()
+    leasehold_codec::decode(&bytes).unwrap()
 }
 
 /// A history with everything that level 2 has added.

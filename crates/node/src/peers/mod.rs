@@ -44,13 +44,14 @@ const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Encodes a payload as MessagePack with named fields. [`leasehold_consensus::MESSAGE_FORMAT`] is
 /// the version of this encoding.
 pub fn encode<T: Serialize>(value: &T) -> Result<bytes::Bytes, Status> {
-    rmp_serde::to_vec_named(value)
-        .map(bytes::Bytes::from)
-        .map_err(|error| Status::internal(format!("a payload can't be encoded: {error}")))
+    let mut payload = Vec::new();
+    leasehold_codec::encode_into(&mut payload, value)
+        .map_err(|error| Status::internal(format!("a payload can't be encoded: {error}")))?;
+    Ok(payload.into())
 }
 
 pub fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, Status> {
-    rmp_serde::from_slice(payload)
+    leasehold_codec::decode(payload)
         .map_err(|error| Status::invalid_argument(format!("payload: {error}")))
 }
 

@@ -36,7 +36,7 @@ fn a_month_has_the_usage_from_before_the_policy_and_before_a_restore_and_each_re
     assert_eq!(shares(&ledger.usage().months()), expected);
     assert!(!ledger.usage().months().is_incomplete(date("2026-11-01")));
     let bytes = rmp_serde::to_vec_named(ledger.usage()).unwrap();
-    assert_eq!(rmp_serde::from_slice(&bytes).ok().as_ref(), Some(ledger.usage()));
+    assert_eq!(leasehold_codec::decode(&bytes).ok().as_ref(), Some(ledger.usage()));
 }
 
 #[test]

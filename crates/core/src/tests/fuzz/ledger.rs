@@ -69,7 +69,7 @@ proptest! {
         }
         let encoded = rmp_serde::to_vec_named(&steered_commands).unwrap();
         let bytes = corrupt_bytes(encoded, &corruptions);
-        let Ok(decoded) = rmp_serde::from_slice::<Vec<Command>>(&bytes) else { return Ok(()) };
+        let Ok(decoded) = leasehold_codec::decode::<Vec<Command>>(&bytes) else { return Ok(()) };
         for command in &decoded {
             fuzzer.apply_and_check(command);
         }
@@ -88,7 +88,7 @@ proptest! {
             fuzzer.apply_and_check(&steer_command(fuzzer.ledger(), command, index));
         }
         let bytes = corrupt_bytes(rmp_serde::to_vec_named(fuzzer.ledger()).unwrap(), &corruptions);
-        let Ok(decoded) = rmp_serde::from_slice::<Ledger>(&bytes) else { return Ok(()) };
+        let Ok(decoded) = leasehold_codec::decode::<Ledger>(&bytes) else { return Ok(()) };
         if decoded.check_untrusted().is_err() {
             return Ok(());
         }
