@@ -64,9 +64,9 @@ machines: $(INSTALLED_PROGRAMS) ## Install, upgrade under load and remove the pa
 restored-vendor: test-programs ## Restore a License Node from last week's backup, while 100 clusters have newer data
 	$(STAGE) "a vendor is restored" $(SLOW_TESTS) --test real restored_vendor::
 
-office: test-packages test-programs ## Measure reports, pages, lists and statements with 10,000 installations, on both databases (12 GB of disk)
-	$(STAGE) "a large vendor" scripts/with-postgres --durable $(MEASURED_TESTS) --test real vendor_office::scale:: \
-		--config profile.dev.package.leasehold-license-node.opt-level=2
+office: test-packages build test-programs ## Measure reports, pages, lists and statements with 10,000 installations, on both databases (12 GB of disk)
+	$(STAGE) "a large vendor" env LEASEHOLD_PROGRAM="$(CURDIR)/target/release/leasehold" \
+		scripts/with-postgres --durable $(MEASURED_TESTS) --test real vendor_office::scale::
 
 license-nodes: test-packages test-programs ## Three License Nodes behind nginx through faults, and a move that is killed at each step
 	$(STAGE) "three servers" scripts/with-postgres --durable $(MEASURED_TESTS) --test real vendor_office::three_servers::

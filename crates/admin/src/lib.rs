@@ -13,6 +13,7 @@ pub mod access;
 pub mod doctor;
 pub mod http;
 pub mod monitor;
+pub mod routes;
 pub mod service;
 
 #[cfg(test)]

@@ -12,42 +12,18 @@ use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_admin::access::{ADMIN_SERVICES, AccessLayer, required_role};
 use leasehold_admin::doctor::service::DoctorService;
 use leasehold_admin::monitor::LICENSING_SERVICE;
+use leasehold_admin::routes::unguarded_routes;
 use leasehold_admin::service::AdminService;
-use leasehold_admin::service::audit::AuditService;
-use leasehold_admin::service::certification::CertificationService;
-use leasehold_admin::service::cloud::CloudService;
 use leasehold_admin::service::dashboard::DashboardService;
-use leasehold_admin::service::engines::EnginesService;
-use leasehold_admin::service::failover::FailoverService;
-use leasehold_admin::service::history::HistoryService;
-use leasehold_admin::service::policy::PolicyService;
-use leasehold_admin::service::recovery::RecoveryService;
-use leasehold_admin::service::tenant_usage::TenantUsageService;
-use leasehold_admin::service::tenants::TenantsService;
-use leasehold_admin::service::usage::UsageService;
 use leasehold_core::limits::ENGINE_REQUEST_BYTES_MAX;
 use leasehold_dashboard::{AdminServices, DashboardBackend, DashboardSettings, SessionStore};
 use leasehold_node::config::DashboardOptions;
 use leasehold_node::services::licensing::LicensingService;
 use leasehold_transport::{Listener, MeteringLayer, serve_grpc, serve_http};
 use leasehold_wire::FILE_DESCRIPTOR_SET;
-use leasehold_wire::v1::admin_server::AdminServer;
-use leasehold_wire::v1::audit_server::AuditServer;
-use leasehold_wire::v1::certification_server::CertificationServer;
-use leasehold_wire::v1::cloud_server::CloudServer;
-use leasehold_wire::v1::dashboard_server::DashboardServer;
-use leasehold_wire::v1::diagnostics_server::DiagnosticsServer;
-use leasehold_wire::v1::engines_server::EnginesServer;
-use leasehold_wire::v1::failover_server::FailoverServer;
 use leasehold_wire::v1::failures_server::FailuresServer;
-use leasehold_wire::v1::history_server::HistoryServer;
 use leasehold_wire::v1::licensing_server::LicensingServer;
-use leasehold_wire::v1::policies_server::PoliciesServer;
-use leasehold_wire::v1::recovery_server::RecoveryServer;
 use leasehold_wire::v1::start_check_server::StartCheckServer;
-use leasehold_wire::v1::tenant_usage_server::TenantUsageServer;
-use leasehold_wire::v1::tenants_server::TenantsServer;
-use leasehold_wire::v1::usage_server::UsageServer;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::service::Routes;
@@ -109,30 +85,11 @@ impl OperatorsApi {
         dashboard: DashboardService,
         doctor: DoctorService,
     ) -> Result<Self, BoxError> {
-        let clock = admin.clock.clone();
-        let context = admin.context.clone();
+        let AdminService { clock, context, .. } = &admin;
         let access =
             AccessLayer { node: context.node, clock: clock.clone(), audit: context.audit.clone() };
         let sessions = dashboard.sessions.clone();
-        let failover = FailoverService { clock: clock.clone(), context: context.clone() };
-        let recovery = RecoveryService::new(context.clone(), admin.membership.clone());
-        let policy = PolicyService::new(&admin);
-        let routes = Routes::new(AdminServer::new(admin))
-            .add_service(RecoveryServer::new(recovery))
-            .add_service(PoliciesServer::new(policy))
-            .add_service(FailoverServer::new(failover))
-            .add_service(UsageServer::new(UsageService { context: context.clone() }))
-            .add_service(AuditServer::new(AuditService { context: context.clone() }))
-            .add_service(EnginesServer::new(EnginesService { context: context.clone() }))
-            .add_service(TenantsServer::new(TenantsService { context: context.clone() }))
-            .add_service(TenantUsageServer::new(TenantUsageService { context: context.clone() }))
-            .add_service(HistoryServer::new(HistoryService { context: context.clone() }))
-            .add_service(CertificationServer::new(CertificationService {
-                context: context.clone(),
-            }))
-            .add_service(CloudServer::new(CloudService { clock, context }))
-            .add_service(DashboardServer::new(dashboard))
-            .add_service(DiagnosticsServer::new(doctor))
+        let routes = unguarded_routes(admin, dashboard, doctor)
             .add_service(reflection(&ADMIN_SERVICES).build_v1()?)
             .add_service(reflection(&ADMIN_SERVICES).build_v1alpha()?);
         Ok(Self { services: AdminServices::new(access.layer(routes.prepare())), access, sessions })
