@@ -431,6 +431,7 @@ impl Consensus {
     pub async fn shutdown(&self) {
         // This comes first, because it tells the watchdog that the core stops on request.
         self.inner.store_users.close();
+        self.inner.network.close();
         if let Err(error) = self.inner.raft.shutdown().await {
             tracing::error!(%error, "the Raft core failed while it was stopping");
         }

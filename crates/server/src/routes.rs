@@ -5,7 +5,7 @@
 //! services in process. Other nodes get the internal services.
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use futures::future::Either;
 use leasehold_actor::{BoxError, CancellationToken};
@@ -50,13 +50,9 @@ pub(crate) async fn serve_engines<H: Health>(
         .max_decoding_message_size(ENGINE_REQUEST_BYTES_MAX);
     let licensing =
         LicensingServer::new(licensing).max_decoding_message_size(ENGINE_REQUEST_BYTES_MAX);
-    let services = [LICENSING_SERVICE, FAILURES_SERVICE, START_CHECK_SERVICE, HEALTH_SERVICE];
-    let router = Routes::new(health)
-        .add_service(failures)
-        .add_service(start_check)
-        .add_service(reflection(&services).build_v1()?)
-        .add_service(reflection(&services).build_v1alpha()?)
-        .prepare();
+    let services = &[LICENSING_SERVICE, FAILURES_SERVICE, START_CHECK_SERVICE, HEALTH_SERVICE];
+    let router = Routes::new(health).add_service(failures).add_service(start_check);
+    let router = with_reflection(router, services);
     // The hot path: licensing requests bypass the router, which costs several heap allocations for
     // each request.
     let routes = tower::service_fn(move |request: Request<Body>| {
@@ -84,15 +80,13 @@ impl OperatorsApi {
         admin: AdminService,
         dashboard: DashboardService,
         doctor: DoctorService,
-    ) -> Result<Self, BoxError> {
+    ) -> Self {
         let AdminService { clock, context, .. } = &admin;
         let access =
             AccessLayer { node: context.node, clock: clock.clone(), audit: context.audit.clone() };
         let sessions = dashboard.sessions.clone();
-        let routes = unguarded_routes(admin, dashboard, doctor)
-            .add_service(reflection(&ADMIN_SERVICES).build_v1()?)
-            .add_service(reflection(&ADMIN_SERVICES).build_v1alpha()?);
-        Ok(Self { services: AdminServices::new(access.layer(routes.prepare())), access, sessions })
+        let routes = with_reflection(unguarded_routes(admin, dashboard, doctor), &ADMIN_SERVICES);
+        Self { services: AdminServices::new(access.layer(routes)), access, sessions }
     }
 
     pub(crate) async fn serve(
@@ -163,8 +157,20 @@ pub(crate) async fn serve_peers(
     Ok(())
 }
 
-/// Configures gRPC reflection to list `services`, and reflection itself. Callers build both
-/// versions of the reflection API, because many clients support only the older one, v1alpha.
+/// Adds both versions of gRPC reflection, because many clients support only the older one, v1alpha.
+/// They are built at their first use, because decoding the descriptors would delay each start.
+fn with_reflection(routes: Routes, services: &'static [&str]) -> Routes {
+    let reflection_routes = Arc::new(LazyLock::new(|| {
+        let current = reflection(services).build_v1().expect("the built-in descriptors are valid");
+        let older = reflection(services).build_v1alpha().expect("the same descriptors");
+        Routes::new(current).add_service(older).prepare()
+    }));
+    let fallback =
+        tower::service_fn(move |request| Routes::clone(&reflection_routes).call(request));
+    Routes::from(routes.into_axum_router().fallback_service(fallback)).prepare()
+}
+
+/// Configures gRPC reflection to list `services`, and reflection itself.
 fn reflection(services: &[&str]) -> tonic_reflection::server::Builder<'static> {
     let builder = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)

@@ -23,6 +23,7 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory};
+use tokio_util::sync::CancellationToken;
 use tonic::codegen::Bytes;
 
 use super::convert::transfer_response_from_wire;
@@ -44,6 +45,7 @@ pub(crate) struct PeerNetwork {
     transport: PeerChannelFactory,
     quorum: QuorumMonitor,
     channels: PeerChannelCache,
+    closed: CancellationToken,
 }
 
 /// The channel to each peer, by node id, and whether the peer responds. Clones share the channels.
@@ -65,7 +67,14 @@ impl PeerNetwork {
         transport: PeerChannelFactory,
         quorum: QuorumMonitor,
     ) -> Self {
-        Self { authenticator, transport, quorum, channels: PeerChannelCache::default() }
+        let closed = CancellationToken::new();
+        Self { authenticator, transport, quorum, channels: PeerChannelCache::default(), closed }
+    }
+
+    /// Fails the RPCs in flight, and all later ones. openraft waits for its appends when it stops,
+    /// so a silent peer would delay that until their timeout.
+    pub(crate) fn close(&self) {
+        self.closed.cancel();
     }
 
     pub(crate) fn channels(&self) -> PeerChannelCache {
@@ -183,6 +192,7 @@ impl PeerClient {
             action,
             kind,
             timeout,
+            closed: self.network.closed.clone(),
         })
     }
 
@@ -389,6 +399,15 @@ mod tests {
         let outcomes = client.stream_append(entries, RPCOption::new(HEARTBEAT)).await.unwrap();
         let matched: Vec<_> = outcomes.map(|outcome| outcome.unwrap().unwrap()).collect().await;
         assert_eq!(matched, [Some(log_id(0)), Some(log_id(1)), Some(log_id(2))]);
+    }
+
+    #[tokio::test]
+    async fn closing_the_network_ends_an_append_that_a_silent_peer_holds() {
+        let mut client = client_with_mock_peer(|_| std::future::pending()).await;
+        let network = client.network.clone();
+        let append = client.append_entries(entry(0), RPCOption::new(HEARTBEAT));
+        let (result, ()) = tokio::join!(append, async { network.close() });
+        assert!(matches!(result, Err(RpcError::Unreachable(_))), "{result:?}");
     }
 
     /// An append of entry `index`, which follows entry `index - 1`.

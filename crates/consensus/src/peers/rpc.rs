@@ -23,6 +23,7 @@ use openraft::network::RPCTypes;
 use openraft::raft::{AppendEntriesRequest, AppendResult};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio_util::sync::CancellationToken;
 use tonic::codegen::Bytes;
 use tonic::{Code, Response, Status};
 
@@ -51,6 +52,8 @@ pub(super) struct RaftRpcCall {
     pub(super) kind: RaftRpcKind,
     /// How long the response may take.
     pub(super) timeout: Duration,
+    /// Canceled when this node stops.
+    pub(super) closed: CancellationToken,
 }
 
 impl RaftRpcCall {
@@ -86,7 +89,9 @@ impl RaftRpcCall {
         // happens if openraft drops this future.
         let in_flight = self.health.start_rpc(self.kind, payload.len());
         let request = RaftRequest { header: Some(self.header.clone()), payload };
-        let result = tokio::time::timeout(self.timeout, send(self.client.clone(), request)).await;
+        let response = tokio::time::timeout(self.timeout, send(self.client.clone(), request));
+        let result = self.closed.run_until_cancelled(response).await;
+        let result = result.ok_or_else(|| Unreachable::from_string("this node stops"))?;
         if has_peer_responded(&result) {
             in_flight.record_response();
         }

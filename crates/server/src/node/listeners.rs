@@ -177,7 +177,7 @@ impl Listeners {
                 certificates: self.certificates,
                 stop: stop.clone(),
             };
-            let api = OperatorsApi::new(admin, dashboard, doctor)?;
+            let api = OperatorsApi::new(admin, dashboard, doctor);
             let grpc_server = api.clone().serve(self.admin, stop.clone());
             match self.dashboard {
                 // The dashboard has one dedicated thread, so browsers use one core at most.

@@ -49,6 +49,9 @@ const MAX_RESET_STREAMS: usize = STREAMS_PER_CONNECTION_MAX as usize;
 /// How long requests in flight may take when a server stops. A client that stalls can't delay the
 /// stop for longer.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// The same for other nodes: a few round trips between sites. A lost node never closes its
+/// connections, so each survivor of a recovery waits this long while its calls can't renew.
+const PEERS_GRACE_PERIOD: Duration = Duration::from_millis(250);
 
 /// All listeners have one type of service, because hyper's server is compiled for each type.
 type HttpService = BoxCloneService<Request<Incoming>, Response<Body>, Infallible>;
@@ -133,6 +136,8 @@ async fn serve_connections(
     service: HttpService,
     stop: CancellationToken,
 ) {
+    let is_for_peers = listener.admission_control.kind == ListenerKind::Peers;
+    let grace_period = if is_for_peers { PEERS_GRACE_PERIOD } else { SHUTDOWN_GRACE_PERIOD };
     let mut incoming = listener.incoming();
     let mut connection_tasks = JoinSet::new();
     loop {
@@ -181,7 +186,7 @@ async fn serve_connections(
     // Stop accepting, but keep the workers that run the connections' tasks for the grace period.
     let workers = incoming.into_workers();
     let all_closed = async { while connection_tasks.join_next().await.is_some() {} };
-    let _ = tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, all_closed).await;
+    let _ = tokio::time::timeout(grace_period, all_closed).await;
     workers.stop().await;
 }
 

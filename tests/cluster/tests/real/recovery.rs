@@ -70,6 +70,9 @@ async fn one_of_two_sites_takes_over_and_loses_no_call() {
     run_line(&mut cluster, 2, &takeover).await.assert_exit(0, "recovered already");
     assert_takeover_is_recorded(&mut cluster).await;
 
+    // The units of a lost call would stay frozen, and be missing below.
+    assert_none_lost(east.use_log());
+
     // Both sites grant licenses, and the east requests the west's units, too.
     east.add(7, &cluster.engine_config(&EAST.1, EAST.0), LONG_CALLS);
     // Idle units are usable at once. Those of calls that ended during the restarts are not.
