@@ -9,10 +9,12 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use leasehold_cluster_tests::{
-    CallPattern, Cluster, EngineGroup, http_get, wait_for_running_calls, wait_until,
+    CallPattern, Cluster, ClusterSettings, EngineGroup, http_get, wait_for_running_calls,
+    wait_until,
 };
 use leasehold_core::entitlement::LicenseSet;
 use leasehold_core::id::NodeId;
+use leasehold_core::time::Timings;
 use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_local_cluster::vendor::production_set;
 use leasehold_transport::Identity;
@@ -36,7 +38,9 @@ const DAY: Duration = Duration::from_secs(86_400);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn alerts_on_licenses_fire_at_a_real_node_and_resolve() {
-    let mut cluster = Cluster::prepare(cluster_settings());
+    // With a short lease, a stall of the machine would deny callers, and rightly fire an alert.
+    let timings = Timings { heartbeat_ms: 300, ..Timings::default() };
+    let mut cluster = Cluster::prepare(ClusterSettings { timings, ..cluster_settings() });
     cluster.start_node(1);
     cluster.bootstrap().await;
     let mut monitored = MonitoredCluster::new(cluster, 1);

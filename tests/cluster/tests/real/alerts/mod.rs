@@ -86,6 +86,8 @@ impl MonitoredCluster {
             candidate.extrapolate(&older, &newer, self.steps, !alerts.is_empty());
             let directory = self.cluster.path("");
             let check = match alerts {
+                // Counters that only seem to rest would jump in the next step, and fire there.
+                [] if newer.is_stale_since(&older) => Err("a page was not refreshed".to_owned()),
                 [] => candidate.check_firing_at_end(&directory, alerts),
                 _ => candidate.check_fired_within(&directory, self.steps, alerts),
             };
@@ -94,8 +96,8 @@ impl MonitoredCluster {
                     self.recording = candidate;
                     return;
                 }
-                Err(promtool_output) => {
-                    assert!(started_at.elapsed() < TIMEOUT, "{condition}: {promtool_output}")
+                Err(difference) => {
+                    assert!(started_at.elapsed() < TIMEOUT, "{condition}: {difference}")
                 }
             }
         }

@@ -50,6 +50,17 @@ impl ClusterScrape {
         scrape
     }
 
+    /// Whether a node has not refreshed its page since `older`. A node with a leader applies
+    /// heartbeats all the time.
+    pub(super) fn is_stale_since(&self, older: &Self) -> bool {
+        let with_leader = self.values.iter().filter_map(|(series, value)| {
+            series.strip_prefix("leasehold_server_has_leader").filter(|_| *value > 0.0)
+        });
+        with_leader
+            .map(|labels| format!("leasehold_server_proposals_applied_total{labels}"))
+            .any(|applied| self.values.get(&applied) == older.values.get(&applied))
+    }
+
     /// Parses a page in the Prometheus text format, and adds `target_labels` to each series.
     fn add_page(&mut self, page: &str, target_labels: &str) {
         let mut metric_type = "";
