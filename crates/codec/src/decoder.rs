@@ -4,8 +4,8 @@
 //! compiled again for each struct and each list of field names. This one reads only the kind that
 //! the type asks for, in functions that are not generic. It leaves rare kinds to rmp-serde.
 //!
-//! Nesting is as deep as the decoded type, so that type must not be recursive. rmp-serde limits the
-//! depth of unknown fields.
+//! A recursive type must nest through an enum, whose depth is limited. rmp-serde limits the depth of
+//! unknown fields.
 
 use rmp::Marker;
 use serde::de::{
@@ -17,8 +17,12 @@ use crate::DecodeError;
 
 type Result<T> = std::result::Result<T, DecodeError>;
 
+/// Far more than any command has, and far less than fills a stack.
+const MAX_ENUM_DEPTH: u8 = 32;
+
 pub(crate) struct Decoder<'de> {
     unread: &'de [u8],
+    enum_depth: u8,
 }
 
 /// The elements of an array, or the entries of a map.
@@ -35,7 +39,7 @@ struct Variant<'a, 'de> {
 
 impl<'de> Decoder<'de> {
     pub(crate) fn new(bytes: &'de [u8]) -> Self {
-        Self { unread: bytes }
+        Self { unread: bytes, enum_depth: 0 }
     }
 
     /// Consumes `marker` if it comes next.
@@ -159,7 +163,14 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         _: &[&str],
         visitor: V,
     ) -> Result<V::Value> {
-        visitor.visit_enum(Variant { has_content: self.skip(Marker::FixMap(1)), decoder: self })
+        if self.enum_depth == MAX_ENUM_DEPTH {
+            return Err(DecodeError::DepthLimitExceeded);
+        }
+        self.enum_depth += 1;
+        let has_content = self.skip(Marker::FixMap(1));
+        let value = visitor.visit_enum(Variant { has_content, decoder: &mut *self });
+        self.enum_depth -= 1;
+        value
     }
 
     fn is_human_readable(&self) -> bool {
