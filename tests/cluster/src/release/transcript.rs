@@ -144,6 +144,7 @@ const VOLATILE_PATHS: &[&str] = &[
     ".change",
     ".done",
     ".leader",
+    "status.said.term",
     ".role",
     ".epoch",
     ".applied_index",
