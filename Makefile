@@ -88,9 +88,7 @@ lint: quick-lint ## Formatting, clippy, crate arrows, shape, docs, dependencies:
 		cargo doc --locked --workspace --no-deps
 
 ci: ## What CI runs: the lints that compile no Rust, the tests, and the other lints
-	@scripts/built-dependencies take
-	@$(MAKE) --no-print-directory quick-lint test lint
-	@scripts/built-dependencies keep || echo "ci: the built dependencies could not be kept for the next run"
+	$(STAGE) "CI" .ci/run
 
 release-check: ## Before a release: every test, simulation and benchmark, as root, for many hours; it can be continued (T=NAMES)
 	$(if $(filter-out $(RELEASE_CHECKS),$(T)),$(error T=$(T) is unknown. Expected some of: $(RELEASE_CHECKS)))

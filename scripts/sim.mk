@@ -43,4 +43,4 @@ cuts: tools ## 10,000 power cuts: each keeps another part of what was not synced
 
 fuzz: tools ## Send the machines anything that a peer may send, in a release build (CASES=100000)
 	$(STAGE) "fuzzing, $(CASES) cases each" env LEASEHOLD_FUZZ_CASES=$(CASES) PROPTEST_CASES=$(CASES) \
-		cargo test --locked --release --package leasehold-core --package leasehold-types --lib fuzz
+		$(RELEASE_CARGO) test --locked --release --package leasehold-core --package leasehold-types --lib fuzz
