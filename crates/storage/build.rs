@@ -8,7 +8,9 @@ use std::process::{Command, Stdio};
 const SCRIPT: &str = "../../scripts/rocksdb-archive";
 
 fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo:rerun-if-env-changed=ROCKSDB_LIB_DIR");
+    for variable in ["ROCKSDB_LIB_DIR", "CXX", "LEASEHOLD_CACHE"] {
+        println!("cargo:rerun-if-env-changed={variable}");
+    }
     // `.cargo/config.toml` sets this value.
     if env::var("ROCKSDB_LIB_DIR").as_deref() != Ok("leasehold-cache") {
         return Ok(());
@@ -20,6 +22,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let folder = str::from_utf8(&output.stdout)?.trim_end();
     println!("cargo:rustc-link-search=native={folder}");
     println!("cargo:rerun-if-changed={SCRIPT}");
+    // It has the version of RocksDB.
+    println!("cargo:rerun-if-changed=../../Cargo.lock");
     println!("cargo:rerun-if-changed={folder}/librocksdb.a");
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use leasehold_codec::{decode, encode_into};
+use leasehold_codec::{DecodeError, decode, encode_into};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -81,4 +81,17 @@ fn unknown_fields_are_skipped_and_missing_ones_get_their_default() {
 fn a_surplus_element_or_a_variant_without_its_content_is_rejected() {
     decode::<((u8, u8), u8)>(&encode(&((1, 2, 3), 4))).unwrap_err();
     decode::<Shape>(&[encode(&"Newtype"), encode(&())].concat()).unwrap_err();
+}
+
+#[test]
+fn deep_nesting_is_rejected_and_a_long_list_is_not() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum Nested {
+        End,
+        In(Box<Nested>),
+    }
+    let bytes = [b"\x81\xa2In".repeat(100), encode(&Nested::End)].concat();
+    assert!(matches!(decode::<Nested>(&bytes), Err(DecodeError::DepthLimitExceeded)));
+    let list = Vec::from_iter((0..100).map(|_| Nested::In(Box::new(Nested::End))));
+    assert_eq!(decode::<Vec<Nested>>(&encode(&list)).unwrap(), list);
 }

@@ -31,7 +31,6 @@ pub use programs::Release;
 use serde_json::Value;
 pub use transcript::differences;
 
-use crate::cli::run_admin;
 use crate::cluster::Cluster;
 use crate::process::leasehold_program;
 use crate::wait::wait_until;
@@ -149,15 +148,10 @@ impl RecordedRelease {
             .start(&["--metrics", &vendor_metrics_address.to_string()])
             .await
             .expect("it answers");
-        for id in 1..=NODE_COUNT {
-            // The data directories are unpacked copies, so the nodes must be told that they have
-            // moved.
-            cluster.start_node_with(id, &["--moved"]);
-        }
+        start_with_node_1_as_follower(&mut cluster).await;
         for id in 1..=NODE_COUNT {
             cluster.wait_until_live(id).await;
         }
-        make_node_1_follow(&mut cluster).await;
         let mut admin = cluster.admin_client(1).await;
         wait_until("every node has reported its checkouts", REPORT_TIMEOUT, async || {
             let status = admin.status(v1::StatusRequest::default()).await.ok()?.into_inner();
@@ -216,14 +210,13 @@ impl RecordedRelease {
 }
 
 /// Node 1 answers all commands, and a leader fills fields that a follower leaves empty.
-async fn make_node_1_follow(cluster: &mut Cluster) {
-    if cluster.leader(1).await == 1 {
-        run_admin(cluster, 1, &["node", "step-down", "1"]).await;
+async fn start_with_node_1_as_follower(cluster: &mut Cluster) {
+    // The data directories are unpacked copies, so the nodes must be told that they have moved.
+    for id in 2..=NODE_COUNT {
+        cluster.start_node_with(id, &["--moved"]);
     }
-    wait_until("another node leads", REPORT_TIMEOUT, async || {
-        cluster.status(1).await.leader.filter(|leader| *leader != 1)
-    })
-    .await;
+    cluster.wait_until_live(2).await;
+    cluster.start_node_with(1, &["--moved"]);
 }
 
 /// Takes a file lock on the fixed addresses of these tests, and waits while another run holds it.

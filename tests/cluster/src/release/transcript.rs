@@ -144,7 +144,6 @@ const VOLATILE_PATHS: &[&str] = &[
     ".change",
     ".done",
     ".leader",
-    "status.said.term",
     ".role",
     ".epoch",
     ".applied_index",
