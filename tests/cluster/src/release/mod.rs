@@ -153,10 +153,15 @@ impl RecordedRelease {
             cluster.wait_until_live(id).await;
         }
         let mut admin = cluster.admin_client(1).await;
-        wait_until("every node has reported its checkouts", REPORT_TIMEOUT, async || {
+        wait_until("the status has all checkouts and the outage", REPORT_TIMEOUT, async || {
             let status = admin.status(v1::StatusRequest::default()).await.ok()?.into_inner();
             let reported = status.nodes.iter().filter(|node| node.checkouts.is_some());
-            (reported.count() as u64 == NODE_COUNT).then_some(())
+            // From level 3 on, the time since the recording counts as an outage.
+            let has_outage = status.callers.is_some_and(|callers| {
+                callers.open_outage_count > 0 && callers.without_service_for_s.is_none()
+            });
+            let is_settled = has_outage || status.format_level < 3;
+            (is_settled && reported.count() as u64 == NODE_COUNT).then_some(())
         })
         .await;
         outputs.extend(transcript::run_cluster_commands(&mut cluster).await);

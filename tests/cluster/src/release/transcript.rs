@@ -175,6 +175,11 @@ const VOLATILE_PATHS: &[&str] = &[
     // The highest format level that a node supports follows its version.
     ".nodes.highest_level",
     ".nodes.highest",
+    ".callers.age_s",
+    // The outage lasts from the recording until the test.
+    "outages.duration_s",
+    "outages.until",
+    ".rows.without_service_s",
     ".rows.until",
     ".rows.known_s",
     // After two days, only the quarter of an hour is known.
