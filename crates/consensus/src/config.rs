@@ -106,11 +106,6 @@ impl ConsensusConfig {
             install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_after_entries),
             max_in_snapshot_log_to_keep: self.retained_entries,
-            // A node that lags further behind gets a snapshot instead of log entries. The limit is
-            // above the number of entries in the log, so a node gets a snapshot only if it needs
-            // purged entries. We avoid snapshots because installing one into a running node is
-            // openraft's least tested path (its issue 2116).
-            replication_lag_threshold: 2 * self.retained_entries + self.snapshot_after_entries,
             purge_batch_size: PURGE_BATCH,
             ..openraft::Config::default()
         };
@@ -154,7 +149,6 @@ mod tests {
     fn the_defaults_are_valid_and_avoid_openrafts_traps() {
         let config = ConsensusConfig::new(NodeId(1)).to_openraft().unwrap();
         assert!(config.max_in_snapshot_log_to_keep >= 100_000);
-        assert!(config.replication_lag_threshold > config.max_in_snapshot_log_to_keep);
         assert_eq!(config.enable_pre_vote, Some(true));
         assert_eq!(config.enable_leader_restore, Some(false));
     }
