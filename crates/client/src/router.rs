@@ -51,6 +51,7 @@ struct NodeRoutingState {
     failures: u32,
     /// The node gets no requests before this time.
     avoid_until_ms: u64,
+    /// When a request last failed. 0: never.
     failed_at_ms: u64,
     /// The node is considered slow until this time, because a request to it took long to fail. A
     /// slow node gets requests only if all nodes are slow.
@@ -186,6 +187,11 @@ impl Router {
         self.nodes[node].is_silent
     }
 
+    /// Whether the node may have crashed since `since_ms`, even if it answers again.
+    pub(crate) fn has_failed_since(&self, node: NodeIndex, since_ms: u64) -> bool {
+        self.nodes[node].is_silent || self.nodes[node].failed_at_ms > since_ms
+    }
+
     /// The nodes of the engine's own site that come before `current` in this engine's order.
     pub(crate) fn better_than(&self, current: NodeIndex) -> impl Iterator<Item = NodeIndex> {
         let same_site_nodes = self.order.iter().take(self.same_site_count).copied();
@@ -260,7 +266,11 @@ impl Router {
         let has_failed = node.failures > 0;
         if has_failed {
             // Reset the backoff, but keep the history of flaps.
-            *node = NodeRoutingState { health: node.health.clone(), ..NodeRoutingState::default() };
+            *node = NodeRoutingState {
+                health: node.health.clone(),
+                failed_at_ms: node.failed_at_ms,
+                ..NodeRoutingState::default()
+            };
         }
         has_failed || was_silent
     }

@@ -157,6 +157,13 @@ impl Timings {
         self.extend_for_drift(self.lease_ms)
     }
 
+    /// How long a leader must have been able to commit before it ends a lease. An election and this
+    /// time are shorter than a lease, so they don't delay a failover. The default is 3 s.
+    #[must_use]
+    pub fn listen_ms(&self) -> u64 {
+        self.lease_ms * 3 / 10
+    }
+
     /// How long the holder of a lease must be silent before it is probably gone: half a lease, or
     /// the longest delay of a heartbeat during an election, if that is longer. The default is
     /// max(5 s, 5.3 s).

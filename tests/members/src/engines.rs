@@ -231,6 +231,7 @@ impl FleetEngine {
         }
         self.fleet.record_release(self.number);
         let checkin = Checkin {
+            is_unbroken: false,
             bearer: ClientId::ANYONE,
             receipt: checkout.receipt,
             usage: EngineUsage::default(),
@@ -247,6 +248,7 @@ impl FleetEngine {
         let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         let receipt = checkout.receipt.clone();
         let renewal = Renewal {
+            is_last: false,
             bearer: ClientId::ANYONE,
             receipt: receipt.clone(),
             age_ms,

@@ -12,8 +12,9 @@ use leasehold_core::ledger::command::AllocationAction;
 use crate::mutation::ModelMutation;
 use crate::protocol::{LeaseModel, ModelStep};
 use crate::state::{
-    BACKUP, EngineIndex, ModelCheckout, ModelGrantor, ModelMessage, ModelMove, ModelMovePhase,
-    ModelNodeIndex, ModelReceipt, ModelState, NODES, PRODUCTION, PoolIndex, pool_index,
+    BACKUP, CheckinAttempt, EngineIndex, LateRequest, ModelCheckout, ModelEngine, ModelGrantor,
+    ModelMessage, ModelMove, ModelMovePhase, ModelNodeIndex, ModelReceipt, ModelState, NODES,
+    PRODUCTION, PoolIndex, pool_index,
 };
 use crate::transition::Transition;
 
@@ -36,10 +37,15 @@ impl LeaseModel {
                 }
                 ModelMovePhase::HandingOver => {
                     for from in (0..NODES).filter(|from| *from != node) {
-                        if self.can_hand_over(state, from, checkout) {
+                        if self.can_hand_over(state, from, checkout)
+                            && !self.is_reclaimed_in_error(state, from, checkout_move.receipt)
+                        {
                             steps.push(ModelStep::HandOver { from, to: node, checkout });
                         }
                     }
+                    self.add_substitute_steps(state, node, checkout, steps);
+                }
+                ModelMovePhase::AwaitingSubstitute => {
                     self.add_substitute_steps(state, node, checkout, steps);
                 }
                 ModelMovePhase::Pending | ModelMovePhase::Requested | ModelMovePhase::Arriving => {}
@@ -58,7 +64,9 @@ impl LeaseModel {
         let Some(grantor) = &state.actors.grantors[node] else { return };
         let is_leased = state.is_leased(node, grantor.epoch) && self.can_reach_leader(state, node);
         // Dropping a forwarding record is an operation on the ledger.
-        let may_drop_record = is_leased && !grantor.has_operation_in_flight;
+        let may_drop_record = is_leased
+            && !grantor.has_operation_in_flight
+            && !Self::is_forwarding_needed(state, grantor, checkout);
         for pool in [PRODUCTION, BACKUP] {
             let is_possible = may_drop_record
                 || !self.must_drop_forwarding_record(state, grantor, checkout, pool);
@@ -69,6 +77,30 @@ impl LeaseModel {
                 steps.push(ModelStep::Substitute(node, checkout, pool));
             }
         }
+    }
+
+    /// Whether the engine's receipt leads through a forwarding record of this grantor. The real
+    /// grantor keeps its records, and substitutes nothing, until all such receipts have expired.
+    fn is_forwarding_needed(
+        state: &ModelState,
+        grantor: &ModelGrantor,
+        checkout: CheckoutId,
+    ) -> bool {
+        let ledger = state.ledger();
+        let mut receipts = state.actors.engines.iter().filter_map(ModelEngine::receipt);
+        let Some(receipt) = receipts.find(|receipt| receipt.checkout == checkout) else {
+            return false;
+        };
+        let mut current = receipt.allocation;
+        while let Some((_, next)) =
+            ledger.forwarding_records().find(|(key, _)| **key == (current, checkout))
+        {
+            if ledger.allocation(current).is_some_and(|source| source.epoch == grantor.epoch) {
+                return true;
+            }
+            current = *next;
+        }
+        false
     }
 
     /// Whether the ledger has a forwarding record that this checkout has left the grantor's open
@@ -109,7 +141,13 @@ impl LeaseModel {
         let Some(receipt) = state.actors.engines[engine].receipt() else { return };
         self.start_engine_request(state, engine);
         if let Some(grantor) = &mut state.actors.grantors[node] {
-            grantor.moves.push(ModelMove { engine, receipt, phase: ModelMovePhase::Pending });
+            // The move of a late renewal times out first. Its reclaim may still be in flight.
+            grantor.moves.retain(|late| late.receipt.checkout != receipt.checkout);
+            grantor.moves.push(ModelMove {
+                engine: Some(engine),
+                receipt,
+                phase: ModelMovePhase::Pending,
+            });
         }
         self.transitions.count(Transition::ReceiptPresented);
     }
@@ -215,6 +253,7 @@ impl LeaseModel {
             allocation,
             age: 0,
             is_departing: false,
+            is_proven: false,
         });
         let epoch = grantor.epoch;
         let may_grant = self.may_grant_from(node, grantor, pool);
@@ -223,12 +262,21 @@ impl LeaseModel {
             .iter()
             .position(|checkout_move| checkout_move.receipt.checkout == checkout);
         let Some(checkout_move) = position.map(|index| grantor.moves.remove(index)) else { return };
-        if may_grant {
-            let receipt = ModelReceipt { checkout, node, epoch, pool, allocation };
+        let is_guarded = self.mutation != Some(ModelMutation::MoveWithoutGuard);
+        if !may_grant
+            || (is_guarded && self.is_reclaimed_in_error(state, node, checkout_move.receipt))
+        {
+            return;
+        }
+        let receipt = ModelReceipt { checkout, node, epoch, pool, allocation };
+        if let Some(engine) = checkout_move.engine {
+            state.actors.in_flight.insert(ModelMessage::Renewed { engine, receipt });
+        } else if state.actors.engines[0] == ModelEngine::Done {
+            // Late renewals are those of the first engine, which checks in what it does not need.
             state
                 .actors
-                .in_flight
-                .insert(ModelMessage::Renewed { engine: checkout_move.engine, receipt });
+                .late_requests
+                .insert(LateRequest::Checkin(receipt, CheckinAttempt::AfterLateAnswer));
         }
     }
 }

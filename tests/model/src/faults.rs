@@ -5,6 +5,8 @@
 //! equivalent states become equal and the checker has fewer to visit. A *grantor* is the part of a
 //! node that grants license units to engines, while its lease runs.
 
+use std::sync::Arc;
+
 use leasehold_core::id::Epoch;
 use leasehold_core::ledger::command::{Command, CommandOutcome};
 
@@ -32,6 +34,9 @@ impl LeaseModel {
             }
             if budget.crashes > 0 && is_up && !is_reliable {
                 steps.push(ModelStep::Crash(node));
+            }
+            if budget.stops > 0 && is_up && !is_reliable {
+                steps.push(ModelStep::Stop(node));
             }
             if budget.partitions > 0 && is_up && !is_partitioned && !is_reliable {
                 steps.push(ModelStep::Partition(node));
@@ -70,16 +75,7 @@ impl LeaseModel {
 
     pub(crate) fn crash(&self, state: &mut ModelState, node: ModelNodeIndex) {
         state.actors.budget.crashes -= 1;
-        state.actors.grantors[node] = None;
-        state.replicas[node] = None;
-        // A crash also ends the partition: the operator repairs the network, too.
-        state.actors.is_partitioned[node] = false;
-        if state.actors.leader == Some(node) {
-            state.actors.leader = None;
-        }
-        if state.actors.deposed == Some(node) {
-            state.actors.deposed = None;
-        }
+        state.end_process(node);
         self.transitions.count(Transition::Crashed);
     }
 
@@ -192,12 +188,25 @@ impl LeaseModel {
             self.prune_grantor(state, node);
         }
         self.prune_engines(state);
+        Self::prune_replicas(state);
         let in_flight = std::mem::take(&mut state.actors.in_flight);
         state.actors.in_flight =
             in_flight.into_iter().filter(|message| self.can_matter(state, message)).collect();
         // A deposed leader acts only under this mutation.
         if self.mutation != Some(ModelMutation::AcknowledgeFromMemory) {
             state.actors.deposed = None;
+        }
+    }
+
+    /// Applied times matter only at a node that leads, or may still be elected.
+    fn prune_replicas(state: &mut ModelState) {
+        for (node, replica) in state.replicas.iter_mut().enumerate() {
+            if state.actors.budget.elections == 0 && state.actors.leader != Some(node) {
+                *replica = None;
+            }
+        }
+        if let Some(replica) = state.replicas.iter().flatten().next() {
+            state.committed = Arc::clone(replica);
         }
     }
 
@@ -219,12 +228,17 @@ impl LeaseModel {
             *grantor = ModelGrantor::open(grantor.epoch);
             return;
         }
-        // A move matters only while its engine still uses the checkout.
-        grantor.moves.retain(|checkout_move| match engines[checkout_move.engine] {
-            ModelEngine::Licensed { receipt, age, .. } => {
-                receipt.checkout == checkout_move.receipt.checkout && self.is_valid(age)
+        // An engine's move matters only while the engine still uses the checkout.
+        grantor.moves.retain(|checkout_move| {
+            match checkout_move.engine.map(|engine| engines[engine]) {
+                Some(ModelEngine::Licensed { receipt, age, .. }) => {
+                    receipt.checkout == checkout_move.receipt.checkout && self.is_valid(age)
+                }
+                Some(ModelEngine::Idle | ModelEngine::Requesting { .. } | ModelEngine::Done) => {
+                    false
+                }
+                None => true,
             }
-            ModelEngine::Idle | ModelEngine::Requesting { .. } | ModelEngine::Done => false,
         });
     }
 
@@ -240,6 +254,8 @@ impl LeaseModel {
                     ModelMessage::Heartbeat { .. }
                     | ModelMessage::Acknowledged { .. }
                     | ModelMessage::Freeze { .. }
+                    | ModelMessage::CloseLease { .. }
+                    | ModelMessage::ListCall { .. }
                     | ModelMessage::Reclaim { .. }
                     | ModelMessage::HandOver { .. } => false,
                 })
@@ -269,7 +285,11 @@ impl LeaseModel {
                     || (runs_in_epoch(node, epoch)
                         && self.mutation == Some(ModelMutation::AcknowledgeFromMemory))
             }
+            ModelMessage::ListCall { allocation, .. } => {
+                state.ledger().allocation(allocation).is_some()
+            }
             ModelMessage::Freeze { node, epoch, .. }
+            | ModelMessage::CloseLease { node, epoch, .. }
             | ModelMessage::Reclaim { node, epoch, .. }
             | ModelMessage::HandOver { node, epoch, .. } => state.is_leased(node, epoch),
             ModelMessage::Acknowledged { node, epoch, seq, .. } => {

@@ -6,28 +6,36 @@
 //! steps that are enabled in a state. The other functions perform them.
 //!
 //! An engine's request and its handling by the grantor are one step, and the response is a message
-//! in flight. Requests that arrive late are not modeled: an engine that sent its request earlier
-//! only has less time left.
+//! in flight. An engine that sent its request earlier only has less time left. `claims` has the
+//! requests that arrive after their engine has stopped waiting.
 
 use leasehold_core::id::{AllocationId, CheckoutId, Epoch};
+use leasehold_core::ledger::AllocationState;
 use leasehold_core::ledger::command::AllocationAction;
 use leasehold_core::units::Units;
 
 use crate::clocks::{Age, MAX_AGE, TIMINGS, is_expired_at_grantor};
-use crate::mutation::may_grant;
+use crate::mutation::{ModelMutation, may_grant};
 use crate::protocol::{LeaseModel, ModelStep};
 use crate::state::{
-    BACKUP, ENGINES, EngineIndex, ModelCheckout, ModelEngine, ModelGrantor, ModelMessage,
-    ModelMove, ModelMovePhase, ModelNodeIndex, ModelReceipt, ModelState, NODES, PRODUCTION,
-    PoolIndex, node_id, pool_id,
+    BACKUP, CheckinAttempt, ENGINES, EngineIndex, LateRequest, ModelCheckout, ModelEngine,
+    ModelGrantor, ModelMessage, ModelMove, ModelMovePhase, ModelNodeIndex, ModelReceipt,
+    ModelState, NODES, PRODUCTION, PoolIndex, node_id, pool_id,
 };
 use crate::transition::Transition;
 
 impl LeaseModel {
     pub(crate) fn add_grantor_steps(&self, state: &ModelState, steps: &mut Vec<ModelStep>) {
+        for engine in 0..ENGINES {
+            if state.actors.budget.hang_ups > 0 && state.actors.engines[engine].receipt().is_some()
+            {
+                steps.push(ModelStep::HangUp(engine));
+            }
+        }
         for node in 0..NODES {
             let Some(grantor) = &state.actors.grantors[node] else { continue };
             self.add_ledger_steps(state, node, grantor, steps);
+            self.add_late_request_steps(state, node, grantor, steps);
             for engine in 0..ENGINES {
                 self.add_engine_steps(state, node, grantor, engine, steps);
             }
@@ -88,7 +96,14 @@ impl LeaseModel {
         if may_operate {
             for (allocation, _) in bound_allocations.filter(|(_, age)| is_expired_at_grantor(*age))
             {
-                steps.push(ModelStep::ReturnBoundUnits(node, allocation));
+                // The ledger would refuse a unit that it has frozen while the node was isolated.
+                if state
+                    .ledger()
+                    .allocation(allocation)
+                    .is_some_and(|held| held.state == AllocationState::Live)
+                {
+                    steps.push(ModelStep::ReturnBoundUnits(node, allocation));
+                }
             }
         }
         self.add_move_steps(state, node, grantor, steps);
@@ -149,7 +164,12 @@ impl LeaseModel {
                 }
                 let may_grant =
                     |entry: &ModelCheckout| self.may_grant_from(node, grantor, entry.pool);
-                if is_running && entry.is_some_and(may_grant) && budget.renewals > 0 {
+                if is_running
+                    && entry.is_some_and(may_grant)
+                    && budget.renewals > 0
+                    && (self.mutation == Some(ModelMutation::RenewalWithoutGuard)
+                        || !self.is_reclaimed_in_error(state, node, receipt))
+                {
                     steps.push(ModelStep::Renew(node, engine));
                 }
                 let is_own_receipt = receipt.node == node
@@ -158,7 +178,8 @@ impl LeaseModel {
                 // The engine can't present its receipt again before the grantor has asked the
                 // ledger for the checkout. After that it can, because it may time out and retry.
                 let has_pending_move = grantor.moves.iter().any(|checkout_move| {
-                    checkout_move.engine == engine && checkout_move.phase == ModelMovePhase::Pending
+                    checkout_move.engine == Some(engine)
+                        && checkout_move.phase == ModelMovePhase::Pending
                 });
                 let may_respond = self.may_grant_any(node, grantor.lease_age);
                 let may_present =
@@ -220,9 +241,19 @@ impl LeaseModel {
         node: ModelNodeIndex,
         allocation: AllocationId,
     ) {
+        let mut is_proven = state.claim_of(allocation).is_proven()
+            || self.mutation == Some(ModelMutation::AnyMovedCallFrees);
         if let Some(grantor) = &mut state.actors.grantors[node] {
+            is_proven |= grantor
+                .checkouts
+                .iter()
+                .any(|entry| entry.allocation == allocation && entry.is_proven);
             grantor.checkouts.retain(|entry| entry.allocation != allocation);
             grantor.superseded.retain(|(id, _)| *id != allocation);
+        }
+        if is_proven {
+            self.operate(state, node, AllocationAction::Release { allocation });
+            return self.transitions.count(Transition::Released);
         }
         self.operate(state, node, AllocationAction::Return { allocation, units: Units::ONE });
         self.transitions.count(Transition::Returned);
@@ -247,8 +278,12 @@ impl LeaseModel {
             allocation,
             age: 0,
             is_departing: false,
+            is_proven: false,
         });
         let receipt = ModelReceipt { checkout, node, epoch: grantor.epoch, pool, allocation };
+        if engine == 0 && state.actors.budget.late_renewals > 0 {
+            state.actors.late_requests.insert(LateRequest::Renewal(receipt));
+        }
         state.actors.engines[engine] = ModelEngine::Requesting { age: 0 };
         state.actors.in_flight.insert(ModelMessage::Granted { engine, receipt });
         self.transitions.count(if self.can_reach_leader(state, node) {
@@ -261,6 +296,9 @@ impl LeaseModel {
     pub(crate) fn renew(&self, state: &mut ModelState, node: ModelNodeIndex, engine: EngineIndex) {
         state.actors.budget.renewals -= 1;
         let Some(old_receipt) = state.actors.engines[engine].receipt() else { return };
+        if state.prove_claim(node, old_receipt) {
+            self.transitions.count(Transition::ProvenByRenewal);
+        }
         let Some(grantor) = &mut state.actors.grantors[node] else { return };
         let epoch = grantor.epoch;
         let Some(entry) = grantor.checkout_mut(old_receipt.checkout) else { return };
@@ -279,7 +317,7 @@ impl LeaseModel {
             |message| !matches!(message, ModelMessage::Renewed { engine: to, .. } if *to == engine),
         );
         for grantor in state.actors.grantors.iter_mut().flatten() {
-            grantor.moves.retain(|checkout_move| checkout_move.engine != engine);
+            grantor.moves.retain(|checkout_move| checkout_move.engine != Some(engine));
         }
         if let ModelEngine::Licensed { request_age, .. } = &mut state.actors.engines[engine] {
             *request_age = Some(0);
@@ -295,10 +333,7 @@ impl LeaseModel {
         state.actors.budget.checkins -= 1;
         let Some(receipt) = state.actors.engines[engine].receipt() else { return };
         state.actors.engines[engine] = ModelEngine::Done;
-        if let Some(grantor) = &mut state.actors.grantors[node] {
-            grantor.end_checkout(receipt.checkout);
-        }
-        self.transitions.count(Transition::CheckedIn);
+        self.handle_checkin(state, node, receipt, CheckinAttempt::First);
     }
 }
 

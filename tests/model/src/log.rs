@@ -19,10 +19,11 @@ use leasehold_core::ledger::command::{
 };
 use leasehold_core::ledger::{AllocationState, FrozenLease, Replica, check_transition};
 use leasehold_core::tenants::CallTag;
-use leasehold_core::time::Now;
+use leasehold_core::time::{Moment, Now};
 use leasehold_core::units::Units;
 
-use crate::clocks::{AUTONOMY_MS, applied_at, decided_at};
+use crate::claims::one_unit_of;
+use crate::clocks::{AUTONOMY_MS, TIMINGS, applied_at, decided_at};
 use crate::mutation::ModelMutation;
 use crate::protocol::{LeaseModel, ModelStep, WALL_MS};
 use crate::state::{
@@ -34,6 +35,12 @@ use crate::transition::Transition;
 impl LeaseModel {
     pub(crate) fn add_log_steps(&self, state: &ModelState, steps: &mut Vec<ModelStep>) {
         for message in &state.actors.in_flight {
+            // A list has no effect before the lease has ended.
+            if let ModelMessage::ListCall { node, epoch, .. } = *message
+                && state.is_leased(node, epoch)
+            {
+                continue;
+            }
             let is_for_engine =
                 matches!(message, ModelMessage::Granted { .. } | ModelMessage::Renewed { .. });
             let is_ack = matches!(message, ModelMessage::Acknowledged { .. });
@@ -56,14 +63,19 @@ impl LeaseModel {
         let Some(replica) = &state.replicas[leader] else { return Vec::new() };
         let now = Now { steady: decided_at(state.tick), wall_ms: WALL_MS };
         let mut allocator = Allocator::new(now);
+        // A leader ends leases only after it has committed for a while. The worst case is that it always has.
+        let listening_since = Moment(now.steady.0.saturating_sub(TIMINGS.listen_ms()));
+        allocator.on_proposed(Now { steady: listening_since, ..now }, replica, 0, Some(&[]));
         allocator.on_tick(now, replica);
         let proposed = allocator.take_effects().into_iter().flat_map(|effect| match effect {
             AllocatorEffect::Propose { commands, .. } => commands,
             AllocatorEffect::Respond { .. } | AllocatorEffect::Recall { .. } => Vec::new(),
         });
+        // Its empty batches of heartbeats only report the time, or try whether entries commit.
+        let proposed = proposed.filter(|command| !matches!(command, Command::Heartbeat { .. }));
         let mut proposals: Vec<Command> =
             proposed.filter(|command| !self.is_skipped_freeze(state, command)).collect();
-        proposals.extend(self.premature_proposal(replica));
+        proposals.extend(self.premature_proposal(now.steady, replica));
         proposals
     }
 
@@ -78,7 +90,7 @@ impl LeaseModel {
 
     /// The command that a mutated leader proposes without the required wait. `None` under other
     /// mutations, or if no allocation is frozen in the state that the command applies to.
-    fn premature_proposal(&self, replica: &Replica) -> Option<Command> {
+    fn premature_proposal(&self, now: Moment, replica: &Replica) -> Option<Command> {
         let frozen_allocations = |lease: FrozenLease| {
             let state = AllocationState::Frozen(lease);
             let frozen = replica
@@ -87,7 +99,24 @@ impl LeaseModel {
                 .filter(move |(_, allocation)| allocation.state == state);
             frozen.map(|(id, _)| *id).collect::<Vec<_>>()
         };
+        let unfreeze_after_silence = |window_ms: u64| {
+            let mut allocations = frozen_allocations(FrozenLease::Ended);
+            allocations.retain(|id| {
+                let frozen = replica.ledger.allocation(*id);
+                frozen
+                    .and_then(|frozen| {
+                        replica.applied_times.last_heartbeat(frozen.node, frozen.epoch)
+                    })
+                    .is_some_and(|(_, at)| at + window_ms + TIMINGS.unfreeze_after_ms() <= now)
+            });
+            Command::Unfreeze { allocations }
+        };
         let command = match self.mutation {
+            Some(ModelMutation::WaitFromHeartbeat) => unfreeze_after_silence(0),
+            // The bounds of each have only the case that it names.
+            Some(ModelMutation::WaitIgnoresMove | ModelMutation::WaitIgnoresAutonomy) => {
+                unfreeze_after_silence(TIMINGS.end_lease_after_ms())
+            }
             Some(ModelMutation::UnfreezeWithoutWait) => {
                 Command::Unfreeze { allocations: frozen_allocations(FrozenLease::Ended) }
             }
@@ -128,6 +157,19 @@ impl LeaseModel {
         let before = Arc::clone(&state.committed);
         let mut committed = Replica::clone(&before);
         let outcome = committed.apply(at, std::slice::from_ref(command)).remove(0);
+        for (id, allocation) in committed.ledger.allocations() {
+            if before.ledger.allocation(*id) == Some(allocation) {
+                continue;
+            }
+            if allocation.state == AllocationState::Live && allocation.bound.is_some() {
+                state.arrivals[node_index(allocation.node)] = at;
+            }
+            let is_backdated =
+                committed.applied_times.frozen_since(*id).is_some_and(|since| since < at);
+            if is_backdated && before.applied_times.frozen_since(*id).is_none() {
+                self.transitions.count(Transition::FrozenLate);
+            }
+        }
         state.committed = Arc::new(committed);
         for replica in state.replicas.iter_mut().flatten() {
             // A replica that was installed from a snapshot has applied times of its own, so it
@@ -183,6 +225,14 @@ impl LeaseModel {
             }
             ModelMessage::HandOver { node, epoch, operation, receipt, to } => {
                 self.apply_hand_over(state, node, epoch, operation, receipt, to);
+            }
+            ModelMessage::CloseLease { node, epoch, used } => {
+                let used = used.into_iter().map(one_unit_of).collect();
+                self.commit(state, &Command::CloseLease { node: node_id(node), epoch, used });
+                self.transitions.count(Transition::LeaseClosed);
+            }
+            ModelMessage::ListCall { node, epoch, checkout, allocation } => {
+                self.apply_list(state, node, epoch, checkout, allocation)
             }
             ModelMessage::Granted { engine, receipt } => self.on_grant(state, engine, receipt),
             ModelMessage::Renewed { engine, receipt } => self.on_renewal(state, engine, receipt),
@@ -401,6 +451,14 @@ impl LeaseModel {
         } else {
             Transition::HandOverRefused
         });
+        // Without this, one move could cause refusals without end, each with a new operation number.
+        if !is_done
+            && let Some(receiver) = &mut state.actors.grantors[to]
+            && let Some(waiting) = receiver.move_mut(checkout)
+            && waiting.phase == ModelMovePhase::HandingOver
+        {
+            waiting.phase = ModelMovePhase::AwaitingSubstitute;
+        }
         let Some(grantor) = state.grantor_in_epoch(node, epoch) else { return };
         grantor.operation = operation;
         grantor.has_operation_in_flight = false;

@@ -37,10 +37,34 @@ pub enum ModelMutation {
     AutonomyEndsWithLease,
     /// After a node was isolated, it grants the units that were frozen meanwhile.
     FrozenUnitsGranted,
+    /// The wait for frozen units counts from the last heartbeat, and not from the end of the lease.
+    WaitFromHeartbeat,
+    /// The wait counts from the end of the lease, even if a checkout moved to the node later.
+    WaitIgnoresMove,
+    /// The wait counts from the end of the lease, even for units with an autonomy.
+    WaitIgnoresAutonomy,
+    /// A node that stops also lists calls that have checked in.
+    StopListsEndedCalls,
+    /// A node that stops also lists reclaimed calls whose claim is not proven.
+    StopListsUnprovenCalls,
+    /// Each check-in frees a frozen unit.
+    AnyCheckinFrees,
+    /// An engine's first attempt to check in frees a frozen unit.
+    FirstCheckinFrees,
+    /// The end of a reclaimed checkout frees its unit without a proof.
+    AnyMovedCallFrees,
+    /// An engine states `is_unbroken` for a receipt that came after its license had ended.
+    LateAnswerProves,
+    /// A call is renewed on a unit that its late renewal has reclaimed in error.
+    RenewalWithoutGuard,
+    /// A move is answered with a unit that a late renewal has reclaimed in error.
+    MoveWithoutGuard,
+    /// Each receipt that the node has issued gets such a unit, even if it names another one.
+    GuardTrustsOwnReceipts,
 }
 
 impl ModelMutation {
-    pub const ALL: [ModelMutation; 12] = [
+    pub const ALL: [ModelMutation; 24] = [
         ModelMutation::HolderWithoutDrift,
         ModelMutation::HolderWithoutMargin,
         ModelMutation::HolderCountsFromResponse,
@@ -53,6 +77,18 @@ impl ModelMutation {
         ModelMutation::ReclaimTwice,
         ModelMutation::AutonomyEndsWithLease,
         ModelMutation::FrozenUnitsGranted,
+        ModelMutation::WaitFromHeartbeat,
+        ModelMutation::WaitIgnoresMove,
+        ModelMutation::WaitIgnoresAutonomy,
+        ModelMutation::StopListsEndedCalls,
+        ModelMutation::StopListsUnprovenCalls,
+        ModelMutation::AnyCheckinFrees,
+        ModelMutation::FirstCheckinFrees,
+        ModelMutation::AnyMovedCallFrees,
+        ModelMutation::LateAnswerProves,
+        ModelMutation::RenewalWithoutGuard,
+        ModelMutation::MoveWithoutGuard,
+        ModelMutation::GuardTrustsOwnReceipts,
     ];
 
     /// The bounds within which the checker can refute the mutation.
@@ -63,11 +99,24 @@ impl ModelMutation {
             | ModelMutation::HolderCountsFromResponse
             | ModelMutation::FreezeWithoutCompare
             | ModelMutation::UnfreezeWithoutWait
+            | ModelMutation::WaitFromHeartbeat
             | ModelMutation::EngineCountsFromResponse => ModelBounds::SILENCE,
             ModelMutation::AcknowledgeFromMemory => ModelBounds::PARTITION,
             ModelMutation::ConfirmLeaseEndWithoutWait => ModelBounds::FENCE,
             ModelMutation::SubstituteKeepsForwardingRecord => ModelBounds::HAND_OVER,
             ModelMutation::ReclaimTwice => ModelBounds::CRASH,
+            ModelMutation::WaitIgnoresMove => ModelBounds::LATE_ARRIVAL,
+            ModelMutation::WaitIgnoresAutonomy => ModelBounds::LONG_AUTONOMY,
+            ModelMutation::StopListsEndedCalls => ModelBounds::STOP,
+            ModelMutation::StopListsUnprovenCalls
+            | ModelMutation::AnyMovedCallFrees
+            | ModelMutation::LateAnswerProves => ModelBounds::SECOND_FAILURE,
+            ModelMutation::AnyCheckinFrees | ModelMutation::FirstCheckinFrees => {
+                ModelBounds::LATE_CHECKIN
+            }
+            ModelMutation::RenewalWithoutGuard
+            | ModelMutation::MoveWithoutGuard
+            | ModelMutation::GuardTrustsOwnReceipts => ModelBounds::LATE_RENEWAL,
             ModelMutation::AutonomyEndsWithLease | ModelMutation::FrozenUnitsGranted => {
                 ModelBounds::ISOLATED
             }
@@ -93,11 +142,27 @@ impl ModelMutation {
             ModelMutation::SubstituteKeepsForwardingRecord => {
                 "a substitution at the source node keeps the forwarding record"
             }
+            ModelMutation::GuardTrustsOwnReceipts => {
+                "a node's own old receipt gets a unit that was reclaimed in error"
+            }
             ModelMutation::ReclaimTwice => "one checkout is reclaimed twice",
             ModelMutation::AutonomyEndsWithLease => "an autonomy ends with the lease",
             ModelMutation::FrozenUnitsGranted => {
                 "a reconnected node grants units that were frozen meanwhile"
             }
+            ModelMutation::WaitFromHeartbeat => "the wait counts from the last heartbeat",
+            ModelMutation::WaitIgnoresMove => "the wait ignores a later move",
+            ModelMutation::WaitIgnoresAutonomy => "the wait ignores an autonomy",
+            ModelMutation::StopListsEndedCalls => "a stop lists ended calls",
+            ModelMutation::StopListsUnprovenCalls => "a stop lists calls with unproven claims",
+            ModelMutation::AnyCheckinFrees => "any check-in frees a frozen unit",
+            ModelMutation::FirstCheckinFrees => "a first attempt to check in frees a frozen unit",
+            ModelMutation::AnyMovedCallFrees => "any moved call frees its unit",
+            ModelMutation::LateAnswerProves => "a late receipt counts as unbroken",
+            ModelMutation::RenewalWithoutGuard => {
+                "a renewal gets a unit that was reclaimed in error"
+            }
+            ModelMutation::MoveWithoutGuard => "a move gets a unit that was reclaimed in error",
         }
     }
 }

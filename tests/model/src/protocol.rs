@@ -24,8 +24,9 @@ use crate::clocks::{TIMINGS, applied_at};
 use crate::mutation::ModelMutation;
 use crate::properties;
 use crate::state::{
-    ActorStates, BACKUP, ENGINES, EngineIndex, ModelEngine, ModelGrantor, ModelMessage,
-    ModelNodeIndex, ModelState, NODES, PRODUCTION, PoolIndex, node_id, pool_id, pool_index,
+    ActorStates, BACKUP, ENGINES, EngineIndex, LateRequest, LeaseTimeRelevance, ModelEngine,
+    ModelGrantor, ModelMessage, ModelNodeIndex, ModelState, NODES, PRODUCTION, PoolIndex, node_id,
+    pool_id, pool_index,
 };
 use crate::transition::TransitionCounts;
 
@@ -50,6 +51,9 @@ pub enum ModelStep {
     Grant(ModelNodeIndex, EngineIndex, PoolIndex),
     Renew(ModelNodeIndex, EngineIndex),
     CheckIn(ModelNodeIndex, EngineIndex),
+    /// The call ends, and the attempts to check it in are delayed.
+    HangUp(EngineIndex),
+    Receive(ModelNodeIndex, LateRequest),
     /// The engine asks a grantor that does not have its checkout to renew it. This starts a move.
     PresentReceipt(ModelNodeIndex, EngineIndex),
     /// The grantor asks the ledger for a checkout whose receipt an engine has presented.
@@ -75,6 +79,8 @@ pub enum ModelStep {
     AcknowledgeFromMemory(ModelMessage),
     Elect(ModelNodeIndex),
     Crash(ModelNodeIndex),
+    /// The node closes its lease, lists its running calls, and exits.
+    Stop(ModelNodeIndex),
     /// A new process opens a lease. `is_proven`: it can prove that the old process has ended.
     Restart {
         node: ModelNodeIndex,
@@ -116,6 +122,8 @@ impl LeaseModel {
         let committed = Arc::new(replica);
         ModelState {
             tick: 0,
+            arrivals: [at; NODES],
+            lease_times: std::array::from_fn(|node| self.lease_time_relevance(node)),
             replicas: [Some(Arc::clone(&committed)), Some(Arc::clone(&committed))],
             committed,
             actors: ActorStates {
@@ -125,11 +133,31 @@ impl LeaseModel {
                 grantors,
                 engines: [ModelEngine::Idle; ENGINES],
                 in_flight: BTreeSet::new(),
+                late_requests: BTreeSet::new(),
                 budget: self.bounds.budget,
                 has_substituted_at_source: false,
                 is_repeat_applied: false,
                 has_regressed: false,
             },
+        }
+    }
+
+    fn lease_time_relevance(&self, node: ModelNodeIndex) -> LeaseTimeRelevance {
+        let budget = self.bounds.budget;
+        let has_own_wait = matches!(
+            self.mutation,
+            Some(
+                ModelMutation::WaitFromHeartbeat
+                    | ModelMutation::WaitIgnoresMove
+                    | ModelMutation::WaitIgnoresAutonomy
+            )
+        );
+        if self.bounds.is_second_reliable && node == 1 {
+            LeaseTimeRelevance::Never
+        } else if budget.fences > 0 || budget.stops > 0 || has_own_wait {
+            LeaseTimeRelevance::Always
+        } else {
+            LeaseTimeRelevance::WhileLive
         }
     }
 
@@ -254,10 +282,22 @@ impl Model for LeaseModel {
     type Action = ModelStep;
 
     fn init_states(&self) -> Vec<ModelState> {
-        vec![self.initial_state()]
+        let mut state = self.initial_state();
+        if let Some(opening) = self.bounds.opening {
+            self.play_opening(&mut state, opening);
+        }
+        vec![state]
     }
 
     fn actions(&self, state: &ModelState, steps: &mut Vec<ModelStep>) {
+        let is_over =
+            |engine: &ModelEngine| matches!(engine, ModelEngine::Idle | ModelEngine::Done);
+        if self.bounds.ends_with_last_call
+            && state.actors.budget.grants == 0
+            && state.actors.engines.iter().all(is_over)
+        {
+            return;
+        }
         steps.push(ModelStep::Tick);
         self.add_grantor_steps(state, steps);
         self.add_log_steps(state, steps);
@@ -277,7 +317,7 @@ impl Model for LeaseModel {
 }
 
 impl LeaseModel {
-    fn perform(&self, state: &mut ModelState, step: ModelStep) {
+    pub(crate) fn perform(&self, state: &mut ModelState, step: ModelStep) {
         match step {
             ModelStep::Tick => self.tick(state),
             ModelStep::SendHeartbeat(node) => self.send_heartbeat(state, node),
@@ -286,6 +326,8 @@ impl LeaseModel {
             ModelStep::Grant(node, engine, pool) => self.grant(state, node, engine, pool),
             ModelStep::Renew(node, engine) => self.renew(state, node, engine),
             ModelStep::CheckIn(node, engine) => self.check_in(state, node, engine),
+            ModelStep::HangUp(engine) => self.hang_up(state, engine),
+            ModelStep::Receive(node, request) => self.receive(state, node, request),
             ModelStep::PresentReceipt(node, engine) => self.present_receipt(state, node, engine),
             ModelStep::RequestReclaim(node, checkout) => {
                 self.request_reclaim(state, node, checkout)
@@ -308,6 +350,7 @@ impl LeaseModel {
                 self.acknowledge_from_memory(state, message)
             }
             ModelStep::Elect(node) => self.elect(state, node),
+            ModelStep::Stop(node) => self.stop(state, node),
             ModelStep::Crash(node) => self.crash(state, node),
             ModelStep::Restart { node, is_proven } => self.restart(state, node, is_proven),
             ModelStep::Partition(node) => self.partition(state, node),

@@ -133,17 +133,21 @@ pub fn shortest_violation(checked: &ModelCheckResult) -> String {
 }
 
 /// The titles of the transitions that the results file lists as faults.
-const FAULTS: [&str; 7] = [
+const FAULTS: [&str; 8] = [
     "leader changed",
     "leader elected while there was none",
     "node cut off",
     "node fenced",
     "node killed",
+    "node stopped",
     "node restarted, predecessor known to be gone",
     "node restarted, predecessor not known to be gone",
 ];
 
-const NOT_COVERED: [&str; 5] = [
+const NOT_COVERED: [&str; 8] = [
+    "a known gap: after a substitution, two late renewals can give a call the unit of another",
+    "format levels below 4, where one late renewal is enough for that",
+    "merges, switches between pools, and the permits of tenants",
     "more than two nodes, two engines, two pools, one unit per checkout",
     "more of anything than its bounds allow; time is not bounded",
     "grantors and engines are simplified; ledger, applied times and allocator are the real ones",

@@ -13,7 +13,8 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use leasehold_core::id::{AllocationId, CheckoutId, Epoch, NodeId, PoolId};
-use leasehold_core::ledger::{AllocationState, FrozenLease, Ledger, Replica};
+use leasehold_core::ledger::{AllocationState, Claim, FrozenLease, LeaseRecord, Ledger, Replica};
+use leasehold_core::time::Moment;
 
 use crate::bounds::EventBudget;
 use crate::clocks::{Age, MAX_AGE, TIMINGS, applied_at};
@@ -51,13 +52,25 @@ pub(crate) fn pool_index(pool: PoolId) -> PoolIndex {
 pub struct ModelState {
     /// True time. Two states that differ only in this count as one.
     pub(crate) tick: u32,
-    /// The committed log, with the time at which each entry was applied. It is the replica of a
-    /// third voter, which never leads.
+    /// The committed log. It is the first of `replicas`, if there is one.
     pub(crate) committed: Arc<Replica>,
-    /// Each node's ledger and applied times. `None` while the node is down or partitioned. When it
-    /// returns, it installs a snapshot of the newest ledger.
+    /// Each node's ledger and applied times. `None` while the node is down or partitioned, and once it
+    /// can't lead any more. When it returns, it installs a snapshot of the newest ledger.
     pub(crate) replicas: [Option<Arc<Replica>>; NODES],
     pub(crate) actors: ActorStates,
+    /// When a checkout last moved to each node. The replicas know that, too, but don't show it.
+    pub(crate) arrivals: [Moment; NODES],
+    pub(crate) lease_times: [LeaseTimeRelevance; NODES],
+}
+
+/// When the times of a node's last heartbeat and arrival can affect a later step of this check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LeaseTimeRelevance {
+    /// The lease never ends.
+    Never,
+    WhileLive,
+    /// A wait may also be computed after the lease has ended.
+    Always,
 }
 
 /// Everything outside the replicas: leadership, grantors, engines and the network.
@@ -70,6 +83,7 @@ pub(crate) struct ActorStates {
     pub grantors: [Option<ModelGrantor>; NODES],
     pub engines: [ModelEngine; ENGINES],
     pub in_flight: BTreeSet<ModelMessage>,
+    pub late_requests: BTreeSet<LateRequest>,
     /// The events that may still occur.
     pub budget: EventBudget,
     /// Whether a grantor has given substitute units to a checkout that it had handed over earlier.
@@ -115,12 +129,15 @@ pub(crate) struct ModelCheckout {
     pub age: Age,
     /// Whether the grantor has asked the ledger to hand the checkout over to another node.
     pub is_departing: bool,
+    /// Whether the engine has shown that a reclaimed unit is its own. The ledger does not know that.
+    pub is_proven: bool,
 }
 
 /// A checkout that is moving to this grantor, because its engine has presented the receipt here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct ModelMove {
-    pub engine: EngineIndex,
+    /// `None`: the renewal came late, so no engine waits for the answer.
+    pub engine: Option<EngineIndex>,
     pub receipt: ModelReceipt,
     pub phase: ModelMovePhase,
 }
@@ -134,6 +151,8 @@ pub(crate) enum ModelMovePhase {
     /// The checkout is live at another node. Either that node hands it over, or this grantor
     /// substitutes free units of its own.
     HandingOver,
+    /// The ledger has refused the hand-over, so only a substitute can help.
+    AwaitingSubstitute,
     /// The ledger has moved the units to this node, and the grantor has yet to accept them.
     Arriving,
 }
@@ -164,6 +183,21 @@ pub(crate) enum ModelEngine {
     },
     /// The engine has checked in, or its checkout has expired.
     Done,
+}
+
+/// A request that its engine has stopped waiting for. It reaches any node at any later time, or never.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum LateRequest {
+    Renewal(ModelReceipt),
+    Checkin(ModelReceipt, CheckinAttempt),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum CheckinAttempt {
+    First,
+    Retry,
+    /// The receipt came after the license had ended. Only this check-in lacks `is_unbroken`.
+    AfterLateAnswer,
 }
 
 /// A message in flight. It arrives at any later time, or never.
@@ -204,6 +238,19 @@ pub enum ModelMessage {
         receipt: ModelReceipt,
         to: ModelNodeIndex,
     },
+    /// `used` has one entry for each unit in use.
+    CloseLease {
+        node: ModelNodeIndex,
+        epoch: Epoch,
+        used: Vec<AllocationId>,
+    },
+    /// One batch of the list of a node that stops.
+    ListCall {
+        node: ModelNodeIndex,
+        epoch: Epoch,
+        checkout: CheckoutId,
+        allocation: AllocationId,
+    },
     Granted {
         engine: EngineIndex,
         receipt: ModelReceipt,
@@ -237,6 +284,10 @@ impl ModelGrantor {
         let in_use =
             self.checkouts.iter().filter(|entry| entry.allocation == allocation).count() as u64;
         units.saturating_sub(in_use)
+    }
+
+    pub(crate) fn checkout(&self, checkout: CheckoutId) -> Option<&ModelCheckout> {
+        self.checkouts.iter().find(|entry| entry.checkout == checkout)
     }
 
     pub(crate) fn checkout_mut(&mut self, checkout: CheckoutId) -> Option<&mut ModelCheckout> {
@@ -293,21 +344,34 @@ impl ModelState {
         self.actors.grantors[node].as_mut().filter(|grantor| grantor.epoch == epoch)
     }
 
+    /// Ends the node's process, and returns its grantor.
+    pub(crate) fn end_process(&mut self, node: ModelNodeIndex) -> Option<ModelGrantor> {
+        self.replicas[node] = None;
+        // This also ends a partition: the operator repairs the network, too.
+        self.actors.is_partitioned[node] = false;
+        self.actors.leader.take_if(|leader| *leader == node);
+        self.actors.deposed.take_if(|deposed| *deposed == node);
+        self.actors.grantors[node].take()
+    }
+
     /// The parts of a replica that can affect later steps. Times are given as ages, capped at the
     /// longest wait that depends on them, so that states which differ only in time are equal.
     fn digest(&self, replica: &Replica) -> Vec<u64> {
         let ledger = &replica.ledger;
         let now = applied_at(self.tick);
+        let has_times = self.replicas.iter().any(Option::is_some);
         let mut digest = Vec::with_capacity(64);
         digest.extend(ledger.pools().values().map(|pool| pool.reserve.cast_unsigned()));
         for (node, lease) in ledger.leases() {
-            let last_heartbeat = replica.applied_times.last_heartbeat(node, lease.epoch);
-            let silent_ms = last_heartbeat
-                .map_or(u64::MAX, |(_, at)| now.since(at).min(ledger.max_grant_window_ms(node)));
+            digest.extend(if has_times {
+                self.lease_ages_ms(replica, node, lease)
+            } else {
+                [0; 3]
+            });
             let is_live = u64::from(lease.live);
             digest.extend([node.0, lease.epoch.0, lease.seq, is_live, lease.operation]);
             let is_isolated = u64::from(lease.is_isolated);
-            digest.extend([u64::from(lease.process.0[0]), is_isolated, silent_ms]);
+            digest.extend([u64::from(lease.process.0[0]), is_isolated]);
         }
         for (id, allocation) in ledger.allocations() {
             let state = match allocation.state {
@@ -318,9 +382,8 @@ impl ModelState {
             let bound = allocation
                 .bound
                 .map_or([0, 0], |bound| [checkout_low_byte(bound.checkout), bound.origin.0]);
-            let frozen_since = replica.applied_times.frozen_since(*id);
-            let frozen_ms =
-                frozen_since.map_or(0, |at| now.since(at).min(TIMINGS.unfreeze_after_ms()));
+            let frozen_since = replica.applied_times.frozen_since(*id).filter(|_| has_times);
+            let frozen_ms = frozen_since.map_or(0, |at| now.since(at).min(unfreeze_wait_ms()));
             let starts_in_ms = frozen_since.map_or(0, |at| at.since(now));
             digest.extend([
                 id.0,
@@ -331,6 +394,12 @@ impl ModelState {
                 state,
             ]);
             digest.extend([bound[0], bound[1], frozen_ms, starts_in_ms]);
+            digest.extend(match allocation.claim() {
+                Claim::Unproven => [0, 0],
+                Claim::Reclaimed { from } => [1, from.0],
+                Claim::Proven => [2, 0],
+                Claim::Listed { by } => [3, by.0],
+            });
         }
         // This number separates allocations from forwarding records.
         digest.push(u64::MAX);
@@ -340,7 +409,35 @@ impl ModelState {
         digest
     }
 
-    /// The digest of the third voter's replica, and those of the nodes that differ from it.
+    /// The ages that decide when a lease ends, and when the wait for its frozen units is over. Those
+    /// that can't affect a later step are 0.
+    fn lease_ages_ms(&self, replica: &Replica, node: NodeId, lease: &LeaseRecord) -> [u64; 3] {
+        let ledger = &replica.ledger;
+        let has_units = ledger.allocations().any(|(_, held)| held.epoch == lease.epoch);
+        let relevance = self.lease_times[node_index(node)];
+        let is_relevant = match relevance {
+            LeaseTimeRelevance::Never => false,
+            LeaseTimeRelevance::WhileLive => lease.live,
+            LeaseTimeRelevance::Always => lease.live || has_units,
+        };
+        let last_heartbeat = replica.applied_times.last_heartbeat(node, lease.epoch);
+        let Some((_, at)) = last_heartbeat.filter(|_| is_relevant) else { return [0; 3] };
+        let now = applied_at(self.tick);
+        let window_ms = ledger.max_grant_window_ms(node);
+        let waited_ms = |window_ms: u64| {
+            now.since(self.arrivals[node_index(node)].max(at + window_ms)).min(unfreeze_wait_ms())
+        };
+        let is_always = relevance == LeaseTimeRelevance::Always;
+        let silent_ms =
+            now.since(at).min(window_ms + if is_always { unfreeze_wait_ms() } else { 0 });
+        if !has_units && self.actors.budget.draws == 0 {
+            // Units can come only with a checkout, and the wait then counts from that move.
+            return [silent_ms, 0, 0];
+        }
+        [silent_ms, waited_ms(TIMINGS.end_lease_after_ms()), waited_ms(window_ms)]
+    }
+
+    /// The digest of the committed log, and those of the nodes that differ from it.
     fn digests(&self) -> (Vec<u64>, [Option<Vec<u64>>; NODES]) {
         let committed = self.digest(&self.committed);
         let differing = [0, 1].map(|node: ModelNodeIndex| {
@@ -352,6 +449,11 @@ impl ModelState {
         });
         (committed, differing)
     }
+}
+
+/// The wait for frozen units, for a leader that reads its clock late by the margin.
+fn unfreeze_wait_ms() -> u64 {
+    TIMINGS.unfreeze_after_ms() - TIMINGS.margin_ms
 }
 
 /// The last byte of a checkout's id, which is enough to tell the model's checkouts apart.

@@ -1,6 +1,6 @@
 //! Model checks the lease protocol within the quick bounds. No state may violate an invariant, and
-//! every kind of transition must occur. A second test removes each safety rule in turn, and expects
-//! a counterexample.
+//! every kind of transition must occur. Two more tests expect counterexamples: one for the known gap
+//! of the protocol, and one for each safety rule that is removed.
 
 use std::collections::BTreeMap;
 
@@ -27,10 +27,22 @@ fn no_state_within_the_bounds_breaks_a_rule_and_every_transition_occurs() {
 }
 
 #[test]
+fn two_late_renewals_can_give_a_call_the_unit_of_another() {
+    let result = runner::check(ModelBounds::KNOWN_GAP, None);
+    println!("{} states: {:#?}", result.unique_states, result.violations);
+    let violated: Vec<&str> = result.violations.into_keys().collect();
+    assert_eq!(violated, ["every valid checkout is backed by units"]);
+}
+
+#[test]
 fn the_checker_refutes_each_model_without_a_rule() {
     for mutation in ModelMutation::ALL {
         let result = runner::refute(mutation);
-        println!("{mutation:?}: {}", runner::shortest_violation(&result));
+        println!(
+            "{mutation:?}, {} states: {}",
+            result.unique_states,
+            runner::shortest_violation(&result)
+        );
         assert!(!result.violations.is_empty(), "{mutation:?} was not refuted");
     }
 }

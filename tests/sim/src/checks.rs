@@ -224,6 +224,7 @@ impl SimWorld {
             (Command::SetTimings { .. }, CommandOutcome::Done) => "fault timings changed",
             (Command::FinishTimingsChange { .. }, _) => "timings change finished",
             (Command::ConfirmLeaseEnd { .. }, _) => "lease end confirmed for frozen allocations",
+            (Command::ListCalls { .. }, _) => "running calls listed",
             (Command::Unfreeze { .. }, _) => "allocations unfrozen",
             (Command::Heartbeat { .. }, CommandOutcome::LeasesRenewed(live)) => {
                 let ended = live.iter().filter(|is_live| !**is_live).count();
@@ -281,9 +282,13 @@ impl SimWorld {
             }
             (AllocationAction::Draw { .. }, _) => "nothing to draw",
             (AllocationAction::Return { .. }, ActionOutcome::Done) => "units returned",
-            (AllocationAction::Return { allocation, .. }, _)
-                if self.ended_allocations.contains(allocation) =>
-            {
+            (AllocationAction::Release { .. }, ActionOutcome::Done) => "moved units released",
+            (AllocationAction::EndCall { .. }, _) => "check-in of frozen units reported",
+            (
+                AllocationAction::Return { allocation, .. }
+                | AllocationAction::Release { allocation },
+                _,
+            ) if self.ended_allocations.contains(allocation) => {
                 "units returned that were frozen meanwhile"
             }
             (AllocationAction::Return { allocation, .. }, _)
@@ -291,7 +296,7 @@ impl SimWorld {
             {
                 "permits returned whose cap was removed meanwhile"
             }
-            (AllocationAction::Return { .. }, _) => {
+            (AllocationAction::Return { .. } | AllocationAction::Release { .. }, _) => {
                 self.record_violation(format!(
                     "a grantor returned units that it did not hold: {action:?}"
                 ));

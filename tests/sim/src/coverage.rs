@@ -11,7 +11,7 @@ use crate::runner::SeedsSummary;
 const REQUIRED_KINDS: [(u64, &[&str]); 3] = [(300, &FREQUENT), (2_000, &RARE), (100_000, &RAREST)];
 
 /// Kinds that occur within some hundred seeds.
-const FREQUENT: [&str; 140] = [
+const FREQUENT: [&str; 148] = [
     "all free units drawn in one place",
     "lease end confirmed for frozen allocations",
     "allocations unfrozen",
@@ -152,6 +152,14 @@ const FREQUENT: [&str; 140] = [
     "units recalled",
     "units returned",
     "wait of longer than half a lifetime",
+    "running calls listed",
+    "fault list of calls late",
+    "fault list of calls lost",
+    "check-in of frozen units reported",
+    "frozen units freed by a check-in",
+    "moved units released",
+    "last renewal brought a new receipt",
+    "renewal failed: the node was busy, and the call had time to get its own units",
 ];
 
 /// Kinds that need as many seeds as `make test` runs.
@@ -189,7 +197,8 @@ const OPTIONAL_KINDS: [&str; 7] = [
 ];
 
 /// The faults that `renewal_failures` and `health` accept as the reason of a failed renewal.
-const FAILURE_EXPLANATIONS: [&str; 28] = [
+const FAILURE_EXPLANATIONS: [&str; 29] = [
+    "the node was busy, and the call had time to get its own units",
     "only reserved units were free, and the call had time to get its own",
     "a message between nodes was lost",
     "a node applied the log late",

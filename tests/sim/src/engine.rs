@@ -16,6 +16,7 @@ use leasehold_core::time::Moment;
 
 use crate::clock::{LocalClock, MS, SECOND, TrueTime};
 use crate::event::{EngineIndex, MachineIndex, RpcId, SimEngineRequest, SimEvent};
+use crate::last_renewal::EndedCall;
 use crate::mutation::Mutation;
 use crate::network::DeliveryOutcome;
 use crate::plan::{FaultProfile, REQUEST_TIMEOUT};
@@ -75,6 +76,8 @@ pub(crate) struct LicensedCall {
     pub(crate) receipt: Vec<u8>,
     /// Earlier receipts of the same checkout.
     pub(crate) earlier_receipts: Vec<Vec<u8>>,
+    /// Whether a renewal has brought `receipt` while the license was valid.
+    pub(crate) is_unbroken: bool,
     /// The units of the receipt. A real engine can't read them.
     pub(crate) units: BTreeMap<PoolId, u64>,
     pub(crate) node: NodeSlot,
@@ -114,7 +117,8 @@ pub(crate) struct EngineRpc {
 pub(crate) enum RpcKind {
     Checkout { request: RequestId },
     Renew { receipt: Vec<u8> },
-    Checkin { receipt: Vec<u8>, tries: u32 },
+    LastRenewal(EndedCall),
+    Checkin { receipt: Vec<u8>, is_unbroken: bool, tries: u32 },
 }
 
 /// How long an engine avoids a node that did not answer or did not run, as long as there are
@@ -338,28 +342,35 @@ impl SimWorld {
         }
     }
 
+    /// Begins a check-in that states nothing about its receipt.
+    pub(crate) fn check_in(&mut self, engine: EngineIndex, receipt: Vec<u8>, node: NodeSlot) {
+        let is_unbroken = false;
+        self.send_checkin(engine, receipt, is_unbroken, node, 0);
+    }
+
     /// Sends a check-in, unless too many attempts have failed. `tries` is their number so far.
-    pub(crate) fn check_in(
+    pub(crate) fn send_checkin(
         &mut self,
         engine: EngineIndex,
         receipt: Vec<u8>,
+        is_unbroken: bool,
         node: NodeSlot,
         tries: u32,
     ) {
         if tries >= MAX_CHECKIN_ATTEMPTS {
             return;
         }
-        let kind = RpcKind::Checkin { receipt: receipt.clone(), tries };
+        let kind = RpcKind::Checkin { receipt: receipt.clone(), is_unbroken, tries };
         self.send_engine_request(
             engine,
             node,
             kind,
-            SimEngineRequest::Checkin { receipt },
+            SimEngineRequest::Checkin { receipt, is_unbroken },
             REQUEST_TIMEOUT,
         );
     }
 
-    fn send_engine_request(
+    pub(crate) fn send_engine_request(
         &mut self,
         engine: EngineIndex,
         node: NodeSlot,
@@ -390,7 +401,7 @@ impl SimWorld {
     }
 
     /// Ends the engine's call, and checks in. Sometimes the engine fails to check in, or does it
-    /// twice or at another node.
+    /// twice or at another node. Often it renews first.
     pub(crate) fn end_call(&mut self, engine: EngineIndex) {
         let idle = EngineStage::Idle { until: self.now + self.rng.below(SECOND) };
         let EngineStage::Licensed(licensed) =
@@ -403,15 +414,18 @@ impl SimWorld {
             0 => self.event_counts.count("fault engine gone without check-in"),
             1 => {
                 self.event_counts.count("fault check-in sent twice");
-                self.check_in(engine, licensed.receipt.clone(), licensed.node, 0);
-                self.check_in(engine, licensed.receipt, licensed.node, 0);
+                self.check_in(engine, licensed.receipt.clone(), licensed.node);
+                self.check_in(engine, licensed.receipt, licensed.node);
             }
             2 => {
                 self.event_counts.count("fault check-in at another node");
                 let other = (licensed.node + 1) % self.engines[engine].nodes.len();
-                self.check_in(engine, licensed.receipt, other, 0);
+                self.check_in(engine, licensed.receipt, other);
             }
-            _ => self.check_in(engine, licensed.receipt, licensed.node, 0),
+            3..=10 => self.start_last_renewal(engine, licensed),
+            _ => {
+                self.send_checkin(engine, licensed.receipt, licensed.is_unbroken, licensed.node, 0)
+            }
         }
     }
 
@@ -436,7 +450,7 @@ impl SimWorld {
         self.record_lost_call(engine, &licensed, cause);
         let until = self.now + self.rng.below(SECOND);
         self.engines[engine].stage = EngineStage::Idle { until };
-        self.check_in(engine, licensed.receipt.clone(), licensed.node, 0);
+        self.check_in(engine, licensed.receipt.clone(), licensed.node);
         if self.mutation == Some(Mutation::EngineResurrects) {
             self.engines[engine].lapsed = Some(licensed);
         }

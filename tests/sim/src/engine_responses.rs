@@ -56,6 +56,9 @@ impl SimWorld {
         };
         self.trace(|| format!("engine {engine} hears on call {rpc_id}: {}", debug_line(&response)));
         match (&rpc.kind, response) {
+            (RpcKind::LastRenewal(call), response) => {
+                self.on_last_renewal_response(engine, &rpc, call, response)
+            }
             (_, SimEngineResponse::Refused) => {
                 self.on_request_failed(engine, rpc_id, &rpc, CONNECTION_REFUSED)
             }
@@ -174,8 +177,12 @@ impl SimWorld {
             }
             EngineStage::Idle { .. } | EngineStage::Requesting(_) | EngineStage::Licensed(_) => {}
         }
-        if let RpcKind::Checkin { receipt, tries } = &rpc.kind {
-            self.check_in(engine, receipt.clone(), next_node, tries + 1);
+        match &rpc.kind {
+            RpcKind::Checkin { receipt, is_unbroken, tries } => {
+                self.send_checkin(engine, receipt.clone(), *is_unbroken, next_node, tries + 1);
+            }
+            RpcKind::LastRenewal(call) => self.retry_last_renewal(engine, call),
+            RpcKind::Checkout { .. } | RpcKind::Renew { .. } => {}
         }
     }
 
@@ -243,7 +250,7 @@ impl SimWorld {
                 if self.rng.chance_per_mille(200) {
                     self.grant_abandoned_at = self.now;
                 } else {
-                    self.check_in(engine, receipt, rpc.node, 0);
+                    self.check_in(engine, receipt, rpc.node);
                 }
             }
         }
@@ -267,6 +274,7 @@ impl SimWorld {
         self.engines[engine].stage = EngineStage::Licensed(LicensedCall {
             receipt,
             earlier_receipts: Vec::new(),
+            is_unbroken: false,
             units,
             node: rpc.node,
             sent: rpc.sent,
@@ -330,6 +338,7 @@ impl SimWorld {
                         .earlier_receipts
                         .push(std::mem::replace(&mut licensed.receipt, new_receipt));
                     licensed.units = units;
+                    licensed.is_unbroken = true;
                     self.event_counts.count("checkout moved with its engine");
                 }
                 licensed.node = node;
@@ -356,7 +365,7 @@ impl SimWorld {
                 // The call has ended or expired. If the node has issued a new receipt, check it in.
                 self.event_counts.count("late renewal, nothing extended");
                 if let Some(new_receipt) = new_receipt {
-                    self.check_in(engine, new_receipt, node, 0);
+                    self.check_in(engine, new_receipt, node);
                 }
             }
         }

@@ -13,6 +13,7 @@ use leasehold_core::id::{NodeId, PoolId};
 
 use crate::clock::{MS, TrueTime};
 use crate::fault::SimFault;
+use crate::last_renewal::EndedCall;
 
 /// The index of a process in the list of all processes that ever ran.
 pub(crate) type ProcessIndex = usize;
@@ -59,6 +60,11 @@ pub(crate) enum SimEvent {
     /// The timer of an engine fires.
     EngineWake {
         engine: EngineIndex,
+    },
+    /// An engine retries the last renewal of a call.
+    LastRenewalDue {
+        engine: EngineIndex,
+        call: EndedCall,
     },
     /// A paused process continues, and handles the messages that have arrived in the pause.
     Resume {
@@ -133,7 +139,8 @@ pub(crate) struct EngineEnvelope {
 pub(crate) enum SimEngineRequest {
     Checkout(CheckoutItem),
     Renew { receipt: Vec<u8>, age_ms: u64 },
-    Checkin { receipt: Vec<u8> },
+    LastRenewal { receipt: Vec<u8>, age_ms: u64 },
+    Checkin { receipt: Vec<u8>, is_unbroken: bool },
 }
 
 #[derive(Clone, Debug)]

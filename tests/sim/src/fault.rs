@@ -2,6 +2,7 @@
 //! the faults of a run before it begins, according to the run's [`FaultProfile`]. `fault_injection`
 //! carries each of them out at its time.
 
+use leasehold_core::ledger::command::Command;
 use leasehold_core::time::Timings;
 
 use crate::clock::{MS, SECOND, TrueTime};
@@ -33,6 +34,8 @@ pub(crate) enum SimFault {
         victim: FaultTarget,
         downtime: TrueTime,
     },
+    /// The list of a stopped node's calls reaches the leader after its `CloseLease`.
+    LateList(Vec<Command>),
     /// The process is paused for a while, and its messages wait. The clocks continue.
     Pause {
         victim: FaultTarget,

@@ -30,6 +30,12 @@ impl SimWorld {
                 self.crash_victim(victim, downtime, is_proven)
             }
             SimFault::Drain { victim, downtime } => self.drain(victim, downtime),
+            SimFault::LateList(ref lists) => {
+                if self.raft.leader.is_some() {
+                    self.event_counts.count("fault list of calls late");
+                    self.append(lists.clone(), None);
+                }
+            }
             SimFault::Pause { victim, lasts } => self.pause(victim, lasts, false),
             SimFault::Suspend { victim, lasts } => self.pause(victim, lasts, true),
             SimFault::WallStep { victim, by_ms } => self.step_wall(victim, by_ms),
@@ -166,17 +172,32 @@ impl SimWorld {
         let machine = self.processes[process].machine;
         let now = self.clock_of(process);
         let close = self.processes[process].grantor.retire(now);
-        let close = close.map(|command| self.mutated_close(command));
+        let close: Vec<_> = close.into_iter().map(|command| self.mutated_close(command)).collect();
         self.run_until_idle(process);
         let leader = self.raft.leader.map(|leader| self.processes[leader].machine);
         // The lease is closed only if the node can reach a leader.
-        if let (Some(close), Some(leader)) = (close, leader)
+        if let Some(leader) = leader
+            && !close.is_empty()
             && self.is_connected(machine, leader)
         {
-            self.append(vec![close], None);
+            self.close_lease(close);
         }
         self.crash(machine);
         self.queue.push(self.now + downtime, SimEvent::Restart { machine });
+    }
+
+    /// Appends `CloseLease`. The list of running calls shares its entry, comes later, or is lost.
+    fn close_lease(&mut self, mut commands: Vec<Command>) {
+        if commands.len() > 1 && self.rng.chance_per_mille(500) {
+            let lists = commands.split_off(1);
+            if self.rng.chance_per_mille(300) {
+                self.event_counts.count("fault list of calls lost");
+            } else {
+                let at = self.now + self.rng.below(self.plan.timings.lease_ms * MS);
+                self.queue.push(at, SimEvent::Fault(SimFault::LateList(lists)));
+            }
+        }
+        self.append(commands, None);
     }
 
     /// Sets the wall clock forward or back. It is not set back while the steady clock stands still:

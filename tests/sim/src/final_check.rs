@@ -240,7 +240,7 @@ impl SimWorld {
         match std::mem::replace(&mut self.engines[prober].stage, idle) {
             EngineStage::Licensed(licensed) => {
                 self.event_counts.count("all free units drawn in one place");
-                self.check_in(prober, licensed.receipt, licensed.node, 0);
+                self.check_in(prober, licensed.receipt, licensed.node);
                 self.finish_pass(pass);
             }
             // A running call has got some of the free units. Its own units are about to become free

@@ -48,8 +48,8 @@ impl SimWorld {
             self.freed_at = self.now;
         }
         match command {
+            Command::Operate { .. } => self.check_freed_units(before),
             Command::Heartbeat { .. }
-            | Command::Operate { .. }
             | Command::AggregateUsage { .. }
             | Command::CountReports { .. }
             | Command::Reopen { .. }
@@ -88,6 +88,7 @@ impl SimWorld {
             | Command::StandDown { .. }
             | Command::DrainSite { .. }
             | Command::ResumeSite { .. }
+            | Command::ListCalls { .. }
             | Command::CloseLease { .. } => self.record_ended_leases(),
         }
         self.count_entitlement_changes(before);

@@ -13,10 +13,10 @@
 //! | `clock` | true time, and the clocks that machines read |
 //! | `network`, `raft` | messages; an abstract replicated log |
 //! | `process`, `leader`, `wake` | a node: grantor, replica and allocator |
-//! | `engine`, `engine_responses` | an engine that respects its deadlines |
+//! | `engine`, `engine_responses`, `last_renewal` | an engine that respects its deadlines |
 //! | `fault_injection`, `final_check` | injecting faults; the final check after the last fault |
 //! | `members`, `entitlements` | membership changes; entitlements |
-//! | `checks`, `lease_checks` | invariants that must hold at any time |
+//! | `checks`, `lease_checks`, `claim_checks` | invariants that must hold at any time |
 //! | `renewal_failures`, `health` | faults that may explain a failed renewal |
 //! | `failover` | operators' orders for sites and backup sets, and when a set must be active |
 //! | `waiters` | waiting requests, which must not be denied idle units |
@@ -34,6 +34,7 @@
 //! `witness` run the real SDK. The other engines follow the same rules in code of their own.
 
 mod checks;
+mod claim_checks;
 mod clock;
 mod coverage;
 pub mod crowd;
@@ -47,6 +48,7 @@ mod fault;
 mod fault_injection;
 mod final_check;
 mod health;
+mod last_renewal;
 mod leader;
 mod lease_checks;
 mod members;

@@ -61,6 +61,8 @@ pub(crate) struct SimProcess {
     pub(crate) requests: BTreeMap<ResponseTicket, ReceivedRequest>,
     /// The checkout requests that this process has granted.
     pub(crate) granted: BTreeSet<RequestId>,
+    /// For each pool: when the node was last busy with it while a renewal waited.
+    pub(crate) busy_at: BTreeMap<PoolId, TrueTime>,
     last_ticket: ResponseTicket,
     pub(crate) wake_at: Option<TrueTime>,
     /// How often in a row the grantor asked to be woken again at once.
@@ -133,6 +135,7 @@ impl SimProcess {
             rpcs_in_flight: BTreeMap::new(),
             requests: BTreeMap::new(),
             granted: BTreeSet::new(),
+            busy_at: BTreeMap::new(),
             last_ticket: 0,
             wake_at: None,
             idle_wakes: 0,
@@ -214,11 +217,20 @@ impl SimWorld {
                     }
                 }
             }
-            SimEngineRequest::Checkin { receipt } => {
+            SimEngineRequest::LastRenewal { receipt, age_ms } => {
                 let ticket = self.new_ticket(process, reply_to, MOVE_TIMEOUT_MS);
-                self.processes[process]
-                    .grantor
-                    .handle_checkin(now, client, &receipt, &no_usage, ticket);
+                let grantor = &mut self.processes[process].grantor;
+                let uncounted_ms = 0;
+                grantor.handle_last_renewal(now, client, &receipt, age_ms, uncounted_ms, ticket);
+            }
+            SimEngineRequest::Checkin { receipt, is_unbroken } => {
+                let ticket = self.new_ticket(process, reply_to, MOVE_TIMEOUT_MS);
+                let grantor = &mut self.processes[process].grantor;
+                if is_unbroken {
+                    grantor.handle_unbroken_checkin(now, client, &receipt, &no_usage, ticket);
+                } else {
+                    grantor.handle_checkin(now, client, &receipt, &no_usage, ticket);
+                }
             }
         }
         self.run_until_idle(process);
@@ -385,6 +397,7 @@ impl SimWorld {
         }
         self.check_grantor(process);
         self.record_reported_calls(process);
+        self.record_busy_pools(process);
         self.set_wake(process);
     }
 

@@ -19,7 +19,7 @@ use leasehold_core::receipt::Receipt;
 
 use crate::clock::{MS, SECOND, TrueTime};
 use crate::engine::{EngineRpc, EngineStage, LicensedCall};
-use crate::event::{EngineIndex, MachineIndex};
+use crate::event::{EngineIndex, MachineIndex, ProcessIndex};
 use crate::network::{DeliveryOutcome, NetworkPeer};
 use crate::plan::REQUEST_TIMEOUT;
 use crate::world::SimWorld;
@@ -62,6 +62,7 @@ const WITHHELD_FOR_AUTONOMY: &str =
     "its isolated node may grant for as long as its autonomy, and no unit was free";
 const TOO_EARLY_TO_BORROW: &str =
     "only reserved units were free, and the call had time to get its own";
+const WAITS_FOR_OWN_UNITS: &str = "the node was busy, and the call had time to get its own units";
 const WITHHELD: &str = "an unreachable node might grant its units, and no unit was free";
 
 impl SimWorld {
@@ -133,9 +134,10 @@ impl SimWorld {
         }
         let asked_at = from.max(self.now.saturating_sub(REQUEST_TIMEOUT));
         let age_ms = self.engines[engine].clock.moment(asked_at).since(licensed.sent);
-        // While its former node has a lease, a call borrows only in the last quarter of a lifetime.
-        let must_wait = 4 * age_ms <= 3 * self.plan.timings.checkout_ttl_ms
-            && self.needs_to_borrow(machine, &receipt);
+        // While its former node has a lease, a call borrows, or takes units of a busy node, only in
+        // the last quarter of a lifetime.
+        let has_time = 4 * age_ms <= 3 * self.plan.timings.checkout_ttl_ms;
+        let must_wait = has_time && self.needs_to_borrow(machine, &receipt);
         let had_lease = self.tenants.connected_at.get(&receipt.epoch) >= Some(&asked_at);
         match self.dry_run_reclaim(self.machines[machine].node, &receipt)? {
             ActionOutcome::Done if self.lease_ended_at + PROPAGATION_DELAY > from => {
@@ -143,7 +145,7 @@ impl SimWorld {
             }
             ActionOutcome::Done if self.is_too_slow(2, 0) => Some(NETWORK_TOO_SLOW),
             ActionOutcome::LiveAt { node } => {
-                self.explain_hand_over_failure(node, machine, from, &receipt, must_wait)
+                self.explain_hand_over_failure(node, machine, from, &receipt, has_time)
             }
             // The old node may still grant the units, so only a substitution can help.
             ActionOutcome::Withheld { allocations } if !self.can_substitute(machine, &receipt) => {
@@ -181,7 +183,7 @@ impl SimWorld {
         machine: MachineIndex,
         from: TrueTime,
         receipt: &Receipt,
-        must_wait: bool,
+        has_time: bool,
     ) -> Option<&'static str> {
         let holder_machine = self.machines.iter().rposition(|other| other.node == holder);
         if holder_machine == Some(machine) {
@@ -204,12 +206,46 @@ impl SimWorld {
             return Some(FORWARDED_ELSEWHERE);
         }
         if self.can_substitute(machine, receipt) {
-            if must_wait {
+            if has_time && self.needs_to_borrow(machine, receipt) {
                 return Some(TOO_EARLY_TO_BORROW);
+            }
+            if has_time && self.was_busy(machine, receipt, from) {
+                return Some(WAITS_FOR_OWN_UNITS);
             }
             return (self.freed_at >= from).then_some("units became free while it was asked");
         }
         Some("its node lived, could not be reached, and no unit was free")
+    }
+
+    /// While a renewal waits at a node, notes the pools of which it uses more than half of an equal share.
+    pub(crate) fn record_busy_pools(&mut self, process: ProcessIndex) {
+        let state = &mut self.processes[process];
+        if state.requests.values().all(|request| request.receipt.is_empty()) {
+            return;
+        }
+        let ledger = &state.replica.ledger;
+        let report = state.grantor.status().report;
+        for (id, pool) in ledger.pools() {
+            let half_share = pool.spec.entitled.get() / (2 * self.plan.machines as u64);
+            if report.pools.get_or_default(*id).in_use > half_share {
+                state.busy_at.insert(*id, self.now);
+            }
+        }
+    }
+
+    /// Whether the node was busy with a pool of this receipt during a move that lasted until `from` or
+    /// later. The caps of these runs are so small that each counts as busy.
+    fn was_busy(&self, machine: MachineIndex, receipt: &Receipt, from: TrueTime) -> bool {
+        let Some(process) = self.machines[machine].process else { return false };
+        let ledger = &self.raft.ledger;
+        let is_capped = |pool: &Pool| {
+            ledger.policy().permit_pool(receipt.tag.tenant, &pool.spec.feature).is_some()
+        };
+        receipt.lines.iter().map(|line| line.pool.whole()).any(|pool| {
+            let busy_at = self.processes[process].busy_at.get(&pool);
+            busy_at.is_some_and(|at| at + MOVE_TIMEOUT >= from)
+                || ledger.pools().get(&pool).is_some_and(is_capped)
+        })
     }
 
     /// Whether the checkout has run at this machine's node before, and moved on from there. Then

@@ -21,7 +21,7 @@ const FAULT_PREFIX: &str = "fault ";
 
 /// The rules that the simulator checks. Each text ends with the moments at which the rule is
 /// checked.
-const CHECKS: [&str; 21] = [
+const CHECKS: [&str; 22] = [
     "units in valid checkouts <= allocated units, in true time, after each grant, renewal and \
      commit",
     "per pool reserve + live + frozen = entitled units, after every command",
@@ -31,6 +31,7 @@ const CHECKS: [&str; 21] = [
     "no node grants under a lease that the ledger knows to be over, or would do so if asked, at \
      each grant and renewal, and each time a lease is over",
     "no frozen units are released while an engine may still use them, at each release",
+    "an ended call frees no frozen units that a running call may use, after each operation",
     "no units are reclaimed twice for one checkout, at each reclaim",
     "epochs, heartbeats, operations and entitlement serials only rise, after every command and \
      some heartbeats",

@@ -377,6 +377,7 @@ impl SimWorld {
             SimEvent::AtEngine { .. }
             | SimEvent::EngineTimeout { .. }
             | SimEvent::EngineWake { .. }
+            | SimEvent::LastRenewalDue { .. }
             | SimEvent::Resume { .. }
             | SimEvent::RaftTick
             | SimEvent::Commit { .. }
@@ -412,6 +413,7 @@ impl SimWorld {
             SimEvent::EngineTimeout { engine, rpc_id } => self.on_engine_timeout(engine, rpc_id),
             SimEvent::ProcessWake { process } => self.on_process_wake(process),
             SimEvent::EngineWake { engine } => self.on_engine_wake(engine),
+            SimEvent::LastRenewalDue { engine, call } => self.send_last_renewal(engine, call),
             SimEvent::Resume { process } => {
                 self.resume(process);
                 self.update_health();

@@ -18,7 +18,9 @@ pub struct ReleasedMachine(ClientMachine);
 impl ReleasedMachine {
     /// `first_request_id` must be random, because the ids of checkout requests count up from it.
     pub fn new(timeouts: MachineTimeouts, router: Router, first_request_id: u128) -> Self {
-        Self(ClientMachine::new(timeouts, router, first_request_id))
+        let mut machine = ClientMachine::new(timeouts, router, first_request_id);
+        machine.forgo_last_renewals();
+        Self(machine)
     }
 
     /// Adds a node and returns its index. `is_same_site` says whether it is in the engine's site.

@@ -277,7 +277,9 @@ impl ClientMachine {
             valid_until_ms,
             next_try_ms: renewal_time_ms(sent_ms, valid_until_ms),
             planned_move: None,
+            counted_until_ms: now_ms,
             has_sent_renewal: false,
+            is_unbroken: false,
             last_denial: v1::Reason::Unspecified,
         });
         session.denied_until.clear();
@@ -295,6 +297,10 @@ impl ClientMachine {
         answer: v1::RenewAnswer,
     ) {
         let is_awaited = self.clear_in_flight_rpc(key, rpc.id);
+        let stage = self.sessions.get(&key).map(|session| &session.stage);
+        if is_awaited && matches!(stage, Some(SessionStage::Ending(_))) {
+            return self.on_last_renewal_answer(now_ms, key, rpc.node, answer);
+        }
         match answer.answer {
             Some(renew_answer::Answer::Renewed(renewed)) => {
                 self.on_renewed(now_ms, rpc, key, is_awaited, renewed);
@@ -340,8 +346,13 @@ impl ClientMachine {
                     held.planned_move = None;
                 }
                 held.last_success_sent_ms = rpc.sent_ms;
+                held.counted_until_ms = now_ms;
                 held.last_denial = v1::Reason::Unspecified;
-                held.valid_until_ms = held.valid_until_ms.max(renewed_until_ms);
+                let is_in_time = now_ms < held.valid_until_ms;
+                held.is_unbroken = has_new_receipt && is_in_time;
+                if is_in_time {
+                    held.valid_until_ms = held.valid_until_ms.max(renewed_until_ms);
+                }
                 held.next_try_ms = renewal_time_ms(rpc.sent_ms, held.valid_until_ms);
                 session.denied_until.clear();
                 let valid_until_ms = held.valid_until_ms;
@@ -434,11 +445,22 @@ impl ClientMachine {
         if !verdict::checkin_may_be_retried(denial.reason) {
             return self.finish_checkin(key, Err(CheckinError::Denied(denial)));
         }
+        self.retry_ending(now_ms, key, rpc.node, &denial);
+    }
+
+    /// Repeats a check-in or last renewal that `node` has denied, at another node first.
+    pub(super) fn retry_ending(
+        &mut self,
+        now_ms: u64,
+        key: CheckoutKey,
+        node: NodeIndex,
+        denial: &Denial,
+    ) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
         session.restore_in_flight_usage();
         if let SessionStage::Ending(ending) = &mut session.stage {
             session.denied_until.retain(|_, until_ms| *until_ms > now_ms);
-            session.denied_until.insert(rpc.node, now_ms + retry_delay_ms(&denial));
+            session.denied_until.insert(node, now_ms + retry_delay_ms(denial));
             ending.next_try_ms = now_ms;
             ending.last_failure = denial.to_string().into();
         }
@@ -465,8 +487,22 @@ impl ClientMachine {
             SessionStage::Asking(asking)
                 if asking.deadline_ms <= now_ms && asking.last_failure.is_some() => {}
             SessionStage::Asking(asking) => asking.last_failure = Some(failure.detail.clone()),
-            SessionStage::Ending(ending) => ending.last_failure = failure.detail.clone().into(),
-            SessionStage::Held(held) => held.cancel_due_move(now_ms),
+            SessionStage::Ending(ending) => {
+                ending.last_failure = failure.detail.clone().into();
+                if failure.was_not_done {
+                    ending.has_sent_checkin = false;
+                } else if let Some(license) = &mut ending.license
+                    && rpc.node == ending.node
+                {
+                    license.uncounted_ms = 0;
+                }
+            }
+            SessionStage::Held(held) => {
+                held.cancel_due_move(now_ms);
+                if rpc.node == held.node && !failure.was_not_done {
+                    held.counted_until_ms = now_ms;
+                }
+            }
             SessionStage::Lapsed(_) => {}
         }
         // Send the usage again only if the node certainly did not execute the request. Otherwise

@@ -26,6 +26,7 @@
 //! | `answers.rs` | handles the results of RPCs |
 //! | `silence.rs`, `hedging.rs` | notice a node that has gone dark, and ask another one |
 //! | `verdict.rs` | the retry policy for each denial reason |
+//! | `last_renewal.rs` | frees the units of a call whose node has crashed |
 //! | `eviction.rs` | a license that an operator has taken back |
 //! | `moves.rs` | failback of running checkouts to a better node |
 //! | `reports.rs`, `flush.rs` | usage reports for billing, and the wait for them |
@@ -43,6 +44,7 @@ mod eviction;
 mod failures;
 mod flush;
 mod hedging;
+mod last_renewal;
 mod moves;
 mod reports;
 mod sending;
@@ -174,6 +176,7 @@ pub struct ClientMachine {
     next_health_check_ms: u64,
     /// Request ids count up from a random 128-bit number, so that no two engines use the same id.
     next_request_id: u128,
+    sends_last_renewals: bool,
     reports: ReportOutbox,
     failures: FailureOutbox,
     /// RPCs that the driver has not taken yet.
@@ -227,6 +230,7 @@ impl ClientMachine {
             next_rpc_id: 1,
             next_health_check_ms: 0,
             next_request_id: first_request_id,
+            sends_last_renewals: true,
             reports: ReportOutbox::default(),
             failures: FailureOutbox::default(),
             outgoing_rpcs: Vec::new(),
@@ -437,9 +441,19 @@ impl ClientMachine {
     /// Moves a session to `Ending`, in which it sends its check-in.
     fn become_ending(&mut self, now_ms: u64, key: CheckoutKey) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
-        let (receipt, node) = match &mut session.stage {
-            SessionStage::Held(held) => (std::mem::take(&mut held.receipt), held.node),
-            SessionStage::Lapsed(lapsed) => (std::mem::take(&mut lapsed.receipt), lapsed.node),
+        let ending = match &mut session.stage {
+            SessionStage::Held(held) => EndingStage {
+                license: Some(last_renewal::UnbrokenLicense {
+                    last_success_sent_ms: held.last_success_sent_ms,
+                    valid_until_ms: held.valid_until_ms,
+                    uncounted_ms: now_ms.saturating_sub(held.counted_until_ms),
+                }),
+                is_unbroken: held.is_unbroken,
+                ..EndingStage::new(now_ms, std::mem::take(&mut held.receipt), held.node)
+            },
+            SessionStage::Lapsed(lapsed) => {
+                EndingStage::new(now_ms, std::mem::take(&mut lapsed.receipt), lapsed.node)
+            }
             SessionStage::Asking(_) | SessionStage::Ending(_) => return,
         };
         // The check-in starts now.
@@ -448,9 +462,9 @@ impl ClientMachine {
         session.denied_until.clear();
         // If usage travels in separate `Report` RPCs, queue what was used under this receipt.
         if session.has_numbered_reports {
-            self.reports.add_session_usage(&receipt, session);
+            self.reports.add_session_usage(&ending.receipt, session);
         }
-        session.stage = SessionStage::Ending(EndingStage::new(now_ms, receipt, node));
+        session.stage = SessionStage::Ending(ending);
     }
 
     /// Checks in an orphan: a checkout that a node granted or renewed in an answer that arrived too
@@ -521,6 +535,9 @@ impl EndingStage {
             deadline_ms: now_ms + CHECKIN_TIMEOUT_MS,
             next_try_ms: now_ms,
             last_failure: "all license servers failed lately".into(),
+            license: None,
+            has_sent_checkin: false,
+            is_unbroken: false,
         }
     }
 }

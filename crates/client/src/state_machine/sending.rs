@@ -96,8 +96,16 @@ impl ClientMachine {
             RouteDecision::Node(node) => {
                 let receipt = held.receipt.clone().into();
                 let age_ms = held.receipt_age_ms(now_ms);
+                let uncounted_ms = now_ms.saturating_sub(held.counted_until_ms);
                 let SessionUsage { usage, overrun_ms } = session.take_usage_for_request();
-                let item = v1::RenewItem { receipt, age_ms, overrun_ms, usage };
+                let item = v1::RenewItem {
+                    receipt,
+                    age_ms,
+                    overrun_ms,
+                    usage,
+                    is_last: false,
+                    uncounted_ms,
+                };
                 renewals.entry(node).or_default().push((key, item));
             }
         }
@@ -119,23 +127,36 @@ impl ClientMachine {
                 self.reschedule(key);
             }
             RouteDecision::Node(node) => {
-                let receipt = ending.receipt.clone().into();
-                let SessionUsage { usage, overrun_ms } = session.take_usage_for_request();
-                let item = v1::CheckinItem { receipt, usage, overrun_ms };
-                let is_checkin = |rpc: &OutgoingRpc| matches!(rpc.items, RpcItems::Checkin(_));
-                let id = match self.joinable_rpc(node, is_checkin) {
-                    Some(OutgoingRpc { id, items: RpcItems::Checkin(items), .. }) => {
-                        items.push(item);
-                        *id
-                    }
-                    Some(_) | None => {
-                        let items = RpcItems::Checkin(vec![item]);
-                        self.queue_rpc(now_ms, node, self.timeouts.call_ms, items)
-                    }
-                };
-                self.add_to_rpc(key, id);
+                if !self.try_last_renewal(now_ms, key, node) {
+                    self.queue_checkin(now_ms, key, node);
+                }
             }
         }
+    }
+
+    fn queue_checkin(&mut self, now_ms: u64, key: CheckoutKey, node: NodeIndex) {
+        let Some(session) = self.sessions.get_mut(&key) else { return };
+        let SessionStage::Ending(ending) = &mut session.stage else { return };
+        if std::mem::replace(&mut ending.has_sent_checkin, true) {
+            // Even if this attempt is not executed, the one before it may have been.
+            ending.license = None;
+        }
+        let receipt = ending.receipt.clone().into();
+        let is_unbroken = ending.is_unbroken;
+        let SessionUsage { usage, overrun_ms } = session.take_usage_for_request();
+        let item = v1::CheckinItem { receipt, usage, overrun_ms, is_unbroken };
+        let is_checkin = |rpc: &OutgoingRpc| matches!(rpc.items, RpcItems::Checkin(_));
+        let id = match self.joinable_rpc(node, is_checkin) {
+            Some(OutgoingRpc { id, items: RpcItems::Checkin(items), .. }) => {
+                items.push(item);
+                *id
+            }
+            Some(_) | None => {
+                let items = RpcItems::Checkin(vec![item]);
+                self.queue_rpc(now_ms, node, self.timeouts.call_ms, items)
+            }
+        };
+        self.add_to_rpc(key, id);
     }
 
     /// Queues each batch, split into RPCs of at most `ITEMS_PER_REQUEST_MAX` items.
@@ -182,7 +203,7 @@ impl ClientMachine {
     }
 
     /// Records that the next item of an RPC is that of this session, which then waits for it.
-    fn add_to_rpc(&mut self, key: CheckoutKey, id: RpcId) {
+    pub(super) fn add_to_rpc(&mut self, key: CheckoutKey, id: RpcId) {
         if let Some(rpc) = self.in_flight.get_mut(&id) {
             rpc.keys.push(key);
         }

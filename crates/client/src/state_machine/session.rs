@@ -16,6 +16,7 @@ use std::sync::Arc;
 use leasehold_wire::v1::{CheckoutLine, FeatureUsage, Reason};
 
 use super::RpcId;
+use super::last_renewal::UnbrokenLicense;
 use super::moves::PlannedMove;
 use crate::error::Denial;
 use crate::router::NodeIndex;
@@ -118,7 +119,11 @@ pub(super) struct HeldStage {
     pub(super) next_try_ms: u64,
     /// When to transfer the checkout to a node that the client prefers, if that is planned.
     pub(super) planned_move: Option<PlannedMove>,
+    /// Until when `node` may have counted the time in use.
+    pub(super) counted_until_ms: u64,
     pub(super) has_sent_renewal: bool,
+    /// The last renewal has brought `receipt`, while the license was valid.
+    pub(super) is_unbroken: bool,
     /// Why the current renewal was last denied. `Unspecified`: it was not.
     pub(super) last_denial: Reason,
 }
@@ -147,6 +152,12 @@ pub(super) struct EndingStage {
     pub(super) deadline_ms: u64,
     pub(super) next_try_ms: u64,
     pub(super) last_failure: Cow<'static, str>,
+    /// Set while a last renewal is possible: see `last_renewal.rs`.
+    pub(super) license: Option<UnbrokenLicense>,
+    /// The newest request was a check-in that a node may have executed.
+    pub(super) has_sent_checkin: bool,
+    /// A renewal has brought `receipt` while the license was valid, and before any check-in.
+    pub(super) is_unbroken: bool,
 }
 
 impl AskingStage {

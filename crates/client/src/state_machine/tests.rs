@@ -17,6 +17,7 @@ use crate::usage::Usage;
 mod checkouts;
 mod failures;
 mod hedging;
+mod last_renewal;
 mod moves;
 mod reports;
 mod tenants;
@@ -561,7 +562,11 @@ fn usage_is_reported_again_only_if_no_node_can_have_counted_it() {
         let first = only_call(&mut machine);
         assert_eq!(checkins(&first)[0].usage, std::slice::from_ref(&usage));
         machine.on_call_ended(2_100, first.id, first_result);
-        let second = only_call(&mut machine);
+        let mut second = only_call(&mut machine);
+        if matches!(second.items, RpcItems::Renew(_)) {
+            machine.on_call_ended(2_100, second.id, Ok(RpcAnswers::Renew(vec![renewed("moved")])));
+            second = only_call(&mut machine);
+        }
         assert_eq!(second.node, 1);
         assert_eq!(!checkins(&second)[0].usage.is_empty(), is_repeated);
     }

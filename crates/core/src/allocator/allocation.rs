@@ -331,9 +331,26 @@ impl Allocator {
             breakdown.frozen = breakdown.frozen.saturating_add(totals.frozen.get());
             breakdown.entitled = breakdown.entitled.saturating_add(totals.entitled.get());
         }
+        breakdown.has_silent_holder = self.silent_nodes(ledger).any(|node| {
+            node != requester && pools.iter().any(|pool| ledger.has_drawn(node, *pool))
+        });
         breakdown.backup_activates_in_ms =
             pools.first().map_or(0, |pool| backup_activates_in_ms(ledger, requester, *pool));
         breakdown
+    }
+
+    /// The nodes with a live lease from which this leader has missed a heartbeat.
+    fn silent_nodes(&self, ledger: &Ledger) -> impl Iterator<Item = NodeId> {
+        let limit_ms = ledger.wait_timings().map_or(0, |timings| 2 * timings.heartbeat_ms);
+        let is_recent = move |report: &NodeReport| {
+            self.last_tick.time.steady.since(report.received_at) <= limit_ms
+        };
+        ledger
+            .leases()
+            .filter(move |(node, lease)| {
+                lease.live && !self.report_in_epoch(*node, lease.epoch).is_some_and(is_recent)
+            })
+            .map(|(node, _)| node)
     }
 
     /// The other nodes that have a live lease and are not isolated, each with its last report under

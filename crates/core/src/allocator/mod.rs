@@ -17,7 +17,8 @@
 //!   *frozen*: no node grants them, because clients may still use them. Some units have an
 //!   *autonomy*, a grace period in which an isolated node may keep granting them. They are frozen
 //!   when it is over.
-//! * Frozen units are released TTL(1+ρ) + m after this process applied the freeze.
+//! * Frozen units are released TTL(1+ρ) + m after the last moment at which their node may have granted
+//!   them, or got them with a checkout.
 //! * Operators can change these timings. The allocator then waits by the longer of the old and the
 //!   new value (`wait_timings`), until every lease and checkout from before the change has expired.
 //! * Heartbeats are acknowledged only once they are committed and applied. If a node receives no
@@ -26,6 +27,7 @@
 
 mod allocation;
 mod due_commands;
+mod listening;
 pub mod message;
 mod preallocation;
 mod recent_requests;
@@ -94,6 +96,7 @@ pub struct Allocator {
     /// A time at which this process was certainly the leader, because a proposal that it made later
     /// was committed.
     leadership_confirmed_at: Moment,
+    commit_streak: Option<listening::CommitStreak>,
     effects: VecDeque<AllocatorEffect>,
 }
 
@@ -403,6 +406,9 @@ impl Allocator {
         if outcomes.is_some() && token > self.last_tick.newest_token {
             self.leadership_confirmed_at = self.last_tick.time.steady;
         }
+        if outcomes.is_some() {
+            self.record_commit(now.steady, replica);
+        }
         let Some(proposal) = self.pending_proposals.remove(&token) else { return };
         // Responses depend only on the first command of a proposal.
         let outcome = outcomes.and_then(<[CommandOutcome]>::first);
@@ -496,7 +502,10 @@ impl Allocator {
             self.pending_proposals.remove(&token);
             self.tick_proposal = None;
         }
-        let mut commands = freeze_expired_leases(now, replica);
+        let mut commands = Vec::new();
+        if self.has_listened(now.steady, replica) {
+            commands.extend(freeze_expired_leases(now, replica));
+        }
         commands.extend(confirm_lease_end_if_due(now, replica));
         commands.extend(unfreeze_if_due(now, replica));
         commands.extend(reopen_if_due(now, replica));
@@ -511,8 +520,9 @@ impl Allocator {
         }
         commands.extend(self.time_of_day.clock_events(now, replica, &self.node_reports));
         commands.extend(raise_level_if_due(now, replica));
-        let is_anything_due =
-            !commands.is_empty() || self.elapsed_time.is_ledger_deadline_due(now, replica);
+        let is_anything_due = !commands.is_empty()
+            || self.elapsed_time.is_ledger_deadline_due(now, replica)
+            || self.needs_trial_commit(now, replica);
         // Even if nothing is due, each new leader reports the time to the ledger once.
         let is_bootstrapped = replica.ledger.bootstrap_config().is_some();
         let must_report_time = is_bootstrapped && !self.has_reported_time;

@@ -21,7 +21,10 @@ use crate::grantor::message::{
     UnitBreakdown, WallClockReport,
 };
 use crate::id::{Epoch, NodeId, PoolId};
-use crate::ledger::command::{ActionOutcome, Command, CommandOutcome, Heartbeat, MemberChange};
+use crate::ledger::command::{
+    ActionOutcome, AllocationAction, AllocationLine, Command, CommandOutcome, Heartbeat,
+    MemberChange,
+};
 use crate::ledger::event::EventKind;
 use crate::ledger::tests::fixture::*;
 use crate::ledger::{Checkpoint, Ledger, Level, Replica};
@@ -157,6 +160,7 @@ fn a_lease_ends_t_plus_drift_after_its_newest_heartbeat_was_applied() {
     fixture.commit_all();
     let wait_ms = Timings::default().end_lease_after_ms();
     assert_eq!(wait_ms, 10_100);
+    fixture.commit_all_for(wait_ms - TICK_INTERVAL_MS - 1);
     fixture.tick_at(applied_at + wait_ms - 1);
     assert_eq!(fixture.take_proposals(), []);
     fixture.advance(TICK_INTERVAL_MS);
@@ -195,11 +199,55 @@ fn a_new_leader_counts_from_its_own_applied_times_and_not_from_its_election() {
     }
     let applied_at = fixture.now.steady;
     fixture.commit_all();
-    fixture.tick_at(applied_at + 10_000);
+    fixture.tick_at(applied_at + 7_000);
     // A follower takes over that has run for as long. It has the same applied times.
     fixture.allocator = Allocator::new(fixture.now);
+    fixture.advance(0);
     fixture.tick_at(applied_at + Timings::default().end_lease_after_ms());
     assert_eq!(fixture.last_proposed().len(), 3);
+}
+
+#[test]
+fn after_an_outage_the_leader_listens_before_it_ends_overdue_leases() {
+    let mut fixture = AllocatorFixture::new(10);
+    fixture.commit_all_for(4_000);
+    fixture.advance(13_000);
+    fixture.commit_all_for(2_800);
+    fixture.committed_heartbeat(1, 1, 0);
+    fixture.commit_all_for(300);
+    let live = [1, 2, 3].map(|node| fixture.replica.ledger.view(NodeId(node)).live);
+    assert_eq!(live, [true, false, false]);
+}
+
+#[test]
+fn after_an_outage_units_unfreeze_a_ttl_after_the_end_of_their_lease_or_their_last_move() {
+    let mut fixture = AllocatorFixture::new(10);
+    let drawn = draw_allocation(&mut fixture.replica.ledger, 1, FIRST_POOL, 4);
+    fixture.advance(45_000);
+    // Node 2 is dead, but its lease is still live, so it gets this checkout.
+    let lines = vec![AllocationLine { allocation: drawn, units: 1.into() }];
+    let hand_over = AllocationAction::HandOver {
+        checkout: Default::default(),
+        to: NodeId(2),
+        lines,
+        tag: Default::default(),
+    };
+    let operation = Command::Operate {
+        node: NodeId(1),
+        epoch: fixture.epoch(1),
+        operation: 2,
+        actions: vec![hand_over],
+    };
+    fixture.replica.apply(fixture.now.steady, &[operation]);
+    let frozen = |fixture: &AllocatorFixture| {
+        fixture.replica.ledger.pool_totals(FIRST_POOL).unwrap().frozen.get()
+    };
+    fixture.commit_all_for(3_500);
+    assert_eq!(frozen(&fixture), 1);
+    fixture.commit_all_for(27_000);
+    assert_eq!(frozen(&fixture), 1);
+    fixture.commit_all_for(200);
+    assert_eq!(frozen(&fixture), 0);
 }
 
 #[test]
@@ -214,6 +262,7 @@ fn after_a_snapshot_all_waits_count_from_its_installation() {
     fixture.replica.install(ledger, installed_at);
     fixture.allocator = Allocator::new(fixture.now);
     let timings = Timings::default();
+    fixture.commit_all_for(timings.end_lease_after_ms() - TICK_INTERVAL_MS - 1);
     fixture.tick_at(installed_at + timings.end_lease_after_ms() - 1);
     assert_eq!(fixture.take_proposals(), []);
     fixture.commit_all_for(TICK_INTERVAL_MS);
@@ -360,7 +409,8 @@ fn a_change_of_timings_finishes_a_ttl_after_every_older_lease_uses_it() {
 #[test]
 fn the_allocator_retries_a_tick_proposal_only_after_its_timeout() {
     let mut fixture = AllocatorFixture::new(10);
-    fixture.tick_at(fixture.now.steady + 20_000);
+    fixture.commit_all_for(10_000);
+    fixture.advance(TICK_INTERVAL_MS);
     let [(lost_token, _)] = fixture.take_proposals().try_into().unwrap();
     fixture.advance(1_900);
     assert_eq!(fixture.take_proposals(), []);
@@ -377,12 +427,12 @@ fn a_new_leader_reports_the_time_and_reports_it_again_before_events() {
     let mut fixture = AllocatorFixture::new(10);
     fixture.advance(TICK_INTERVAL_MS);
     let first = fixture.now.wall_ms;
-    fixture.commit_all_for(5_000);
+    fixture.commit_all_for(4_900);
     assert_eq!(fixture.reported_times, [first], "nothing happened since");
     fixture.commit_all_for(6_000);
-    assert_eq!(fixture.reported_times.len(), 2, "the leases of all nodes have ended");
+    assert_eq!(fixture.reported_times.len(), 4, "two trial commits, and the end of all leases");
     let ended = fixture.replica.ledger.events().last().unwrap();
-    assert_eq!(ended.wall_ms, fixture.reported_times[1]);
+    assert_eq!(ended.wall_ms, fixture.reported_times[3]);
 }
 
 #[test]
@@ -607,14 +657,15 @@ fn the_answer_is_exhausted_only_when_no_node_has_idle_units() {
     // Each row: the units that node 2 reports as free, the units that it then returns, and the
     // answers before and after the recall.
     let exhausted = AllocationResult::Exhausted(breakdown_of_ten(10, 0));
-    let recalling = AllocationResult::Recalling(breakdown_of_ten(10, 0));
+    let silent = UnitBreakdown { has_silent_holder: true, ..breakdown_of_ten(10, 0) };
+    let recalling = AllocationResult::Recalling(silent);
     let two_idle = AllocationResult::Recalling(breakdown_of_ten(8, 0));
     let rows = [
         ("nothing idle", Some(0), None, exhausted, exhausted),
         ("idle and returned", Some(2), Some(2), two_idle, two_idle),
         ("idle, but used meanwhile", Some(2), Some(0), two_idle, exhausted),
-        ("never reported", None, Some(0), recalling, exhausted),
-        ("never reported, unreachable", None, None, recalling, exhausted),
+        ("never reported", None, Some(0), recalling, AllocationResult::Exhausted(silent)),
+        ("never reported, unreachable", None, None, recalling, AllocationResult::Exhausted(silent)),
     ];
     for (case, reported, returned, before, after) in rows {
         let mut fixture = AllocatorFixture::new(10);
@@ -660,7 +711,13 @@ fn the_reserve_serves_the_node_with_the_longest_wait_first() {
 
 /// The numbers in an allocation result, for a pool of ten units.
 fn breakdown_of_ten(in_use: u64, frozen: u64) -> UnitBreakdown {
-    UnitBreakdown { in_use, frozen, entitled: 10, backup_activates_in_ms: 0 }
+    UnitBreakdown {
+        has_silent_holder: false,
+        in_use,
+        frozen,
+        entitled: 10,
+        backup_activates_in_ms: 0,
+    }
 }
 
 /// Regression: units that were free at a node before its lease ended counted as free after that,

@@ -68,6 +68,8 @@ pub struct EngineUsage {
     pub work: Vec<FeatureWork>,
     /// Milliseconds that the engine worked without a valid checkout.
     pub overrun_ms: u64,
+    /// With a renewal: the time in use that the receipt's node has certainly not counted.
+    pub uncounted_ms: u64,
 }
 
 /// The *work* done with one feature: how many results of each kind the engine has produced.
@@ -143,6 +145,9 @@ pub enum HandOverOutcome {
     Ended,
     /// The checkout can't be moved now.
     NotNow,
+    /// The node is closing its lease, so the checkout can be reclaimed in a moment. Needs format
+    /// level 4.
+    Stopping,
 }
 
 /// What a node uses and needs. The node sends a report with every heartbeat.
@@ -419,6 +424,9 @@ pub struct UnitBreakdown {
     /// backup set is about to add any.
     #[serde(rename = "more_in_ms")]
     pub backup_activates_in_ms: u64,
+    /// A node whose heartbeats have stopped holds some of `in_use`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_silent_holder: bool,
 }
 
 /// The response to [`PeerRequest::OpenLease`].

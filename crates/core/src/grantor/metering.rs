@@ -23,6 +23,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use super::calls::checkout_moves::CheckoutMove;
 use crate::entitlement::SetKind;
 use crate::grantor::Grantor;
 use crate::grantor::lease::catalog::CatalogCache;
@@ -42,6 +43,10 @@ pub(crate) struct UsageMeter {
     by_pool: BTreeMap<(TenantId, PoolId), CounterValues>,
     /// Counts that are already assigned to a feature and a kind of set (production or backup).
     by_feature: MeteredUsage,
+    /// For checkouts that have moved here: the milliseconds that their former node could not count.
+    /// They count when the engine presents this node's receipt. Until then, it may have missed the
+    /// answer, and another node would count the same time.
+    pub(crate) time_before_move: BTreeMap<CheckoutId, u64>,
 }
 
 impl UsageMeter {
@@ -131,13 +136,25 @@ impl Grantor {
         from: Moment,
         until: Moment,
     ) {
+        let before_move_ms = self.meter.time_before_move.remove(&presented.checkout).unwrap_or(0);
         if !self.is_from_current_epoch(presented) {
             return;
         }
         let tenant = self.tenant_of(presented.client, presented.tag);
+        let used_ms = until.since(from) + before_move_ms;
         for line in lines {
-            let unit_ms = line.units.get().saturating_mul(until.since(from));
+            let unit_ms = line.units.get().saturating_mul(used_ms);
             self.meter.count(tenant, line.pool, UsageCounter::UnitMilliseconds, unit_ms);
+        }
+    }
+
+    /// Notes the time between a call's last renewal at a node that has failed or stopped, and its move.
+    pub(crate) fn note_time_before_move(&mut self, now: Moment, moved: &CheckoutMove) {
+        if moved.uncounted_ms > 0 {
+            let waited_ms = if moved.has_call_ended { 0 } else { now.since(moved.started_at) };
+            self.meter
+                .time_before_move
+                .insert(moved.receipt.checkout, moved.uncounted_ms + waited_ms);
         }
     }
 
@@ -242,7 +259,13 @@ impl Grantor {
             return;
         }
         counters.denied += 1;
-        if let Some(counter) = denial.reason.usage_counter() {
+        let counter = if denial.is_by_failure {
+            // Older formats lack this counter, and the denial shows no need for more licenses.
+            self.has_claims.then_some(UsageCounter::DeniedByFailure)
+        } else {
+            denial.reason.usage_counter()
+        };
+        if let Some(counter) = counter {
             self.meter.by_feature.add(
                 denial.tenant,
                 feature,

@@ -24,9 +24,11 @@
 //! | `calls::pool_switch` | when a running checkout changes to another license set |
 //! | `calls::{incoming_moves, checkout_moves}` | how a checkout of another node continues here |
 //! | `calls::substitution` | how such a checkout gets free units if its own are unavailable |
+//! | `calls::claims` | when the end of another node's call frees its units at once |
 //! | `calls::hand_over` | which checkouts leave for other nodes |
 //! | `calls::merging` | when the units of a checkout that moved here join the node's own |
 //! | `queue::{wait_queue, denial}` | which request is next; when and why one is denied |
+//! | `queue::lapsed_calls` | when calls that an outage has left without a license go first |
 //! | `observer`, `engines`, `calls::holders`, `dry_run` | what operators see of calls |
 //! | `start_check` | which features an engine is told that it may use |
 //! | `lease::{renewal, local_lease}` | when the lease is opened and renewed, and when it ends |
@@ -80,6 +82,7 @@ use message::{
 };
 use metering::{CheckinDeduplicator, UsageMeter};
 pub use observer::ReportedFailure;
+use queue::lapsed_calls::LapsedCalls;
 use queue::wait_queue::WaitQueue;
 pub use start_check::{NodeOffer, SiteFeatures};
 pub use status::{FeatureCounters, GrantorCounters, GrantorStatus};
@@ -127,6 +130,7 @@ pub struct Grantor {
     /// The checkout table of the previous lease, until [`Grantor::take_discarded`] takes it.
     discarded_checkouts: Option<CheckoutTable>,
     queue: WaitQueue,
+    lapsed_calls: LapsedCalls,
     permits: PermitAccount,
     permit_queue: PermitQueue,
     /// For operators. Unlike the counts for caps, it has no units that are only held back.
@@ -138,6 +142,8 @@ pub struct Grantor {
     denial_repeats: DenialRepeats,
     /// Where the checkouts run of which this node has only a stale copy.
     continued_at: BTreeMap<CheckoutId, NodeId>,
+    /// When a retry last got the grant of a running checkout again.
+    grant_repeated_at: BTreeMap<CheckoutId, Moment>,
     /// Checkouts that are moving here from other nodes, because their engines have switched nodes.
     moves: CheckoutMoves,
     outgoing_moves: OutgoingMoves,
@@ -154,6 +160,8 @@ pub struct Grantor {
     meter: UsageMeter,
     wall_clock: ClockJumpDetector,
     is_draining: bool,
+    /// Whether the ledger has reached the format level of claims.
+    has_claims: bool,
     effects: VecDeque<GrantorEffect>,
 }
 
@@ -168,6 +176,7 @@ impl Grantor {
             checkouts: CheckoutTable::default(),
             discarded_checkouts: None,
             queue: WaitQueue::default(),
+            lapsed_calls: LapsedCalls::default(),
             permits: PermitAccount::default(),
             permit_queue: PermitQueue::default(),
             tenants_in_use: TenantUnits::default(),
@@ -177,6 +186,7 @@ impl Grantor {
             recent_calls: RecentCalls::default(),
             denial_repeats: DenialRepeats::default(),
             continued_at: BTreeMap::new(),
+            grant_repeated_at: BTreeMap::new(),
             moves: CheckoutMoves::default(),
             outgoing_moves: OutgoingMoves::default(),
             merges: MergeSchedule::default(),
@@ -189,6 +199,7 @@ impl Grantor {
             meter: UsageMeter::default(),
             wall_clock: ClockJumpDetector::default(),
             is_draining: false,
+            has_claims: false,
             effects: VecDeque::new(),
         }
     }

@@ -105,6 +105,7 @@ impl Grantor {
     pub(crate) fn observe_standing(&mut self, now: Now) {
         let right = self.granting_right(now);
         let has_right = !matches!(right, GrantingRight::Denied(_));
+        self.lapsed_calls.observe(now.steady, has_right);
         let standing = NodeStanding {
             is_serving: has_right && !self.is_draining && self.catalog.directory.grants_anything(),
             is_leased: right == GrantingRight::Leased,
@@ -172,11 +173,27 @@ impl Grantor {
         let StaleCopy { checkout: id, continued_at, ago_ms } = copy;
         let checkout = self.checkouts.get(id).filter(|found| found.state == CheckoutState::Running);
         let Some(checkout) = checkout else { return };
+        if self.grant_repeated_at.get(&id).is_some_and(|at| now.since(*at) <= ago_ms) {
+            return;
+        }
         if now.since(checkout.renewed_at) > ago_ms {
             self.stop_counting(now, id, CheckoutUsage::ContinuedElsewhere);
             self.continued_at.insert(id, continued_at);
         } else {
             self.record_stale_copy(now, id, continued_at);
+        }
+    }
+
+    /// Counts a checkout again whose engine has missed the grant, asked other nodes, and come back.
+    pub(crate) fn count_repeated_grant(&mut self, now: Moment, request: RequestId) {
+        let running = self
+            .checkouts
+            .by_request(request)
+            .filter(|found| found.state == CheckoutState::Running && now < found.in_use_until());
+        let Some(id) = running.map(|checkout| checkout.id) else { return };
+        self.grant_repeated_at.insert(id, now);
+        if self.continued_at.remove(&id).is_some() {
+            self.start_counting(now, id);
         }
     }
 
@@ -208,6 +225,9 @@ impl Grantor {
         lines: Vec<FeatureUnits>,
         denial: &Denial,
     ) {
+        let known_lines =
+            lines.iter().filter(|line| self.counters.features.contains_key(&line.feature));
+        self.lapsed_calls.on_denied(now.steady, request, known_lines, denial);
         let sdk_version = self.engine(engine).map_or("", |process| process.sdk_version.as_str());
         let changes_id =
             SDKS_THAT_CHANGE_IDS.contains(&sdk_version) && denial.reason != DenialKind::Exhausted;

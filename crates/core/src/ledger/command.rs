@@ -27,13 +27,13 @@ use super::tenants::TenantCommand;
 use crate::entitlement::Date;
 use crate::id::{
     Address, AllocationId, CheckoutId, ClusterId, Epoch, NodeId, NodeName, PoolId, ProcessId,
-    SetName, ShortText, SiteName,
+    SetName, ShortText, SiteName, TenantId,
 };
 use crate::tenants::CallTag;
 use crate::time::Timings;
 use crate::units::Units;
 use crate::usage::journal::DroppedSegments;
-use crate::usage::{EngineReport, Segment};
+use crate::usage::{EngineReport, Segment, UsageCounter};
 
 /// One change of the ledger. Several may share one log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -194,6 +194,9 @@ pub enum Command {
     SignIn(SignInCommand),
     /// A command about the policy for tenants, or an eviction.
     Tenants(TenantCommand),
+    /// Follows `CloseLease`, and says which calls use the frozen units. Each call's units are then free
+    /// as soon as it ends. A long list takes several commands, and may stay incomplete.
+    ListCalls { node: NodeId, epoch: Epoch, lines: Vec<ListedLine> },
 }
 
 /// Who may ask the leader to commit a command.
@@ -264,10 +267,8 @@ impl Command {
             }
             Self::RaiseLevel { .. } => (1, AnyNode, false),
             Self::CloseLease { node, .. } => (1, Node(*node), false),
-            Self::AggregateUsage { node, segment } => {
-                let level = if segment.day.is_some() { 2 } else { 1 };
-                (if segment.by_tenant.is_empty() { level } else { 3 }, Node(*node), false)
-            }
+            Self::ListCalls { node, .. } => (4, Node(*node), false),
+            Self::AggregateUsage { node, segment } => (segment.level(), Node(*node), false),
             Self::CountReports { node, reports } => {
                 let has_tenants = reports.iter().any(|report| !report.by_tenant.is_empty());
                 (if has_tenants { 3 } else { 2 }, Node(*node), false)
@@ -324,9 +325,24 @@ impl TenantCommand {
     }
 }
 
+impl Segment {
+    fn level(&self) -> u32 {
+        if self.counted.sum().get(UsageCounter::DeniedByFailure) > 0 {
+            4
+        } else if !self.by_tenant.is_empty() {
+            3
+        } else if self.day.is_some() {
+            2
+        } else {
+            1
+        }
+    }
+}
+
 impl AllocationAction {
     fn level(&self) -> u32 {
         match self {
+            Self::Release { .. } | Self::EndCall { .. } => 4,
             Self::Overdraw { .. } => 3,
             Self::Reclaim { tag, .. } | Self::HandOver { tag, .. } if !is_default(tag) => 3,
             Self::Draw { .. }
@@ -496,6 +512,12 @@ pub enum AllocationAction {
     },
     /// Takes permits of a cap for calls that already run, even if its reserve becomes negative.
     Overdraw { pool: PoolId, units: Units },
+    /// Like `Return`, for all units that came with a checkout whose [`Claim`](super::Claim) is proven.
+    /// They always go to the reserve.
+    Release { allocation: AllocationId },
+    /// Reports the check-in of a call whose node's lease has ended. If the call's claim is proven, its
+    /// frozen units go to the reserve.
+    EndCall { checkout: CheckoutId, lines: Vec<AllocationLine>, tenant: TenantId },
 }
 
 /// One line of a checkout: the units that it has from one allocation.
@@ -504,4 +526,11 @@ pub struct AllocationLine {
     #[serde(rename = "allotment")]
     pub allocation: AllocationId,
     pub units: Units,
+}
+
+/// One line of a call that ran when its node stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedLine {
+    pub checkout: CheckoutId,
+    pub line: AllocationLine,
 }

@@ -80,6 +80,7 @@ pub use sites::site::{DrainOrder, Outage, SiteHealthRecord};
 use tenants::TenantState;
 pub use tenants::{ReservationStatus, TenantCommand, TenantRefusal};
 use units::allocations::AllocationTable;
+pub use units::claims::{CLAIMS_LEVEL, Claim};
 use units::moves::ForwardingRecords;
 use units::pools::PoolTable;
 pub use units::pools::{Pool, PoolSpec};
@@ -258,6 +259,8 @@ pub struct CheckoutBinding {
     pub origin: AllocationId,
     #[serde(default, skip_serializing_if = "is_default")]
     pub tag: CallTag,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub claim: Claim,
 }
 
 impl Ledger {
@@ -331,6 +334,7 @@ impl Ledger {
                 self.preallocate(*node, *epoch, *pool, *units)?;
             }
             Command::CloseLease { node, epoch, used } => self.close_lease(*node, *epoch, used)?,
+            Command::ListCalls { node, epoch, lines } => self.list_calls(*node, *epoch, lines),
             Command::Fence { node, epoch, powered_off } => {
                 self.fence(*node, *epoch, *powered_off)?
             }

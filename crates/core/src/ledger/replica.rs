@@ -35,6 +35,8 @@ pub struct Replica {
 pub struct AppliedTimes {
     /// The newest heartbeat of each node.
     heartbeats: BTreeMap<NodeId, AppliedHeartbeat>,
+    /// When a checkout last moved to each node. Its former node may have renewed it until then.
+    arrivals: BTreeMap<NodeId, Moment>,
     /// For each frozen allocation: the state of its lease, and when the wait before its unfreeze
     /// begins.
     frozen_since: BTreeMap<AllocationId, (FrozenLease, Moment)>,
@@ -146,8 +148,8 @@ impl AppliedTimes {
         self.heartbeats.get(&node)?.wall_ms
     }
 
-    /// When the wait before an unfreeze begins: when the allocation froze or, if its lease may
-    /// still be live, when that lease will have ended.
+    /// When the wait before an unfreeze begins: the last moment at which a checkout of these units
+    /// may have been granted or renewed. If their lease may still be live, that is in the future.
     #[must_use]
     pub fn frozen_since(&self, allocation: AllocationId) -> Option<Moment> {
         self.frozen_since.get(&allocation).map(|(_, since)| *since)
@@ -234,6 +236,7 @@ impl AppliedTimes {
             | Command::RetireKeys { .. }
             | Command::SetDay { .. }
             | Command::CloseLease { .. }
+            | Command::ListCalls { .. }
             | Command::Unfence { .. }
             | Command::RecordMemberChange { .. }
             | Command::SetTimings { .. }
@@ -275,22 +278,28 @@ impl AppliedTimes {
             self.remove_freeze(id);
             return;
         };
-        let AllocationState::Frozen(lease_state) = allocation.state else { return };
+        let AllocationState::Frozen(lease_state) = allocation.state else {
+            if allocation.bound.is_some() {
+                self.arrivals.insert(allocation.node, now);
+            }
+            return;
+        };
         if self.frozen_since.get(&id).is_some_and(|(recorded, _)| *recorded == lease_state) {
             return;
         }
+        // The old process may keep granting for a while after its last heartbeat.
+        let grant_window_ms = ledger.wait_timings().map_or(0, |timings| {
+            timings.extend_for_drift(allocation.grant_window_ms(timings.lease_ms))
+        });
+        let last_heartbeat = self.last_heartbeat(allocation.node, allocation.epoch);
+        let lease_ends_at = last_heartbeat.map_or(now, |(_, at)| at) + grant_window_ms;
         let since = match lease_state {
-            FrozenLease::Ended => now,
-            // The old process may keep granting for a while after its last heartbeat, so the wait
-            // begins only when that window has closed.
-            FrozenLease::MaybeLive => {
-                let grant_window_ms = ledger.wait_timings().map_or(0, |timings| {
-                    timings.extend_for_drift(allocation.grant_window_ms(timings.lease_ms))
-                });
-                let last_heartbeat = self.last_heartbeat(allocation.node, allocation.epoch);
-                let last_heartbeat_at = last_heartbeat.map_or(now, |(_, at)| at);
-                now.max(last_heartbeat_at + grant_window_ms)
+            // Without a leader, the lease may have ended long before this freeze.
+            FrozenLease::Ended => {
+                let last_arrival = self.arrivals.get(&allocation.node).copied().unwrap_or_default();
+                lease_ends_at.max(last_arrival).min(now)
             }
+            FrozenLease::MaybeLive => lease_ends_at.max(now),
         };
         self.remove_freeze(id);
         self.frozen_since.insert(id, (lease_state, since));

@@ -15,8 +15,8 @@ use super::command::BootstrapConfig;
 use super::record::digest::Checkpoint;
 use super::record::event::LedgerEvent;
 use super::{
-    Allocation, AllocationState, LeaseRecord, Ledger, NodeRecord, Pool, PoolSpec, SetTable,
-    is_default,
+    Allocation, AllocationState, CLAIMS_LEVEL, Claim, LeaseRecord, Ledger, NodeRecord, Pool,
+    PoolSpec, SetTable, is_default,
 };
 use crate::entitlement::Date;
 use crate::id::{AllocationId, CheckoutId, ClusterId, Epoch, NodeId, PoolId, SiteName};
@@ -72,6 +72,9 @@ pub struct NodeView {
     /// The ledger's clock, which dates calls. `None` below [`TENANTS_LEVEL`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub clock_ms: Option<u64>,
+    /// Whether the ledger has reached [`CLAIMS_LEVEL`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_claims: bool,
 }
 
 /// A live allocation, as its node sees it.
@@ -90,6 +93,8 @@ pub struct AllocationView {
     /// The tag of that checkout.
     #[serde(default, skip_serializing_if = "is_default")]
     pub tag: CallTag,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub claim: Claim,
 }
 
 /// What a grantor needs to know in addition to its allocations. Changes rarely.
@@ -180,6 +185,7 @@ impl Ledger {
             fenced,
             live_epochs: self.connected_leases().map(|(node, lease)| (node, lease.epoch)).collect(),
             clock_ms: (self.level >= TENANTS_LEVEL).then_some(self.clock_ms),
+            has_claims: self.level >= CLAIMS_LEVEL,
         }
     }
 
@@ -369,6 +375,7 @@ impl Ledger {
             autonomy_ms: self.configured_autonomy_ms(node, allocation.pool),
             bound: allocation.bound.map(|bound| bound.checkout),
             tag: allocation.bound.map(|bound| bound.tag).unwrap_or_default(),
+            claim: allocation.claim(),
         })
     }
 }

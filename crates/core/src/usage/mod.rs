@@ -54,7 +54,7 @@ pub enum UsageCounter {
     CpaResults,
     /// Milliseconds for which engines continued after their checkout had ended.
     OverrunMilliseconds,
-    /// Requests denied because no unit was free.
+    /// Requests denied because all units were in use.
     DeniedExhausted,
     /// Requests denied because the feature is not available at that site.
     DeniedNotEntitled,
@@ -62,10 +62,13 @@ pub enum UsageCounter {
     DeniedContractEnded,
     /// Requests denied because the engine was built after the end of its maintenance.
     DeniedMaintenanceEnded,
+    /// Requests denied while a failed or stopped node held units.
+    /// Needs format level 4.
+    DeniedByFailure,
 }
 
 impl UsageCounter {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Checkouts,
         Self::UnitMilliseconds,
         Self::Recognitions,
@@ -76,6 +79,7 @@ impl UsageCounter {
         Self::DeniedNotEntitled,
         Self::DeniedContractEnded,
         Self::DeniedMaintenanceEnded,
+        Self::DeniedByFailure,
     ];
 
     /// The name in tables, files and the API.
@@ -92,6 +96,7 @@ impl UsageCounter {
             Self::DeniedNotEntitled => "denied_not_entitled",
             Self::DeniedContractEnded => "denied_contract_ended",
             Self::DeniedMaintenanceEnded => "denied_maintenance_ended",
+            Self::DeniedByFailure => "denied_by_failure",
         }
     }
 }

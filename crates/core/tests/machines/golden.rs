@@ -21,12 +21,12 @@ use leasehold_core::entitlement::{
 };
 use leasehold_core::id::{
     AllocationId, CheckoutId, ClientId, ClusterId, EngineId, Epoch, NodeId, PoolId, ProcessId,
-    Secret, SetName, ShortText, SiteName, Url,
+    Secret, SetName, ShortText, SiteName, TenantId, Url,
 };
 use leasehold_core::ledger::cloud::command::{CloudCommand, ExchangeStep, FailedAttempt};
 use leasehold_core::ledger::command::{
     AllocationAction, AllocationLine, Announcement, BootstrapConfig, Command, Heartbeat,
-    MemberChange, OperatorOrder, Provenance,
+    ListedLine, MemberChange, OperatorOrder, Provenance,
 };
 use leasehold_core::ledger::sign_ins::{Inviter, SignInCommand, SignInLink, SignInRole};
 use leasehold_core::ledger::{
@@ -56,6 +56,7 @@ fn each_format_level_keeps_its_bytes_and_the_result_of_its_log() {
     assert_matches_golden(1, &history_of_level_1());
     assert_matches_golden(2, &history_of_level_2());
     assert_matches_golden(3, &history_of_level_3());
+    assert_matches_golden(4, &history_of_level_4());
 }
 
 fn assert_matches_golden(level: u32, commands: &[Command]) {
@@ -410,6 +411,44 @@ fn history_of_level_3() -> Vec<Command> {
     commands.push(Command::Cloud(CloudCommand::InstallCertificate { certificate }));
     commands.extend(sign_in_commands().map(Command::SignIn));
     add_tenant_commands(&mut commands);
+    commands
+}
+
+/// Leaves a call with each kind of claim, and two whose units were freed.
+fn history_of_level_4() -> Vec<Command> {
+    let mut commands = history_of_level_3();
+    let ledger = replay(&commands);
+    let epoch = ledger.view(HOLDER).newest_epoch;
+    let announcement = Announcement { level: Level(4), process: process(8), ..announcement() };
+    commands.push(Command::Announce { node: HOLDER, announcement });
+    commands.push(Command::RaiseLevel { from: Level(3), to: Level(4) });
+    commands.push(operate(HOLDER, epoch.0, 2, vec![draw(PoolId(0), 6)]));
+    let own = replay(&commands).view(HOLDER).allocations.last().unwrap().allocation.0;
+    let listed =
+        [11, 12, 13].map(|call| ListedLine { checkout: checkout(call), line: line(own, 1) });
+    commands.extend([
+        operate(HOLDER, epoch.0, 3, vec![hand_over(10, HOLDER, own)]),
+        Command::CloseLease { node: HOLDER, epoch, used: vec![line(own, 4)] },
+        Command::ListCalls { node: HOLDER, epoch, lines: listed.into() },
+        open(HOLDER, 8, epoch.0, None),
+    ]);
+    let epoch = replay(&commands).view(HOLDER).newest_epoch;
+    let reclaim_one = |call| AllocationAction::Reclaim {
+        checkout: checkout(call),
+        lines: vec![line(own, 1)],
+        tag: CallTag::default(),
+    };
+    let actions = vec![
+        reclaim_one(11),
+        AllocationAction::Release { allocation: AllocationId(epoch.0 + 1) },
+        AllocationAction::EndCall {
+            checkout: checkout(12),
+            lines: vec![line(own, 1)],
+            tenant: TenantId::NONE,
+        },
+        reclaim_one(14),
+    ];
+    commands.push(operate(HOLDER, epoch.0, 1, actions));
     commands
 }
 

@@ -69,7 +69,13 @@ fn operations_keep_their_bytes() {
     };
     assert_golden("operate-request", &(actions, vec![request], 6_u64));
 
-    let breakdown = UnitBreakdown { in_use: 1, frozen: 2, entitled: 3, backup_activates_in_ms: 4 };
+    let breakdown = UnitBreakdown {
+        in_use: 1,
+        frozen: 2,
+        entitled: 3,
+        backup_activates_in_ms: 4,
+        has_silent_holder: false,
+    };
     let results = vec![
         AllocationResult::Fulfilled,
         AllocationResult::Recalling(breakdown),

@@ -129,7 +129,7 @@ fn the_cost_of_hand_overs_grows_with_the_calls_that_move() {
 #[test]
 fn the_cost_of_substituted_calls_grows_with_their_number() {
     assert_subquadratic("unanswered hand-overs", 1_000, |calls| {
-        let mut cluster = MeasuredCluster::new(2, 1, 3 * calls as u64);
+        let mut cluster = MeasuredCluster::new(2, 1, 4 * calls as u64);
         let receipts = cluster.check_out(1, calls, &[0]);
         cluster.unresponsive.insert(NodeId(1));
         cluster.reset_measurements();

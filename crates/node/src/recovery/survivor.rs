@@ -87,11 +87,12 @@ impl Survivor {
         let last_entry = self.read_log_end()?.last_entry;
         let needs_rebuild = earlier.is_some_and(|earlier| !earlier.is_finished(last_entry));
         // With this, the node's idle units are usable right after a takeover.
-        let closed_lease = match context.grantor.retire().await {
-            Ok(Some(Command::CloseLease { node, epoch, used })) => {
+        let commands = context.grantor.retire().await.unwrap_or_default();
+        let closed_lease = match commands.into_iter().next() {
+            Some(Command::CloseLease { node, epoch, used }) => {
                 Some(ClosedLease { node, epoch, used })
             }
-            Ok(_) | Err(_) => None,
+            Some(_) | None => None,
         };
         tracing::warn!(by = %order.by, "an operator seals this node for a recovery, so it restarts");
         let seal = Seal { recovery, needs_rebuild, closed_lease, choice: None, order };

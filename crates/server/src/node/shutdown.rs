@@ -8,6 +8,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use leasehold_actor::{ActorFailure, CancellationToken};
+use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::config::NodeConfig;
 use leasehold_node::member::Member;
 use leasehold_transport::serve_grpc;
@@ -18,6 +19,7 @@ use tower::service_fn;
 
 use super::listeners::Listeners;
 use super::{Node, StartError};
+use leasehold_core::ledger::command::Command;
 
 /// The longest time from the signal to the exit. Service managers allow more.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -90,24 +92,42 @@ impl Node {
 /// 3. Transfer Raft leadership, so that no node has to wait for an election.
 async fn prepare_to_stop(Member { grantor, membership, context, .. }: &Member) {
     membership.mark_stopping();
-    let close_lease = grantor.retire().await;
-    if let Ok(Some(close_lease)) = close_lease {
-        let commit = context.propose(vec![close_lease]);
-        match tokio::time::timeout(LEASE_CLOSE_TIMEOUT, commit).await {
-            Ok(Ok(_)) => tracing::info!("this node has given up its lease"),
-            // Without a majority, the lease expires by itself.
-            Ok(Err(error)) => {
-                tracing::info!(%error, "this node could not give up its lease: the lease will expire")
-            }
-            Err(_) => {
-                tracing::info!(
-                    "this node could not give up its lease in time: the lease will expire"
-                )
-            }
-        }
-    }
+    give_up_lease(context, grantor.retire().await.unwrap_or_default()).await;
     context.journal.flush().await;
     membership.transfer_leadership().await;
+}
+
+/// Commits `CloseLease` and the lists of running calls. Without a majority, the lease expires by itself.
+async fn give_up_lease(context: &NodeContext, mut commands: Vec<Command>) {
+    if commands.is_empty() {
+        return;
+    }
+    // The first list shares the entry, so that no check-in comes between the two.
+    let further_lists = commands.split_off(commands.len().min(2));
+    // A commit needs a sync, and may have to wait for the one that runs.
+    let timeout = LEASE_CLOSE_TIMEOUT
+        + 2 * context.consensus.sync_latency_p90().unwrap_or_default().min(LEASE_CLOSE_TIMEOUT);
+    match tokio::time::timeout(timeout, context.propose(commands)).await {
+        Ok(Ok(_)) => tracing::info!("this node has given up its lease"),
+        Ok(Err(error)) => {
+            tracing::info!(%error, "this node could not give up its lease: the lease will expire");
+            return;
+        }
+        Err(_) => {
+            tracing::info!("this node could not give up its lease in time: the lease will expire");
+            return;
+        }
+    }
+    let deadline = tokio::time::Instant::now() + LEASE_CLOSE_TIMEOUT;
+    for list in further_lists {
+        let commit = tokio::time::timeout_at(deadline, context.propose(vec![list]));
+        if !matches!(commit.await, Ok(Ok(_))) {
+            tracing::info!(
+                "this node could not list all its calls: the units of the others stay frozen"
+            );
+            return;
+        }
+    }
 }
 
 /// Keeps the process of a removed node alive in a container. If the process ended, the container

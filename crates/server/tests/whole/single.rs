@@ -140,7 +140,8 @@ async fn the_status_shows_the_overrun_of_each_pool() {
     bootstrap(&node).await;
     let mut engine = node.engine().await;
     let receipt = checkout_once_ready(&mut engine, 1).await.receipt;
-    let item = v1::RenewItem { receipt, age_ms: 1_000, overrun_ms: 2_500, usage: Vec::new() };
+    let item =
+        v1::RenewItem { receipt, age_ms: 1_000, overrun_ms: 2_500, ..v1::RenewItem::default() };
     let request = v1::RenewRequest { items: vec![item], ..v1::RenewRequest::default() };
     engine.renew(request).await.unwrap();
     let began = std::time::Instant::now();

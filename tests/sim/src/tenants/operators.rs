@@ -9,7 +9,7 @@
 
 use leasehold_core::id::{ClientId, FeatureId, ShortText, TenantName};
 use leasehold_core::ledger::command::{Command, Provenance};
-use leasehold_core::ledger::{Level, TenantCommand};
+use leasehold_core::ledger::{CLAIMS_LEVEL, Level, TenantCommand};
 use leasehold_core::tenants::{CallTag, EvictionFilter, Policy, TENANTS_LEVEL, TenantRules};
 use leasehold_core::units::Units;
 
@@ -151,7 +151,9 @@ impl SimWorld {
             .processes
             .iter()
             .map(|process| announcement(process.node, process.id, Provenance::InPlace));
-        let raise = Command::RaiseLevel { from: self.raft.ledger.level(), to: TENANTS_LEVEL };
+        // Half of the clusters stay at the level of release 0.3.
+        let to = if self.plan.engines.is_multiple_of(2) { TENANTS_LEVEL } else { CLAIMS_LEVEL };
+        let raise = Command::RaiseLevel { from: self.raft.ledger.level(), to };
         announcements.chain([raise]).collect()
     }
 }

@@ -24,7 +24,7 @@ impl SimWorld {
             syntheses: 0,
             cpa_results: 0,
         });
-        EngineUsage { work: Vec::from_iter(work), overrun_ms: 0 }
+        EngineUsage { work: Vec::from_iter(work), overrun_ms: 0, uncounted_ms: 0 }
     }
 
     pub(crate) fn check_tenant_usage(&mut self) {

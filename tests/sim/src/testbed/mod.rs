@@ -99,6 +99,7 @@ pub(crate) enum DriverEvent<Timer> {
 enum TestbedEvent<Timer> {
     Timer(Timer),
     NodeWake(NodeProcess),
+    Exit(NodeProcess),
     Election,
     AllocatorWake {
         term: u64,
@@ -176,6 +177,7 @@ impl<Timer> Testbed<Timer> {
                 }
                 TestbedEvent::FromEngine(engine, rpc) => self.on_engine_rpc(engine, rpc),
                 TestbedEvent::NodeWake(process) => self.on_node_wake(process),
+                TestbedEvent::Exit(process) => self.exit(process),
                 TestbedEvent::Election => self.elect(),
                 TestbedEvent::AllocatorWake { term } => self.on_allocator_wake(term),
                 TestbedEvent::AtAllocator(process, request) => {

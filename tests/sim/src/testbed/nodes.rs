@@ -21,6 +21,8 @@ use crate::tenants::tampering;
 
 /// How long a node waits for an answer that does not come.
 pub(super) const PEER_TIMEOUT_MS: u64 = 700;
+/// How long a node takes to stop. That is enough for a commit.
+const STOP_MS: u64 = 20;
 
 /// One process of a node. Messages for an earlier process of this node are lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,11 +106,22 @@ impl<Timer> Testbed<Timer> {
         self.check_leadership();
     }
 
-    /// Shuts a node down cleanly: it gives up its lease and ends.
+    /// Shuts a node down cleanly: it gives up its lease, and ends when that is committed.
     pub(crate) fn stop(&mut self, node: NodeIndex) {
-        let close = self.with_grantor(self.current_process(node), Grantor::retire).flatten();
-        self.propose(Vec::from_iter(close));
-        self.kill(node);
+        let close = self.with_grantor(self.current_process(node), Grantor::retire);
+        self.propose(close.unwrap_or_default());
+        self.schedule(STOP_MS, TestbedEvent::Exit(self.current_process(node)));
+    }
+
+    /// Ends a process that has given up its lease. If it leads, another node takes over at once.
+    pub(super) fn exit(&mut self, process: NodeProcess) {
+        if self.is_running(process) {
+            let had_leader = self.leader.is_some();
+            self.kill(process.node);
+            if had_leader {
+                self.elect();
+            }
+        }
     }
 
     /// Ends a node's process. Its machine refuses connections from then on.

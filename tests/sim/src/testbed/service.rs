@@ -174,17 +174,34 @@ fn deliver(
         RpcItems::Health | RpcItems::Report { .. } => {}
         RpcItems::Checkout(items) => {
             for (item, ticket) in items.iter().zip(tickets) {
-                grantor.handle_checkout(now, wire::decode_item(item, bearer.engine), ticket);
+                let checkout = wire::decode_item(item, bearer.engine);
+                match &item.replaced_receipt[..] {
+                    [] => grantor.handle_checkout(now, checkout, ticket),
+                    receipt => grantor.handle_replacement(now, checkout, receipt, ticket),
+                }
             }
         }
         RpcItems::Renew(items) => {
             for (item, ticket) in items.iter().zip(tickets) {
-                grantor.handle_renew(now, bearer, &item.receipt, item.age_ms, &no_usage, ticket);
+                let receipt = &item.receipt;
+                let age_ms = item.age_ms;
+                let uncounted_ms = item.uncounted_ms;
+                if item.is_last {
+                    grantor.handle_last_renewal(now, bearer, receipt, age_ms, uncounted_ms, ticket);
+                } else {
+                    let usage = EngineUsage { uncounted_ms, ..EngineUsage::default() };
+                    grantor.handle_renew(now, bearer, receipt, age_ms, &usage, ticket);
+                }
             }
         }
         RpcItems::Checkin(items) => {
             for (item, ticket) in items.iter().zip(tickets) {
-                grantor.handle_checkin(now, bearer.client, &item.receipt, &no_usage, ticket);
+                let receipt = &item.receipt;
+                if item.is_unbroken {
+                    grantor.handle_unbroken_checkin(now, bearer.client, receipt, &no_usage, ticket);
+                } else {
+                    grantor.handle_checkin(now, bearer.client, receipt, &no_usage, ticket);
+                }
             }
         }
     }

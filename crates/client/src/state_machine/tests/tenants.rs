@@ -54,7 +54,12 @@ fn an_evicted_session_sends_nothing_but_its_check_in() {
     assert!(!machine.has_failures());
 
     machine.depart(since_ms + 700, key);
-    let item = v1::CheckinItem { receipt: "first".into(), usage: vec![usage], overrun_ms: 700 };
+    let item = v1::CheckinItem {
+        receipt: "first".into(),
+        usage: vec![usage],
+        overrun_ms: 700,
+        is_unbroken: false,
+    };
     assert_eq!(checkins(&only_call(&mut machine)), [item]);
 }
 

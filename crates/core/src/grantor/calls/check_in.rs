@@ -5,8 +5,9 @@
 //! * A checkout that runs at this node ends at once.
 //! * If the checkout runs at another node, this node forwards the check-in there. It tracks the
 //!   request as a *move*, like a checkout that is being transferred here (see `checkout_moves.rs`).
-//! * If that node's lease has ended, there is nothing to do. Its units stay *frozen*, so that no
-//!   node grants them, until every checkout under that lease must have expired, checked in or not.
+//! * If that node's lease has ended, its units are *frozen*. The ledger frees them if the node has
+//!   listed the call (see `claims.rs`). Otherwise they stay frozen until every checkout under that
+//!   lease must have expired.
 
 use std::collections::BTreeSet;
 
@@ -112,7 +113,11 @@ impl Grantor {
         let checkout = self.checkouts.get(receipt.checkout);
         let ends_checkout =
             checkout.is_some_and(|checkout| checkout.state == CheckoutState::Running);
-        if self.end_local_checkout(now, &receipt)? || self.are_units_frozen(&receipt) {
+        let has_ended_here = self.end_local_checkout(now, &receipt)?;
+        if has_ended_here || self.are_units_frozen(&receipt) {
+            if !has_ended_here {
+                self.end_frozen_call(&receipt);
+            }
             self.count_checkin(now, &receipt, usage, ends_checkout);
             return Ok(true);
         }
@@ -228,15 +233,10 @@ impl Grantor {
             // The move waited for free units of this node, to continue the checkout here. They are
             // not needed any more. `ReclaimPending` asks the ledger where the checkout's own units
             // are.
-            Some(MovePhase::AwaitingSubstitute { .. }) => {
+            Some(MovePhase::AwaitingSubstitute { .. } | MovePhase::HandingOver(_)) => {
                 self.moves.set_phase(id, MovePhase::ReclaimPending)
             }
-            Some(
-                MovePhase::ReclaimPending
-                | MovePhase::ReclaimInFlight
-                | MovePhase::HandingOver(_)
-                | MovePhase::Arriving,
-            )
+            Some(MovePhase::ReclaimPending | MovePhase::ReclaimInFlight | MovePhase::Arriving)
             | None => {}
         }
         Ok(())

@@ -51,6 +51,11 @@ pub(crate) struct CheckoutMove {
     pub(crate) is_partly_here: bool,
     /// The call may lapse before its own units can come, so it may borrow reserved ones.
     pub(crate) is_urgent: bool,
+    /// The call has ended, and its engine renews only to free its units. So it takes no substitute.
+    pub(crate) has_call_ended: bool,
+    /// [`EngineUsage::uncounted_ms`] at `started_at`.
+    pub(crate) uncounted_ms: u64,
+    pub(crate) started_at: Moment,
 }
 
 /// Requests that wait for the end of a checkout, and the usage that they reported.
@@ -66,7 +71,7 @@ pub(crate) enum MovePhase {
     ReclaimPending,
     /// The reclaim was sent to the ledger.
     ReclaimInFlight,
-    /// The node that has the checkout was asked to hand it over.
+    /// The move waits until the node that has the checkout hands it over, or until its lease ends.
     HandingOver(SourceNode),
     /// The ledger has moved the units. This node gets them with its next *view*, the leader's list
     /// of the units that it holds.

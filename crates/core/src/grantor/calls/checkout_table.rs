@@ -166,6 +166,10 @@ impl CheckoutTable {
         (records, (end < self.records.slot_count()).then_some(end))
     }
 
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Checkout> {
+        self.page(0, self.records.slot_count()).0
+    }
+
     /// Whether it would take a noticeable time to free the table.
     pub(crate) fn is_large(&self) -> bool {
         self.records.slot_count() > 16 * MAX_EXPIRY_CHECKS_PER_TICK

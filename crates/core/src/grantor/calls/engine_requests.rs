@@ -36,7 +36,7 @@ use crate::limits::{
 };
 use crate::receipt::{Receipt, ReceiptError};
 use crate::tenants::{CallTag, PolicyRule};
-use crate::time::Now;
+use crate::time::{Moment, Now};
 
 /// The longest time that a request with `wait_ms` = 0 stays queued while the node asks the leader
 /// for units. Phone callers notice a pause of more than half a second.
@@ -48,6 +48,8 @@ pub(crate) struct RenewalInput<'a> {
     pub(crate) bytes: &'a [u8],
     /// The receipt's age on the engine's clock.
     pub(crate) age_ms: u64,
+    /// The call has ended.
+    pub(crate) is_last: bool,
     pub(crate) usage: &'a EngineUsage,
     pub(crate) engine: EngineSlot,
 }
@@ -94,6 +96,7 @@ impl Grantor {
         let content = (&item.lines, item.engine_build, &item.tenant);
         let content_hash = (FixedState::default().hash_one(content) >> 32) as u32;
         if self.handle_duplicate_request(item.request, content_hash, ticket)? {
+            self.count_repeated_grant(now.steady, item.request);
             return Ok(());
         }
         if let Some(denial) = self.immediate_denial(now, right, &item.lines, item.engine_build) {
@@ -104,6 +107,9 @@ impl Grantor {
         }
         if self.exceeds_quota(Some(item.client), &item.lines) {
             return Err(DenialKind::Quota.into());
+        }
+        if self.lapsed_calls.go_before(now.steady, item) {
+            return Err(DenialKind::NotReady.into());
         }
         // `Denied` was handled above, so any right but `Leased` means that the node is isolated
         // from the leader.
@@ -291,7 +297,35 @@ impl Grantor {
         ticket: ResponseTicket,
     ) {
         let Bearer { client, engine } = bearer.into();
-        let renewal = RenewalInput { bytes: receipt_bytes, age_ms, usage, engine };
+        let renewal = RenewalInput { bytes: receipt_bytes, age_ms, is_last: false, usage, engine };
+        self.renew(now, client, renewal, ticket);
+    }
+
+    /// Moves the checkout of a call that has ended here, so that its check-in can free the units of a
+    /// failed node.
+    pub fn handle_last_renewal(
+        &mut self,
+        now: Now,
+        bearer: impl Into<Bearer>,
+        receipt_bytes: &[u8],
+        age_ms: u64,
+        uncounted_ms: u64,
+        ticket: ResponseTicket,
+    ) {
+        let Bearer { client, engine } = bearer.into();
+        let usage = &EngineUsage { uncounted_ms, ..EngineUsage::default() };
+        let renewal = RenewalInput { bytes: receipt_bytes, age_ms, is_last: true, usage, engine };
+        self.renew(now, client, renewal, ticket);
+    }
+
+    fn renew(
+        &mut self,
+        now: Now,
+        client: ClientId,
+        renewal: RenewalInput<'_>,
+        ticket: ResponseTicket,
+    ) {
+        let RenewalInput { bytes: receipt_bytes, age_ms, engine, .. } = renewal;
         let receipt = self.open_receipt(now, client, receipt_bytes);
         // This comes before a move, which would keep the units for another lifetime.
         if let Ok(receipt) = &receipt
@@ -345,8 +379,12 @@ impl Grantor {
             CheckoutState::Ended => return Err(DenialKind::ReceiptExpired),
             // The checkout is being transferred to another node, and the outcome is not known yet.
             CheckoutState::Departing => return Err(DenialKind::NotReady),
+            CheckoutState::Running if self.is_reclaimed_in_error(&receipt, &checkout.lines) => {
+                return Err(DenialKind::NotReady);
+            }
             CheckoutState::Running => {}
         }
+        self.prove_claims(&receipt);
         // If the checkout has expired since the last tick, it ends now.
         if self.catalog.held_until(renewed_at) <= now.steady {
             self.record_expiry(now, receipt.checkout);
@@ -359,6 +397,19 @@ impl Grantor {
         if !is_complete {
             self.complete_record(now.steady, &receipt);
         }
+        self.renew_running(now, right, receipt, renewed_at, renewal, ticket)
+    }
+
+    /// Renews a checkout that runs here, and was last renewed at `renewed_at`.
+    fn renew_running(
+        &mut self,
+        now: Now,
+        right: GrantingRight,
+        receipt: Receipt,
+        renewed_at: Moment,
+        renewal: RenewalInput<'_>,
+        ticket: ResponseTicket,
+    ) -> Result<Option<GrantorResponse>, DenialKind> {
         // Switch to units of another license set if this node must give up the current ones.
         // `old_lines` is `Some` after a switch. `missing_lines` then finds receipt lines whose
         // units this node does not hold, or may not grant now.

@@ -26,7 +26,7 @@ use crate::grantor::message::{DenialKind, FeatureUnits, GrantorResponse};
 use crate::grantor::queue::wait_queue::{GroupDemand, QueueKey, QueuePosition, Waiter, WaiterKind};
 use crate::grantor::units::pool_balance::{PoolBalance, ReleasedUnits};
 use crate::id::{CheckoutId, FeatureId, PoolId};
-use crate::ledger::command::AllocationAction;
+
 use crate::limits::LINES_PER_RECEIPT_MAX;
 use crate::receipt::{ReceiptLine, ReceiptLines};
 use crate::time::{Moment, Now};
@@ -145,7 +145,7 @@ impl Grantor {
         let receipt = self.seal_receipt(id, now.steady, &origin, &lines);
         self.count_grant(origin.tag.tenant, &lines);
         self.activity.record_grant(now.steady, origin.request.into(), id);
-        self.record_checkout(now, id, origin, lines);
+        self.record_checkout(now, id, origin, lines, CheckoutUsage::InUse);
         GrantorResponse::Granted { receipt, lifetime: self.catalog.lifetime_from(now.steady) }
     }
 
@@ -156,8 +156,11 @@ impl Grantor {
         id: CheckoutId,
         origin: CheckoutOrigin,
         lines: ReceiptLines,
+        usage: CheckoutUsage,
     ) {
-        self.add_in_use(now.steady, origin.tag.tenant, &lines);
+        if usage.is_in_use() {
+            self.add_in_use(now.steady, origin.tag.tenant, &lines);
+        }
         let checkout = Checkout {
             id,
             origin,
@@ -166,7 +169,7 @@ impl Grantor {
             ttl_ms: self.catalog.ttl_ms(),
             lines,
             state: CheckoutState::Running,
-            usage: CheckoutUsage::InUse,
+            usage,
             receivers: 1,
         };
         let check_at = checkout.in_use_until();
@@ -185,6 +188,8 @@ impl Grantor {
         let usage = std::mem::replace(&mut checkout.usage, CheckoutUsage::HeldBack);
         let tenant = checkout.origin.tag.tenant;
         let Some(lines) = self.checkouts.end(id, now.steady) else { return };
+        self.meter.time_before_move.remove(&id);
+        self.grant_repeated_at.remove(&id);
         self.review_permits(now.steady, tenant, &lines);
         if usage.is_in_use() {
             self.subtract_in_use(now.steady, tenant, &lines);
@@ -202,9 +207,7 @@ impl Grantor {
     pub(crate) fn release_line(&mut self, now: Now, line: &ReceiptLine) {
         self.queue.on_units_freed(now.steady);
         match self.balances.release(line) {
-            ReleasedUnits::Bound { allocation, units } => {
-                self.operations.push(AllocationAction::Return { allocation, units });
-            }
+            ReleasedUnits::Bound(action) => self.operations.push(action),
             ReleasedUnits::Free(pool) if self.headroom.is_overdrawn(pool) => {
                 // Return all free units of the pool.
                 self.headroom.recall(pool, u64::MAX);

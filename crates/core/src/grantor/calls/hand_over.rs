@@ -76,6 +76,7 @@ impl Grantor {
         ticket: ResponseTicket,
     ) {
         let outcome = match self.catalog.receipt_keys.open(receipt_bytes) {
+            Ok(_) if self.lease.is_retired && self.has_claims => Some(HandOverOutcome::Stopping),
             // A grantor whose lease has ended can't tell which checkouts still run here: other
             // nodes may have taken them over.
             Ok(_) if self.no_lease_reason(now).is_some() => Some(HandOverOutcome::NotNow),
@@ -108,7 +109,11 @@ impl Grantor {
             // take the checkout's units directly from the ledger.
             return Some(HandOverOutcome::NotNow);
         }
-        if self.reclaim_frozen_lines(id) {
+        let is_in_doubt = self
+            .checkouts
+            .get(id)
+            .is_some_and(|checkout| self.is_reclaimed_in_error(&receipt, &checkout.lines));
+        if is_in_doubt || self.reclaim_frozen_lines(id) {
             return Some(HandOverOutcome::NotNow);
         }
         let Some(checkout) = self.checkouts.get_mut(id) else {
@@ -194,6 +199,8 @@ impl Grantor {
             let renewed_at = checkout.renewed_at;
             self.count_time(&receipt, &lines, renewed_at, requested_at);
         }
+        self.meter.time_before_move.remove(&id);
+        self.grant_repeated_at.remove(&id);
         self.counters.handed_over += 1;
         let forget_at = self.catalog.old_receipts_expired_at(now.steady);
         // The ledger keeps a *forwarding record* whenever a checkout's units move, so that old

@@ -31,7 +31,7 @@
 //! |---|---|
 //! | 0 s | X dies, just after a heartbeat. |
 //! | 3.0 s | An engine renews here. The ledger refuses the reclaim, because X's lease is live. |
-//! | 3.1 s | The hand-over request to X fails. The move waits for a substitute. |
+//! | 3.1 s | The hand-over request to X fails. The move waits. |
 //! | 4.0 s | The renewal has waited 1 s, and gets "not ready". Each retry starts a new move. |
 //! | 10.1 s | The leader ends X's lease. |
 //! | 11 s | The next view shows that. The reclaim succeeds, and the engine gets a new receipt. |
@@ -40,7 +40,7 @@ use leasehold_types::sdk_contract::RENEWALS_PER_TTL;
 
 use crate::activity::Activity;
 use crate::grantor::calls::checkout_moves::{CheckoutMove, MovePhase, SourceNode};
-use crate::grantor::calls::checkout_table::{CheckoutOrigin, CheckoutState};
+use crate::grantor::calls::checkout_table::{CheckoutOrigin, CheckoutState, CheckoutUsage};
 use crate::grantor::calls::engine_requests::RenewalInput;
 use crate::grantor::calls::hand_over::to_allocation_lines;
 use crate::grantor::lease::granting_right::GrantingRight;
@@ -83,6 +83,10 @@ impl Grantor {
     ) -> Result<(), DenialKind> {
         let id = receipt.checkout;
         let source = SourceNode::from_receipt(&receipt);
+        // One of the two receipts is out of date, and may lead to another call's units.
+        if self.moves.get(id).is_some_and(|running| running.receipt.epoch != receipt.epoch) {
+            return Err(DenialKind::NotReady);
+        }
         // 0 means that the engine did not state the receipt's age.
         if renewal.age_ms == 0 {
             self.record_receipt_without_age(now, id);
@@ -92,7 +96,11 @@ impl Grantor {
             checkout_move.set_response_deadline(now.steady + MOVE_RESPONSE_TIMEOUT_MS);
             checkout_move.tickets.push(ticket);
             checkout_move.engine = renewal.engine;
-            if *renewal.usage != EngineUsage::default() {
+            if is_new_move {
+                checkout_move.has_call_ended = renewal.is_last;
+                checkout_move.uncounted_ms = renewal.usage.uncounted_ms.min(renewal.age_ms);
+            }
+            if !renewal.usage.work.is_empty() || renewal.usage.overrun_ms > 0 {
                 checkout_move.usage = renewal.usage.clone();
             }
         });
@@ -143,6 +151,9 @@ impl Grantor {
             checkin: None,
             is_partly_here,
             is_urgent,
+            has_call_ended: false,
+            uncounted_ms: 0,
+            started_at: now.steady,
             receipt,
         });
         Ok(true)
@@ -280,16 +291,25 @@ impl Grantor {
         }
         match outcome {
             Some(HandOverOutcome::Moved) => {
+                self.moves.update(id, |checkout_move| checkout_move.uncounted_ms = 0);
                 self.await_units(id);
                 // The next view contains the checkout. An engine waits for that, so an early
                 // heartbeat fetches the view.
                 self.lease.schedule_early_heartbeat(now.steady + EARLY_HEARTBEAT_DELAY_MS);
             }
             Some(HandOverOutcome::Ended) => self.finish_move_as_ended(now, id),
+            // The reclaim is retried when a view shows that the lease has ended.
+            Some(HandOverOutcome::Stopping)
+                if self
+                    .moves
+                    .get(id)
+                    .is_some_and(|waiting| !waiting.is_urgent || waiting.checkin.is_some()) => {}
             Some(HandOverOutcome::NotNow) | None if self.has_pending_checkin(id) => {
                 self.forward_checkin(now, id, source);
             }
-            Some(HandOverOutcome::NotNow) | None => self.start_substitution(id, Some(source)),
+            Some(HandOverOutcome::NotNow | HandOverOutcome::Stopping) | None => {
+                self.start_substitution(id, Some(source))
+            }
         }
         self.on_tick(now);
     }
@@ -356,7 +376,11 @@ impl Grantor {
         let lines = held.copied().chain(arrived.iter().copied()).chain(reclaimable).collect();
         let Some(lines) = ReceiptLines::coalesce(lines) else {
             // The lines don't fit into one receipt.
-            arrived.iter().for_each(|line| self.release_line(now, line));
+            // The engine may still rely on those that came with the checkout.
+            let (bound, own): (Vec<_>, Vec<_>) =
+                arrived.into_iter().partition(|line| self.balances.is_bound(line.allocation));
+            self.moves.supersede(self.catalog.held_until(now.steady), bound);
+            own.iter().for_each(|line| self.release_line(now, line));
             self.abort_move(id, &DenialKind::NotReady.into());
             return;
         };
@@ -379,7 +403,10 @@ impl Grantor {
                 let from = checkout_move.receipt.node;
                 self.activity.push(now.steady, Activity::TakenOver { checkout: id, from });
             }
-            self.record_checkout(now, id, origin, lines.clone());
+            let has_call_ended =
+                self.moves.get(id).is_some_and(|checkout_move| checkout_move.has_call_ended);
+            let usage = if has_call_ended { CheckoutUsage::HeldBack } else { CheckoutUsage::InUse };
+            self.record_checkout(now, id, origin, lines.clone(), usage);
         }
         self.review_permits_of(now.steady, id);
         // The engine has checked the checkout in meanwhile, so end it at once.
@@ -405,6 +432,9 @@ impl Grantor {
         let right = self.granting_right(now);
         let denial_reason = match right {
             GrantingRight::Denied(reason) => Some(reason),
+            _ if self.is_reclaimed_in_error(&checkout_move.receipt, lines) => {
+                Some(DenialKind::NotReady)
+            }
             GrantingRight::Leased | GrantingRight::Isolated { .. } => {
                 self.missing_lines(right, id).is_some().then_some(DenialKind::CutOff)
             }
@@ -425,6 +455,12 @@ impl Grantor {
         );
         let lifetime = self.catalog.lifetime_from(now.steady);
         self.count_work(&checkout_move.receipt, lines, &checkout_move.usage);
+        // A live node bills the time until it hands a checkout over.
+        let source = SourceNode::from_receipt(&checkout_move.receipt);
+        let is_substitute = matches!(checkout_move.phase, MovePhase::AwaitingSubstitute { .. });
+        if is_substitute || !self.moves.may_have_live_lease(source) {
+            self.note_time_before_move(now.steady, &checkout_move);
+        }
         for ticket in checkout_move.tickets {
             self.answer(
                 ticket,

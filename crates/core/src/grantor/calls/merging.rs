@@ -141,6 +141,8 @@ impl Grantor {
             AllocationAction::Draw { .. }
             | AllocationAction::Overdraw { .. }
             | AllocationAction::Return { .. }
+            | AllocationAction::Release { .. }
+            | AllocationAction::EndCall { .. }
             | AllocationAction::Reclaim { .. }
             | AllocationAction::HandOver { .. }
             | AllocationAction::Forget { .. } => None,

@@ -7,7 +7,8 @@
 //! units. The move then waits in the wait queue, ahead of requests for new checkouts.
 //!
 //! Until the checkout has expired at its old node, that node holds its old units back. That takes
-//! more units, but no unit is granted twice.
+//! more units, but no unit is granted twice. At a busy node, new callers would lack those units.
+//! So a call first waits there for its own, which it gets when the old node's lease ends.
 //!
 //! The engine's *receipt*, its proof of the checkout, lists the old units. It has one *line* for
 //! each *allocation* (a block of units that one node holds) that the checkout uses.
@@ -19,7 +20,7 @@ use crate::grantor::calls::checkout_moves::{MovePhase, SourceNode, SubstituteUni
 use crate::grantor::message::{Denial, DenialKind, FeatureUnits};
 use crate::grantor::queue::wait_queue::{Waiter, WaiterKind};
 use crate::grantor::tenants::reserved_parts::PoolReach;
-use crate::id::{AllocationId, CheckoutId, FeatureId};
+use crate::id::{AllocationId, CheckoutId, FeatureId, PoolId, TenantId};
 use crate::receipt::{ReceiptLine, ReceiptLines};
 use crate::time::{Moment, Now};
 
@@ -51,6 +52,14 @@ impl Grantor {
         lines: &[ReceiptLine],
         reclaimable: Vec<ReceiptLine>,
     ) {
+        if let Some(source) = source
+            && self.should_wait_for_own_units(id)
+        {
+            return self.moves.set_phase(id, MovePhase::HandingOver(source));
+        }
+        if self.moves.get(id).is_some_and(|checkout_move| checkout_move.has_call_ended) {
+            return self.abort_move(id, &DenialKind::ReceiptExpired.into());
+        }
         if self.outgoing_moves.departed.contains(id) {
             // The checkout ran here on some allocation A, and recently moved to node X. So the
             // ledger redirects this checkout from A to X. The substitute units might come from A
@@ -82,6 +91,26 @@ impl Grantor {
         self.enqueue_substitute(&substitute);
         self.moves
             .set_phase(id, MovePhase::AwaitingSubstitute { substitute, from: source, reclaimable });
+    }
+
+    /// Whether a move goes without a substitute for now, although its old node does not respond.
+    fn should_wait_for_own_units(&self, id: CheckoutId) -> bool {
+        let Some(checkout_move) = self.moves.get(id) else { return false };
+        let lines = &checkout_move.receipt.lines;
+        // Units with an autonomy stay with their node when its lease ends.
+        let come_in_time = !checkout_move.is_urgent
+            && !lines.iter().any(|line| self.catalog.has_autonomy(line.pool));
+        let tenant = checkout_move.receipt.tag.tenant;
+        checkout_move.has_call_ended
+            || (come_in_time && lines.iter().any(|line| self.is_busy(tenant, line.pool)))
+    }
+
+    /// Whether this node uses more than half of an equal share of the pool, or of the tenant's cap.
+    fn is_busy(&self, tenant: TenantId, pool: PoolId) -> bool {
+        let is_pool_busy = self.catalog.spec(pool).is_some_and(|spec| {
+            self.activity.in_use(pool.whole()) > self.idle_limit(spec.entitled)
+        });
+        is_pool_busy || self.is_cap_busy(tenant, pool)
     }
 
     /// Makes sure that the wait queue has an entry for these substitute units. This node requests

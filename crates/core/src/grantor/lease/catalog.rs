@@ -105,6 +105,12 @@ impl CatalogCache {
         Some(self.catalog.sets.get(set)?.maintenance_until)
     }
 
+    /// Whether the home site of the pool's license set may grant it during a partition.
+    pub(crate) fn has_autonomy(&self, pool: PoolId) -> bool {
+        let set = self.spec(pool).and_then(|spec| self.catalog.sets.get(&spec.set));
+        set.is_some_and(|set| set.autonomy_ms > 0)
+    }
+
     /// The key under which a pool's usage is billed: its feature, and production or backup.
     pub(crate) fn billing_key(&self, pool: PoolId) -> Option<(&FeatureId, SetKind)> {
         let spec = self.spec(pool)?;

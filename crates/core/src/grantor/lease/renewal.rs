@@ -286,6 +286,8 @@ impl Grantor {
         self.tenants_in_use = Default::default();
         self.activity.drop_calls(now.steady);
         self.continued_at.clear();
+        self.grant_repeated_at.clear();
+        self.meter.time_before_move.clear();
         // A large table takes long to free, so the caller does that: see `take_discarded`.
         let checkouts = std::mem::take(&mut self.checkouts);
         self.discarded_checkouts = checkouts.is_large().then_some(checkouts);
@@ -309,19 +311,24 @@ impl Grantor {
     }
 
     /// Stops granting and renewing for good. Engines present their receipts at other nodes. Returns
-    /// the command that ends the lease in the ledger, if there is one.
-    pub fn retire(&mut self, now: Now) -> Option<Command> {
+    /// the commands for the ledger: `CloseLease`, and then the lists of running calls. There are none
+    /// without a lease.
+    pub fn retire(&mut self, now: Now) -> Vec<Command> {
         self.drain(now);
         let node = self.config.node;
         let mut used = self.balances.own_units_in_use();
         used.extend(self.units_being_merged());
         used.extend(self.permits_in_use());
-        let close_command =
-            self.lease.epoch().map(|epoch| Command::CloseLease { node, epoch, used });
+        used.extend(self.moved_calls_under_caps());
+        let mut commands = Vec::new();
+        if let Some(epoch) = self.lease.epoch() {
+            commands.push(Command::CloseLease { node, epoch, used });
+            commands.extend(self.list_calls(epoch));
+        }
         self.lease.is_retired = true;
         self.on_lease_ended(now);
         self.abort_all_moves(DenialKind::Draining);
-        close_command
+        commands
     }
 
     /// Records that the ledger was restored to an earlier state, and has lost the checkouts granted
@@ -454,6 +461,7 @@ impl Grantor {
         if view.version < self.lease.newest_view_version {
             return;
         }
+        self.has_claims |= view.has_claims;
         self.lease.apply_view(now.steady, view);
         let Some(epoch) = self.lease.epoch() else { return };
         if view.newest_epoch != epoch || !view.live {

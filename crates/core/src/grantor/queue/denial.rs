@@ -38,6 +38,9 @@ pub struct Denial {
     pub rule: Option<PolicyRule>,
     /// The tenant of the request, for operators.
     pub tenant: TenantId,
+    /// A failed node holds units of the feature. Their calls may have ended, so the denial does not show
+    /// that the licenses are too few.
+    pub is_by_failure: bool,
 }
 
 /// A field of a request that is outside its limits.
@@ -172,6 +175,7 @@ impl From<DenialKind> for Denial {
             invalid_field: None,
             rule: None,
             tenant: TenantId::NONE,
+            is_by_failure: false,
         }
     }
 }
@@ -407,6 +411,7 @@ fn exhausted_denial(feature: &FeatureId, breakdown: UnitBreakdown, free: u64) ->
         feature: Some(feature.clone()),
         units_in_use: breakdown.in_use.saturating_sub(free),
         units_frozen: breakdown.frozen,
+        is_by_failure: breakdown.frozen > 0 || breakdown.has_silent_holder,
         units_entitled: breakdown.entitled,
         ..denial
     }

@@ -2,4 +2,5 @@
 //! denied.
 
 pub(super) mod denial;
+pub(super) mod lapsed_calls;
 pub(super) mod wait_queue;

@@ -41,11 +41,12 @@ impl Grantor {
         replaced_receipt: &[u8],
         ticket: ResponseTicket,
     ) {
-        if let Ok(receipt) = self.open_receipt(now, item.client, replaced_receipt)
-            && let Some(denial) = self.eviction_denial(now.steady, &receipt)
-        {
-            self.record_eviction(now, item.engine, &receipt, &denial);
-            return self.deny(ticket, denial);
+        if let Ok(receipt) = self.open_receipt(now, item.client, replaced_receipt) {
+            if let Some(denial) = self.eviction_denial(now.steady, &receipt) {
+                self.record_eviction(now, item.engine, &receipt, &denial);
+                return self.deny(ticket, denial);
+            }
+            self.lapsed_calls.add_replacement(now.steady, item.request);
         }
         self.handle_checkout(now, item, ticket);
     }

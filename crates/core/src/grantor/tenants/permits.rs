@@ -15,7 +15,6 @@ use smallvec::SmallVec;
 
 use super::tenant_units::TenantUnits;
 use crate::grantor::Grantor;
-use crate::grantor::calls::checkout_moves::SourceNode;
 use crate::grantor::lease::granting_right::GrantingRight;
 use crate::grantor::message::FeatureUnits;
 use crate::grantor::units::pool_balance::MIN_RESIDENCE_MS;
@@ -201,7 +200,7 @@ impl Grantor {
             .fold(0, |sum, (_, units)| sum.saturating_add(units))
     }
 
-    fn permit_pool_for(&self, tenant: TenantId, licenses: PoolId) -> Option<PoolId> {
+    pub(crate) fn permit_pool_for(&self, tenant: TenantId, licenses: PoolId) -> Option<PoolId> {
         self.catalog.policy().permit_pool(tenant, &self.catalog.spec(licenses)?.feature)
     }
 
@@ -219,8 +218,15 @@ impl Grantor {
 
     /// How many free units of a cap or a reserved part of this size a node keeps. Half of them stay
     /// in the reserve, where they need no recall and outlive a node.
-    pub(super) fn idle_limit(&self, size: Units) -> u64 {
+    pub(crate) fn idle_limit(&self, size: Units) -> u64 {
         size.get() / (2 * self.moves.live_node_count().max(1))
+    }
+
+    /// Whether the tenant uses more than half of an equal share of its cap at this node.
+    pub(crate) fn is_cap_busy(&self, tenant: TenantId, licenses: PoolId) -> bool {
+        let Some(pool) = self.permit_pool_for(tenant, licenses) else { return false };
+        let cap = self.catalog.policy().caps().get(&pool);
+        cap.is_some_and(|cap| self.units_under_cap(pool) > self.idle_limit(cap.units))
     }
 
     /// Free permits, except those that have just arrived for requests that wait here.
@@ -296,10 +302,7 @@ impl Grantor {
     /// may have ended there, and a late renewal has then taken the permit of that node's next call.
     pub(crate) fn hold_permits_if_doubtful(&mut self, now: Moment, receipt: &Receipt) {
         let tenant = receipt.tag.tenant;
-        if tenant != TenantId::NONE
-            && !self.moves.may_have_live_lease(SourceNode::from_receipt(receipt))
-            && !self.is_from_current_epoch(receipt)
-        {
+        if tenant != TenantId::NONE && self.are_permits_doubtful(receipt) {
             self.permits.doubtful_units.add(tenant, &receipt.lines);
             let until = self.catalog.held_until(now);
             self.permits.doubtful.push_back((until, tenant, receipt.lines.clone()));

@@ -90,7 +90,7 @@ fn a_denial_during_a_recall_says_how_many_units_are_in_use() {
     let ticket = fixture.submit(with_wait(1_000, checkout_item(1, &[("cpa", 1)])));
     assert_eq!(fixture.answer(ticket), None, "node 2 may have idle units");
     fixture.advance(1_000);
-    assert_eq!(fixture.expect_denial(ticket), feature_denial(DenialKind::Exhausted, "cpa", 6, 6));
+    assert_eq!(fixture.expect_denial(ticket), exhausted_by_silent_node(6));
 }
 
 /// An operation holds at most 32 allocation requests, and the rest goes into a later one.

@@ -177,7 +177,7 @@ fn lose_grant(fixture: &mut GrantorFixture, receipt: &[u8]) {
 fn one_synthesis() -> EngineUsage {
     let feature = "cpa".parse().unwrap();
     let work = FeatureWork { feature, recognitions: 0, syntheses: 1, cpa_results: 0 };
-    EngineUsage { work: vec![work], overrun_ms: 0 }
+    EngineUsage { work: vec![work], overrun_ms: 0, uncounted_ms: 0 }
 }
 
 /// The syntheses that were counted.

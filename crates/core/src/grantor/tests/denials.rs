@@ -301,12 +301,7 @@ fn cases_with_history() -> Vec<CheckoutDenialCase> {
             two_units(),
             feature_denial(DenialKind::Exhausted, "cpa", 4, 5),
         ),
-        (
-            "all in use elsewhere",
-            in_use_elsewhere,
-            two_units(),
-            feature_denial(DenialKind::Exhausted, "cpa", 5, 5),
-        ),
+        ("all in use elsewhere", in_use_elsewhere, two_units(), exhausted_by_silent_node(5)),
         ("draining", draining, two_units(), plain_denial(DenialKind::Draining)),
         ("reused request id", reused, two_units(), plain_denial(DenialKind::RequestReused)),
         ("no leader", unreachable, two_units(), plain_denial(DenialKind::NotReady)),

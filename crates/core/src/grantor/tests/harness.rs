@@ -454,3 +454,8 @@ pub(super) fn decode_receipt(receipt: &[u8]) -> Receipt {
 fn receipt_key() -> ReceiptKey {
     ReceiptKey::new(CLUSTER, &[3; 32])
 }
+
+/// All `units` of `cpa` are at another node of the fixture, and those send no heartbeats.
+pub(super) fn exhausted_by_silent_node(units: u64) -> Denial {
+    Denial { is_by_failure: true, ..feature_denial(DenialKind::Exhausted, "cpa", units, units) }
+}

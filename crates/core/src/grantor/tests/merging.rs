@@ -106,7 +106,7 @@ fn a_node_that_stops_during_a_merge_keeps_the_units_for_the_call() {
         merge_operation.number,
         &merge_operation.actions,
     ));
-    let close = fixture.grantor.retire(fixture.now()).unwrap();
+    let close = fixture.grantor.retire(fixture.now()).remove(0);
     let ledger = &mut fixture.replica.ledger;
     apply_ok(ledger, &close);
     open_next_lease(ledger, 3, 1);

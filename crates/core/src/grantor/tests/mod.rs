@@ -6,6 +6,7 @@
 
 mod allocation_requests;
 mod check_in;
+mod claims;
 mod client_limits;
 mod denial_reasons;
 mod denials;

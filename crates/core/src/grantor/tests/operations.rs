@@ -205,7 +205,7 @@ fn a_second_denial_for_an_exhausted_feature_costs_no_commit() {
     fixture.advance(AFTER_HEARTBEAT_MS);
     let first = fixture.checkout(1, &[("cpa", 1)]);
     fixture.advance(100);
-    let expected_denial = feature_denial(DenialKind::Exhausted, "cpa", 2, 2);
+    let expected_denial = exhausted_by_silent_node(2);
     assert_eq!(fixture.expect_denial(first), expected_denial);
     let version = fixture.replica.ledger.version();
     for request in 2..5 {

@@ -134,7 +134,7 @@ fn a_running_call_gets_substitute_units_before_new_requests_are_served() {
     assert_eq!(fixture.answer(new_request), None, "no unit of one feature is free");
     let lines = [ReceiptLine { pool: FIRST_POOL, allocation, units: Units::from(1) }];
     let receipt = make_receipt(2, epoch, 1, &lines);
-    let renewal = fixture.renew(&receipt, 10_000);
+    let renewal = fixture.renew(&receipt, 25_000);
     fixture.answer_hand_over(decode_receipt(&receipt).checkout, None);
     let answer = fixture.answer(renewal);
     assert!(matches!(answer, Some(GrantorResponse::Renewed { .. })), "{answer:?}");
@@ -152,7 +152,7 @@ fn a_running_call_gets_substitute_units_before_requests_at_other_nodes_are_serve
     let new_request = fixture.submit(with_wait(5_000, checkout_item(2, &[("cpa", 1)])));
     let lines = [ReceiptLine { pool: FIRST_POOL, allocation, units: Units::from(1) }];
     let receipt = make_receipt(2, epoch, 1, &lines);
-    let renewal = fixture.renew(&receipt, 10_000);
+    let renewal = fixture.renew(&receipt, 25_000);
     fixture.answer_hand_over(decode_receipt(&receipt).checkout, None);
     let recall = Recall { pool: FIRST_POOL, units: 1, waited_ms: 14_000 };
     assert_eq!(fixture.grantor.handle_recall(fixture.now(), &[recall]), []);

@@ -92,7 +92,7 @@ fn huge_reports_do_not_overflow_the_totals() {
     let mut fixture = GrantorFixture::with_lease(sets());
     let max = u64::MAX;
     let work = FeatureWork { recognitions: max, syntheses: max, ..empty_work("cpa") };
-    let usage = EngineUsage { work: vec![work.clone(), work], overrun_ms: max };
+    let usage = EngineUsage { work: vec![work.clone(), work], overrun_ms: max, uncounted_ms: 0 };
     for request in 1..=2 {
         let receipt = fixture.expect_granted(request, &[("cpa", 1), ("asr.tier1", 1)]);
         fixture.renew_with(&receipt, 0, &usage);
@@ -229,6 +229,7 @@ fn seven_recognitions(feature: &str) -> EngineUsage {
     EngineUsage {
         work: vec![FeatureWork { recognitions: 7, ..empty_work(feature) }],
         overrun_ms: 40,
+        uncounted_ms: 0,
     }
 }
 

@@ -90,6 +90,10 @@ impl OperationQueue {
         self.outbox.pop_front()
     }
 
+    pub(crate) fn queued_count(&self) -> usize {
+        self.outbox.len()
+    }
+
     pub(crate) fn is_idle(&self) -> bool {
         self.in_flight.is_none()
     }

@@ -168,7 +168,10 @@ impl Grantor {
     fn adjust_for_merges(&self, action: AllocationAction) -> Option<AllocationAction> {
         match action {
             // Only bound allocations are returned through the queue, and this one is gone.
-            AllocationAction::Return { allocation, .. } if !self.balances.is_bound(allocation) => {
+            AllocationAction::Return { allocation, .. }
+            | AllocationAction::Release { allocation }
+                if !self.balances.is_bound(allocation) =>
+            {
                 None
             }
             AllocationAction::HandOver { checkout, to, lines, tag } => {
@@ -179,6 +182,8 @@ impl Grantor {
             AllocationAction::Draw { .. }
             | AllocationAction::Overdraw { .. }
             | AllocationAction::Return { .. }
+            | AllocationAction::Release { .. }
+            | AllocationAction::EndCall { .. }
             | AllocationAction::Reclaim { .. }
             | AllocationAction::Forget { .. }
             | AllocationAction::Merge { .. } => Some(action),
@@ -349,6 +354,8 @@ impl Grantor {
                 AllocationAction::Draw { .. }
                 | AllocationAction::Overdraw { .. }
                 | AllocationAction::Return { .. }
+                | AllocationAction::Release { .. }
+                | AllocationAction::EndCall { .. }
                 | AllocationAction::Forget { .. } => {}
             }
         }

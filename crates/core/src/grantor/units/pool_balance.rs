@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::grantor::invariant::GrantorInvariantError;
 use crate::id::{AllocationId, CheckoutId, PoolId};
 use crate::ledger::command::{AllocationAction, AllocationLine};
-use crate::ledger::{AllocationView, NodeView};
+use crate::ledger::{AllocationView, Claim, NodeView};
 use crate::receipt::ReceiptLine;
 use crate::tenants::CallTag;
 use crate::time::Moment;
@@ -148,6 +148,7 @@ pub(crate) struct BoundAllocation {
     pub pool: PoolId,
     pub units: Units,
     autonomy_ms: u64,
+    claim: Claim,
 }
 
 /// All allocations of this node, own and bound.
@@ -212,10 +213,15 @@ impl PoolBalances {
     }
 
     /// Releases the units of one line of a checkout. Returns the pool whose free units have grown,
-    /// or the bound allocation to return to the ledger.
+    /// or the action that gives a bound allocation back to the ledger.
     pub(crate) fn release(&mut self, line: &ReceiptLine) -> ReleasedUnits {
         if let Some(bound) = self.bound_allocations.get(&line.allocation) {
-            return ReleasedUnits::Bound { allocation: line.allocation, units: bound.units };
+            let allocation = line.allocation;
+            return ReleasedUnits::Bound(if bound.claim.is_proven() {
+                AllocationAction::Release { allocation }
+            } else {
+                AllocationAction::Return { allocation, units: bound.units }
+            });
         }
         match self.pools.get_mut(&line.pool) {
             Some(balance) if balance.allocation == line.allocation => {
@@ -250,6 +256,19 @@ impl PoolBalances {
     /// Whether the units of this allocation came with a checkout.
     pub(crate) fn is_bound(&self, allocation: AllocationId) -> bool {
         self.bound_allocations.contains_key(&allocation)
+    }
+
+    /// `None`: the units of this allocation did not come with a checkout.
+    pub(crate) fn claim_of(&self, allocation: AllocationId) -> Option<Claim> {
+        self.bound_allocations.get(&allocation).map(|bound| bound.claim)
+    }
+
+    pub(crate) fn prove_claim(&mut self, allocation: AllocationId) {
+        if let Some(bound) = self.bound_allocations.get_mut(&allocation)
+            && !bound.claim.is_proven()
+        {
+            bound.claim = Claim::Proven;
+        }
     }
 
     /// Applies a merge: the ledger has moved the units of the bound allocation `from` into the own
@@ -373,12 +392,14 @@ impl PoolBalances {
         if held.units.is_zero() {
             return;
         }
-        let AllocationView { allocation, pool, units, autonomy_ms, .. } = *held;
-        let previous =
-            self.bound_allocations.insert(allocation, BoundAllocation { pool, units, autonomy_ms });
-        if previous.is_some() {
+        let AllocationView { allocation, pool, units, autonomy_ms, claim, .. } = *held;
+        if let Some(known) = self.bound_allocations.get_mut(&allocation) {
+            // This node may know more about the claim than the ledger.
+            *known = BoundAllocation { pool, units, autonomy_ms, ..*known };
             return;
         }
+        self.bound_allocations
+            .insert(allocation, BoundAllocation { pool, units, autonomy_ms, claim });
         let sum = self.bound_units_by_pool.entry(pool).or_default();
         *sum = sum.saturating_add(units.get());
         let (_, lines) = moved_in.entry(checkout).or_insert((held.tag, Vec::new()));
@@ -427,13 +448,10 @@ impl PoolBalances {
 
 /// Where a line's units went when its checkout ended: into the free units of a pool, or, if they
 /// came with the checkout (`Bound`), back to the ledger.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ReleasedUnits {
     Free(PoolId),
-    Bound {
-        allocation: AllocationId,
-        units: Units,
-    },
+    Bound(AllocationAction),
     /// This node does not hold the allocation any longer.
     NotHeld,
 }
@@ -456,6 +474,7 @@ mod tests {
                 (
                     allocation,
                     AllocationView {
+                        claim: Claim::default(),
                         allocation,
                         pool,
                         units: Units::from(units),

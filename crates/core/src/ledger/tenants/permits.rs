@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::id::{AllocationId, NodeId, PoolId, SetName, TenantId};
 use crate::ledger::command::{ActionOutcome, ActionRefusal, AllocationLine};
 use crate::ledger::units::operate::LeaseHolder;
-use crate::ledger::{Allocation, AllocationState, Ledger, SetRecord, SetState};
+use crate::ledger::{Allocation, AllocationState, CLAIMS_LEVEL, Ledger, SetRecord, SetState};
 use crate::tenants::FeaturePattern;
 use crate::units::Units;
 
@@ -105,7 +105,20 @@ impl Ledger {
             // The call is older than the policy, and its new node has yet to count it.
             self.repeat_confirmations();
         }
-        let Some(pool) = self.permit_pool_for(tenant, source.pool) else { return };
+        if let Some(pool) = self.take_permits_from(source, tenant, units) {
+            // A refusal means that the pool can't count any higher.
+            let _ = self.overdraw(to, pool, units);
+        }
+    }
+
+    /// Takes the permits for `units` of a call from the lease of `source`. Returns their pool.
+    pub(crate) fn take_permits_from(
+        &mut self,
+        source: &Allocation,
+        tenant: TenantId,
+        units: Units,
+    ) -> Option<PoolId> {
+        let pool = self.permit_pool_for(tenant, source.pool)?;
         let former = self.allocations.permits_of(pool).find(|(_, held)| {
             held.epoch == source.epoch && held.state == source.state && !held.units.is_zero()
         });
@@ -113,9 +126,9 @@ impl Ledger {
             let remaining = held_units.checked_sub(units).unwrap_or_default();
             self.allocations.update(id, |held| held.units = remaining);
             self.remove_empty_permits(id);
+            self.update_exceeded_cap(pool);
         }
-        // A refusal means that the pool can't count any higher.
-        let _ = self.overdraw(to, pool, units);
+        Some(pool)
     }
 
     /// Deletes an allocation without permits. A cluster may have many more caps than calls.
@@ -126,10 +139,19 @@ impl Ledger {
         }
     }
 
-    /// The permits of the calls that have moved to `holder` lately. It may not know of them yet.
-    pub(crate) fn permits_of_moved_calls(&self, holder: LeaseHolder) -> Vec<AllocationLine> {
-        let live = self.allocations.live_of(holder.node).filter_map(|id| self.allocations.get(id));
-        let lines = live.filter_map(|moved| {
+    /// The permits of the calls that have moved to `holder` lately. It may not know of them yet,
+    /// unless `used` names their allocations.
+    pub(crate) fn permits_of_moved_calls(
+        &self,
+        holder: LeaseHolder,
+        used: &[AllocationLine],
+    ) -> Vec<AllocationLine> {
+        let known: BTreeSet<AllocationId> = used.iter().map(|line| line.allocation).collect();
+        let unknown = self
+            .allocations
+            .live_of(holder.node)
+            .filter(|id| self.level < CLAIMS_LEVEL || !known.contains(id));
+        let lines = unknown.filter_map(|id| self.allocations.get(id)).filter_map(|moved| {
             let pool = self.permit_pool_for(moved.bound?.tag.tenant, moved.pool)?;
             let (allocation, _) = self.unbound_allocation(holder, pool)?;
             Some(AllocationLine { allocation, units: moved.units })

@@ -336,6 +336,10 @@ pub(crate) fn has_event(ledger: &Ledger, kind: &EventKind) -> bool {
     ledger.events().any(|event| event.kind == *kind)
 }
 
+pub(crate) fn at_claims_level(ledger: Ledger) -> Ledger {
+    Ledger { level: crate::ledger::CLAIMS_LEVEL, ..ledger }
+}
+
 pub(crate) fn at_tenants_level(ledger: Ledger) -> Ledger {
     Ledger { level: crate::tenants::TENANTS_LEVEL, ..ledger }
 }

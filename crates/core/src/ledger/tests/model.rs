@@ -534,7 +534,9 @@ impl LedgerModel {
             AllocationAction::Reclaim { checkout, lines, .. } => {
                 self.reclaim(node, epoch, *checkout, lines)
             }
-            AllocationAction::Overdraw { .. } => unreachable!("the model has no policy"),
+            AllocationAction::Overdraw { .. }
+            | AllocationAction::Release { .. }
+            | AllocationAction::EndCall { .. } => unreachable!("the model is at level 1"),
             AllocationAction::HandOver { checkout, to, lines, .. } => {
                 self.hand_over(node, *to, *checkout, lines)
             }

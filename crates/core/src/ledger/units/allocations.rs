@@ -376,6 +376,7 @@ mod tests {
                 bound: is_bound.then_some(CheckoutBinding {
                     checkout: CheckoutId([1; 16]),
                     origin: AllocationId(1),
+                    claim: Default::default(),
                     tag: Default::default(),
                 }),
             },

@@ -328,7 +328,7 @@ impl Ledger {
     }
 
     /// Follows the forwarding records to the allocation that has the units of a checkout's line.
-    fn follow_forwarding(
+    pub(super) fn follow_forwarding(
         &self,
         allocation: AllocationId,
         checkout: CheckoutId,
@@ -361,7 +361,8 @@ impl Ledger {
         let origin = from.bound.map_or(line.allocation, |bound| bound.origin);
         let pool = from.pool;
         self.allocations.update(line.allocation, |from| from.units = remaining);
-        let bound = Some(CheckoutBinding { checkout, origin, tag });
+        let claim = self.claim_after_move(&from);
+        let bound = Some(CheckoutBinding { checkout, origin, tag, claim });
         let id = self.create_allocation(to, pool, line.units, bound);
         self.forwarding.insert(line.allocation, checkout, id);
         self.move_permits(&from, to, tag.tenant, line.units);
@@ -370,7 +371,7 @@ impl Ledger {
 
 /// Checks that there is at least one line and no more than a receipt can hold, that each has
 /// units, and that no allocation is named twice.
-fn require_valid_lines(lines: &[AllocationLine]) -> Result<(), ActionRefusal> {
+pub(super) fn require_valid_lines(lines: &[AllocationLine]) -> Result<(), ActionRefusal> {
     if lines.len() > LINES_PER_RECEIPT_MAX {
         return Err(ActionRefusal::TooManyLines);
     }

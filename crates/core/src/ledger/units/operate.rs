@@ -52,6 +52,10 @@ impl Ledger {
             .iter()
             .map(|action| self.apply_action(holder, action).unwrap_or_else(ActionOutcome::Refused))
             .collect();
+        if actions.iter().any(|action| matches!(action, AllocationAction::EndCall { .. })) {
+            // That may have been the last call of a lease for which a new policy waits.
+            self.prune_rollout();
+        }
         let lease = self.live_lease_mut(node, epoch)?;
         debug_assert!(lease.operation + 1 == operation, "an action changed the operation's number");
         lease.operation = operation;
@@ -83,6 +87,10 @@ impl Ledger {
                 self.merge(holder, *checkout, allocations)
             }
             AllocationAction::Overdraw { pool, units } => self.overdraw(holder, *pool, *units),
+            AllocationAction::Release { allocation } => self.release(holder, *allocation),
+            AllocationAction::EndCall { checkout, lines, tenant } => {
+                self.end_call(*checkout, lines, *tenant)
+            }
         }
     }
 
@@ -231,7 +239,7 @@ impl Ledger {
     pub(crate) fn return_idle_units(&mut self, holder: LeaseHolder, used: &[AllocationLine]) {
         // `None` means that the sum overflowed, so the allocation keeps all its units.
         let mut used_by_allocation: BTreeMap<AllocationId, Option<Units>> = BTreeMap::new();
-        for line in used.iter().chain(&self.permits_of_moved_calls(holder)) {
+        for line in used.iter().chain(&self.permits_of_moved_calls(holder, used)) {
             // The units of a moved checkout may have been merged into the node's unbound
             // allocation. The node may not know that yet, and still name the old allocation.
             let current = self.merged_into(line.allocation).unwrap_or(line.allocation);

@@ -21,7 +21,7 @@ use crate::id::{
 };
 use crate::ledger::command::{
     ActionOutcome, ActionRefusal, AllocationAction, AllocationLine, Announcement, BootstrapConfig,
-    Command, CommandOutcome, CommandRefusal, Heartbeat, MemberChange, Provenance,
+    Command, CommandOutcome, CommandRefusal, Heartbeat, ListedLine, MemberChange, Provenance,
 };
 use crate::ledger::sign_ins::{Inviter, SignInCommand, SignInLink, SignInRole};
 use crate::ledger::tests::fixture;
@@ -198,6 +198,10 @@ pub(super) fn action() -> impl Strategy<Value = AllocationAction> {
         ),
         1 => (tenants::pool(), units())
             .prop_map(|(pool, units)| AllocationAction::Overdraw { pool, units }),
+        1 => allocation().prop_map(|allocation| AllocationAction::Release { allocation }),
+        1 => (checkout(), checkout_lines(), 0..4_u32).prop_map(|(checkout, lines, tenant)| {
+            AllocationAction::EndCall { checkout, lines, tenant: crate::id::TenantId(tenant) }
+        }),
         1 => vec(checkout(), 0..4).prop_map(|checkouts| AllocationAction::Forget { checkouts }),
         2 => (checkout(), vec(allocation(), 0..10))
             .prop_map(|(checkout, allocations)| AllocationAction::Merge { checkout, allocations }),
@@ -274,8 +278,7 @@ fn plain_command() -> impl Strategy<Value = Command> {
         3 => tenants::command().prop_map(Command::Tenants),
         5 => failover::command(),
         6 => cloud::command().prop_map(Command::Cloud),
-        2 => (node(), epoch(), checkout_lines())
-            .prop_map(|(node, epoch, used)| Command::CloseLease { node, epoch, used }),
+        4 => stop_command(),
         1 => (node(), announcement())
             .prop_map(|(node, announcement)| Command::Announce { node, announcement }),
         1 => node()
@@ -354,6 +357,7 @@ fn allocation_views() -> impl Strategy<Value = Vec<AllocationView>> {
     let autonomy_ms = prop_oneof![3 => Just(0), 1 => number()];
     let allocation_view = (allocation(), pool(), units(), autonomy_ms, option::of(checkout()))
         .prop_map(|(allocation, pool, units, autonomy_ms, bound)| AllocationView {
+            claim: Default::default(),
             allocation,
             pool,
             units,
@@ -389,6 +393,7 @@ pub(super) fn view() -> impl Strategy<Value = NodeView> {
             let (since, allocations, removed) = changes;
             let (fenced, partial_freeze_version, wait_timings) = lease_state;
             NodeView {
+                has_claims: true,
                 since,
                 removed,
                 version,
@@ -442,6 +447,7 @@ pub(super) fn action_outcome() -> impl Strategy<Value = ActionOutcome> {
 fn unit_breakdown() -> impl Strategy<Value = UnitBreakdown> {
     let fields = (number(), number(), number(), number());
     fields.prop_map(|(in_use, frozen, entitled, backup_activates_in_ms)| UnitBreakdown {
+        has_silent_holder: false,
         in_use,
         frozen,
         entitled,
@@ -512,4 +518,15 @@ pub(super) fn hand_over() -> impl Strategy<Value = HandOverOutcome> {
         Just(HandOverOutcome::Ended),
         Just(HandOverOutcome::NotNow)
     ]
+}
+
+/// A command of a node that stops.
+fn stop_command() -> impl Strategy<Value = Command> {
+    (node(), epoch(), option::of(checkout()), checkout_lines()).prop_map(
+        |(node, epoch, listed, used)| {
+            let Some(checkout) = listed else { return Command::CloseLease { node, epoch, used } };
+            let lines = used.into_iter().map(|line| ListedLine { checkout, line }).collect();
+            Command::ListCalls { node, epoch, lines }
+        },
+    )
 }

@@ -125,7 +125,11 @@ fn usage() -> impl Strategy<Value = EngineUsage> {
     let work = (feature(), number(), number()).prop_map(|(feature, recognitions, cpa_results)| {
         FeatureWork { feature, recognitions, syntheses: 1, cpa_results }
     });
-    (vec(work, 0..3), number()).prop_map(|(work, overrun_ms)| EngineUsage { work, overrun_ms })
+    (vec(work, 0..3), number()).prop_map(|(work, overrun_ms)| EngineUsage {
+        work,
+        overrun_ms,
+        uncounted_ms: 0,
+    })
 }
 
 fn step() -> impl Strategy<Value = GrantorStep> {

@@ -15,8 +15,8 @@ use proptest::test_runner::TestRunner;
 
 use super::arbitrary::{command, sign_in_command};
 use super::{cloud, proptest_config, tenants};
-use crate::id::{AllocationId, NodeId, SiteName};
-use crate::ledger::command::{AllocationAction, BootstrapConfig, Command};
+use crate::id::{AllocationId, Epoch, NodeId, SiteName};
+use crate::ledger::command::{AllocationAction, BootstrapConfig, Command, ListedLine};
 use crate::ledger::sign_ins::SIGN_INS_LEVEL;
 use crate::ledger::tests::fixture::{
     at_tenants_level, bootstrapped_ledger, open_next_lease, production_set, test_bootstrap_config,
@@ -110,7 +110,7 @@ fn the_fuzz_tests_generate_every_command() {
 }
 
 /// The number of variants of [`Command`].
-const COMMAND_KINDS: usize = 36;
+const COMMAND_KINDS: usize = 37;
 
 /// The match has no `_`, so a new command does not compile until it is added here.
 fn command_name(command: &Command) -> &'static str {
@@ -133,6 +133,7 @@ fn command_name(command: &Command) -> &'static str {
         Command::Announce { .. } => "Announce",
         Command::SetDay { .. } => "SetDay",
         Command::CloseLease { .. } => "CloseLease",
+        Command::ListCalls { .. } => "ListCalls",
         Command::Unfence { .. } => "Unfence",
         Command::RecordMemberChange { .. } => "RecordMemberChange",
         Command::RaiseLevel { .. } => "RaiseLevel",
@@ -261,6 +262,7 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
                 line.allocation = held.allocation;
             }
         }
+        Command::ListCalls { node, epoch, lines } => steer_list(ledger, node, epoch, lines),
         Command::ConfirmLeaseEnd { allocations } | Command::Unfreeze { allocations } => {
             *allocations = ledger.allocations().map(|(id, _)| *id).step_by(2).collect();
         }
@@ -315,8 +317,12 @@ fn steer_action(
 ) {
     let Some(chosen) = existing.get(choice % existing.len().max(1)) else { return };
     match action {
-        AllocationAction::Return { allocation, .. } => *allocation = *chosen,
-        AllocationAction::Reclaim { lines, .. } | AllocationAction::HandOver { lines, .. } => {
+        AllocationAction::Return { allocation, .. } | AllocationAction::Release { allocation } => {
+            *allocation = *chosen
+        }
+        AllocationAction::Reclaim { lines, .. }
+        | AllocationAction::EndCall { lines, .. }
+        | AllocationAction::HandOver { lines, .. } => {
             for (number, line) in lines.iter_mut().enumerate() {
                 line.allocation = existing[(choice + number) % existing.len()];
             }
@@ -360,4 +366,10 @@ pub(super) fn corrupt_bytes(mut bytes: Vec<u8>, corruptions: &[(Index, Vec<u8>)]
         bytes.splice(start..end, replacement.iter().copied());
     }
     bytes
+}
+
+fn steer_list(ledger: &Ledger, node: &mut NodeId, epoch: &mut Epoch, lines: &mut [ListedLine]) {
+    for (listed, (id, allocation)) in lines.iter_mut().zip(ledger.allocations()) {
+        (*node, *epoch, listed.line.allocation) = (allocation.node, allocation.epoch, *id);
+    }
 }

@@ -21,9 +21,9 @@
 //! tenants                            print caps, reserved parts and missing confirmations
 //! day DAY                            set the leader's wall clock to this day
 //! wait 12s                           let time pass; also in ms, such as 300ms
-//! checkout ENGINE NODE FEATURE=UNITS… [wait=5s] [id=7] [build=DAY] [tenant=NAME]
+//! checkout ENGINE NODE FEATURE=UNITS… [wait=5s] [id=7] [build=DAY] [tenant=NAME] [lapsed]
 //!                                    `E1..E9` as ENGINE: nine engines
-//! renew ENGINE NODE [age=31s] [forged]      checkin ENGINE NODE
+//! renew ENGINE NODE [age=31s] [forged] [last]      checkin ENGINE NODE [unbroken]
 //! pools      grantor NAME      events   print the pools, a node's state, the new events
 //! ```
 
@@ -104,15 +104,16 @@ fn run_command(world: &mut ScenarioWorld, tokens: &[&str]) -> Result<(), String>
                 world.checkout(&engine, node, &spec);
             }
         }
+        ["renew", engine, node, "last"] => world.renew_last(engine, node),
         ["renew", engines, node, ref rest @ ..] => {
             let age_ms = find_option(rest, "age").map(parse_duration_ms).transpose()?;
             for engine in expand_engine_range(engines)? {
                 world.renew(&engine, node, age_ms, rest.contains(&"forged"));
             }
         }
-        ["checkin", engines, node] => {
+        ["checkin", engines, node, ref rest @ ..] => {
             for engine in expand_engine_range(engines)? {
-                world.checkin(&engine, node);
+                world.checkin(&engine, node, rest.contains(&"unbroken"));
             }
         }
         ["policy", ref rest @ ..] => {
@@ -187,6 +188,7 @@ fn parse_checkout(tokens: &[&str]) -> Result<CheckoutSpec, String> {
         .collect::<Result<Vec<_>, String>>()?;
     Ok(CheckoutSpec {
         lines,
+        is_replacement: tokens.contains(&"lapsed"),
         wait_ms: find_option(tokens, "wait").map(parse_duration_ms).transpose()?.unwrap_or(0),
         tenant: find_option(tokens, "tenant").map(parse).transpose()?,
         request: find_option(tokens, "id").map(parse_number).transpose()?,

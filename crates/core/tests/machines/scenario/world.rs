@@ -46,6 +46,7 @@ const RECEIPT_KEY: [u8; 32] = [3; 32];
 /// The content of an engine's checkout request.
 #[derive(Clone)]
 pub(crate) struct CheckoutSpec {
+    pub(crate) is_replacement: bool,
     pub(crate) lines: Vec<(String, u64)>,
     pub(crate) wait_ms: u64,
     pub(crate) request: Option<u64>,
@@ -260,8 +261,8 @@ impl ScenarioWorld {
     /// A graceful stop: the grantor gives up its lease, and then the ledger closes the lease.
     pub(crate) fn retire(&mut self, name: &str) {
         let now = self.now_at(name);
-        let close = self.grantor(name).retire(now).expect("a lease to give up");
-        assert_eq!(self.apply(&[close]), [CommandOutcome::Done]);
+        let commands = self.grantor(name).retire(now);
+        assert_eq!(self.apply(&commands)[0], CommandOutcome::Done);
     }
 
     pub(crate) fn fence(&mut self, name: &str, powered_off: bool) {
@@ -314,7 +315,12 @@ impl ScenarioWorld {
             tenant: spec.tenant.clone(),
         };
         let now = self.now_at(at);
-        self.grantor(at).handle_checkout(now, item, ticket);
+        match self.engines.get(engine).and_then(|engine| engine.receipt.clone()) {
+            Some(lapsed) if spec.is_replacement => {
+                self.grantor(at).handle_replacement(now, item, &lapsed, ticket)
+            }
+            Some(_) | None => self.grantor(at).handle_checkout(now, item, ticket),
+        }
     }
 
     /// Renews the engine's checkout at a node. With `age_ms`, the engine reports a wrong age. With
@@ -339,14 +345,26 @@ impl ScenarioWorld {
         );
     }
 
-    pub(crate) fn checkin(&mut self, name: &str, at: &str) {
+    /// The renewal of a call that has just ended.
+    pub(crate) fn renew_last(&mut self, name: &str, at: &str) {
+        let ticket =
+            self.new_ticket(ScenarioRequester::Renew { engine: name.into(), sent_ms: self.now_ms });
+        let receipt = self.engines[name].receipt.clone().expect("the engine holds a receipt");
+        let age_ms = self.now_ms - self.engines[name].sent_ms;
+        let now = self.now_at(at);
+        self.grantor(at).handle_last_renewal(now, ClientId::ANYONE, &receipt, age_ms, 0, ticket);
+    }
+
+    pub(crate) fn checkin(&mut self, name: &str, at: &str, is_unbroken: bool) {
         let ticket = self.new_ticket(ScenarioRequester::Checkin { engine: name.into() });
         let engine = self.engines.get_mut(name).expect("an engine that holds something");
         engine.valid_until_ms = 0;
         let receipt = engine.receipt.clone().expect("the engine holds a receipt");
         let now = self.now_at(at);
         let grantor = self.grantor(at);
-        grantor.handle_checkin(now, ClientId::ANYONE, &receipt, &EngineUsage::default(), ticket);
+        let check_in =
+            if is_unbroken { Grantor::handle_unbroken_checkin } else { Grantor::handle_checkin };
+        check_in(grantor, now, ClientId::ANYONE, &receipt, &EngineUsage::default(), ticket);
         // Work that is due now must not wait for the next tick.
         if grantor.next_wake() <= now.steady {
             grantor.on_tick(now);

@@ -77,7 +77,7 @@ pub(crate) enum GrantorRequest {
     },
     /// The node is stopping, and gives up its lease.
     Retire {
-        reply: ReplyTo<Option<Command>>,
+        reply: ReplyTo<Vec<Command>>,
     },
     TakeUsage {
         reply: ReplyTo<(MeteredUsage, Vec<CheckoutId>)>,
@@ -165,12 +165,19 @@ pub struct Renewal {
     pub receipt: Bytes,
     /// The receipt's age on the engine's clock.
     pub age_ms: u64,
+    /// The call has ended.
+    pub is_last: bool,
     pub usage: EngineUsage,
 }
 
-/// A receipt with the usage under it, from an engine's usage report. It has the same fields as a
-/// check-in, but the checkout does not end.
-pub type ReceiptUsage = Checkin;
+/// A receipt with the usage under it, from an engine's usage report.
+#[derive(Clone, Debug)]
+pub struct ReceiptUsage {
+    /// The client that presents the receipt.
+    pub bearer: ClientId,
+    pub receipt: Bytes,
+    pub usage: EngineUsage,
+}
 
 /// An engine's request to end a checkout, with the usage that it reports.
 #[derive(Clone, Debug)]
@@ -179,6 +186,8 @@ pub struct Checkin {
     pub bearer: ClientId,
     pub receipt: Bytes,
     pub usage: EngineUsage,
+    /// The engine got the receipt while its license was valid, and before any attempt to check in.
+    pub is_unbroken: bool,
 }
 
 /// The client that sends a request.
@@ -310,7 +319,7 @@ impl GrantorHandle {
     ///
     /// # Errors
     /// Overloaded, stopped, or no answer in time.
-    pub async fn retire(&self) -> Result<Option<Command>, AskError> {
+    pub async fn retire(&self) -> Result<Vec<Command>, AskError> {
         self.ask_actor_thread(REQUEST_TIMEOUT, |reply| GrantorRequest::Retire { reply }).await
     }
 

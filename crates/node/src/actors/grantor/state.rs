@@ -273,17 +273,32 @@ impl GrantorState {
             ScheduledWork::Item(
                 ticket,
                 engine,
-                GrantorItem::Renew(Renewal { bearer, receipt, age_ms, usage }),
+                GrantorItem::Renew(Renewal { bearer, receipt, age_ms, is_last, usage }),
             ) => {
                 let bearer = Bearer { client: bearer, engine };
-                self.grantor.handle_renew(now, bearer, &receipt, age_ms, &usage, ticket);
+                if is_last {
+                    self.grantor.handle_last_renewal(
+                        now,
+                        bearer,
+                        &receipt,
+                        age_ms,
+                        usage.uncounted_ms,
+                        ticket,
+                    );
+                } else {
+                    self.grantor.handle_renew(now, bearer, &receipt, age_ms, &usage, ticket);
+                }
             }
             ScheduledWork::Item(
                 ticket,
                 _,
-                GrantorItem::Checkin(Checkin { bearer, receipt, usage }),
+                GrantorItem::Checkin(Checkin { bearer, receipt, usage, is_unbroken }),
             ) => {
-                self.grantor.handle_checkin(now, bearer, &receipt, &usage, ticket);
+                if is_unbroken {
+                    self.grantor.handle_unbroken_checkin(now, bearer, &receipt, &usage, ticket);
+                } else {
+                    self.grantor.handle_checkin(now, bearer, &receipt, &usage, ticket);
+                }
             }
             ScheduledWork::Item(ticket, _, GrantorItem::ForwardedCheckin { receipt }) => {
                 self.grantor.handle_forwarded_checkin(now, &receipt, ticket);

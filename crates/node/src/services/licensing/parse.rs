@@ -127,18 +127,27 @@ pub(crate) fn parse_build_date(text: &str) -> Result<Option<Date>, InvalidReques
 /// Reads one renewal. `age_ms` is the receipt's age. `overrun_ms` is how long the engine has used
 /// the features without a valid checkout.
 pub(crate) fn parse_renewal(item: v1::RenewItem, bearer: ClientId) -> Result<Renewal, Denial> {
-    let v1::RenewItem { receipt, age_ms, overrun_ms, usage } = item;
+    let v1::RenewItem { receipt, age_ms, overrun_ms, usage, is_last, uncounted_ms } = item;
+    if is_last && (overrun_ms > 0 || !usage.is_empty()) {
+        return Err(InvalidRequestField::new("usage", "none in a last renewal").into());
+    }
     Ok(Renewal {
         bearer,
         receipt,
         age_ms,
-        usage: EngineUsage { work: parse_usage(usage)?, overrun_ms },
+        is_last,
+        usage: EngineUsage { work: parse_usage(usage)?, overrun_ms, uncounted_ms },
     })
 }
 
 pub(crate) fn parse_checkin(item: v1::CheckinItem, bearer: ClientId) -> Result<Checkin, Denial> {
-    let v1::CheckinItem { receipt, usage, overrun_ms } = item;
-    Ok(Checkin { bearer, receipt, usage: EngineUsage { work: parse_usage(usage)?, overrun_ms } })
+    let v1::CheckinItem { receipt, usage, overrun_ms, is_unbroken } = item;
+    Ok(Checkin {
+        bearer,
+        receipt,
+        is_unbroken,
+        usage: EngineUsage { work: parse_usage(usage)?, overrun_ms, uncounted_ms: 0 },
+    })
 }
 
 /// Parses the usage that an engine reports for the features of one checkout. For each feature, a

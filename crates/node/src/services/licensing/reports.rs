@@ -78,7 +78,7 @@ impl ReportedItem {
                 .unwrap_or_default();
             Status::invalid_argument(format!("items[{index}].{path}: expected {expected}"))
         })?;
-        let usage = EngineUsage { work, overrun_ms };
+        let usage = EngineUsage { work, overrun_ms, uncounted_ms: 0 };
         Ok(Self { index, invalid_features, work: ReceiptUsage { bearer, receipt, usage } })
     }
 }

@@ -198,7 +198,7 @@ async fn report_usage(cluster: &mut Cluster, overrun_ms: u64) {
     let receipt = checkout(cluster, 1).await;
     let usage =
         v1::FeatureUsage { feature: FEATURE.to_owned(), recognitions: 3, ..Default::default() };
-    let item = v1::CheckinItem { receipt, usage: vec![usage], overrun_ms };
+    let item = v1::CheckinItem { receipt, usage: vec![usage], overrun_ms, is_unbroken: false };
     let request = v1::CheckinRequest { items: vec![item], ..v1::CheckinRequest::default() };
     cluster.licensing_client(1).await.checkin(request).await.unwrap();
 }

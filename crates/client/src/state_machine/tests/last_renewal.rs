@@ -1,0 +1,42 @@
+//! "Renew, then check in", and when the client must not state that its license was unbroken.
+
+use super::*;
+
+#[test]
+fn a_call_whose_node_has_failed_renews_elsewhere_and_states_whether_that_was_in_time() {
+    for (answered_ms, is_unbroken) in [(DEADLINE_MS - 1, true), (DEADLINE_MS, false)] {
+        let (mut machine, key) = machine_with_license(2);
+        machine.depart(GRANTED_MS + 500, key);
+        let refused = only_call(&mut machine);
+        machine.on_call_ended(GRANTED_MS + 510, refused.id, not_sent());
+        let renewal = only_call(&mut machine);
+        let item = &renewals(&renewal)[0];
+        assert_eq!(
+            (renewal.node, item.age_ms, item.is_last, item.uncounted_ms),
+            (1, 510, true, 500)
+        );
+        machine.on_call_ended(
+            answered_ms,
+            renewal.id,
+            Ok(RpcAnswers::Renew(vec![renewed("moved")])),
+        );
+        let checkin = only_call(&mut machine);
+        let item = &checkins(&checkin)[0];
+        assert_eq!(
+            (checkin.node, &item.receipt[..], item.is_unbroken),
+            (1, &b"moved"[..], is_unbroken)
+        );
+    }
+}
+
+#[test]
+fn no_renewal_follows_a_check_in_that_may_have_been_executed() {
+    let (mut machine, key) = machine_with_license(3);
+    machine.depart(GRANTED_MS + 500, key);
+    let mut call = only_call(&mut machine);
+    for failure in [no_answer(), not_sent()] {
+        machine.on_call_ended(GRANTED_MS + 510, call.id, failure);
+        call = only_call(&mut machine);
+        assert!(!checkins(&call)[0].is_unbroken);
+    }
+}
