@@ -16,6 +16,7 @@
 use leasehold_types::sdk_contract::RENEWALS_PER_TTL;
 use leasehold_wire::v1::{self, checkin_answer, checkout_answer, renew_answer};
 
+use super::returning_units::REPEAT_AFTER_MS;
 use super::session::{HeldStage, SessionStage};
 use super::verdict::{self, CheckoutVerdict, RenewVerdict};
 use super::{CheckoutKey, ClientMachine, ClientNotice, InFlightRpc, RpcAnswers, RpcFailure, RpcId};
@@ -231,8 +232,13 @@ impl ClientMachine {
                 asking.next_try_ms = (rpc.sent_ms + pause_ms).clamp(now_ms, wait_ends_ms);
                 asking.last_denial = Some(denial);
             }
-            SessionStage::Asking(_) if verdict == CheckoutVerdict::DeniedEverywhere => {
-                self.fail_checkout(key, CheckoutError::Denied(denial));
+            SessionStage::Asking(asking) if verdict == CheckoutVerdict::DeniedEverywhere => {
+                if denial.is_shortage() && self.returning_units.may_serve(now_ms, asking) {
+                    asking.next_try_ms = now_ms + REPEAT_AFTER_MS;
+                    asking.last_denial = Some(denial);
+                } else {
+                    self.fail_checkout(key, CheckoutError::Denied(denial));
+                }
             }
             SessionStage::Asking(asking) => asking.last_denial = Some(denial),
             SessionStage::Lapsed(_) if denial.is_eviction() => self.on_evicted(now_ms, key, denial),
@@ -279,6 +285,7 @@ impl ClientMachine {
             planned_move: None,
             counted_until_ms: now_ms,
             has_sent_renewal: false,
+            has_moved: false,
             is_unbroken: false,
             last_denial: v1::Reason::Unspecified,
         });
@@ -339,6 +346,7 @@ impl ClientMachine {
             {
                 if has_new_receipt {
                     held.receipt = renewed.receipt.into();
+                    held.has_moved = true;
                 }
                 // Another node has taken the checkout over, by failover or by failback.
                 if held.node != rpc.node {
@@ -439,6 +447,11 @@ impl ClientMachine {
     ) {
         self.clear_in_flight_rpc(key, rpc.id);
         let Some(checkin_answer::Answer::Denied(denied)) = answer.answer else {
+            if let Some(SessionStage::Ending(ending)) =
+                self.sessions.get(&key).map(|session| &session.stage)
+            {
+                self.returning_units.observe(now_ms, ending);
+            }
             return self.finish_checkin(key, Ok(()));
         };
         let denial = Denial::from(denied);

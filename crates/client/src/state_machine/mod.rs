@@ -27,6 +27,7 @@
 //! | `silence.rs`, `hedging.rs` | notice a node that has gone dark, and ask another one |
 //! | `verdict.rs` | the retry policy for each denial reason |
 //! | `last_renewal.rs` | frees the units of a call whose node has crashed |
+//! | `returning_units.rs` | repeats a checkout that has overtaken this client's check-in |
 //! | `eviction.rs` | a license that an operator has taken back |
 //! | `moves.rs` | failback of running checkouts to a better node |
 //! | `reports.rs`, `flush.rs` | usage reports for billing, and the wait for them |
@@ -47,6 +48,7 @@ mod hedging;
 mod last_renewal;
 mod moves;
 mod reports;
+mod returning_units;
 mod sending;
 mod session;
 mod silence;
@@ -177,6 +179,7 @@ pub struct ClientMachine {
     /// Request ids count up from a random 128-bit number, so that no two engines use the same id.
     next_request_id: u128,
     sends_last_renewals: bool,
+    returning_units: returning_units::ReturningUnits,
     reports: ReportOutbox,
     failures: FailureOutbox,
     /// RPCs that the driver has not taken yet.
@@ -231,6 +234,7 @@ impl ClientMachine {
             next_health_check_ms: 0,
             next_request_id: first_request_id,
             sends_last_renewals: true,
+            returning_units: Default::default(),
             reports: ReportOutbox::default(),
             failures: FailureOutbox::default(),
             outgoing_rpcs: Vec::new(),
@@ -274,6 +278,7 @@ impl ClientMachine {
             last_denial: None,
             last_failure: None,
             hedge: Hedge::NotSent,
+            first_shortage_ms: None,
         };
         let session = Session { tenant, ..Session::new(terms, SessionStage::Asking(asking)) };
         let key = self.add_session(session);
@@ -449,6 +454,8 @@ impl ClientMachine {
                     uncounted_ms: now_ms.saturating_sub(held.counted_until_ms),
                 }),
                 is_unbroken: held.is_unbroken,
+                takes_detour: held.has_moved
+                    || self.router.has_failed_since(held.node, held.last_success_sent_ms),
                 ..EndingStage::new(now_ms, std::mem::take(&mut held.receipt), held.node)
             },
             SessionStage::Lapsed(lapsed) => {
@@ -537,6 +544,7 @@ impl EndingStage {
             last_failure: "all license servers failed lately".into(),
             license: None,
             has_sent_checkin: false,
+            takes_detour: false,
             is_unbroken: false,
         }
     }

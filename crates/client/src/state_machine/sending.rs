@@ -121,7 +121,10 @@ impl ClientMachine {
             self.finish_checkin(key, Err(CheckinError::Unavailable { last }));
             return;
         }
-        match self.router.route(now_ms, Some(ending.node), &session.denied_until) {
+        let route = self.router.route(now_ms, Some(ending.node), &session.denied_until);
+        ending.takes_detour |= route != RouteDecision::Node(ending.node);
+        self.returning_units.observe(now_ms, ending);
+        match route {
             RouteDecision::WaitUntil(until_ms) => {
                 session.defer_until(until_ms);
                 self.reschedule(key);

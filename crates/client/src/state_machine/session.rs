@@ -96,6 +96,8 @@ pub(super) struct AskingStage {
     /// The error to return at the deadline otherwise. `None` until an attempt has failed.
     pub(super) last_failure: Option<String>,
     pub(super) hedge: Hedge,
+    /// When a node first had no free unit for this checkout.
+    pub(super) first_shortage_ms: Option<u64>,
 }
 
 /// The second request of the current attempt, which goes to another node: see `hedging.rs`.
@@ -122,6 +124,8 @@ pub(super) struct HeldStage {
     /// Until when `node` may have counted the time in use.
     pub(super) counted_until_ms: u64,
     pub(super) has_sent_renewal: bool,
+    /// A renewal has brought a new receipt, so the units may be those of another lease.
+    pub(super) has_moved: bool,
     /// The last renewal has brought `receipt`, while the license was valid.
     pub(super) is_unbroken: bool,
     /// Why the current renewal was last denied. `Unspecified`: it was not.
@@ -156,6 +160,8 @@ pub(super) struct EndingStage {
     pub(super) license: Option<UnbrokenLicense>,
     /// The newest request was a check-in that a node may have executed.
     pub(super) has_sent_checkin: bool,
+    /// The units are not free with the first attempt: see `returning_units.rs`.
+    pub(super) takes_detour: bool,
     /// A renewal has brought `receipt` while the license was valid, and before any check-in.
     pub(super) is_unbroken: bool,
 }

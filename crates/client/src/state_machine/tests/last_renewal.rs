@@ -40,3 +40,22 @@ fn no_renewal_follows_a_check_in_that_may_have_been_executed() {
         assert!(!checkins(&call)[0].is_unbroken);
     }
 }
+
+#[test]
+fn a_checkout_that_overtakes_a_check_in_on_a_detour_is_repeated_for_a_short_time() {
+    let (mut machine, key) = machine_with_license(2);
+    machine.depart(2_000, key);
+    let checkin = only_call(&mut machine);
+    machine.on_call_ended(2_000, checkin.id, Ok(checkin_denied(Reason::Draining)));
+    let checkin = only_call(&mut machine);
+    machine.on_call_ended(2_000, checkin.id, Ok(accepted()));
+    machine.take_notices();
+    machine.checkout(2_000, checkout_request());
+    for now_ms in [2_000, 2_250, 2_500, 2_750] {
+        assert_eq!(machine.take_notices(), []);
+        machine.tick(now_ms);
+        let call = only_call(&mut machine);
+        machine.on_call_ended(now_ms, call.id, Ok(checkout_denied(Reason::Exhausted)));
+    }
+    assert!(matches!(machine.take_notices()[..], [ClientNotice::Refused { .. }]));
+}
