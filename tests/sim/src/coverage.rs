@@ -11,7 +11,7 @@ use crate::runner::SeedsSummary;
 const REQUIRED_KINDS: [(u64, &[&str]); 3] = [(300, &FREQUENT), (2_000, &RARE), (100_000, &RAREST)];
 
 /// Kinds that occur within some hundred seeds.
-const FREQUENT: [&str; 148] = [
+const FREQUENT: [&str; 155] = [
     "all free units drawn in one place",
     "lease end confirmed for frozen allocations",
     "allocations unfrozen",
@@ -152,6 +152,14 @@ const FREQUENT: [&str; 148] = [
     "units recalled",
     "units returned",
     "wait of longer than half a lifetime",
+    "SDK call begun",
+    "SDK call renewed",
+    "SDK call lapsed",
+    "SDK batch sent",
+    "SDK checkout hedged",
+    "SDK replacement requested",
+    "SDK last renewal sent",
+    "fault freeze repeated late",
     "running calls listed",
     "fault list of calls late",
     "fault list of calls lost",
@@ -159,7 +167,6 @@ const FREQUENT: [&str; 148] = [
     "frozen units freed by a check-in",
     "moved units released",
     "last renewal brought a new receipt",
-    "renewal failed: the node was busy, and the call had time to get its own units",
 ];
 
 /// Kinds that need as many seeds as `make test` runs.
@@ -176,7 +183,8 @@ const RARE: [&str; 9] = [
 ];
 
 /// Kinds that need as many seeds as `make sim` runs.
-const RAREST: [&str; 5] = [
+const RAREST: [&str; 6] = [
+    "renewal failed: the node was busy, and the call had time to get its own units",
     "denied request_reused",
     "hand-over refused",
     "reclaim refused: no such allotment: its units were released",

@@ -71,7 +71,7 @@ pub(crate) struct CheckoutAttempt {
 }
 
 /// A running call, and the checkout that licenses it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct LicensedCall {
     pub(crate) receipt: Vec<u8>,
     /// Earlier receipts of the same checkout.
@@ -158,6 +158,9 @@ impl SimWorld {
         }
         state.wake_at = None;
         let moment = state.clock.moment(self.now);
+        if self.is_sdk_line(engine) {
+            return self.on_sdk_line_wake(engine);
+        }
         match &self.engines[engine].stage {
             EngineStage::Idle { until } if *until <= self.now && !self.engines[engine].is_done => {
                 self.start_random_checkout(engine);
@@ -226,7 +229,7 @@ impl SimWorld {
 
     /// Requests up to three features. A few requests are for features or builds that must be
     /// denied.
-    fn start_random_checkout(&mut self, engine: EngineIndex) {
+    pub(crate) fn start_random_checkout(&mut self, engine: EngineIndex) {
         let features = self.features.clone();
         let mut lines: Vec<FeatureUnits> = Vec::new();
         for _ in 0..self.rng.between(1, 3) {
@@ -279,6 +282,9 @@ impl SimWorld {
     ) {
         let moment = self.engine_moment(engine);
         let give_up_at = moment + item.wait_ms + CHECKOUT_TIMEOUT_MS;
+        if self.is_sdk_line(engine) {
+            return self.start_sdk_call(engine, item, give_up_at);
+        }
         let attempt =
             CheckoutAttempt { item, node, try_at: moment, deadline: give_up_at, rpc_id: None };
         self.engines[engine].stage = EngineStage::Requesting(attempt);
@@ -437,6 +443,9 @@ impl SimWorld {
             EngineStage::Licensed(_) => "fault engine crashed, in a call",
         };
         self.event_counts.count(kind);
+        if self.is_sdk_line(engine) {
+            return self.start_sdk();
+        }
         self.engines[engine].rpcs_in_flight.clear();
         self.become_idle(engine);
         self.set_engine_wake(engine);

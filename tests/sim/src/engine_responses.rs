@@ -481,6 +481,10 @@ impl SimWorld {
     /// their call running, and the others end it within a second.
     pub(crate) fn wind_down_engine(&mut self, engine: EngineIndex) {
         self.engines[engine].is_done = true;
+        if self.is_sdk_line(engine) {
+            // The SDK would move running calls back to its own site while the final check counts.
+            return self.end_sdk_call(engine);
+        }
         let keeps_running = self.rng.chance_per_mille(500);
         let ends_at = if keeps_running { FOREVER } else { self.now + self.rng.below(1_000 * MS) };
         match &mut self.engines[engine].stage {

@@ -14,6 +14,7 @@ use leasehold_core::id::{NodeId, PoolId};
 use crate::clock::{MS, TrueTime};
 use crate::fault::SimFault;
 use crate::last_renewal::EndedCall;
+use crate::sdk::SdkEvent;
 
 /// The index of a process in the list of all processes that ever ran.
 pub(crate) type ProcessIndex = usize;
@@ -96,6 +97,7 @@ pub(crate) enum SimEvent {
         index: Option<usize>,
     },
     Fault(SimFault),
+    Sdk(SdkEvent),
     /// A new process starts on the machine, unless one runs there.
     Restart {
         machine: MachineIndex,
@@ -138,9 +140,23 @@ pub(crate) struct EngineEnvelope {
 #[derive(Clone, Debug)]
 pub(crate) enum SimEngineRequest {
     Checkout(CheckoutItem),
-    Renew { receipt: Vec<u8>, age_ms: u64 },
-    LastRenewal { receipt: Vec<u8>, age_ms: u64 },
-    Checkin { receipt: Vec<u8>, is_unbroken: bool },
+    /// A checkout for a call whose license, with this receipt, has lapsed.
+    Replace {
+        item: CheckoutItem,
+        receipt: Vec<u8>,
+    },
+    Renew {
+        receipt: Vec<u8>,
+        age_ms: u64,
+    },
+    LastRenewal {
+        receipt: Vec<u8>,
+        age_ms: u64,
+    },
+    Checkin {
+        receipt: Vec<u8>,
+        is_unbroken: bool,
+    },
 }
 
 #[derive(Clone, Debug)]

@@ -34,8 +34,11 @@ pub(crate) enum SimFault {
         victim: FaultTarget,
         downtime: TrueTime,
     },
-    /// The list of a stopped node's calls reaches the leader after its `CloseLease`.
-    LateList(Vec<Command>),
+    /// Commands reach the log long after they were proposed. `kind` is the name for `coverage`.
+    LateEntry {
+        kind: &'static str,
+        commands: Vec<Command>,
+    },
     /// The process is paused for a while, and its messages wait. The clocks continue.
     Pause {
         victim: FaultTarget,
@@ -158,6 +161,9 @@ pub(crate) fn schedule(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueTime, Si
     let mut faults = match plan.profile {
         FaultProfile::SingleFault => sequential_faults(plan, rng),
         FaultProfile::Overlapping => overlapping_faults(plan, rng),
+        FaultProfile::LongPartitions if plan.targets_autonomy && plan.autonomy_s.is_some() => {
+            isolations_within_autonomy(plan, rng)
+        }
         FaultProfile::LongPartitions => {
             let mut faults = site_partitions(plan, rng);
             for (changed_at, _) in &plan.timing_changes {
@@ -207,6 +213,31 @@ fn partition_at_autonomy_change(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(Tru
         faults.push((at, SimFault::NewEntitlement));
         let partition_at = at + rng.below(2 * plan.initial_timings.heartbeat_ms * MS);
         faults.push((partition_at, SimFault::PartitionSite { victim, lasts }));
+    }
+    faults
+}
+
+/// A one-way partition may hide from a node that its autonomy gets shorter. Then the node is isolated
+/// again and again for just over a lease, so that it returns with only some of its units frozen.
+fn isolations_within_autonomy(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueTime, SimFault)> {
+    let lease = plan.timings.lease_ms * MS;
+    let isolate = |lasts, is_one_way| SimFault::Isolate {
+        victim: FaultTarget::Machine(0),
+        lasts,
+        with_engines: false,
+        is_one_way,
+    };
+    let mut faults = Vec::new();
+    let mut at = lease;
+    if rng.chance_per_mille(500) {
+        let lasts = plan.autonomy_s.unwrap_or(0) * SECOND;
+        faults.extend([(at, isolate(lasts, true)), (at + MS, SimFault::NewEntitlement)]);
+        at += lasts + lease;
+    }
+    while at < plan.heal_at {
+        let lasts = lease + rng.between(lease / 4, lease / 2);
+        faults.push((at, isolate(lasts, false)));
+        at += lasts + rng.between(lease / 2, lease);
     }
     faults
 }
@@ -345,7 +376,7 @@ fn random_fault(plan: &RunPlan, rng: &mut SeededRng) -> SimFault {
         }
         11 => SimFault::PartitionEngines { victim, lasts },
         12 => SimFault::PartitionEngine { engine, machine, lasts, is_one_way },
-        13 | 14 => SimFault::LeaderChange,
+        13 => SimFault::LeaderChange,
         15 => SimFault::NoLeader { lasts: lasts / 2 },
         16 => SimFault::DuplicateProcess { machine, lasts, is_cut_off: rng.chance_per_mille(300) },
         17 => SimFault::Members(MembershipFault::Wipe { victim, downtime: lasts }),

@@ -30,12 +30,7 @@ impl SimWorld {
                 self.crash_victim(victim, downtime, is_proven)
             }
             SimFault::Drain { victim, downtime } => self.drain(victim, downtime),
-            SimFault::LateList(ref lists) => {
-                if self.raft.leader.is_some() {
-                    self.event_counts.count("fault list of calls late");
-                    self.append(lists.clone(), None);
-                }
-            }
+            SimFault::LateEntry { kind, ref commands } => self.append_late(kind, commands),
             SimFault::Pause { victim, lasts } => self.pause(victim, lasts, false),
             SimFault::Suspend { victim, lasts } => self.pause(victim, lasts, true),
             SimFault::WallStep { victim, by_ms } => self.step_wall(victim, by_ms),
@@ -182,6 +177,15 @@ impl SimWorld {
         {
             self.close_lease(close);
         }
+        // In a rolling restart, the calls that have just moved are listed again.
+        if self.plan.profile == FaultProfile::Overlapping && self.rng.chance_per_mille(600) {
+            let victim = FaultTarget::Machine((machine + 1) % self.plan.machines);
+            let downtime = self.rng.below(self.plan.timings.lease_ms * MS);
+            self.queue.push(
+                self.now + 2 * downtime,
+                SimEvent::Fault(SimFault::Drain { victim, downtime }),
+            );
+        }
         self.crash(machine);
         self.queue.push(self.now + downtime, SimEvent::Restart { machine });
     }
@@ -194,10 +198,19 @@ impl SimWorld {
                 self.event_counts.count("fault list of calls lost");
             } else {
                 let at = self.now + self.rng.below(self.plan.timings.lease_ms * MS);
-                self.queue.push(at, SimEvent::Fault(SimFault::LateList(lists)));
+                let late =
+                    SimFault::LateEntry { kind: "fault list of calls late", commands: lists };
+                self.queue.push(at, SimEvent::Fault(late));
             }
         }
         self.append(commands, None);
+    }
+
+    fn append_late(&mut self, kind: &str, commands: &[Command]) {
+        if self.raft.leader.is_some() {
+            self.event_counts.count(kind);
+            self.append(commands.to_vec(), None);
+        }
     }
 
     /// Sets the wall clock forward or back. It is not set back while the steady clock stands still:

@@ -189,6 +189,23 @@ impl SimWorld {
         }
     }
 
+    /// Checks that a node which is back from isolation would not grant units that were frozen meanwhile.
+    pub(crate) fn check_frozen_units_dropped(&mut self, process: ProcessIndex) {
+        let now = self.clock_of(process);
+        let state = &self.processes[process];
+        let revived = self.raft.ledger.allocations().find(|(id, allocation)| {
+            allocation.state == AllocationState::Frozen(FrozenLease::Ended)
+                && !allocation.units.is_zero()
+                && state.grantor.would_grant_from(now, **id)
+        });
+        if let Some(id) = revived.map(|(id, _)| *id) {
+            let node = state.node;
+            self.record_violation(format!(
+                "node {node} would grant although its lease of {id} is over"
+            ));
+        }
+    }
+
     /// Checks that no grantor would grant from this allocation if an engine asked now.
     fn check_holders(&mut self, allocation: AllocationId, epoch: Epoch) {
         let is_epoch_over = self.ended_epochs.contains(&epoch);

@@ -13,7 +13,8 @@
 //! | `clock` | true time, and the clocks that machines read |
 //! | `network`, `raft` | messages; an abstract replicated log |
 //! | `process`, `leader`, `wake` | a node: grantor, replica and allocator |
-//! | `engine`, `engine_responses`, `last_renewal` | an engine that respects its deadlines |
+//! | `engine`, `engine_responses`, `last_renewal` | an engine that follows the API's rules in code of its own |
+//! | `sdk` | the SDK's real state machine beside it |
 //! | `fault_injection`, `final_check` | injecting faults; the final check after the last fault |
 //! | `members`, `entitlements` | membership changes; entitlements |
 //! | `checks`, `lease_checks`, `claim_checks` | invariants that must hold at any time |
@@ -21,17 +22,17 @@
 //! | `failover` | operators' orders for sites and backup sets, and when a set must be active |
 //! | `waiters` | waiting requests, which must not be denied idle units |
 //! | `event_counts`, `coverage` | counts of each kind of event, and the kinds that must occur |
-//! | `mutation`, `message_mutations` | rules that are removed to test the simulator |
+//! | `mutation`, `message_mutations`, `timing_mutations` | rules that are removed to test the simulator |
 //! | `tenants` | policies and evictions among the faults, with their checks and scenes |
 //! | `metering` | a simulation of billed usage, which must be counted once |
 //! | `vendor` | a simulation of 200 days with a vendor that can't always be reached |
 //! | `crowd` | a simulation of many features and calls, with the real SDK in the engines |
+//! | `service` | a simulation that counts the callers whom a fault costs their license |
 //! | `witness` | a simulation that compares the cluster's numbers with what engines saw |
-//! | `testbed` | the simpler cluster on which `crowd`, `witness` and the scenes run |
+//! | `testbed` | the simpler cluster on which `crowd`, `service`, `witness` and the scenes run |
 //! | `runner`, `results` | many seeds on all cores, and their results |
 //!
-//! **Not simulated:** Raft, whose guarantees are assumed; disks; wire formats. Only `crowd` and
-//! `witness` run the real SDK. The other engines follow the same rules in code of their own.
+//! **Not simulated:** Raft, whose guarantees are assumed; disks; wire formats.
 
 mod checks;
 mod claim_checks;
@@ -63,8 +64,11 @@ mod renewal_failures;
 pub mod results;
 mod rng;
 mod runner;
+mod sdk;
+pub mod service;
 mod tenants;
 mod testbed;
+mod timing_mutations;
 mod trace;
 pub mod vendor;
 mod waiters;

@@ -151,12 +151,8 @@ impl SimWorld {
         }))
     }
 
-    /// Changes a grantor's operation. Under `WaitTimesNotReported`, it hides how long requests have
-    /// waited. Under `UsedUnitsReturned`, it returns all units of an allocation.
+    /// Under the mutation `UsedUnitsReturned`, a grantor returns all units of an allocation.
     pub(crate) fn mutated_operation(&self, mut operation: LedgerOperation) -> LedgerOperation {
-        if self.mutation == Some(Mutation::WaitTimesNotReported) {
-            operation.requests.iter_mut().for_each(|request| request.waited_ms = 0);
-        }
         if self.mutation != Some(Mutation::UsedUnitsReturned) {
             return operation;
         }

@@ -4,23 +4,14 @@
 //!
 //! The state machines of `core` (the ledger, each node's grantor and the leader's allocator) stay
 //! unchanged. The simulator tampers with their inputs and outputs instead. This file lists all
-//! mutations, and implements those that falsify timings or forge the leader's proposals. Those that
-//! change messages are in `message_mutations`, and those for tenants in `tenants`.
+//! mutations. `timing_mutations`, `message_mutations`, `tenants` and `service` implement them.
 //!
 //! T is the duration of a node's lease, TTL the lifetime of a checkout without a renewal, and ρ the
 //! largest error of a clock's rate. An autonomy is how long an isolated site may keep granting.
 
-use leasehold_core::grantor::message::PeerRequestKey;
-use leasehold_core::id::{AllocationId, ProcessId};
-use leasehold_core::ledger::command::Command;
-use leasehold_core::ledger::{AllocationState, Catalog, FrozenLease, SetState};
-use leasehold_core::time::{Moment, Timings};
-
-use crate::event::ProcessIndex;
-use crate::process::AwaitedResponse;
+use crate::service::SERVICE_PREFIX;
+use crate::tenants::FIRST_TENANT_SEED;
 use crate::tenants::scenes::SCENE_PREFIX;
-use crate::tenants::{FIRST_TENANT_SEED, tampering};
-use crate::world::SimWorld;
 
 /// Defines [`Mutation`] from rows of `Variant = (name, known seed) => [symptoms]`. The doc comment
 /// of a row is also its description.
@@ -74,14 +65,14 @@ macro_rules! mutations {
 
 mutations! {
     /// Leases: the holder of a lease ignores that its clock may be slow.
-    HolderIgnoresDrift = ("a node ignores that its clock may be slow", 39)
+    HolderIgnoresDrift = ("a node ignores that its clock may be slow", 135)
         => ["although its lease"],
     /// Leases: the holder of a lease keeps no margin.
     HolderKeepsNoMargin = ("a node keeps no margin before its lease ends", 259)
         => ["although its lease"],
     /// Leases: the holder of a lease counts from its newest heartbeat, even if an older one
     /// was acknowledged.
-    HolderCountsFromAnswer = ("a node counts its lease from a later heartbeat", 194)
+    HolderCountsFromAnswer = ("a node counts its lease from a later heartbeat", 529)
         => ["although its lease"],
     /// Leases: the holder of a lease keeps granting and renewing after the end of the lease.
     HolderKeepsGranting = ("a node grants and renews after its lease has ended", 3)
@@ -93,14 +84,14 @@ mutations! {
     LeaseEndedEarly = ("the leader ends a lease after half its time", 5)
         => ["although its lease"],
     /// Lease end: a freeze does not check that it names the newest heartbeat.
-    FreezeWithoutCompare = ("a freeze ignores a newer heartbeat", 434)
+    FreezeWithoutCompare = ("a freeze ignores a newer heartbeat", 638)
         => ["although its lease"],
     /// Lease end: a leader counts from its election, and not from the heartbeats that it has
     /// applied.
     TimersFromElection = ("a leader counts leases from its election", 0)
         => ["although its lease"],
     /// Unfreezing: frozen units are released although checkouts may still use them.
-    UnfreezeAtOnce = ("frozen units are released without waiting for TTL", 0)
+    UnfreezeAtOnce = ("frozen units are released without waiting for TTL", 4)
         => ["unfrozen while"],
     /// Checkout lifetime: the engine counts from the answer, and not from when it sent the request.
     EngineCountsFromAnswer = ("an engine counts its license from the answer", 151)
@@ -117,7 +108,7 @@ mutations! {
     PromiseIgnoresDrift = ("a node promises too much time if ρ is above 1 %", 23)
         => ["engines may use"],
     /// Checkout lifetime: the answer to a repeated request promises a full lifetime again.
-    RetryGetsFullTtl = ("a repeated request gets a full TTL again", 31)
+    RetryGetsFullTtl = ("a repeated request gets a full TTL again", 27)
         => ["engines may use"],
     /// Restarts: a process says that its predecessor has ended, although it still runs.
     PredecessorDeclaredEnded = ("a process reports a running predecessor as ended", 5)
@@ -126,24 +117,24 @@ mutations! {
     LapseAtOnce = ("the leader does not wait for a lease that may still run", 5)
         => ["although its lease"],
     /// Restarts: a new process continues the epoch of its predecessor.
-    SameEpochAfterRestart = ("a restarted node keeps its epoch", 23)
+    SameEpochAfterRestart = ("a restarted node keeps its epoch", 27)
         => ["engines may use"],
     /// Checkout moves: each time a receipt is shown, it moves units.
-    ReclaimedTwice = ("one receipt moves units twice", 78)
+    ReclaimedTwice = ("one receipt moves units twice", 6)
         => ["double use"],
     /// Checkout moves: units that moved with a checkout may be granted to other engines.
-    ReclaimedUnitsAreFree = ("units that moved with a call go to another engine", 5)
+    ReclaimedUnitsAreFree = ("units that moved with a call go to another engine", 25)
         => ["engines may use"],
     /// Checkout moves (ADR 6): the ledger forgets where a checkout went while engines may still
     /// show its old receipt.
-    ForwardingRecordDroppedAtOnce = ("the ledger forgets where a checkout has moved", 614)
+    ForwardingRecordDroppedAtOnce = ("the ledger forgets where a checkout has moved", 146)
         => ["no fault explains", "engines may use"],
     /// Checkout moves (ADR 12): the ledger forgets where merged units were while receipts still
     /// name that place.
-    MergeRecordDroppedAtOnce = ("the ledger forgets where merged units were", 842)
+    MergeRecordDroppedAtOnce = ("the ledger forgets where merged units were", 1794)
         => ["no fault explains", "engines may use"],
     /// Reductions: a grantor keeps granting from a pool that has lost units in a reduction.
-    ReductionIgnored = ("a node ignores a reduction", 32)
+    ReductionIgnored = ("a node ignores a reduction", 12)
         => ["which was closed or overdrawn"],
     /// Heartbeats of a node that receives no answers are committed.
     OneWayHeartbeatsCommitted = ("a node that receives no answers keeps its lease", 1030)
@@ -155,11 +146,11 @@ mutations! {
     UsedUnitsReturned = ("a node returns units in use after a recall", 0)
         => ["has granted"],
     /// A grantor that gives up its lease returns units in use, too.
-    UsedUnitsClosed = ("a stopping node returns units in use", 0)
+    UsedUnitsClosed = ("a stopping node returns units in use", 4)
         => ["engines may use"],
     /// Changed timings: frozen units are released by the new timings, although earlier promises
     /// were made by the old ones.
-    UnfreezeByNewTimings = ("frozen units are released by a changed TTL", 777)
+    UnfreezeByNewTimings = ("frozen units are released by a changed TTL", 939)
         => ["unfrozen while"],
     /// Changed timings: the lease of a silent node ends by the new timings, although its node may
     /// follow the old ones.
@@ -172,16 +163,16 @@ mutations! {
     PromisesForgottenAtOnce = ("the old timings end at once after a change", 194)
         => ["although its lease", "unfrozen while", "engines may use"],
     /// Waiting requests (ADR 14): a node ignores recalls of its idle units.
-    RecallsIgnored = ("a node ignores recalls of idle units", 84)
+    RecallsIgnored = ("a node ignores recalls of idle units", 256)
         => ["the units had been idle"],
     /// Waiting requests (ADR 14): no node learns how long requests at other nodes have waited.
-    WaitTimesNotReported = ("a node ignores requests that wait at other nodes", 792)
-        => ["was overtaken"],
+    WaitTimesNotReported = ("a node ignores requests that wait at other nodes", 5)
+        => ["service: longest waiters served first"],
     /// Failover: no leader reports the time to the ledger's clock.
     LedgerClockStopped = ("the ledger's clock stops", 37)
         => ["its backup set is still on standby"],
     /// Failover: grantors keep granting from a backup set that is not needed any more.
-    DrainingSetGranted = ("a node keeps granting from a draining backup set", 27)
+    DrainingSetGranted = ("a node keeps granting from a draining backup set", 119)
         => ["which was closed or overdrawn"],
     /// Failover: an outage also activates a backup set after the site has become healthy.
     ActiveForHealthySite = ("a backup set is activated for a healthy site", 2)
@@ -194,7 +185,7 @@ mutations! {
     AutonomyEndsWithLease = ("an isolated node's autonomy ends with its lease", 23)
         => ["although its lease"],
     /// Autonomy: the ledger shortens a promise before the node has confirmed that it knows.
-    AutonomyShortenedUnconfirmed = ("an autonomy is shortened before the node knows", 1371)
+    AutonomyShortenedUnconfirmed = ("an autonomy is shortened before the node knows", 79)
         => ["although its lease"],
     /// Autonomy: nodes learn the promise that the ledger still waits for, and not the new, shorter
     /// one.
@@ -202,7 +193,7 @@ mutations! {
         => ["although its lease"],
     /// Autonomy: after a node was isolated, its next heartbeat also renews the units that were
     /// frozen.
-    FrozenRenewed = ("a heartbeat renews units that were frozen", 614)
+    FrozenRenewed = ("a heartbeat renews units that were frozen", 30)
         => ["although its lease"],
     /// Replication: a node installs an old snapshot as the newest state.
     StaleSnapshotRestored = ("an old snapshot is installed as the newest", 1)
@@ -239,7 +230,7 @@ mutations! {
     CheckoutNeedsNoPermit = ("a new checkout needs no permit", 1_000_000_002)
         => ["above its cap"],
     /// Caps: a node takes a call over only if a permit is free.
-    RunningCallNeedsPermit = ("a running call needs a permit", 1_000_000_069)
+    RunningCallNeedsPermit = ("a running call needs a permit", 1_000_000_097)
         => ["quota after"],
     /// Caps: the ledger gives no permits for running calls that lack them.
     PermitsNotOverdrawn = ("missing permits are not overdrawn", 1_000_000_011)
@@ -311,7 +302,7 @@ mutations! {
     EvictionFreesAtOnce = ("an eviction frees units at once", 1_000_000_016)
         => ["scene: units granted twice"],
     /// Evictions: nodes renew calls without a look at the orders.
-    EvictionIgnored = ("a node ignores an eviction", 1_000_000_002)
+    EvictionIgnored = ("a node ignores an eviction", 1_000_000_014)
         => ["an evicted call was renewed"],
     /// Evictions: an order has no fixed start time.
     EvictionIgnoresAge = ("an eviction also hits younger calls", 1_000_000_002)
@@ -325,6 +316,36 @@ mutations! {
     /// Metering: a segment reaches the ledger without its tally by tenant.
     UsageWithoutTenant = ("usage loses its tenant", 1_000_000_002)
         => ["usage by tenant"],
+    /// Lease end: a new leader ends overdue leases before their nodes could renew them.
+    FreezeWithoutListening = ("a leader ends leases without listening first", 3)
+        => ["service: late denial in Partition"],
+    /// Unfreezing: the wait begins with the freeze, even if the lease ended long before it.
+    WaitCountedFromFreeze = ("frozen units wait from the freeze", 9)
+        => ["service: late denial in LongOutage"],
+    /// Unfreezing: the wait begins with the last heartbeat, although the node granted after it.
+    WaitCountedFromHeartbeat = ("frozen units wait from the last heartbeat", 3)
+        => ["unfrozen while"],
+    /// Planned stops: the ledger does not learn which calls were running.
+    CallsNotListed = ("a stopping node lists no calls", 0)
+        => ["service: calls on a stopped node's unit"],
+    /// Crashes: a call's units stay frozen although it has renewed, and then checked in.
+    UnbrokenCheckinIgnored = ("a check-in after a last renewal frees nothing", 1)
+        => ["service: too many denials in Kill"],
+    /// Crashes: each check-in frees frozen units, even a repeated one.
+    AnyCheckinFrees = ("any check-in frees a dead node's units", 1)
+        => ["service: units granted twice"],
+    /// Crashes: the first attempt of a check-in frees frozen units, even if its retry came first.
+    FirstCheckinFrees = ("a first check-in frees a dead node's units", 2)
+        => ["service: units granted twice"],
+    /// Crashes: reclaimed units are free when their call ends, even if a late renewal moved them.
+    AnyMovedCallFrees = ("any moved call frees a dead node's units", 3)
+        => ["service: units granted twice"],
+    /// Outages: a call whose license has lapsed competes with new callers.
+    LapsedCallsNotFirst = ("new callers go before lapsed calls", 4)
+        => ["service: lapsed calls served first"],
+    /// Checkout moves: a call takes a substitute at a busy node, and leaves its own units frozen.
+    OwnUnitsNotAwaited = ("a moving call does not wait for its own units", 1)
+        => ["service: too many denials in Kill"],
 }
 
 impl Mutation {
@@ -341,6 +362,11 @@ impl Mutation {
         self.symptoms().iter().any(|symptom| symptom.starts_with(SCENE_PREFIX))
     }
 
+    /// Whether the mutation belongs to the service simulation.
+    pub(crate) fn affects_service(self) -> bool {
+        self.symptoms().iter().any(|symptom| symptom.starts_with(SERVICE_PREFIX))
+    }
+
     /// Where the search for a detecting seed begins.
     pub(crate) fn first_seed(self) -> u64 {
         if self.known_seed() < FIRST_TENANT_SEED { 0 } else { FIRST_TENANT_SEED }
@@ -350,206 +376,4 @@ impl Mutation {
     pub(crate) fn affects_metering(self) -> bool {
         self.is_detected_by("metering")
     }
-}
-
-/// The token of forged proposals. No allocator uses it.
-const FORGED_TOKEN: u64 = u64::MAX;
-
-impl SimWorld {
-    /// The catalog (timings, pools and license sets) as grantors get it under this run's mutation.
-    pub(crate) fn mutated_catalog(&self, mut catalog: Catalog) -> Catalog {
-        tampering::mutate_catalog(self.mutation, &mut catalog);
-        let timings = catalog.timings;
-        match self.mutation {
-            Some(Mutation::HolderIgnoresDrift) => {
-                let clock_drift_ppm = timings.clock_drift_ppm;
-                // `Timings::grant_window_ms` subtracts the drift, so adding it here cancels that.
-                let lease_ms = undo_drift_allowance(timings.lease_ms, clock_drift_ppm);
-                catalog.timings = Timings { lease_ms, ..timings };
-            }
-            Some(Mutation::HolderKeepsNoMargin) => {
-                // Likewise, a longer lease cancels the margin.
-                let margin_ms = undo_drift_allowance(timings.margin_ms, timings.clock_drift_ppm);
-                catalog.timings = Timings { lease_ms: timings.lease_ms + margin_ms, ..timings };
-            }
-            Some(Mutation::HolderKeepsGranting) => {
-                catalog.timings = Timings { lease_ms: 2 * timings.lease_ms, ..timings };
-            }
-            Some(Mutation::GrantorHoldsForTtlOnly) => {
-                // The grantor ignores drift. Its lease is shortened to make up for that, so that
-                // only checkouts are affected.
-                catalog.timings = Timings {
-                    clock_drift_ppm: 0,
-                    lease_ms: timings.shorten_for_drift(timings.lease_ms),
-                    ..timings
-                };
-            }
-            Some(Mutation::GrantorHoldsByNewTimings) => catalog.wait_timings = None,
-            Some(Mutation::DrainingSetGranted) => {
-                let backup = catalog.sets.get(&self.entitlements.backup_set());
-                let is_draining = backup.is_some_and(|set| set.state == SetState::Draining);
-                if is_draining && let Some(sets) = &self.stale_sets {
-                    catalog.sets = sets.clone();
-                }
-            }
-            Some(Mutation::DenialsByOldSets) => {
-                if let Some(sets) = &self.stale_sets {
-                    catalog.sets = sets.clone();
-                }
-            }
-            Some(_) | None => {}
-        }
-        catalog
-    }
-
-    /// Under the mutation `HolderCountsFromAnswer`, the answer to any heartbeat counts as the
-    /// answer to the newest one.
-    pub(crate) fn mutated_heartbeat(
-        &self,
-        process: ProcessIndex,
-        key: PeerRequestKey,
-    ) -> PeerRequestKey {
-        let PeerRequestKey::Heartbeat { epoch, seq } = key else { return key };
-        if self.mutation != Some(Mutation::HolderCountsFromAnswer) {
-            return key;
-        }
-        let mut newest_seq = seq;
-        for awaited in self.processes[process].rpcs_in_flight.values() {
-            if let AwaitedResponse::ByGrantor(sent) = awaited
-                && let PeerRequestKey::Heartbeat { epoch: sent_epoch, seq: sent_seq } = *sent
-                && sent_epoch == epoch
-            {
-                newest_seq = newest_seq.max(sent_seq);
-            }
-        }
-        PeerRequestKey::Heartbeat { epoch, seq: newest_seq }
-    }
-
-    /// Under the mutation `PredecessorDeclaredEnded`, a process reports the holder of its node's
-    /// lease as ended, even if that one still runs.
-    pub(crate) fn mutated_predecessors(
-        &self,
-        process: ProcessIndex,
-        ended_processes: Vec<ProcessId>,
-    ) -> Vec<ProcessId> {
-        if self.mutation != Some(Mutation::PredecessorDeclaredEnded) {
-            return ended_processes;
-        }
-        let Some(node) = self.raft.ledger.node(self.processes[process].node) else {
-            return ended_processes;
-        };
-        node.lease.iter().map(|lease| lease.process).collect()
-    }
-
-    /// Proposes commands in the leader's name that its allocator would propose only later, or
-    /// never.
-    pub(crate) fn mutate_after_allocator_tick(&mut self, process: ProcessIndex) {
-        let commands = match self.mutation {
-            Some(Mutation::LeaseEndedEarly) => {
-                self.freezes_after(process, self.plan.initial_timings.lease_ms / 2)
-            }
-            Some(Mutation::TimersFromElection) => self.freezes_since_election(process),
-            Some(Mutation::UnfreezeAtOnce) => {
-                match self.frozen_allocations(process, FrozenLease::Ended) {
-                    allocations if allocations.is_empty() => return,
-                    allocations => vec![Command::Unfreeze { allocations }],
-                }
-            }
-            Some(Mutation::LapseAtOnce) => {
-                match self.frozen_allocations(process, FrozenLease::MaybeLive) {
-                    allocations if allocations.is_empty() => return,
-                    allocations => vec![Command::ConfirmLeaseEnd { allocations }],
-                }
-            }
-            Some(Mutation::UnfreezeByNewTimings) => self.unfreezes_by_new_timings(process),
-            Some(Mutation::LeaseEndedByNewTimings) => {
-                let ledger = &self.processes[process].replica.ledger;
-                if ledger.pending_timings_change().is_none() {
-                    return;
-                }
-                let Some(new_timings) = ledger.timings() else { return };
-                self.freezes_after(process, new_timings.end_lease_after_ms())
-            }
-            Some(Mutation::PromisesForgottenAtOnce) => {
-                let pending_change =
-                    self.processes[process].replica.ledger.pending_timings_change();
-                let finish =
-                    pending_change.map(|(change, _)| Command::FinishTimingsChange { change });
-                finish.into_iter().collect()
-            }
-            Some(_) | None => return,
-        };
-        if commands.is_empty() {
-            return;
-        }
-        if let Some(leader_state) = &self.processes[process].leader_state {
-            let term = leader_state.term;
-            self.propose(process, term, FORGED_TOKEN, commands);
-        }
-    }
-
-    /// Releases frozen allocations as if all of their checkouts had been granted under the new
-    /// timings.
-    fn unfreezes_by_new_timings(&self, process: ProcessIndex) -> Vec<Command> {
-        let now = self.clock_of(process).steady;
-        let replica = &self.processes[process].replica;
-        let Some(timings) = replica.ledger.timings() else { return Vec::new() };
-        let is_due = |frozen_since: Moment| frozen_since + timings.unfreeze_after_ms() <= now;
-        let mut allocations = self.frozen_allocations(process, FrozenLease::Ended);
-        allocations.retain(|id| replica.applied_times.frozen_since(*id).is_some_and(is_due));
-        if allocations.is_empty() { Vec::new() } else { vec![Command::Unfreeze { allocations }] }
-    }
-
-    /// Commands that end every live lease whose last heartbeat was applied at least `after_ms` ago.
-    fn freezes_after(&self, process: ProcessIndex, after_ms: u64) -> Vec<Command> {
-        let now = self.clock_of(process).steady;
-        let replica = &self.processes[process].replica;
-        let live_leases = replica.ledger.leases().filter(|(_, lease)| lease.live);
-        live_leases
-            .filter_map(|(node, lease)| {
-                let (seq, applied_at) = replica.applied_times.last_heartbeat(node, lease.epoch)?;
-                let silent_ms = self.plan.timings.lease_ms;
-                let freeze = Command::Freeze { node, epoch: lease.epoch, seq, silent_ms };
-                (applied_at + after_ms <= now).then_some(freeze)
-            })
-            .collect()
-    }
-
-    /// Commands that end all live leases once the leader has led for as long as a lease lasts,
-    /// however recent their heartbeats are.
-    fn freezes_since_election(&self, process: ProcessIndex) -> Vec<Command> {
-        let now = self.clock_of(process).steady;
-        let leader = &self.processes[process];
-        let wait_ms = self.plan.timings.end_lease_after_ms();
-        if leader
-            .leader_state
-            .as_ref()
-            .is_none_or(|leader_state| leader_state.started_at + wait_ms > now)
-        {
-            return Vec::new();
-        }
-        let live_leases = leader.replica.ledger.leases().filter(|(_, lease)| lease.live);
-        let silent_ms = self.plan.timings.lease_ms;
-        live_leases
-            .map(|(node, lease)| Command::Freeze {
-                node,
-                epoch: lease.epoch,
-                seq: lease.seq,
-                silent_ms,
-            })
-            .collect()
-    }
-
-    fn frozen_allocations(&self, process: ProcessIndex, state: FrozenLease) -> Vec<AllocationId> {
-        let ledger = &self.processes[process].replica.ledger;
-        let frozen = ledger
-            .allocations()
-            .filter(|(_, allocation)| allocation.state == AllocationState::Frozen(state));
-        frozen.map(|(id, _)| *id).collect()
-    }
-}
-
-/// The inverse of `shorten_for_drift`, except for rounding.
-fn undo_drift_allowance(ms: u64, drift_ppm: u64) -> u64 {
-    ms * 1_000_000 / (1_000_000 - drift_ppm)
 }

@@ -134,7 +134,7 @@ impl SimWorld {
     }
 
     /// Schedules `event`, the arrival of a message: never, once or twice.
-    fn send(
+    pub(crate) fn send(
         &mut self,
         from: NetworkPeer,
         to: NetworkPeer,

@@ -37,9 +37,15 @@ pub(crate) struct RunPlan {
     pub(crate) timing_changes: Vec<(TrueTime, Timings)>,
     /// Whether each clock is as fast or as slow as the timings allow.
     pub(crate) has_extreme_clocks: bool,
+    /// Whether a copy of each `Freeze` is committed later, when its node may be back.
+    pub(crate) repeats_freezes: bool,
+    /// Whether the long partitions all hit a node with an autonomy.
+    pub(crate) targets_autonomy: bool,
     pub(crate) machines: usize,
     pub(crate) sites: usize,
     pub(crate) engines: usize,
+    /// How many of the engines are phone lines of one program with the SDK.
+    pub(crate) sdk_lines: usize,
     /// When all faults end and engines make no new checkouts.
     pub(crate) heal_at: TrueTime,
     pub(crate) network: NetworkPlan,
@@ -78,9 +84,12 @@ impl DelayRange {
     }
 }
 
+/// Seeds that differ by this number have the same [`FaultProfile`].
+pub(crate) const PROFILE_PERIOD: u64 = 4;
+
 impl RunPlan {
     pub(crate) fn new(seed: u64, rng: &mut SeededRng) -> Self {
-        let profile = match seed % 4 {
+        let profile = match seed % PROFILE_PERIOD {
             0 => FaultProfile::SingleFault,
             1 | 2 => FaultProfile::Overlapping,
             _ => FaultProfile::LongPartitions,
@@ -125,9 +134,12 @@ impl RunPlan {
             timing_changes,
             has_extreme_clocks: profile == FaultProfile::LongPartitions
                 || rng.chance_per_mille(600),
+            repeats_freezes: seed.is_multiple_of(11),
+            targets_autonomy: seed % 32 == 15,
             machines,
             sites: if rng.chance_per_mille(300) { 1 } else { 2 },
             engines: usize::try_from(rng.between(5, 14)).unwrap_or(5),
+            sdk_lines: if seed.is_multiple_of(3) { 4 } else { 0 },
             heal_at,
             network,
             faults: Vec::new(),

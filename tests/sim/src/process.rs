@@ -10,8 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use leasehold_core::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
 use leasehold_core::entitlement::Date;
 use leasehold_core::grantor::message::{
-    CheckoutLifetime, DenialKind, EngineUsage, FeatureUnits, GrantorEffect, GrantorResponse,
-    OpenLeaseOutcome, OpenLeaseResponse, PeerRequest, PeerRequestKey, PeerResponse, ResponseTicket,
+    CheckoutItem, CheckoutLifetime, DenialKind, EngineUsage, FeatureUnits, GrantorEffect,
+    GrantorResponse, OpenLeaseOutcome, OpenLeaseResponse, PeerRequest, PeerRequestKey,
+    PeerResponse, ResponseTicket,
 };
 use leasehold_core::grantor::{Grantor, GrantorConfig};
 use leasehold_core::id::{ClientId, Epoch, NodeId, PoolId, ProcessId, RequestId, TenantId};
@@ -83,7 +84,7 @@ pub(crate) struct ReceivedRequest {
     pub(crate) client: ClientId,
     /// The tenant of a checkout, by the policy that the node had when the request arrived.
     pub(crate) tenant: TenantId,
-    /// Only for a renewal.
+    /// Only for the renewal or the replacement of a running call's license.
     pub(crate) receipt: Vec<u8>,
     /// When the grantor must have answered, on its own clock.
     pub(crate) deadline: Moment,
@@ -174,6 +175,24 @@ impl SimWorld {
         ticket
     }
 
+    fn new_checkout_ticket(
+        &mut self,
+        process: ProcessIndex,
+        reply_to: SimReplyTo,
+        item: &CheckoutItem,
+    ) -> ResponseTicket {
+        let ticket = self.new_ticket(process, reply_to, item.wait_ms.max(DECISION_TIMEOUT_MS));
+        let state = &mut self.processes[process];
+        if let Some(received) = state.requests.get_mut(&ticket) {
+            received.client = item.client;
+            received.tenant = state.catalog.policy.resolve(item.client, item.tenant.as_ref());
+            received.lines.clone_from(&item.lines);
+            received.request = Some(item.request);
+            received.engine_build = item.engine_build;
+        }
+        ticket
+    }
+
     pub(crate) fn on_engine_request(
         &mut self,
         process: ProcessIndex,
@@ -186,18 +205,14 @@ impl SimWorld {
         let reply_to = SimReplyTo::Engine { engine, rpc_id: message.rpc_id };
         match message.request {
             SimEngineRequest::Checkout(item) => {
-                let ticket =
-                    self.new_ticket(process, reply_to, item.wait_ms.max(DECISION_TIMEOUT_MS));
-                let state = &mut self.processes[process];
-                if let Some(received) = state.requests.get_mut(&ticket) {
-                    received.client = item.client;
-                    received.tenant =
-                        state.catalog.policy.resolve(item.client, item.tenant.as_ref());
-                    received.lines.clone_from(&item.lines);
-                    received.request = Some(item.request);
-                    received.engine_build = item.engine_build;
-                }
+                let ticket = self.new_checkout_ticket(process, reply_to, &item);
                 self.processes[process].grantor.handle_checkout(now, item, ticket);
+            }
+            SimEngineRequest::Replace { item, receipt } => {
+                let ticket = self.new_checkout_ticket(process, reply_to, &item);
+                let state = &mut self.processes[process];
+                state.grantor.handle_replacement(now, item, &receipt, ticket);
+                state.requests.entry(ticket).and_modify(|received| received.receipt = receipt);
             }
             SimEngineRequest::Renew { receipt, age_ms } => {
                 let ticket = self.new_ticket(process, reply_to, MOVE_TIMEOUT_MS);
@@ -327,6 +342,7 @@ impl SimWorld {
                 *in_flight = None;
             }
         }
+        let was_isolated = response.view().is_some_and(|view| view.partial_freeze_version > 0);
         let key = self.mutated_heartbeat(process, key);
         let response = self.mutated_response(response);
         if let PeerResponse::OpenLease(OpenLeaseResponse {
@@ -340,6 +356,9 @@ impl SimWorld {
             self.machines[machine].predecessors = vec![id];
         }
         self.processes[process].grantor.on_peer_response(now, key, response);
+        if was_isolated {
+            self.check_frozen_units_dropped(process);
+        }
     }
 
     pub(crate) fn on_peer_timeout(&mut self, process: ProcessIndex, rpc_id: RpcId) {
@@ -494,6 +513,9 @@ impl SimWorld {
                         let pools: Vec<_> = receipt.lines.iter().map(|line| line.pool).collect();
                         self.record_served(process, &received, &pools);
                     }
+                }
+                if self.is_sdk_line(engine) {
+                    return self.answer_sdk(process, rpc_id, answer);
                 }
                 let response = self.to_engine_response(process, answer);
                 let machine = self.processes[process].machine;

@@ -83,10 +83,21 @@ impl SimWorld {
         let frozen_node = commands.iter().find_map(|command| {
             if let Command::Freeze { node, .. } = command { Some(*node) } else { None }
         });
+        if frozen_node.is_some() && self.plan.repeats_freezes {
+            self.repeat_freezes(commands.clone());
+        }
         self.append(commands, Some(ProposalOrigin { process, term, token }));
         if let Some(node) = frozen_node {
             self.partition_while_freezing(node);
         }
+    }
+
+    /// A leader listens before it freezes, so a heartbeat rarely overtakes a `Freeze` by chance.
+    fn repeat_freezes(&mut self, mut commands: Vec<Command>) {
+        commands.retain(|command| matches!(command, Command::Freeze { .. }));
+        let at = self.now + self.rng.below(3 * self.plan.timings.lease_ms * MS);
+        let late = SimFault::LateEntry { kind: "fault freeze repeated late", commands };
+        self.queue.push(at, SimEvent::Fault(late));
     }
 
     /// Sometimes cuts a node off just when its lease is being ended. Then the last messages from

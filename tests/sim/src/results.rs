@@ -13,7 +13,8 @@ use crate::coverage::known_kinds;
 use crate::final_check::LOST_TO_ONE_FAULT;
 use crate::mutation::Mutation;
 use crate::renewal_failures::LOST_CALL_PREFIX;
-use crate::runner::{MAX_SEEDS, SeedReport, SeedsSummary};
+use crate::runner::{MAX_SEEDS, SeedReport, SeedsSummary, search_order};
+use crate::service::missed_goals;
 use crate::vendor;
 
 /// Tells the counts of injected faults from those of state transitions.
@@ -60,7 +61,7 @@ const CHECKS: [&str; 22] = [
 const NOT_COVERED: [&str; 7] = [
     "Raft itself, its elections and its changes of voters: its guarantees are assumed",
     "disks: a machine keeps the state that it had applied or an earlier snapshot, or loses all",
-    "wire formats, TLS, the SDK and the actors: tests with real processes cover them",
+    "wire formats, TLS, the SDK's task and the actors: tests with real processes cover them",
     "deadlines of the contact with the vendor: the simulation of the exchange covers them",
     "clock rates beyond the configured limit, and a hypervisor that freezes the wall clock, too",
     "a wall clock that is set back while the steady clock stands still: no clock shows that",
@@ -204,8 +205,9 @@ pub fn mutations(
             format!("seed {}: {}", report.seed, report.violation.as_deref().unwrap_or_default())
         });
         let searched = match report {
-            Some(report) if report.seed == mutation.known_seed() => 0,
-            Some(report) => report.seed - mutation.first_seed() + 1,
+            Some(report) => {
+                search_order(*mutation).take_while(|seed| *seed != report.seed).count() as u64
+            }
             None => MAX_SEEDS,
         };
         MutationResult {
@@ -263,4 +265,23 @@ const WITNESS_CHECKS: [&str; 7] = [
     "the list of denials has each engine's callers and lost calls once, after each scene",
     "the list of holders has each engine's calls under its address, every 5 seconds",
     "no license was granted in a recorded outage, and each long time without one is recorded",
+];
+
+/// The results of the count of callers who were denied needlessly.
+#[must_use]
+pub fn service(header: LayerResults, summary: &SeedsSummary) -> LayerResults {
+    let counts = summary.event_counts.iter().chain([("seeds", summary.seeds)]);
+    LayerResults {
+        volume: counts.map(|(kind, times)| (kind.to_owned(), times)).collect(),
+        checks: SERVICE_CHECKS.map(str::to_owned).to_vec(),
+        violations: (summary.failures.len() + missed_goals(summary).len()) as u64,
+        not_covered: vec!["Raft, slow disks, and combinations of faults".to_owned()],
+        ..header
+    }
+}
+
+const SERVICE_CHECKS: [&str; 3] = [
+    "no call is lost unless the outage outlasts its license, in each run",
+    "service is normal after the time that the fault may take, in each run",
+    "the share of denied callers is within the goal for the fault and the load, over all runs",
 ];

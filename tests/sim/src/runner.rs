@@ -15,6 +15,8 @@ use crate::clock::TrueTime;
 use crate::event_counts::EventCounts;
 use crate::metering;
 use crate::mutation::Mutation;
+use crate::plan::PROFILE_PERIOD;
+use crate::service;
 use crate::tenants::{FIRST_TENANT_SEED, scenes};
 use crate::world::SimWorld;
 
@@ -95,6 +97,9 @@ pub fn run_traced(seed: u64, mutation: Option<Mutation>) -> SeedReport {
 /// Runs the metering simulation, any scene, and then the cluster. With a mutation, runs only the one
 /// that the mutation affects.
 fn run_world(seed: u64, mutation: Option<Mutation>, is_traced: bool) -> SeedReport {
+    if mutation.is_some_and(Mutation::affects_service) {
+        return service::run(seed, mutation);
+    }
     let mut world = SimWorld::new(seed, mutation, is_traced);
     let is_metering_mutation = mutation.is_some_and(Mutation::affects_metering);
     // A failed assertion in a state machine counts as a violation, too.
@@ -214,9 +219,16 @@ fn on_all_cores(seeds: Range<u64>, work: impl Fn(u64) -> bool + Sync) {
 /// follow, until one of them detects the mutation.
 #[must_use]
 pub fn find_detecting_seed(mutation: Mutation) -> Option<SeedReport> {
-    let others = (0..MAX_SEEDS).map(|offset| mutation.first_seed() + offset);
-    std::iter::once(mutation.known_seed())
-        .chain(others)
+    search_order(mutation)
         .map(|seed| run(seed, Some(mutation)))
         .find(|report| report.violation.is_some())
+}
+
+/// The seeds with the same profile of faults as the known one come first, because most rules show
+/// in only one profile.
+pub(crate) fn search_order(mutation: Mutation) -> impl Iterator<Item = u64> {
+    let known_seed = mutation.known_seed();
+    let mut others: Vec<u64> = (mutation.first_seed()..mutation.first_seed() + MAX_SEEDS).collect();
+    others.sort_by_key(|seed| seed % PROFILE_PERIOD != known_seed % PROFILE_PERIOD);
+    std::iter::once(known_seed).chain(others)
 }

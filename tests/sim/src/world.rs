@@ -32,6 +32,7 @@ use crate::process::SimProcess;
 use crate::raft::AbstractRaft;
 use crate::renewal_failures::LostCall;
 use crate::rng::SeededRng;
+use crate::sdk::{SdkEvent, SdkProgram};
 use crate::tenants::TenantOracle;
 use crate::waiters::FairnessTracker;
 
@@ -47,6 +48,7 @@ pub(crate) struct SimWorld {
     /// All processes that ever ran, including those that have ended.
     pub(crate) processes: Vec<SimProcess>,
     pub(crate) engines: Vec<SimEngine>,
+    pub(crate) sdk: Option<SdkProgram>,
     pub(crate) partitions: PartitionTable,
     /// For each sender and receiver: the latest arrival of a message so far. It shows reordering.
     pub(crate) last_arrival: BTreeMap<(NetworkPeer, NetworkPeer), TrueTime>,
@@ -161,6 +163,7 @@ impl SimWorld {
             machines: Vec::new(),
             processes: Vec::new(),
             engines: Vec::new(),
+            sdk: None,
             partitions: PartitionTable::default(),
             last_arrival: BTreeMap::new(),
             is_healed: false,
@@ -211,6 +214,7 @@ impl SimWorld {
         for engine in 0..=self.plan.engines {
             self.add_engine(engine);
         }
+        self.start_sdk();
         let mut bootstrap =
             self.entitlements.bootstrap_commands(&self.plan, &self.machines, &mut self.rng);
         self.plan_tenant_faults(&mut bootstrap);
@@ -366,7 +370,8 @@ impl SimWorld {
     /// ended. Returns whether it did either.
     fn defer_or_drop(&mut self, at: TrueTime, event: &SimEvent) -> bool {
         let process = match event {
-            SimEvent::AtMachine { machine, .. } => self.machines[*machine].process,
+            SimEvent::AtMachine { machine, .. }
+            | SimEvent::Sdk(SdkEvent::AtMachine { machine, .. }) => self.machines[*machine].process,
             SimEvent::AtProcess { process, .. }
             | SimEvent::PeerTimeout { process, .. }
             | SimEvent::ProcessWake { process }
@@ -379,6 +384,7 @@ impl SimWorld {
             | SimEvent::EngineWake { .. }
             | SimEvent::LastRenewalDue { .. }
             | SimEvent::Resume { .. }
+            | SimEvent::Sdk(SdkEvent::Wake | SdkEvent::Completed { .. })
             | SimEvent::RaftTick
             | SimEvent::Commit { .. }
             | SimEvent::Fault(_)
@@ -418,6 +424,7 @@ impl SimWorld {
                 self.resume(process);
                 self.update_health();
             }
+            SimEvent::Sdk(event) => self.on_sdk_event(event),
             SimEvent::RaftTick => self.on_raft_tick(),
             SimEvent::Commit { term, index } => self.on_commit(term, index),
             SimEvent::Apply { process, up_to, by_snapshot } => {

@@ -14,8 +14,8 @@ use leasehold_results::LayerResults;
 use leasehold_sim::crowd::{self, CrowdSize};
 use leasehold_sim::{
     MAX_SEEDS, Mutation, SeedReport, SeedsSummary, digest, find_detecting_seed, missing_kinds,
-    results, run_many, run_metering_many, run_tenants_many, run_traced, unknown_kinds, vendor,
-    witness,
+    results, run_many, run_metering_many, run_tenants_many, run_traced, service, unknown_kinds,
+    vendor, witness,
 };
 
 const USAGE: &str = "usage:
@@ -26,6 +26,7 @@ const USAGE: &str = "usage:
   leasehold-sim --metering FIRST..END [--results FILE]
   leasehold-sim --vendor FIRST..END [--results FILE]
   leasehold-sim --witness FIRST..END [--results FILE]
+  leasehold-sim --service FIRST..END [--results FILE]
   leasehold-sim --digest FIRST..END
   leasehold-sim --crowd [FEATURES CALLS]
 RULE is a number of the list that `leasehold-sim --mutations` prints.";
@@ -151,7 +152,14 @@ struct SimLayer {
     requires_all_kinds: bool,
 }
 
-static LAYERS: [SimLayer; 5] = [
+static LAYERS: [SimLayer; 6] = [
+    SimLayer {
+        option: "--service",
+        name: "service",
+        run: service::run_many,
+        results: results::service,
+        requires_all_kinds: false,
+    },
     SimLayer {
         option: "--tenants",
         name: "tenants",
@@ -271,13 +279,17 @@ fn print_summary(summary: &SeedsSummary, requires_all_kinds: bool) -> Result<Exi
     writeln!(out, "{seeds} seeds, {failed} of them failed")?;
     let missing = if requires_all_kinds { missing_kinds(summary) } else { Vec::new() };
     let unknown = if requires_all_kinds { unknown_kinds(summary) } else { Vec::new() };
-    for (kinds, problem) in [(missing.join("; "), "never seen"), (unknown.join("; "), "not known")]
-    {
+    let missed = service::missed_goals(summary);
+    for (kinds, problem) in [
+        (missed.join("; "), "goals missed"),
+        (missing.join("; "), "never seen"),
+        (unknown.join("; "), "not known"),
+    ] {
         if !kinds.is_empty() {
             writeln!(out, "{problem}: {kinds}")?;
         }
     }
-    let has_passed = failed == 0 && missing.is_empty() && unknown.is_empty();
+    let has_passed = failed == 0 && missed.is_empty() && missing.is_empty() && unknown.is_empty();
     Ok(if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 

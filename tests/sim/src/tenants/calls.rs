@@ -255,7 +255,8 @@ impl SimWorld {
                 catalog.reserved_parts.values().any(|part| part.tenant != denial.tenant)
             }
             PolicyRule::Evicted | PolicyRule::TooOld => {
-                request.lines.is_empty() && denial.reason == DenialKind::ReceiptExpired
+                let is_new_call = !request.lines.is_empty() && request.receipt.is_empty();
+                !is_new_call && denial.reason == DenialKind::ReceiptExpired
             }
         };
         if !is_true {

@@ -11,6 +11,7 @@ use leasehold_core::ledger::command::{AllocationAction, Command};
 
 use super::nodes::{NodeProcess, PEER_TIMEOUT_MS};
 use super::{MESSAGE_MS, NODES, Testbed, TestbedEvent};
+use crate::service::tampering::{mutate_operation, on_election};
 use crate::tenants::tampering::mutate_requests;
 
 const COMMIT_MS: u64 = 4;
@@ -61,7 +62,12 @@ impl<Timer> Testbed<Timer> {
         };
         self.last_term += 1;
         let term = self.last_term;
-        let allocator = Allocator::new(self.now());
+        let now = self.now();
+        let forged = on_election(self.mutation, &mut self.replica, now.steady);
+        if !forged.is_empty() {
+            self.propose(forged);
+        }
+        let allocator = Allocator::new(now);
         self.leader = Some(TestbedLeader { node, term, allocator, requests: BTreeMap::new() });
         self.schedule(0, TestbedEvent::AllocatorWake { term });
     }
@@ -116,6 +122,7 @@ impl<Timer> Testbed<Timer> {
             }
             PeerRequest::Operate(mut operation) => {
                 mutate_requests(self.mutation, &self.replica.ledger, &mut operation.requests);
+                mutate_operation(self.mutation, &mut operation);
                 let is_reclaim =
                     |action: &&AllocationAction| matches!(action, AllocationAction::Reclaim { .. });
                 self.traffic.reclaims += operation.actions.iter().filter(is_reclaim).count() as u64;

@@ -2,7 +2,7 @@
 //! real grantors, the real allocator, and a log that commits every entry after a fixed delay. All
 //! nodes share one replica of the ledger. Time is in milliseconds.
 //!
-//! A driver (`crowd`, `witness`, a scene) owns the engines and injects the faults. It calls
+//! A driver (`crowd`, `service`, `witness`, a scene) owns the engines and injects the faults. It calls
 //! [`Testbed::next_event`] in a loop.
 //!
 //! | file | contents |
@@ -10,11 +10,14 @@
 //! | `leader` | elections, the log and the allocator |
 //! | `nodes` | grantors, and the messages between them |
 //! | `service`, `wire` | the nodes' gRPC service for engines |
+//! | `client`, `stage` | engines for drivers: the SDK, and one that follows a script |
 
+pub(crate) mod client;
 mod leader;
 mod nodes;
 mod service;
-mod wire;
+pub(crate) mod stage;
+pub(crate) mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +27,8 @@ use leasehold_core::entitlement::{LicenseSet, SigningKey};
 use leasehold_core::grantor::message::{PeerRequest, PeerRequestKey, PeerResponse};
 use leasehold_core::id::NodeId;
 use leasehold_core::ledger::command::Command;
-use leasehold_core::ledger::{NodeView, Replica, SupportedLevels};
+use leasehold_core::ledger::{NodeView, Replica, SupportedLevels, TenantCommand};
+use leasehold_core::tenants::{Policy, TenantRules};
 use leasehold_core::time::{Moment, Now, Timings};
 use nodes::{NodeProcess, TestbedNode};
 use service::PartialResponse;
@@ -35,6 +39,7 @@ use crate::entitlements::{bootstrap_command, install_command, parse};
 use crate::event::EngineIndex;
 use crate::message_mutations::map_view;
 use crate::mutation::Mutation;
+use crate::service::tampering as service_tampering;
 use crate::tenants::tampering;
 
 pub(crate) const NODES: usize = 3;
@@ -52,11 +57,11 @@ pub(crate) struct Testbed<Timer> {
     pub(crate) nodes: Vec<TestbedNode>,
     /// Requests of these engines to these nodes are lost.
     pub(crate) cut_links: BTreeSet<(EngineIndex, NodeIndex)>,
-    /// This engine's renewals are lost.
+    /// The renewals of this engine's running calls are lost.
     pub(crate) engine_without_renewals: Option<EngineIndex>,
     /// This node's answers to engines are lost.
     pub(crate) mute_node: Option<NodeIndex>,
-    /// Only the mutations for tenants have an effect.
+    /// Only the mutations for tenants and of `service` have an effect.
     pub(crate) mutation: Option<Mutation>,
     pub(crate) traffic: ClusterTraffic,
     pub(crate) violations: Vec<String>,
@@ -195,6 +200,7 @@ impl<Timer> Testbed<Timer> {
                 TestbedEvent::Committed { term, token, mut commands } => {
                     for command in &mut commands {
                         tampering::mutate_command(self.mutation, &self.replica.ledger, command);
+                        service_tampering::mutate_command(self.mutation, command);
                     }
                     self.on_committed(term, token, &commands);
                 }
@@ -207,6 +213,17 @@ impl<Timer> Testbed<Timer> {
     pub(crate) fn install(&mut self, sets: Vec<LicenseSet>) {
         let serial = self.replica.ledger.entitlement_serial().unwrap_or(0) + 1;
         self.propose(vec![install_command(&SigningKey::from_bytes(&VENDOR_KEY), serial, sets)]);
+    }
+
+    /// Proposes the next policy.
+    pub(crate) fn set_policy<'a>(
+        &mut self,
+        tenants: impl IntoIterator<Item = (&'a str, TenantRules)>,
+    ) {
+        let tenants = tenants.into_iter().map(|(name, rules)| (parse(name), rules));
+        let policy = Policy { tenants: tenants.collect() };
+        let after = self.replica.ledger.policy().revision();
+        self.propose(vec![Command::Tenants(TenantCommand::SetPolicy { after, policy })]);
     }
 
     pub(crate) fn set_timer(&mut self, after_ms: u64, timer: Timer) {
@@ -224,6 +241,7 @@ impl<Timer> Testbed<Timer> {
 
     fn mutated_view(&self, mut view: NodeView) -> NodeView {
         tampering::mutate_view(self.mutation, &self.replica.ledger, &mut view);
+        service_tampering::mutate_view(self.mutation, &mut view);
         view
     }
 

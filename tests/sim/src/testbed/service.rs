@@ -9,12 +9,13 @@ use leasehold_client::state_machine::{
 use leasehold_core::grantor::message::{EngineUsage, GrantorResponse, ResponseTicket};
 use leasehold_core::grantor::{Bearer, EngineKey, EngineSlot, Grantor};
 use leasehold_core::id::ClientId;
-use leasehold_core::time::{Moment, Now};
+use leasehold_core::time::Now;
 
 use super::nodes::{NodeProcess, TicketOwner};
-use super::wire::{self, CLIENT};
+use super::wire::{self, CLIENT, EncodeAnswers};
 use super::{MESSAGE_MS, Testbed, TestbedEvent};
 use crate::event::EngineIndex;
+use crate::service::tampering::mutate_items;
 
 /// The result of a request that an engine has sent.
 #[derive(Debug)]
@@ -33,8 +34,6 @@ pub(super) struct PartialResponse {
     remaining: usize,
 }
 
-type EncodeAnswers = fn(Vec<GrantorResponse>, Moment) -> RpcAnswers;
-
 /// All engines are in one IPv6 network, so the nodes' limits take them for one client.
 pub(crate) fn engine_address(engine: EngineIndex) -> IpAddr {
     Ipv6Addr::from((0x2001_0db8 << 96) + engine as u128 + 1).into()
@@ -45,8 +44,8 @@ impl<Timer> Testbed<Timer> {
         self.awaited_rpcs.insert((engine, rpc.id));
         let timeout = RpcFailure { was_not_done: false, detail: "no answer in time".to_owned() };
         self.complete_rpc(rpc.deadline_ms, engine, rpc.id, Err(timeout));
-        let is_lost_renewal =
-            self.engine_without_renewals == Some(engine) && matches!(rpc.items, RpcItems::Renew(_));
+        let is_lost_renewal = self.engine_without_renewals == Some(engine)
+            && matches!(&rpc.items, RpcItems::Renew(items) if items.iter().any(|item| !item.is_last));
         if !is_lost_renewal && !self.cut_links.contains(&(engine, rpc.node)) {
             self.schedule(MESSAGE_MS, TestbedEvent::FromEngine(engine, rpc));
         }
@@ -75,7 +74,8 @@ impl<Timer> Testbed<Timer> {
     }
 
     pub(super) fn on_engine_rpc(&mut self, engine: EngineIndex, rpc: OutgoingRpc) {
-        let OutgoingRpc { id, node, items, .. } = rpc;
+        let OutgoingRpc { id, node, mut items, .. } = rpc;
+        mutate_items(self.mutation, &mut items);
         let Some(grantor) = &self.nodes[node].grantor else {
             // A machine that is on refuses the connection. If it is off, the RPC times out.
             if !self.nodes[node].is_powered_off {

@@ -13,6 +13,8 @@ use crate::entitlements::parse;
 
 pub(super) const CLIENT: ClientId = ClientId(1);
 
+pub(crate) type EncodeAnswers = fn(Vec<GrantorResponse>, Moment) -> RpcAnswers;
+
 const REASONS: [(DenialKind, v1::Reason); 15] = [
     (DenialKind::Exhausted, v1::Reason::Exhausted),
     (DenialKind::Quota, v1::Reason::Quota),
@@ -57,19 +59,19 @@ pub(super) fn decode_failure(failure: &v1::EngineFailure) -> ReportedFailure {
     }
 }
 
-pub(super) fn encode_checkouts(answers: Vec<GrantorResponse>, now: Moment) -> RpcAnswers {
+pub(crate) fn encode_checkouts(answers: Vec<GrantorResponse>, now: Moment) -> RpcAnswers {
     RpcAnswers::Checkout(answers.into_iter().map(|answer| encode_checkout(answer, now)).collect())
 }
 
-pub(super) fn encode_renewals(answers: Vec<GrantorResponse>, now: Moment) -> RpcAnswers {
+pub(crate) fn encode_renewals(answers: Vec<GrantorResponse>, now: Moment) -> RpcAnswers {
     RpcAnswers::Renew(answers.into_iter().map(|answer| encode_renewal(answer, now)).collect())
 }
 
-pub(super) fn encode_checkins(answers: Vec<GrantorResponse>, _: Moment) -> RpcAnswers {
+pub(crate) fn encode_checkins(answers: Vec<GrantorResponse>, _: Moment) -> RpcAnswers {
     RpcAnswers::Checkin(answers.iter().map(encode_checkin).collect())
 }
 
-fn decode_request_id(bytes: &[u8]) -> RequestId {
+pub(crate) fn decode_request_id(bytes: &[u8]) -> RequestId {
     RequestId(bytes.try_into().unwrap_or_default())
 }
 

@@ -8,12 +8,11 @@
 //! |---|---|
 //! | `scenes` | the licenses and the disturbances that follow from a seed |
 //! | `world` | the loop, and the callers |
-//! | `client`, `plain_client` | the two kinds of engines |
+//! | `plain_client` | the engine without the SDK |
 //! | `testimony` | what the engines saw |
 //! | `reports` | what the cluster says, from the real recorder |
 //! | `judge` | the comparison |
 
-mod client;
 mod judge;
 mod plain_client;
 mod reports;

@@ -9,9 +9,9 @@ use leasehold_client::state_machine::{
 use leasehold_core::time::{ENGINE_DRIFT_PPM, shorten_for_drift};
 use leasehold_wire::v1::{self, checkin_answer, checkout_answer, renew_answer};
 
-use super::client::{CallNews, LicenseClient};
-use super::world::WitnessCluster;
+use super::world::{WitnessCluster, WitnessTimer};
 use crate::event::EngineIndex;
+use crate::testbed::client::{CallNews, LicenseClient};
 use crate::testbed::{CompletedRpc, NODES, SDK_TIMEOUTS};
 
 /// The pause after each node has been asked.
@@ -75,7 +75,7 @@ impl PlainClient {
     }
 }
 
-impl LicenseClient for PlainClient {
+impl LicenseClient<WitnessTimer> for PlainClient {
     fn begin_call(&mut self, now_ms: u64, terms: CheckoutTerms) -> CheckoutKey {
         self.last_number += 1;
         let request_id = self.first_request_id.wrapping_add(self.last_number.into());

@@ -42,7 +42,7 @@ pub(super) enum SceneKind {
     AnswersLost,
     /// An engine with the SDK reaches no node.
     EngineCutOff,
-    /// An engine with the SDK reaches the nodes, but none of its renewals does.
+    /// An engine with the SDK reaches the nodes, but no renewal of a running call does.
     RenewalsLost,
     EngineCrash,
     /// A node is killed, and starts again at once.

@@ -10,7 +10,6 @@ use leasehold_core::usage::history::POLL_INTERVAL_MS;
 use leasehold_wire::v1::{self, checkout_answer};
 
 use super::CountingMutation;
-use super::client::{CallNews, LicenseClient, SdkClient};
 use super::judge::Judge;
 use super::plain_client::PlainClient;
 use super::reports::{ClusterReports, MAX_POLL_DELAY_MS};
@@ -20,6 +19,7 @@ use crate::clock::{LocalClock, NOON_TO_MIDNIGHT_MS, SECOND};
 use crate::event::EngineIndex;
 use crate::event_counts::EventCounts;
 use crate::rng::SeededRng;
+use crate::testbed::client::{CallNews, LicenseClient, SdkClient};
 use crate::testbed::{CompletedRpc, DriverEvent, NODES, SDK_TIMEOUTS, Testbed};
 
 /// With these, about 60 of the 100 units are in use. In a rush, callers want 250.
@@ -55,7 +55,7 @@ pub(super) struct WitnessWorld {
 }
 
 struct WitnessEngine {
-    client: Box<dyn LicenseClient>,
+    client: Box<dyn LicenseClient<WitnessTimer>>,
     calls: BTreeMap<CheckoutKey, CallStage>,
     next_wake: u64,
     takes_callers: bool,
@@ -312,7 +312,7 @@ impl WitnessWorld {
 impl WitnessEngine {
     fn new(engine: EngineIndex, rng: &mut SeededRng) -> Self {
         let first_request_id = u128::from_be_bytes(rng.bytes16());
-        let client: Box<dyn LicenseClient> = if engine < NODES {
+        let client: Box<dyn LicenseClient<WitnessTimer>> = if engine < NODES {
             Box::new(SdkClient::new(engine, first_request_id))
         } else {
             Box::new(PlainClient::new(engine, first_request_id))

@@ -11,9 +11,10 @@ fn no_call_is_lost_when_nodes_with_thousands_of_calls_die_or_stop() {
     let no_violations: [String; 0] = [];
     assert_eq!(report.violations, no_violations);
     let traffic = &report.traffic;
-    // Each call of the two nodes moved, and some moved back.
+    // Each call of the two nodes moved, some of them twice. Each hand-over begins with a reclaim, too.
     let moved = 2 * CrowdSize::SMALL.calls as u64;
-    assert!((moved..2 * moved).contains(&traffic.reclaims), "{} reclaims", traffic.reclaims);
+    let reclaims = traffic.reclaims - traffic.hand_overs;
+    assert!((moved..moved * 3 / 2).contains(&reclaims), "{reclaims} reclaims");
     // Afterwards, most of them returned to their own node. Others had ended.
     assert!((moved / 2..moved).contains(&traffic.hand_overs), "{} hand-overs", traffic.hand_overs);
     assert!(

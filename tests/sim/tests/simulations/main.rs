@@ -3,5 +3,6 @@
 mod crowd;
 mod mutations;
 mod seeds;
+mod service;
 mod vendor;
 mod witness;

@@ -6,34 +6,32 @@ use std::collections::BTreeMap;
 
 use leasehold_client::state_machine::{NodeIndex, OutgoingRpc, RpcAnswers, RpcId, RpcItems};
 use leasehold_core::entitlement::LicenseSet;
-use leasehold_core::ledger::TenantCommand;
-use leasehold_core::ledger::command::Command;
 use leasehold_core::receipt::Receipt;
-use leasehold_core::tenants::{Policy, TenantRules};
+use leasehold_core::tenants::TenantRules;
 use leasehold_wire::v1;
 
 use crate::clock::LocalClock;
-use crate::entitlements::{first_receipt_key, parse};
+use crate::entitlements::first_receipt_key;
 use crate::mutation::Mutation;
 use crate::tenants::tampering::mutated_receipt;
 use crate::testbed::{CompletedRpc, DriverEvent, NODES, Testbed};
 
-pub(super) const FEATURE: &str = "asr.tier1";
+pub(crate) const FEATURE: &str = "asr.tier1";
 const RENEW_AFTER_MS: u64 = 10_000;
 const RETRY_MS: u64 = 500;
 const RPC_TIMEOUT_MS: u64 = 2_000;
 /// After this time, all nodes have confirmed a change, and returned the units that it takes.
-pub(super) const SETTLE_MS: u64 = 4_000;
+pub(crate) const SETTLE_MS: u64 = 4_000;
 /// How many different requests of one client the queue for licenses has room for.
-pub(super) const QUEUE_KEYS_PER_CLIENT: u64 = 128;
+pub(crate) const QUEUE_KEYS_PER_CLIENT: u64 = 128;
 
-pub(super) enum StageTimer {
+pub(crate) enum StageTimer {
     Renew(RpcId),
     EndOfWait,
 }
 
-pub(super) struct SceneStage {
-    pub(super) cluster: Testbed<StageTimer>,
+pub(crate) struct SceneStage {
+    pub(crate) cluster: Testbed<StageTimer>,
     /// By the RPC that began them.
     calls: BTreeMap<RpcId, StageCall>,
     /// The checkouts that have no answer yet.
@@ -54,7 +52,7 @@ struct StageCall {
 
 impl SceneStage {
     /// Node 0 is at the site `east`, and the others are at `west`.
-    pub(super) fn new(mutation: Option<Mutation>, sets: Vec<LicenseSet>) -> Self {
+    pub(crate) fn new(mutation: Option<Mutation>, sets: Vec<LicenseSet>) -> Self {
         let clock = LocalClock::new(0, 0);
         let machines = ["east", "west", "west"].map(|site| (site, clock.clone()));
         let mut cluster = Testbed::new(clock, machines, sets);
@@ -70,19 +68,16 @@ impl SceneStage {
         stage
     }
 
-    pub(super) fn set_policy<'a>(
+    pub(crate) fn set_policy<'a>(
         &mut self,
         tenants: impl IntoIterator<Item = (&'a str, TenantRules)>,
     ) {
-        let tenants = tenants.into_iter().map(|(name, rules)| (parse(name), rules));
-        let policy = Policy { tenants: tenants.collect() };
-        let after = self.cluster.replica.ledger.policy().revision();
-        self.cluster.propose(vec![Command::Tenants(TenantCommand::SetPolicy { after, policy })]);
+        self.cluster.set_policy(tenants);
         self.wait(SETTLE_MS);
     }
 
     /// Sends a checkout, and does not wait for the answer.
-    pub(super) fn request(&mut self, node: NodeIndex, tenant: &str, units: u64, wait_ms: u64) {
+    pub(crate) fn request(&mut self, node: NodeIndex, tenant: &str, units: u64, wait_ms: u64) {
         let has_one_queue = matches!(
             self.cluster.mutation,
             Some(Mutation::CapsShareOneQueue | Mutation::ReservationWithoutRoom)
@@ -90,20 +85,38 @@ impl SceneStage {
         if has_one_queue && self.unanswered() >= QUEUE_KEYS_PER_CLIENT {
             return;
         }
-        let item = v1::CheckoutItem {
+        self.send_checkout(node, self.checkout_item(tenant, units, wait_ms));
+    }
+
+    /// Like [`SceneStage::request`], for a call whose license has lapsed.
+    pub(crate) fn request_replacement(&mut self, node: NodeIndex, tenant: &str, receipt: Vec<u8>) {
+        let item = self.checkout_item(tenant, 1, 0);
+        self.send_checkout(node, v1::CheckoutItem { replaced_receipt: receipt.into(), ..item });
+    }
+
+    /// Leaves the renewals and the check-in of the oldest call to the script.
+    pub(crate) fn take_receipt(&mut self) -> Option<Vec<u8>> {
+        self.calls.pop_first().map(|(_, call)| call.receipt)
+    }
+
+    fn checkout_item(&self, tenant: &str, units: u64, wait_ms: u64) -> v1::CheckoutItem {
+        v1::CheckoutItem {
             request_id: u128::from(self.last_rpc + 1).to_be_bytes().to_vec().into(),
             lines: vec![v1::CheckoutLine { feature: FEATURE.to_owned(), units }],
             wait_ms,
             tenant: tenant.to_owned(),
             ..Default::default()
-        };
-        let id = self.send(node, wait_ms, RpcItems::Checkout(vec![item]));
-        let call = StageCall { tenant: tenant.to_owned(), node, ..StageCall::default() };
+        }
+    }
+
+    fn send_checkout(&mut self, node: NodeIndex, item: v1::CheckoutItem) {
+        let call = StageCall { tenant: item.tenant.clone(), node, ..StageCall::default() };
+        let id = self.send(node, item.wait_ms, RpcItems::Checkout(vec![item]));
         self.requested.insert(id, call);
     }
 
     /// Tries to begin calls of one unit, one after the other. Returns how many were granted.
-    pub(super) fn begin_calls(&mut self, node: NodeIndex, tenant: &str, count: u64) -> u64 {
+    pub(crate) fn begin_calls(&mut self, node: NodeIndex, tenant: &str, count: u64) -> u64 {
         let mut granted = 0;
         for _ in 0..count {
             let id = self.last_rpc + 1;
@@ -117,7 +130,7 @@ impl SceneStage {
     }
 
     /// Checks in the oldest calls of a tenant.
-    pub(super) fn end_calls(&mut self, tenant: &str, count: u64) {
+    pub(crate) fn end_calls(&mut self, tenant: &str, count: u64) {
         for _ in 0..count {
             let oldest = self.calls.extract_if(.., |_, call| call.tenant == tenant).next();
             let Some((_, call)) = oldest else { return };
@@ -125,11 +138,11 @@ impl SceneStage {
         }
     }
 
-    pub(super) fn running(&self) -> u64 {
+    pub(crate) fn running(&self) -> u64 {
         self.calls.len() as u64
     }
 
-    pub(super) fn running_on_reserved_units(&self) -> u64 {
+    pub(crate) fn running_on_reserved_units(&self) -> u64 {
         let key = first_receipt_key();
         let receipts =
             self.calls.values().filter_map(|call| Receipt::open(&call.receipt, &key).ok());
@@ -137,11 +150,11 @@ impl SceneStage {
             as u64
     }
 
-    pub(super) fn unanswered(&self) -> u64 {
+    pub(crate) fn unanswered(&self) -> u64 {
         self.requested.len() as u64
     }
 
-    pub(super) fn wait(&mut self, duration_ms: u64) {
+    pub(crate) fn wait(&mut self, duration_ms: u64) {
         self.cluster.set_timer(duration_ms, StageTimer::EndOfWait);
         while let Some(event) = self.cluster.next_event() {
             match event {
@@ -153,21 +166,21 @@ impl SceneStage {
     }
 
     /// Compares what the engine has seen with what the script expects.
-    pub(super) fn require(&self, subject: &str, seen: u64, expected: u64) -> Result<(), String> {
+    pub(crate) fn require(&self, subject: &str, seen: u64, expected: u64) -> Result<(), String> {
         if let Some(violation) = self.cluster.violations.first() {
             return Err(violation.clone());
         }
         if seen == expected { Ok(()) } else { Err(format!("{subject}: {seen}, not {expected}")) }
     }
 
-    fn send(&mut self, node: NodeIndex, wait_ms: u64, items: RpcItems) -> RpcId {
+    pub(crate) fn send(&mut self, node: NodeIndex, wait_ms: u64, items: RpcItems) -> RpcId {
         self.last_rpc += 1;
         let deadline_ms = wait_ms + RPC_TIMEOUT_MS;
         self.cluster.send_rpc(0, OutgoingRpc { id: self.last_rpc, node, deadline_ms, items });
         self.last_rpc
     }
 
-    fn check_in(&mut self, node: NodeIndex, receipt: Vec<u8>) {
+    pub(crate) fn check_in(&mut self, node: NodeIndex, receipt: Vec<u8>) {
         let item = v1::CheckinItem { receipt: receipt.into(), ..Default::default() };
         self.send(node, 0, RpcItems::Checkin(vec![item]));
     }

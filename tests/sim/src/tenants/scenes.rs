@@ -5,18 +5,16 @@
 //! The ledger divides pools inside `apply`, where no message can be changed. So the mutations of
 //! those rules give it the policy or entitlement that yields the wrong division.
 
-mod stage;
-
 use leasehold_core::entitlement::{FeatureLine, LicenseSet, SetKind};
 use leasehold_core::id::ShortText;
 use leasehold_core::tenants::{ANY_CLIENT, TenantRules};
 use leasehold_core::units::Units;
-use stage::{FEATURE, QUEUE_KEYS_PER_CLIENT, SETTLE_MS, SceneStage};
 
 use super::{FIRST_TENANT_SEED, tampering};
 use crate::entitlements::{parse, production_set};
 use crate::event_counts::EventCounts;
 use crate::mutation::Mutation;
+use crate::testbed::stage::{FEATURE, QUEUE_KEYS_PER_CLIENT, SETTLE_MS, SceneStage};
 
 /// The beginning of each violation.
 pub(crate) const SCENE_PREFIX: &str = "scene: ";

@@ -4,24 +4,23 @@ use leasehold_client::state_machine::{
     CheckoutKey, CheckoutTerms, ClientMachine, ClientNotice, Router,
 };
 
-use super::world::WitnessCluster;
 use crate::event::EngineIndex;
-use crate::testbed::{CompletedRpc, NODES, SDK_TIMEOUTS};
+use crate::testbed::{CompletedRpc, NODES, SDK_TIMEOUTS, Testbed};
 
 /// The pause after a report of failures, as in the SDK's task.
 const REPORT_INTERVAL_MS: u64 = 500;
 
-pub(super) trait LicenseClient {
+pub(crate) trait LicenseClient<Timer> {
     fn begin_call(&mut self, now_ms: u64, terms: CheckoutTerms) -> CheckoutKey;
     fn end_call(&mut self, now_ms: u64, key: CheckoutKey);
     fn on_rpc_completed(&mut self, now_ms: u64, rpc: CompletedRpc);
     /// Sends what is due, and returns what has happened to calls.
-    fn poll(&mut self, cluster: &mut WitnessCluster) -> Vec<(CheckoutKey, CallNews)>;
+    fn poll(&mut self, cluster: &mut Testbed<Timer>) -> Vec<(CheckoutKey, CallNews)>;
     fn next_wake(&self) -> Option<u64>;
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum CallNews {
+pub(crate) enum CallNews {
     Licensed,
     WentWithout,
     LostLicense,
@@ -29,7 +28,7 @@ pub(super) enum CallNews {
     CheckedIn,
 }
 
-pub(super) struct SdkClient {
+pub(crate) struct SdkClient {
     engine: EngineIndex,
     machine: ClientMachine,
     next_report_ms: u64,
@@ -37,14 +36,14 @@ pub(super) struct SdkClient {
 }
 
 impl SdkClient {
-    pub(super) fn new(engine: EngineIndex, first_request_id: u128) -> Self {
+    pub(crate) fn new(engine: EngineIndex, first_request_id: u128) -> Self {
         let is_near: Vec<bool> = (0..NODES).map(|node| node == engine % NODES).collect();
         let router = Router::new(&is_near, SDK_TIMEOUTS.call_ms, engine as u64);
         let machine = ClientMachine::new(SDK_TIMEOUTS, router, first_request_id);
         Self { engine, machine, next_report_ms: 0, failed_reports: 0 }
     }
 
-    fn report_failures(&mut self, cluster: &mut WitnessCluster) {
+    fn report_failures<Timer>(&mut self, cluster: &mut Testbed<Timer>) {
         let Some(report) = self.machine.failure_report(cluster.now_ms) else { return };
         self.next_report_ms = cluster.now_ms + REPORT_INTERVAL_MS;
         let node = (report.node + self.failed_reports) % NODES;
@@ -58,7 +57,7 @@ impl SdkClient {
     }
 }
 
-impl LicenseClient for SdkClient {
+impl<Timer> LicenseClient<Timer> for SdkClient {
     fn begin_call(&mut self, now_ms: u64, terms: CheckoutTerms) -> CheckoutKey {
         self.machine.checkout(now_ms, terms).expect("only some hundred callers wait")
     }
@@ -71,7 +70,7 @@ impl LicenseClient for SdkClient {
         self.machine.on_call_ended(now_ms, rpc.id, rpc.result);
     }
 
-    fn poll(&mut self, cluster: &mut WitnessCluster) -> Vec<(CheckoutKey, CallNews)> {
+    fn poll(&mut self, cluster: &mut Testbed<Timer>) -> Vec<(CheckoutKey, CallNews)> {
         self.machine.tick(cluster.now_ms);
         self.machine.take_calls().into_iter().for_each(|rpc| cluster.send_rpc(self.engine, rpc));
         self.machine.take_calls_to_abort().for_each(|id| cluster.abort_rpc(self.engine, id));

@@ -1,0 +1,186 @@
+//! The faults of the service simulation, and what each may cost. Each run must be back to normal in
+//! time. A run has only some hundred callers, so the share of denied ones is judged over all runs.
+
+use leasehold_client::state_machine::NodeIndex;
+
+use super::LOADS;
+use crate::event_counts::EventCounts;
+use crate::runner::SeedsSummary;
+use crate::testbed::NODES;
+
+/// This many consecutive seeds have each fault with and without a cap.
+pub const CASES: u64 = 2 * ServiceFault::ALL.len() as u64;
+
+/// A node of a rolling restart is down for half of this time.
+const RESTART_INTERVAL_MS: u64 = 6_000;
+/// Longer than a lease, and shorter than any running call's license lasts.
+const PARTITION_MS: u64 = 15_000;
+/// Longer than a lease and a checkout together.
+const OUTAGE_MS: u64 = 45_000;
+/// How soon after an outage all callers must be served. The election takes half of it.
+const RECOVERY_MS: u64 = 3_000;
+/// A dead node's idle units are frozen for a lease and a checkout, with their allowances for drift.
+const FROZEN_MS: u64 = 42_000;
+/// The leader recalls only the units that callers wait for, and only every 250 ms. So a burst of
+/// callers at a node without units can time out, even while no node fails.
+const STRAY_DENIALS: u64 = 3;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ServiceFault {
+    RollingRestart,
+    /// A node's process dies, and its machine refuses connections.
+    Kill,
+    /// A node's machine answers nothing.
+    PowerOff,
+    /// All nodes are cut off from each other.
+    Partition,
+    /// Two nodes are dead until all licenses have expired.
+    LongOutage,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ServiceCase {
+    fault: ServiceFault,
+    pub(super) is_capped: bool,
+    victim: NodeIndex,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum FaultStep {
+    Stop,
+    Kill,
+    PowerOff,
+    Start,
+    SetIsolated(bool),
+}
+
+/// What the engines saw of one feature. Times are arrivals of callers, from the start of the fault.
+#[derive(Debug, Default)]
+pub(super) struct CallerRecord {
+    pub(super) served_ms: Vec<u64>,
+    pub(super) denied_ms: Vec<u64>,
+    pub(super) lost_calls: u64,
+}
+
+/// The cases and loads in which too many callers were denied.
+#[must_use]
+pub fn missed_goals(summary: &SeedsSummary) -> Vec<String> {
+    let mut missed = Vec::new();
+    for case in (0..CASES).map(ServiceCase::of_seed) {
+        for (lines, max_per_mille) in LOADS.into_iter().zip(case.max_denied_per_mille()) {
+            let name = case.name(lines);
+            let callers = summary.event_counts.get(&format!("{name}: callers"));
+            let denied = summary.event_counts.get(&format!("{name}: denied"));
+            if denied * 1_000 > callers * max_per_mille {
+                missed.push(format!("{name}: {denied} of {callers} callers denied"));
+            }
+        }
+    }
+    missed
+}
+
+impl ServiceFault {
+    const ALL: [Self; 5] =
+        [Self::RollingRestart, Self::Kill, Self::PowerOff, Self::Partition, Self::LongOutage];
+}
+
+impl ServiceCase {
+    pub(super) fn of_seed(seed: u64) -> Self {
+        let number = usize::try_from(seed).unwrap_or(0);
+        Self {
+            fault: ServiceFault::ALL[number % ServiceFault::ALL.len()],
+            is_capped: seed % CASES >= CASES / 2,
+            victim: number % NODES,
+        }
+    }
+
+    /// What happens to which node, and how long after the start of the fault.
+    pub(super) fn steps(self) -> Vec<(u64, NodeIndex, FaultStep)> {
+        use FaultStep::{Kill, PowerOff, SetIsolated, Start, Stop};
+        let nodes = (0..NODES).map(|offset| (self.victim + offset) % NODES);
+        match self.fault {
+            ServiceFault::RollingRestart => nodes
+                .zip((0..).map(|turn| turn * RESTART_INTERVAL_MS))
+                .flat_map(|(node, at_ms)| {
+                    [(at_ms, node, Stop), (at_ms + RESTART_INTERVAL_MS / 2, node, Start)]
+                })
+                .collect(),
+            ServiceFault::Kill => vec![(0, self.victim, Kill)],
+            ServiceFault::PowerOff => vec![(0, self.victim, PowerOff)],
+            ServiceFault::Partition => nodes
+                .flat_map(|node| {
+                    [(0, node, SetIsolated(true)), (PARTITION_MS, node, SetIsolated(false))]
+                })
+                .collect(),
+            ServiceFault::LongOutage => {
+                nodes.take(2).flat_map(|node| [(0, node, Kill), (OUTAGE_MS, node, Start)]).collect()
+            }
+        }
+    }
+
+    /// From when on no caller may be denied.
+    pub(super) fn normal_after_ms(self) -> u64 {
+        match self.fault {
+            ServiceFault::RollingRestart => NODES as u64 * RESTART_INTERVAL_MS,
+            ServiceFault::Kill | ServiceFault::PowerOff => FROZEN_MS,
+            ServiceFault::Partition => PARTITION_MS + RECOVERY_MS,
+            ServiceFault::LongOutage => OUTAGE_MS + RECOVERY_MS,
+        }
+    }
+
+    pub(super) fn count(self, records: &[CallerRecord], counts: &mut EventCounts) {
+        for (lines, record) in LOADS.into_iter().zip(records) {
+            let name = self.name(lines);
+            counts.add(&format!("{name}: callers"), self.callers(record));
+            counts.add(&format!("{name}: denied"), record.denied_ms.len() as u64);
+            counts.add(&format!("{name}: lost calls"), record.lost_calls);
+        }
+    }
+
+    pub(super) fn judge(self, records: &[CallerRecord]) -> Result<(), String> {
+        let goals = LOADS.into_iter().zip(self.max_denied_per_mille());
+        for ((lines, max_per_mille), record) in goals.zip(records) {
+            let name = self.name(lines);
+            if record.lost_calls > 0 && self.fault != ServiceFault::LongOutage {
+                return Err(format!("{} calls lost in {name}", record.lost_calls));
+            }
+            let tolerance = if max_per_mille == 0 { 0 } else { STRAY_DENIALS };
+            let late =
+                record.denied_ms.iter().filter(|at_ms| **at_ms >= self.normal_after_ms()).count()
+                    as u64;
+            // After a rolling restart, callers return to nodes that have no units.
+            if late > if self.fault == ServiceFault::RollingRestart { tolerance } else { 0 } {
+                return Err(format!("late denial in {name}: {late} callers"));
+            }
+            let denied = record.denied_ms.len() as u64;
+            let callers = self.callers(record);
+            if denied > callers * max_per_mille / 1_000 + tolerance {
+                return Err(format!("too many denials in {name}: {denied} of {callers}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// For each of [`LOADS`]: the share of the callers until normal service that may be denied.
+    fn max_denied_per_mille(self) -> [u64; 3] {
+        match self.fault {
+            // The goal at 90 lines is none, which a cap misses: see `STRAY_DENIALS`.
+            ServiceFault::RollingRestart if self.is_capped => [0, 5, 10],
+            ServiceFault::RollingRestart => [0, 0, 10],
+            ServiceFault::Kill | ServiceFault::PowerOff => [0, 150, 200],
+            // Without a quorum, safety forbids grants.
+            ServiceFault::Partition | ServiceFault::LongOutage => [1_000; 3],
+        }
+    }
+
+    /// Callers who were served after the fault don't count, because they would dilute the share.
+    fn callers(self, record: &CallerRecord) -> u64 {
+        let served = record.served_ms.iter().filter(|at_ms| **at_ms < self.normal_after_ms());
+        (served.count() + record.denied_ms.len()) as u64
+    }
+
+    fn name(self, lines: u64) -> String {
+        let cap = if self.is_capped { " under a cap" } else { "" };
+        format!("{:?}{cap}, {lines} lines", self.fault)
+    }
+}

@@ -1,0 +1,55 @@
+//! Measures how many new callers a fault costs. A caller is *denied needlessly* if a unit was in no
+//! call during its whole attempt.
+//!
+//! Three features have 100 units each, and 70, 90 and 100 phone lines. A line has one caller at a
+//! time, so every denial is needless. The engines run the SDK, and count the denials themselves.
+//! The seed selects the fault, and whether the 100 units are a tenant's cap.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `faults` | the steps of each fault, and its goals |
+//! | `world` | the loop, and the callers |
+//! | `scenes` | scripts for rules that need an exact order of messages |
+//! | `tampering` | the mutations |
+
+mod faults;
+mod scenes;
+pub(crate) mod tampering;
+mod world;
+
+use std::ops::Range;
+
+use faults::ServiceCase;
+pub use faults::{CASES, missed_goals};
+use world::ServiceWorld;
+
+use crate::event_counts::EventCounts;
+use crate::mutation::Mutation;
+use crate::runner::{SeedProgressFn, SeedReport, SeedsSummary, run_each};
+
+/// The beginning of each violation.
+pub(crate) const SERVICE_PREFIX: &str = "service: ";
+/// The number of phone lines for each feature.
+const LOADS: [u64; 3] = [70, 90, 100];
+
+/// Runs a range of seeds on all cores.
+#[must_use]
+pub fn run_many(seeds: Range<u64>, on_progress: SeedProgressFn<'_>) -> SeedsSummary {
+    run_each(seeds, |seed| run(seed, None), on_progress)
+}
+
+pub(crate) fn run(seed: u64, mutation: Option<Mutation>) -> SeedReport {
+    let mut event_counts = EventCounts::default();
+    let verdict = scenes::run(seed, mutation).and_then(|()| {
+        let case = ServiceCase::of_seed(seed);
+        let records = ServiceWorld::new(seed, case, mutation).run()?;
+        case.count(&records, &mut event_counts);
+        case.judge(&records)
+    });
+    let violation = verdict.err().map(|finding| {
+        format!("{SERVICE_PREFIX}{finding} (`leasehold-sim --service {seed}..{}`)", seed + 1)
+    });
+    let violation = violation
+        .filter(|violation| mutation.is_none_or(|mutation| mutation.is_detected_by(violation)));
+    SeedReport { seed, violation, event_counts, ..SeedReport::default() }
+}

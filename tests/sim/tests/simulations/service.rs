@@ -1,0 +1,13 @@
+//! Short runs of the service simulation, which counts the callers that a fault costs. See
+//! `leasehold_sim::service`.
+
+use leasehold_sim::service::{CASES, missed_goals, run_many};
+
+#[test]
+fn faults_cost_no_more_callers_than_their_goals_allow() {
+    // Each case hits each of the three nodes.
+    let summary = run_many(0..3 * CASES, &|_, _| {});
+    let mut failures = missed_goals(&summary);
+    failures.extend(summary.failures.into_iter().filter_map(|report| report.violation));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
