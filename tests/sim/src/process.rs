@@ -15,7 +15,9 @@ use leasehold_core::grantor::message::{
     PeerResponse, ResponseTicket,
 };
 use leasehold_core::grantor::{Grantor, GrantorConfig};
-use leasehold_core::id::{ClientId, Epoch, NodeId, PoolId, ProcessId, RequestId, TenantId};
+use leasehold_core::id::{
+    CheckoutId, ClientId, Epoch, NodeId, PoolId, ProcessId, RequestId, TenantId,
+};
 use leasehold_core::ledger::{Catalog, Replica};
 use leasehold_core::time::{Moment, Now, Timings};
 
@@ -64,6 +66,8 @@ pub(crate) struct SimProcess {
     pub(crate) granted: BTreeSet<RequestId>,
     /// For each pool: when the node was last busy with it while a renewal waited.
     pub(crate) busy_at: BTreeMap<PoolId, TrueTime>,
+    /// When another node last asked this one to hand each checkout over.
+    pub(crate) hand_over_asked_at: BTreeMap<CheckoutId, TrueTime>,
     last_ticket: ResponseTicket,
     pub(crate) wake_at: Option<TrueTime>,
     /// How often in a row the grantor asked to be woken again at once.
@@ -137,6 +141,7 @@ impl SimProcess {
             requests: BTreeMap::new(),
             granted: BTreeSet::new(),
             busy_at: BTreeMap::new(),
+            hand_over_asked_at: BTreeMap::new(),
             last_ticket: 0,
             wake_at: None,
             idle_wakes: 0,
@@ -284,6 +289,9 @@ impl SimWorld {
                 self.on_allocator_request(process, from, rpc_id, request);
             }
             SimPeerRequest::HandOver { receipt, to } => {
+                if let Ok(receipt) = self.receipt_keys.open(&receipt) {
+                    self.processes[process].hand_over_asked_at.insert(receipt.checkout, self.now);
+                }
                 let reply_to = SimReplyTo::Peer { process: from, rpc_id };
                 let ticket = self.new_ticket(process, reply_to, u64::MAX);
                 self.processes[process].grantor.handle_hand_over(now, &receipt, to, ticket);

@@ -129,7 +129,11 @@ impl SimWorld {
         let EngineStage::Licensed(licensed) = &self.engines[engine].stage else { return None };
         let receipt = self.receipt_keys.open(&licensed.receipt).ok()?;
         let moved_at = self.moved_at.get(&receipt.checkout).copied();
-        if moved_at.is_some_and(|at| at + MOVE_TIMEOUT > from) {
+        // A late renewal at another node may have begun a hand-over that is not committed yet.
+        let leaving_since = self.machines[machine].process.and_then(|process| {
+            self.processes[process].hand_over_asked_at.get(&receipt.checkout).copied()
+        });
+        if moved_at.max(leaving_since).is_some_and(|at| at + MOVE_TIMEOUT > from) {
             return Some(MOVING);
         }
         let asked_at = from.max(self.now.saturating_sub(REQUEST_TIMEOUT));
