@@ -59,6 +59,7 @@ pub(crate) fn start(
                 tracing::error!(
                     actor = name,
                     lasted = ?stalled_for,
+                    has_disk_stalled,
                     "a part of this node hangs, so the process aborts: check the data disk and the \
                      machine's load, or report this bug"
                 );

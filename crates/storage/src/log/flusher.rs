@@ -45,7 +45,7 @@ pub(super) struct Flusher {
 impl Flusher {
     /// Runs until every sender is dropped. By then, every write that waits is on disk.
     pub(super) fn run(mut self) {
-        // `durable` is how far the log is synced. The tail file lags behind it by up to a second.
+        // `durable` is how far the log is synced. The tail file lags behind it.
         let mut in_tail_file = DurableTail::default();
         let mut durable = DurableTail::default();
         let mut next_save = Instant::now() + tail::SAVE_INTERVAL;
@@ -61,8 +61,9 @@ impl Flusher {
             // hang, the disk counts as stalled.
             self.health.start_stall_timer();
             if Instant::now() >= next_save {
+                let started_at = Instant::now();
                 in_tail_file = self.save_tail(in_tail_file, durable);
-                next_save = Instant::now() + tail::SAVE_INTERVAL;
+                next_save = Instant::now() + tail::pause_after_save(started_at.elapsed());
             }
             if Instant::now() >= next_check {
                 self.check_files();
@@ -145,6 +146,7 @@ const SYNC_LATENCY_SAMPLES: usize = 50;
 pub(super) struct DiskHealth {
     failure: watch::Sender<Option<StorageError>>,
     stall_timer_started_at: Mutex<Option<Instant>>,
+    write_started_at: Mutex<Option<Instant>>,
     /// How long the last syncs took, the newest last.
     recent_sync_latencies: Mutex<VecDeque<Duration>>,
     /// The number of the last write that is on disk.
@@ -156,6 +158,7 @@ impl DiskHealth {
         Self {
             failure: watch::Sender::new(None),
             stall_timer_started_at: Mutex::new(None),
+            write_started_at: Mutex::new(None),
             recent_sync_latencies: Mutex::default(),
             last_synced_write: AtomicU64::new(0),
         }
@@ -222,10 +225,22 @@ impl DiskHealth {
         self.last_synced_write.load(Ordering::Relaxed)
     }
 
-    /// How long the stall timer has been running, or zero if it is stopped.
+    /// Runs `write`, and counts its time like that of a sync. A frozen file system blocks the write
+    /// itself, so no sync ever starts. Only one write may run at a time.
+    pub(super) fn time_write<T>(&self, write: impl FnOnce() -> T) -> T {
+        let started_at = || self.write_started_at.lock().unwrap_or_else(PoisonError::into_inner);
+        *started_at() = Some(Instant::now());
+        let result = write();
+        *started_at() = None;
+        result
+    }
+
+    /// How long the stall timer or a write has been running, or zero if neither runs.
     pub(super) fn current_sync_duration(&self) -> Duration {
-        let started_at =
-            *self.stall_timer_started_at.lock().unwrap_or_else(PoisonError::into_inner);
-        started_at.map_or(Duration::ZERO, |started_at| started_at.elapsed())
+        let elapsed = |timer: &Mutex<Option<Instant>>| {
+            let started_at = *timer.lock().unwrap_or_else(PoisonError::into_inner);
+            started_at.map_or(Duration::ZERO, |started_at| started_at.elapsed())
+        };
+        elapsed(&self.stall_timer_started_at).max(elapsed(&self.write_started_at))
     }
 }

@@ -114,7 +114,7 @@ pub trait LogStorage: Debug + Send + Sync + 'static {
     /// Becomes `Some` when a write or sync has failed. The process must then exit.
     fn watch_failure(&self) -> watch::Receiver<Option<StorageError>>;
 
-    /// How long the current sync has been running. Zero if no sync is running.
+    /// How long the current sync or write has been waiting for the disk. Zero if none is running.
     fn current_sync_duration(&self) -> Duration;
 
     /// The 90th percentile of the recent fsync latencies, or `None` if it is not measured.
@@ -231,7 +231,7 @@ impl LogStore {
         }
         let bytes = batch.size_in_bytes() as u64;
         let started_at = Instant::now();
-        let written = self.inner.db.write(batch);
+        let written = self.inner.health.time_write(|| self.inner.db.write(batch));
         metrics::histogram!("leasehold_disk_backend_commit_duration_seconds")
             .record(started_at.elapsed());
         written.map_err(|error| {

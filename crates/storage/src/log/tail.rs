@@ -6,7 +6,7 @@
 //! each write has a sequence number, and three places record how far writes were synced:
 //!
 //! 1. The *tail*, in the file `durable-tail`. It is synced, but may be [`SAVE_INTERVAL`] behind the
-//!    log, or more while no file can be opened. It is never ahead.
+//!    log, or more while the disk is slow or no file can be opened. It is never ahead.
 //! 2. The write-ahead log itself: each write carries the number of the last synced one (see
 //!    [`WriteNumbers`]). This covers all but the very last fsync, which has no later record.
 //! 3. The *mark*, in the file `durable-mark`. It is overwritten after each fsync, but never synced
@@ -32,6 +32,11 @@ use crate::files;
 /// How often the tail is saved. If a faulty disk loses synced writes in a power cut, the node may
 /// not notice the loss of writes from the last interval. One more sync per interval is cheap.
 pub(super) const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// Commits wait while the tail is saved. So on a slow disk, the pause after a save is this many
+/// times as long as the save, up to [`MAX_SAVE_INTERVAL`].
+const PAUSE_PER_SAVE_TIME: u32 = 10;
+/// The pause after a sync of 2 s, the slowest that a cluster is meant to work with.
+const MAX_SAVE_INTERVAL: Duration = Duration::from_secs(20);
 const TAIL_FILE: &str = "durable-tail";
 const MARK_FILE: &str = "durable-mark";
 
@@ -96,6 +101,11 @@ impl DurableMark {
             .write_all_at(&durable.encode(MARK_FILE), 0)
             .map_err(|source| StorageError::io(&self.path, "writing the mark", source))
     }
+}
+
+/// The time until the next save of the tail, if the last one took `save_time`.
+pub(super) fn pause_after_save(save_time: Duration) -> Duration {
+    (PAUSE_PER_SAVE_TIME * save_time).clamp(SAVE_INTERVAL, MAX_SAVE_INTERVAL)
 }
 
 /// Records that all writes up to `write` were on disk, unless the file `durable-tail` already says

@@ -34,6 +34,40 @@ fn written_values_can_be_read_at_once_and_after_a_restart() {
     check(&reopen(log, data_dir.path()));
 }
 
+/// Regression: `fsfreeze` blocked a write, and the node took that for a hang of its own.
+#[test]
+fn a_write_in_progress_counts_as_waiting_for_the_disk() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let log = open(data_dir.path()).unwrap();
+    // Hold the flusher in a callback, so that only writes use the disk.
+    let (on_held, held) = mpsc::channel();
+    let (_release, released) = mpsc::channel::<()>();
+    let hold = move |_| {
+        on_held.send(()).unwrap();
+        released.recv().unwrap_err();
+    };
+    log.append(&[], Box::new(hold)).unwrap();
+    held.recv().unwrap();
+    let deadline = Instant::now() + Duration::from_secs(10);
+    thread::scope(|scope| {
+        let observer = scope.spawn(|| {
+            while log.current_sync_duration().is_zero() {
+                assert!(Instant::now() < deadline, "no write was timed");
+            }
+        });
+        while !observer.is_finished() {
+            log.save_committed(b"committed").unwrap();
+        }
+    });
+    assert_eq!(log.current_sync_duration(), Duration::ZERO);
+}
+
+#[test]
+fn a_slow_disk_saves_the_tail_less_often() {
+    let pause_s = |save_ms| tail::pause_after_save(Duration::from_millis(save_ms)).as_secs();
+    assert_eq!([5, 1_000, 8_000].map(pause_s), [1, 10, 20]);
+}
+
 #[test]
 fn a_read_stops_at_the_byte_limit_but_gives_at_least_one_entry() {
     let data_dir = tempfile::tempdir().unwrap();
