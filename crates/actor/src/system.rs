@@ -141,15 +141,32 @@ impl ActorSystem {
     /// # Errors
     /// The first failure of an actor that must not fail, before or during the stop.
     pub async fn run(
+        self,
+        signal: impl Future<Output = ()>,
+        timeout: Duration,
+    ) -> Result<(), ActorFailure> {
+        self.run_with_failure_hook(signal, timeout, || {}).await
+    }
+
+    /// Like [`ActorSystem::run`]. If a failure stops the system, this calls `on_failure` before it
+    /// waits for any stage.
+    ///
+    /// # Errors
+    /// As [`ActorSystem::run`].
+    pub async fn run_with_failure_hook(
         mut self,
         signal: impl Future<Output = ()>,
         timeout: Duration,
+        on_failure: impl FnOnce(),
     ) -> Result<(), ActorFailure> {
         let first_failure = tokio::select! {
             biased;
             failure = self.failures.recv() => failure,
             () = signal => None,
         };
+        if first_failure.is_some() {
+            on_failure();
+        }
         tracing::info!(deadline = ?timeout, failed = first_failure.is_some(), "this process is stopping");
         self.stop_stages(timeout).await;
         // An actor can also fail while it stops, for example in its last flush.

@@ -181,3 +181,16 @@ async fn a_supervisor_that_dies_ends_the_system() {
     let failure = system.run(std::future::pending(), Duration::from_secs(1)).await.unwrap_err();
     assert_eq!(failure.to_string(), "vendor_sync panicked: no log");
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_failure_hook_runs_before_the_wait_for_an_actor_that_hangs() {
+    let mut system = ActorSystem::new();
+    let core = system.add_stage("core");
+    core.spawn("journal", |_stop| std::future::pending());
+    core.spawn("storage", |_stop| async { Err("disk full".into()) });
+    let started_at = Instant::now();
+    let mut called_at = None;
+    let hook = || called_at = Some(Instant::now());
+    system.run_with_failure_hook(std::future::pending(), DEADLINE, hook).await.unwrap_err();
+    assert_eq!(called_at, Some(started_at));
+}

@@ -17,8 +17,8 @@ use crate::skip::EntrySkip;
 pub struct ConsensusConfig {
     pub node: NodeId,
     /// The leader's heartbeat interval. It is also the timeout of a heartbeat, so it must be longer
-    /// than a round trip. An AppendEntries with entries waits for the peer's disk, and may take as
-    /// long as `election_max_ms`.
+    /// than a round trip. An AppendEntries with entries waits for the peer's disk, and may take
+    /// several times `election_max_ms`.
     pub heartbeat_ms: u64,
     /// The lower bound of the randomized election timeout.
     pub election_min_ms: u64,
@@ -30,8 +30,7 @@ pub struct ConsensusConfig {
     /// How many entries stay in the log although a snapshot contains them. A peer that was down for
     /// a while catches up from these entries, and needs no snapshot.
     pub retained_entries: u64,
-    /// The longest that one fsync may take before the node exits. Without this limit, a leader with
-    /// a hung disk would keep sending heartbeats, so the other nodes would never replace it.
+    /// The longest that one write or fsync may take before the node exits.
     pub disk_stall_timeout: Duration,
     /// The log entry whose commands this node ignores, because applying them would crash it.
     /// Operators name it with `--skip-entry`.

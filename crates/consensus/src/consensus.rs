@@ -59,7 +59,8 @@ pub(crate) struct ConsensusInner {
     metrics: MetricsReceiver,
     /// Weak, so that a handle that is left over does not keep the data directory open.
     pub(crate) log: Weak<dyn LogStorage>,
-    network: PeerNetwork,
+    pub(crate) network: PeerNetwork,
+    pub(crate) faster_followers: watch::Receiver<BTreeSet<NodeId>>,
     pub(crate) quorum: QuorumMonitor,
     /// A peer counts as unreachable if it has not responded for this long. The leader counts as
     /// unreachable if no message from it has arrived for this long.
@@ -142,22 +143,21 @@ impl Consensus {
         let authenticator =
             PeerAuthenticator::new(local, membership_state.subscribe(), Arc::clone(&machine))
                 .sealed_if(config.participation == Participation::Sealed);
-        let log_adapter = LogAdapter::new(Arc::clone(&log), store_users.token());
+        let quorum = QuorumMonitor::new(election_max);
+        let network = PeerNetwork::new(authenticator.clone(), transport, quorum.clone());
+        let log_adapter = LogAdapter::new(Arc::clone(&log), store_users.token())
+            .with_pacer(network.pacer.clone());
         let machine_adapter = StateMachineAdapter::new(
             Arc::clone(&machine),
             Arc::clone(&snapshots),
             Arc::clone(&log),
             store_users.token(),
         );
-        let quorum = QuorumMonitor::new(election_max);
-        let network = PeerNetwork::new(authenticator.clone(), transport, quorum.clone());
         let raft =
             Raft::build(config.node.0, raft_config, network.clone(), log_adapter, machine_adapter)
                 .await
                 .map_err(|error| recovery_error(&machine, &error))?;
 
-        let (leadership, leadership_receiver) = watch::channel(Leadership::default());
-        let (fatal, fatal_receiver) = watch::channel(None);
         let watchdog = RaftWatchdog {
             node: config.node,
             log: Arc::clone(&log),
@@ -166,12 +166,13 @@ impl Consensus {
             stall_timeout: config.disk_stall_timeout,
             machine: Arc::clone(&machine),
             metrics: raft.metrics(),
-            channels: network.channels(),
+            network: network.clone(),
             members: BTreeSet::new(),
             participation: config.participation,
             store_users: store_users.clone(),
-            leadership,
-            fatal,
+            leadership: watch::Sender::default(),
+            faster_followers: watch::Sender::default(),
+            fatal: watch::Sender::default(),
         };
         let inner = ConsensusInner {
             node: config.node,
@@ -184,15 +185,20 @@ impl Consensus {
             machine,
             membership_state,
             authenticator,
-            leadership: leadership_receiver,
-            fatal: fatal_receiver,
+            leadership: watchdog.leadership.subscribe(),
+            faster_followers: watchdog.faster_followers.subscribe(),
+            fatal: watchdog.fatal.subscribe(),
             watchdog: Mutex::new(Some(store_users.spawn(watchdog.run()))),
             store_users,
             raft,
         };
+        Ok(Self::start_core(inner))
+    }
+
+    fn start_core(inner: ConsensusInner) -> Self {
         inner.quorum.attach_metrics(inner.raft.metrics());
         inner.raft.run();
-        Ok(Self { inner: Arc::new(inner) })
+        Self { inner: Arc::new(inner) }
     }
 
     /// This node's id.
@@ -365,6 +371,7 @@ impl Consensus {
         new_raft_server(
             self.inner.authenticator.clone(),
             self.inner.raft.clone(),
+            &self.inner.network,
             extract_certificate,
             on_admitted,
         )
@@ -427,11 +434,17 @@ impl Consensus {
         self.inner.authenticator.check_caller(certificate, declared_sender)
     }
 
+    /// Stops sending and accepting Raft messages, at once and for good. Call it first after a fatal
+    /// error, so that the other nodes can elect a leader while this one shuts down.
+    pub fn disconnect(&self) {
+        self.inner.network.close();
+    }
+
     /// Stops consensus. On return everything is on disk and the data directory is closed.
     pub async fn shutdown(&self) {
         // This comes first, because it tells the watchdog that the core stops on request.
         self.inner.store_users.close();
-        self.inner.network.close();
+        self.disconnect();
         if let Err(error) = self.inner.raft.shutdown().await {
             tracing::error!(%error, "the Raft core failed while it was stopping");
         }

@@ -15,9 +15,9 @@
 //!
 //! * A command's outcome is returned only after a quorum has the command on disk and this node has
 //!   applied it.
-//! * If a node's log or Raft core fails, the node reports that through
-//!   [`Consensus::wait_for_failure`]. The process must then exit. If a leader that can't write kept
-//!   sending heartbeats, the other nodes would not elect a leader that can.
+//! * If a node's log or Raft core fails, the node sends no more Raft messages, and reports the
+//!   failure through [`Consensus::wait_for_failure`]. The process must then exit. If a leader that
+//!   can't write kept sending heartbeats, the other nodes would not elect a leader that can.
 
 // `tonic::Status` is large, and it is the error type of every function that responds to a peer.
 #![allow(clippy::result_large_err)]
@@ -31,11 +31,13 @@ mod error;
 mod joint;
 mod log;
 mod membership;
+mod pacer;
 mod peers;
 mod proposal;
 mod recovery;
 mod runtime;
 mod skip;
+mod slow_disk;
 mod state_machine;
 mod status;
 pub mod testing;

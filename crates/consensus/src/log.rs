@@ -14,10 +14,12 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::codec;
 use crate::disk::LogStorage;
+use crate::pacer::ElectionPacer;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
 /// The maximum size of the entries in one AppendEntries. Only a single entry may be larger. This is
@@ -27,6 +29,9 @@ const READ_BYTES_MAX: usize = 1 << 20;
 #[derive(Clone, Debug)]
 pub(crate) struct LogAdapter {
     log: Arc<dyn LogStorage>,
+    pacer: ElectionPacer,
+    /// The last vote that this adapter has synced.
+    synced_vote: Option<Vote>,
     /// `Consensus::shutdown` waits until this token is dropped. Fields are dropped in their order,
     /// so the log is closed by then.
     _shutdown_token: TaskTrackerToken,
@@ -34,7 +39,13 @@ pub(crate) struct LogAdapter {
 
 impl LogAdapter {
     pub(crate) fn new(log: Arc<dyn LogStorage>, shutdown_token: TaskTrackerToken) -> Self {
-        Self { log, _shutdown_token: shutdown_token }
+        let pacer = ElectionPacer::default();
+        Self { log, pacer, synced_vote: None, _shutdown_token: shutdown_token }
+    }
+
+    /// Reports votes and the disk's latency to `pacer`.
+    pub(crate) fn with_pacer(self, pacer: ElectionPacer) -> Self {
+        Self { pacer, ..self }
     }
 
     fn purged(&self) -> io::Result<Option<LogId>> {
@@ -82,9 +93,29 @@ impl RaftLogStorage<TypeConfig> for LogAdapter {
         self.clone()
     }
 
+    /// openraft saves a vote a second time, marked as *committed*, when its candidate has won. That
+    /// write is not awaited: a new leader that is silent during a slow sync loses its quorum.
+    ///
+    /// Raft's safety needs only the term and the candidate, which are on disk already. The mark is
+    /// durable before any entry of that leader, because the log keeps writes in order. If a crash
+    /// loses it, the node may vote in a later term sooner. That would matter only for reads under
+    /// a Raft leader lease, which we don't use.
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        let vote = codec::encode(vote)?;
-        write_durably(|on_durable| self.log.save_vote(&vote, on_durable)).await
+        let encoded = codec::encode(vote)?;
+        let started_at = Instant::now();
+        if self.synced_vote.is_some_and(|synced| synced.leader_id == vote.leader_id) {
+            // If the sync fails, the watchdog ends the node.
+            self.log.save_vote(&encoded, Box::new(drop))?;
+        } else {
+            write_durably(|on_durable| self.log.save_vote(&encoded, on_durable)).await?;
+            self.synced_vote = Some(*vote);
+        }
+        if vote.committed {
+            self.pacer.on_new_leader();
+        } else {
+            self.pacer.pause_after_vote(vote.leader_id.term, started_at.elapsed());
+        }
+        Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
@@ -103,8 +134,12 @@ impl RaftLogStorage<TypeConfig> for LogAdapter {
     {
         let encoded: io::Result<Vec<_>> =
             entries.into_iter().map(|entry| Ok((entry.index(), codec::encode(&entry)?))).collect();
-        let on_durable =
-            Box::new(|result: Result<(), _>| callback.io_completed(result.map_err(Into::into)));
+        let pacer = self.pacer.clone();
+        let started_at = Instant::now();
+        let on_durable = Box::new(move |result: Result<(), StorageError>| {
+            pacer.record_append(started_at.elapsed());
+            callback.io_completed(result.map_err(Into::into));
+        });
         Ok(self.log.append(&encoded?, on_durable)?)
     }
 

@@ -208,10 +208,11 @@ impl Consensus {
         Ok(())
     }
 
-    /// Transfers leadership to `to`, and waits for one election timeout. Returns `true` if another
-    /// node leads in a later term by then, even if it is not `to`.
+    /// Transfers leadership to `to`, and waits for one election timeout, plus the time that slow
+    /// disks need. Returns `true` if another node leads in a later term by then, even if it is not
+    /// `to`.
     ///
-    /// Otherwise this node starts an election, waits for up to another election timeout, and
+    /// Otherwise this node starts an election, unless one is running, waits as long again, and
     /// returns `false`. The second wait is for callers that stop this node next, which would
     /// interrupt the election.
     ///
@@ -223,17 +224,25 @@ impl Consensus {
     /// # Errors
     /// Consensus has stopped on this node.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<bool, ProposeError> {
+        // If this node's disk hangs, its Raft core never answers again once it has voted.
+        let transfer = self.inner.network.closed.run_until_cancelled(self.run_transfer(to));
+        transfer.await.unwrap_or(Err(ProposeError::Stopped))
+    }
+
+    async fn run_transfer(&self, to: NodeId) -> Result<bool, ProposeError> {
         let mut leadership = self.leadership();
         let term = leadership.borrow().term;
         // If `to` is this node itself, openraft would commit nothing until the next election.
         if to == self.inner.node || !leadership.borrow().is_leader {
             return Ok(false);
         }
+        let timeout =
+            self.inner.quorum.election_max() + self.inner.network.pacer.pause_for_transfer();
         self.inner.raft.trigger().transfer_leader(to.0).await.map_err(|_| ProposeError::Stopped)?;
         let mut wait_for_new_leader = async || {
             let new_leader =
                 leadership.wait_for(|current| current.term > term && current.leader.is_some());
-            let waited = tokio::time::timeout(self.inner.quorum.election_max(), new_leader).await;
+            let waited = tokio::time::timeout(timeout, new_leader).await;
             waited
                 .map(|result| result.map(|current| current.leader.as_ref().map(|(node, _)| *node)))
         };
@@ -260,8 +269,8 @@ impl Consensus {
             .raft
             .with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied()));
         let (vote, last_log_id) = query.await.map_err(stopped)?;
-        if vote.leader_id.term > term && vote.leader_id.node_id == self.inner.node.0 {
-            // openraft has started the election.
+        if vote.leader_id.term > term {
+            // An election is running, and may only be waiting for a disk.
             return Ok(());
         }
         let request = VoteRequest {

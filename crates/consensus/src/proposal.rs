@@ -2,10 +2,11 @@
 //! committed and applied. Only the leader can propose. The caller, `node/src/actors/proposals.rs`,
 //! groups commands into batches.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use leasehold_core::ledger::command::{Command, CommandOutcome};
 use metrics::Gauge;
+use tokio::time::Instant;
 
 use crate::codec;
 use crate::consensus::Consensus;
@@ -37,6 +38,7 @@ impl Consensus {
         let started_at = Instant::now();
         let outcomes = self.propose_without_metrics(CommandBatch(commands), timeout).await;
         if outcomes.is_ok() {
+            self.inner.network.pacer.record_commit(started_at.elapsed());
             metrics::histogram!("leasehold_server_proposal_duration_seconds")
                 .record(started_at.elapsed());
         } else {
@@ -54,12 +56,14 @@ impl Consensus {
         if bytes > ENTRY_BYTES_MAX {
             return Err(ProposeError::TooLarge { bytes, max: ENTRY_BYTES_MAX });
         }
-        let Ok(response) = tokio::time::timeout(timeout, self.inner.raft.client_write(batch)).await
-        else {
+        let write =
+            self.inner.network.closed.run_until_cancelled(self.inner.raft.client_write(batch));
+        let Ok(response) = tokio::time::timeout(timeout, write).await else {
             return Err(ProposeError::Unavailable {
                 reason: UnknownOutcomeCause::Deadline(timeout),
             });
         };
+        let response = response.ok_or(ProposeError::Stopped)?;
         Ok(response?.data)
     }
 }

@@ -2,8 +2,9 @@
 //! node.
 //!
 //! openraft's core is an async task. If it dies, the process keeps running, but Raft no longer
-//! responds. The watchdog detects a dead core, a failed log write and a stalled fsync. It reports
-//! them through `Consensus::wait_for_failure`, and the caller must then exit the process.
+//! responds. The watchdog detects a dead core, a failed log write and a stalled disk. It disconnects
+//! the node from Raft, and reports the failure through `Consensus::wait_for_failure`. The caller
+//! must then exit the process.
 //!
 //! It also publishes who leads, drops the channels to removed members, and requests a new snapshot
 //! if someone has deleted the newest one.
@@ -23,9 +24,11 @@ use tokio_util::task::TaskTracker;
 use crate::consensus::Consensus;
 use crate::disk::{LogStorage, SnapshotStorage};
 use crate::error::FatalError;
-use crate::peers::PeerChannelCache;
+use crate::peers::PeerNetwork;
 use crate::recovery::Participation;
+use crate::slow_disk::SlowDiskDetector;
 use crate::state_machine::LedgerStateMachine;
+use crate::status::ConsensusStatus;
 use crate::types::{Peer, Raft, TypeConfig};
 
 /// Who leads, as this node knows it.
@@ -57,13 +60,14 @@ pub(crate) struct RaftWatchdog {
     pub(crate) stall_timeout: Duration,
     pub(crate) machine: Arc<LedgerStateMachine>,
     pub(crate) metrics: MetricsReceiver,
-    pub(crate) channels: PeerChannelCache,
+    pub(crate) network: PeerNetwork,
     /// The members of the cluster at the last check.
     pub(crate) members: BTreeSet<u64>,
     pub(crate) participation: Participation,
     /// `Consensus::shutdown` closes this tracker before it stops the core.
     pub(crate) store_users: TaskTracker,
     pub(crate) leadership: watch::Sender<Leadership>,
+    pub(crate) faster_followers: watch::Sender<BTreeSet<NodeId>>,
     pub(crate) fatal: watch::Sender<Option<FatalError>>,
 }
 
@@ -74,6 +78,7 @@ impl RaftWatchdog {
         let mut stall_check = tokio::time::interval(STALL_CHECK_INTERVAL);
         stall_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stalled_for = Duration::ZERO;
+        let mut slow_disk = SlowDiskDetector::default();
         let mut snapshot_check = tokio::time::interval(SNAPSHOT_CHECK_INTERVAL);
         let cause = loop {
             if let Some(error) = log_failure.borrow_and_update().clone() {
@@ -96,10 +101,14 @@ impl RaftWatchdog {
                         let limit_ms = self.stall_timeout.as_millis();
                         break Some(FatalError::Stalled { for_ms: sync_duration.as_millis(), limit_ms });
                     }
+                    let status = ConsensusStatus::from_metrics(&self.metrics.borrow_watched());
+                    self.faster_followers.send_replace(slow_disk.check(self.node, &status, sync_duration));
                 }
             }
         };
-        // This node must no longer be taken for the leader.
+        // This node must no longer be taken for the leader. Its Raft core may still run, and its
+        // heartbeats would keep the others from electing a leader.
+        self.network.close();
         self.leadership.send_modify(|leadership| {
             *leadership = Leadership { term: leadership.term, ..Leadership::default() };
         });
@@ -156,7 +165,9 @@ impl RaftWatchdog {
         }
         drop(metrics);
         let previous_members = std::mem::replace(&mut self.members, members);
-        previous_members.difference(&self.members).for_each(|peer| self.channels.remove(*peer));
+        previous_members
+            .difference(&self.members)
+            .for_each(|peer| self.network.channels().remove(*peer));
         self.leadership.send_if_modified(|published| {
             let has_changed = *published != leadership;
             *published = leadership;
@@ -169,6 +180,7 @@ impl RaftWatchdog {
 impl Drop for RaftWatchdog {
     fn drop(&mut self) {
         if std::thread::panicking() {
+            self.network.close();
             let reason = "its watchdog has panicked".to_owned();
             self.fatal.send_replace(Some(FatalError::Core { reason }));
         }
@@ -176,7 +188,13 @@ impl Drop for RaftWatchdog {
 }
 
 impl Consensus {
-    /// Whether an fsync of the log has been running for longer than a healthy disk needs.
+    /// On a leader whose disk is slow: the followers whose disks are clearly faster.
+    #[must_use]
+    pub fn faster_followers(&self) -> BTreeSet<NodeId> {
+        self.inner.faster_followers.borrow().clone()
+    }
+
+    /// Whether a write or fsync of the log has been running for longer than a healthy disk needs.
     #[must_use]
     pub fn is_disk_stalled(&self) -> bool {
         self.inner
@@ -202,7 +220,8 @@ impl Consensus {
 /// finds a slow fsync. No checks run during a pause, so a pause of 12 s adds only 500 ms.
 fn accumulate_stall_time(stalled_for: Duration, sync_duration: Duration) -> Duration {
     if sync_duration > STALL_CHECK_INTERVAL {
-        stalled_for + STALL_CHECK_INTERVAL
+        // Several slow syncs in a row are no stall.
+        (stalled_for + STALL_CHECK_INTERVAL).min(sync_duration)
     } else {
         Duration::ZERO
     }
@@ -265,6 +284,12 @@ mod tests {
         let after_pause = accumulate_stall_time(Duration::ZERO, Duration::from_secs(12));
         assert_eq!(after_pause, STALL_CHECK_INTERVAL);
         assert_eq!(accumulate_stall_time(after_pause, Duration::ZERO), Duration::ZERO);
+    }
+
+    #[test]
+    fn slow_syncs_in_a_row_do_not_add_up() {
+        let second = Duration::from_secs(1);
+        assert_eq!([second; 30].into_iter().fold(Duration::ZERO, accumulate_stall_time), second);
     }
 
     #[test]

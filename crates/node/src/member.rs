@@ -105,7 +105,7 @@ impl Member {
         // `lost_checkout_ttl_ms` is set only if this node was restored from a backup.
         let restored_process = identity.lost_checkout_ttl_ms.map(|_| identity.process);
         let (proposals, proposals_task) = proposals_actor(consensus.clone());
-        let (allocator, allocator_inbox) = allocator_mailbox();
+        let (allocator, allocator_inbox) = allocator_mailbox(consensus.clone());
         let (grantor, grantor_inbox) = grantor_mailbox();
         let (journal, journal_inbox) = journal_mailbox();
         let (audit, audit_inbox) = audit_mailbox();

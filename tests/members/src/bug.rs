@@ -5,6 +5,7 @@
 use std::ops::Range;
 use std::str::FromStr;
 
+use crate::disks::DiskBug;
 use crate::formation::FormationBug;
 use crate::history::run;
 use crate::recovery::RecoveryBug;
@@ -42,6 +43,8 @@ pub enum InjectedBug {
     Recovery(RecoveryBug),
     /// A bug that only the history of a cluster that forms itself shows.
     Formation(FormationBug),
+    /// A bug that only a history with bad disks shows.
+    Disk(DiskBug),
 }
 
 /// The simulator catches every bug within this many seeds.
@@ -50,7 +53,7 @@ pub const MAX_SEARCHED_SEEDS: u64 = 500;
 impl InjectedBug {
     /// Each bug with its name on the command line, and a seed that catches it, so that the tests
     /// need not search for one.
-    pub const ALL: [(&'static str, InjectedBug, u64); 28] = [
+    pub const ALL: [(&'static str, InjectedBug, u64); 31] = [
         ("acknowledges-before-sync", Self::AcknowledgesBeforeSync, 0),
         ("refused-join-votes", Self::RefusedJoinVotes, 18),
         ("init-after-join", Self::InitAfterJoin, 1),
@@ -83,6 +86,9 @@ impl InjectedBug {
             Self::Formation(FormationBug::ReplacementSaysPoweredOff),
             1,
         ),
+        ("failed-leader-keeps-sending", Self::Disk(DiskBug::FailedLeaderKeepsSending), 0),
+        ("votes-time-out-early", Self::Disk(DiskBug::VotesTimeOutEarly), 1),
+        ("heartbeats-time-out-early", Self::Disk(DiskBug::HeartbeatsTimeOutEarly), 2),
     ];
 
     /// The first of `seeds` that shows the bug, and the invariant that it violates.

@@ -59,6 +59,10 @@ struct FleetState {
     /// For each engine, its units and until when it uses them.
     in_use: BTreeMap<u64, (u64, Instant)>,
     granted: u64,
+    /// The number of calls whose checkout has expired, because no grantor renewed it.
+    lost_calls: u64,
+    /// Whether a call changes its grantor only if that one's process has ended.
+    are_calls_sticky: bool,
     /// Describes the first time that engines held more units than are entitled.
     over_issue: Option<String>,
     /// The newest process that has denied a receipt as not authentic; 0 if none has.
@@ -103,6 +107,8 @@ impl EngineFleet {
             grantors: BTreeMap::new(),
             in_use: BTreeMap::new(),
             granted: 0,
+            lost_calls: 0,
+            are_calls_sticky: false,
             over_issue: None,
             last_rejecting_process: 0,
             overstay,
@@ -125,6 +131,15 @@ impl EngineFleet {
     /// The number of grants so far.
     pub(crate) fn granted(&self) -> u64 {
         self.lock().granted
+    }
+
+    pub(crate) fn lost_calls(&self) -> u64 {
+        self.lock().lost_calls
+    }
+
+    /// From now on, a call changes its grantor only if that one's process has ended.
+    pub(crate) fn keep_calls_at_their_nodes(&self) {
+        self.lock().are_calls_sticky = true;
     }
 
     pub(crate) fn last_process_that_rejected_a_receipt(&self) -> u64 {
@@ -215,17 +230,18 @@ impl FleetEngine {
             self.fleet.record_in_use(self.number, UNITS_PER_CHECKOUT, until);
             sleep(checkout.valid_for / 3).await;
             if self.fleet.random_below(100) < MOVE_PERCENT {
-                self.grantor = self.fleet.random_grantor();
+                self.move_call();
             }
             // Retry at random grantors until one renews, or the checkout expires.
             checkout = loop {
                 if Instant::now() >= until {
+                    self.fleet.lock().lost_calls += 1;
                     return;
                 }
                 if let Some(renewed) = self.renew(&checkout).await {
                     break renewed;
                 }
-                self.grantor = self.fleet.random_grantor();
+                self.move_call();
                 sleep(RETRY_DELAY).await;
             };
         }
@@ -241,6 +257,15 @@ impl FleetEngine {
             grantor.checkin(client, vec![Ok(checkin)]).await.ok()
         })
         .await;
+    }
+
+    fn move_call(&mut self) {
+        let is_running = |grantor: &GrantorEndpoint| self.fleet.network.is_running(grantor.process);
+        let stays =
+            self.grantor.as_ref().is_some_and(is_running) && self.fleet.lock().are_calls_sticky;
+        if !stays {
+            self.grantor = self.fleet.random_grantor();
+        }
     }
 
     async fn renew(&self, checkout: &EngineCheckout) -> Option<EngineCheckout> {

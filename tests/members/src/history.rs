@@ -13,7 +13,7 @@ use crate::bug::InjectedBug;
 use crate::rng::SeededRng;
 use crate::trace::HistoryTrace;
 use crate::world::{FaultCounts, MembersWorld};
-use crate::{formation, recovery};
+use crate::{disks, formation, recovery};
 
 /// The result of a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +48,7 @@ pub fn run(seed: u64, bug: Option<InjectedBug>, is_printed: bool) -> anyhow::Res
     match bug {
         Some(InjectedBug::Recovery(_)) => run_recovery(seed, bug, is_printed),
         Some(InjectedBug::Formation(_)) => run_formation(seed, bug, is_printed),
+        Some(InjectedBug::Disk(_)) => run_disks(seed, bug, is_printed),
         Some(_) | None => simulate(seed, bug, is_printed, run_history),
     }
 }
@@ -76,6 +77,26 @@ pub fn run_formation(
     simulate(seed, bug, is_printed, async |world| {
         Box::pin(formation::run_history(world, seed)).await
     })
+}
+
+/// Runs the history of `seed` in which disks are slow, hang or fail.
+///
+/// # Errors
+/// The first invariant that was violated.
+pub fn run_disks(
+    seed: u64,
+    bug: Option<InjectedBug>,
+    is_printed: bool,
+) -> anyhow::Result<HistoryReport> {
+    simulate(seed, bug, is_printed, async |world| Box::pin(disks::run_history(world, seed)).await)
+}
+
+/// Runs the history of `seed` in which one of two voters leads in the middle of its own removal.
+///
+/// # Errors
+/// The other voter is not the one that remains.
+pub fn run_removed_leader(seed: u64) -> anyhow::Result<HistoryReport> {
+    simulate(seed, None, false, async |world| Box::pin(world.lead_while_removed()).await)
 }
 
 fn simulate(

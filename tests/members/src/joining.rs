@@ -10,13 +10,15 @@ use std::time::Duration;
 
 use anyhow::Context;
 use leasehold_core::id::NodeId;
-use leasehold_core::ledger::command::OperatorOrder;
+use leasehold_core::ledger::command::{Command, OperatorOrder};
 use leasehold_node::membership::MembershipChange;
 use leasehold_storage::MembershipState;
 use tokio::time::{sleep, timeout};
 
 use crate::bug::InjectedBug;
+use crate::engines::install_command;
 use crate::node::MemberNode;
+use crate::upgrades::SoftwareVersion;
 use crate::world::{CurrentLeader, MAX_NODES, MembersWorld, STEP_TIMEOUT};
 
 /// About how many crash points a join has at one of its two sides.
@@ -27,6 +29,38 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(12);
 const ADMISSION_TIMEOUT_MS: u64 = 500;
 
 impl MembersWorld {
+    /// Forms a cluster of the current version on a reliable network, and returns its leader.
+    pub(crate) async fn form_healthy_cluster(
+        &mut self,
+        voters: usize,
+    ) -> anyhow::Result<CurrentLeader> {
+        self.fixed_build = Some(SoftwareVersion::current());
+        self.network.stop_faults();
+        self.found(install_command).await?;
+        for _ in 1..voters {
+            self.grow().await?;
+            sleep(2 * STEP_TIMEOUT).await;
+        }
+        let leader = self.leader().filter(|leader| leader.status.voters.len() == voters);
+        leader.context("the cluster does not form")
+    }
+
+    /// The ledger has removed the leader, as if an election had interrupted its removal. Then an
+    /// operator tells it to remove the only other voter.
+    pub(crate) async fn lead_while_removed(&mut self) -> anyhow::Result<()> {
+        let CurrentLeader { id, member, status, .. } = self.form_healthy_cluster(2).await?;
+        let other =
+            status.voters.into_keys().find(|voter| voter.0 != id).context("no other voter")?;
+        member.consensus.propose(vec![Command::Remove { node: NodeId(id) }], STEP_TIMEOUT).await?;
+        let order = OperatorOrder::default();
+        let removal = member.membership.change(other, MembershipChange::Remove, order).await;
+        anyhow::ensure!(removal.is_err(), "the last member was removed");
+        sleep(2 * STEP_TIMEOUT).await;
+        let voters = self.leader().context("no node leads")?.status.voters;
+        anyhow::ensure!(voters.keys().eq([&other]), "the voters are {:?}", voters.keys());
+        Ok(())
+    }
+
     /// The operator tells node `id` to join. This does not wait for the result.
     pub(crate) fn join(&mut self, id: u64) -> anyhow::Result<()> {
         let Some(leader) = self.leader() else { return Ok(()) };

@@ -20,11 +20,13 @@
 //!
 //! Other histories lose their quorum, and are recovered: see `recovery`. In a third kind, the nodes
 //! form their cluster from a list, and replace members that lost their disks: see `formation`.
+//! In a fourth, disks are slow, hang or fail: see `disks`.
 //!
 //! All clocks are equal here. `tests/sim` simulates wrong clocks, with a model of consensus.
 
 mod bug;
 mod checks;
+mod disks;
 mod engines;
 mod formation;
 mod history;
@@ -41,7 +43,8 @@ mod upgrades;
 mod world;
 
 pub use bug::{InjectedBug, MAX_SEARCHED_SEEDS};
+pub use disks::DiskBug;
 pub use formation::FormationBug;
-pub use history::{HistoryReport, run, run_formation, run_recovery};
+pub use history::{HistoryReport, run, run_disks, run_formation, run_recovery, run_removed_leader};
 pub use recovery::RecoveryBug;
 pub use world::FaultCounts;

@@ -96,7 +96,8 @@ impl MembersWorld {
                 | InjectedBug::RestoredGrantsAtOnce
                 | InjectedBug::OldBuildAnnouncesNewLevel
                 | InjectedBug::Recovery(_)
-                | InjectedBug::Formation(_),
+                | InjectedBug::Formation(_)
+                | InjectedBug::Disk(_),
             ) => Ok(()),
             Some(InjectedBug::MemberSkipsJoin) => self.lose_admission().await,
             Some(InjectedBug::DuplicateProcessesFight) => self.run_duplicate_process().await,

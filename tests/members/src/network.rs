@@ -53,7 +53,16 @@ struct NetworkState {
     is_reliable: bool,
     /// Whether the Raft core of any process has failed.
     has_raft_failed: bool,
+    /// How long a process keeps running after its Raft core has failed.
+    shutdown_time: Duration,
+    /// Timeouts that replace the deadlines of requests, by the end of their path.
+    timeouts: BTreeMap<&'static str, Duration>,
+    /// The last AppendEntries from each process to each address. It is set only under the bug
+    /// `FailedLeaderKeepsSending`.
+    last_appends: Option<BTreeMap<(u64, String), RecordedRequest>>,
 }
+
+type RecordedRequest = (http::request::Parts, Bytes);
 
 /// What happens to one request and its response.
 struct DeliveryPlan {
@@ -69,6 +78,11 @@ const METHODS_ON_NEW_CONNECTIONS: [&str; 3] = ["/Describe", "/Join", "/CallBack"
 const MAX_DELAY_US: u64 = 20_000;
 /// How long a sender waits for a response if its request has no deadline.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Replaces [`DEFAULT_TIMEOUT`] for an AppendEntries while messages are lost. TCP would retransmit
+/// it or break the connection, so the leader's own timeout is too long to recover from losses.
+const LOSSY_APPEND_TIMEOUT: Duration = Duration::from_millis(600);
+/// The interval of the simulated nodes' Raft heartbeats.
+const REPEAT_INTERVAL: Duration = Duration::from_millis(100);
 
 impl MemoryNetwork {
     pub(crate) fn new(rng: SeededRng, trace: HistoryTrace) -> Self {
@@ -83,6 +97,9 @@ impl MemoryNetwork {
             partitioned: BTreeSet::new(),
             is_reliable: false,
             has_raft_failed: false,
+            shutdown_time: Duration::ZERO,
+            timeouts: BTreeMap::new(),
+            last_appends: None,
         };
         Self { state: Arc::new(Mutex::new(state)), trace }
     }
@@ -151,10 +168,42 @@ impl MemoryNetwork {
     }
 
     /// Ends a process because its Raft core has failed.
-    pub(crate) fn fail_process(&self, process: u64) {
+    pub(crate) async fn fail_process(&self, process: u64) {
+        let shutdown_time = self.lock().shutdown_time;
+        if !shutdown_time.is_zero() {
+            tokio::time::sleep(shutdown_time).await;
+        }
         let mut state = self.lock();
         state.has_raft_failed |= state.running.contains(&process);
         state.end_process(process);
+    }
+
+    pub(crate) fn set_shutdown_time(&self, shutdown_time: Duration) {
+        self.lock().shutdown_time = shutdown_time;
+    }
+
+    /// From now on, the network fails a request to `method` after `timeout`.
+    pub(crate) fn set_timeout(&self, method: &'static str, timeout: Duration) {
+        self.lock().timeouts.insert(method, timeout);
+    }
+
+    pub(crate) fn record_appends(&self) {
+        self.lock().last_appends = Some(BTreeMap::new());
+    }
+
+    /// Repeats the last recorded AppendEntries of `process` to each follower, until it ends.
+    pub(crate) fn repeat_recorded_appends(&self, process: u64) {
+        let appends = self.lock().last_appends.take().into_iter().flatten();
+        for ((_, address), (head, body)) in appends.filter(|((from, _), _)| *from == process) {
+            let network = self.clone();
+            tokio::spawn(async move {
+                while network.is_running(process) {
+                    let request = build_request(&head, &body);
+                    drop(network.clone().deliver(process, address.clone(), request).await);
+                    tokio::time::sleep(REPEAT_INTERVAL).await;
+                }
+            });
+        }
     }
 
     pub(crate) fn has_raft_failed(&self) -> bool {
@@ -206,7 +255,7 @@ impl MemoryNetwork {
         address: String,
         request: http::Request<Body>,
     ) -> Result<http::Response<Body>, PeerChannelError> {
-        let timeout = grpc_timeout(request.headers()).unwrap_or(DEFAULT_TIMEOUT);
+        let timeout = self.lock().timeout_of(&request);
         match tokio::time::timeout(timeout, self.round_trip(from, address, request)).await {
             Ok(result) => result,
             Err(_) => Ok(Status::deadline_exceeded("no answer in time").into_http()),
@@ -223,6 +272,11 @@ impl MemoryNetwork {
         let (head, body) = request.into_parts();
         let body = body.collect().await.map_err(StdError::from)?.to_bytes();
         let method = head.uri.path().rsplit('/').next().unwrap_or_default().to_owned();
+        if method == "Append"
+            && let Some(appends) = &mut self.lock().last_appends
+        {
+            appends.insert((from, address.clone()), (head.clone(), body.clone()));
+        }
         let plan = self.lock().draw_delivery();
         self.trace.record(format_args!("{from} -> {address} {method} {}", digest(&body)));
         if !self.survives_crash_point(from) || plan.is_lost {
@@ -289,6 +343,15 @@ impl MemoryNetwork {
 }
 
 impl NetworkState {
+    fn timeout_of(&self, request: &http::Request<Body>) -> Duration {
+        let path = request.uri().path();
+        match self.timeouts.iter().find(|(method, _)| path.ends_with(**method)) {
+            Some((_, timeout)) => *timeout,
+            None if path.ends_with("/Append") && !self.is_reliable => LOSSY_APPEND_TIMEOUT,
+            None => grpc_timeout(request.headers()).unwrap_or(DEFAULT_TIMEOUT),
+        }
+    }
+
     fn end_process(&mut self, process: u64) {
         self.running.remove(&process);
         self.crash_countdowns.remove(&process);

@@ -510,7 +510,7 @@ async fn exit_on_removal_or_failure(
         () = stop.cancelled() => {}
         _ = member.wait_until_removed() => network.end_process(process),
         () = member.wait_until_restart() => network.end_process(process),
-        _ = member.consensus.wait_for_failure() => network.fail_process(process),
+        _ = member.consensus.wait_for_failure() => network.fail_process(process).await,
     }
 }
 

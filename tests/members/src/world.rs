@@ -60,6 +60,8 @@ pub(crate) struct MembersWorld {
     pub(crate) bug: Option<InjectedBug>,
     /// The version of all new nodes. `None`: some get the old one, and are upgraded later.
     pub(crate) fixed_build: Option<SoftwareVersion>,
+    /// The timings with which `found` bootstraps the cluster.
+    pub(crate) timings: Timings,
     /// Whether the nodes from the third on are at another site.
     pub(crate) has_two_sites: bool,
     /// The number of the newest process. Each start of a node takes a new number.
@@ -112,6 +114,7 @@ impl MembersWorld {
             sync_behavior,
             bug,
             fixed_build: None,
+            timings: timings(),
             has_two_sites: false,
             last_process: 0,
             last_write: 0,
@@ -135,7 +138,7 @@ impl MembersWorld {
         let id = self.add_node().await?;
         let node = self.nodes.get(&id).context("the first node is unknown")?;
         let member = &node.process.as_ref().context("the first node does not run")?.member;
-        let bootstrapper = member.bootstrapper(timings());
+        let bootstrapper = member.bootstrapper(self.timings);
         self.cluster =
             bootstrapper.bootstrap(None, vec![vendor_key()], &OperatorOrder::default()).await?;
         let generation = node.directory.membership_state().generation();

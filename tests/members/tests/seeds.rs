@@ -7,7 +7,10 @@
 
 use std::{panic, thread};
 
-use leasehold_members_sim::{InjectedBug, MAX_SEARCHED_SEEDS, run, run_formation, run_recovery};
+use leasehold_members_sim::{
+    InjectedBug, MAX_SEARCHED_SEEDS, run, run_disks, run_formation, run_recovery,
+    run_removed_leader,
+};
 
 const SEEDS: u64 = 60;
 
@@ -38,6 +41,19 @@ fn a_list_of_members_gives_one_cluster_whichever_disks_are_lost() {
     for seed in (0..9).chain([38]) {
         run_formation(seed, None, false).unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
     }
+}
+
+/// The first twelve seeds have each scene twice.
+#[test]
+fn no_call_is_lost_if_disks_are_slow_hang_or_fail() {
+    for seed in 0..12 {
+        run_disks(seed, None, false).unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
+    }
+}
+
+#[test]
+fn a_leader_that_is_being_removed_leaves_the_cluster_to_the_last_other_voter() {
+    run_removed_leader(0).unwrap();
 }
 
 #[test]

@@ -36,6 +36,7 @@ use super::{
     SNAPSHOT_CHUNK_BYTES,
 };
 use crate::codec;
+use crate::pacer::ElectionPacer;
 use crate::types::{Peer, Snapshot, SnapshotData, TypeConfig, Vote};
 
 /// openraft's factory of clients. All clients for one peer share the peer's channel.
@@ -45,7 +46,9 @@ pub(crate) struct PeerNetwork {
     transport: PeerChannelFactory,
     quorum: QuorumMonitor,
     channels: PeerChannelCache,
-    closed: CancellationToken,
+    pub(crate) pacer: ElectionPacer,
+    /// Canceled when this node stops or fails.
+    pub(crate) closed: CancellationToken,
 }
 
 /// The channel to each peer, by node id, and whether the peer responds. Clones share the channels.
@@ -68,7 +71,9 @@ impl PeerNetwork {
         quorum: QuorumMonitor,
     ) -> Self {
         let closed = CancellationToken::new();
-        Self { authenticator, transport, quorum, channels: PeerChannelCache::default(), closed }
+        let pacer = ElectionPacer::new(quorum.election_max());
+        let channels = PeerChannelCache::default();
+        Self { authenticator, transport, quorum, channels, pacer, closed }
     }
 
     /// Fails the RPCs in flight, and all later ones. openraft waits for its appends when it stops,
@@ -171,6 +176,11 @@ pub(crate) struct PeerClient {
     is_for_heartbeats: bool,
 }
 
+/// The timeout of an RPC that waits for the peer's disk, as a multiple of `election_max`. By default
+/// it outlasts three syncs of 2 s: a write may wait for the sync in progress, and for that of the
+/// log's tail file. It doesn't delay a failover, which depends only on heartbeats and pre-votes.
+const DISK_RPC_ELECTION_TIMEOUTS: u32 = 8;
+
 impl PeerClient {
     fn prepare_call(
         &self,
@@ -178,6 +188,9 @@ impl PeerClient {
         kind: RaftRpcKind,
         timeout: Duration,
     ) -> Result<RaftRpcCall, RpcError> {
+        if self.network.closed.is_cancelled() {
+            return Err(rpc::stopping_error());
+        }
         let (health, client) = self.client.as_ref().map_err(Unreachable::new)?;
         let authenticator = &self.network.authenticator;
         let header = authenticator.header_for(NodeId(self.target), health.peer().incarnation);
@@ -196,19 +209,25 @@ impl PeerClient {
         })
     }
 
-    /// Prepares an AppendEntries, and chooses its timeout.
-    ///
-    /// openraft's timeout is meant for heartbeats, which write nothing to the peer's disk. With
-    /// that timeout, a peer with a slow disk would get the same entries again and again. So entries
-    /// may take as long as the election timeout. A peer that takes even longer is useless anyway.
+    /// Prepares an RPC that the peer answers after a sync. With openraft's short timeouts, a peer
+    /// with a slow disk would get the same entries again and again, and its votes would never count.
+    fn prepare_disk_call(
+        &self,
+        action: RPCTypes,
+        option: &RPCOption,
+    ) -> Result<RaftRpcCall, RpcError> {
+        let timeout = DISK_RPC_ELECTION_TIMEOUTS * self.network.quorum.election_max();
+        self.prepare_call(action, RaftRpcKind::Other, option.hard_ttl().max(timeout))
+    }
+
+    /// Prepares an AppendEntries. A heartbeat writes nothing to the peer's disk.
     fn prepare_append(&self, option: &RPCOption) -> Result<RaftRpcCall, RpcError> {
-        let election_max = self.network.quorum.election_max();
-        let (kind, timeout) = match self.is_for_heartbeats {
-            true => (RaftRpcKind::Heartbeat, option.hard_ttl()),
-            false => (RaftRpcKind::Other, option.hard_ttl().max(election_max)),
-        };
         self.network.quorum.note_append();
-        self.prepare_call(RPCTypes::AppendEntries, kind, timeout)
+        if self.is_for_heartbeats {
+            self.prepare_call(RPCTypes::AppendEntries, RaftRpcKind::Heartbeat, option.hard_ttl())
+        } else {
+            self.prepare_disk_call(RPCTypes::AppendEntries, option)
+        }
     }
 }
 
@@ -251,7 +270,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let send =
             async |mut client: RaftClient<PeerGrpcChannel>, request| client.vote(request).await;
-        let call = self.prepare_call(RPCTypes::Vote, RaftRpcKind::Other, option.hard_ttl())?;
+        let call = self.prepare_disk_call(RPCTypes::Vote, &option)?;
         let response: message::WireVoteResponse =
             call.send(&message::WireVoteRequest::from(request), send).await?;
         Ok(response.into())
@@ -262,6 +281,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
+        if self.network.pacer.is_paused() {
+            return Err(
+                Unreachable::from_string("the last election may still wait for disks").into()
+            );
+        }
         let send =
             async |mut client: RaftClient<PeerGrpcChannel>, request| client.pre_vote(request).await;
         let call = self.prepare_call(RPCTypes::PreVote, RaftRpcKind::Other, option.hard_ttl())?;
@@ -289,6 +313,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),
+            () = self.network.closed.cancelled() => Err(rpc::stopping_error().into()),
             result = rpc => {
                 if has_peer_responded(&result) {
                     in_flight.record_response();
@@ -307,8 +332,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let send = async |mut client: RaftClient<PeerGrpcChannel>, request| {
             client.transfer_leader(request).await
         };
-        let call =
-            self.prepare_call(RPCTypes::TransferLeader, RaftRpcKind::Other, option.hard_ttl())?;
+        let call = self.prepare_disk_call(RPCTypes::TransferLeader, &option)?;
         let response = call.send(&message::WireTransferLeaderRequest::from(request), send).await?;
         Ok(transfer_response_from_wire(response))
     }

@@ -148,7 +148,8 @@ impl PeerHealthTracker {
                 drop(state);
                 tracing::warn!(
                     %node, name = %peer.name, site = %peer.site, address = peer.address,
-                    "a node does not answer: check that it runs, and that this node can reach it"
+                    "a node does not answer: check that it runs, that its data disk takes writes, \
+                     and that this node can reach it"
                 );
             }
             PeerReachability::Reachable => {

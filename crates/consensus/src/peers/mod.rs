@@ -33,7 +33,7 @@ pub(crate) use self::authenticator::{
 pub use self::authenticator::{
     LostMembership, MESSAGE_FORMAT, is_node_removed_status, node_removed_status,
 };
-pub(crate) use self::client::{PeerChannelCache, PeerNetwork};
+pub(crate) use self::client::PeerNetwork;
 pub(crate) use self::message::WireVoteRequest;
 pub(crate) use self::quorum::QuorumMonitor;
 pub(crate) use self::server::new_raft_server;

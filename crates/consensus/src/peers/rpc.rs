@@ -91,7 +91,7 @@ impl RaftRpcCall {
         let request = RaftRequest { header: Some(self.header.clone()), payload };
         let response = tokio::time::timeout(self.timeout, send(self.client.clone(), request));
         let result = self.closed.run_until_cancelled(response).await;
-        let result = result.ok_or_else(|| Unreachable::from_string("this node stops"))?;
+        let result = result.ok_or_else(stopping_error)?;
         if has_peer_responded(&result) {
             in_flight.record_response();
         }
@@ -135,6 +135,10 @@ pub(super) fn has_peer_responded(result: &TimedRpcResult) -> bool {
     }
 }
 
+pub(super) fn stopping_error() -> RpcError {
+    Unreachable::from_string("this node stops").into()
+}
+
 fn rpc_error(status: &Status) -> RpcError {
     if status.code() == Code::Unavailable || status.code() == Code::FailedPrecondition {
         // `Unreachable` makes openraft wait before its next attempt. The peer can't accept messages
@@ -145,10 +149,10 @@ fn rpc_error(status: &Status) -> RpcError {
     }
 }
 
-/// The maximum number of appends in flight to one peer. The leader has up to 4 uncommitted
+/// The maximum number of appends in flight to one peer. The leader has up to 5 uncommitted
 /// proposals at once (`node/src/actors/proposals.rs`). Each needs one append for its entry, and one
 /// that only advances the commit index.
-const MAX_APPENDS_IN_FLIGHT: usize = 8;
+const MAX_APPENDS_IN_FLIGHT: usize = 10;
 
 /// How far the peer's log matches the leader's, or why that is unknown. It is computed from the
 /// peer's response, a `message::WireAppendResponse`.

@@ -1,10 +1,11 @@
 //! The server side of the Raft transport: the gRPC service that receives other nodes' RPCs.
 //!
 //! Each handler authenticates the sender, decodes the payload, checks that its terms are plausible,
-//! and passes the request to openraft. Three cases need more:
+//! and passes the request to openraft. Four cases need more:
 //!
 //! * The first AppendEntries tells a joining node that it was admitted, which it records on disk.
 //! * A heartbeat may be acknowledged without openraft, if openraft is waiting for a slow disk.
+//! * A leadership transfer may wait longer for a slow disk than openraft does.
 //! * A snapshot is reassembled from chunks and validated before openraft gets it.
 
 use std::io;
@@ -18,9 +19,13 @@ use leasehold_wire::internal::v1::raft_server::{Raft as RaftRpc, RaftServer};
 use leasehold_wire::internal::v1::{Header, RaftRequest, RaftResponse, SnapshotChunk};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::RaftError;
-use openraft::raft::{AppendEntriesRequest, AppendResult, FlushPoint};
+use openraft::raft::{
+    AppendEntriesRequest, AppendResult, FlushPoint, TransferLeaderError, TransferLeaderRequest,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use super::convert::transfer_response_to_wire;
@@ -28,8 +33,11 @@ use super::message::{
     HasRaftTerms, WireAppendRequest, WireAppendResponse, WireSnapshotHeader, WireSnapshotResponse,
     WireTransferLeaderRequest, WireTransferLeaderResponse, WireVoteRequest, WireVoteResponse,
 };
-use super::{MESSAGE_BYTES_MAX, PeerAuthenticator, PeerCertificate, ReceiverRole, sender_id};
+use super::{
+    MESSAGE_BYTES_MAX, PeerAuthenticator, PeerCertificate, PeerNetwork, ReceiverRole, sender_id,
+};
 use crate::codec;
+use crate::pacer::ElectionPacer;
 use crate::state_machine::LedgerStateMachine;
 use crate::types::{LogId, Raft, Snapshot, TypeConfig, Vote};
 
@@ -53,6 +61,9 @@ pub type AdmissionCallback =
 pub struct RaftService {
     authenticator: PeerAuthenticator,
     raft: Raft,
+    pacer: ElectionPacer,
+    /// Canceled when this node stops or fails.
+    closed: CancellationToken,
     extract_certificate: PeerCertificateExtractor,
     on_admitted: AdmissionCallback,
 }
@@ -60,10 +71,15 @@ pub struct RaftService {
 pub(crate) fn new_raft_server(
     authenticator: PeerAuthenticator,
     raft: Raft,
+    network: &PeerNetwork,
     extract_certificate: PeerCertificateExtractor,
     on_admitted: AdmissionCallback,
 ) -> RaftServer<RaftService> {
-    RaftServer::new(RaftService { authenticator, raft, extract_certificate, on_admitted })
+    let pacer = network.pacer.clone();
+    let closed = network.closed.clone();
+    let service =
+        RaftService { authenticator, raft, pacer, closed, extract_certificate, on_admitted };
+    RaftServer::new(service)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
@@ -101,11 +117,19 @@ impl RaftService {
     where
         Req: DeserializeOwned + HasRaftTerms,
     {
+        self.require_connected()?;
         let RaftRequest { header, payload } = request.into_inner();
         record_received_bytes(header.as_ref(), payload.len());
         let message: Req = decode(&payload)?;
         self.check_terms(header.as_ref(), &message)?;
         Ok(message)
+    }
+
+    fn require_connected(&self) -> Result<(), Status> {
+        if self.closed.is_cancelled() {
+            return Err(Status::unavailable("consensus has stopped on this node"));
+        }
+        Ok(())
     }
 
     fn check_terms(
@@ -162,6 +186,7 @@ impl RaftService {
         let first = chunks.message().await?;
         let first = first.ok_or_else(|| Status::invalid_argument("the snapshot has no chunk"))?;
         self.authenticator.check_header(first.header.as_ref(), certificate.as_ref())?;
+        self.require_connected()?;
         let description = decode(&first.description)?;
         self.check_terms(first.header.as_ref(), &description)?;
         let declared_bytes = first.content_bytes;
@@ -270,7 +295,16 @@ impl RaftRpc for RaftService {
         request: Request<RaftRequest>,
     ) -> Result<Response<RaftResponse>, Status> {
         let transfer: WireTransferLeaderRequest = self.accept_request(request)?;
-        let result = self.raft.handle_transfer_leader(transfer.into()).await;
+        let transfer: TransferLeaderRequest<TypeConfig> = transfer.into();
+        let deadline = Instant::now() + self.pacer.pause_for_transfer();
+        let result = loop {
+            // At the successor, each attempt waits up to one election timeout for the log's sync.
+            let result = self.raft.handle_transfer_leader(transfer.clone()).await;
+            let is_syncing = matches!(result, Ok(Err(TransferLeaderError::LogNotFlushed { .. })));
+            if !is_syncing || Instant::now() >= deadline {
+                break result;
+            }
+        };
         encode_response::<WireTransferLeaderResponse, _, _>(result.map(transfer_response_to_wire))
     }
 }

@@ -65,6 +65,8 @@ struct MemoryDiskState {
     synced_count: u64,
     sync_started_at: Option<Instant>,
     max_sync_latency: Duration,
+    /// Added to the random time of each sync.
+    sync_delay: Duration,
     sync_behavior: SyncBehavior,
     rng: SmallRng,
 }
@@ -118,6 +120,7 @@ impl MemoryDisk {
             write_count: 0,
             synced_count: 0,
             sync_started_at: None,
+            sync_delay: Duration::ZERO,
             max_sync_latency,
             sync_behavior,
             rng: SmallRng::seed_from_u64(seed),
@@ -132,6 +135,16 @@ impl MemoryDisk {
     /// From now on a sync takes up to `max_sync_latency`.
     pub fn set_max_sync_latency(&self, max_sync_latency: Duration) {
         self.shared.lock().max_sync_latency = max_sync_latency;
+    }
+
+    /// Until the next crash, each sync takes `sync_delay` longer.
+    pub fn set_sync_delay(&self, sync_delay: Duration) {
+        self.shared.lock().sync_delay = sync_delay;
+    }
+
+    /// Reports a failure that no writer notices, such as that of a background write.
+    pub fn report_failure(&self) {
+        self.shared.failed.send_replace(Some(StorageError::Closed));
     }
 
     /// Opens the stores. Call this once for each start of a simulated node, inside the runtime,
@@ -203,7 +216,7 @@ impl MemoryDiskShared {
         state.sync_started_at = Some(Instant::now());
         let micros = u64::try_from(state.max_sync_latency.as_micros()).unwrap_or(u64::MAX);
         let latency = state.random_below(micros.max(1));
-        Some((state.write_count, Duration::from_micros(latency)))
+        Some((state.write_count, state.sync_delay + Duration::from_micros(latency)))
     }
 
     /// Makes the first `target_count` writes durable. Returns the callbacks that waited for them.

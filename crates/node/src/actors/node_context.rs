@@ -14,6 +14,7 @@
 //! [`NodeContext`] holds only handles, so it can be created before the actors that use it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
@@ -52,6 +53,10 @@ use crate::peers::{NodeReports, PeerError, Peers};
 use crate::purpose::Purpose;
 use crate::removal_signal::RemovalSignal;
 use crate::retry::not_executed;
+
+/// How often a request that waits for the leader checks whether that node still leads. This is
+/// short compared with an election.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Where the leader is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -172,7 +177,7 @@ impl NodeContext {
         match self.last_known_leader()? {
             LeaderLocation::Local => self.allocator.open_lease(request).await,
             LeaderLocation::Remote(node) => {
-                self.signal_if_removed(self.peers.open_lease(node, request).await)
+                self.await_leader(node, self.peers.open_lease(node, request)).await
             }
         }
     }
@@ -182,7 +187,7 @@ impl NodeContext {
         match self.last_known_leader()? {
             LeaderLocation::Local => self.allocator.heartbeat(request).await,
             LeaderLocation::Remote(node) => {
-                self.signal_if_removed(self.peers.heartbeat(node, request).await)
+                self.await_leader(node, self.peers.heartbeat(node, request)).await
             }
         }
     }
@@ -193,7 +198,7 @@ impl NodeContext {
         match self.last_known_leader()? {
             LeaderLocation::Local => self.allocator.operate(self.node, operation).await,
             LeaderLocation::Remote(node) => {
-                self.signal_if_removed(self.peers.operate(node, operation).await)
+                self.await_leader(node, self.peers.operate(node, operation)).await
             }
         }
     }
@@ -415,6 +420,28 @@ impl NodeContext {
                 };
                 Some(ended?.into_iter().map(PeerResponse::ForwardCheckin).collect())
             }
+        }
+    }
+
+    /// Waits for the response of `leader`, which may take long on slow disks. Gives up once another
+    /// node leads, so that the grantor retries there.
+    async fn await_leader<T>(
+        &self,
+        leader: NodeId,
+        response: impl Future<Output = Result<T, PeerError>>,
+    ) -> Option<T> {
+        let replaced = async {
+            while self
+                .last_known_leader()
+                .is_none_or(|known| known == LeaderLocation::Remote(leader))
+            {
+                tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            answer = response => self.signal_if_removed(answer),
+            () = replaced => None,
         }
     }
 

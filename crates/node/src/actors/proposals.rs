@@ -27,13 +27,38 @@ const MAX_BYTES_PER_ENTRY: usize = 512 << 10;
 /// together would only write smaller entries, with a disk sync for each.
 const MAX_COMMITS_IN_FLIGHT: usize = 4;
 /// Commands that don't concern leases may begin a commit only while fewer than this are in flight.
-/// So one slot is reserved for leases.
+/// So one slot is reserved for leases. But on slow disks, leases fill all slots. So one commit of
+/// other commands may always be in flight, even beyond [`MAX_COMMITS_IN_FLIGHT`].
 const MAX_BULK_IN_FLIGHT: usize = MAX_COMMITS_IN_FLIGHT - 1;
-/// How long to wait for a commit, which takes a round trip and two syncs. After that, its callers
-/// get an error.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a caller waits: for the commit before its own, and for its own.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
+/// Enough for a commit across sites on healthy disks, which takes a round trip and two syncs.
+const MIN_COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The longest wait for a commit that doesn't concern leases. It outlasts three syncs of 2 s, and
+/// ends before the request of an operator does.
+const MAX_BULK_COMMIT_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// How long to wait for the leader's answer to a grantor: as long as the answer to a heartbeat
+/// could extend the lease. The grantor sends further requests meanwhile.
+pub(crate) fn lease_timeout(consensus: &Consensus) -> Duration {
+    let lease_ms = consensus
+        .read(|replica| replica.ledger.wait_timings().map_or(0, |timings| timings.lease_ms));
+    Duration::from_millis(lease_ms).max(MIN_COMMIT_TIMEOUT)
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ProposalKind {
+    Lease,
+    Bulk,
+}
+
+impl ProposalKind {
+    /// How long to wait for a commit. After that, its callers get an error.
+    fn commit_timeout(self, consensus: &Consensus) -> Duration {
+        match self {
+            Self::Lease => lease_timeout(consensus),
+            Self::Bulk => lease_timeout(consensus).min(MAX_BULK_COMMIT_TIMEOUT),
+        }
+    }
+}
 
 /// Where the outcomes of a proposal go.
 type ProposalReplyTo = ReplyTo<Result<Vec<CommandOutcome>, ProposeError>>;
@@ -70,10 +95,16 @@ impl ProposalsHandle {
         let is_lease = |command: &Command| {
             matches!(command, Command::OpenLease { .. } | Command::Heartbeat { .. })
         };
-        let mailbox = if commands.iter().all(is_lease) { &self.leases } else { &self.bulk };
+        let (kind, mailbox) = if commands.iter().all(is_lease) {
+            (ProposalKind::Lease, &self.leases)
+        } else {
+            (ProposalKind::Bulk, &self.bulk)
+        };
+        // The caller may first have to wait for a free slot.
+        let timeout = MIN_COMMIT_TIMEOUT + kind.commit_timeout(&self.consensus);
         let request = |reply| ProposalRequest { commands, bytes, reply };
-        let response = mailbox.ask(REQUEST_TIMEOUT, request).await;
-        response.unwrap_or_else(|error| Err(to_propose_error(&error)))
+        let response = mailbox.ask(timeout, request).await;
+        response.unwrap_or_else(|error| Err(to_propose_error(&error, timeout)))
     }
 
     /// Returns a refusal for every command, if one of them is too new for the log format that all
@@ -122,25 +153,33 @@ impl ProposalsTask {
     /// None: a failed consensus ends the process by itself.
     pub async fn run(mut self, stop: CancellationToken) -> Result<(), BoxError> {
         let mut in_flight = FuturesUnordered::new();
+        let mut bulk_commits = 0_usize;
         loop {
             let commits = in_flight.len();
             // Once all callers have stopped, the mailboxes are closed, and this loop only waits for
             // `stop`.
-            let batch = tokio::select! {
+            let (kind, batch) = tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
-                Some(()) = in_flight.next() => continue,
-                Some(first) = self.leases.next(), if commits < MAX_COMMITS_IN_FLIGHT => {
-                    self.leases.collect_batch(first)
+                Some(kind) = in_flight.next() => {
+                    if kind == ProposalKind::Bulk {
+                        bulk_commits -= 1;
+                    }
+                    continue;
                 }
-                Some(first) = self.bulk.next(), if commits < MAX_BULK_IN_FLIGHT => {
-                    self.bulk.collect_batch(first)
+                Some(first) = self.leases.next(), if commits < MAX_COMMITS_IN_FLIGHT => {
+                    (ProposalKind::Lease, self.leases.collect_batch(first))
+                }
+                Some(first) = self.bulk.next(), if commits < MAX_BULK_IN_FLIGHT || bulk_commits == 0 => {
+                    bulk_commits += 1;
+                    (ProposalKind::Bulk, self.bulk.collect_batch(first))
                 }
             };
-            in_flight.push(commit_batch(self.consensus.clone(), batch));
+            in_flight.push(commit_batch(self.consensus.clone(), kind, batch));
         }
-        // Finish the commits in flight, so that their callers get a response.
-        while let Some(()) = in_flight.next().await {}
+        // Finish the commits in flight, so that their callers get a response. A node without a
+        // quorum must not delay its stop for long.
+        let _ = tokio::time::timeout(MIN_COMMIT_TIMEOUT, in_flight.count()).await;
         Ok(())
     }
 }
@@ -173,10 +212,14 @@ impl ProposalQueue {
     }
 }
 
-/// Commits an entry, and answers each caller with the outcomes of its own commands.
-async fn commit_batch(consensus: Consensus, batch: ProposalBatch) {
+/// Commits an entry, and answers each caller with the outcomes of its own commands. Returns `kind`.
+async fn commit_batch(
+    consensus: Consensus,
+    kind: ProposalKind,
+    batch: ProposalBatch,
+) -> ProposalKind {
     let ProposalBatch { commands, callers } = batch;
-    match consensus.propose(commands, COMMIT_TIMEOUT).await {
+    match consensus.propose(commands, kind.commit_timeout(&consensus)).await {
         Ok(mut outcomes) => {
             for (count, reply) in callers {
                 // The first `count` outcomes are this caller's. The rest belongs to the next
@@ -191,15 +234,16 @@ async fn commit_batch(consensus: Consensus, batch: ProposalBatch) {
             }
         }
     }
+    kind
 }
 
-fn to_propose_error(error: &AskError) -> ProposeError {
+fn to_propose_error(error: &AskError, timeout: Duration) -> ProposeError {
     match error {
         AskError::Stopped { .. } => ProposeError::Stopped,
         AskError::Overloaded { .. } | AskError::TimedOut { .. } => {
             // An overloaded mailbox rejects a proposal at once. After either error, callers do the
             // same: they retry.
-            ProposeError::Unavailable { reason: UnknownOutcomeCause::Deadline(REQUEST_TIMEOUT) }
+            ProposeError::Unavailable { reason: UnknownOutcomeCause::Deadline(timeout) }
         }
     }
 }

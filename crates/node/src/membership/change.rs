@@ -305,7 +305,8 @@ impl Membership {
     }
 
     /// Requires that a quorum of the remaining voters is reachable. Otherwise neither this change
-    /// nor any later one could be committed.
+    /// nor any later one could be committed. One of them must also stay a member: a voter whose own
+    /// removal was interrupted may lead, but can never grant licenses again.
     pub(super) fn require_quorum_without(
         &self,
         node: NodeId,
@@ -316,6 +317,11 @@ impl Membership {
         }
         let remaining: Vec<NodeId> =
             status.voters.keys().copied().filter(|voter| *voter != node).collect();
+        if remaining.iter().all(|voter| self.is_removed(*voter)) {
+            return Err(refused(format!(
+                "node {node} is the last voter, because all others are being removed"
+            )));
+        }
         let reachable = self.consensus.reachable_nodes();
         let up = remaining.iter().filter(|voter| reachable.contains(voter)).count();
         if up > remaining.len() / 2 {

@@ -1,8 +1,8 @@
 //! The membership reconciliation loop, which runs on every node.
 //!
 //! The leader promotes learners that have caught up, and completes changes that an earlier leader
-//! left half done. It hands over leadership if its ledger (the Raft state machine) has diverged, or
-//! if it can't reach the vendor's server.
+//! left half done. It hands over leadership if its ledger (the Raft state machine) has diverged, if
+//! its disk is slow, if it is being removed, or if it can't reach the vendor's server.
 
 use std::time::Duration;
 
@@ -75,6 +75,8 @@ impl Membership {
         // tick.
         let Ok(_changing) = self.change_lock.try_lock() else { return };
         self.step_down_if_diverged().await;
+        self.step_down_if_disk_slow().await;
+        self.step_down_if_removed().await;
         self.step_down_if_vendor_unreachable(last_seen_exchange).await;
         self.finish_joint_change().await;
         self.publish_own_address().await;
@@ -98,9 +100,34 @@ impl Membership {
             %successor,
             "this node leads, but its ledger differs from most others: it hands over leadership"
         );
-        if let Err(error) = self.consensus.transfer_leader(successor).await {
-            tracing::debug!(%error, "leadership was not handed over");
+        self.step_down_for(successor).await;
+    }
+
+    /// Hands over leadership if this node's disk is slow, and a follower's is not. If the disk hangs,
+    /// this node is about to exit.
+    async fn step_down_if_disk_slow(&self) {
+        let faster = self.consensus.faster_followers();
+        if faster.is_empty() {
+            return;
         }
+        // A diverged node would hand leadership back.
+        let diverged =
+            self.consensus.read(|replica| replica.divergence_detector.diverged_nodes(self.node));
+        let may_lead = |node| faster.contains(&node) && !diverged.contains(&node);
+        let Some(successor) = self.choose_successor(may_lead).await else { return };
+        tracing::warn!(%successor, "this node leads, but its data disk is slow: it hands over leadership");
+        self.step_down_for(successor).await;
+    }
+
+    /// Hands over leadership if this node was elected in the middle of its own removal, which only
+    /// another leader can complete.
+    async fn step_down_if_removed(&self) {
+        if !self.is_removed(self.node) {
+            return;
+        }
+        let Some(successor) = self.choose_successor(|_| true).await else { return };
+        tracing::info!(%successor, "this node leads, but is being removed: it hands over leadership");
+        self.step_down_for(successor).await;
     }
 
     /// Hands over leadership if this node repeatedly can't reach the vendor. Only the leader
@@ -130,6 +157,10 @@ impl Membership {
             "this node leads and can't reach the vendor: it hands over leadership, so that another \
              node tries"
         );
+        self.step_down_for(successor).await;
+    }
+
+    async fn step_down_for(&self, successor: NodeId) {
         if let Err(error) = self.consensus.transfer_leader(successor).await {
             tracing::debug!(%error, "leadership was not handed over");
         }

@@ -1,7 +1,7 @@
 //! Raft leadership transfer: picks the best successor among the voters, and hands over to it.
 //!
 //! The leader does this before it stops or is removed, at an operator's request, and when its state
-//! has diverged or it can't reach the vendor's server.
+//! has diverged, its disk is slow, or it can't reach the vendor's server.
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
@@ -45,8 +45,8 @@ impl Membership {
         }
     }
 
-    /// Chooses a successor among the voters that pass `may_lead`, respond, and are not stopping. It
-    /// prefers, in this order, a voter:
+    /// Chooses a successor among the voters that pass `may_lead`, respond, and are neither stopping
+    /// nor being removed. It prefers, in this order, a voter:
     ///
     /// 1. whose ledger (the Raft state machine) has not diverged from most others,
     /// 2. that has a live lease to grant licenses,
@@ -58,7 +58,7 @@ impl Membership {
         may_lead: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
         let status = self.consensus.status();
-        let others = status.voters.keys().copied();
+        let others = status.voters.keys().copied().filter(|voter| !self.is_removed(*voter));
         let others = others.filter(|voter| *voter != self.node && may_lead(*voter));
         let probes = others.map(async |voter| (voter, self.context.peers.probe(voter).await));
         let candidates = join_all(probes).await.into_iter();

@@ -41,12 +41,10 @@ use super::node_reports::ReplicationLag;
 use super::summed_reports::SummedReports;
 use super::tenant_use::ClusterTenantUse;
 use super::{MAX_RESPONSE_BYTES, MembershipChange, decode, encode, node_reports};
+use crate::actors::proposals::lease_timeout;
 use crate::fanout::running_calls::{CallQuery, ClusterCalls};
 use crate::retry::{not_executed, was_not_executed};
 
-/// For requests to the leader's allocator: the time of a commit across sites. It can be short,
-/// because the caller retries.
-const ALLOCATOR_TIMEOUT: Duration = Duration::from_secs(3);
 /// For receipts that are sent to another node. To transfer a checkout, that node needs a commit. An
 /// engine waits for its renewal meanwhile.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(700);
@@ -154,7 +152,7 @@ impl Peers {
         let mut allocator = self.allocator_client(leader, PeerLane::Lease)?;
         let build_request = |header| Ok(wire::OpenRequest { header, payload: encode(&open)? });
         let send = async |request| decode(&allocator.open(request).await?.get_ref().payload);
-        self.call(leader, ALLOCATOR_TIMEOUT, build_request, send).await
+        self.call(leader, lease_timeout(&self.consensus), build_request, send).await
     }
 
     /// Sends a heartbeat to the leader, which renews this node's lease.
@@ -173,7 +171,7 @@ impl Peers {
             Ok(wire::BeatRequest { header, epoch, seq, heard_seq: last_answered_seq, payload })
         };
         let send = async |request| decode(&allocator.beat(request).await?.get_ref().payload);
-        self.call(leader, ALLOCATOR_TIMEOUT, build_request, send).await
+        self.call(leader, lease_timeout(&self.consensus), build_request, send).await
     }
 
     /// Asks the leader to change this node's units in the ledger: to allocate more, to take some
@@ -193,7 +191,7 @@ impl Peers {
             Ok(wire::OperateRequest { header, epoch, operation: number, payload })
         };
         let send = async |request| decode(&allocator.operate(request).await?.get_ref().payload);
-        self.call(leader, ALLOCATOR_TIMEOUT, build_request, send).await
+        self.call(leader, lease_timeout(&self.consensus), build_request, send).await
     }
 
     /// Asks the node `from` to transfer running checkouts to this node. The receipts identify them.

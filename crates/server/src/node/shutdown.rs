@@ -69,9 +69,11 @@ impl Node {
                     }
                 }
             };
-            self.watchdog
-                .watch("supervisor", Box::pin(self.system.run(shutdown_trigger, SHUTDOWN_TIMEOUT)))
-                .await
+            // Stopping may take long, and a leader that has failed must not delay the election.
+            let disconnect = || member.consensus.disconnect();
+            let actors =
+                self.system.run_with_failure_hook(shutdown_trigger, SHUTDOWN_TIMEOUT, disconnect);
+            self.watchdog.watch("supervisor", Box::pin(actors)).await
         };
         // When the consensus fails, an actor that uses it may end first, with an error of its own.
         // The failure of the consensus is the cause, so this function returns that.

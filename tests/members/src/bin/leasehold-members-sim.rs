@@ -1,6 +1,6 @@
 //! The command line of the members simulator, for `make sim T=members`. A *history* is the
-//! deterministic run of a cluster under faults. Each seed has three: `random` faults, a `recovery`,
-//! and the `formation` of a cluster from a list of members. `--only KIND` runs one of them.
+//! deterministic run of a cluster under faults. Each seed has four: `random` faults, a `recovery`,
+//! the `formation` of a cluster from a list of members, and bad `disks`. `--only KIND` runs one.
 //!
 //! `--seeds A..B` runs many histories, and `--seed N --trace` runs one and prints every event.
 //! `--bug NAME` injects a bug, and the run stops when a history catches it. `--bugs` searches for
@@ -15,7 +15,8 @@ use std::time::Instant;
 
 use anyhow::{Context, bail, ensure};
 use leasehold_members_sim::{
-    FaultCounts, HistoryReport, InjectedBug, MAX_SEARCHED_SEEDS, run, run_formation, run_recovery,
+    FaultCounts, HistoryReport, InjectedBug, MAX_SEARCHED_SEEDS, run, run_disks, run_formation,
+    run_recovery,
 };
 use leasehold_results::{LayerResults, MutationResult};
 
@@ -32,10 +33,14 @@ struct HistoryTotals {
 type RunHistory = fn(u64, Option<InjectedBug>, bool) -> anyhow::Result<HistoryReport>;
 
 /// The kinds of histories, by their names on the command line.
-const KINDS: [(&str, RunHistory); 3] =
-    [("random", run), ("recovery", run_recovery), ("formation", run_formation)];
+const KINDS: [(&str, RunHistory); 4] = [
+    ("random", run),
+    ("recovery", run_recovery),
+    ("formation", run_formation),
+    ("disks", run_disks),
+];
 
-const CHECKS: [&str; 10] = [
+const CHECKS: [&str; 11] = [
     "all nodes of a generation apply the same entries, and their ledgers have one digest, after \
      each step",
     "no write that was acknowledged to a client is lost, at the end",
@@ -53,6 +58,8 @@ const CHECKS: [&str; 10] = [
      others, at the end",
     "a listed node is removed only if another has its address, it has been silent for a lease, and \
      its name was not replaced in the last ten minutes, every 100 ms",
+    "with slow, hanging or failing disks, a working node leads in time and keeps leading, and no \
+     running call is lost",
 ];
 
 const NOT_COVERED: [&str; 2] = [
@@ -83,7 +90,7 @@ fn main() -> anyhow::Result<()> {
             "--only" => {
                 let kind = value()?;
                 kinds.retain(|(name, _)| *name == kind);
-                ensure!(!kinds.is_empty(), "expected --only random, recovery or formation");
+                ensure!(!kinds.is_empty(), "expected --only random, recovery, formation or disks");
             }
             "--trace" => is_printed = true,
             "--results" => results_path = Some(PathBuf::from(value()?)),

@@ -9,20 +9,22 @@
 use std::time::Duration;
 
 use leasehold_actor::{Inbox, Mailbox, ReplyTo, mailbox};
+use leasehold_consensus::Consensus;
 use leasehold_core::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
 use leasehold_core::grantor::message::{
     HeartbeatAck, LedgerOperation, OpenLeaseResponse, OperationResponse, PeerResponse,
 };
 use leasehold_core::id::NodeId;
 
+use crate::actors::proposals::lease_timeout;
 use crate::peers::NodeReports;
 use crate::peers::summed_reports::SummedReports;
 
 /// Enough for all requests that can wait: each node has at most one heartbeat and one operation in
 /// flight, and no cluster has a thousand nodes.
 const MAILBOX_CAPACITY: usize = 4_096;
-/// How long to wait for a response, which takes a commit. A node that gets none retries.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long to wait for the reports, which need no commit.
+const REPORTS_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
 pub(crate) enum AllocatorRequest {
@@ -49,6 +51,7 @@ impl AllocatorRequest {
 #[derive(Clone, Debug)]
 pub struct AllocatorHandle {
     mailbox: Mailbox<AllocatorRequest>,
+    consensus: Consensus,
 }
 
 impl AllocatorHandle {
@@ -56,7 +59,9 @@ impl AllocatorHandle {
     pub async fn open_lease(&self, request: OpenLeaseRequest) -> Option<OpenLeaseResponse> {
         let response = self
             .mailbox
-            .ask(REQUEST_TIMEOUT, |reply| AllocatorRequest::OpenLease(request, reply))
+            .ask(lease_timeout(&self.consensus), |reply| {
+                AllocatorRequest::OpenLease(request, reply)
+            })
             .await;
         if let Ok(PeerResponse::OpenLease(answer)) = response { Some(answer) } else { None }
     }
@@ -66,7 +71,9 @@ impl AllocatorHandle {
         let request = Box::new(request);
         let response = self
             .mailbox
-            .ask(REQUEST_TIMEOUT, |reply| AllocatorRequest::Heartbeat(request, reply))
+            .ask(lease_timeout(&self.consensus), |reply| {
+                AllocatorRequest::Heartbeat(request, reply)
+            })
             .await;
         if let Ok(PeerResponse::Heartbeat(answer)) = response { Some(answer) } else { None }
     }
@@ -79,19 +86,19 @@ impl AllocatorHandle {
         operation: LedgerOperation,
     ) -> Option<OperationResponse> {
         let request = |reply| AllocatorRequest::Operate(node, operation, reply);
-        let response = self.mailbox.ask(REQUEST_TIMEOUT, request).await;
+        let response = self.mailbox.ask(lease_timeout(&self.consensus), request).await;
         if let Ok(PeerResponse::Operated(answer)) = response { Some(answer) } else { None }
     }
 
     /// The status report in each node's latest heartbeat. `None` while this node does not lead.
     pub async fn node_reports(&self) -> Option<NodeReports> {
-        self.mailbox.ask(REQUEST_TIMEOUT, AllocatorRequest::NodeReports).await.ok().flatten()
+        self.mailbox.ask(REPORTS_TIMEOUT, AllocatorRequest::NodeReports).await.ok().flatten()
     }
 
     /// The reports for the status of `asking_node`. `None` while this node does not lead.
     pub async fn summed_reports(&self, asking_node: NodeId) -> Option<SummedReports> {
         let request = |reply| AllocatorRequest::SummedReports(asking_node, reply);
-        self.mailbox.ask(REQUEST_TIMEOUT, request).await.ok().flatten()
+        self.mailbox.ask(REPORTS_TIMEOUT, request).await.ok().flatten()
     }
 }
 
@@ -100,8 +107,8 @@ impl AllocatorHandle {
 pub struct AllocatorInbox(pub(crate) Inbox<AllocatorRequest>);
 
 #[must_use]
-pub fn allocator_mailbox() -> (AllocatorHandle, AllocatorInbox) {
+pub fn allocator_mailbox(consensus: Consensus) -> (AllocatorHandle, AllocatorInbox) {
     // "steward" is the allocator's name in metrics and error messages.
     let (mailbox, inbox) = mailbox("steward", MAILBOX_CAPACITY);
-    (AllocatorHandle { mailbox }, AllocatorInbox(inbox))
+    (AllocatorHandle { mailbox, consensus }, AllocatorInbox(inbox))
 }

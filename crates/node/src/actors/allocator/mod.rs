@@ -83,8 +83,8 @@ impl AllocatorTask {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
-                changed = leadership.changed() => {
-                    changed?;
+                // The channel closes if consensus fails, which ends the node with its own error.
+                Ok(()) = leadership.changed() => {
                     let current = leadership.borrow_and_update().clone();
                     self.on_leadership(&current);
                 }
