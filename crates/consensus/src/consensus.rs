@@ -37,7 +37,7 @@ use crate::peers::{
 };
 use crate::recovery::Participation;
 use crate::state_machine::{LedgerStateMachine, StateMachineAdapter};
-use crate::status::ConsensusStatus;
+use crate::status::{ConsensusStatus, read_raft_state};
 use crate::types::{Peer, Raft};
 use crate::watchdog::{Leadership, MetricsReceiver, RaftWatchdog};
 
@@ -313,11 +313,11 @@ impl Consensus {
                     && self.inner.quorum.time_since_quorum_ack() <= self.inner.unreachable_timeout
             }
             Some(_) => {
-                let query = self.inner.raft.with_raft_state(|state| state.last_leader_contact());
+                let query = read_raft_state(&self.inner.raft, |state| state.last_leader_contact());
                 // The Raft core doesn't respond while it waits for its disk. The timeout keeps the
                 // caller from waiting for the disk, too.
                 let response = tokio::time::timeout(self.inner.unreachable_timeout, query).await;
-                let last_contact = response.ok().and_then(Result::ok).flatten();
+                let last_contact = response.ok().flatten().flatten();
                 last_contact.is_some_and(|at| at.elapsed() < self.inner.unreachable_timeout)
             }
         }

@@ -5,8 +5,10 @@
 use std::collections::BTreeMap;
 
 use leasehold_core::id::NodeId;
+use openraft::RaftState;
+use tokio::sync::oneshot;
 
-use crate::types::{LogId, Membership, Peer};
+use crate::types::{LogId, Membership, Peer, Raft, TypeConfig};
 use crate::watchdog::Metrics;
 
 /// The Raft state of one node. Indexes count log entries from 0.
@@ -81,4 +83,15 @@ impl ConsensusStatus {
             .map(|(node, matched)| (*node, leader_entries.saturating_sub(entry_count(*matched))))
             .collect()
     }
+}
+
+/// Reads the Raft core's state, for a caller that may stop waiting. `None` if the core has stopped.
+/// openraft's `with_raft_state` would log an error for each such caller after a disk stall.
+pub(crate) async fn read_raft_state<T: Send + 'static>(
+    raft: &Raft,
+    read: impl FnOnce(&RaftState<TypeConfig>) -> T + Send + 'static,
+) -> Option<T> {
+    let (sender, receiver) = oneshot::channel();
+    raft.external_request(move |state| drop(sender.send(read(state)))).await.ok()?;
+    receiver.await.ok()
 }

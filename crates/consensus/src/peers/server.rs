@@ -39,6 +39,7 @@ use super::{
 use crate::codec;
 use crate::pacer::ElectionPacer;
 use crate::state_machine::LedgerStateMachine;
+use crate::status::read_raft_state;
 use crate::types::{LogId, Raft, Snapshot, TypeConfig, Vote};
 
 /// The largest snapshot that a node accepts. Without a limit, a sender could make the node allocate
@@ -161,11 +162,11 @@ impl RaftService {
             return response;
         }
         // The Raft core handles requests in order, so it runs this check after the heartbeat.
-        let is_accepted = self.raft.with_raft_state(move |state| {
+        let is_accepted = read_raft_state(&self.raft, move |state| {
             let is_in_log = |id: LogId| state.log_ids.get(id.index()) == Some(id);
             *state.vote_ref() == vote && prev_log_id.is_none_or(is_in_log)
         });
-        if !matches!(is_accepted.await, Ok(true)) {
+        if is_accepted.await != Some(true) {
             return raft_response.await;
         }
         let mut flush_progress = self.raft.watch_log_progress();
