@@ -16,6 +16,7 @@
 //! | [`layout`], [`ports`] | a node's configuration file, and where it listens |
 //! | [`operator`] | an operator's requests to a node, and commands |
 //! | [`use_log`], [`use_summary`] | what engines recorded, and whether too many units were in use |
+//! | [`denials`] | which callers were denied although a unit was free |
 //! | [`link`], [`wan`] | a network that can be cut, delayed or slowed |
 //! | [`rng`] | a seeded random number generator |
 //!
@@ -24,6 +25,7 @@
 
 pub mod ca;
 pub mod cluster;
+pub mod denials;
 pub mod layout;
 pub mod license_node;
 pub mod link;

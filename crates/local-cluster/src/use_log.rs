@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use leasehold_client::{Observer, Use};
+use leasehold_client::{CheckoutError, Observer, Use};
 
 use super::use_summary::{UseInterval, UseSummary};
 
@@ -46,6 +46,26 @@ pub struct FailedCall {
     pub from_ms: u64,
     /// When the caller gave up, or when the engine noticed the lapse.
     pub until_ms: u64,
+}
+
+impl FailedCall {
+    /// A caller whose checkout ended with `error`.
+    #[must_use]
+    pub fn refused(
+        error: &CheckoutError,
+        first_feature: &str,
+        from_ms: u64,
+        until_ms: u64,
+    ) -> Self {
+        let feature = if let CheckoutError::Denied(denial) = error
+            && let Some(feature) = &denial.feature
+        {
+            feature
+        } else {
+            first_feature
+        };
+        Self { feature: feature.to_owned(), from_ms, until_ms }
+    }
 }
 
 /// Writes the uses of one engine to the log.

@@ -112,7 +112,7 @@ impl UseSummary {
 }
 
 /// Returns for each feature when its use changes, and by how many units.
-fn use_deltas(intervals: &[UseInterval]) -> BTreeMap<&str, BTreeMap<u64, i128>> {
+pub(crate) fn use_deltas(intervals: &[UseInterval]) -> BTreeMap<&str, BTreeMap<u64, i128>> {
     let mut deltas: BTreeMap<&str, BTreeMap<u64, i128>> = BTreeMap::new();
     for UseInterval { lines, from_ms, until_ms } in intervals {
         if from_ms >= until_ms {
