@@ -85,6 +85,9 @@ sdk: packages test-programs ## Install each SDK, try it through faults and under
 	$(STAGE) "AddressSanitizer and valgrind" tests/conformance/run --memory
 	$(STAGE) "phone menu" examples/ivr/run
 
+service: test-programs ## How many callers each fault denies while units are free, at 70, 90 and 100 % load
+	$(STAGE) "service through faults" $(MEASURED_TESTS) --test real --filterset 'test(/^service::/)'
+
 stops: test-programs ## Stop the leader, also while another node is frozen or stopped (STOPS=50)
 	$(STAGE) "stops" env LEASEHOLD_STOPS=$(STOPS) $(MEASURED_TESTS) --test real planned_stops::
 

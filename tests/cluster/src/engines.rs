@@ -4,6 +4,7 @@
 //! units, holds them for a random time, and checks them in. The SDK reports every use to a shared
 //! [`UseLog`], from which tests see whether a call lost its license or units were over-issued.
 
+use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -29,6 +30,8 @@ pub struct EngineGroup {
     verifies_vendor: bool,
     /// The tenant that the engines name. Empty: none.
     tenant: &'static str,
+    /// Whether a denied caller tries again after [`RETRY_PAUSE`].
+    redials: bool,
 }
 
 /// The errors of failed checkouts, each with its time in ms on the engines' clock. Cheap to clone.
@@ -68,6 +71,7 @@ impl EngineGroup {
             tasks: JoinSet::new(),
             verifies_vendor: false,
             tenant: "",
+            redials: true,
         }
     }
 
@@ -83,6 +87,14 @@ impl EngineGroup {
         Self { tenant, ..Self::new() }
     }
 
+    /// Denied callers give up, and their line stays idle for as long as the call would have lasted.
+    /// So callers arrive at the same rate during a fault, and each counts once. Only the first caller
+    /// of each line retries, because those all arrive together.
+    #[must_use]
+    pub fn without_redialing(self) -> Self {
+        Self { redials: false, ..self }
+    }
+
     /// An empty group that shares this group's use log, errors and waits. It is for engines that
     /// replace those of this group.
     #[must_use]
@@ -94,6 +106,7 @@ impl EngineGroup {
             waits: self.waits.clone(),
             verifies_vendor: self.verifies_vendor,
             tenant: self.tenant,
+            redials: self.redials,
             ..Self::new()
         }
     }
@@ -142,6 +155,7 @@ impl EngineGroup {
                 let seed = u64::try_from(self.tasks.len()).expect("few tasks");
                 let call_loop = CallLoop {
                     tenant: self.tenant,
+                    redials: self.redials,
                     pattern,
                     rng: SeededRng::new(seed),
                     use_log: Arc::clone(&self.use_log),
@@ -190,6 +204,20 @@ impl CheckoutErrorLog {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// Writes the errors from `from_ms` on to a file, each with the time since then.
+    ///
+    /// # Panics
+    /// If the file can't be written.
+    pub fn write(&self, path: &Path, from_ms: u64) {
+        let mut text = String::new();
+        for (at_ms, error) in self.all() {
+            if let Some(since_ms) = at_ms.checked_sub(from_ms) {
+                text += &format!("{since_ms:>6} ms  {error}\n");
+            }
+        }
+        std::fs::write(path, text).expect("a file in a temporary directory");
+    }
+
     fn add(&self, error: CheckoutError) {
         let now = Clock::Steady.now();
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push((now, error));
@@ -213,6 +241,7 @@ impl CheckoutWaits {
 /// One task of an engine. It makes one call after another.
 struct CallLoop {
     tenant: &'static str,
+    redials: bool,
     pattern: CallPattern,
     rng: SeededRng,
     use_log: Arc<UseLog>,
@@ -222,12 +251,14 @@ struct CallLoop {
 
 impl CallLoop {
     async fn run(mut self, client: Client, mut stop: watch::Receiver<bool>) {
+        let mut has_had_a_call = false;
         while !*stop.borrow() {
             let options = CheckoutOptions { wait_ms: self.pattern.wait_ms, build_date: None };
             let requested_at = Instant::now();
             let requested_ms = Clock::Steady.now();
             match client.checkout_for(self.tenant, self.pattern.features, options).await {
                 Ok(guard) => {
+                    has_had_a_call = true;
                     self.waits.add(requested_at.elapsed());
                     sleep_unless_stopped(self.next_call_duration(), &mut stop).await;
                     // The call is over. Dropping the guard checks its units in.
@@ -236,7 +267,9 @@ impl CallLoop {
                 Err(error) => {
                     self.note_refused_caller(requested_ms, &error);
                     self.errors.add(error);
-                    sleep_unless_stopped(RETRY_PAUSE, &mut stop).await;
+                    let gives_up = has_had_a_call && !self.redials;
+                    let pause = if gives_up { self.next_call_duration() } else { RETRY_PAUSE };
+                    sleep_unless_stopped(pause, &mut stop).await;
                 }
             }
         }
@@ -244,15 +277,9 @@ impl CallLoop {
     }
 
     fn note_refused_caller(&self, from_ms: u64, error: &CheckoutError) {
-        let feature = if let CheckoutError::Denied(denial) = error
-            && let Some(feature) = &denial.feature
-        {
-            feature.clone()
-        } else {
-            self.pattern.features[0].0.to_owned()
-        };
+        let feature = self.pattern.features[0].0;
         let until_ms = Clock::Steady.now();
-        self.use_log.add_refused_caller(FailedCall { feature, from_ms, until_ms });
+        self.use_log.add_refused_caller(FailedCall::refused(error, feature, from_ms, until_ms));
     }
 
     /// The duration of the next call. It is random, but the same in every run.

@@ -23,6 +23,7 @@ mod cli;
 mod clients;
 mod cluster;
 mod command;
+mod denials;
 mod disk;
 mod engines;
 mod enrolled;
@@ -34,6 +35,7 @@ mod policy;
 mod process;
 mod release;
 mod settings;
+mod slow_syncs;
 pub mod surroundings;
 mod wait;
 pub mod witness;
@@ -45,6 +47,7 @@ pub use assertions::{
 pub use cli::{CliOutput, run_admin, run_cli, run_engine_cli, run_engine_cli_as, run_offline_cli};
 pub use cluster::Cluster;
 pub use command::run_command;
+pub use denials::{DenialBound, DenialJudge, RESUMPTION_MS};
 pub use disk::LoopDisk;
 pub use engines::{CallPattern, CheckoutErrorLog, CheckoutWaits, EngineGroup};
 pub use enrolled::{SOLD_UNITS, enroll, start_enrolled};
@@ -58,6 +61,7 @@ pub use process::{
 };
 pub use release::{ObservedBehavior, REQUIRED_PREFIX, RecordedRelease, Release, differences};
 pub use settings::{ClusterSettings, NetworkMode};
+pub use slow_syncs::HANGING_SYNC;
 pub use wait::{
     sleep_checkout_ttl, sleep_for, wait_for_running_calls, wait_for_started_calls, wait_until,
 };

@@ -130,6 +130,7 @@ async fn run_chaos(arguments: &Arguments) -> anyhow::Result<bool> {
             has_backup_set: true,
             has_dependencies,
             judges_numbers: true,
+            judges_denials: true,
             fault_kinds: arguments.selected_faults(),
         };
         println!("seed {seed}, {network:?}, {} s, {engines} engines", max_duration.as_secs());
@@ -246,4 +247,5 @@ fn print_summary(outcome: &ChaosOutcome) {
         outcome.slowest_recovery.as_secs_f64(),
         outcome.allowed_losses,
     );
+    println!("{} callers denied needlessly, none without an excuse", outcome.needless_denials);
 }

@@ -33,14 +33,18 @@ const STANDBY_CHECK_DURATION: Duration = Duration::from_secs(3);
 
 /// The license sets of a run.
 pub(super) fn license_sets(has_backup_set: bool) -> Vec<LicenseSet> {
-    if !has_backup_set {
-        return crate::operator::production_sets(&ENTITLED);
+    let mut sets = crate::operator::production_sets(&production_units(has_backup_set));
+    if has_backup_set {
+        sets.push(
+            backup_set(BACKUP_SET_NAME, &["any"], [(FEATURE, BACKUP_UNITS)]).expect("valid names"),
+        );
     }
-    let mut sets = crate::operator::production_sets(&[&ENTITLED[..], &[PRODUCTION_UNITS]].concat());
-    sets.push(
-        backup_set(BACKUP_SET_NAME, &["any"], [(FEATURE, BACKUP_UNITS)]).expect("valid names"),
-    );
     sets
+}
+
+/// The units that engines may use at any time.
+pub(super) fn production_units(has_backup_set: bool) -> Vec<(&'static str, u64)> {
+    ENTITLED.into_iter().chain(has_backup_set.then_some(PRODUCTION_UNITS)).collect()
 }
 
 /// The units of all sets together.

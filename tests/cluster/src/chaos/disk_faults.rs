@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use super::ChaosRun;
 use crate::operator::is_live;
 use crate::process::exit;
+use crate::slow_syncs::HANGING_SYNC;
 use crate::wait::wait_until;
 
 /// How long a node may take to exit by itself if it can't write. It tolerates shorter stalls.
@@ -57,6 +58,32 @@ impl ChaosRun {
         }
         // A node tolerates stalls as short as these.
         assert!(self.cluster.is_running(id), "node {id} has ended, though its disk was only slow");
+    }
+
+    /// Delays each sync of all nodes, as busy shared storage does. With default timings, these
+    /// shares of a lease would be 1 to 2 s.
+    pub(super) async fn slow_all_disks_down(&mut self) {
+        let lease_ms = self.cluster.settings.timings.lease_ms;
+        let delay = Duration::from_millis(lease_ms / 10 + self.rng.below(lease_ms / 10));
+        for id in &self.members {
+            self.cluster.delay_syncs(*id, delay);
+        }
+        self.sleep_random(lease_ms * 2, lease_ms * 4).await;
+        for id in &self.members {
+            self.cluster.delay_syncs(*id, Duration::ZERO);
+        }
+    }
+
+    /// Lets the leader's syncs hang for longer than a checkout lives, so the other nodes must take
+    /// over. Then restarts it, as a reboot of its machine would.
+    pub(super) async fn hang_disk_of_leader(&mut self) {
+        let id = self.leader().await;
+        let ttl_ms = self.cluster.settings.timings.checkout_ttl_ms;
+        self.cluster.delay_syncs(id, HANGING_SYNC);
+        self.sleep_random(ttl_ms, ttl_ms * 3).await;
+        self.cluster.discard(id);
+        self.cluster.delay_syncs(id, Duration::ZERO);
+        self.cluster.start_node(id);
     }
 
     /// Fills the disk of a running node, so that the node exits. Then frees the space again.

@@ -8,6 +8,7 @@
 use std::fmt;
 
 use super::ChaosPlan;
+use crate::denials::DenialBound;
 use crate::settings::NetworkMode;
 use crate::surroundings::DependencyFault;
 
@@ -19,6 +20,7 @@ pub enum ChaosFault {
     AllNodesKilled,
     NodePaused,
     LeaderPaused,
+    AllNodesPaused,
     NodeCutOff,
     /// The other nodes receive nothing from one node.
     NodeOutboundCut,
@@ -32,6 +34,8 @@ pub enum ChaosFault {
     DiskFull,
     DiskStalled,
     DiskSlow,
+    AllDisksSlow,
+    LeaderDiskHangs,
     DiskFailing,
     LogTruncated,
     LogBitFlipped,
@@ -52,12 +56,13 @@ impl ChaosFault {
     }
 
     /// Every kind except [`ChaosFault::FailoverWhile`].
-    const NODE_FAULTS: [Self; 25] = [
+    const NODE_FAULTS: [Self; 28] = [
         Self::NodeKilled,
         Self::LeaderKilled,
         Self::AllNodesKilled,
         Self::NodePaused,
         Self::LeaderPaused,
+        Self::AllNodesPaused,
         Self::NodeCutOff,
         Self::NodeOutboundCut,
         Self::NodeInboundCut,
@@ -69,6 +74,8 @@ impl ChaosFault {
         Self::DiskFull,
         Self::DiskStalled,
         Self::DiskSlow,
+        Self::AllDisksSlow,
+        Self::LeaderDiskHangs,
         Self::DiskFailing,
         Self::LogTruncated,
         Self::LogBitFlipped,
@@ -99,6 +106,8 @@ impl ChaosFault {
             Self::DiskFull | Self::DiskStalled | Self::DiskSlow | Self::DiskFailing => {
                 plan.has_disks
             }
+            // Nodes with breakable dependencies have another launcher, which delays no syncs.
+            Self::AllDisksSlow | Self::LeaderDiskHangs => !plan.has_dependencies,
             Self::NodeAdded => member_count < MAX_MEMBERS,
             Self::NodeRemoved | Self::LeaderRemoved => member_count > MIN_MEMBERS,
             Self::NodeKilled
@@ -106,6 +115,7 @@ impl ChaosFault {
             | Self::AllNodesKilled
             | Self::NodePaused
             | Self::LeaderPaused
+            | Self::AllNodesPaused
             | Self::LogTruncated
             | Self::LogBitFlipped
             | Self::SnapshotBitFlipped
@@ -118,7 +128,44 @@ impl ChaosFault {
     /// licenses.
     #[must_use]
     pub(super) fn may_lose_calls(self) -> bool {
-        self == Self::AllNodesKilled
+        matches!(self, Self::AllNodesKilled | Self::AllNodesPaused)
+    }
+
+    /// For how long callers may be denied while units are free.
+    #[must_use]
+    pub(super) fn denial_bound(self) -> DenialBound {
+        match self {
+            Self::RollingRestart => DenialBound::Never,
+            // When a node is added, all engines are replaced, and their callers arrive together.
+            Self::AllNodesPaused
+            | Self::SlowNetwork
+            | Self::DiskSlow
+            | Self::AllDisksSlow
+            | Self::NodeAdded => DenialBound::WhileItLasts,
+            Self::NodeKilled
+            | Self::LeaderKilled
+            | Self::AllNodesKilled
+            | Self::NodePaused
+            | Self::LeaderPaused
+            | Self::NodeCutOff
+            | Self::NodeOutboundCut
+            | Self::NodeInboundCut
+            | Self::LeaderCutOff
+            | Self::EnginesCutOff
+            | Self::EnginesCutOffOneWay
+            | Self::ConnectionsReset
+            | Self::DiskFull
+            | Self::DiskStalled
+            | Self::LeaderDiskHangs
+            | Self::DiskFailing
+            | Self::LogTruncated
+            | Self::LogBitFlipped
+            | Self::SnapshotBitFlipped
+            | Self::DiskEmptied
+            | Self::NodeRemoved
+            | Self::LeaderRemoved
+            | Self::FailoverWhile(_) => DenialBound::UntilCheckoutsExpire,
+        }
     }
 
     /// Whether this fault adds a node, or may destroy a node that a new one then has to replace.
@@ -139,6 +186,9 @@ impl ChaosFault {
             | Self::AllNodesKilled
             | Self::NodePaused
             | Self::LeaderPaused
+            | Self::AllNodesPaused
+            | Self::AllDisksSlow
+            | Self::LeaderDiskHangs
             | Self::NodeCutOff
             | Self::NodeOutboundCut
             | Self::NodeInboundCut
@@ -168,6 +218,7 @@ impl fmt::Display for ChaosFault {
             Self::AllNodesKilled => "all nodes killed at once",
             Self::NodePaused => "node paused",
             Self::LeaderPaused => "leader paused",
+            Self::AllNodesPaused => "all nodes paused at once",
             Self::NodeCutOff => "partition, both ways",
             Self::NodeOutboundCut => "partition, one way: a node is not heard",
             Self::NodeInboundCut => "partition, one way: a node hears nobody",
@@ -179,6 +230,8 @@ impl fmt::Display for ChaosFault {
             Self::DiskFull => "disk full",
             Self::DiskStalled => "disk stalled",
             Self::DiskSlow => "disk slow",
+            Self::AllDisksSlow => "all disks slow",
+            Self::LeaderDiskHangs => "disk of the leader hangs",
             Self::DiskFailing => "disk failing",
             Self::LogTruncated => "log truncated while the node was down",
             Self::LogBitFlipped => "log damaged while the node was down",

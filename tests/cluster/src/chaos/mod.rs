@@ -8,8 +8,8 @@
 //! ```
 //!
 //! After each fault the cluster has to recover, and the checker verifies that no call lost its
-//! license and no unit was over-issued. A violation is a panic, which leaves the cluster's
-//! directory with all logs on disk.
+//! license and no unit was over-issued. The [`DenialJudge`] verifies that new callers were served.
+//! A violation is a panic, which leaves the cluster's directory with all logs on disk.
 //!
 //! Each fault has its own RNG. So the same seed gives the same faults in the same order, even if
 //! one fault draws more random numbers than in another run. Elections are not seeded, so the leader
@@ -39,6 +39,7 @@ use leasehold_local_cluster::rng::SeededRng;
 use crate::chaos::checker::UseChecker;
 use crate::chaos::load::ChaosLoad;
 use crate::cluster::Cluster;
+use crate::denials::{DenialBound, DenialJudge};
 use crate::disk::LoopDisk;
 use crate::settings::{ClusterSettings, NetworkMode};
 use crate::surroundings::{ClusterDependencies, DependencyFault, FailoverLatency, NODES};
@@ -65,6 +66,9 @@ pub struct ChaosPlan {
     pub has_dependencies: bool,
     /// The [`Witness`] judges the run at its end, which takes about two more minutes.
     pub judges_numbers: bool,
+    /// A needless denial beyond the bound of its fault fails the run. This needs a quiet machine,
+    /// because a starved node denies callers, too.
+    pub judges_denials: bool,
     /// The kinds of faults to inject. Empty means all kinds.
     pub fault_kinds: Vec<ChaosFault>,
 }
@@ -86,6 +90,8 @@ pub struct ChaosOutcome {
     pub calls: usize,
     /// Calls that were lost by design: there was no quorum for longer than a checkout lives.
     pub allowed_losses: usize,
+    /// Callers who were denied while a unit was free. Each retry counts.
+    pub needless_denials: usize,
     /// Counts from the cluster's event log and the nodes' metrics, by their names in the results.
     pub transitions: BTreeMap<String, u64>,
     pub duration: Duration,
@@ -134,6 +140,7 @@ struct ChaosRun {
     /// The id of the next node that joins.
     next_id: u64,
     checker: UseChecker,
+    denial_judge: DenialJudge,
     witness: Witness,
     /// How quickly new calls are served in a failover without a dependency fault.
     baseline: FailoverLatency,
@@ -186,9 +193,11 @@ impl ChaosRun {
                 ClusterDependencies::form_cluster(&mut cluster, &sets, &DependencyFault::ALL).await,
             )
         } else {
+            cluster.preload_sync_delays();
             cluster.form_with_sets(3, sets).await;
             None
         };
+        let usable_units = backup::production_units(plan.has_backup_set);
         let load = ChaosLoad::default();
         let mut chaos = Self {
             seed_rng: SeededRng::new(plan.seed),
@@ -201,6 +210,7 @@ impl ChaosRun {
             members,
             next_id: 4,
             checker: UseChecker::new(&backup::entitled_units(plan.has_backup_set)),
+            denial_judge: DenialJudge::new(settings.timings, &usable_units),
             baseline: FailoverLatency::default(),
             outcome: ChaosOutcome::default(),
             last_counters: BTreeMap::new(),
@@ -211,11 +221,14 @@ impl ChaosRun {
         chaos.replace_engines().await;
         wait_for_started_calls(chaos.load.use_log(), chaos.plan.engines / 2, RECOVERY_TIMEOUT)
             .await;
+        // All engines have connected at once.
+        chaos.denial_judge.note_fault_since(0, DenialBound::WhileItLasts);
         chaos.print_progress(&format!("three nodes, {} engines", chaos.plan.engines));
         if chaos.plan.has_dependencies {
             let from_ms = Clock::Steady.now();
             chaos.measure_baseline().await;
             chaos.witness.note_fault_since(from_ms);
+            chaos.denial_judge.note_fault_since(from_ms, DenialBound::UntilCheckoutsExpire);
         }
         chaos
     }
@@ -233,8 +246,16 @@ impl ChaosRun {
             sleep_checkout_ttl(&self.cluster.settings).await;
             self.check_safety(&format!("before {fault_name}"));
         }
+        let bound = fault.denial_bound();
+        // The longer excuses of the faults before and after this one must not cover it.
+        let is_judged_alone =
+            self.plan.judges_denials && bound != DenialBound::UntilCheckoutsExpire;
+        if is_judged_alone {
+            self.denial_judge.wait_out_excuses().await;
+        }
         let from_ms = Clock::Steady.now();
         let must_keep_all_calls = self.inject(fault).await;
+        self.denial_judge.note_fault_since(from_ms, bound);
         *self.outcome.faults.entry(fault).or_default() += 1;
         let recovery_time = self.wait_for_recovery(&fault_name).await;
         self.witness.note_fault_since(from_ms);
@@ -250,6 +271,19 @@ impl ChaosRun {
             self.check_safety(&format!("after {fault_name}"));
         } else {
             self.wait_out_loss_window(&fault_name).await;
+        }
+        if is_judged_alone && must_keep_all_calls {
+            sleep_checkout_ttl(&self.cluster.settings).await;
+        }
+        self.check_service(&format!("after {fault_name}"));
+    }
+
+    /// Panics if a caller was denied while a unit was free, and no fault excuses that.
+    fn check_service(&self, when: &str) {
+        if self.plan.judges_denials {
+            // A failed run keeps this file.
+            self.load.engines().errors().write(&self.cluster.path("denials.txt"), 0);
+            self.denial_judge.check(self.load.use_log(), when);
         }
     }
 
@@ -298,6 +332,8 @@ impl ChaosRun {
         if self.plan.judges_numbers {
             self.judge_numbers().await;
         }
+        self.check_service("at the end");
+        self.outcome.needless_denials = self.denial_judge.count(self.load.use_log());
         self.print_progress("the engines stop, and a node draws all units once more");
         self.load.stop().await;
         let timings = self.cluster.settings.timings;

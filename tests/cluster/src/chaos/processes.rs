@@ -34,6 +34,10 @@ impl ChaosRun {
                 let id = self.leader().await;
                 self.pause_and_resume(id).await;
             }
+            ChaosFault::AllNodesPaused => {
+                self.pause_and_resume_all().await;
+                return false;
+            }
             ChaosFault::NodeCutOff => {
                 let id = self.pick_follower().await;
                 self.cut_off(id, CutDirection::Both).await;
@@ -58,6 +62,8 @@ impl ChaosRun {
             ChaosFault::DiskFull => self.fill_disk().await,
             ChaosFault::DiskStalled => self.stall_disk().await,
             ChaosFault::DiskSlow => self.slow_disk_down().await,
+            ChaosFault::AllDisksSlow => self.slow_all_disks_down().await,
+            ChaosFault::LeaderDiskHangs => self.hang_disk_of_leader().await,
             ChaosFault::DiskFailing => self.break_disk().await,
             ChaosFault::LogTruncated => self.truncate_log().await,
             ChaosFault::LogBitFlipped => self.flip_bit("log", "log").await,
@@ -119,6 +125,19 @@ impl ChaosRun {
         self.cluster.process(id).pause();
         self.sleep_random(lease_ms * 3 / 2, lease_ms * 4).await;
         self.cluster.process(id).resume();
+    }
+
+    /// Pauses all nodes for longer than their leases. With short timings, that leaves a call less than
+    /// [`RECLAIM_MARGIN`] for its renewal, so calls may be lost.
+    async fn pause_and_resume_all(&mut self) {
+        let lease_ms = self.cluster.settings.timings.lease_ms;
+        for id in &self.members {
+            self.cluster.process(*id).pause();
+        }
+        self.sleep_random(lease_ms * 11 / 10, lease_ms * 3 / 2).await;
+        for id in &self.members {
+            self.cluster.process(*id).resume();
+        }
     }
 
     async fn rolling_restart(&mut self) {

@@ -48,6 +48,7 @@ impl ChaosOutcome {
         }
         self.calls += other.calls;
         self.allowed_losses += other.allowed_losses;
+        self.needless_denials += other.needless_denials;
         self.duration += other.duration;
         self.slowest_recovery = self.slowest_recovery.max(other.slowest_recovery);
         self.max_checkout_wait = self.max_checkout_wait.max(other.max_checkout_wait);
@@ -74,6 +75,7 @@ impl ChaosOutcome {
             ),
             ("ms for the slowest recovery".to_owned(), millis(self.slowest_recovery)),
             ("calls lost that the design does not protect".to_owned(), self.allowed_losses as u64),
+            ("callers denied needlessly".to_owned(), self.needless_denials as u64),
             ("rows of history judged".to_owned(), rows(|verdict| verdict.rows)),
             ("rows with fully known use".to_owned(), rows(|verdict| verdict.known_rows)),
             (
@@ -146,10 +148,11 @@ fn millis(duration: Duration) -> u64 {
 
 /// What a run checks. It ends at the first failure, so all of this holds if there is a results
 /// file.
-const CHECKS: [&str; 10] = [
+const CHECKS: [&str; 11] = [
     "units in valid use by all engines <= units entitled, at every moment, after every fault",
     "while the backup set is on standby, units in valid use <= units of the production sets",
     "no running call loses its license while a majority lives or is back in time",
+    "callers are denied while a unit is free only within the bound of a fault",
     "after every fault each member is ready and draws units from the leader",
     "a node whose files were damaged serves, or ends with an error that says what to do",
     "with something broken around all nodes, a failover delays no new call 3 s more than without",

@@ -34,6 +34,7 @@ async fn a_cluster_survives_the_faults_of_a_fixed_seed() {
         has_backup_set: false,
         has_dependencies: false,
         judges_numbers: false,
+        judges_denials: false,
         fault_kinds: fault_kinds.clone(),
     };
     let progress = ChaosProgress::default();

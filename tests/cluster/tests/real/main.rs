@@ -59,6 +59,7 @@ mod returning_site;
 mod reverse_proxy;
 mod scripts;
 mod sdks;
+mod service;
 mod service_manager;
 mod sites;
 mod start_check;

@@ -1,6 +1,7 @@
 //! A rolling upgrade from the newest release to the current build, with a rollback. It covers a
 //! cluster and the vendor's License Node, while engines with the SDKs of both versions make calls.
-//! No call may be lost, and no usage billed twice.
+//! No call may be lost, and no usage billed twice. Once the format level is raised, a restart may
+//! deny no caller while a unit is free.
 //!
 //! After an upgrade from 0.2.0, a cluster gets the certificate for engines that verify their vendor.
 
@@ -12,10 +13,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use leasehold_client::{CheckError, Observer as _, Use};
+use leasehold_clock::Clock;
 use leasehold_cluster_tests::{
-    Cluster, ClusterSettings, EngineGroup, Release, SOLD_UNITS, assert_no_loss_or_over_issue,
-    enroll, leasehold_program, run_admin, sleep_checkout_ttl, vendor_key, wait_for_started_calls,
-    wait_until,
+    CallPattern, Cluster, ClusterSettings, DenialBound, DenialJudge, EngineGroup, Release,
+    SOLD_UNITS, assert_no_loss_or_over_issue, enroll, leasehold_program, run_admin,
+    sleep_checkout_ttl, vendor_key, wait_for_started_calls, wait_until,
 };
 use leasehold_local_cluster::license_node::LicenseNode;
 use leasehold_local_cluster::use_log::UseLog;
@@ -34,7 +36,7 @@ const CALLS_BETWEEN_RESTARTS: usize = 20;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// `LEASEHOLD_UPGRADES` is the number of upgrades. If there are several, the cluster goes back to
-/// the release after each.
+/// the release between them.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "builds an earlier release: make slow T=upgrade"]
 async fn an_upgrade_and_a_rollback_lose_no_call_and_bill_nothing_twice() {
@@ -56,13 +58,14 @@ async fn an_upgrade_and_a_rollback_lose_no_call_and_bill_nothing_twice() {
     let code = license_node.new_activation_code().unwrap();
     run_admin(&mut cluster, 1, &["cloud", "enrol", "--url", &license_node.url(), &code]).await;
 
-    let use_log = Arc::new(UseLog::default());
+    let mut callers = JudgedCallers::start(&mut cluster, ClusterSettings::quick(), UNITS);
+    let use_log = Arc::clone(callers.engines.use_log());
     let current_examples = new_program.parent().unwrap().join("examples");
-    let engines = [released.as_path(), &current_examples].into_iter().enumerate();
+    let engines = (1..).zip([released.as_path(), &current_examples]);
     let engines: Vec<EngineProgram> = engines
         .map(|(index, programs)| EngineProgram::start(programs, index, &mut cluster, &use_log))
         .collect();
-    for _ in 0..rounds {
+    for round in 1..=rounds {
         // Node 2 is rolled back once in the middle of the upgrade.
         for (id, version) in [
             (1, &new_program),
@@ -71,7 +74,7 @@ async fn an_upgrade_and_a_rollback_lose_no_call_and_bill_nothing_twice() {
             (2, &new_program),
             (3, &new_program),
         ] {
-            restart(&mut cluster, id, version, &use_log).await;
+            callers.restart_below_level_4(&mut cluster, id, version).await;
         }
         // Operators may still have the release's program on their own machines.
         for line in ["status", "set list", "node list", "failover status", "usage totals", "events"]
@@ -82,12 +85,17 @@ async fn an_upgrade_and_a_rollback_lose_no_call_and_bill_nothing_twice() {
         license_node = LicenseNode::new(address, &new_program, folder.clone()).unwrap();
         license_node.start(&[]).await.unwrap();
         run_admin(&mut cluster, 1, &["cloud", "sync"]).await;
-        if rounds > 1 {
+        if round < rounds {
             for id in 1..=3 {
-                restart(&mut cluster, id, &old_program, &use_log).await;
+                callers.restart_below_level_4(&mut cluster, id, &old_program).await;
             }
         }
     }
+    callers.raise_level(&mut cluster).await;
+    for id in 1..=3 {
+        restart(&mut cluster, id, &new_program, &use_log).await;
+    }
+    callers.finish().await;
     let performed: u64 = engines.into_iter().map(EngineProgram::stop).sum();
     assert_no_loss_or_over_issue(&use_log, &[(FEATURE, UNITS)]);
     let billed = billed_recognitions(&mut cluster).await;
@@ -159,13 +167,14 @@ async fn upgrade_and_certify(
     cluster: &mut Cluster,
     certify: impl AsyncFnOnce(&mut Cluster),
 ) {
-    let use_log = Arc::new(UseLog::default());
-    let old_engine = EngineProgram::start(released, 0, cluster, &use_log);
+    let mut callers = JudgedCallers::start(cluster, ClusterSettings::standard(), SOLD_UNITS.1);
+    let use_log = Arc::clone(callers.engines.use_log());
+    let old_engine = EngineProgram::start(released, 1, cluster, &use_log);
     for id in 1..=3 {
-        restart(cluster, id, &leasehold_program(), &use_log).await;
+        callers.restart_below_level_4(cluster, id, &leasehold_program()).await;
     }
     assert_refused(&cluster.engine_config(&[1, 2, 3], ""), NO_CERTIFICATE).await;
-    run_admin(cluster, 1, &["cluster", "level", "--raise"]).await;
+    callers.raise_level(cluster).await;
     certify(cluster).await;
     for id in 1..=3 {
         // This makes the old engine connect to a certified node, too.
@@ -173,10 +182,53 @@ async fn upgrade_and_certify(
         let config = cluster.engine_config(&[id], "");
         assert_passes(cluster, &config).await;
     }
-    sleep_checkout_ttl(&ClusterSettings::standard()).await;
+    callers.finish().await;
     old_engine.stop();
-    println!("{} calls of the old engine, {} lost", use_log.calls_started(), use_log.calls_lost());
+    println!("{} calls, {} lost", use_log.calls_started(), use_log.calls_lost());
     assert_no_loss_or_over_issue(&use_log, &[SOLD_UNITS]);
+}
+
+/// Callers whose denials are judged, because an [`EngineProgram`] does not print its own. They are
+/// engine 0 of the use log.
+struct JudgedCallers {
+    engines: EngineGroup,
+    judge: DenialJudge,
+    settings: ClusterSettings,
+}
+
+impl JudgedCallers {
+    fn start(cluster: &mut Cluster, settings: ClusterSettings, units: u64) -> Self {
+        let calls = CallPattern {
+            features: &[(FEATURE, 1)],
+            concurrent_calls: 2,
+            duration_range_ms: (500, 1_500),
+            wait_ms: 0,
+        };
+        let mut engines = EngineGroup::new();
+        engines.add(1, &cluster.engine_config(&[1, 2, 3], ""), calls);
+        Self { engines, judge: DenialJudge::new(settings.timings, &[(FEATURE, units)]), settings }
+    }
+
+    /// Below format level 4, a stopping node can't list its calls, so their units are frozen.
+    async fn restart_below_level_4(&mut self, cluster: &mut Cluster, id: u64, version: &Path) {
+        let from_ms = Clock::Steady.now();
+        restart(cluster, id, version, self.engines.use_log()).await;
+        self.judge.note_fault_since(from_ms, DenialBound::UntilCheckoutsExpire);
+    }
+
+    /// Raises the format level, and waits until the earlier restarts excuse no denial.
+    async fn raise_level(&self, cluster: &mut Cluster) {
+        run_admin(cluster, 1, &["cluster", "level", "--raise"]).await;
+        self.judge.wait_out_excuses().await;
+    }
+
+    /// Waits for the effects of the last restart, and judges all denials.
+    async fn finish(mut self) {
+        sleep_checkout_ttl(&self.settings).await;
+        println!("{} callers denied needlessly", self.judge.count(self.engines.use_log()));
+        self.judge.check(self.engines.use_log(), "after the upgrade");
+        self.engines.stop().await;
+    }
 }
 
 /// Restarts node `id` with this version, once some new calls have begun.

@@ -1,0 +1,334 @@
+//! Measures how many new callers a fault turns away, on three nodes with default timings.
+//!
+//! Three features have 100 units each, and 70, 90 and 100 phone lines. So every caller who is
+//! denied had a free unit. Each test prints one row: the lost calls, the share of callers who were
+//! denied from the fault until normal service, and the time from the fault's end to the last denial.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::Range;
+use std::time::Duration;
+
+use leasehold_clock::Clock;
+use leasehold_cluster_tests::{
+    CallPattern, Cluster, ClusterSettings, EngineGroup, HANGING_SYNC, NetworkMode, RESUMPTION_MS,
+    assert_not_over_issued, run_admin, sleep_for, wait_for_running_calls,
+};
+use leasehold_local_cluster::denials::needless_denials;
+use leasehold_local_cluster::use_log::UseLog;
+
+use crate::node_ids::next_node;
+
+const NODES: [u64; 3] = [1, 2, 3];
+const UNITS: u64 = 100;
+/// What a call checks out, and the number of phone lines with such calls.
+const LINES: [(&[(&str, u64)], usize); 3] =
+    [(&[("asr.tier1", 1)], 70), (&[("asr.tier2", 1)], 90), (&[("asr.tier3", 1)], 100)];
+/// A third of the lines have long calls.
+const LONG_CALL_MS: (u64, u64) = (60_000, 120_000);
+const SHORT_CALL_MS: (u64, u64) = (5_000, 25_000);
+/// All lines begin together. After this time, their calls end at a steady rate.
+const WARM_UP: Duration = Duration::from_secs(20);
+/// A lease and a checkout's lifetime: for so long, a crash may keep units frozen.
+const CRASH_EFFECT: Duration = Duration::from_secs(40);
+/// How long calls continue after a fault. By then, a call that could not be renewed has lapsed.
+const AFTERMATH: Duration = Duration::from_secs(36);
+/// An outage that is longer than a lease, and that running calls survive.
+const SHORT_OUTAGE: Duration = Duration::from_secs(15);
+const SLOW_DISK_TIME: Duration = Duration::from_secs(40);
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes 100 seconds: make slow T=service"]
+async fn a_rolling_restart_of_all_nodes_denies_no_caller() {
+    let mut scene = ServiceScene::start(NetworkMode::Direct).await;
+    scene.restart_each_node().await;
+    scene.measure("rolling restart").await.assert_goal_of_planned_work();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes 100 seconds: make slow T=service"]
+async fn a_rolling_restart_denies_no_caller_of_a_capped_tenant() {
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 3, &features(2 * UNITS)).await;
+    let caps = features(UNITS).map(|(feature, units)| format!("{feature:?} = {units}")).join(", ");
+    let rules = format!(r#"{{ clients = ["engine"], cap = {{ {caps} }} }}"#);
+    cluster.apply_policy(1, &format!("tenants.acme = {rules}")).await;
+    let mut scene = ServiceScene::warm_up(cluster, EngineGroup::for_tenant("acme")).await;
+    scene.restart_each_node().await;
+    scene.measure("rolling restart, capped tenant").await.assert_goal_of_planned_work();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes 100 seconds: make slow T=service"]
+async fn a_drain_denies_no_caller() {
+    let mut scene = ServiceScene::start(NetworkMode::Direct).await;
+    let cluster = &mut scene.cluster;
+    run_admin(cluster, 1, &["site", "drain", "site-3", "--reason", "new disks"]).await;
+    // The site's short calls end, and its long ones still run when the node stops.
+    sleep_for(Duration::from_millis(SHORT_CALL_MS.1)).await;
+    cluster.stop(3).await;
+    cluster.start_node(3);
+    cluster.wait_until_live(3).await;
+    run_admin(cluster, 1, &["site", "resume", "site-3"]).await;
+    scene.measure("a site is drained, restarted and resumed").await.assert_goal_of_planned_work();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes 100 seconds: make slow T=service"]
+async fn a_killed_leader_denies_few_callers() {
+    let mut scene = ServiceScene::start(NetworkMode::Direct).await;
+    let leader = scene.cluster.leader(1).await;
+    scene.cluster.kill_9(leader);
+    sleep_for(CRASH_EFFECT).await;
+    scene.cluster.start_node(leader);
+    scene.measure("the leader is killed, and down for 40 s").await.assert_goal_of_a_crash();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes 100 seconds: make slow T=service"]
+async fn a_hanging_disk_of_the_leader_is_no_worse_than_a_kill() {
+    let mut scene = ServiceScene::start(NetworkMode::Direct).await;
+    let leader = scene.cluster.leader(1).await;
+    scene.cluster.delay_syncs(leader, HANGING_SYNC);
+    sleep_for(CRASH_EFFECT).await;
+    scene.cluster.discard(leader);
+    scene.cluster.delay_syncs(leader, Duration::ZERO);
+    scene.cluster.start_node(leader);
+    scene.measure("the leader's disk hangs for 40 s").await.assert_goal_of_a_crash();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes 100 seconds: make slow T=service"]
+async fn service_resumes_soon_after_a_pause_of_all_nodes() {
+    let mut scene = ServiceScene::start(NetworkMode::Direct).await;
+    for id in NODES {
+        scene.cluster.process(id).pause();
+    }
+    sleep_for(SHORT_OUTAGE).await;
+    for id in NODES {
+        scene.cluster.process(id).resume();
+    }
+    let row = scene.measure("all nodes pause for 15 s").await;
+    assert!(row.calls_lost == 0 && row.normal_after_ms <= RESUMPTION_MS, "{row}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes 100 seconds: make slow T=service"]
+async fn service_resumes_soon_after_a_partition_of_all_nodes() {
+    let mut scene = ServiceScene::start(NetworkMode::Mesh).await;
+    for id in NODES {
+        scene.cluster.cut_both_ways(id, next_node(id));
+    }
+    sleep_for(SHORT_OUTAGE).await;
+    scene.cluster.heal();
+    let row = scene.measure("all nodes are partitioned for 15 s").await;
+    assert!(row.calls_lost == 0 && row.normal_after_ms <= RESUMPTION_MS, "{row}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes 100 seconds: make slow T=service"]
+async fn syncs_of_one_second_lose_no_call_while_the_leader_restarts() {
+    let mut scene = ServiceScene::start(NetworkMode::Direct).await;
+    let leader = scene.cluster.leader(1).await;
+    scene.delay_all_syncs(Duration::from_secs(1));
+    scene.cluster.stop(leader).await;
+    scene.cluster.start_node(leader);
+    sleep_for(SLOW_DISK_TIME).await;
+    scene.delay_all_syncs(Duration::ZERO);
+    let row = scene.measure("syncs take 1 s, and the leader restarts").await;
+    assert_eq!(row.calls_lost, 0, "{row}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes 100 seconds: make slow T=service"]
+async fn syncs_of_two_seconds_lose_no_call() {
+    let mut scene = ServiceScene::start(NetworkMode::Direct).await;
+    scene.delay_all_syncs(Duration::from_secs(2));
+    sleep_for(SLOW_DISK_TIME).await;
+    scene.delay_all_syncs(Duration::ZERO);
+    let row = scene.measure("syncs take 2 s").await;
+    assert_eq!(row.calls_lost, 0, "{row}");
+}
+
+/// Nodes that stop together may have no quorum to list their calls, so this is like three crashes.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes 100 seconds: make slow T=service"]
+async fn a_restart_of_all_nodes_at_once_loses_no_call() {
+    let mut scene = ServiceScene::start(NetworkMode::Direct).await;
+    for id in NODES {
+        scene.cluster.process(id).terminate();
+    }
+    for id in NODES {
+        scene.cluster.process(id).wait_for_exit(SHORT_OUTAGE).await.expect("the node stops");
+    }
+    scene.start_nodes(&NODES).await;
+    let row = scene.measure("all nodes restart at once").await;
+    let limit_ms = ClusterSettings::standard().timings.unfreeze_after_ms() + RESUMPTION_MS;
+    assert!(row.calls_lost == 0 && row.normal_after_ms <= limit_ms, "{row}");
+}
+
+/// Calls are lost by design. All checkouts have expired by the end, so no unit needs to be frozen.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes 100 seconds: make slow T=service"]
+async fn service_resumes_soon_after_two_nodes_were_dead_for_long() {
+    let mut scene = ServiceScene::start(NetworkMode::Direct).await;
+    let leader = scene.cluster.leader(1).await;
+    let dead_nodes = [leader, next_node(leader)];
+    for id in dead_nodes {
+        scene.cluster.kill_9(id);
+    }
+    sleep_for(Duration::from_secs(45)).await;
+    scene.start_nodes(&dead_nodes).await;
+    let row = scene.measure("two nodes are dead for 45 s").await;
+    assert!(row.normal_after_ms <= RESUMPTION_MS, "{row}");
+}
+
+fn features(units: u64) -> [(&'static str, u64); 3] {
+    LINES.map(|(call, _)| (call[0].0, units))
+}
+
+/// A cluster under load. The fault lasts from the end of the warm-up until the measurement.
+struct ServiceScene {
+    cluster: Cluster,
+    engines: EngineGroup,
+    fault_from_ms: u64,
+}
+
+impl ServiceScene {
+    async fn start(network_mode: NetworkMode) -> Self {
+        let mut cluster =
+            Cluster::prepare(ClusterSettings { network_mode, ..ClusterSettings::standard() });
+        cluster.preload_sync_delays();
+        cluster.form(3, &features(UNITS)).await;
+        Self::warm_up(cluster, EngineGroup::new()).await
+    }
+
+    async fn warm_up(mut cluster: Cluster, engines: EngineGroup) -> Self {
+        let mut engines = engines.without_redialing();
+        for (index, id) in NODES.into_iter().enumerate() {
+            let config = cluster.engine_config(&NODES, &format!("site-{id}"));
+            for (features, lines) in LINES {
+                let at_site = (lines + index) / NODES.len();
+                for (concurrent_calls, duration_range_ms) in
+                    [(at_site / 3, LONG_CALL_MS), (at_site - at_site / 3, SHORT_CALL_MS)]
+                {
+                    let calls =
+                        CallPattern { features, concurrent_calls, duration_range_ms, wait_ms: 0 };
+                    engines.add(1, &config, calls);
+                }
+            }
+        }
+        let all_lines: usize = LINES.iter().map(|(_, lines)| lines).sum();
+        wait_for_running_calls(engines.use_log(), all_lines * 9 / 10, AFTERMATH).await;
+        sleep_for(WARM_UP).await;
+        Self { cluster, engines, fault_from_ms: Clock::Steady.now() }
+    }
+
+    /// Restarts one node after another. Calls move to each before the next one stops.
+    async fn restart_each_node(&mut self) {
+        for id in NODES {
+            self.cluster.stop(id).await;
+            self.start_nodes(&[id]).await;
+            sleep_for(Duration::from_secs(10)).await;
+        }
+    }
+
+    async fn start_nodes(&mut self, ids: &[u64]) {
+        for id in ids {
+            self.cluster.start_node(*id);
+        }
+        for id in ids {
+            self.cluster.wait_until_ready(*id).await;
+        }
+    }
+
+    fn delay_all_syncs(&self, delay: Duration) {
+        for id in NODES {
+            self.cluster.delay_syncs(id, delay);
+        }
+    }
+
+    /// Call this when the fault has ended. It also writes each error to the cluster's directory,
+    /// which a failed test keeps.
+    async fn measure(&mut self, fault: &'static str) -> ServiceRow {
+        let fault_ms = self.fault_from_ms..Clock::Steady.now();
+        sleep_for(AFTERMATH).await;
+        self.engines.stop().await;
+        self.engines.errors().write(&self.cluster.path("denials.txt"), fault_ms.start);
+        let row = ServiceRow::new(fault, &fault_ms, self.engines.use_log());
+        println!("{row}");
+        assert_not_over_issued(self.engines.use_log(), &features(UNITS));
+        row
+    }
+}
+
+struct ServiceRow {
+    fault: &'static str,
+    calls_lost: usize,
+    /// The callers who were denied needlessly, and all callers, in the order of [`LINES`].
+    callers: [(usize, usize); 3],
+    /// The same until the end of the fault, so that one late denial does not dilute the share.
+    callers_during_fault: [(usize, usize); 3],
+    /// From the fault's end until the last denied caller asked.
+    normal_after_ms: u64,
+}
+
+impl ServiceRow {
+    fn new(fault: &'static str, fault_ms: &Range<u64>, use_log: &UseLog) -> Self {
+        let usable = BTreeMap::from(features(UNITS).map(|(name, units)| (name.to_owned(), units)));
+        let intervals = use_log.intervals();
+        let mut needless = needless_denials(&use_log.refused_callers(), &intervals, &usable);
+        needless.retain(|caller| caller.until_ms >= fault_ms.start);
+        let normal_ms = needless.iter().map(|caller| caller.from_ms).fold(fault_ms.end, u64::max);
+        let callers_until = |end_ms: u64| {
+            features(UNITS).map(|(feature, _)| {
+                let denied = needless
+                    .iter()
+                    .filter(|caller| caller.feature == feature && caller.from_ms <= end_ms)
+                    .count();
+                let served = intervals.iter().filter(|call| {
+                    call.lines[0].0 == feature && (fault_ms.start..end_ms).contains(&call.from_ms)
+                });
+                (denied, denied + served.count())
+            })
+        };
+        Self {
+            fault,
+            calls_lost: use_log.calls_lost(),
+            callers: callers_until(normal_ms),
+            callers_during_fault: callers_until(fault_ms.end),
+            normal_after_ms: normal_ms - fault_ms.end,
+        }
+    }
+
+    fn assert_goal_of_planned_work(&self) {
+        let [at_70, at_90, at_100] = self.callers.map(percent);
+        assert!(self.calls_lost == 0 && at_70 == 0.0 && at_90 == 0.0 && at_100 < 1.0, "{self}");
+    }
+
+    /// A third of all units are unavailable until the node's lease ends.
+    fn assert_goal_of_a_crash(&self) {
+        assert_eq!(self.calls_lost, 0, "{self}");
+        for callers in [self.callers, self.callers_during_fault] {
+            let [at_70, at_90, at_100] = callers.map(percent);
+            assert!(at_70 == 0.0 && at_90 <= 15.0 && at_100 <= 20.0, "{callers:?}: {self}");
+        }
+    }
+}
+
+fn percent((denied, all): (usize, usize)) -> f64 {
+    100.0 * denied as f64 / all.max(1) as f64
+}
+
+impl fmt::Display for ServiceRow {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "| {} | {} calls lost | {} % denied at 70 / 90 / 100 lines ({}) | normal after {:.1} s |",
+            self.fault,
+            self.calls_lost,
+            self.callers.map(|callers| format!("{:.1}", percent(callers))).join(" / "),
+            self.callers.map(|(denied, all)| format!("{denied} of {all}")).join(", "),
+            Duration::from_millis(self.normal_after_ms).as_secs_f64(),
+        )
+    }
+}
