@@ -41,13 +41,12 @@ pub fn needless_denials(
 
 /// The time in which a unit gets from a call that has ended to a caller at another node. This takes
 /// a check-in, a recall by the leader and two commits.
-pub const UNIT_TRANSIT_MS: u64 = 1_000;
+const UNIT_TRANSIT_MS: u64 = 1_000;
 
 /// Returns the needless denials that have no excuse. There are two excuses:
 ///
 /// * The attempt overlaps one of `excused_ms`, the spans in which a fault may make units unavailable.
-/// * All units were in use within [`UNIT_TRANSIT_MS`] of the attempt, so the free one was in transit.
-///   The returned attempts include this time on both sides.
+/// * Each free unit may have been in transit, because its call had ended less than a second before.
 #[must_use]
 pub fn unexcused_denials(
     refused: &[FailedCall],
@@ -58,13 +57,12 @@ pub fn unexcused_denials(
     let is_outside_faults = |caller: &&FailedCall| {
         excused_ms.iter().all(|span| caller.until_ms < span.start || span.end <= caller.from_ms)
     };
-    let with_transit = |caller: &FailedCall| FailedCall {
-        feature: caller.feature.clone(),
-        from_ms: caller.from_ms.saturating_sub(UNIT_TRANSIT_MS),
-        until_ms: caller.until_ms + UNIT_TRANSIT_MS,
-    };
-    let callers: Vec<_> = refused.iter().filter(is_outside_faults).map(with_transit).collect();
-    needless_denials(&callers, intervals, usable)
+    let callers: Vec<_> = refused.iter().filter(is_outside_faults).cloned().collect();
+    let mut with_transit = intervals.to_vec();
+    for interval in &mut with_transit {
+        interval.until_ms += UNIT_TRANSIT_MS;
+    }
+    needless_denials(&callers, &with_transit, usable)
 }
 
 #[cfg(test)]
@@ -104,7 +102,7 @@ mod tests {
         let usable = BTreeMap::from([("cpa".to_owned(), 1)]);
         let faults = [6_000..7_000, 9_000..10_000];
         for (from_ms, expected) in
-            [(0, 1), (900, 0), (3_999, 0), (4_000, 1), (5_900, 0), (6_999, 0), (7_000, 1)]
+            [(0, 1), (1_900, 0), (3_999, 0), (4_000, 1), (5_900, 0), (6_999, 0), (7_000, 1)]
         {
             let refused = caller("cpa", from_ms, from_ms + 100);
             let unexcused = unexcused_denials(&refused, &calls, &usable, &faults);

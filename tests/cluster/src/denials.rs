@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use leasehold_clock::Clock;
 use leasehold_core::time::Timings;
-use leasehold_local_cluster::denials::{UNIT_TRANSIT_MS, needless_denials, unexcused_denials};
+use leasehold_local_cluster::denials::{needless_denials, unexcused_denials};
 use leasehold_local_cluster::use_log::UseLog;
 
 use crate::wait::sleep_for;
@@ -65,15 +65,13 @@ impl DenialJudge {
         needless_denials(&use_log.refused_callers(), &use_log.intervals(), &self.usable).len()
     }
 
-    /// Call this while the engines run. `when` names the point of the run in the panic message.
+    /// Checks all denials so far. `when` names the point of the run in the panic message.
     ///
     /// # Panics
     /// If a needless denial has no excuse.
     pub fn check(&self, use_log: &UseLog, when: &str) {
         let now_ms = Clock::Steady.now();
-        let mut refused = use_log.refused_callers();
-        // For the latest callers, the log can't show yet whether a unit was in transit.
-        refused.retain(|caller| caller.until_ms + UNIT_TRANSIT_MS < now_ms);
+        let refused = use_log.refused_callers();
         let unexcused =
             unexcused_denials(&refused, &use_log.intervals(), &self.usable, &self.excused_ms);
         assert!(
