@@ -14,7 +14,7 @@ use leasehold_client::{CheckoutError, Client, ClientConfig, Guard, Observer, Usa
 use leasehold_clock::Clock;
 use leasehold_display::reason_name;
 use leasehold_local_cluster::rng::SeededRng;
-use leasehold_local_cluster::use_log::UseLog;
+use leasehold_local_cluster::use_log::{FailedCall, UseLog};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -136,6 +136,7 @@ impl Engines {
                 client,
                 site,
                 recording,
+                use_log: Arc::clone(&use_log),
                 outcomes: Arc::clone(&outcomes),
                 clock: clock.clone(),
                 stop: stop.clone(),
@@ -209,6 +210,7 @@ struct DemoEngine {
     client: Client,
     site: usize,
     recording: CallLogging,
+    use_log: Arc<UseLog>,
     outcomes: Arc<CallTally>,
     clock: Clock,
     stop: CancellationToken,
@@ -257,7 +259,14 @@ impl DemoEngine {
                 let recognizer = features.first().map(|(feature, _)| *feature);
                 self.hold_license(guard, recognizer, granted_ms, call_duration).await;
             }
-            Err(error) => self.record_denial(&error),
+            Err(error) => {
+                if self.recording == CallLogging::EachCall {
+                    let caller =
+                        FailedCall::refused(&error, features[0].0, asked_ms, self.clock.now());
+                    self.use_log.add_refused_caller(caller);
+                }
+                self.record_denial(&error);
+            }
         }
     }
 

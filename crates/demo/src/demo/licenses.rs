@@ -58,8 +58,8 @@ const fn feature_profile(
 /// percentage of calls.
 ///
 /// Except for the scarce feature, each has more than twice the units that are in use on average.
-/// The spare units are needed after a node is killed. Suppose a call got its units from that node,
-/// and ends before the node's lease expires. No node may grant these units again for up to 31 s.
+/// The spare units are needed after a node is killed. No other node may grant its units until its
+/// lease ends, and its idle units for 31 s more.
 const RECOGNIZERS: [FeatureProfile; 4] = [
     feature_profile("asr.tier1", 1_100, 45),
     feature_profile("asr.tier2", 650, 25),
@@ -121,7 +121,8 @@ pub(super) fn entitled_with_backup(engines: usize) -> BTreeMap<String, u64> {
     entitled
 }
 
-fn floating_set_units(engines: usize) -> BTreeMap<String, u64> {
+/// Returns the units that all sites may use from the start, by feature.
+pub(super) fn floating_set_units(engines: usize) -> BTreeMap<String, u64> {
     let units =
         |profile: &FeatureProfile| (engines as u64 * profile.units_per_1000_engines / 1_000).max(1);
     let floating_units = all_profiles().map(|profile| (profile.feature.to_owned(), units(profile)));

@@ -17,6 +17,7 @@ mod bootstrap;
 mod cluster;
 mod console;
 mod dashboard_proxy;
+mod denials;
 mod draws;
 mod engines;
 mod guide;
@@ -36,6 +37,7 @@ pub use backup_activity::Relief;
 pub use billing_check::Metered;
 pub use cluster::Cluster;
 use dashboard_proxy::DashboardProxy;
+pub use denials::NeedlessDenials;
 pub use draws::Draw;
 use draws::DrawProbes;
 use engines::CallLogging;
@@ -44,7 +46,7 @@ pub use licenses::{entitled, sets};
 pub use observer::MovedCalls;
 pub use screen::{Frame, Role, Screen, SiteRow};
 use summary::DemoObservations;
-pub use summary::{OutageSummary, Summary};
+pub use summary::{DemoReport, OutageSummary, Summary};
 pub use timeline::NodeOutage;
 use timeline::{DemoTimeline, TimelineResults};
 
@@ -80,21 +82,34 @@ pub async fn run(
     screen: &mut Screen,
     interrupt: impl Future<Output = ()>,
 ) -> anyhow::Result<Ending> {
+    let report = run_and_report(plan, screen, interrupt).await?;
+    Ok(report.map_or(Ending::Interrupted, |report| Ending::Finished(Box::new(report.summary))))
+}
+
+/// Like [`run`], with all results. Returns `None` if the demo was interrupted before its verdict.
+///
+/// # Errors
+/// If a step of the demo was impossible.
+pub async fn run_and_report(
+    plan: &Plan,
+    screen: &mut Screen,
+    interrupt: impl Future<Output = ()>,
+) -> anyhow::Result<Option<DemoReport>> {
     screen.note(&guide::announcement(plan))?;
     let (mut cluster, dashboard) = prepare(plan, screen).await?;
     let mut interrupt = std::pin::pin!(interrupt);
-    let summary = tokio::select! {
+    let report = tokio::select! {
         biased;
         () = &mut interrupt => {
             screen.note("Interrupted: the nodes are stopped, and their files deleted.")?;
             cluster.stop().await;
-            return Ok(Ending::Interrupted);
+            return Ok(None);
         }
-        summary = Box::pin(run_scenario(plan, &mut cluster, screen)) => summary,
+        report = Box::pin(run_scenario(plan, &mut cluster, screen)) => report,
     };
-    match summary {
-        Ok(summary) => {
-            screen.note(&summary.text())?;
+    match report {
+        Ok(report) => {
+            screen.note(&report.text())?;
             if plan.keep {
                 tokio::select! {
                     biased;
@@ -104,13 +119,13 @@ pub async fn run(
                     }
                 }
             }
-            if summary.is_good || plan.keep {
+            if report.summary.is_good || plan.keep {
                 cluster.stop().await;
             } else {
                 let path = cluster.stop_and_keep().await;
                 screen.note(&format!("Logs and data are in {}", path.display()))?;
             }
-            Ok(Ending::Finished(Box::new(summary)))
+            Ok(Some(report))
         }
         Err(error) => Err(keep_logs(cluster, error).await),
     }
@@ -176,7 +191,7 @@ async fn run_scenario(
     plan: &Plan,
     cluster: &mut Cluster,
     screen: &mut Screen,
-) -> anyhow::Result<Summary> {
+) -> anyhow::Result<DemoReport> {
     let started_at = Instant::now();
     let configs = bootstrap::bootstrap_cluster(plan, cluster, screen).await?;
     let mut engines = start_engines(plan, cluster, CallLogging::EachCall)?;
@@ -197,7 +212,13 @@ async fn run_scenario(
     let recorded_recognitions = engines.tally.counts().recognitions;
     let not_free_again = draws::check_out_all_units(&engines, &configs, &entitled).await?;
     let billing_check = Metered::report_and_collect(recorded_recognitions, cluster).await?;
-    Ok(Summary::from_observations(DemoObservations {
+    let denied_needlessly = NeedlessDenials::count(
+        &engines.record.refused_callers(),
+        &call_intervals,
+        &licenses::floating_set_units(plan.engines),
+        &outages,
+    );
+    let summary = Summary::from_observations(DemoObservations {
         took: started_at.elapsed(),
         engines: plan.engines,
         round_trip: plan.round_trip,
@@ -214,7 +235,8 @@ async fn run_scenario(
         moved,
         draws: &draws.recorded(),
         not_free_again,
-    }))
+    });
+    Ok(DemoReport { summary, denied_needlessly })
 }
 
 fn start_engines(

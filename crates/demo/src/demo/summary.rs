@@ -19,11 +19,29 @@ use serde::Serialize;
 
 use super::backup_activity::Relief;
 use super::billing_check::Metered;
+use super::denials::NeedlessDenials;
 use super::draws::{Draw, free_again_text};
 use super::engines::{CallCounts, GrantedCheckout};
 use super::licenses::SCARCE_FEATURE;
 use super::observer::MovedCalls;
 use super::timeline::NodeOutage;
+
+/// All results of a demo. [`Summary`] is released and can get no fields, so further ones go here.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct DemoReport {
+    #[serde(flatten)]
+    pub summary: Summary,
+    pub denied_needlessly: NeedlessDenials,
+}
+
+impl DemoReport {
+    /// Returns the report as text for people.
+    #[must_use]
+    pub fn text(&self) -> String {
+        self.summary.text_with(&self.denied_needlessly.line())
+    }
+}
 
 /// All results on which the verdict is based.
 #[derive(Clone, Debug, Serialize)]
@@ -184,6 +202,10 @@ impl Summary {
     /// Returns the summary as text for people.
     #[must_use]
     pub fn text(&self) -> String {
+        self.text_with("")
+    }
+
+    fn text_with(&self, denial_details: &str) -> String {
         let denied: u64 = self.denied.values().sum();
         let MovedCalls { reclaimed, covered, handed_over } = self.moved;
         format!(
@@ -191,7 +213,7 @@ impl Summary {
              \n  calls                  {} asked for: {} granted, {denied} denied\
              \n  running calls lost     {}; {} ran longer than a checkout lives\
              \n  units over-issued      {}\
-             \n  denied                 {}\
+             \n  denied                 {}{denial_details}\
              \n  a checkout took        p50 {}, p99 {}, the longest {}; outages included\
              \n    in health            p50 {}, p99 {}; without the start, and without {SCARCE_FEATURE}\
              \n  a draw took            p50 {}, the longest {}, of {} by followers\

@@ -144,7 +144,7 @@ const UNFREEZE_DELAY: Duration = Duration::from_secs(33);
 
 /// The promised limit: every unit that no engine uses can be checked out again within a node lease
 /// (10 s), a checkout's lifetime (30 s) and 2 s after the last fault.
-const MAX_RECOVERY_MS: u64 = 42_000;
+pub(super) const MAX_RECOVERY_MS: u64 = 42_000;
 
 impl<'a> DemoTimeline<'a> {
     pub(super) fn new(

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
-use leasehold_demo::demo::{self, Ending, Plan, Screen};
+use leasehold_demo::demo::{self, Plan, Screen};
 use leasehold_transport::raise_open_files_limit;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -67,14 +67,14 @@ pub(super) async fn run(options: &DemoOptions, output: Output) -> Result<(), Fai
     if options.manual {
         return Ok(Box::pin(demo::run_manually(&plan, &mut screen, shutdown_signal()?)).await?);
     }
-    let ending = Box::pin(demo::run(&plan, &mut screen, shutdown_signal()?)).await?;
-    let Ending::Finished(summary) = ending else {
+    let report = Box::pin(demo::run_and_report(&plan, &mut screen, shutdown_signal()?)).await?;
+    let Some(report) = report else {
         return Err(Failure::silent(Exit::Interrupted));
     };
     if output == Output::Json {
-        output.print(&*summary, demo::Summary::text)?;
+        output.print(&report, demo::DemoReport::text)?;
     }
-    if summary.is_good { Ok(()) } else { Err(Failure::silent(Exit::Failed)) }
+    if report.summary.is_good { Ok(()) } else { Err(Failure::silent(Exit::Failed)) }
 }
 
 /// The longest round trip that works with the default timings of a cluster. The leader waits this

@@ -8,6 +8,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use leasehold_actor::{ActorFailure, CancellationToken};
+use leasehold_core::ledger::command::Command;
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::config::NodeConfig;
 use leasehold_node::member::Member;
@@ -19,7 +20,6 @@ use tower::service_fn;
 
 use super::listeners::Listeners;
 use super::{Node, StartError};
-use leasehold_core::ledger::command::Command;
 
 /// The longest time from the signal to the exit. Service managers allow more.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
