@@ -26,7 +26,7 @@ vendor: tools ## Days with a vendor that can't always be reached; note the resul
 witness: tools ## The cluster's numbers against what engines saw; note the results (SEEDS=100000)
 	$(STAGE) "witness, $(SEEDS) seeds" $(SIMULATOR) --witness 0..$(SEEDS) --results $(RESULTS)/witness.json
 
-service: tools ## The callers that each fault costs, in a tenth of the seeds; note the results (SEEDS=100000)
+callers: tools ## The callers that each fault costs, in a tenth of the seeds; note the results (SEEDS=100000)
 	$(STAGE) "service" $(SIMULATOR) --service 0..$$(($(SEEDS) / 10)) --results $(RESULTS)/service.json
 
 members: programs ## Consensus and membership; note the results (SEEDS=100000)
