@@ -89,7 +89,7 @@ const FIRST_FAILS: ModelBounds = ModelBounds {
 
 impl ModelBounds {
     /// All checks. Each has a different subject. Together they take a few minutes.
-    pub const ALL: [ModelBounds; 13] = [
+    pub const ALL: [ModelBounds; 14] = [
         ModelBounds::HAND_OVER,
         ModelBounds::ISOLATED,
         ModelBounds::STOP,
@@ -102,6 +102,7 @@ impl ModelBounds {
         ModelBounds::LONG_AUTONOMY,
         ModelBounds::LATE_CHECKIN,
         ModelBounds::SECOND_FAILURE,
+        ModelBounds::TWO_LATE_RENEWALS,
         ModelBounds {
             budget: EventBudget { hang_ups: 1, ..ModelBounds::LATE_RENEWAL.budget },
             ..ModelBounds::LATE_RENEWAL
@@ -309,11 +310,7 @@ impl ModelBounds {
         },
         ..FIRST_FAILS
     };
-
-    /// Bounds within which the protocol is **not** safe. A late renewal reclaims the unit of another
-    /// call, and a second one moves it on. The ledger then forgets from which lease the unit came, so
-    /// the node renews the first call on it. The checker must find this, for as long as it is true.
-    pub const KNOWN_GAP: ModelBounds = ModelBounds {
+    pub(crate) const TWO_LATE_RENEWALS: ModelBounds = ModelBounds {
         name: "two late renewals follow a substitution",
         budget: EventBudget {
             heartbeats: [3, 0],

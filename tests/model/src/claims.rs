@@ -176,7 +176,7 @@ impl LeaseModel {
         self.transitions.count(Transition::CallListed);
     }
 
-    /// Whether the unit of the checkout at `node` was reclaimed from a lease that did not issue `presented`.
+    /// Whether the unit of the checkout at `node` may be another call's, and `presented` does not lead to it.
     /// This mirrors `Grantor::is_reclaimed_in_error`.
     pub(crate) fn is_reclaimed_in_error(
         &self,
@@ -186,12 +186,13 @@ impl LeaseModel {
     ) -> bool {
         let Some(grantor) = &state.actors.grantors[node] else { return false };
         let Some(entry) = grantor.checkout(presented.checkout) else { return false };
-        let Claim::Reclaimed { from } = state.claim_of(entry.allocation) else { return false };
+        let sources = state.ledger().doubtful_sources(entry.allocation);
         let is_exempt = presented.allocation == entry.allocation
+            || sources.contains(&presented.allocation)
+            || (self.mutation == Some(ModelMutation::SecondMoveEndsDoubt) && sources.len() > 1)
             || (self.mutation == Some(ModelMutation::GuardTrustsOwnReceipts)
                 && presented.epoch == grantor.epoch);
-        let is_error =
-            !entry.is_proven && !is_exempt && ![presented.epoch, grantor.epoch].contains(&from);
+        let is_error = !entry.is_proven && !is_exempt && !sources.is_empty();
         if is_error {
             self.transitions.count(Transition::ReclaimedInError);
         }

@@ -61,10 +61,12 @@ pub enum ModelMutation {
     MoveWithoutGuard,
     /// Each receipt that the node has issued gets such a unit, even if it names another one.
     GuardTrustsOwnReceipts,
+    /// Each receipt gets such a unit once a second late renewal has moved it on.
+    SecondMoveEndsDoubt,
 }
 
 impl ModelMutation {
-    pub const ALL: [ModelMutation; 24] = [
+    pub const ALL: [ModelMutation; 25] = [
         ModelMutation::HolderWithoutDrift,
         ModelMutation::HolderWithoutMargin,
         ModelMutation::HolderCountsFromResponse,
@@ -89,6 +91,7 @@ impl ModelMutation {
         ModelMutation::RenewalWithoutGuard,
         ModelMutation::MoveWithoutGuard,
         ModelMutation::GuardTrustsOwnReceipts,
+        ModelMutation::SecondMoveEndsDoubt,
     ];
 
     /// The bounds within which the checker can refute the mutation.
@@ -117,6 +120,7 @@ impl ModelMutation {
             ModelMutation::RenewalWithoutGuard
             | ModelMutation::MoveWithoutGuard
             | ModelMutation::GuardTrustsOwnReceipts => ModelBounds::LATE_RENEWAL,
+            ModelMutation::SecondMoveEndsDoubt => ModelBounds::TWO_LATE_RENEWALS,
             ModelMutation::AutonomyEndsWithLease | ModelMutation::FrozenUnitsGranted => {
                 ModelBounds::ISOLATED
             }
@@ -145,6 +149,7 @@ impl ModelMutation {
             ModelMutation::GuardTrustsOwnReceipts => {
                 "a node's own old receipt gets a unit that was reclaimed in error"
             }
+            ModelMutation::SecondMoveEndsDoubt => "a second move ends the doubt about a unit",
             ModelMutation::ReclaimTwice => "one checkout is reclaimed twice",
             ModelMutation::AutonomyEndsWithLease => "an autonomy ends with the lease",
             ModelMutation::FrozenUnitsGranted => {

@@ -144,9 +144,8 @@ const FAULTS: [&str; 8] = [
     "node restarted, predecessor not known to be gone",
 ];
 
-const NOT_COVERED: [&str; 8] = [
-    "a known gap: after a substitution, two late renewals can give a call the unit of another",
-    "format levels below 4, where one late renewal is enough for that",
+const NOT_COVERED: [&str; 7] = [
+    "format levels below 4",
     "merges, switches between pools, and the permits of tenants",
     "more than two nodes, two engines, two pools, one unit per checkout",
     "more of anything than its bounds allow; time is not bounded",

@@ -396,9 +396,8 @@ impl ModelState {
             digest.extend([bound[0], bound[1], frozen_ms, starts_in_ms]);
             digest.extend(match allocation.claim() {
                 Claim::Unproven => [0, 0],
-                Claim::Reclaimed { from } => [1, from.0],
-                Claim::Proven => [2, 0],
-                Claim::Listed { by } => [3, by.0],
+                Claim::Proven => [1, 0],
+                Claim::Listed { by } => [2, by.0],
             });
         }
         // This number separates allocations from forwarding records.

@@ -1,6 +1,6 @@
 //! Model checks the lease protocol within the quick bounds. No state may violate an invariant, and
-//! every kind of transition must occur. Two more tests expect counterexamples: one for the known gap
-//! of the protocol, and one for each safety rule that is removed.
+//! every kind of transition must occur. Another test expects a counterexample for each safety rule
+//! that is removed.
 
 use std::collections::BTreeMap;
 
@@ -24,14 +24,6 @@ fn no_state_within_the_bounds_breaks_a_rule_and_every_transition_occurs() {
     let missing: Vec<&str> = missing.map(|(title, _)| *title).collect();
     let none: [&str; 0] = [];
     assert_eq!(missing, none, "these never occurred, so the model proves nothing about them");
-}
-
-#[test]
-fn two_late_renewals_can_give_a_call_the_unit_of_another() {
-    let result = runner::check(ModelBounds::KNOWN_GAP, None);
-    println!("{} states: {:#?}", result.unique_states, result.violations);
-    let violated: Vec<&str> = result.violations.into_keys().collect();
-    assert_eq!(violated, ["every valid checkout is backed by units"]);
 }
 
 #[test]

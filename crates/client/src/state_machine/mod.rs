@@ -455,6 +455,7 @@ impl ClientMachine {
                 }),
                 is_unbroken: held.is_unbroken,
                 takes_detour: held.has_moved
+                    || self.router.order().first() != Some(&held.node)
                     || self.router.has_failed_since(held.node, held.last_success_sent_ms),
                 ..EndingStage::new(now_ms, std::mem::take(&mut held.receipt), held.node)
             },

@@ -1,8 +1,9 @@
 //! A new checkout may overtake the units that this client has just given back.
 //!
-//! A check-in at the node that granted the call frees its units at once. After a move or a failure,
-//! they take a detour through the leader. If all other units are in use, the next caller of the same
-//! phone line would be denied for those milliseconds. So the client repeats such a checkout.
+//! A check-in at the client's first node frees its units where the next checkout goes. At any other
+//! node, and after a move or a failure, they take a detour through the leader. If all other units are
+//! in use, the next caller of the same phone line would be denied for those milliseconds. So the client
+//! repeats such a checkout.
 
 use super::session::{AskingStage, EndingStage};
 
@@ -10,7 +11,7 @@ use super::session::{AskingStage, EndingStage};
 /// between distant sites, and the pause between two recalls.
 const DETOUR_MS: u64 = 750;
 
-/// The pause before a checkout is repeated. The leader recalls from a node no more often.
+/// The pause before a checkout is repeated. After a recall in vain, the leader waits as long.
 pub(super) const REPEAT_AFTER_MS: u64 = 250;
 
 /// Until when units of this client may be on a detour.

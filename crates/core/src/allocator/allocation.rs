@@ -20,9 +20,7 @@ use std::collections::BTreeMap;
 
 use super::message::AllocatorEffect;
 use super::{Allocator, NodeReport};
-use crate::grantor::message::{
-    AllocationRequest, AllocationResult, Recall, UnitBreakdown, has_priority_over,
-};
+use crate::grantor::message::{AllocationRequest, AllocationResult, Recall, UnitBreakdown};
 use crate::id::{NodeId, PoolId};
 use crate::ledger::command::{ActionOutcome, AllocationAction};
 use crate::ledger::{Ledger, SetState};
@@ -30,8 +28,8 @@ use crate::ledger::{Ledger, SetState};
 use crate::time::{Moment, Now};
 use crate::units::Units;
 
-/// The shortest time between two recalls of a pool from the same node. Without this rate limit, the
-/// last unit would move back and forth all the time.
+/// A node gets no second recall of a pool for this time, unless it has returned units. Otherwise each
+/// caller of an exhausted pool would cost a message to every node.
 const MIN_RECALL_INTERVAL_MS: u64 = 250;
 
 /// A leader commits heartbeats all the time. If it has committed nothing for one heartbeat interval
@@ -51,39 +49,13 @@ pub(super) struct RecallState {
     expects_units: bool,
 }
 
-/// What the leader knows about idle units of one pool at one node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum IdleUnitsEstimate {
-    /// The node reported idle units, or has not reported yet.
-    Likely,
-    /// The node reported no idle units, but a checkout may have ended since. Nodes report with each
-    /// heartbeat.
-    Possible,
-    /// All units of the node were in use a moment ago.
-    AllInUse,
-    /// The node has no units of the pool.
-    NoUnits,
-}
-
-impl IdleUnitsEstimate {
-    fn from_report(
-        report: Option<&NodeReport>,
-        has_drawn: bool,
-        pool: PoolId,
-        now: Moment,
-    ) -> Self {
-        let Some(report) = report else { return Self::Likely };
-        if report.free_units(pool) > 0 {
-            Self::Likely
-        } else if !has_drawn {
-            Self::NoUnits
-        } else if pool.is_whole() && now.since(report.received_at) < MIN_RECALL_INTERVAL_MS {
-            // A tenant's own pools are small, so one ended call matters, and the node is asked.
-            Self::AllInUse
-        } else {
-            Self::Possible
-        }
-    }
+/// The pools of which these actions return units.
+pub(super) fn returned_pools(ledger: &Ledger, actions: &[AllocationAction]) -> Vec<PoolId> {
+    let pool_of = |action: &AllocationAction| {
+        let AllocationAction::Return { allocation, .. } = action else { return None };
+        Some(ledger.allocation(*allocation)?.pool)
+    };
+    actions.iter().filter_map(pool_of).collect()
 }
 
 /// The requested pools that `node` may draw from now, in the node's order of preference.
@@ -370,16 +342,15 @@ impl Allocator {
     ///
     /// A recall also says how long a checkout has waited. If units become free at the recalled node
     /// later, that node returns them too, provided that this checkout has priority over its own
-    /// waiting checkouts (see [`has_priority_over`]).
+    /// waiting checkouts (see [`crate::grantor::message::has_priority_over`]).
     ///
-    /// Example: node 1 needs 6 units and could draw 2. Node 2 has reported 5 idle units. Node 3
-    /// reported 100 ms ago that all of its units are in use.
+    /// Example: node 1 needs 6 units and could draw 2. Node 2 has reported that all its units are in
+    /// use. Node 3 has none.
     ///
-    /// * Node 2 gets a recall for 4 units, and node 1 gets the result `Recalling`.
-    /// * Node 3 gets no recall. It would get one if its report were at least 250 ms old, or if a
-    ///   checkout had waited for more than 500 ms.
+    /// * Node 2 gets a recall for 4 units, because calls may have ended since its report. Node 1 gets
+    ///   the result `Recalling`.
     /// * If node 2 returns the 4 units to the reserve, node 1 draws them when it retries.
-    /// * If node 2 has used its units meanwhile, it answers with 0. A retry 50 ms after the recall
+    /// * If node 2 still uses all its units, it answers with 0. A retry 50 ms after the recall
     ///   then causes no new recall, and gets the result `Exhausted`.
     fn recall_idle_units(
         &mut self,
@@ -390,15 +361,16 @@ impl Allocator {
         outgoing: &mut OutgoingRecalls,
     ) -> bool {
         let pool = recall.pool;
-        let estimates: Vec<(NodeId, IdleUnitsEstimate)> = self
+        let holders: Vec<NodeId> = self
             .other_live_nodes(ledger, requester)
-            .map(|(node, report)| {
-                let has_drawn = ledger.has_drawn(node, pool);
-                (node, IdleUnitsEstimate::from_report(report, has_drawn, pool, now.steady))
+            .filter(|(node, report)| {
+                ledger.has_drawn(*node, pool)
+                    || report.is_none_or(|report| report.free_units(pool) > 0)
             })
+            .map(|(node, _)| node)
             .collect();
         let mut expects_units = false;
-        for (node, estimate) in estimates {
+        for node in holders {
             // Rate limit: if the node was asked a moment ago, rely on that recall.
             if let Some(previous) = self.recalls.get(&(node, pool))
                 && now.steady.since(previous.sent_at) < MIN_RECALL_INTERVAL_MS
@@ -408,21 +380,9 @@ impl Allocator {
             }
             let waited_ms =
                 self.recent_requests.max_wait_ms(now.steady, node, pool).max(recall.waited_ms);
-            let may_have_idle_units =
-                matches!(estimate, IdleUnitsEstimate::Likely | IdleUnitsEstimate::Possible);
-            // After a long wait, also ask a node whose units were all in use a moment ago, so that
-            // it gives up units as they become free. The 0 stands for a request that has just
-            // arrived at that node.
-            let should_yield =
-                estimate == IdleUnitsEstimate::AllInUse && has_priority_over(waited_ms, 0);
-            if !may_have_idle_units && !should_yield {
-                continue;
-            }
-            expects_units |= may_have_idle_units;
-            let state = RecallState { sent_at: now.steady, expects_units: may_have_idle_units };
-            self.recalls.insert((node, pool), state);
-            // Recall enough for all other nodes together, because the rate limit prevents a second
-            // recall from this node.
+            expects_units = true;
+            self.recalls.insert((node, pool), RecallState { sent_at: now.steady, expects_units });
+            // Recall enough for all other nodes together, so that one commit serves them.
             let units = self
                 .recent_requests
                 .needed_at_other_nodes(now.steady, node, pool)
@@ -430,6 +390,14 @@ impl Allocator {
             outgoing.entry(node).or_default().push(Recall { pool, units, waited_ms });
         }
         expects_units
+    }
+
+    /// Records that units of `node` have reached the reserve. It may have more, so the next caller
+    /// must not wait for the rate limit.
+    pub(super) fn finish_recalls(&mut self, node: NodeId, pools: &[PoolId]) {
+        for pool in pools {
+            self.recalls.remove(&(node, *pool));
+        }
     }
 
     /// Forgets expired requests, and recalls that are old enough to be repeated.
@@ -452,8 +420,8 @@ impl Allocator {
                 .and_then(|returning| returning.iter().find(|(id, _)| id == pool))
                 .map_or(0, |(_, units)| *units);
             if let Some(recall) = self.recalls.get_mut(&(node, *pool)) {
-                // If units are on their way, requesters keep waiting for them until the next recall
-                // may be sent.
+                // If units are on their way, requesters keep waiting for them until they arrive, or the
+                // next recall may be sent.
                 recall.expects_units = returned_units > 0;
             }
             // Until its next report, assume that the node has no more idle units than it returns.

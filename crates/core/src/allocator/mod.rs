@@ -151,6 +151,7 @@ struct ProposedOperation {
     /// How many of the actions came from the node itself. They are followed by the *draws*: the
     /// actions that the allocator has added to give the node the requested units.
     grantor_action_count: usize,
+    returned_pools: Vec<PoolId>,
     requests: Vec<AllocationRequest>,
     /// For each draw, the index of the request that it is for.
     request_index_by_draw: Vec<usize>,
@@ -369,6 +370,7 @@ impl Allocator {
             return;
         }
         let grantor_action_count = actions.len();
+        let returned_pools = allocation::returned_pools(&replica.ledger, &actions);
         let max_draws = ACTIONS_PER_OPERATION_MAX.saturating_sub(grantor_action_count);
         let mut request_index_by_draw = Vec::new();
         for (index, request) in requests.iter().enumerate() {
@@ -386,6 +388,7 @@ impl Allocator {
             since,
             ticket,
             grantor_action_count,
+            returned_pools,
             requests,
             request_index_by_draw,
         };
@@ -440,6 +443,7 @@ impl Allocator {
         let node = operation.node;
         let response = match outcome {
             Some(CommandOutcome::Operated(outcomes)) => {
+                self.finish_recalls(node, &operation.returned_pools);
                 // The grantor gets the outcomes of its own actions. The outcomes of the draws are
                 // summarized as one result for each of its requests.
                 let (grantor_outcomes, draw_outcomes) =

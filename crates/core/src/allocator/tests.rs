@@ -660,8 +660,10 @@ fn the_answer_is_exhausted_only_when_no_node_has_idle_units() {
     let silent = UnitBreakdown { has_silent_holder: true, ..breakdown_of_ten(10, 0) };
     let recalling = AllocationResult::Recalling(silent);
     let two_idle = AllocationResult::Recalling(breakdown_of_ten(8, 0));
+    let none_idle = AllocationResult::Recalling(breakdown_of_ten(10, 0));
     let rows = [
-        ("nothing idle", Some(0), None, exhausted, exhausted),
+        ("nothing idle", Some(0), Some(0), none_idle, exhausted),
+        ("idle since its report", Some(0), Some(1), none_idle, none_idle),
         ("idle and returned", Some(2), Some(2), two_idle, two_idle),
         ("idle, but used meanwhile", Some(2), Some(0), two_idle, exhausted),
         ("never reported", None, Some(0), recalling, AllocationResult::Exhausted(silent)),
@@ -676,9 +678,7 @@ fn the_answer_is_exhausted_only_when_no_node_has_idle_units() {
         }
         assert_eq!(fixture.request_one_unit(1, 1), before, "{case}");
         let returning = returned.map(|units| vec![(FIRST_POOL, units)]);
-        if matches!(before, AllocationResult::Recalling { .. }) {
-            fixture.allocator.on_recall_response(NodeId(2), &[FIRST_POOL], returning.as_deref());
-        }
+        fixture.allocator.on_recall_response(NodeId(2), &[FIRST_POOL], returning.as_deref());
         fixture.advance(50);
         assert_eq!(fixture.request_one_unit(1, 2), after, "{case}, after the recall");
     }
@@ -742,7 +742,26 @@ fn frozen_units_count_neither_as_free_nor_as_in_use() {
 }
 
 #[test]
-fn a_node_gets_at_most_four_recalls_of_a_pool_each_second() {
+fn a_node_that_has_returned_units_is_asked_again_at_once() {
+    let mut fixture = AllocatorFixture::new(10);
+    let allocation = draw_allocation(&mut fixture.replica.ledger, 2, FIRST_POOL, 10);
+    fixture.report_free_units(3, 0);
+    fixture.report_free_units(2, 5);
+    fixture.request_one_unit(1, 1);
+    let actions = vec![return_units(allocation, 1)];
+    let operation =
+        LedgerOperation { epoch: fixture.epoch(2), number: 2, since: 0, actions, requests: vec![] };
+    let ticket = fixture.next_ticket();
+    fixture.allocator.handle_operate(&fixture.replica, NodeId(2), operation, ticket);
+    fixture.run_effects();
+    fixture.commit_all();
+    assert_eq!(fixture.request_one_unit(1, 2), AllocationResult::Fulfilled);
+    fixture.request_one_unit(1, 3);
+    assert_eq!(fixture.recalls.len(), 2);
+}
+
+#[test]
+fn a_node_that_returns_nothing_gets_at_most_four_recalls_of_a_pool_each_second() {
     let mut fixture = AllocatorFixture::new(10);
     draw_allocation(&mut fixture.replica.ledger, 2, FIRST_POOL, 10);
     fixture.report_free_units(3, 0);

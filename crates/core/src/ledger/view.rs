@@ -78,7 +78,7 @@ pub struct NodeView {
 }
 
 /// A live allocation, as its node sees it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct AllocationView {
     #[serde(rename = "allotment")]
     pub allocation: AllocationId,
@@ -95,6 +95,10 @@ pub struct AllocationView {
     pub tag: CallTag,
     #[serde(default, skip_serializing_if = "is_default")]
     pub claim: Claim,
+    /// See [`Ledger::doubtful_sources`]. They matter when the units arrive, so a later change of them
+    /// alone is in no delta.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub doubtful_sources: Vec<AllocationId>,
 }
 
 /// What a grantor needs to know in addition to its allocations. Changes rarely.
@@ -366,7 +370,7 @@ impl Ledger {
     fn allocation_view(&self, node: NodeId, id: AllocationId) -> Option<AllocationView> {
         let allocation = self.allocations.get(id)?;
         let is_held = allocation.node == node && allocation.state == AllocationState::Live;
-        is_held.then_some(AllocationView {
+        is_held.then(|| AllocationView {
             allocation: id,
             pool: allocation.pool,
             units: allocation.units,
@@ -376,6 +380,7 @@ impl Ledger {
             bound: allocation.bound.map(|bound| bound.checkout),
             tag: allocation.bound.map(|bound| bound.tag).unwrap_or_default(),
             claim: allocation.claim(),
+            doubtful_sources: self.doubtful_sources(id),
         })
     }
 }

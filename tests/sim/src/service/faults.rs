@@ -164,8 +164,6 @@ impl ServiceCase {
     /// For each of [`LOADS`]: the share of the callers until normal service that may be denied.
     fn max_denied_per_mille(self) -> [u64; 3] {
         match self.fault {
-            // The goal at 90 lines is none, which a cap misses: see `STRAY_DENIALS`.
-            ServiceFault::RollingRestart if self.is_capped => [0, 5, 10],
             ServiceFault::RollingRestart => [0, 0, 10],
             ServiceFault::Kill | ServiceFault::PowerOff => [0, 150, 200],
             // Without a quorum, safety forbids grants.

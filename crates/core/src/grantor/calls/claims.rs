@@ -8,7 +8,7 @@ use super::checkout_table::CheckoutState;
 use super::hand_over::to_allocation_lines;
 use crate::grantor::Grantor;
 use crate::grantor::message::{EngineUsage, ResponseTicket};
-use crate::id::{ClientId, Epoch};
+use crate::id::{AllocationId, ClientId, Epoch};
 use crate::ledger::Claim;
 use crate::ledger::command::{AllocationAction, AllocationLine, Command, ListedLine};
 use crate::receipt::{Receipt, ReceiptLine};
@@ -53,23 +53,26 @@ impl Grantor {
     /// Whether a late renewal has reclaimed units for a call that had continued on others. The
     /// failed node may have seen that call expire, and granted its units again.
     pub(crate) fn is_reclaimed_in_error(&self, presented: &Receipt, lines: &[ReceiptLine]) -> bool {
-        let is_from_third_lease = |line: &ReceiptLine| {
-            matches!(self.balances.claim_of(line.allocation),
-                Some(Claim::Reclaimed { from }) if from != presented.epoch && Some(from) != self.lease.epoch())
-        };
-        let is_named = |line: &ReceiptLine| {
-            presented.lines.iter().any(|named| named.allocation == line.allocation)
-        };
-        lines.iter().any(|line| is_from_third_lease(line) && !is_named(line))
+        let is_named =
+            |id: &AllocationId| presented.lines.iter().any(|line| line.allocation == *id);
+        lines.iter().any(|line| {
+            let sources = self.balances.doubtful_sources(line.allocation);
+            !sources.is_empty() && !is_named(&line.allocation) && !sources.iter().any(is_named)
+        })
     }
 
     /// Whether the permits that came with this checkout may be those of another call.
     pub(crate) fn are_permits_doubtful(&self, presented: &Receipt) -> bool {
+        let lines =
+            self.checkouts.get(presented.checkout).map_or(&[][..], |checkout| &checkout.lines);
+        let is_in_doubt =
+            |line: &ReceiptLine| !self.balances.doubtful_sources(line.allocation).is_empty();
+        if self.has_claims && lines.iter().any(is_in_doubt) {
+            return true;
+        }
         if self.is_from_current_epoch(presented) {
             return false;
         }
-        let lines =
-            self.checkouts.get(presented.checkout).map_or(&[][..], |checkout| &checkout.lines);
         let is_listed = |line: &ReceiptLine| {
             matches!(self.balances.claim_of(line.allocation), Some(Claim::Listed { .. }))
         };

@@ -84,7 +84,11 @@ impl Grantor {
         let id = receipt.checkout;
         let source = SourceNode::from_receipt(&receipt);
         // One of the two receipts is out of date, and may lead to another call's units.
-        if self.moves.get(id).is_some_and(|running| running.receipt.epoch != receipt.epoch) {
+        let has_other_units = |running: &CheckoutMove| {
+            running.receipt.epoch != receipt.epoch
+                || running.receipt.lines.iter().any(|line| !receipt.lines.contains(line))
+        };
+        if self.moves.get(id).is_some_and(has_other_units) {
             return Err(DenialKind::NotReady);
         }
         // 0 means that the engine did not state the receipt's age.

@@ -33,6 +33,28 @@ fn a_call_that_has_continued_on_other_units_gets_none_that_a_late_renewal_has_re
 }
 
 #[test]
+fn a_call_that_has_switched_sets_gets_no_units_that_a_late_renewal_has_reclaimed() {
+    let sets = ["old", "new"].map(|name| production_set(name, &[("cpa", 9)]));
+    // This needs no claims, so the ledger stays at its first level.
+    let mut fixture = GrantorFixture::with_lease(sets.into());
+    let pools: Vec<_> = fixture.replica.ledger.pools().keys().copied().collect();
+    let [old, new] = [pools[0], pools[1]].map(|pool| {
+        let line = ReceiptLine { pool, allocation: fixture.draw_at(2, pool, 1), units: 1.into() };
+        make_receipt(2, epoch(&fixture, 2), 1, &[line])
+    });
+    fixture.freeze(2);
+    fixture.is_connected = false;
+    let late = fixture.renew(&old, 10_000);
+    let during_move = fixture.renew(&new, 10_000);
+    fixture.deliver_operation(&fixture.unanswered_operation());
+    assert!(matches!(fixture.answer(late), Some(GrantorResponse::Renewed { .. })));
+    let after_move = fixture.renew(&new, 10_000);
+    for renewal in [during_move, after_move] {
+        assert_eq!(fixture.expect_denial(renewal).reason, DenialKind::NotReady);
+    }
+}
+
+#[test]
 fn a_call_takes_no_substitute_while_its_node_closes_its_lease() {
     let (mut fixture, receipt) = with_call_at_node_2();
     let renewal = fixture.renew(&receipt, 10_000);

@@ -130,7 +130,7 @@ fn a_call_that_leaves_a_node_twice_keeps_its_second_forwarding_record() {
     open_next_lease(&mut fixture.replica.ledger, 2, 1);
     fixture.hand_over(&receipt, 2);
     let left_at = fixture.now().steady;
-    let at_node_2 = fixture.replica.ledger.view(NodeId(2)).allocations[0];
+    let at_node_2 = &fixture.replica.ledger.view(NodeId(2)).allocations[0];
     let lines = vec![AllocationLine { allocation: at_node_2.allocation, units: at_node_2.units }];
     let hand_back =
         AllocationAction::HandOver { checkout, to: NodeId(1), lines, tag: Default::default() };

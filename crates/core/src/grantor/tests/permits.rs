@@ -3,11 +3,12 @@
 use serde_json::json;
 
 use super::harness::*;
-use crate::grantor::message::Recall;
+use crate::grantor::message::{GrantorResponse, Recall};
 use crate::id::{PoolId, TenantId};
 use crate::ledger::TenantCommand;
 use crate::ledger::command::Command;
 use crate::ledger::tests::fixture::*;
+use crate::receipt::ReceiptLine;
 use crate::tenants::Policy;
 
 #[test]
@@ -42,6 +43,35 @@ fn the_operation_after_a_slow_recall_asks_for_the_permit_again() {
     let mut asked: Vec<PoolId> = requests.into_iter().flat_map(|request| request.pools).collect();
     asked.sort();
     assert_eq!(asked, pools);
+}
+
+#[test]
+fn a_reclaimed_call_frees_its_permit_only_with_a_proof() {
+    for is_proven in [false, true] {
+        let mut node = node_with_caps_of_one();
+        node.replica.ledger = at_claims_level(node.replica.ledger.clone());
+        node.draw_at(2, permit_pool(&node, "cpa"), 1);
+        let allocation = node.draw_at(2, FIRST_POOL, 1);
+        let lines = [ReceiptLine { pool: FIRST_POOL, allocation, units: 1.into() }];
+        let epoch = newest_epoch(&node.replica.ledger, 2);
+        let mut old = decode_receipt(&make_receipt(2, epoch, 1, &lines));
+        old.tag.tenant = TenantId::DEFAULT;
+        node.freeze(2);
+        let renewal = node.renew(&receipt_after_move(&old, old.node, epoch, &lines), 10_000);
+        let Some(GrantorResponse::Renewed { receipt: Some(new), .. }) =
+            node.answer(renewal).cloned()
+        else {
+            panic!("{:?}", node.answer(renewal))
+        };
+        if is_proven {
+            node.expect_renewed(&new);
+        }
+        node.checkin(&new);
+        let next = node.checkout(1, &[("cpa", 1)]);
+        node.advance(500);
+        let is_denied = matches!(node.answer(next).unwrap(), GrantorResponse::Denied(_));
+        assert_eq!(is_denied, !is_proven);
+    }
 }
 
 fn node_with_caps_of_one() -> GrantorFixture {

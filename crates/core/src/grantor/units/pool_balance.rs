@@ -143,12 +143,13 @@ impl RecentGrants {
 }
 
 /// Units that belong to one checkout that moved here.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct BoundAllocation {
     pub pool: PoolId,
     pub units: Units,
     autonomy_ms: u64,
     claim: Claim,
+    doubtful_sources: Vec<AllocationId>,
 }
 
 /// All allocations of this node, own and bound.
@@ -263,11 +264,17 @@ impl PoolBalances {
         self.bound_allocations.get(&allocation).map(|bound| bound.claim)
     }
 
+    /// See [`crate::ledger::Ledger::doubtful_sources`].
+    pub(crate) fn doubtful_sources(&self, allocation: AllocationId) -> &[AllocationId] {
+        self.bound_allocations.get(&allocation).map_or(&[], |bound| &bound.doubtful_sources)
+    }
+
     pub(crate) fn prove_claim(&mut self, allocation: AllocationId) {
         if let Some(bound) = self.bound_allocations.get_mut(&allocation)
             && !bound.claim.is_proven()
         {
             bound.claim = Claim::Proven;
+            bound.doubtful_sources.clear();
         }
     }
 
@@ -275,8 +282,7 @@ impl PoolBalances {
     /// allocation `into`. If the checkout still runs, these units count as in use there. Right
     /// after this, the caller applies the view that shows the larger allocation.
     pub(crate) fn merge(&mut self, from: AllocationId, into: AllocationId, is_in_use: bool) {
-        let Some(BoundAllocation { pool, units, .. }) = self.bound_allocations.get(&from).copied()
-        else {
+        let Some(&BoundAllocation { pool, units, .. }) = self.bound_allocations.get(&from) else {
             return;
         };
         // The ledger reports where the units are after the merge. If that is still `from`, it could
@@ -395,11 +401,12 @@ impl PoolBalances {
         let AllocationView { allocation, pool, units, autonomy_ms, claim, .. } = *held;
         if let Some(known) = self.bound_allocations.get_mut(&allocation) {
             // This node may know more about the claim than the ledger.
-            *known = BoundAllocation { pool, units, autonomy_ms, ..*known };
+            (known.pool, known.units, known.autonomy_ms) = (pool, units, autonomy_ms);
             return;
         }
-        self.bound_allocations
-            .insert(allocation, BoundAllocation { pool, units, autonomy_ms, claim });
+        let doubtful_sources = held.doubtful_sources.clone();
+        let bound = BoundAllocation { pool, units, autonomy_ms, claim, doubtful_sources };
+        self.bound_allocations.insert(allocation, bound);
         let sum = self.bound_units_by_pool.entry(pool).or_default();
         *sum = sum.saturating_add(units.get());
         let (_, lines) = moved_in.entry(checkout).or_insert((held.tag, Vec::new()));
@@ -475,6 +482,7 @@ mod tests {
                     allocation,
                     AllocationView {
                         claim: Claim::default(),
+                        doubtful_sources: Vec::new(),
                         allocation,
                         pool,
                         units: Units::from(units),
@@ -490,7 +498,7 @@ mod tests {
 
     /// A complete view.
     fn view(held: &BTreeMap<AllocationId, AllocationView>) -> NodeView {
-        NodeView { allocations: held.values().copied().collect(), ..NodeView::default() }
+        NodeView { allocations: held.values().cloned().collect(), ..NodeView::default() }
     }
 
     proptest! {
@@ -508,7 +516,7 @@ mod tests {
                 let removed = before.keys().filter(|id| !after.contains_key(id));
                 let changes = NodeView {
                     since,
-                    allocations: changed.map(|(_, held)| *held).collect(),
+                    allocations: changed.map(|(_, held)| held.clone()).collect(),
                     removed: removed.copied().collect(),
                     ..NodeView::default()
                 };

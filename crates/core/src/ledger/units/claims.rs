@@ -40,8 +40,6 @@ pub enum Claim {
     /// Another call of a failed node may use the same units.
     #[default]
     Unproven,
-    /// Like `Unproven`, and the units have come directly from the lease `from`.
-    Reclaimed { from: Epoch },
     /// The units are the call's own.
     Proven,
     /// Like `Proven`, and the call had its own permits, too, when the lease `by` was closed.
@@ -130,11 +128,34 @@ impl Ledger {
             _ if self.level < CLAIMS_LEVEL => Claim::Unproven,
             // A live node hands over only calls that run.
             None if source.state == AllocationState::Live => Claim::Proven,
-            None => Claim::Reclaimed { from: source.epoch },
             Some(Claim::Listed { by }) if by == source.epoch => Claim::Listed { by },
             Some(Claim::Listed { .. } | Claim::Proven) => Claim::Proven,
-            Some(Claim::Unproven | Claim::Reclaimed { .. }) => Claim::Unproven,
+            Some(Claim::Unproven) | None => Claim::Unproven,
         }
+    }
+
+    /// The allocations through which the units of `id` have come, if they may be another call's. Only
+    /// a receipt that names one of these, or `id`, has a right to them. Empty: there is no such doubt.
+    #[must_use]
+    pub fn doubtful_sources(&self, id: AllocationId) -> Vec<AllocationId> {
+        let Some(allocation) = self.allocations.get(id) else { return Vec::new() };
+        let Some(CheckoutBinding { checkout, origin, claim: Claim::Unproven, .. }) =
+            allocation.bound
+        else {
+            return Vec::new();
+        };
+        let is_in_doubt = self.allocations.get(origin).is_some_and(|frozen| {
+            // A node that was isolated takes its units back for calls that it knows to run.
+            let is_taken_back = frozen.epoch == allocation.epoch
+                && self.forwarding.get(origin, checkout) == Some(id);
+            frozen.state == FROZEN && !is_taken_back
+        });
+        if !is_in_doubt {
+            return Vec::new();
+        }
+        let mut sources = self.forwarding.sources_of(checkout);
+        sources.retain(|source| self.follow_forwarding(*source, checkout) == Ok(id));
+        sources
     }
 
     /// The allocation that has the units of a checkout's line, if its lease has ended.

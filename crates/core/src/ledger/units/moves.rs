@@ -84,7 +84,7 @@ impl ForwardingRecords {
     }
 
     /// The allocations that a checkout has left.
-    fn sources_of(&self, checkout: CheckoutId) -> Vec<AllocationId> {
+    pub(super) fn sources_of(&self, checkout: CheckoutId) -> Vec<AllocationId> {
         let keys = (checkout, AllocationId(0))..=(checkout, AllocationId(u64::MAX));
         self.sources.range(keys).map(|(_, from)| *from).collect()
     }

@@ -358,6 +358,7 @@ fn allocation_views() -> impl Strategy<Value = Vec<AllocationView>> {
     let allocation_view = (allocation(), pool(), units(), autonomy_ms, option::of(checkout()))
         .prop_map(|(allocation, pool, units, autonomy_ms, bound)| AllocationView {
             claim: Default::default(),
+            doubtful_sources: Vec::new(),
             allocation,
             pool,
             units,

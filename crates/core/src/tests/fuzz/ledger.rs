@@ -222,10 +222,12 @@ impl LedgerFuzzer {
             allocations.clear();
         }
         allocations.retain(|id, _| !view.removed.contains(id));
-        allocations.extend(view.allocations.iter().map(|changed| (changed.allocation, *changed)));
+        let tracked = |held| AllocationView { doubtful_sources: Vec::new(), ..held };
+        allocations
+            .extend(view.allocations.into_iter().map(|held| (held.allocation, tracked(held))));
         *version = view.version;
-        let full_view = ledger.view(node).allocations;
-        assert_eq!(allocations.values().copied().collect::<Vec<_>>(), full_view, "node {node}");
+        let full_view: Vec<_> = ledger.view(node).allocations.into_iter().map(tracked).collect();
+        assert_eq!(allocations.values().cloned().collect::<Vec<_>>(), full_view, "node {node}");
     }
 }
 
