@@ -267,15 +267,21 @@ impl Grantor {
         if !matches!(right, GrantingRight::Denied(_)) {
             self.serve_in_order(now, right);
         }
-        self.serve_permit_queues(now, right);
-        let is_lease_expired = self.lease.grant_until().is_some_and(|until| until <= now.steady);
-        if right != GrantingRight::Leased && is_lease_expired {
-            // Recalled permits can't go back now, so they are free again.
-            self.permit_queue.schedule_serving_all(now.steady);
-            self.serve_permit_queues(now, right);
-            // This node can't grant its units any longer, but other nodes may have free units.
-            self.deny_new_waiters(now, DenialKind::CutOff);
+        if !self.is_cut_off(now, right) {
+            return self.serve_permit_queues(now, right);
         }
+        // This node gets no more units, but other nodes may have free ones.
+        self.deny_new_waiters(now, DenialKind::CutOff);
+        // The permits of those requests are free again, and so are recalled ones, which can't go back.
+        self.permit_queue.schedule_serving_all(now.steady);
+        self.serve_permit_queues(now, right);
+        self.deny_permit_waiters(now, DenialKind::CutOff);
+    }
+
+    /// Whether the lease has expired, so that a request would wait in vain.
+    pub(crate) fn is_cut_off(&self, now: Now, right: GrantingRight) -> bool {
+        right != GrantingRight::Leased
+            && self.lease.grant_until().is_some_and(|until| until <= now.steady)
     }
 
     /// Serves the queue by the rules in `queue/wait_queue.rs`. Requests that can't be served may

@@ -225,10 +225,8 @@ impl Grantor {
         }
     }
 
-    /// Denies requests for new checkouts. Running checkouts from other nodes keep waiting for
-    /// units.
+    /// Denies the new checkouts that wait for licenses. Running checkouts from other nodes keep waiting.
     pub(crate) fn deny_new_waiters(&mut self, now: Now, reason: DenialKind) {
-        self.deny_permit_waiters(now, reason);
         let is_new_checkout = |waiter: &Waiter| matches!(waiter.kind, WaiterKind::NewCheckout(_));
         let new_checkouts = self.queue.iter().filter(|(_, waiter)| is_new_checkout(waiter));
         for id in new_checkouts.map(|(id, _)| id).collect::<Vec<_>>() {

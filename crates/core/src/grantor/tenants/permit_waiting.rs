@@ -52,7 +52,11 @@ impl Grantor {
                     && let Some(waiter) = self.permit_queue.remove(id)
                     && let Some(waiter) = self.serve_at_once(now, waiter)
                 {
-                    self.wait_for_licenses(now, waiter);
+                    if self.is_cut_off(now, right) {
+                        self.deny_removed_waiter(now, waiter, DenialKind::CutOff.into());
+                    } else {
+                        self.wait_for_licenses(now, waiter);
+                    }
                 }
             }
         }
