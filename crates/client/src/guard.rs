@@ -268,7 +268,8 @@ impl Guard {
         Ok(())
     }
 
-    /// Checks the license in and waits until a node has acknowledged it.
+    /// Checks the license in and waits until a node has acknowledged it. If its node has crashed,
+    /// that can take until the node's lease ends. Drop the guard to check in without waiting.
     ///
     /// # Errors
     /// If no node acknowledged the check-in. The units then become free after the checkout has

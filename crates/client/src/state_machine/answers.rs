@@ -504,15 +504,14 @@ impl ClientMachine {
                 ending.last_failure = failure.detail.clone().into();
                 if failure.was_not_done {
                     ending.has_sent_checkin = false;
-                } else if let Some(license) = &mut ending.license
-                    && rpc.node == ending.node
-                {
+                } else if let Some(license) = &mut ending.license {
                     license.uncounted_ms = 0;
                 }
             }
             SessionStage::Held(held) => {
                 held.cancel_due_move(now_ms);
-                if rpc.node == held.node && !failure.was_not_done {
+                // Another node may have caused a hand-over, which counts the time, too.
+                if !failure.was_not_done {
                     held.counted_until_ms = now_ms;
                 }
             }

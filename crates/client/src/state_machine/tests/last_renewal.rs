@@ -30,6 +30,18 @@ fn a_call_whose_node_has_failed_renews_elsewhere_and_states_whether_that_was_in_
 }
 
 #[test]
+fn time_that_a_hand_over_may_have_counted_is_not_stated_again() {
+    let (mut machine, key) = machine_with_license(3);
+    machine.depart(GRANTED_MS + 500, key);
+    let mut call = only_call(&mut machine);
+    for (failure, uncounted_ms) in [(not_sent(), 500), (no_answer(), 0)] {
+        machine.on_call_ended(GRANTED_MS + 510, call.id, failure);
+        call = only_call(&mut machine);
+        assert_eq!(renewals(&call)[0].uncounted_ms, uncounted_ms);
+    }
+}
+
+#[test]
 fn no_renewal_follows_a_check_in_that_may_have_been_executed() {
     let (mut machine, key) = machine_with_license(3);
     machine.depart(GRANTED_MS + 500, key);
