@@ -389,7 +389,21 @@ impl SimWorld {
         self.trace(|| {
             format!("engine {engine} asks node {node_id}, call {rpc_id}: {}", debug_line(&request))
         });
-        let machine = self.machine_for(engine, node);
+        let machine = self.record_request(engine, rpc_id, node, kind);
+        self.queue.push(self.now + timeout, SimEvent::EngineTimeout { engine, rpc_id });
+        self.send_to_machine(engine, machine, rpc_id, request);
+        rpc_id
+    }
+
+    /// Records a request that leaves now, and returns the machine that it goes to.
+    pub(crate) fn record_request(
+        &mut self,
+        engine: EngineIndex,
+        rpc_id: RpcId,
+        node: NodeSlot,
+        kind: RpcKind,
+    ) -> MachineIndex {
+        let machine = self.machine_for(self.link_owner(engine), node);
         let rpc = EngineRpc {
             sent: self.engine_moment(engine),
             node,
@@ -401,9 +415,7 @@ impl SimWorld {
             is_forged: false,
         };
         self.engines[engine].rpcs_in_flight.insert(rpc_id, rpc);
-        self.queue.push(self.now + timeout, SimEvent::EngineTimeout { engine, rpc_id });
-        self.send_to_machine(engine, machine, rpc_id, request);
-        rpc_id
+        machine
     }
 
     /// Ends the engine's call, and checks in. Sometimes the engine fails to check in, or does it

@@ -127,7 +127,7 @@ impl SimWorld {
     }
 
     /// If this was the renewal that the engine needed, checks that a fault explains its failure.
-    fn check_current_renewal_failure(
+    pub(crate) fn check_current_renewal_failure(
         &mut self,
         engine: EngineIndex,
         rpc_id: RpcId,

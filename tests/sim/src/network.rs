@@ -124,7 +124,12 @@ impl SimWorld {
     }
 
     /// Records what happened to the request or the response of an engine's RPC.
-    fn record_delivery(&mut self, engine: EngineIndex, rpc_id: RpcId, outcome: DeliveryOutcome) {
+    pub(crate) fn record_delivery(
+        &mut self,
+        engine: EngineIndex,
+        rpc_id: RpcId,
+        outcome: DeliveryOutcome,
+    ) {
         if outcome.is_late_or_lost() {
             self.engines[engine].last_message_fault_at = Some(self.now);
         }

@@ -400,12 +400,13 @@ impl SimWorld {
         let node_count = self.engines[engine].nodes.len();
         // The engine may wait for the full timeout at each node, and then for a move at this one.
         let min_duration = node_count as TrueTime * (REQUEST_TIMEOUT + 100 * MS) + MOVE_TIMEOUT;
+        let link = self.link_owner(engine);
         (0..node_count).find_map(|slot| {
-            let machine = self.machine_for(engine, slot);
+            let machine = self.machine_for(link, slot);
             let (ready_since, _) = self.ready_since(machine).ok()?;
             let partitioned_until = self
                 .partitions
-                .partitioned_until(NetworkPeer::Engine(engine), NetworkPeer::Machine(machine));
+                .partitioned_until(NetworkPeer::Engine(link), NetworkPeer::Machine(machine));
             let message_fault_at = self.engines[engine].last_message_fault_at.unwrap_or(0);
             let since =
                 ready_since.max(partitioned_until).max(message_fault_at).max(self.lease_ended_at);

@@ -4,8 +4,9 @@
 //!
 //! A line decides when its calls begin and end, and the machine does the rest. The line's
 //! [`EngineStage`] mirrors the machine's notices, so all safety checks count its license.
-//! `transport` carries the requests.
+//! `transport` carries the requests, and `renewals` checks that a fault explains each lost call.
 
+mod renewals;
 mod transport;
 
 use std::collections::BTreeMap;
@@ -17,6 +18,7 @@ use leasehold_client::state_machine::{
 use leasehold_core::grantor::message::CheckoutItem;
 use leasehold_core::time::Moment;
 use leasehold_wire::v1::{self, checkout_answer, renew_answer};
+use renewals::BatchedRenewal;
 use transport::ReceivedBatch;
 pub(crate) use transport::SdkEvent;
 
@@ -34,9 +36,15 @@ pub(crate) struct SdkProgram {
     machine: ClientMachine,
     /// The call of each line that is not idle.
     calls: BTreeMap<EngineIndex, SdkCall>,
-    in_flight: BTreeMap<RpcId, OutgoingRpc>,
+    in_flight: BTreeMap<RpcId, SdkRequest>,
     batches: Vec<ReceivedBatch>,
     wake_at: TrueTime,
+}
+
+#[derive(Debug)]
+struct SdkRequest {
+    rpc: OutgoingRpc,
+    sent: Moment,
 }
 
 #[derive(Debug)]
@@ -46,11 +54,19 @@ struct SdkCall {
     /// The machine tells no receipts. So each call has a unique text as its build date, by which the
     /// simulator recognizes its requests.
     label: String,
+    renewal: Option<BatchedRenewal>,
+    /// A node has denied a renewal because of an eviction, so the lapse is no loss.
+    is_evicted: bool,
 }
 
 impl SimWorld {
     pub(crate) fn is_sdk_line(&self, engine: EngineIndex) -> bool {
         engine < self.plan.sdk_lines
+    }
+
+    /// The engine whose network link `engine` uses.
+    pub(crate) fn link_owner(&self, engine: EngineIndex) -> EngineIndex {
+        if self.is_sdk_line(engine) { FIRST_LINE } else { engine }
     }
 
     /// Starts the program, if the run has one. After a crash, it has forgotten all calls.
@@ -99,7 +115,8 @@ impl SimWorld {
         };
         let now_ms = self.sdk_now_ms();
         let key = self.program().machine.checkout(now_ms, terms).expect("only a few callers wait");
-        self.program().calls.insert(line, SdkCall { key, item, label });
+        let call = SdkCall { key, item, label, renewal: None, is_evicted: false };
+        self.program().calls.insert(line, call);
         self.await_license(line, deadline);
         self.perform_sdk_effects(None);
     }
@@ -137,6 +154,10 @@ impl SimWorld {
         self.sdk.as_mut().expect("a run with lines has a program")
     }
 
+    fn sdk_call(&mut self, line: EngineIndex) -> &mut SdkCall {
+        self.program().calls.get_mut(&line).expect("a line that is not idle has a call")
+    }
+
     fn sdk_now_ms(&self) -> u64 {
         self.engine_moment(FIRST_LINE).0
     }
@@ -148,7 +169,7 @@ impl SimWorld {
     }
 
     /// `answered` is the request whose answers the machine has just handled.
-    fn perform_sdk_effects(&mut self, answered: Option<(&OutgoingRpc, &RpcAnswers)>) {
+    fn perform_sdk_effects(&mut self, answered: Option<(&SdkRequest, &RpcAnswers)>) {
         for notice in self.program().machine.take_notices() {
             self.trace(|| format!("SDK: {notice:?}"));
             self.on_sdk_notice(&notice, answered);
@@ -169,18 +190,19 @@ impl SimWorld {
     fn on_sdk_notice(
         &mut self,
         notice: &ClientNotice,
-        answered: Option<(&OutgoingRpc, &RpcAnswers)>,
+        answered: Option<(&SdkRequest, &RpcAnswers)>,
     ) {
         match *notice {
             ClientNotice::Granted { key, valid_until_ms, .. }
             | ClientNotice::Extended { key, valid_until_ms } => {
                 let Some(line) = self.line_of(key) else { return };
-                let (rpc, answers) = answered.expect("only an answer brings a license");
-                self.mirror_license(line, rpc, answers, Moment(valid_until_ms));
+                let (request, answers) = answered.expect("only an answer brings a license");
+                self.mirror_license(line, request, answers, Moment(valid_until_ms));
             }
             ClientNotice::Lapsed { key, denied: None, .. } => {
                 let Some(line) = self.line_of(key) else { return };
                 self.event_counts.count("SDK call lapsed");
+                self.check_sdk_lapse(line);
                 self.await_license(line, self.engine_moment(line) + 2 * self.plan.timings.lease_ms);
             }
             ClientNotice::Refused { key, .. } => {
@@ -210,7 +232,7 @@ impl SimWorld {
     fn mirror_license(
         &mut self,
         line: EngineIndex,
-        rpc: &OutgoingRpc,
+        SdkRequest { rpc, sent }: &SdkRequest,
         answers: &RpcAnswers,
         valid_until: Moment,
     ) {
@@ -230,12 +252,14 @@ impl SimWorld {
             units: self.receipt_units(&receipt),
             receipt,
             node: rpc.node,
+            sent: *sent,
             valid_until,
             valid_until_true: self.engines[line].clock.true_time_of(valid_until, self.now),
             renew_at: valid_until,
             ends_at,
             ..LicensedCall::default()
         });
+        self.engines[line].rpcs_in_flight.clear();
         self.record_renewed_call(line);
         self.set_engine_wake(line);
     }

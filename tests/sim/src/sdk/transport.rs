@@ -6,7 +6,7 @@ use leasehold_client::state_machine::{OutgoingRpc, RpcAnswers, RpcFailure, RpcIt
 use leasehold_core::grantor::message::{CheckoutItem, GrantorResponse};
 use leasehold_wire::v1::{self, checkout_answer};
 
-use super::FIRST_LINE;
+use super::{FIRST_LINE, SdkRequest};
 use crate::clock::{MS, TrueTime};
 use crate::event::{EngineEnvelope, MachineIndex, ProcessIndex, RpcId, SimEngineRequest, SimEvent};
 use crate::network::NetworkPeer;
@@ -71,7 +71,8 @@ impl SimWorld {
             |batch: &ReceivedBatch| batch.answers.iter().all(|(_, answer)| answer.is_some());
         let Some(position) = batches.iter().position(is_complete) else { return };
         let batch = batches.remove(position);
-        let answers = batch.answers.into_iter().filter_map(|(_, answer)| answer).collect();
+        let answers: Vec<_> = batch.answers.into_iter().filter_map(|(_, answer)| answer).collect();
+        self.record_sdk_evictions(batch.rpc_id, &answers);
         let answers = (batch.encode)(answers, self.clock_of(process).steady);
         self.respond_to_sdk(self.processes[process].machine, batch.rpc_id, answers);
     }
@@ -82,7 +83,7 @@ impl SimWorld {
         }
         let program = self.program();
         let aborted: Vec<RpcId> = program.machine.take_calls_to_abort().collect();
-        let aborted = program.in_flight.iter().filter(|(_, rpc)| aborted.contains(&rpc.id));
+        let aborted = program.in_flight.iter().filter(|(_, sent)| aborted.contains(&sent.rpc.id));
         let aborted: Vec<RpcId> = aborted.map(|(rpc_id, _)| *rpc_id).collect();
         for rpc_id in aborted {
             let failure = RpcFailure { was_not_done: false, detail: "aborted".to_owned() };
@@ -106,7 +107,9 @@ impl SimWorld {
         self.trace(|| format!("SDK asks machine {machine}, call {rpc_id}: {}", debug_line(&items)));
         let timeout = RpcFailure { was_not_done: false, detail: "no answer in time".to_owned() };
         self.fail_sdk_request(rpc.deadline_ms * MS, rpc_id, timeout);
-        self.program().in_flight.insert(rpc_id, rpc);
+        self.record_sdk_renewals(rpc_id, &rpc);
+        let sent = self.engine_moment(FIRST_LINE);
+        self.program().in_flight.insert(rpc_id, SdkRequest { rpc, sent });
         // Only a request that never left is certainly not done: the network may duplicate any other.
         if self.machines[machine].process.is_none() && self.rng.chance_per_mille(700) {
             let refused =
@@ -114,7 +117,9 @@ impl SimWorld {
             return self.fail_sdk_request(MS, rpc_id, refused);
         }
         let event = SimEvent::Sdk(SdkEvent::AtMachine { machine, rpc_id, items });
-        self.send(PROGRAM, NetworkPeer::Machine(machine), self.plan.network.engine_delay, &event);
+        let delay = self.plan.network.engine_delay;
+        let outcome = self.send(PROGRAM, NetworkPeer::Machine(machine), delay, &event);
+        self.record_sdk_delivery(rpc_id, outcome);
     }
 
     fn decode_checkout(&mut self, sent: &v1::CheckoutItem) -> SimEngineRequest {
@@ -125,7 +130,7 @@ impl SimWorld {
             wait_ms: sent.wait_ms,
             ..call.expect("the SDK asks only for calls that need a license").item.clone()
         };
-        let is_hedge = program.in_flight.values().any(|rpc| {
+        let is_hedge = program.in_flight.values().any(|SdkRequest { rpc, .. }| {
             let RpcItems::Checkout(others) = &rpc.items else { return false };
             others.iter().any(|other| other.request_id == sent.request_id)
         });
@@ -180,7 +185,9 @@ impl SimWorld {
 
     fn respond_to_sdk(&mut self, machine: MachineIndex, rpc_id: RpcId, answers: RpcAnswers) {
         let event = SimEvent::Sdk(SdkEvent::Completed { rpc_id, result: Ok(answers) });
-        self.send(NetworkPeer::Machine(machine), PROGRAM, self.plan.network.engine_delay, &event);
+        let delay = self.plan.network.engine_delay;
+        let outcome = self.send(NetworkPeer::Machine(machine), PROGRAM, delay, &event);
+        self.record_sdk_delivery(rpc_id, outcome);
     }
 
     fn fail_sdk_request(&mut self, after: TrueTime, rpc_id: RpcId, failure: RpcFailure) {
@@ -189,7 +196,8 @@ impl SimWorld {
     }
 
     fn complete_sdk_request(&mut self, rpc_id: RpcId, result: &Result<RpcAnswers, RpcFailure>) {
-        let Some(rpc) = self.program().in_flight.remove(&rpc_id) else { return };
+        let Some(request) = self.program().in_flight.remove(&rpc_id) else { return };
+        self.check_sdk_renewals(rpc_id, result);
         if let Ok(RpcAnswers::Checkout(answers)) = result {
             for item in answers {
                 if let Some(checkout_answer::Answer::Granted(granted)) = &item.answer {
@@ -198,8 +206,8 @@ impl SimWorld {
             }
         }
         let now_ms = self.sdk_now_ms();
-        self.program().machine.on_call_ended(now_ms, rpc.id, result.clone());
-        self.perform_sdk_effects(result.as_ref().ok().map(|answers| (&rpc, answers)));
+        self.program().machine.on_call_ended(now_ms, request.rpc.id, result.clone());
+        self.perform_sdk_effects(result.as_ref().ok().map(|answers| (&request, answers)));
     }
 }
 
