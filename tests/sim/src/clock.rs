@@ -4,14 +4,14 @@
 
 use leasehold_core::time::{Moment, Now};
 
+use crate::memory_cluster::WALL_START_MS;
+
 /// True time in microseconds since the run began.
 pub(crate) type TrueTime = u64;
 
 pub(crate) const MS: TrueTime = 1_000;
 pub(crate) const SECOND: TrueTime = 1_000 * MS;
 
-/// Noon of 2026-11-25 in Unix milliseconds: far from a change of the calendar day.
-const WALL_START_MS: i64 = 1_795_608_000_000;
 /// The time from the start of a run to the next calendar day.
 pub(crate) const NOON_TO_MIDNIGHT_MS: u64 = 12 * 3_600_000;
 const PPM: i64 = 1_000_000;

@@ -10,15 +10,18 @@
 //! | `backup`, which covers the site `east` | backup | – | `asr.tier1`, `tts.anna` |
 //! | `ended`, whose contract has ended | production | – | `asr.tier4` |
 
-use leasehold_core::entitlement::{
-    Date, Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey,
-};
-use leasehold_core::id::{ClusterId, FeatureId, NodeId, NodeName, SetName, SiteName};
-use leasehold_core::ledger::command::{BootstrapConfig, Command};
-use leasehold_core::ledger::{Level, SupportedLevels};
-use leasehold_core::receipt::{ReceiptKey, ReceiptKeyring};
-use leasehold_core::time::{Moment, Timings};
+use leasehold_core::entitlement::{Date, FeatureLine, LicenseSet, SetKind, SigningKey};
+use leasehold_core::id::{FeatureId, NodeId, SetName, SiteName};
+use leasehold_core::ledger::SupportedLevels;
+use leasehold_core::ledger::command::Command;
+use leasehold_core::receipt::ReceiptKeyring;
+use leasehold_core::time::Moment;
 
+use crate::memory_cluster::commands::{CLUSTER, FIRST_RECEIPT_KEY};
+pub(crate) use crate::memory_cluster::commands::{
+    bootstrap_command, first_receipt_key, install_command, new_entitlement, node_name, parse,
+    production_set,
+};
 use crate::plan::RunPlan;
 use crate::rng::SeededRng;
 use crate::world::SimMachine;
@@ -34,9 +37,6 @@ pub(crate) struct EntitlementGenerator {
     is_last_day: bool,
 }
 
-const CLUSTER: ClusterId = ClusterId([0x5a; 16]);
-/// The first key that authenticates receipts.
-const FIRST_RECEIPT_KEY: [u8; 32] = [9; 32];
 const SITES: [&str; 2] = ["east", "west"];
 
 impl EntitlementGenerator {
@@ -143,64 +143,9 @@ impl EntitlementGenerator {
     }
 }
 
-pub(crate) fn bootstrap_command(key: &SigningKey, timings: Timings, level: Level) -> Command {
-    Command::Bootstrap(BootstrapConfig {
-        cluster: CLUSTER,
-        timings,
-        receipt_key: FIRST_RECEIPT_KEY,
-        trusted_keys: vec![key.verifying_key().to_bytes()],
-        level,
-        contact_day_ms: leasehold_core::ledger::cloud::DAY_MS,
-    })
-}
-
-pub(crate) fn install_command(key: &SigningKey, serial: u64, sets: Vec<LicenseSet>) -> Command {
-    Command::install_entitlement(new_entitlement(serial, sets).sign(key))
-}
-
-pub(crate) fn new_entitlement(serial: u64, sets: Vec<LicenseSet>) -> Entitlement {
-    Entitlement {
-        format: FORMAT,
-        cluster: CLUSTER,
-        serial,
-        issued: parse("2026-11-25"),
-        customer: "Simulated Bank".to_owned(),
-        contact_days: 60,
-        sets,
-    }
-}
-
-/// A production set without a home.
-pub(crate) fn production_set(name: &str, features: Vec<FeatureLine>) -> LicenseSet {
-    LicenseSet {
-        name: parse(name),
-        kind: SetKind::Production,
-        home: None,
-        covers: Vec::new(),
-        starts: parse("2026-01-01"),
-        contract_end: parse("2028-12-31"),
-        maintenance_until: parse("2027-06-30"),
-        autonomy_s: None,
-        features,
-    }
-}
-
-/// Parses a constant of the simulator.
-pub(crate) fn parse<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
-    text.parse().expect("a constant of the simulator is well-formed")
-}
-
-pub(crate) fn node_name(node: NodeId) -> NodeName {
-    format!("node-{node}").parse().expect("a name of plain letters")
-}
-
 /// The commands with which an operator removes `node`, and the cluster makes a new receipt key.
 pub(crate) fn removal_commands(node: NodeId) -> [Command; 2] {
     [Command::Remove { node }, Command::RotateReceiptKey { secret: secret_after_removal(node) }]
-}
-
-pub(crate) fn first_receipt_key() -> ReceiptKey {
-    ReceiptKey::new(CLUSTER, &FIRST_RECEIPT_KEY)
 }
 
 /// All keys that receipts of this cluster may ever be made with.

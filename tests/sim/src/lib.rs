@@ -29,7 +29,7 @@
 //! | `crowd` | a simulation of many features and calls, with the real SDK in the engines |
 //! | `service` | a simulation that counts the callers whom a fault costs their license |
 //! | `witness` | a simulation that compares the cluster's numbers with what engines saw |
-//! | `testbed` | the simpler cluster on which `crowd`, `service`, `witness` and the scenes run |
+//! | `memory_cluster`, `testbed` | the simpler cluster of `core`'s tests, on which `crowd`, `service`, `witness` and the scenes run |
 //! | `runner`, `results` | many seeds on all cores, and their results |
 //!
 //! **Not simulated:** Raft, whose guarantees are assumed; disks; wire formats.
@@ -53,6 +53,8 @@ mod last_renewal;
 mod leader;
 mod lease_checks;
 mod members;
+#[path = "../../../crates/core/tests/machines/memory_cluster/mod.rs"]
+mod memory_cluster;
 mod message_mutations;
 mod metering;
 mod mutation;

@@ -10,6 +10,7 @@ mod cost_table;
 mod costs;
 mod golden;
 mod many_tenants;
+mod memory_cluster;
 mod messages;
 mod queues;
 mod scale;

@@ -19,7 +19,7 @@ use leasehold_core::tenants::{ANY_CLIENT, Policy, TenantRules};
 use leasehold_core::units::Units;
 use sha2::{Digest, Sha256};
 
-use crate::cluster::{MeasuredCluster, feature_id, thread_cpu_time};
+use crate::cluster::{MeasuredCluster, delays, feature_id, thread_cpu_time};
 use crate::cost_table::{CostTable, kilobytes};
 
 const NODES: u64 = 5;
@@ -163,7 +163,7 @@ impl TenantLoad {
         let started_at = thread_cpu_time();
         assert_eq!(cluster.change_catalog(Command::Tenants(command)), CommandOutcome::Done);
         let apply_ms = (thread_cpu_time() - started_at).as_secs_f64() * 1e3;
-        cluster.delay_ms = round_trip_ms / 2;
+        cluster.delays = delays(round_trip_ms / 2);
         let mut load = Self {
             cluster,
             tenants: vec![TenantUse::default(); tenants],
@@ -197,7 +197,7 @@ impl TenantLoad {
                 self.request_checkout();
             }
             self.cluster.tick(1);
-            while let Some((ticket, answer)) = self.cluster.answers.pop_first() {
+            while let Some((ticket, answer)) = self.cluster.driver.answers.pop_first() {
                 self.on_answer(ticket, answer, &mut counts);
             }
         }

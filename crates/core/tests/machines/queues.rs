@@ -10,7 +10,6 @@
 use std::collections::BTreeMap;
 
 use leasehold_core::grantor::EngineSlot;
-use leasehold_core::grantor::Grantor;
 use leasehold_core::grantor::message::{
     CheckoutItem, DenialKind, EngineUsage, FeatureUnits, GrantorResponse, ResponseTicket,
 };
@@ -19,6 +18,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use crate::cluster::{self, MeasuredCluster};
+use crate::memory_cluster::ClusterMachine;
 
 const NODES: u64 = 3;
 const FEATURES: usize = 2;
@@ -155,12 +155,13 @@ impl QueueHarness {
     fn record_free_units(&mut self) {
         for feature in 0..FEATURES {
             let pool = PoolId(u32::try_from(feature).unwrap());
-            let at_grantor = |(node, grantor): (&NodeId, &Grantor)| {
-                (node.0, grantor.status().report.pools.get_or_default(pool).free)
+            let at_grantor = |machine: &ClusterMachine| {
+                let report = machine.grantor.as_ref().unwrap().status().report;
+                (machine.id.0, report.pools.get_or_default(pool).free)
             };
             let reserve = self.cluster.replica.ledger.reserve(pool).get();
             for (place, free) in
-                self.cluster.grantors.iter().map(at_grantor).chain([(RESERVE, reserve)])
+                self.cluster.machines.iter().map(at_grantor).chain([(RESERVE, reserve)])
             {
                 if free == 0 {
                     self.free_since.remove(&(feature, place));
@@ -198,7 +199,8 @@ impl QueueHarness {
         let mut granted = Vec::new();
         let longest_waits_ms = self.longest_waits_ms();
         for index in 0..self.calls.len() {
-            let Some(answer) = self.cluster.answers.remove(&(index as ResponseTicket + 1)) else {
+            let Some(answer) = self.cluster.driver.answers.remove(&(index as ResponseTicket + 1))
+            else {
                 continue;
             };
             let call = &self.calls[index].0;
@@ -285,7 +287,7 @@ impl QueueHarness {
     /// Units must not move back and forth between the nodes all the time.
     fn check_returns(&mut self) -> Result<(), TestCaseError> {
         let now = self.now;
-        let returned = std::mem::take(&mut self.cluster.returned_units);
+        let returned = std::mem::take(&mut self.cluster.driver.returned_units);
         self.returns.extend(returned.into_iter().map(|(pool, units)| (now, pool, units)));
         self.returns.retain(|(at, ..)| at + 1_000 > now);
         for pool in (0..FEATURES).map(|feature| PoolId(u32::try_from(feature).unwrap())) {

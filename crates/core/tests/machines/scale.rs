@@ -17,7 +17,8 @@ use leasehold_core::ledger::command::{AllocationAction, Command, Heartbeat};
 use leasehold_core::time::Moment;
 use leasehold_core::units::Units;
 
-use crate::cluster::{MeasuredCluster, RENEWAL_BATCH_SIZE, thread_cpu_time};
+use crate::cluster::{CostMeter, MeasuredCluster, RENEWAL_BATCH_SIZE, thread_cpu_time};
+use crate::memory_cluster::MachineLink;
 
 /// How many times the cost may rise when the size is four times as large. That leaves room for n
 /// log n, and for the effect of CPU caches.
@@ -48,7 +49,7 @@ fn cost_of_renewals(cluster: &mut MeasuredCluster, receipts: &[Vec<u8>], rounds:
     for _ in 0..rounds {
         assert_eq!(cluster.renew(1, receipts), receipts.len());
     }
-    cluster.grantor_cost[&NodeId(1)]
+    cluster.driver.grantor_cost[&NodeId(1)]
 }
 
 /// The ratio of the renewal cost in the second cluster to that in the first.
@@ -73,7 +74,7 @@ fn the_cost_of_a_takeover_grows_with_its_calls_and_not_with_their_square() {
 fn run_takeover(calls: usize) -> MeasuredCluster {
     let mut cluster = MeasuredCluster::new(2, 2, calls as u64);
     let receipts = cluster.check_out(1, calls, &[0, 1]);
-    cluster.grantors.remove(&NodeId(1));
+    cluster.cut_power(0);
     cluster.advance(12_000);
     cluster.reset_measurements();
     assert_eq!(cluster.renew(2, &receipts), calls);
@@ -87,10 +88,10 @@ fn before_the_lease_of_a_dead_node_ends_its_calls_are_requested_only_once() {
     assert_subquadratic("a crash with retrying engines", 1_000, |calls| {
         let mut cluster = MeasuredCluster::new(3, 2, calls as u64);
         let receipts = cluster.check_out(1, calls, &[0, 1]);
-        cluster.grantors.remove(&NodeId(1));
+        cluster.cut_power(0);
         cluster.reset_measurements();
         assert_eq!(cluster.move_calls(&[2, 3], &receipts, 14_000), 0, "calls were lost");
-        let MeasuredCluster { hand_overs, reclaims, .. } = cluster;
+        let CostMeter { hand_overs, reclaims, .. } = cluster.driver;
         assert!(hand_overs < calls / 4 + 200, "{hand_overs} hand-overs asked of a dead node");
         assert!(reclaims < 2 * calls, "{reclaims} reclaims for {calls} calls");
         cluster.cost()
@@ -131,7 +132,7 @@ fn the_cost_of_substituted_calls_grows_with_their_number() {
     assert_subquadratic("unanswered hand-overs", 1_000, |calls| {
         let mut cluster = MeasuredCluster::new(2, 1, 4 * calls as u64);
         let receipts = cluster.check_out(1, calls, &[0]);
-        cluster.unresponsive.insert(NodeId(1));
+        cluster.machines[0].link = MachineLink::OnlyToLeader;
         cluster.reset_measurements();
         for batch in receipts.chunks(RENEWAL_BATCH_SIZE) {
             cluster.renew(2, batch);
@@ -195,14 +196,22 @@ fn a_grantor_returns_units_of_more_pools_than_fit_into_one_operation() {
         }
     }
     let epoch = cluster.epoch(1);
-    cluster.max_operation_actions = 0;
+    cluster.driver.max_operation_actions = 0;
     for _ in 0..30 {
         cluster.advance(1_000);
         assert_eq!(cluster.renew(1, &running), 1);
     }
     assert_eq!(cluster.epoch(1), epoch, "the grantor has lost its lease");
-    assert!(cluster.max_operation_actions <= 512, "{} actions", cluster.max_operation_actions);
-    assert!(cluster.max_operation_actions > 400, "{} at once", cluster.max_operation_actions);
+    assert!(
+        cluster.driver.max_operation_actions <= 512,
+        "{} actions",
+        cluster.driver.max_operation_actions
+    );
+    assert!(
+        cluster.driver.max_operation_actions > 400,
+        "{} at once",
+        cluster.driver.max_operation_actions
+    );
     let totals = cluster.replica.ledger.all_pool_totals();
     let max_live_units = totals.values().map(|total| total.live.get()).max();
     assert!(
@@ -245,7 +254,7 @@ fn measure_a_large_cluster() {
     for feature in 0..ROUNDS as usize {
         assert_eq!(cluster.check_out(1, 20, &[feature]).len(), 20);
     }
-    let checkout = cluster.grantor_cost[&NodeId(1)] / 1_000;
+    let checkout = cluster.driver.grantor_cost[&NodeId(1)] / 1_000;
     costs.record("a checkout with its share of draws, grantor", checkout, 20.0);
     assert!(costs.over_limit.is_empty(), "{}", costs.over_limit.join("\n"));
 }
@@ -260,7 +269,7 @@ fn measure_grantor(
     let heartbeats = u32::try_from(5 * NODES).unwrap();
     costs.record(
         "a heartbeat with its report and view, leader",
-        cluster.ledger_cost / heartbeats,
+        cluster.driver.ledger_cost / heartbeats,
         60.0,
     );
 
@@ -321,11 +330,11 @@ fn measure_ledger(cluster: &MeasuredCluster, costs: &mut CostLimits) {
 fn measure_large_takeovers() {
     for calls in [10_000, 30_000, 60_000, 100_000] {
         let cluster = run_takeover(calls);
-        let grantor = cluster.grantor_cost[&NodeId(2)];
+        let grantor = cluster.driver.grantor_cost[&NodeId(2)];
         println!(
             "scale: a takeover of {calls:>7} calls: grantor {:>6.2} s, ledger and allocator {:>6.2} s",
             grantor.as_secs_f64(),
-            cluster.ledger_cost.as_secs_f64()
+            cluster.driver.ledger_cost.as_secs_f64()
         );
         assert!(grantor < Duration::from_secs(3), "{grantor:?} for {calls} calls");
     }

@@ -7,7 +7,7 @@ use super::engines::{self, CrowdEngine};
 use super::{CrowdReport, CrowdSize};
 use crate::clock::LocalClock;
 use crate::entitlements::{parse, production_set};
-use crate::testbed::{DriverEvent, NODES, Testbed};
+use crate::testbed::{DriverEvent, NODES, Testbed, TestbedDriver};
 
 /// The times of all faults. At the first one, all calls have begun. The pause after each fault is
 /// long enough for its effects.
@@ -66,7 +66,7 @@ impl CrowdWorld {
     pub(super) fn run(mut self) -> CrowdReport {
         while let Some(event) = self.cluster.next_event()
             && self.cluster.now_ms < END_AT
-            && self.cluster.violations.len() < MAX_VIOLATIONS
+            && self.cluster.driver.violations.len() < MAX_VIOLATIONS
         {
             match event {
                 DriverEvent::Timer(timer) => self.on_timer(&timer),
@@ -74,7 +74,7 @@ impl CrowdWorld {
             }
         }
         self.check_end();
-        let Testbed { violations, traffic, .. } = self.cluster;
+        let TestbedDriver { violations, traffic, .. } = self.cluster.driver;
         CrowdReport { violations, traffic, ..self.report }
     }
 

@@ -57,7 +57,7 @@ fn late_checkin(
     trusting: &[Mutation],
 ) -> Result<(), String> {
     grant_again_and_die(stage, &receipt)?;
-    if stage.cluster.mutation.is_some_and(|mutation| trusting.contains(&mutation)) {
+    if stage.cluster.driver.mutation.is_some_and(|mutation| trusting.contains(&mutation)) {
         stage.cluster.propose(Vec::from_iter(forged_list(&receipt)));
     }
     let granted = check_in_and_call(stage, receipt);

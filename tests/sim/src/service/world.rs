@@ -65,7 +65,7 @@ impl ServiceWorld {
     pub(super) fn new(seed: u64, case: ServiceCase, mutation: Option<Mutation>) -> Self {
         let mut rng = SeededRng::new(seed);
         let mut cluster = new_cluster(case);
-        cluster.mutation = mutation;
+        cluster.driver.mutation = mutation;
         // The fault may come at any time between two heartbeats or renewals.
         let fault_at_ms = FAULT_AT_MS + rng.below(10_000);
         for (after_ms, node, step) in case.steps() {
@@ -104,7 +104,7 @@ impl ServiceWorld {
                 }
             }
         }
-        self.cluster.violations.into_iter().next().map_or(Ok(self.records), Err)
+        self.cluster.driver.violations.into_iter().next().map_or(Ok(self.records), Err)
     }
 
     fn on_timer(&mut self, timer: &ServiceTimer) {

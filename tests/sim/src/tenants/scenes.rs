@@ -225,7 +225,7 @@ fn unconfirmed_cap(mutation: Option<Mutation>, size: u64) -> Result<(), String> 
 
 fn dead_node(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
     let mut stage = stage_with_calls(mutation, capped(size), size);
-    stage.cluster.engine_without_renewals = Some(0);
+    stage.cluster.driver.engine_without_renewals = Some(0);
     stage.cluster.power_off(0);
     stage.wait(15_000);
     if mutation == Some(Mutation::PermitsNotFrozen) {
@@ -279,7 +279,7 @@ fn waiting_at_cap(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
     let mut stage = stage_with_calls(mutation, capped(size), size);
     (0..size).for_each(|_| stage.request(1, "acme", 1, 10_000));
     stage.wait(100);
-    let node = stage.cluster.nodes[1].id;
+    let node = stage.cluster.machines[1].id;
     let (drawn, _) = stage.cluster.replica.ledger.live_and_frozen_units(node);
     stage.require("licenses drawn for a full tenant", drawn, 0)
 }

@@ -1,19 +1,17 @@
-//! A small cluster in simulated time, for simulations whose engines speak the gRPC API. It has three
-//! real grantors, the real allocator, and a log that commits every entry after a fixed delay. All
-//! nodes share one replica of the ledger. Time is in milliseconds.
+//! A [`MemoryCluster`] of three nodes, for simulations whose engines speak the gRPC API.
 //!
-//! A driver (`crowd`, `service`, `witness`, a scene) owns the engines and injects the faults. It calls
-//! [`Testbed::next_event`] in a loop.
+//! A simulation (`crowd`, `service`, `witness`, a scene) makes the calls and injects the faults. It
+//! calls [`Testbed::next_event`] in a loop.
 //!
 //! | file | contents |
 //! |---|---|
-//! | `leader` | elections, the log and the allocator |
-//! | `nodes` | grantors, and the messages between them |
+//! | `nodes` | faults of nodes, and elections |
+//! | `hooks` | clocks, mutations, and checks of sizes |
 //! | `service`, `wire` | the nodes' gRPC service for engines |
-//! | `client`, `stage` | engines for drivers: the SDK, and one that follows a script |
+//! | `client`, `stage` | engines: the SDK, and one that follows a script |
 
 pub(crate) mod client;
-mod leader;
+mod hooks;
 mod nodes;
 mod service;
 pub(crate) mod stage;
@@ -21,26 +19,21 @@ pub(crate) mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use leader::TestbedLeader;
 use leasehold_client::state_machine::{MachineTimeouts, NodeIndex, OutgoingRpc, RpcId};
-use leasehold_core::entitlement::{LicenseSet, SigningKey};
-use leasehold_core::grantor::message::{PeerRequest, PeerRequestKey, PeerResponse};
-use leasehold_core::id::NodeId;
+use leasehold_core::entitlement::LicenseSet;
+use leasehold_core::grantor::message::ResponseTicket;
+use leasehold_core::id::{NodeId, ProcessId};
+use leasehold_core::ledger::TenantCommand;
 use leasehold_core::ledger::command::Command;
-use leasehold_core::ledger::{NodeView, Replica, SupportedLevels, TenantCommand};
 use leasehold_core::tenants::{Policy, TenantRules};
-use leasehold_core::time::{Moment, Now, Timings};
-use nodes::{NodeProcess, TestbedNode};
 use service::PartialResponse;
 pub(crate) use service::{CompletedRpc, engine_address};
 
-use crate::clock::{LocalClock, MS};
-use crate::entitlements::{bootstrap_command, install_command, parse};
+use crate::clock::LocalClock;
+use crate::entitlements::{node_name, parse};
 use crate::event::EngineIndex;
-use crate::message_mutations::map_view;
+use crate::memory_cluster::{ClusterDelays, MemoryCluster};
 use crate::mutation::Mutation;
-use crate::service::tampering as service_tampering;
-use crate::tenants::tampering;
 
 pub(crate) const NODES: usize = 3;
 /// The SDK's default deadlines.
@@ -48,13 +41,13 @@ pub(crate) const SDK_TIMEOUTS: MachineTimeouts =
     MachineTimeouts { call_ms: 2_000, checkout_ms: 5_000 };
 /// How long a message takes.
 const MESSAGE_MS: u64 = 1;
-const VENDOR_KEY: [u8; 32] = [5; 32];
+const DELAYS: ClusterDelays =
+    ClusterDelays { message_ms: MESSAGE_MS, commit_ms: 4, failed_recall_ms: 0 };
 
-/// `Timer` is the type of the driver's own events.
-pub(crate) struct Testbed<Timer> {
-    pub(crate) now_ms: u64,
-    pub(crate) replica: Replica,
-    pub(crate) nodes: Vec<TestbedNode>,
+/// `Timer` is the type of the simulation's own events.
+pub(crate) type Testbed<Timer> = MemoryCluster<TestbedDriver<Timer>>;
+
+pub(crate) struct TestbedDriver<Timer> {
     /// Requests of these engines to these nodes are lost.
     pub(crate) cut_links: BTreeSet<(EngineIndex, NodeIndex)>,
     /// The renewals of this engine's running calls are lost.
@@ -66,10 +59,12 @@ pub(crate) struct Testbed<Timer> {
     pub(crate) traffic: ClusterTraffic,
     pub(crate) violations: Vec<String>,
     /// The clock of the replica and the allocator. It has no drift.
-    clock: LocalClock,
-    leader: Option<TestbedLeader>,
-    last_term: u64,
-    last_ticket: u64,
+    leader_clock: LocalClock,
+    clocks: [LocalClock; NODES],
+    last_leader: NodeIndex,
+    last_ticket: ResponseTicket,
+    /// The RPC of each item that a grantor has not answered yet, and the item's position in it.
+    tickets: BTreeMap<ResponseTicket, (EngineIndex, RpcId, usize)>,
     partial_responses: BTreeMap<(EngineIndex, RpcId), PartialResponse>,
     /// The RPCs whose engines still wait for the result.
     awaited_rpcs: BTreeSet<(EngineIndex, RpcId)>,
@@ -103,24 +98,8 @@ pub(crate) enum DriverEvent<Timer> {
 
 enum TestbedEvent<Timer> {
     Timer(Timer),
-    NodeWake(NodeProcess),
-    Exit(NodeProcess),
+    Exit(NodeIndex, ProcessId),
     Election,
-    AllocatorWake {
-        term: u64,
-    },
-    AtAllocator(NodeProcess, PeerRequest),
-    /// The first node asks the second one to hand over the checkout of this receipt.
-    HandOverRequest(NodeProcess, PeerRequestKey, NodeProcess, Vec<u8>),
-    PeerResponse(NodeProcess, PeerRequestKey, PeerResponse),
-    /// `token` is that of the allocator's proposal.
-    Committed {
-        term: u64,
-        token: Option<u64>,
-        commands: Vec<Command>,
-    },
-    /// The node has applied the newest log entry, and its grantor reads the ledger.
-    RefreshView(NodeProcess),
     FromEngine(EngineIndex, OutgoingRpc),
     ToEngine(EngineIndex, CompletedRpc),
 }
@@ -132,87 +111,56 @@ impl<Timer> Testbed<Timer> {
         machines: [(&str, LocalClock); NODES],
         sets: Vec<LicenseSet>,
     ) -> Self {
-        let nodes = machines.into_iter().zip(1..);
-        let nodes: Vec<TestbedNode> = nodes
-            .map(|((site, clock), id)| TestbedNode::new(NodeId(id), parse(site), clock))
-            .collect();
-        let key = SigningKey::from_bytes(&VENDOR_KEY);
-        let level = SupportedLevels::THIS_BUILD.highest;
-        let mut commands = vec![bootstrap_command(&key, Timings::default(), level)];
-        commands.extend(nodes.iter().map(TestbedNode::admission));
-        commands.push(install_command(&key, 1, sets));
-        let mut replica = Replica::default();
-        replica.apply(Moment(0), &commands);
-        let mut testbed = Self {
-            now_ms: 1_000,
-            replica,
-            nodes,
+        let driver = TestbedDriver {
             cut_links: BTreeSet::new(),
             engine_without_renewals: None,
             mute_node: None,
             mutation: None,
             traffic: ClusterTraffic::default(),
             violations: Vec::new(),
-            clock,
-            leader: None,
-            last_term: 0,
+            leader_clock: clock,
+            clocks: machines.clone().map(|(_, clock)| clock),
+            last_leader: NODES - 1,
+            tickets: BTreeMap::new(),
             last_ticket: 0,
             partial_responses: BTreeMap::new(),
             awaited_rpcs: BTreeSet::new(),
             queue: BTreeMap::new(),
             last_event_number: 0,
         };
-        (0..NODES).for_each(|node| testbed.start(node));
-        testbed.elect();
+        let mut testbed = Self::bootstrap(driver, 1_000, DELAYS);
+        for ((site, _), id) in machines.into_iter().zip(1..) {
+            testbed.add_node(node_name(NodeId(id)), site);
+        }
+        testbed.install(sets);
         testbed
     }
 
-    /// Runs the cluster until there is an event for the driver.
+    /// Runs the cluster until there is an event for the simulation.
     pub(crate) fn next_event(&mut self) -> Option<DriverEvent<Timer>> {
         loop {
-            let ((at_ms, _), event) = self.queue.pop_first()?;
-            self.now_ms = at_ms;
+            self.perform_effects();
+            while let Some((_, ticket, answer)) = self.answers.pop_front() {
+                self.answer_engine(ticket, answer);
+            }
+            let (at_ms, _) = *self.driver.queue.first_key_value()?.0;
+            if self.step(at_ms) {
+                continue;
+            }
+            let (_, event) = self.driver.queue.pop_first()?;
             match event {
                 TestbedEvent::Timer(timer) => return Some(DriverEvent::Timer(timer)),
                 TestbedEvent::ToEngine(engine, completed) => {
-                    if self.awaited_rpcs.remove(&(engine, completed.id)) {
+                    if self.driver.awaited_rpcs.remove(&(engine, completed.id)) {
                         self.cancel_at_node(engine, completed.id);
                         return Some(DriverEvent::RpcCompleted(engine, completed));
                     }
                 }
                 TestbedEvent::FromEngine(engine, rpc) => self.on_engine_rpc(engine, rpc),
-                TestbedEvent::NodeWake(process) => self.on_node_wake(process),
-                TestbedEvent::Exit(process) => self.exit(process),
+                TestbedEvent::Exit(node, process) => self.exit(node, process),
                 TestbedEvent::Election => self.elect(),
-                TestbedEvent::AllocatorWake { term } => self.on_allocator_wake(term),
-                TestbedEvent::AtAllocator(process, request) => {
-                    self.deliver_to_allocator(process, request);
-                }
-                TestbedEvent::HandOverRequest(sender, key, process, receipt) => {
-                    self.on_hand_over_request(sender, key, process, &receipt);
-                }
-                TestbedEvent::PeerResponse(process, key, response) => {
-                    let response = map_view(response, |view| self.mutated_view(view));
-                    self.with_grantor(process, |grantor, now| {
-                        grantor.on_peer_response(now, key, response);
-                    });
-                }
-                TestbedEvent::Committed { term, token, mut commands } => {
-                    for command in &mut commands {
-                        tampering::mutate_command(self.mutation, &self.replica.ledger, command);
-                        service_tampering::mutate_command(self.mutation, command);
-                    }
-                    self.on_committed(term, token, &commands);
-                }
-                TestbedEvent::RefreshView(process) => self.refresh_view(process),
             }
         }
-    }
-
-    /// Proposes the next entitlement.
-    pub(crate) fn install(&mut self, sets: Vec<LicenseSet>) {
-        let serial = self.replica.ledger.entitlement_serial().unwrap_or(0) + 1;
-        self.propose(vec![install_command(&SigningKey::from_bytes(&VENDOR_KEY), serial, sets)]);
     }
 
     /// Proposes the next policy.
@@ -227,26 +175,15 @@ impl<Timer> Testbed<Timer> {
     }
 
     pub(crate) fn set_timer(&mut self, after_ms: u64, timer: Timer) {
-        self.schedule(after_ms, TestbedEvent::Timer(timer));
-    }
-
-    /// The present, with the cluster's time of day.
-    pub(crate) fn now(&self) -> Now {
-        self.clock.now(self.now_ms * MS)
+        self.enqueue(after_ms, TestbedEvent::Timer(timer));
     }
 
     pub(crate) fn record_violation(&mut self, violation: &str) {
-        self.violations.push(format!("after {} ms: {violation}", self.now_ms));
+        self.driver.violations.push(format!("after {} ms: {violation}", self.now_ms));
     }
 
-    fn mutated_view(&self, mut view: NodeView) -> NodeView {
-        tampering::mutate_view(self.mutation, &self.replica.ledger, &mut view);
-        service_tampering::mutate_view(self.mutation, &mut view);
-        view
-    }
-
-    fn schedule(&mut self, after_ms: u64, event: TestbedEvent<Timer>) {
-        self.last_event_number += 1;
-        self.queue.insert((self.now_ms + after_ms, self.last_event_number), event);
+    fn enqueue(&mut self, after_ms: u64, event: TestbedEvent<Timer>) {
+        self.driver.last_event_number += 1;
+        self.driver.queue.insert((self.now_ms + after_ms, self.driver.last_event_number), event);
     }
 }

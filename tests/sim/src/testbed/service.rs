@@ -11,7 +11,6 @@ use leasehold_core::grantor::{Bearer, EngineKey, EngineSlot, Grantor};
 use leasehold_core::id::ClientId;
 use leasehold_core::time::Now;
 
-use super::nodes::{NodeProcess, TicketOwner};
 use super::wire::{self, CLIENT, EncodeAnswers};
 use super::{MESSAGE_MS, Testbed, TestbedEvent};
 use crate::event::EngineIndex;
@@ -27,7 +26,7 @@ pub(crate) struct CompletedRpc {
 /// Collects the answers to the items of one RPC. They are sent back together.
 #[derive(Debug)]
 pub(super) struct PartialResponse {
-    process: NodeProcess,
+    node: NodeIndex,
     encode: EncodeAnswers,
     tickets: Vec<ResponseTicket>,
     answers: Vec<Option<GrantorResponse>>,
@@ -41,13 +40,13 @@ pub(crate) fn engine_address(engine: EngineIndex) -> IpAddr {
 
 impl<Timer> Testbed<Timer> {
     pub(crate) fn send_rpc(&mut self, engine: EngineIndex, rpc: OutgoingRpc) {
-        self.awaited_rpcs.insert((engine, rpc.id));
+        self.driver.awaited_rpcs.insert((engine, rpc.id));
         let timeout = RpcFailure { was_not_done: false, detail: "no answer in time".to_owned() };
         self.complete_rpc(rpc.deadline_ms, engine, rpc.id, Err(timeout));
-        let is_lost_renewal = self.engine_without_renewals == Some(engine)
+        let is_lost_renewal = self.driver.engine_without_renewals == Some(engine)
             && matches!(&rpc.items, RpcItems::Renew(items) if items.iter().any(|item| !item.is_last));
-        if !is_lost_renewal && !self.cut_links.contains(&(engine, rpc.node)) {
-            self.schedule(MESSAGE_MS, TestbedEvent::FromEngine(engine, rpc));
+        if !is_lost_renewal && !self.driver.cut_links.contains(&(engine, rpc.node)) {
+            self.enqueue(MESSAGE_MS, TestbedEvent::FromEngine(engine, rpc));
         }
     }
 
@@ -69,16 +68,15 @@ impl<Timer> Testbed<Timer> {
                 grantor.record_failure(now, slot, wire::decode_failure(failure));
             }
         };
-        !self.cut_links.contains(&(engine, node))
-            && self.with_grantor(self.current_process(node), record).is_some()
+        !self.driver.cut_links.contains(&(engine, node)) && self.at_machine(node, record).is_some()
     }
 
     pub(super) fn on_engine_rpc(&mut self, engine: EngineIndex, rpc: OutgoingRpc) {
         let OutgoingRpc { id, node, mut items, .. } = rpc;
-        mutate_items(self.mutation, &mut items);
-        let Some(grantor) = &self.nodes[node].grantor else {
+        mutate_items(self.driver.mutation, &mut items);
+        let Some(grantor) = &self.machines[node].grantor else {
             // A machine that is on refuses the connection. If it is off, the RPC times out.
-            if !self.nodes[node].is_powered_off {
+            if !self.machines[node].is_powered_off {
                 let detail = "connection refused".to_owned();
                 let refused = RpcFailure { was_not_done: true, detail };
                 self.complete_rpc(MESSAGE_MS, engine, id, Err(refused));
@@ -91,60 +89,54 @@ impl<Timer> Testbed<Timer> {
             RpcItems::Checkin(items) => (wire::encode_checkins, items.len()),
             RpcItems::Health => {
                 let health =
-                    RpcAnswers::Health { is_serving: grantor.would_grant(self.node_now(node)) };
+                    RpcAnswers::Health { is_serving: grantor.would_grant(self.now_at(node)) };
                 return self.respond(node, engine, id, health);
             }
             // These engines report no work.
             RpcItems::Report { .. } => return,
         };
-        let process = self.current_process(node);
-        let tickets: Vec<ResponseTicket> = (0..count)
-            .map(|item| self.new_ticket(node, TicketOwner::Engine { engine, rpc: id, item }))
-            .collect();
+        let tickets: Vec<ResponseTicket> =
+            (0..count).map(|item| self.new_ticket(engine, id, item)).collect();
         let answers = vec![None; count];
-        let response = PartialResponse {
-            process,
-            encode,
-            tickets: tickets.clone(),
-            answers,
-            remaining: count,
-        };
-        self.partial_responses.insert((engine, id), response);
-        self.with_grantor(process, |grantor, now| deliver(grantor, now, engine, &items, tickets));
+        let response =
+            PartialResponse { node, encode, tickets: tickets.clone(), answers, remaining: count };
+        self.driver.partial_responses.insert((engine, id), response);
+        self.at_machine(node, |grantor, now| deliver(grantor, now, engine, &items, tickets));
     }
 
     /// Takes the checkouts of an RPC out of the node's queue, because the engine has stopped waiting.
     pub(super) fn cancel_at_node(&mut self, engine: EngineIndex, id: RpcId) {
-        let Some(response) = self.partial_responses.get(&(engine, id)) else { return };
+        let Some(response) = self.driver.partial_responses.get(&(engine, id)) else { return };
         let tickets = response.tickets.clone();
-        self.with_grantor(response.process, |grantor, now| {
+        self.at_machine(response.node, |grantor, now| {
             grantor.remove_disconnected_waiters(now, |ticket| tickets.contains(&ticket));
         });
     }
 
     /// Stores a grantor's answer to one item. When all items have an answer, the response goes to
     /// the engine.
-    pub(super) fn answer_engine(
-        &mut self,
-        engine: EngineIndex,
-        id: RpcId,
-        item: usize,
-        answer: GrantorResponse,
-    ) {
-        let Some(response) = self.partial_responses.get_mut(&(engine, id)) else { return };
+    pub(super) fn answer_engine(&mut self, ticket: ResponseTicket, answer: GrantorResponse) {
+        let Some((engine, id, item)) = self.driver.tickets.remove(&ticket) else { return };
+        let Some(response) = self.driver.partial_responses.get_mut(&(engine, id)) else { return };
         response.answers[item] = Some(answer);
         response.remaining -= 1;
         if response.remaining > 0 {
             return;
         }
-        let Some(response) = self.partial_responses.remove(&(engine, id)) else { return };
-        let now = self.node_now(response.process.node).steady;
+        let Some(response) = self.driver.partial_responses.remove(&(engine, id)) else { return };
+        let now = self.now_at(response.node).steady;
         let answers = (response.encode)(response.answers.into_iter().flatten().collect(), now);
-        self.respond(response.process.node, engine, id, answers);
+        self.respond(response.node, engine, id, answers);
+    }
+
+    fn new_ticket(&mut self, engine: EngineIndex, id: RpcId, item: usize) -> ResponseTicket {
+        self.driver.last_ticket += 1;
+        self.driver.tickets.insert(self.driver.last_ticket, (engine, id, item));
+        self.driver.last_ticket
     }
 
     fn respond(&mut self, node: NodeIndex, engine: EngineIndex, id: RpcId, answers: RpcAnswers) {
-        if self.mute_node != Some(node) {
+        if self.driver.mute_node != Some(node) {
             self.complete_rpc(MESSAGE_MS, engine, id, Ok(answers));
         }
     }
@@ -156,7 +148,7 @@ impl<Timer> Testbed<Timer> {
         id: RpcId,
         result: Result<RpcAnswers, RpcFailure>,
     ) {
-        self.schedule(after_ms, TestbedEvent::ToEngine(engine, CompletedRpc { id, result }));
+        self.enqueue(after_ms, TestbedEvent::ToEngine(engine, CompletedRpc { id, result }));
     }
 }
 

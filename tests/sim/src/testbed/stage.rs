@@ -56,7 +56,7 @@ impl SceneStage {
         let clock = LocalClock::new(0, 0);
         let machines = ["east", "west", "west"].map(|site| (site, clock.clone()));
         let mut cluster = Testbed::new(clock, machines, sets);
-        cluster.mutation = mutation;
+        cluster.driver.mutation = mutation;
         let mut stage = Self {
             cluster,
             calls: BTreeMap::new(),
@@ -79,7 +79,7 @@ impl SceneStage {
     /// Sends a checkout, and does not wait for the answer.
     pub(crate) fn request(&mut self, node: NodeIndex, tenant: &str, units: u64, wait_ms: u64) {
         let has_one_queue = matches!(
-            self.cluster.mutation,
+            self.cluster.driver.mutation,
             Some(Mutation::CapsShareOneQueue | Mutation::ReservationWithoutRoom)
         );
         if has_one_queue && self.unanswered() >= QUEUE_KEYS_PER_CLIENT {
@@ -167,7 +167,7 @@ impl SceneStage {
 
     /// Compares what the engine has seen with what the script expects.
     pub(crate) fn require(&self, subject: &str, seen: u64, expected: u64) -> Result<(), String> {
-        if let Some(violation) = self.cluster.violations.first() {
+        if let Some(violation) = self.cluster.driver.violations.first() {
             return Err(violation.clone());
         }
         if seen == expected { Ok(()) } else { Err(format!("{subject}: {seen}, not {expected}")) }
@@ -192,8 +192,8 @@ impl SceneStage {
             self.calls.remove(&id);
             return;
         }
-        let node = self.cluster.nodes[call.node].id;
-        let receipt = mutated_receipt(self.cluster.mutation, node, &call.receipt).into();
+        let node = self.cluster.machines[call.node].id;
+        let receipt = mutated_receipt(self.cluster.driver.mutation, node, &call.receipt).into();
         let item = v1::RenewItem { receipt, age_ms, ..Default::default() };
         let rpc = self.send(call.node, 0, RpcItems::Renew(vec![item]));
         self.renewals.insert(rpc, id);
@@ -215,7 +215,7 @@ impl SceneStage {
         } else if let Some(call) = self.calls.get_mut(&id) {
             let node = call.node;
             call.node = (node + 1) % NODES;
-            if self.cluster.mutation == Some(Mutation::EvictionFreesAtOnce) {
+            if self.cluster.driver.mutation == Some(Mutation::EvictionFreesAtOnce) {
                 let receipt = call.receipt.clone();
                 self.check_in(node, receipt);
             }

@@ -56,9 +56,10 @@ impl ClusterReports {
         };
         let roster = ClusterRoster::from_ledger(&cluster.replica.ledger);
         for (node, request) in recorder.requests(now, &roster) {
-            let page = cluster.connected_process(node).and_then(|process| {
-                cluster.with_grantor(process, |grantor, now| {
-                    grantor.read_activity(now, process.id(), request)
+            let page = cluster.connected_machine(node).and_then(|machine| {
+                let process = cluster.machines[machine].process;
+                cluster.at_machine(machine, |grantor, now| {
+                    grantor.read_activity(now, process, request)
                 })
             });
             let Some(mut page) = page else { continue };
@@ -89,7 +90,7 @@ impl ClusterReports {
         let mut holders = BTreeMap::new();
         // Otherwise `leasehold who` warns that calls may be missing.
         let mut is_complete = true;
-        for node in &cluster.nodes {
+        for node in &cluster.machines {
             is_complete &= node.is_connected();
             let Some(grantor) = node.grantor.as_ref().filter(|_| node.is_connected()) else {
                 continue;
@@ -164,6 +165,6 @@ impl ClusterReports {
 }
 
 fn held_back_units(cluster: &mut WitnessCluster, node: NodeId) -> Option<u64> {
-    let process = cluster.connected_process(node)?;
-    cluster.with_grantor(process, |grantor, _| grantor.status().replaced_lines as u64)
+    let machine = cluster.connected_machine(node)?;
+    cluster.at_machine(machine, |grantor, _| grantor.status().replaced_lines as u64)
 }

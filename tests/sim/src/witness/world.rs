@@ -128,7 +128,7 @@ impl WitnessWorld {
         let counts = EventCounts::default();
         let mut judge = Judge { truth: &self.testimony, reports: &self.reports, counts };
         let verdict = self.scenes.iter().try_for_each(|scene| judge.judge_scene(scene));
-        (self.cluster.violations.into_iter().next().or(verdict.err()), judge.counts)
+        (self.cluster.driver.violations.into_iter().next().or(verdict.err()), judge.counts)
     }
 
     fn on_timer(&mut self, timer: WitnessTimer) {
@@ -158,12 +158,14 @@ impl WitnessWorld {
         match step {
             SceneStep::SetRush(is_rush) => self.is_rush = is_rush,
             SceneStep::Order(command) => cluster.propose(vec![*command]),
-            SceneStep::SetLinkCut(engine, node, true) => cluster.cut_links.extend([(engine, node)]),
-            SceneStep::SetLinkCut(engine, node, false) => {
-                cluster.cut_links.remove(&(engine, node));
+            SceneStep::SetLinkCut(engine, node, true) => {
+                cluster.driver.cut_links.extend([(engine, node)])
             }
-            SceneStep::LoseAnswersOf(node) => cluster.mute_node = node,
-            SceneStep::LoseRenewalsOf(engine) => cluster.engine_without_renewals = engine,
+            SceneStep::SetLinkCut(engine, node, false) => {
+                cluster.driver.cut_links.remove(&(engine, node));
+            }
+            SceneStep::LoseAnswersOf(node) => cluster.driver.mute_node = node,
+            SceneStep::LoseRenewalsOf(engine) => cluster.driver.engine_without_renewals = engine,
             SceneStep::CrashEngine(engine) => self.crash_engine(engine),
             SceneStep::SetIsolated(node, is_isolated) => cluster.set_isolated(node, is_isolated),
             SceneStep::Kill(node) => cluster.kill(node),
@@ -252,7 +254,7 @@ impl WitnessWorld {
             (_, CallNews::Licensed) => {
                 let mut issued_ms = now_ms;
                 if let CallStage::Asking { since_ms } = stage {
-                    if self.cluster.mute_node.is_some() {
+                    if self.cluster.driver.mute_node.is_some() {
                         issued_ms = since_ms.max(now_ms - SDK_TIMEOUTS.call_ms);
                     }
                     let ends = WitnessTimer::CallEnds(engine, key);

@@ -34,6 +34,7 @@ use leasehold_core::ledger::{AwayPolicy, HomeSetting, Placement};
 
 use super::tenants;
 use super::world::{CheckoutSpec, ScenarioWorld};
+use crate::memory_cluster::MachineLink;
 
 /// Runs a scenario. Returns its text with the real output in place of the expected one.
 pub(crate) fn play(name: &str, text: &str) -> String {
@@ -64,13 +65,13 @@ pub(crate) fn play(name: &str, text: &str) -> String {
 fn run_command(world: &mut ScenarioWorld, tokens: &[&str]) -> Result<(), String> {
     match *tokens {
         ["install", ref sets @ ..] => install(world, sets)?,
-        ["node", name, site] => world.add_node(name, site),
+        ["node", name, site] => world.add_named_node(name, site),
         ["duplicate", name, original] => world.add_duplicate(name, original),
         ["crash", name] => world.crash(name),
         ["start", name] => world.start(name, true),
         ["start", name, "unproven"] => world.start(name, false),
-        ["partition", name] => world.set_partitioned(name, true),
-        ["heal", name] => world.set_partitioned(name, false),
+        ["partition", name] => world.set_link(name, MachineLink::Isolated),
+        ["heal", name] => world.set_link(name, MachineLink::Connected),
         ["wall", name, by] => {
             world.step_wall_clock(name, parse_duration_ms(by.trim_start_matches('+'))?)
         }
