@@ -9,7 +9,6 @@
 //! Time is in milliseconds, all clocks are equal, and the leader never fails. The other simulations
 //! cover wrong clocks and changes of the leader.
 
-mod engines;
 mod world;
 
 use world::CrowdWorld;

@@ -3,11 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_client::state_machine::{CheckoutKey, CheckoutTerms, NodeIndex};
+use leasehold_client::state_machine::{CheckoutKey, NodeIndex};
 use leasehold_core::entitlement::FeatureLine;
 use leasehold_core::tenants::TenantRules;
 use leasehold_core::units::Units;
-use leasehold_wire::v1;
 
 use super::LOADS;
 use super::faults::{CallerRecord, FaultStep, ServiceCase};
@@ -16,7 +15,7 @@ use crate::entitlements::{parse, production_set};
 use crate::event::EngineIndex;
 use crate::mutation::Mutation;
 use crate::rng::SeededRng;
-use crate::testbed::client::{CallNews, LicenseClient, SdkClient};
+use crate::testbed::client::{CallNews, SdkClient};
 use crate::testbed::{DriverEvent, NODES, Testbed};
 
 /// One for each of [`LOADS`].
@@ -40,22 +39,20 @@ struct PhoneLine {
 enum ServiceTimer {
     CallerArrives(PhoneLine),
     CallEnds(PhoneLine, CheckoutKey),
-    EngineWake(EngineIndex),
     Fault(NodeIndex, FaultStep),
 }
 
+#[derive(Default)]
 struct ServiceEngine {
-    client: Box<dyn LicenseClient<ServiceTimer>>,
     /// The callers without an answer, and when they arrived.
     asking: BTreeMap<CheckoutKey, (PhoneLine, u64)>,
     running: BTreeMap<CheckoutKey, PhoneLine>,
-    next_wake: u64,
 }
 
 pub(super) struct ServiceWorld {
     rng: SeededRng,
     cluster: Testbed<ServiceTimer>,
-    engines: Vec<ServiceEngine>,
+    engines: [ServiceEngine; NODES],
     fault_at_ms: u64,
     end_ms: u64,
     records: [CallerRecord; 3],
@@ -80,13 +77,10 @@ impl ServiceWorld {
                 cluster.set_timer(rng.between(4_000, 20_000), ServiceTimer::CallerArrives(line));
             }
         }
-        let new_engine = |engine| ServiceEngine {
-            client: Box::new(SdkClient::new(engine, u128::from_be_bytes(rng.bytes16()))),
-            asking: BTreeMap::new(),
-            running: BTreeMap::new(),
-            next_wake: 0,
-        };
-        let engines = (0..NODES).map(new_engine).collect();
+        for engine in 0..NODES {
+            cluster.add_engine(engine, SdkClient::new(engine, u128::from_be_bytes(rng.bytes16())));
+        }
+        let engines = Default::default();
         let end_ms = fault_at_ms + case.normal_after_ms() + AFTERMATH_MS;
         Self { rng, cluster, engines, fault_at_ms, end_ms, records: Default::default() }
     }
@@ -98,10 +92,8 @@ impl ServiceWorld {
         {
             match event {
                 DriverEvent::Timer(timer) => self.on_timer(&timer),
-                DriverEvent::RpcCompleted(engine, rpc) => {
-                    self.engines[engine].client.on_rpc_completed(self.cluster.now_ms, rpc);
-                    self.poll_engine(engine);
-                }
+                DriverEvent::Call(engine, key, news) => self.note_news(engine, key, news),
+                DriverEvent::RpcCompleted(..) => {}
             }
         }
         self.cluster.driver.violations.into_iter().next().map_or(Ok(self.records), Err)
@@ -111,21 +103,14 @@ impl ServiceWorld {
         let now_ms = self.cluster.now_ms;
         match *timer {
             ServiceTimer::CallerArrives(line) => {
-                let feature = FEATURES[line.feature].to_owned();
-                let lines = vec![v1::CheckoutLine { feature, units: 1 }];
-                let terms = CheckoutTerms { lines, wait_ms: 0, build_date: String::new() };
-                let state = &mut self.engines[line.engine];
-                state.asking.insert(state.client.begin_call(now_ms, terms), (line, now_ms));
-                self.poll_engine(line.engine);
+                let key = self.cluster.begin_call(line.engine, &[FEATURES[line.feature]], 0);
+                self.engines[line.engine].asking.insert(key, (line, now_ms));
             }
             ServiceTimer::CallEnds(line, key) => {
-                let state = &mut self.engines[line.engine];
-                state.running.remove(&key);
-                state.client.end_call(now_ms, key);
+                self.engines[line.engine].running.remove(&key);
+                self.cluster.end_call(line.engine, key);
                 self.cluster.set_timer(GAP_MS, ServiceTimer::CallerArrives(line));
-                self.poll_engine(line.engine);
             }
-            ServiceTimer::EngineWake(engine) => self.poll_engine(engine),
             ServiceTimer::Fault(node, step) => match step {
                 FaultStep::Stop => self.cluster.stop(node),
                 FaultStep::Kill => self.cluster.kill(node),
@@ -133,20 +118,6 @@ impl ServiceWorld {
                 FaultStep::Start => self.cluster.start(node),
                 FaultStep::SetIsolated(is_isolated) => self.cluster.set_isolated(node, is_isolated),
             },
-        }
-    }
-
-    fn poll_engine(&mut self, engine: EngineIndex) {
-        for (key, news) in self.engines[engine].client.poll(&mut self.cluster) {
-            self.note_news(engine, key, news);
-        }
-        let now_ms = self.cluster.now_ms;
-        let state = &mut self.engines[engine];
-        if let Some(wake) = state.client.next_wake().map(|wake| wake.max(now_ms + 1))
-            && (state.next_wake <= now_ms || wake < state.next_wake)
-        {
-            state.next_wake = wake;
-            self.cluster.set_timer(wake - now_ms, ServiceTimer::EngineWake(engine));
         }
     }
 

@@ -8,18 +8,25 @@
 //! | `nodes` | faults of nodes, and elections |
 //! | `hooks` | clocks, mutations, and checks of sizes |
 //! | `service`, `wire` | the nodes' gRPC service for engines |
-//! | `client`, `stage` | engines: the SDK, and one that follows a script |
+//! | `engines`, `client`, `plain_client` | engines with the SDK, and without it |
+//! | `stage` | single requests, for scripts |
 
 pub(crate) mod client;
+mod engines;
 mod hooks;
 mod nodes;
+pub(crate) mod plain_client;
 mod service;
 pub(crate) mod stage;
 pub(crate) mod wire;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use leasehold_client::state_machine::{MachineTimeouts, NodeIndex, OutgoingRpc, RpcId};
+use client::CallNews;
+use engines::HostedClient;
+use leasehold_client::state_machine::{
+    CheckoutKey, MachineTimeouts, NodeIndex, OutgoingRpc, RpcId,
+};
 use leasehold_core::entitlement::LicenseSet;
 use leasehold_core::grantor::message::ResponseTicket;
 use leasehold_core::id::{NodeId, ProcessId};
@@ -57,10 +64,14 @@ pub(crate) struct TestbedDriver<Timer> {
     /// Only the mutations for tenants and of `service` have an effect.
     pub(crate) mutation: Option<Mutation>,
     pub(crate) traffic: ClusterTraffic,
+    /// How many renewals each engine has sent to each node.
+    pub(crate) renewals: BTreeMap<(EngineIndex, NodeIndex), usize>,
     pub(crate) violations: Vec<String>,
     /// The clock of the replica and the allocator. It has no drift.
     leader_clock: LocalClock,
     clocks: [LocalClock; NODES],
+    engines: BTreeMap<EngineIndex, HostedClient<Timer>>,
+    news: VecDeque<(EngineIndex, CheckoutKey, CallNews)>,
     last_leader: NodeIndex,
     last_ticket: ResponseTicket,
     /// The RPC of each item that a grantor has not answered yet, and the item's position in it.
@@ -92,7 +103,8 @@ pub struct ClusterTraffic {
 
 pub(crate) enum DriverEvent<Timer> {
     Timer(Timer),
-    /// Each RPC completes exactly once.
+    Call(EngineIndex, CheckoutKey, CallNews),
+    /// Each RPC completes exactly once. If the engine has a client, that has handled the result.
     RpcCompleted(EngineIndex, CompletedRpc),
 }
 
@@ -100,6 +112,7 @@ enum TestbedEvent<Timer> {
     Timer(Timer),
     Exit(NodeIndex, ProcessId),
     Election,
+    EngineWake(EngineIndex),
     FromEngine(EngineIndex, OutgoingRpc),
     ToEngine(EngineIndex, CompletedRpc),
 }
@@ -120,6 +133,9 @@ impl<Timer> Testbed<Timer> {
             violations: Vec::new(),
             leader_clock: clock,
             clocks: machines.clone().map(|(_, clock)| clock),
+            renewals: BTreeMap::new(),
+            engines: BTreeMap::new(),
+            news: VecDeque::new(),
             last_leader: NODES - 1,
             tickets: BTreeMap::new(),
             last_ticket: 0,
@@ -139,6 +155,9 @@ impl<Timer> Testbed<Timer> {
     /// Runs the cluster until there is an event for the simulation.
     pub(crate) fn next_event(&mut self) -> Option<DriverEvent<Timer>> {
         loop {
+            if let Some((engine, key, news)) = self.driver.news.pop_front() {
+                return Some(DriverEvent::Call(engine, key, news));
+            }
             self.perform_effects();
             while let Some((_, ticket, answer)) = self.answers.pop_front() {
                 self.answer_engine(ticket, answer);
@@ -153,12 +172,14 @@ impl<Timer> Testbed<Timer> {
                 TestbedEvent::ToEngine(engine, completed) => {
                     if self.driver.awaited_rpcs.remove(&(engine, completed.id)) {
                         self.cancel_at_node(engine, completed.id);
+                        self.complete_at_engine(engine, &completed);
                         return Some(DriverEvent::RpcCompleted(engine, completed));
                     }
                 }
                 TestbedEvent::FromEngine(engine, rpc) => self.on_engine_rpc(engine, rpc),
                 TestbedEvent::Exit(node, process) => self.exit(node, process),
                 TestbedEvent::Election => self.elect(),
+                TestbedEvent::EngineWake(engine) => self.wake_engine(engine),
             }
         }
     }

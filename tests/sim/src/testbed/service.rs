@@ -17,7 +17,7 @@ use crate::event::EngineIndex;
 use crate::service::tampering::mutate_items;
 
 /// The result of a request that an engine has sent.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct CompletedRpc {
     pub(crate) id: RpcId,
     pub(crate) result: Result<RpcAnswers, RpcFailure>,
@@ -43,6 +43,9 @@ impl<Timer> Testbed<Timer> {
         self.driver.awaited_rpcs.insert((engine, rpc.id));
         let timeout = RpcFailure { was_not_done: false, detail: "no answer in time".to_owned() };
         self.complete_rpc(rpc.deadline_ms, engine, rpc.id, Err(timeout));
+        if let RpcItems::Renew(items) = &rpc.items {
+            *self.driver.renewals.entry((engine, rpc.node)).or_default() += items.len();
+        }
         let is_lost_renewal = self.driver.engine_without_renewals == Some(engine)
             && matches!(&rpc.items, RpcItems::Renew(items) if items.iter().any(|item| !item.is_last));
         if !is_lost_renewal && !self.driver.cut_links.contains(&(engine, rpc.node)) {

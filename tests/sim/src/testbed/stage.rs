@@ -161,6 +161,7 @@ impl SceneStage {
                 DriverEvent::Timer(StageTimer::EndOfWait) => return,
                 DriverEvent::Timer(StageTimer::Renew(call)) => self.renew(call),
                 DriverEvent::RpcCompleted(_, rpc) => self.on_rpc_completed(rpc),
+                DriverEvent::Call(..) => unreachable!("a scene has no license client"),
             }
         }
     }

@@ -8,13 +8,11 @@
 //! |---|---|
 //! | `scenes` | the licenses and the disturbances that follow from a seed |
 //! | `world` | the loop, and the callers |
-//! | `plain_client` | the engine without the SDK |
 //! | `testimony` | what the engines saw |
 //! | `reports` | what the cluster says, from the real recorder |
 //! | `judge` | the comparison |
 
 mod judge;
-mod plain_client;
 mod reports;
 mod scenes;
 mod testimony;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_client::state_machine::{CheckoutKey, CheckoutTerms, RpcAnswers};
+use leasehold_client::state_machine::{CheckoutKey, RpcAnswers};
 use leasehold_core::activity::{CallFailure, RETRY_WINDOW_MS};
 use leasehold_core::time::Timings;
 use leasehold_core::usage::history::POLL_INTERVAL_MS;
@@ -11,7 +11,6 @@ use leasehold_wire::v1::{self, checkout_answer};
 
 use super::CountingMutation;
 use super::judge::Judge;
-use super::plain_client::PlainClient;
 use super::reports::{ClusterReports, MAX_POLL_DELAY_MS};
 use super::scenes::{self, ENGINES, FEATURE, SITES, Scene, SceneStep};
 use super::testimony::{FailedCall, LicenseUse, Testimony};
@@ -19,7 +18,8 @@ use crate::clock::{LocalClock, NOON_TO_MIDNIGHT_MS, SECOND};
 use crate::event::EngineIndex;
 use crate::event_counts::EventCounts;
 use crate::rng::SeededRng;
-use crate::testbed::client::{CallNews, LicenseClient, SdkClient};
+use crate::testbed::client::{CallNews, SdkClient};
+use crate::testbed::plain_client::PlainClient;
 use crate::testbed::{CompletedRpc, DriverEvent, NODES, SDK_TIMEOUTS, Testbed};
 
 /// With these, about 60 of the 100 units are in use. In a rush, callers want 250.
@@ -37,7 +37,6 @@ pub(super) type WitnessCluster = Testbed<WitnessTimer>;
 pub(super) enum WitnessTimer {
     CallerArrives,
     CallEnds(EngineIndex, CheckoutKey),
-    EngineWake(EngineIndex),
     Scene(SceneStep),
     Record,
     Survey,
@@ -55,9 +54,7 @@ pub(super) struct WitnessWorld {
 }
 
 struct WitnessEngine {
-    client: Box<dyn LicenseClient<WitnessTimer>>,
     calls: BTreeMap<CheckoutKey, CallStage>,
-    next_wake: u64,
     takes_callers: bool,
 }
 
@@ -93,8 +90,16 @@ impl WitnessWorld {
         for timer in [WitnessTimer::CallerArrives, WitnessTimer::Record, WitnessTimer::Survey] {
             cluster.set_timer(rng.between(3_000, 5_000), timer);
         }
-        let engines =
-            (0..ENGINES).map(|engine| Some(WitnessEngine::new(engine, &mut rng))).collect();
+        let mut engines = Vec::new();
+        for engine in 0..ENGINES {
+            let first_request_id = u128::from_be_bytes(rng.bytes16());
+            if engine < NODES {
+                cluster.add_engine(engine, SdkClient::new(engine, first_request_id));
+            } else {
+                cluster.add_engine(engine, PlainClient::new(engine, first_request_id));
+            }
+            engines.push(Some(WitnessEngine { calls: BTreeMap::new(), takes_callers: true }));
+        }
         let reports = ClusterReports::new(mutation);
         Self {
             rng,
@@ -116,13 +121,11 @@ impl WitnessWorld {
             match event {
                 DriverEvent::Timer(timer) => self.on_timer(timer),
                 DriverEvent::RpcCompleted(engine, rpc) => {
-                    let Some(state) = &mut self.engines[engine] else { continue };
-                    self.testimony
-                        .served_at_ms
-                        .extend(shows_service(&rpc).then_some(self.cluster.now_ms));
-                    state.client.on_rpc_completed(self.cluster.now_ms, rpc);
-                    self.poll_engine(engine);
+                    if self.engines[engine].is_some() && shows_service(&rpc) {
+                        self.testimony.served_at_ms.push(self.cluster.now_ms);
+                    }
                 }
+                DriverEvent::Call(engine, key, news) => self.on_news(engine, key, news),
             }
         }
         let counts = EventCounts::default();
@@ -140,7 +143,6 @@ impl WitnessWorld {
                 self.cluster.set_timer(self.rng.below(max_gap_ms), timer);
             }
             WitnessTimer::CallEnds(engine, key) => self.end_call(engine, key),
-            WitnessTimer::EngineWake(engine) => self.poll_engine(engine),
             WitnessTimer::Scene(step) => self.perform(step),
             WitnessTimer::Record => {
                 self.reports.record(&mut self.cluster, &mut self.rng);
@@ -181,27 +183,21 @@ impl WitnessWorld {
         let now_ms = self.cluster.now_ms;
         let is_unlicensed = self.disturbed_scene().is_some() && self.rng.chance_per_mille(30);
         let feature = if is_unlicensed { "tts.unsold" } else { FEATURE };
-        let lines = vec![v1::CheckoutLine { feature: feature.to_owned(), units: 1 }];
         let wait_ms = [0, 0, 3_000, 20_000][self.rng.index(4)];
-        let terms = CheckoutTerms { lines, wait_ms, build_date: String::new() };
         let engine = self.rng.index(ENGINES);
         let Some(state) = self.engines[engine].as_mut().filter(|state| state.takes_callers) else {
             return;
         };
-        let key = state.client.begin_call(now_ms, terms);
+        let key = self.cluster.begin_call(engine, &[feature], wait_ms);
         state.calls.insert(key, CallStage::Asking { since_ms: now_ms });
-        self.poll_engine(engine);
     }
 
     fn end_call(&mut self, engine: EngineIndex, key: CheckoutKey) {
-        // The license may have expired in this millisecond.
-        self.poll_engine(engine);
         let Some(state) = &mut self.engines[engine] else { return };
         if let Some(CallStage::Licensed { license }) = state.calls.get(&key) {
             self.testimony.licenses[*license].ended_ms = self.cluster.now_ms;
         }
-        state.client.end_call(self.cluster.now_ms, key);
-        self.poll_engine(engine);
+        self.cluster.end_call(engine, key);
     }
 
     /// The engine crashes as soon as no caller waits there. Its licenses expire within their lifetime.
@@ -222,22 +218,14 @@ impl WitnessWorld {
             }
         }
         self.engines[engine] = None;
+        self.cluster.crash_engine(engine);
     }
 
-    fn poll_engine(&mut self, engine: EngineIndex) {
-        let now_ms = self.cluster.now_ms;
+    fn on_news(&mut self, engine: EngineIndex, key: CheckoutKey, news: CallNews) {
         let Some(mut state) = self.engines[engine].take() else { return };
-        for (key, news) in state.client.poll(&mut self.cluster) {
-            let next =
-                state.calls.remove(&key).and_then(|stage| self.note_news(engine, key, stage, news));
-            state.calls.extend(next.map(|stage| (key, stage)));
-        }
-        if let Some(wake) = state.client.next_wake().map(|wake| wake.max(now_ms + 1))
-            && (state.next_wake <= now_ms || wake < state.next_wake)
-        {
-            state.next_wake = wake;
-            self.cluster.set_timer(wake - now_ms, WitnessTimer::EngineWake(engine));
-        }
+        let next =
+            state.calls.remove(&key).and_then(|stage| self.note_news(engine, key, stage, news));
+        state.calls.extend(next.map(|stage| (key, stage)));
         self.engines[engine] = Some(state);
     }
 
@@ -308,18 +296,6 @@ impl WitnessWorld {
 
     fn disturbed_scene(&self) -> Option<&Scene> {
         self.scenes.iter().find(|scene| scene.disturbance_ms.contains(&self.cluster.now_ms))
-    }
-}
-
-impl WitnessEngine {
-    fn new(engine: EngineIndex, rng: &mut SeededRng) -> Self {
-        let first_request_id = u128::from_be_bytes(rng.bytes16());
-        let client: Box<dyn LicenseClient<WitnessTimer>> = if engine < NODES {
-            Box::new(SdkClient::new(engine, first_request_id))
-        } else {
-            Box::new(PlainClient::new(engine, first_request_id))
-        };
-        Self { client, calls: BTreeMap::new(), next_wake: 0, takes_callers: true }
     }
 }
 

@@ -9,16 +9,15 @@ use leasehold_client::state_machine::{
 use leasehold_core::time::{ENGINE_DRIFT_PPM, shorten_for_drift};
 use leasehold_wire::v1::{self, checkin_answer, checkout_answer, renew_answer};
 
-use super::world::{WitnessCluster, WitnessTimer};
 use crate::event::EngineIndex;
 use crate::testbed::client::{CallNews, LicenseClient};
-use crate::testbed::{CompletedRpc, NODES, SDK_TIMEOUTS};
+use crate::testbed::{CompletedRpc, NODES, SDK_TIMEOUTS, Testbed};
 
 /// The pause after each node has been asked.
 const ROUND_PAUSE_MS: u64 = 500;
 
 #[derive(Default)]
-pub(super) struct PlainClient {
+pub(crate) struct PlainClient {
     engine: EngineIndex,
     first_request_id: u128,
     calls: BTreeMap<CheckoutKey, PlainCall>,
@@ -60,7 +59,7 @@ enum PlainAnswer {
 }
 
 impl PlainClient {
-    pub(super) fn new(engine: EngineIndex, first_request_id: u128) -> Self {
+    pub(crate) fn new(engine: EngineIndex, first_request_id: u128) -> Self {
         Self { engine, first_request_id, ..Self::default() }
     }
 
@@ -75,7 +74,7 @@ impl PlainClient {
     }
 }
 
-impl LicenseClient<WitnessTimer> for PlainClient {
+impl<Timer> LicenseClient<Timer> for PlainClient {
     fn begin_call(&mut self, now_ms: u64, terms: CheckoutTerms) -> CheckoutKey {
         self.last_number += 1;
         let request_id = self.first_request_id.wrapping_add(self.last_number.into());
@@ -130,7 +129,7 @@ impl LicenseClient<WitnessTimer> for PlainClient {
         }
     }
 
-    fn poll(&mut self, cluster: &mut WitnessCluster) -> Vec<(CheckoutKey, CallNews)> {
+    fn poll(&mut self, cluster: &mut Testbed<Timer>) -> Vec<(CheckoutKey, CallNews)> {
         let now_ms = cluster.now_ms;
         let is_due = |at_ms: Option<u64>| at_ms.is_some_and(|at_ms| at_ms <= now_ms);
         let mut expired = Vec::new();
