@@ -18,7 +18,7 @@ use leasehold_core::ledger::command::{
 use leasehold_core::receipt::Receipt;
 
 use crate::clock::{MS, SECOND, TrueTime};
-use crate::engine::{EngineRpc, EngineStage, LicensedCall};
+use crate::engine::{EngineRpc, EngineStage, LicensedCall, NodeSlot};
 use crate::event::{EngineIndex, MachineIndex, ProcessIndex};
 use crate::network::{DeliveryOutcome, NetworkPeer};
 use crate::plan::REQUEST_TIMEOUT;
@@ -53,6 +53,10 @@ const ARRIVAL_DELAY: TrueTime = 80 * MS;
 const PROPAGATION_DELAY: TrueTime = 300 * MS;
 /// The beginning of the violation for a single running call that was lost without an explanation.
 pub(crate) const LOST_CALL_PREFIX: &str = "a running call was lost";
+/// After a timeout, the SDK avoids a node for this long, even if the node has recovered.
+const SDK_SLOW_NODE_PENALTY: TrueTime = 5 * SECOND;
+/// The SDK sends one request at a time to a node that has failed, and that may be another call's.
+const ALL_NODES_AVOIDED: &str = "the SDK had backed off from all nodes";
 const NOT_ATTEMPTED: &str = "nothing was tried";
 const UNANSWERED: &str = "there was no time left for an answer";
 const MOVING: &str = "the checkout was moving between nodes";
@@ -366,6 +370,9 @@ impl SimWorld {
         let explanation = match slowest {
             Some(failure) if failure.explanation != UNANSWERED => failure.explanation,
             _ if is_late => "the engine renewed late",
+            _ if self.is_sdk_line(engine) && self.had_faults_at_all_nodes(engine, licensed) => {
+                ALL_NODES_AVOIDED
+            }
             _ => NOT_ATTEMPTED,
         };
         let attempts = licensed.failed_renewals.iter().map(|failure| {
@@ -394,22 +401,41 @@ impl SimWorld {
         self.lost_calls.push(LostCall { description, is_due_to_autonomy });
     }
 
+    /// Whether a fault has hit each node, or the way to it, since the call's last successful request.
+    fn had_faults_at_all_nodes(&self, engine: EngineIndex, licensed: &LicensedCall) -> bool {
+        let sent_at = self.engines[engine].clock.true_time_of(licensed.sent, 0);
+        (0..self.engines[engine].nodes.len())
+            .all(|slot| self.usable_since(engine, slot).is_none_or(|(_, since)| since > sent_at))
+    }
+
+    /// The machine of a node that is ready, and since when no fault has kept the engine from it.
+    fn usable_since(
+        &self,
+        engine: EngineIndex,
+        slot: NodeSlot,
+    ) -> Option<(MachineIndex, TrueTime)> {
+        let link = self.link_owner(engine);
+        let machine = self.machine_for(link, slot);
+        let (ready_since, _) = self.ready_since(machine).ok()?;
+        let partitioned_until = self
+            .partitions
+            .partitioned_until(NetworkPeer::Engine(link), NetworkPeer::Machine(machine));
+        let message_fault_at = self.engines[engine].last_message_fault_at.unwrap_or(0);
+        Some((machine, ready_since.max(partitioned_until).max(message_fault_at)))
+    }
+
     /// A node that could have renewed the engine's checkout, and for how many milliseconds. `None`:
     /// no node could for so long that the engine must have tried it.
     fn find_capable_node(&self, engine: EngineIndex) -> Option<(NodeId, TrueTime)> {
         let node_count = self.engines[engine].nodes.len();
         // The engine may wait for the full timeout at each node, and then for a move at this one.
-        let min_duration = node_count as TrueTime * (REQUEST_TIMEOUT + 100 * MS) + MOVE_TIMEOUT;
-        let link = self.link_owner(engine);
+        let mut min_duration = node_count as TrueTime * (REQUEST_TIMEOUT + 100 * MS) + MOVE_TIMEOUT;
+        if self.is_sdk_line(engine) {
+            min_duration += SDK_SLOW_NODE_PENALTY;
+        }
         (0..node_count).find_map(|slot| {
-            let machine = self.machine_for(link, slot);
-            let (ready_since, _) = self.ready_since(machine).ok()?;
-            let partitioned_until = self
-                .partitions
-                .partitioned_until(NetworkPeer::Engine(link), NetworkPeer::Machine(machine));
-            let message_fault_at = self.engines[engine].last_message_fault_at.unwrap_or(0);
-            let since =
-                ready_since.max(partitioned_until).max(message_fault_at).max(self.lease_ended_at);
+            let (machine, since) = self.usable_since(engine, slot)?;
+            let since = since.max(self.lease_ended_at);
             let is_long_enough = since + min_duration <= self.now;
             let could_renew =
                 is_long_enough && self.explain_move_failure(engine, machine, since).is_none();
