@@ -253,6 +253,8 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
                 allocator.on_proposed(now, replica, token, Some(&outcomes));
             }
         });
+        // The leader responds before its followers learn of the commit.
+        self.perform_effects();
         self.announce_entry(catalog_version);
     }
 

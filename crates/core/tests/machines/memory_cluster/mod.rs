@@ -84,8 +84,8 @@ pub(crate) struct ClusterMachine {
     pub(crate) link: MachineLink,
     /// Without a process, a machine refuses connections. If it is off, they time out instead.
     pub(crate) is_powered_off: bool,
-    /// A tick does a bounded amount of work. The rest waits until this time, so that time passes.
-    busy_until_ms: u64,
+    /// When the grantor's next tick is due.
+    wake_ms: u64,
 }
 
 /// Engines can reach a machine whatever its link is.
@@ -200,7 +200,7 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
             ended_processes: Vec::new(),
             link: MachineLink::Connected,
             is_powered_off: false,
-            busy_until_ms: 0,
+            wake_ms: 0,
         });
         self.start_process(self.machines.len() - 1);
     }
@@ -213,6 +213,7 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
         let config = GrantorConfig { node: machine.id, site, max_units_per_client: None };
         machine.grantor = Some(Grantor::new(config));
         machine.process = process;
+        machine.wake_ms = self.now_ms;
         machine.is_powered_off = false;
         self.send_update(index, None);
     }
@@ -265,7 +266,10 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
     ) -> Option<R> {
         let now = self.now_at(index);
         let machine = &mut self.machines[index];
-        Some(self.driver.run_grantor(machine.id, machine.grantor.as_mut()?, now, work))
+        let grantor = machine.grantor.as_mut()?;
+        let result = self.driver.run_grantor(machine.id, grantor, now, work);
+        machine.wake_ms = self.driver.time_of(index, grantor.next_wake());
+        Some(result)
     }
 
     /// Jumps to the next timers or event, and handles that. If there is none up to `end_ms`, jumps
@@ -295,7 +299,8 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
             if self.is_tick_due(index) {
                 self.at_machine(index, Grantor::on_tick);
                 if self.is_tick_due(index) {
-                    self.machines[index].busy_until_ms = self.now_ms + 1;
+                    // A tick does a bounded amount of work. Time passes before the rest.
+                    self.machines[index].wake_ms = self.now_ms + 1;
                     self.driver.on_unfinished_tick(self.machines[index].id);
                 }
             }
@@ -313,8 +318,8 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
     }
 
     fn wake_ms(&self, index: MachineIndex) -> Option<u64> {
-        let ClusterMachine { grantor, busy_until_ms, .. } = &self.machines[index];
-        Some(self.driver.time_of(index, grantor.as_ref()?.next_wake()).max(*busy_until_ms))
+        let machine = &self.machines[index];
+        machine.grantor.as_ref().map(|_| machine.wake_ms)
     }
 
     /// The leader's steady clock has no drift.
