@@ -5,7 +5,8 @@ Each file is the output of one `crates/client/examples/calls.rs`. Each call has 
 engines ran on one machine, so their times are comparable. The run passes if:
 
 * no call lost its license, and no more calls had a license at one time than there are units;
-* new calls were never without grants for long;
+* no caller was denied needlessly for longer than its fault requires. The engines want more units
+  than there are, and retry every 100 ms. So callers are denied needlessly while any unit is idle;
 * it proves something: all units were in use, licenses were renewed, and each engine ran to its end.
 """
 
@@ -15,8 +16,11 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-# If a call ends while its node is stopped, its unit is frozen for 31 s. No other unit is free here.
-PAUSE_S_MAX = 35
+# A planned stop freezes no unit. A check-in may wait 2 s for the stopped node, and the unit then
+# takes up to 1 s to reach another node.
+IDLE_MS_MAX = 3_000
+# The units of a removed node may also be frozen for a checkout's lifetime and a margin.
+IDLE_AFTER_REMOVAL_MS_MAX = IDLE_MS_MAX + 31_000
 
 
 @dataclass
@@ -68,25 +72,49 @@ def read_grants(log: Path) -> list[Grant]:
     return grants
 
 
-def most_at_once(grants: list[Grant]) -> int:
-    """Within one millisecond, ends count first, because a returned unit may be granted at once."""
+def units_in_use(grants: list[Grant]) -> list[tuple[int, int]]:
+    """The time of each change, and the units in use after it.
+
+    Within one millisecond, ends count first, because a returned unit may be granted at once.
+    """
     changes = [(grant.began_ms, 1) for grant in grants]
     changes += [(grant.used_until_ms, -1) for grant in grants]
-    return max(itertools.accumulate(change for _, change in sorted(changes)))
+    times_ms, steps = zip(*sorted(changes), strict=True)
+    return list(zip(times_ms, itertools.accumulate(steps), strict=True))
 
 
-def longest_pause_s(grants: list[Grant]) -> float:
-    """The longest time without a new grant, including that before the end of the run."""
-    times_ms = sorted(grant.began_ms for grant in grants)
-    times_ms.append(max(grant.ended_ms or grant.began_ms for grant in grants))
-    return max(later - earlier for earlier, later in itertools.pairwise(times_ms)) / 1000
+def idle_spans_ms(in_use: list[tuple[int, int]], units: int) -> list[range]:
+    """The spans with an idle unit, from the first use of all units until the end of the run."""
+    spans = []
+    from_ms = None
+    for (_, before), (at_ms, after) in itertools.pairwise(in_use):
+        if after < units <= before:
+            from_ms = at_ms
+        elif after >= units and from_ms is not None:
+            spans.append(range(from_ms, at_ms))
+            from_ms = None
+    if from_ms is not None:
+        spans.append(range(from_ms, in_use[-1][0]))
+    return spans
+
+
+def idle_limit_ms(span: range, removals_ms: list[list[int]]) -> int:
+    if any(from_ms <= span.stop and span.start <= until_ms for from_ms, until_ms in removals_ms):
+        return IDLE_AFTER_REMOVAL_MS_MAX
+    return IDLE_MS_MAX
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--units", type=int, required=True, help="the units in force")
     parser.add_argument(
-        "--longest-pause", type=float, default=PAUSE_S_MAX, help="seconds without a grant"
+        "--removal",
+        type=int,
+        nargs=2,
+        action="append",
+        default=[],
+        metavar=("FROM_MS", "UNTIL_MS"),
+        help="when a node was removed or replaced, on the engines' clock",
     )
     parser.add_argument("logs", type=Path, nargs="+")
     options = parser.parse_args()
@@ -96,20 +124,27 @@ def main() -> int:
         sys.exit("judge: no call got a license")
     lost = sum(grant.is_lost for grant in grants)
     renewals = sum(grant.renewals for grant in grants)
-    peak = most_at_once(grants)
-    pause_s = longest_pause_s(grants)
+    in_use = units_in_use(grants)
+    peak = max(units for _, units in in_use)
+    idle_spans = idle_spans_ms(in_use, options.units)
+    idle_ms = max(map(len, idle_spans), default=0)
     print(
         f"judge: {len(grants)} calls, {renewals} renewals, {lost} calls lost,"
-        f" at most {peak} of {options.units} units in use, at most {pause_s:.1f} s without a grant"
+        f" at most {peak} of {options.units} units in use, at most {idle_ms} ms with an idle unit"
     )
     checks = [
         (lost > 0, f"{lost} calls lost their license"),
         (peak > options.units, f"units were granted twice: {peak} calls ran at once"),
-        (pause_s > options.longest_pause, f"no new call got a license for {pause_s:.1f} s"),
         (peak < options.units, "the run proves nothing, because some units were never in use"),
         (renewals == 0, "the run proves nothing, because no license was renewed"),
     ]
     flaws = [message for has_failed, message in checks if has_failed]
+    flaws += [
+        f"callers were denied needlessly for {len(span)} ms from {span.start} on,"
+        f" expected {limit_ms} ms at most"
+        for span in idle_spans
+        if len(span) > (limit_ms := idle_limit_ms(span, options.removal))
+    ]
     for flaw in flaws:
         print(f"judge: {flaw}", file=sys.stderr)
     return 1 if flaws else 0

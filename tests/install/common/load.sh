@@ -2,7 +2,8 @@
 #
 #   leasehold certs issue engine=engine --authority cluster/authority.secret --out "$work/engine"
 #   start_load "$work/load" a:7400,b:7400,c:7400 "$work/engine"
-#   ... restart or replace nodes
+#   ... restart nodes
+#   as_node_removal replace_a_node
 #   finish_load
 #
 # The engines are crates/client/examples/calls.rs: $PROGRAMS/calls, or else the development build. They run in
@@ -17,7 +18,8 @@ LONG_CALL_S=86400
 # Of each of the two engines. Together with the long calls, they want 50 units.
 SHORT_CALLS=20
 # A checkout lasts 30 s. So a call that a fault has cut off from its renewals shows only this much later.
-AFTERMATH_S=31
+# The rest shows that frozen units are released in time.
+AFTERMATH_S=36
 
 # Starts the engines, and returns when they are calling. Their logs go into the new folder DIR. CERTIFICATES is a
 # folder with ca.pem, engine.pem and engine-key.pem.
@@ -25,6 +27,7 @@ start_load() { # DIR HOST:PORT,... CERTIFICATES
     load_dir=$1
     load_pids=()
     load_input_pids=()
+    load_removals=()
     mkdir "$load_dir"
     if [ "$LONG_CALLS" -gt 0 ]; then
         start_engine long "$2" "$3" "$LONG_CALLS" "$FEATURE" "$LONG_CALL_S"
@@ -36,15 +39,26 @@ start_load() { # DIR HOST:PORT,... CERTIFICATES
     wait_for_calls short-2 "$SHORT_CALLS"
 }
 
+# Runs a command that removes or replaces a node. The judge takes all other faults for planned stops.
+as_node_removal() { # COMMAND...
+    load_removals+=(--removal "$(engine_time_ms)")
+    "$@"
+    load_removals+=("$(engine_time_ms)")
+}
+
+# The steady clock of crates/clock.
+engine_time_ms() {
+    python3 -c 'from time import CLOCK_BOOTTIME, CLOCK_MONOTONIC, CLOCK_MONOTONIC_RAW, clock_gettime as read
+print(int(1000 * (read(CLOCK_MONOTONIC_RAW) + read(CLOCK_BOOTTIME) - read(CLOCK_MONOTONIC))))'
+}
+
 # Lets the engines run through the aftermath of the last fault, stops them, and fails unless the judge is content.
-# The options are those of judge.py.
-# shellcheck disable=SC2120 # the options are optional
-finish_load() { # [OPTION...]
+finish_load() {
     local judge=$root/tests/install/common/judge.py
     sleep "$AFTERMATH_S"
     stop_load
-    "$judge" --units "$UNITS" "$@" "$load_dir"/*.calls || fail "the engines' logs are in $load_dir"
-    if "$judge" --units $((UNITS - 1)) "$@" "$load_dir"/*.calls >/dev/null 2>&1; then
+    "$judge" --units "$UNITS" "${load_removals[@]}" "$load_dir"/*.calls || fail "the engines' logs are in $load_dir"
+    if "$judge" --units $((UNITS - 1)) "${load_removals[@]}" "$load_dir"/*.calls >/dev/null 2>&1; then
         fail "the judge accepts one call too many"
     fi
 }

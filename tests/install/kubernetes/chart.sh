@@ -22,10 +22,9 @@ test_chart() {
     save_backup "$cluster"
     upgrade_chart
     delete_pod
-    delete_volume
+    as_node_removal delete_volume
     step "judging what the engines saw"
-    # The units of a node that stops are frozen for 31 s, and this load leaves no others for new calls.
-    finish_load --longest-pause 35
+    finish_load
     [ "$(cluster_id operator)" = "$cluster" ] || fail "the nodes formed another cluster"
     restore_backup "$cluster"
 }
