@@ -16,7 +16,7 @@
 //! | [`layout`], [`ports`] | a node's configuration file, and where it listens |
 //! | [`operator`] | an operator's requests to a node, and commands |
 //! | [`use_log`], [`use_summary`] | what engines recorded, and whether too many units were in use |
-//! | [`denials`] | which callers were denied although a unit was free |
+//! | [`denials`], [`loads`] | which callers were denied although a unit was free, at each load |
 //! | [`link`], [`wan`] | a network that can be cut, delayed or slowed |
 //! | [`rng`] | a seeded random number generator |
 //!
@@ -29,6 +29,7 @@ pub mod denials;
 pub mod layout;
 pub mod license_node;
 pub mod link;
+pub mod loads;
 pub mod operator;
 pub mod ports;
 pub mod process;

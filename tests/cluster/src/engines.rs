@@ -30,8 +30,6 @@ pub struct EngineGroup {
     verifies_vendor: bool,
     /// The tenant that the engines name. Empty: none.
     tenant: &'static str,
-    /// Whether a denied caller tries again after [`RETRY_PAUSE`].
-    redials: bool,
 }
 
 /// The errors of failed checkouts, each with its time in ms on the engines' clock. Cheap to clone.
@@ -55,6 +53,17 @@ pub struct CallPattern {
     pub wait_ms: u64,
 }
 
+/// Which denied callers try again after [`RETRY_PAUSE`]. The others give up, and their line stays
+/// idle for as long as the call would have lasted. So they arrive at the same rate during a fault,
+/// and each counts once.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Redialing {
+    EveryCaller,
+    /// The first callers of all lines arrive together.
+    FirstCaller,
+    Never,
+}
+
 /// The pause between a failed checkout and the next attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
@@ -71,7 +80,6 @@ impl EngineGroup {
             tasks: JoinSet::new(),
             verifies_vendor: false,
             tenant: "",
-            redials: true,
         }
     }
 
@@ -87,14 +95,6 @@ impl EngineGroup {
         Self { tenant, ..Self::new() }
     }
 
-    /// Denied callers give up, and their line stays idle for as long as the call would have lasted.
-    /// So callers arrive at the same rate during a fault, and each counts once. Only the first caller
-    /// of each line retries, because those all arrive together.
-    #[must_use]
-    pub fn without_redialing(self) -> Self {
-        Self { redials: false, ..self }
-    }
-
     /// An empty group that shares this group's use log, errors and waits. It is for engines that
     /// replace those of this group.
     #[must_use]
@@ -106,7 +106,6 @@ impl EngineGroup {
             waits: self.waits.clone(),
             verifies_vendor: self.verifies_vendor,
             tenant: self.tenant,
-            redials: self.redials,
             ..Self::new()
         }
     }
@@ -150,20 +149,29 @@ impl EngineGroup {
     /// Adds engines, each with a connection of its own.
     pub fn add(&mut self, engines: usize, config: &ClientConfig, pattern: CallPattern) {
         for _ in 0..engines {
-            let client = self.client(config);
-            for _ in 0..pattern.concurrent_calls {
-                let seed = u64::try_from(self.tasks.len()).expect("few tasks");
-                let call_loop = CallLoop {
-                    tenant: self.tenant,
-                    redials: self.redials,
-                    pattern,
-                    rng: SeededRng::new(seed),
-                    use_log: Arc::clone(&self.use_log),
-                    errors: self.errors.clone(),
-                    waits: self.waits.clone(),
-                };
-                self.tasks.spawn(call_loop.run(client.clone(), self.stop.subscribe()));
-            }
+            self.add_engine(config, pattern, Redialing::EveryCaller);
+        }
+    }
+
+    pub(crate) fn add_engine(
+        &mut self,
+        config: &ClientConfig,
+        pattern: CallPattern,
+        redialing: Redialing,
+    ) {
+        let client = self.client(config);
+        for _ in 0..pattern.concurrent_calls {
+            let seed = u64::try_from(self.tasks.len()).expect("few tasks");
+            let call_loop = CallLoop {
+                tenant: self.tenant,
+                redialing,
+                pattern,
+                rng: SeededRng::new(seed),
+                use_log: Arc::clone(&self.use_log),
+                errors: self.errors.clone(),
+                waits: self.waits.clone(),
+            };
+            self.tasks.spawn(call_loop.run(client.clone(), self.stop.subscribe()));
         }
     }
 
@@ -241,7 +249,7 @@ impl CheckoutWaits {
 /// One task of an engine. It makes one call after another.
 struct CallLoop {
     tenant: &'static str,
-    redials: bool,
+    redialing: Redialing,
     pattern: CallPattern,
     rng: SeededRng,
     use_log: Arc<UseLog>,
@@ -267,7 +275,11 @@ impl CallLoop {
                 Err(error) => {
                     self.note_refused_caller(requested_ms, &error);
                     self.errors.add(error);
-                    let gives_up = has_had_a_call && !self.redials;
+                    let gives_up = match self.redialing {
+                        Redialing::EveryCaller => false,
+                        Redialing::FirstCaller => has_had_a_call,
+                        Redialing::Never => true,
+                    };
                     let pause = if gives_up { self.next_call_duration() } else { RETRY_PAUSE };
                     sleep_unless_stopped(pause, &mut stop).await;
                 }

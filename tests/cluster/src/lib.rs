@@ -31,6 +31,7 @@ mod http;
 mod namespaces;
 mod network;
 mod operator;
+pub mod phone_lines;
 mod policy;
 mod process;
 mod release;

@@ -41,7 +41,7 @@ struct Arguments {
     /// Make only faults whose names contain this text. You can repeat the option.
     #[arg(long, value_name = "TEXT", requires = "only")]
     named: Vec<String>,
-    /// The number of engines that make calls.
+    /// The number of engines that make calls, in addition to the 260 phone lines.
     #[arg(long, default_value_t = 150)]
     engines: usize,
     /// Write the results to this file. If the run fails, remove the file.
@@ -248,4 +248,5 @@ fn print_summary(outcome: &ChaosOutcome) {
         outcome.allowed_losses,
     );
     println!("{} callers denied needlessly, none without an excuse", outcome.needless_denials);
+    println!("phone lines: {}", outcome.denials_by_load);
 }

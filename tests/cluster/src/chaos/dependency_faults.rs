@@ -38,7 +38,7 @@ impl ChaosRun {
         let must_move_engines = sites.len() < self.members.len();
         if must_move_engines {
             self.replace_engines_at(&sites).await;
-            wait_for_running_calls(self.load.use_log(), self.plan.engines / 2, RECOVERY_TIMEOUT)
+            wait_for_running_calls(self.load.use_log(), self.calls_after_start(), RECOVERY_TIMEOUT)
                 .await;
         }
         let dependencies = self.dependencies.as_mut().expect("a run with surroundings");

@@ -2,7 +2,9 @@
 //! node is a site of its own.
 //!
 //! Every engine makes one call after another, and holds license units during each. The mix of long
-//! calls, short calls and calls for scarce features is in [`call_pattern`].
+//! calls, short calls and calls for scarce features is in [`call_pattern`]. The scarce features
+//! reveal a unit that is granted twice. The [phone lines](crate::phone_lines) run in addition, and
+//! reveal a caller who is denied needlessly.
 
 use std::sync::Arc;
 
@@ -10,7 +12,8 @@ use leasehold_clock::Clock;
 use leasehold_local_cluster::use_log::UseLog;
 
 use super::ChaosRun;
-use crate::engines::{CallPattern, EngineGroup};
+use crate::engines::{CallPattern, EngineGroup, Redialing};
+use crate::phone_lines::LINE_COUNT;
 
 /// The engines of the run. When the members change, other engines replace them.
 #[derive(Debug, Default)]
@@ -93,6 +96,11 @@ fn call_pattern(number: usize, has_backup_set: bool) -> CallPattern {
 }
 
 impl ChaosRun {
+    /// With this many calls, new engines have connected.
+    pub(super) fn calls_after_start(&self) -> usize {
+        self.plan.engines / 2 + LINE_COUNT
+    }
+
     /// Replaces all engines. The new ones know the present members and the next two node ids.
     pub(super) async fn replace_engines(&mut self) {
         let sites: Vec<u64> = self.members.iter().copied().collect();
@@ -105,17 +113,23 @@ impl ChaosRun {
         node_ids.extend(
             (self.next_id..self.next_id + 2).filter(|id| *id <= self.cluster.settings.max_node_id),
         );
-        let mut engines = self.load.engines.successor_group();
-        for number in 0..self.plan.engines {
-            let site = sites[number % sites.len()];
+        let mut configs = Vec::new();
+        for site in sites {
             let site_name = format!("site-{site}");
             let config = self
                 .cluster
-                .engine_config_for_party(engine_party_at(site), &node_ids, &site_name)
+                .engine_config_for_party(engine_party_at(*site), &node_ids, &site_name)
                 .await;
-            engines.add(1, &config, call_pattern(number, self.plan.has_backup_set));
+            configs.push(config);
+        }
+        let mut engines = self.load.engines.successor_group();
+        for (number, config) in configs.iter().cycle().take(self.plan.engines).enumerate() {
+            engines.add(1, config, call_pattern(number, self.plan.has_backup_set));
         }
         let mut old_engines = std::mem::replace(&mut self.load.engines, engines);
         old_engines.stop().await;
+        // Old and new lines together would exceed their load. The new ones may begin during a
+        // fault, where each retry would count as a caller.
+        self.load.engines.add_phone_lines_at(&configs, Redialing::Never);
     }
 }

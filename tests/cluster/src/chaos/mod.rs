@@ -34,6 +34,7 @@ use std::time::{Duration, Instant};
 
 pub use fault::ChaosFault;
 use leasehold_clock::Clock;
+use leasehold_local_cluster::loads::DenialsByLoad;
 use leasehold_local_cluster::rng::SeededRng;
 
 use crate::chaos::checker::UseChecker;
@@ -41,6 +42,7 @@ use crate::chaos::load::ChaosLoad;
 use crate::cluster::Cluster;
 use crate::denials::{DenialBound, DenialJudge};
 use crate::disk::LoopDisk;
+use crate::phone_lines::{LINE_COUNT, LINE_UNITS, denials_by_load};
 use crate::settings::{ClusterSettings, NetworkMode};
 use crate::surroundings::{ClusterDependencies, DependencyFault, FailoverLatency, NODES};
 use crate::wait::{sleep_checkout_ttl, sleep_for, wait_for_started_calls};
@@ -92,6 +94,8 @@ pub struct ChaosOutcome {
     pub allowed_losses: usize,
     /// Callers who were denied while a unit was free. Each retry counts.
     pub needless_denials: usize,
+    /// The callers of the phone lines, who don't retry.
+    pub denials_by_load: DenialsByLoad,
     /// Counts from the cluster's event log and the nodes' metrics, by their names in the results.
     pub transitions: BTreeMap<String, u64>,
     pub duration: Duration,
@@ -106,8 +110,15 @@ pub struct ChaosOutcome {
 
 /// The features and units of the cluster. The last feature is scarce, so that its engines wait and
 /// get denials.
-pub const ENTITLED: [(&str, u64); 4] =
-    [("asr.tier1", 160), ("tts.chris", 160), ("cpa", 1_000), ("asr.tier4", 10)];
+pub const ENTITLED: [(&str, u64); 7] = [
+    LINE_UNITS[0],
+    LINE_UNITS[1],
+    LINE_UNITS[2],
+    ("asr.tier1", 160),
+    ("tts.chris", 160),
+    ("cpa", 1_000),
+    ("asr.tier4", 10),
+];
 /// How long the cluster may take after a fault until every member grants units again, and can draw
 /// more from the leader. A node may have to wait for its old lease to expire. The rest is a margin
 /// for a busy machine.
@@ -219,11 +230,14 @@ impl ChaosRun {
             plan,
         };
         chaos.replace_engines().await;
-        wait_for_started_calls(chaos.load.use_log(), chaos.plan.engines / 2, RECOVERY_TIMEOUT)
+        wait_for_started_calls(chaos.load.use_log(), chaos.calls_after_start(), RECOVERY_TIMEOUT)
             .await;
         // All engines have connected at once.
         chaos.denial_judge.note_fault_since(0, DenialBound::WhileItLasts);
-        chaos.print_progress(&format!("three nodes, {} engines", chaos.plan.engines));
+        chaos.print_progress(&format!(
+            "three nodes, {} engines, {LINE_COUNT} phone lines",
+            chaos.plan.engines
+        ));
         if chaos.plan.has_dependencies {
             let from_ms = Clock::Steady.now();
             chaos.measure_baseline().await;
@@ -275,6 +289,8 @@ impl ChaosRun {
         if is_judged_alone && must_keep_all_calls {
             sleep_checkout_ttl(&self.cluster.settings).await;
         }
+        let denials = denials_by_load(self.load.use_log(), from_ms..);
+        self.print_progress(&format!("      {denials}"));
         self.check_service(&format!("after {fault_name}"));
     }
 
@@ -334,6 +350,7 @@ impl ChaosRun {
         }
         self.check_service("at the end");
         self.outcome.needless_denials = self.denial_judge.count(self.load.use_log());
+        self.outcome.denials_by_load = denials_by_load(self.load.use_log(), ..);
         self.print_progress("the engines stop, and a node draws all units once more");
         self.load.stop().await;
         let timings = self.cluster.settings.timings;

@@ -49,6 +49,7 @@ impl ChaosOutcome {
         self.calls += other.calls;
         self.allowed_losses += other.allowed_losses;
         self.needless_denials += other.needless_denials;
+        self.denials_by_load.merge(other.denials_by_load);
         self.duration += other.duration;
         self.slowest_recovery = self.slowest_recovery.max(other.slowest_recovery);
         self.max_checkout_wait = self.max_checkout_wait.max(other.max_checkout_wait);
@@ -60,7 +61,7 @@ impl ChaosOutcome {
     #[must_use]
     pub fn results(&self, command: &str, engine_count: usize) -> LayerResults {
         let rows = |count: fn(&Verdict) -> u64| self.verdicts.iter().map(count).sum::<u64>();
-        let volume = BTreeMap::from([
+        let mut volume = BTreeMap::from([
             ("faults".to_owned(), self.faults.values().sum()),
             ("calls".to_owned(), self.calls as u64),
             ("engines".to_owned(), engine_count as u64),
@@ -83,6 +84,11 @@ impl ChaosOutcome {
                 rows(|verdict| verdict.went_without.exact_rows),
             ),
         ]);
+        for load in self.denials_by_load.0 {
+            let callers = format!("callers at {} % load", load.load_percent);
+            volume.insert(format!("{callers}, denied needlessly"), load.denied as u64);
+            volume.insert(callers, load.callers as u64);
+        }
         LayerResults {
             volume,
             faults: self.fault_counts(),

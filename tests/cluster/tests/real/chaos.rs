@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use leasehold_cluster_tests::NetworkMode;
 use leasehold_cluster_tests::chaos::{ChaosFault, ChaosPlan, ChaosProgress, run};
+use leasehold_cluster_tests::phone_lines::LINE_COUNT;
 
 /// How long the run may take on a busy machine. An idle machine needs a quarter of that.
 const RUN_TIMEOUT: Duration = Duration::from_secs(240);
@@ -49,5 +50,8 @@ async fn a_cluster_survives_the_faults_of_a_fixed_seed() {
     for fault in fault_kinds {
         assert_eq!(outcome.faults.get(&fault), Some(&1), "{fault}: {outcome:?}");
     }
-    assert!(outcome.calls > ENGINES, "{outcome:?}");
+    assert!(outcome.calls > ENGINES + LINE_COUNT, "{outcome:?}");
+    for load in outcome.denials_by_load.0 {
+        assert!(load.callers - load.denied > load.load_percent, "too few were served: {load:?}");
+    }
 }

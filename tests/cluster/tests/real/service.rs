@@ -4,29 +4,24 @@
 //! denied had a free unit. Each test prints one row: the lost calls, the share of callers who were
 //! denied from the fault until normal service, and the time from the fault's end to the last denial.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
 use leasehold_clock::Clock;
+use leasehold_cluster_tests::phone_lines::{
+    LINE_COUNT, LINE_UNITS, SHORT_CALL_MS, denials_by_load, denied_callers,
+};
 use leasehold_cluster_tests::{
-    CallPattern, Cluster, ClusterSettings, EngineGroup, HANGING_SYNC, NetworkMode, RESUMPTION_MS,
+    Cluster, ClusterSettings, EngineGroup, HANGING_SYNC, NetworkMode, RESUMPTION_MS,
     assert_not_over_issued, run_admin, sleep_for, wait_for_running_calls,
 };
-use leasehold_local_cluster::denials::needless_denials;
+use leasehold_local_cluster::loads::DenialsByLoad;
 use leasehold_local_cluster::use_log::UseLog;
 
 use crate::node_ids::next_node;
 
 const NODES: [u64; 3] = [1, 2, 3];
-const UNITS: u64 = 100;
-/// What a call checks out, and the number of phone lines with such calls.
-const LINES: [(&[(&str, u64)], usize); 3] =
-    [(&[("asr.tier1", 1)], 70), (&[("asr.tier2", 1)], 90), (&[("asr.tier3", 1)], 100)];
-/// A third of the lines have long calls.
-const LONG_CALL_MS: (u64, u64) = (60_000, 120_000);
-const SHORT_CALL_MS: (u64, u64) = (5_000, 25_000);
 /// All lines begin together. After this time, their calls end at a steady rate.
 const WARM_UP: Duration = Duration::from_secs(20);
 /// A lease and a checkout's lifetime: for so long, a crash may keep units frozen.
@@ -48,8 +43,9 @@ async fn a_rolling_restart_of_all_nodes_denies_no_caller() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes 100 seconds: make slow T=service"]
 async fn a_rolling_restart_denies_no_caller_of_a_capped_tenant() {
-    let mut cluster = Cluster::start(ClusterSettings::standard(), 3, &features(2 * UNITS)).await;
-    let caps = features(UNITS).map(|(feature, units)| format!("{feature:?} = {units}")).join(", ");
+    let entitled = LINE_UNITS.map(|(feature, cap)| (feature, 2 * cap));
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 3, &entitled).await;
+    let caps = LINE_UNITS.map(|(feature, units)| format!("{feature:?} = {units}")).join(", ");
     let rules = format!(r#"{{ clients = ["engine"], cap = {{ {caps} }} }}"#);
     cluster.apply_policy(1, &format!("tenants.acme = {rules}")).await;
     let mut scene = ServiceScene::warm_up(cluster, EngineGroup::for_tenant("acme")).await;
@@ -182,10 +178,6 @@ async fn service_resumes_soon_after_two_nodes_were_dead_for_long() {
     assert!(row.normal_after_ms <= RESUMPTION_MS, "{row}");
 }
 
-fn features(units: u64) -> [(&'static str, u64); 3] {
-    LINES.map(|(call, _)| (call[0].0, units))
-}
-
 /// A cluster under load. The fault lasts from the end of the warm-up until the measurement.
 struct ServiceScene {
     cluster: Cluster,
@@ -198,27 +190,13 @@ impl ServiceScene {
         let mut cluster =
             Cluster::prepare(ClusterSettings { network_mode, ..ClusterSettings::standard() });
         cluster.preload_sync_delays();
-        cluster.form(3, &features(UNITS)).await;
+        cluster.form(3, &LINE_UNITS).await;
         Self::warm_up(cluster, EngineGroup::new()).await
     }
 
-    async fn warm_up(mut cluster: Cluster, engines: EngineGroup) -> Self {
-        let mut engines = engines.without_redialing();
-        for (index, id) in NODES.into_iter().enumerate() {
-            let config = cluster.engine_config(&NODES, &format!("site-{id}"));
-            for (features, lines) in LINES {
-                let at_site = (lines + index) / NODES.len();
-                for (concurrent_calls, duration_range_ms) in
-                    [(at_site / 3, LONG_CALL_MS), (at_site - at_site / 3, SHORT_CALL_MS)]
-                {
-                    let calls =
-                        CallPattern { features, concurrent_calls, duration_range_ms, wait_ms: 0 };
-                    engines.add(1, &config, calls);
-                }
-            }
-        }
-        let all_lines: usize = LINES.iter().map(|(_, lines)| lines).sum();
-        wait_for_running_calls(engines.use_log(), all_lines * 9 / 10, AFTERMATH).await;
+    async fn warm_up(mut cluster: Cluster, mut engines: EngineGroup) -> Self {
+        engines.add_phone_lines(&mut cluster);
+        wait_for_running_calls(engines.use_log(), LINE_COUNT * 9 / 10, AFTERMATH).await;
         sleep_for(WARM_UP).await;
         Self { cluster, engines, fault_from_ms: Clock::Steady.now() }
     }
@@ -256,7 +234,7 @@ impl ServiceScene {
         self.engines.errors().write(&self.cluster.path("denials.txt"), fault_ms.start);
         let row = ServiceRow::new(fault, &fault_ms, self.engines.use_log());
         println!("{row}");
-        assert_not_over_issued(self.engines.use_log(), &features(UNITS));
+        assert_not_over_issued(self.engines.use_log(), &LINE_UNITS);
         row
     }
 }
@@ -264,44 +242,29 @@ impl ServiceScene {
 struct ServiceRow {
     fault: &'static str,
     calls_lost: usize,
-    /// The callers who were denied needlessly, and all callers, in the order of [`LINES`].
-    callers: [(usize, usize); 3],
+    /// From the start of the fault until service is normal.
+    callers: DenialsByLoad,
     /// The same until the end of the fault, so that one late denial does not dilute the share.
-    callers_during_fault: [(usize, usize); 3],
+    callers_during_fault: DenialsByLoad,
     /// From the fault's end until the last denied caller asked.
     normal_after_ms: u64,
 }
 
 impl ServiceRow {
     fn new(fault: &'static str, fault_ms: &Range<u64>, use_log: &UseLog) -> Self {
-        let usable = BTreeMap::from(features(UNITS).map(|(name, units)| (name.to_owned(), units)));
-        let intervals = use_log.intervals();
-        let mut needless = needless_denials(&use_log.refused_callers(), &intervals, &usable);
-        needless.retain(|caller| caller.until_ms >= fault_ms.start);
+        let needless = denied_callers(use_log);
         let normal_ms = needless.iter().map(|caller| caller.from_ms).fold(fault_ms.end, u64::max);
-        let callers_until = |end_ms: u64| {
-            features(UNITS).map(|(feature, _)| {
-                let denied = needless
-                    .iter()
-                    .filter(|caller| caller.feature == feature && caller.from_ms <= end_ms)
-                    .count();
-                let served = intervals.iter().filter(|call| {
-                    call.lines[0].0 == feature && (fault_ms.start..end_ms).contains(&call.from_ms)
-                });
-                (denied, denied + served.count())
-            })
-        };
         Self {
             fault,
             calls_lost: use_log.calls_lost(),
-            callers: callers_until(normal_ms),
-            callers_during_fault: callers_until(fault_ms.end),
+            callers: denials_by_load(use_log, fault_ms.start..=normal_ms),
+            callers_during_fault: denials_by_load(use_log, fault_ms.start..=fault_ms.end),
             normal_after_ms: normal_ms - fault_ms.end,
         }
     }
 
     fn assert_goal_of_planned_work(&self) {
-        let [at_70, at_90, at_100] = self.callers.map(percent);
+        let [at_70, at_90, at_100] = self.callers.percents_denied();
         assert!(self.calls_lost == 0 && at_70 == 0.0 && at_90 == 0.0 && at_100 < 1.0, "{self}");
     }
 
@@ -309,25 +272,20 @@ impl ServiceRow {
     fn assert_goal_of_a_crash(&self) {
         assert_eq!(self.calls_lost, 0, "{self}");
         for callers in [self.callers, self.callers_during_fault] {
-            let [at_70, at_90, at_100] = callers.map(percent);
-            assert!(at_70 == 0.0 && at_90 <= 15.0 && at_100 <= 20.0, "{callers:?}: {self}");
+            let [at_70, at_90, at_100] = callers.percents_denied();
+            assert!(at_70 == 0.0 && at_90 <= 15.0 && at_100 <= 20.0, "{callers}: {self}");
         }
     }
-}
-
-fn percent((denied, all): (usize, usize)) -> f64 {
-    100.0 * denied as f64 / all.max(1) as f64
 }
 
 impl fmt::Display for ServiceRow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "| {} | {} calls lost | {} % denied at 70 / 90 / 100 lines ({}) | normal after {:.1} s |",
+            "| {} | {} calls lost | {} | normal after {:.1} s |",
             self.fault,
             self.calls_lost,
-            self.callers.map(|callers| format!("{:.1}", percent(callers))).join(" / "),
-            self.callers.map(|(denied, all)| format!("{denied} of {all}")).join(", "),
+            self.callers,
             Duration::from_millis(self.normal_after_ms).as_secs_f64(),
         )
     }

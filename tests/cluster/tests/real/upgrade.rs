@@ -1,7 +1,7 @@
 //! A rolling upgrade from the newest release to the current build, with a rollback. It covers a
 //! cluster and the vendor's License Node, while engines with the SDKs of both versions make calls.
 //! No call may be lost, and no usage billed twice. Once the format level is raised, a restart may
-//! deny no caller while a unit is free.
+//! deny no caller while a unit is free, at 70, 90 or 100 % load or in an overload.
 //!
 //! After an upgrade from 0.2.0, a cluster gets the certificate for engines that verify their vendor.
 
@@ -14,10 +14,14 @@ use std::time::Duration;
 
 use leasehold_client::{CheckError, Observer as _, Use};
 use leasehold_clock::Clock;
+use leasehold_cluster_tests::phone_lines::{
+    LINE_COUNT, LINE_UNITS, LONG_CALL_MS, SHORT_CALL_MS, denials_by_load,
+};
 use leasehold_cluster_tests::{
     CallPattern, Cluster, ClusterSettings, DenialBound, DenialJudge, EngineGroup, Release,
     SOLD_UNITS, assert_no_loss_or_over_issue, enroll, leasehold_program, run_admin,
-    sleep_checkout_ttl, vendor_key, wait_for_started_calls, wait_until,
+    sleep_checkout_ttl, sleep_for, vendor_key, wait_for_running_calls, wait_for_started_calls,
+    wait_until,
 };
 use leasehold_local_cluster::license_node::LicenseNode;
 use leasehold_local_cluster::use_log::UseLog;
@@ -46,19 +50,19 @@ async fn an_upgrade_and_a_rollback_lose_no_call_and_bill_nothing_twice() {
     let new_program = leasehold_program();
     let mut cluster = Cluster::prepare(ClusterSettings::quick());
     cluster.set_program(&old_program);
-    cluster.form(3, &[(FEATURE, UNITS)]).await;
+    cluster.form(3, &entitled(UNITS)).await;
     let folder = cluster.path("license-node");
     let mut license_node =
         LicenseNode::prepare(&old_program, folder.clone(), Some(&vendor_key())).unwrap();
     license_node
-        .order_sets("PO-1", &[production_set("all", None, [(FEATURE, UNITS)]).unwrap()])
+        .order_sets("PO-1", &[production_set("all", None, entitled(UNITS)).unwrap()])
         .unwrap();
     license_node.start(&[]).await.unwrap();
     let address = license_node.address();
     let code = license_node.new_activation_code().unwrap();
     run_admin(&mut cluster, 1, &["cloud", "enrol", "--url", &license_node.url(), &code]).await;
 
-    let mut callers = JudgedCallers::start(&mut cluster, ClusterSettings::quick(), UNITS);
+    let mut callers = JudgedCallers::start(&mut cluster, ClusterSettings::quick(), UNITS).await;
     let use_log = Arc::clone(callers.engines.use_log());
     let current_examples = new_program.parent().unwrap().join("examples");
     let engines = (1..).zip([released.as_path(), &current_examples]);
@@ -95,7 +99,7 @@ async fn an_upgrade_and_a_rollback_lose_no_call_and_bill_nothing_twice() {
     for id in 1..=3 {
         restart(&mut cluster, id, &new_program, &use_log).await;
     }
-    callers.finish().await;
+    callers.finish(&cluster).await;
     let performed: u64 = engines.into_iter().map(EngineProgram::stop).sum();
     assert_no_loss_or_over_issue(&use_log, &[(FEATURE, UNITS)]);
     let billed = billed_recognitions(&mut cluster).await;
@@ -113,7 +117,7 @@ async fn an_upgrade_and_a_rollback_lose_no_call_and_bill_nothing_twice() {
 #[ignore = "builds an earlier release: make slow T=upgrade"]
 async fn a_node_of_release_0_2_has_no_start_check_and_no_proof() {
     let released = Release::Second.programs();
-    let mut cluster = start_released(&released, 1).await;
+    let mut cluster = start_released(&released, 1, &[SOLD_UNITS]).await;
     let config = cluster.engine_config(&[1], "");
     let address = config.endpoints[0].address.clone();
     let check = EngineGroup::new().client(&config).check().await;
@@ -125,7 +129,7 @@ async fn a_node_of_release_0_2_has_no_start_check_and_no_proof() {
 #[ignore = "takes a minute: make slow T=upgrade"]
 async fn a_cluster_with_files_is_upgraded_and_certified_while_old_engines_call() {
     let released = Release::Second.programs();
-    let mut cluster = start_released(&released, 3).await;
+    let mut cluster = start_released(&released, 3, &entitled(SOLD_UNITS.1)).await;
     upgrade_and_certify(&released, &mut cluster, async |cluster| cluster.certify().await).await;
 }
 
@@ -133,12 +137,14 @@ async fn a_cluster_with_files_is_upgraded_and_certified_while_old_engines_call()
 #[ignore = "takes a minute: make slow T=upgrade"]
 async fn an_enrolled_cluster_is_upgraded_and_certified_while_old_engines_call() {
     let released = Release::Second.programs();
-    let mut cluster = start_released(&released, 3).await;
+    let mut cluster = start_released(&released, 3, &entitled(SOLD_UNITS.1)).await;
     let folder = cluster.path("license-node");
     let old_program = released.join("leasehold");
     let mut vendor =
         LicenseNode::prepare(&old_program, folder.clone(), Some(&vendor_key())).unwrap();
-    vendor.order_sets("PO-1", &[production_set("all", None, [SOLD_UNITS]).unwrap()]).unwrap();
+    vendor
+        .order_sets("PO-1", &[production_set("all", None, entitled(SOLD_UNITS.1)).unwrap()])
+        .unwrap();
     vendor.start(&[]).await.unwrap();
     enroll(&mut cluster, &vendor).await;
     upgrade_and_certify(&released, &mut cluster, async |cluster| {
@@ -153,10 +159,19 @@ async fn an_enrolled_cluster_is_upgraded_and_certified_while_old_engines_call() 
     .await;
 }
 
-pub(crate) async fn start_released(released: &Path, node_count: u64) -> Cluster {
+/// The units of the phone lines, and `units` for the engine programs.
+fn entitled(units: u64) -> Vec<(&'static str, u64)> {
+    LINE_UNITS.into_iter().chain([(FEATURE, units)]).collect()
+}
+
+pub(crate) async fn start_released(
+    released: &Path,
+    node_count: u64,
+    features: &[(&str, u64)],
+) -> Cluster {
     let mut cluster = Cluster::prepare(ClusterSettings::standard());
     cluster.set_program(&released.join("leasehold"));
-    cluster.form(node_count, &[SOLD_UNITS]).await;
+    cluster.form(node_count, features).await;
     cluster
 }
 
@@ -167,7 +182,8 @@ async fn upgrade_and_certify(
     cluster: &mut Cluster,
     certify: impl AsyncFnOnce(&mut Cluster),
 ) {
-    let mut callers = JudgedCallers::start(cluster, ClusterSettings::standard(), SOLD_UNITS.1);
+    let mut callers =
+        JudgedCallers::start(cluster, ClusterSettings::standard(), SOLD_UNITS.1).await;
     let use_log = Arc::clone(callers.engines.use_log());
     let old_engine = EngineProgram::start(released, 1, cluster, &use_log);
     for id in 1..=3 {
@@ -182,22 +198,25 @@ async fn upgrade_and_certify(
         let config = cluster.engine_config(&[id], "");
         assert_passes(cluster, &config).await;
     }
-    callers.finish().await;
+    callers.finish(cluster).await;
     old_engine.stop();
     println!("{} calls, {} lost", use_log.calls_started(), use_log.calls_lost());
     assert_no_loss_or_over_issue(&use_log, &[SOLD_UNITS]);
 }
 
-/// Callers whose denials are judged, because an [`EngineProgram`] does not print its own. They are
-/// engine 0 of the use log.
+/// Callers whose denials are judged, because an [`EngineProgram`] does not print its own.
 struct JudgedCallers {
+    /// Competes with the programs for their feature. It is engine 0 of their use log.
     engines: EngineGroup,
+    phone_lines: EngineGroup,
+    /// When the restarts at the present format level began.
+    level_from_ms: u64,
     judge: DenialJudge,
     settings: ClusterSettings,
 }
 
 impl JudgedCallers {
-    fn start(cluster: &mut Cluster, settings: ClusterSettings, units: u64) -> Self {
+    async fn start(cluster: &mut Cluster, settings: ClusterSettings, units: u64) -> Self {
         let calls = CallPattern {
             features: &[(FEATURE, 1)],
             concurrent_calls: 2,
@@ -206,7 +225,14 @@ impl JudgedCallers {
         };
         let mut engines = EngineGroup::new();
         engines.add(1, &cluster.engine_config(&[1, 2, 3], ""), calls);
-        Self { engines, judge: DenialJudge::new(settings.timings, &[(FEATURE, units)]), settings }
+        let mut phone_lines = EngineGroup::new();
+        phone_lines.add_phone_lines(cluster);
+        wait_for_running_calls(phone_lines.use_log(), LINE_COUNT, TIMEOUT).await;
+        let mut judge = DenialJudge::new(settings.timings, &entitled(units));
+        // All lines have begun at once, and have no new callers until their first calls end.
+        judge.note_fault_since(0, DenialBound::WhileItLasts);
+        sleep_for(Duration::from_millis(SHORT_CALL_MS.0)).await;
+        Self { engines, phone_lines, level_from_ms: Clock::Steady.now(), judge, settings }
     }
 
     /// Below format level 4, a stopping node can't list its calls, so their units are frozen.
@@ -217,17 +243,29 @@ impl JudgedCallers {
     }
 
     /// Raises the format level, and waits until the earlier restarts excuse no denial.
-    async fn raise_level(&self, cluster: &mut Cluster) {
+    async fn raise_level(&mut self, cluster: &mut Cluster) {
         run_admin(cluster, 1, &["cluster", "level", "--raise"]).await;
         self.judge.wait_out_excuses().await;
+        let use_log = self.phone_lines.use_log();
+        println!("below format level 4: {}", denials_by_load(use_log, self.level_from_ms..));
+        // The load is lower while the lines of denied callers are idle.
+        let timeout = Duration::from_millis(LONG_CALL_MS.1) + TIMEOUT;
+        wait_for_running_calls(use_log, LINE_COUNT, timeout).await;
+        self.level_from_ms = Clock::Steady.now();
     }
 
     /// Waits for the effects of the last restart, and judges all denials.
-    async fn finish(mut self) {
+    async fn finish(mut self, cluster: &Cluster) {
         sleep_checkout_ttl(&self.settings).await;
-        println!("{} callers denied needlessly", self.judge.count(self.engines.use_log()));
-        self.judge.check(self.engines.use_log(), "after the upgrade");
-        self.engines.stop().await;
+        let denials = denials_by_load(self.phone_lines.use_log(), self.level_from_ms..);
+        println!("at the raised level: {denials}");
+        for (name, group) in [("lines", &mut self.phone_lines), ("engines", &mut self.engines)] {
+            // A failed test keeps this file.
+            group.errors().write(&cluster.path(&format!("denials-of-{name}.txt")), 0);
+            self.judge.check(group.use_log(), "after the upgrade");
+            group.stop().await;
+        }
+        assert_no_loss_or_over_issue(self.phone_lines.use_log(), &LINE_UNITS);
     }
 }
 

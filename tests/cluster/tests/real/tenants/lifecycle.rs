@@ -56,7 +56,7 @@ async fn an_upgraded_cluster_caps_the_engines_of_releases_without_tenants() {
         "#
     );
     let releases = [Release::FirstEngine, Release::Second].map(Release::programs);
-    let mut cluster = start_released(&releases[1], 3).await;
+    let mut cluster = start_released(&releases[1], 3, &[SOLD_UNITS]).await;
     let use_log = Arc::new(UseLog::default());
     // The calls last long enough to renew.
     let engines = [(0, "13"), (1, "17")].map(|(index, seconds)| {
