@@ -1,5 +1,6 @@
-//! The demo's load: simulated speech engines. Each has its own SDK client, and its phone calls
-//! arrive as a Poisson process.
+//! The demo's load: simulated speech engines. Each has its own SDK client and one recognizer. Most
+//! are a phone line with one call after another, which keeps their recognizer at a fixed load. Calls
+//! for the scarce recognizer arrive as a Poisson process.
 //!
 //! A call checks out a license for a recognizer and a voice together, holds it for a while and
 //! checks it in. The call is *lost* if its license lapses (expires without a renewal) before it
@@ -18,13 +19,13 @@ use leasehold_local_cluster::use_log::{FailedCall, UseLog};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::licenses::{SCARCE_FEATURE, next_call_features};
+use super::licenses::{SCARCE_FEATURE, next_call_features, recognizers};
 
 /// How long phone calls last. Many outlive a checkout's lifetime of 30 s.
 pub(super) const MIN_CALL_DURATION: Duration = Duration::from_secs(2);
 pub(super) const MAX_CALL_DURATION: Duration = Duration::from_secs(60);
-/// The mean time between two calls of an engine. It equals the mean duration of a call, so that an
-/// engine has one call at a time on average. Calls of one engine may overlap.
+/// The mean time between two calls of an engine with the scarce recognizer. It equals the mean
+/// duration of a call, so that the engine has one call at a time on average.
 const MEAN_ARRIVAL_INTERVAL: Duration = Duration::from_secs(17);
 /// Each engine's first call arrives within this time. Not all arrive at once, because each of them
 /// opens a connection.
@@ -121,8 +122,8 @@ impl Engines {
         let clock = Clock::default();
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
-        let sites_round_robin = configs.iter().enumerate().cycle().take(count);
-        for (number, (site, site_configs)) in sites_round_robin.enumerate() {
+        let sites_round_robin = configs.iter().enumerate().cycle().zip(recognizers(count));
+        for (number, ((site, site_configs), recognizer)) in sites_round_robin.enumerate() {
             let config = &site_configs[number / configs.len() % site_configs.len()];
             let observer: Arc<dyn Observer> = use_log.observer(number);
             let client = Client::connect_trusting_with(
@@ -135,6 +136,7 @@ impl Engines {
             let engine = DemoEngine {
                 client,
                 site,
+                recognizer,
                 recording,
                 use_log: Arc::clone(&use_log),
                 outcomes: Arc::clone(&outcomes),
@@ -204,11 +206,12 @@ impl CallTally {
     }
 }
 
-/// One simulated engine. Each of its calls runs as a task with a clone of this.
+/// One simulated engine. Calls that may overlap run as tasks, each with a clone of this.
 #[derive(Clone, Debug)]
 struct DemoEngine {
     client: Client,
     site: usize,
+    recognizer: &'static str,
     recording: CallLogging,
     use_log: Arc<UseLog>,
     outcomes: Arc<CallTally>,
@@ -217,7 +220,7 @@ struct DemoEngine {
 }
 
 impl DemoEngine {
-    /// Starts calls at random times until the demo hangs up, and then waits for them to end.
+    /// Starts calls until the demo hangs up, and then waits for them to end.
     async fn run(self, mut rng: SeededRng) {
         let mut calls = JoinSet::new();
         let first_call_delay = Duration::from_millis(rng.below(FIRST_CALL_WINDOW_MS));
@@ -229,10 +232,17 @@ impl DemoEngine {
                 () = tokio::time::sleep_until(next_call_at) => {}
                 Some(_) = calls.join_next() => continue,
             }
-            next_call_at += rng.exponential(MEAN_ARRIVAL_INTERVAL);
-            let features = next_call_features(&mut rng);
+            let features = next_call_features(self.recognizer, &mut rng);
             let call_duration = rng.log_uniform(MIN_CALL_DURATION, MAX_CALL_DURATION);
-            calls.spawn(self.clone().run_call(features, call_duration));
+            let call = self.clone().run_call(features, call_duration);
+            if self.recognizer == SCARCE_FEATURE {
+                next_call_at += rng.exponential(MEAN_ARRIVAL_INTERVAL);
+                calls.spawn(call);
+            } else {
+                // If the caller is denied, the line stays idle for the length of that call.
+                next_call_at = tokio::time::Instant::now() + call_duration;
+                call.await;
+            }
         }
         while calls.join_next().await.is_some() {}
         self.client.flush().await;
@@ -250,19 +260,18 @@ impl DemoEngine {
                 if self.recording == CallLogging::EachCall {
                     self.outcomes.lock().granted.push(GrantedCheckout {
                         site: self.site,
-                        is_scarce: features.iter().any(|(feature, _)| *feature == SCARCE_FEATURE),
+                        is_scarce: self.recognizer == SCARCE_FEATURE,
                         asked_ms,
                         granted_ms,
                         took,
                     });
                 }
-                let recognizer = features.first().map(|(feature, _)| *feature);
-                self.hold_license(guard, recognizer, granted_ms, call_duration).await;
+                self.hold_license(guard, granted_ms, call_duration).await;
             }
             Err(error) => {
                 if self.recording == CallLogging::EachCall {
                     let caller =
-                        FailedCall::refused(&error, features[0].0, asked_ms, self.clock.now());
+                        FailedCall::refused(&error, self.recognizer, asked_ms, self.clock.now());
                     self.use_log.add_refused_caller(caller);
                 }
                 self.record_denial(&error);
@@ -272,13 +281,7 @@ impl DemoEngine {
 
     /// Holds the license until the call ends, the license lapses or the demo hangs up. Then reports
     /// one recognition and checks the license in. `guard` is the SDK's handle for the license.
-    async fn hold_license(
-        &self,
-        guard: Guard,
-        recognizer: Option<&'static str>,
-        granted_ms: u64,
-        call_duration: Duration,
-    ) {
+    async fn hold_license(&self, guard: Guard, granted_ms: u64, call_duration: Duration) {
         // `deadline_ms` returns `None` if the license has lapsed.
         let is_lost = tokio::select! {
             biased;
@@ -286,10 +289,8 @@ impl DemoEngine {
             () = self.stop.cancelled() => guard.deadline_ms().is_none(),
             () = tokio::time::sleep(call_duration) => guard.deadline_ms().is_none(),
         };
-        if let Some(recognizer) = recognizer {
-            self.outcomes.lock().recognitions += 1;
-            guard.usage(recognizer, Usage { recognitions: 1, ..Usage::default() });
-        }
+        self.outcomes.lock().recognitions += 1;
+        guard.usage(self.recognizer, Usage { recognitions: 1, ..Usage::default() });
         let lasted_ms = self.clock.now() - granted_ms;
         {
             let mut counts = self.outcomes.lock();
@@ -297,8 +298,9 @@ impl DemoEngine {
             counts.lost += u64::from(is_lost);
             counts.outlived_a_lifetime += u64::from(lasted_ms > CHECKOUT_TTL_MS);
         }
-        // An error does not matter. The final check shows whether all units are free again.
-        let _ = guard.checkin().await;
+        // This checks in without waiting. After a kill, a check-in may take seconds, and the line's
+        // next caller would arrive late.
+        drop(guard);
     }
 
     fn record_denial(&self, error: &CheckoutError) {

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use super::cluster::Cluster;
-use super::licenses::{HOME_SITE, SCARCE_FEATURE, entitled};
+use super::licenses::{HOME_SITE, entitled};
 use super::{Plan, SITES, console, engines, timeline};
 
 /// Time that the demo needs before the engines begin, and for the final check.
@@ -28,6 +28,7 @@ pub(super) fn announcement(plan: &Plan) -> String {
          \x20 * a License Node sends the entitlement, with {} features: a license set for all \
          sites, one for {HOME_SITE}, and a backup set for outages of the other sites\n\
          \x20 * {} engines make calls of {} to {} s for {traffic_s} s; each asks its own site first\n\
+         \x20 * they use 70, 90 and 100 % of the licenses of three recognizers; a fourth has too few\n\
          \x20 * after {} s a follower is killed, and after {} s the leader; both are started \
          again; the License Node stops with the leader, because running nodes don't need it\n\
          \x20 * a summary follows, with a verdict from the engines' own records. Ctrl-C ends it.\n",
@@ -45,8 +46,8 @@ pub(super) fn announcement(plan: &Plan) -> String {
 pub(super) fn suggested_commands(plan: &Plan, cluster: &Cluster, dashboard: &str) -> String {
     let program = plan.program.display();
     let admin = cluster.certificates("admin");
-    let mut text = format!(
-        "The customer has bought more {SCARCE_FEATURE}. The engines keep calling these nodes:\n\n"
+    let mut text = String::from(
+        "The customer has bought spare units. The engines keep calling these nodes:\n\n",
     );
     for (index, node) in cluster.nodes().iter().enumerate() {
         let pid = cluster.process_id(index).map_or("-".to_owned(), |id| id.to_string());

@@ -7,7 +7,9 @@
 //! engines, the simulated speech servers that handle the calls.
 
 use std::collections::BTreeMap;
+use std::iter::{once, repeat, repeat_n};
 
+use leasehold_local_cluster::loads::LOAD_PERCENTS;
 use leasehold_local_cluster::rng::SeededRng;
 use leasehold_local_cluster::vendor::{backup_set, production_set};
 use leasehold_types::entitlement::LicenseSet;
@@ -54,19 +56,13 @@ const fn feature_profile(
     FeatureProfile { feature, units_per_1000_engines, percent_of_calls }
 }
 
-/// A phone call needs one of these. The two numbers are the units for each 1000 engines, and the
-/// percentage of calls.
-///
-/// Except for the scarce feature, each has more than twice the units that are in use on average.
-/// The spare units are needed after a node is killed. No other node may grant its units until its
-/// lease ends, and its idle units for 31 s more.
-const RECOGNIZERS: [FeatureProfile; 4] = [
-    feature_profile("asr.tier1", 1_100, 45),
-    feature_profile("asr.tier2", 650, 25),
-    feature_profile("asr.tier3", 500, 18),
-    feature_profile(SCARCE_FEATURE, 110, 12),
-];
-/// A phone call also needs one of these.
+/// The recognizers that are loaded to 70, 90 and 100 % of their units.
+pub(super) const LINE_FEATURES: [&str; 3] = ["asr.tier1", "asr.tier2", "asr.tier3"];
+/// The floating units of the scarce recognizer, for each 1000 engines. 133 of those use it.
+const SCARCE_UNITS: (&str, u64) = (SCARCE_FEATURE, 110);
+/// A phone call needs a recognizer, and one of these. The two numbers are the units for each 1000
+/// engines, and the percentage of calls. Each voice has more than twice the units that are in use on
+/// average, so that only the recognizer decides whether a caller is served.
 const VOICES: [FeatureProfile; 3] = [
     feature_profile("tts.chris", 1_100, 45),
     feature_profile("tts.emma", 900, 35),
@@ -76,7 +72,21 @@ const VOICES: [FeatureProfile; 3] = [
 const CALL_PROGRESS_ANALYSIS: FeatureProfile = feature_profile("cpa", 750, 30);
 
 fn all_profiles() -> impl Iterator<Item = &'static FeatureProfile> {
-    RECOGNIZERS.iter().chain(&VOICES).chain(std::iter::once(&CALL_PROGRESS_ANALYSIS))
+    VOICES.iter().chain(once(&CALL_PROGRESS_ANALYSIS))
+}
+
+/// Returns the units of each of the [`LINE_FEATURES`].
+fn line_feature_units(engines: usize) -> usize {
+    (engines / LINE_FEATURES.len()).max(1)
+}
+
+/// Returns the recognizer of each engine. Of 300 engines, 70, 90 and 100 have one of the
+/// [`LINE_FEATURES`], and the other 40 the scarce one.
+pub(super) fn recognizers(engines: usize) -> impl Iterator<Item = &'static str> {
+    let units = line_feature_units(engines);
+    let loads = LINE_FEATURES.into_iter().zip(LOAD_PERCENTS);
+    let lines = loads.flat_map(move |(feature, percent)| repeat_n(feature, units * percent / 100));
+    lines.chain(repeat(SCARCE_FEATURE)).take(engines)
 }
 
 /// Returns the later order in the form in which the vendor's staff enters it.
@@ -85,10 +95,12 @@ pub(super) fn later_order_argument() -> String {
     format!("{FLOATING_SET_NAME}:{feature}=+{units}")
 }
 
-/// Returns the order that gives the scarce feature as many spare units as the others have.
-pub(super) fn ample_order_argument(engines: usize) -> String {
-    let (feature, units) = scale_to_engines((SCARCE_FEATURE, 250), engines);
-    format!("{FLOATING_SET_NAME}:{feature}=+{units}")
+/// Returns the orders that give each recognizer more than twice the units that are in use.
+pub(super) fn ample_order_arguments(engines: usize) -> impl Iterator<Item = String> {
+    LINE_FEATURES.into_iter().chain([SCARCE_FEATURE]).map(move |feature| {
+        let (feature, units) = scale_to_engines((feature, 400), engines);
+        format!("{FLOATING_SET_NAME}:{feature}=+{units}")
+    })
 }
 
 /// Returns the units of the production sets after all orders, by feature. Unlike the backup set's
@@ -127,6 +139,10 @@ pub(super) fn floating_set_units(engines: usize) -> BTreeMap<String, u64> {
         |profile: &FeatureProfile| (engines as u64 * profile.units_per_1000_engines / 1_000).max(1);
     let floating_units = all_profiles().map(|profile| (profile.feature.to_owned(), units(profile)));
     floating_units
+        .chain(
+            LINE_FEATURES.map(|feature| (feature.to_owned(), line_feature_units(engines) as u64)),
+        )
+        .chain([scale_to_engines(SCARCE_UNITS, engines)])
         .chain(PROBE_FEATURES.map(|feature| (feature.to_owned(), PROBE_FEATURE_UNITS)))
         .collect()
 }
@@ -140,8 +156,11 @@ fn scale_to_engines(
 
 /// Returns the features of the next phone call: a recognizer and a voice, and sometimes call
 /// progress analysis.
-pub(super) fn next_call_features(rng: &mut SeededRng) -> Vec<(&'static str, u64)> {
-    let mut features = vec![(pick_feature(&RECOGNIZERS, rng), 1), (pick_feature(&VOICES, rng), 1)];
+pub(super) fn next_call_features(
+    recognizer: &'static str,
+    rng: &mut SeededRng,
+) -> Vec<(&'static str, u64)> {
+    let mut features = vec![(recognizer, 1), (pick_feature(&VOICES, rng), 1)];
     if rng.below(100) < u64::from(CALL_PROGRESS_ANALYSIS.percent_of_calls) {
         features.push((CALL_PROGRESS_ANALYSIS.feature, 1));
     }
@@ -203,18 +222,27 @@ mod tests {
     }
 
     #[test]
+    fn three_recognizers_are_loaded_to_70_90_and_100_percent() {
+        let units = entitled(300);
+        let lines = |feature| recognizers(300).filter(|used| *used == feature).count();
+        let loads = LINE_FEATURES.map(|feature| (lines(feature), units[feature]));
+        assert_eq!(loads, [(70, 100), (90, 100), (100, 100)]);
+        assert_eq!((lines(SCARCE_FEATURE), recognizers(1).count()), (40, 1));
+    }
+
+    #[test]
     fn each_call_needs_a_recognizer_and_a_voice_in_the_configured_proportions() {
         let mut rng = SeededRng::new(1);
         let mut requested_units: BTreeMap<&str, u64> = BTreeMap::new();
         for _ in 0..10_000 {
-            let lines = next_call_features(&mut rng);
+            let lines = next_call_features("asr.tier1", &mut rng);
             assert!(lines[0].0.starts_with("asr.") && lines[1].0.starts_with("tts."));
             lines
                 .iter()
                 .for_each(|(feature, units)| *requested_units.entry(feature).or_default() += units);
         }
-        assert_eq!(requested_units.len(), 8);
-        assert!((4_200..4_800).contains(&requested_units["asr.tier1"]), "{requested_units:?}");
+        assert_eq!(requested_units.len(), 5);
+        assert!((4_200..4_800).contains(&requested_units["tts.chris"]), "{requested_units:?}");
         assert!((2_700..3_300).contains(&requested_units["cpa"]), "{requested_units:?}");
     }
 }

@@ -177,9 +177,9 @@ async fn hand_over(
     screen: &mut Screen,
 ) -> anyhow::Result<Infallible> {
     // A lasting shortage would keep the dashboard red, and hide what a failover does.
-    cluster
-        .vendor
-        .order_units("enough for all calls", &licenses::ample_order_argument(plan.engines))?;
+    for (number, units) in (1..).zip(licenses::ample_order_arguments(plan.engines)) {
+        cluster.vendor.order_units(&format!("spare units {number}"), &units)?;
+    }
     cluster.command(0, &["cloud", "sync"]).await?;
     let engines = start_engines(plan, cluster, CallLogging::CountsOnly)?;
     screen.note(&guide::suggested_commands(plan, cluster, &dashboard.url))?;
