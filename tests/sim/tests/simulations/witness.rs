@@ -1,16 +1,11 @@
 //! Short runs of the witness simulation, which compares the cluster's numbers with what engines saw.
 //! See `leasehold_sim::witness`.
 
-use std::ops::Range;
-
 use leasehold_sim::witness::{CountingMutation, SCENE_KINDS, run, run_many};
-
-/// Each kind of scene comes first twice. Seed 4 has a known miscount (docs/testing/README.md).
-const SEEDS: Range<u64> = SCENE_KINDS..3 * SCENE_KINDS;
 
 #[test]
 fn each_number_agrees_with_what_engines_saw_or_is_marked_as_unknown() {
-    let summary = run_many(SEEDS, &|_, _| {});
+    let summary = run_many(0..2 * SCENE_KINDS, &|_, _| {});
     let failures: Vec<_> =
         summary.failures.into_iter().filter_map(|report| report.violation).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
@@ -32,7 +27,8 @@ fn the_judge_notices_each_wrong_way_to_count() {
         (CountingMutation::LostCallsNotCounted, "lost calls"),
         (CountingMutation::EnginesMerged, "holdings"),
     ] {
-        let mut violations = SEEDS.filter_map(|seed| run(seed, Some(mutation)).violation);
+        let mut violations =
+            (0..2 * SCENE_KINDS).filter_map(|seed| run(seed, Some(mutation)).violation);
         assert!(
             violations.any(|violation| violation.starts_with(finding)),
             "{mutation:?} survived"
