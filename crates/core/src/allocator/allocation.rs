@@ -28,8 +28,8 @@ use crate::ledger::{Ledger, SetState};
 use crate::time::{Moment, Now};
 use crate::units::Units;
 
-/// A node gets no second recall of a pool for this time, unless it has returned units. Otherwise each
-/// caller of an exhausted pool would cost a message to every node.
+/// The time between two recalls of a pool from the same node. Without this rate limit, the last unit
+/// would move back and forth all the time.
 const MIN_RECALL_INTERVAL_MS: u64 = 250;
 
 /// A leader commits heartbeats all the time. If it has committed nothing for one heartbeat interval
@@ -47,6 +47,16 @@ pub(super) struct RecallState {
     sent_at: Moment,
     /// Whether this recall may still bring units into the reserve.
     expects_units: bool,
+    /// Whether the node's units have reached the reserve.
+    has_returned: bool,
+}
+
+impl RecallState {
+    /// A node that has returned units may have more, and a caller who has just arrived can't wait long.
+    fn may_be_repeated(self, now: Moment, waited_ms: u64) -> bool {
+        now.since(self.sent_at) >= MIN_RECALL_INTERVAL_MS
+            || (self.has_returned && waited_ms < MIN_RECALL_INTERVAL_MS)
+    }
 }
 
 /// The pools of which these actions return units.
@@ -373,7 +383,7 @@ impl Allocator {
         for node in holders {
             // Rate limit: if the node was asked a moment ago, rely on that recall.
             if let Some(previous) = self.recalls.get(&(node, pool))
-                && now.steady.since(previous.sent_at) < MIN_RECALL_INTERVAL_MS
+                && !previous.may_be_repeated(now.steady, recall.waited_ms)
             {
                 expects_units |= previous.expects_units;
                 continue;
@@ -381,7 +391,8 @@ impl Allocator {
             let waited_ms =
                 self.recent_requests.max_wait_ms(now.steady, node, pool).max(recall.waited_ms);
             expects_units = true;
-            self.recalls.insert((node, pool), RecallState { sent_at: now.steady, expects_units });
+            let state = RecallState { sent_at: now.steady, expects_units, has_returned: false };
+            self.recalls.insert((node, pool), state);
             // Recall enough for all other nodes together, so that one commit serves them.
             let units = self
                 .recent_requests
@@ -392,11 +403,10 @@ impl Allocator {
         expects_units
     }
 
-    /// Records that units of `node` have reached the reserve. It may have more, so the next caller
-    /// must not wait for the rate limit.
+    /// Records that units of `node` have reached the reserve.
     pub(super) fn finish_recalls(&mut self, node: NodeId, pools: &[PoolId]) {
         for pool in pools {
-            self.recalls.remove(&(node, *pool));
+            self.recalls.entry((node, *pool)).and_modify(|recall| recall.has_returned = true);
         }
     }
 
@@ -420,8 +430,8 @@ impl Allocator {
                 .and_then(|returning| returning.iter().find(|(id, _)| id == pool))
                 .map_or(0, |(_, units)| *units);
             if let Some(recall) = self.recalls.get_mut(&(node, *pool)) {
-                // If units are on their way, requesters keep waiting for them until they arrive, or the
-                // next recall may be sent.
+                // If units are on their way, requesters keep waiting for them until the next recall
+                // may be sent.
                 recall.expects_units = returned_units > 0;
             }
             // Until its next report, assume that the node has no more idle units than it returns.
