@@ -71,12 +71,17 @@ impl Monitor {
             .or(waiting_for.flatten())
             .unwrap_or_else(|| membership_advice(self.context.consensus.membership_state()));
         set_check("founded", is_bootstrapped, &advice);
+        let is_disk_stalled = self.context.consensus.is_disk_stalled();
         // An isolated site keeps granting its own units without a leader, so it must
         // stay ready for its engines.
         set_check(
             "leader_known",
             has_leader || is_isolated,
-            "no leader is known: is a majority of nodes up?",
+            if is_disk_stalled {
+                "no leader is known, and the data disk is slow or hangs: check the disk"
+            } else {
+                "no leader is known: is a majority of nodes up?"
+            },
         );
         set_check(
             "entitled",
@@ -89,7 +94,7 @@ impl Monitor {
         } else if consensus.read(|replica| replica.ledger.closure().is_some()) {
             "the cluster was rebuilt, and waits until older checkouts have ended: see `leasehold status`"
         } else {
-            not_granting_reason(grantor, now)
+            not_granting_reason(grantor, now, is_disk_stalled)
         };
         set_check("lending", can_grant, why_not_granting);
         let expiry_detail = self.certificates.expired_for_engines().map(|(file, at)| {
@@ -132,7 +137,11 @@ fn cluster_denial_reason(ledger: &Ledger) -> Option<&'static str> {
 }
 
 /// Why this node can't grant units, as advice for the operator.
-fn not_granting_reason(grantor: &GrantorStatus, now: Moment) -> &'static str {
+fn not_granting_reason(
+    grantor: &GrantorStatus,
+    now: Moment,
+    is_disk_stalled: bool,
+) -> &'static str {
     if grantor.is_diverged {
         "this node's ledger differs from the others': remove it and join under a new id"
     } else if grantor.restore_wait_until.is_some_and(|until| now < until) {
@@ -143,6 +152,8 @@ fn not_granting_reason(grantor: &GrantorStatus, now: Moment) -> &'static str {
     } else if grantor.is_blocked_by_other_process {
         "another process has this node's lease: this process waits until that lease ends. If \
          it never ends, two processes run under this node's id: stop one"
+    } else if is_disk_stalled {
+        "the node has no live lease, and its data disk is slow or hangs: check the disk"
     } else {
         "the node has no live lease: it can't reach the leader"
     }

@@ -87,7 +87,7 @@ struct LeaderTracker {
 }
 
 impl LeaderTracker {
-    fn record(&mut self, leader: Option<NodeId>, term: u64) {
+    fn record(&mut self, leader: Option<NodeId>, term: u64, is_disk_stalled: bool) {
         match (leader, self.current) {
             (Some(leader), previous) if previous != Some(leader) => {
                 tracing::info!(%leader, term, "the cluster has a leader");
@@ -96,6 +96,10 @@ impl LeaderTracker {
                 }
                 self.last_seen = Some(leader);
             }
+            (None, Some(last)) if is_disk_stalled => tracing::warn!(
+                %last,
+                "this node has no leader, and its data disk is slow or hangs: check the disk"
+            ),
             (None, Some(last)) => tracing::warn!(
                 %last,
                 "this node can't reach a leader: check that most nodes run, and that they can reach \
@@ -192,7 +196,8 @@ impl Monitor {
             }
             let leader = self.find_leader().await;
             let raft_status = self.context.consensus.status();
-            leader_tracker.record(leader, raft_status.term);
+            let is_disk_stalled = self.context.consensus.is_disk_stalled();
+            leader_tracker.record(leader, raft_status.term, is_disk_stalled);
             let grantor = self.context.grantor.subscribe_status().borrow().clone();
             self.update_observations();
             self.update_readiness(&grantor, leader.is_some());
