@@ -58,8 +58,8 @@ pub(crate) struct Checkout {
     pub issued_at: Moment,
     /// When the checkout was last granted or renewed. For an ended checkout: when it ended.
     pub renewed_at: Moment,
-    /// The lifetime promised to the engine at `renewed_at`. It is stored because a retried request
-    /// gets the same answer.
+    /// The lifetime that the engine had left at `renewed_at`. The engine counts from its request, so a
+    /// wait in the queue is deducted. A retried request gets the same deadline.
     pub ttl_ms: u32,
     pub lines: ReceiptLines,
     pub state: CheckoutState,

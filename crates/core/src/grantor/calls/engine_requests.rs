@@ -121,7 +121,7 @@ impl Grantor {
             && (is_isolated || self.can_bypass_queue(now, &item.lines, scope))
             && let Ok(lines) = self.take_units(now, &item.lines, scope)
         {
-            let answer = self.grant(now, origin, lines);
+            let answer = self.grant(now, origin, lines, 0);
             self.answer(ticket, answer);
             return Ok(());
         }

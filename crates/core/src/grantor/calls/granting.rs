@@ -138,6 +138,7 @@ impl Grantor {
         now: Now,
         mut origin: CheckoutOrigin,
         lines: ReceiptLines,
+        waited_ms: u64,
     ) -> GrantorResponse {
         origin.tag = self.complete_tag(now.steady, origin.client, origin.tag);
         self.counters.granted += 1;
@@ -145,11 +146,11 @@ impl Grantor {
         let receipt = self.seal_receipt(id, now.steady, &origin, &lines);
         self.count_grant(origin.tag.tenant, &lines);
         self.activity.record_grant(now.steady, origin.request.into(), id);
-        self.record_checkout(now, id, origin, lines, CheckoutUsage::InUse);
+        self.record_checkout(now, id, origin, lines, CheckoutUsage::InUse, waited_ms);
         GrantorResponse::Granted { receipt, lifetime: self.catalog.lifetime_from(now.steady) }
     }
 
-    /// Adds a running checkout to the checkout table.
+    /// Adds a running checkout to the checkout table. `waited_ms`: how long its request was queued.
     pub(crate) fn record_checkout(
         &mut self,
         now: Now,
@@ -157,6 +158,7 @@ impl Grantor {
         origin: CheckoutOrigin,
         lines: ReceiptLines,
         usage: CheckoutUsage,
+        waited_ms: u64,
     ) {
         if usage.is_in_use() {
             self.add_in_use(now.steady, origin.tag.tenant, &lines);
@@ -166,7 +168,7 @@ impl Grantor {
             origin,
             issued_at: now.steady,
             renewed_at: now.steady,
-            ttl_ms: self.catalog.ttl_ms(),
+            ttl_ms: self.catalog.ttl_ms().saturating_sub(waited_ms.try_into().unwrap_or(u32::MAX)),
             lines,
             state: CheckoutState::Running,
             usage,
@@ -406,7 +408,11 @@ impl Grantor {
     fn serve_waiter(&mut self, now: Now, waiter: Waiter, lines: ReceiptLines) {
         match waiter.kind {
             WaiterKind::NewCheckout(origin) => {
-                let answer = self.grant(now, origin, lines);
+                // An engine that has retried counts from its retry, whose time is not known.
+                let has_retried = waiter.tickets.len() > 1;
+                let waited_ms =
+                    if has_retried { 0 } else { now.steady.since(waiter.waiting_since) };
+                let answer = self.grant(now, origin, lines, waited_ms);
                 // `grant` has counted one receiver. Each further ticket is a retry that waits, too.
                 self.checkouts
                     .add_receivers(origin.request, waiter.tickets.len().saturating_sub(1));

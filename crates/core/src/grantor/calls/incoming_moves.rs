@@ -410,7 +410,7 @@ impl Grantor {
             let has_call_ended =
                 self.moves.get(id).is_some_and(|checkout_move| checkout_move.has_call_ended);
             let usage = if has_call_ended { CheckoutUsage::HeldBack } else { CheckoutUsage::InUse };
-            self.record_checkout(now, id, origin, lines.clone(), usage);
+            self.record_checkout(now, id, origin, lines.clone(), usage, 0);
         }
         self.review_permits_of(now.steady, id);
         // The engine has checked the checkout in meanwhile, so end it at once.

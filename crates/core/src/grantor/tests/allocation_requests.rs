@@ -68,6 +68,9 @@ fn a_grant_after_the_longest_wait_is_good_for_half_its_lifetime() {
     let valid_until =
         requested_at + timings.shorten_for_drift(lifetime.valid_for_ms(fixture.now().steady));
     assert!(valid_until.since(fixture.now().steady) >= 14_500);
+    fixture.advance(valid_until.since(fixture.now().steady) + 100);
+    let in_use = fixture.grantor.read_checkout_page(fixture.now().steady, 0).checkouts;
+    assert_eq!(in_use, [], "the node stops counting the license when it lapses at the engine");
 
     let mut fixture = GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 1)])]);
     let receipt = fixture.expect_granted(1, &[("cpa", 1)]);
