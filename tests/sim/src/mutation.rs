@@ -72,7 +72,7 @@ mutations! {
         => ["although its lease"],
     /// Leases: the holder of a lease counts from its newest heartbeat, even if an older one
     /// was acknowledged.
-    HolderCountsFromAnswer = ("a node counts its lease from a later heartbeat", 529)
+    HolderCountsFromAnswer = ("a node counts its lease from a later heartbeat", 169)
         => ["although its lease"],
     /// Leases: the holder of a lease keeps granting and renewing after the end of the lease.
     HolderKeepsGranting = ("a node grants and renews after its lease has ended", 3)
@@ -84,20 +84,20 @@ mutations! {
     LeaseEndedEarly = ("the leader ends a lease after half its time", 5)
         => ["although its lease"],
     /// Lease end: a freeze does not check that it names the newest heartbeat.
-    FreezeWithoutCompare = ("a freeze ignores a newer heartbeat", 638)
+    FreezeWithoutCompare = ("a freeze ignores a newer heartbeat", 198)
         => ["although its lease"],
     /// Lease end: a leader counts from its election, and not from the heartbeats that it has
     /// applied.
     TimersFromElection = ("a leader counts leases from its election", 0)
         => ["although its lease"],
     /// Unfreezing: frozen units are released although checkouts may still use them.
-    UnfreezeAtOnce = ("frozen units are released without waiting for TTL", 4)
+    UnfreezeAtOnce = ("frozen units are released without waiting for TTL", 16)
         => ["unfrozen while"],
     /// Checkout lifetime: the engine counts from the answer, and not from when it sent the request.
     EngineCountsFromAnswer = ("an engine counts its license from the answer", 151)
         => ["engines may use"],
     /// Checkout lifetime: the engine uses a checkout again if an answer arrives after the deadline.
-    EngineResurrects = ("a late answer revives an expired license", 139)
+    EngineResurrects = ("a late answer revives an expired license", 199)
         => ["engines may use"],
     /// Checkout lifetime (ADR 7): the grantor grants the units of an expired checkout again after
     /// exactly one TTL.
@@ -105,10 +105,10 @@ mutations! {
         => ["engines may use"],
     /// Checkout lifetime: if ρ is above the 1 % that engines subtract, the grantor does not
     /// subtract the rest.
-    PromiseIgnoresDrift = ("a node promises too much time if ρ is above 1 %", 23)
+    PromiseIgnoresDrift = ("a node promises too much time if ρ is above 1 %", 27)
         => ["engines may use"],
     /// Checkout lifetime: the answer to a repeated request promises a full lifetime again.
-    RetryGetsFullTtl = ("a repeated request gets a full TTL again", 27)
+    RetryGetsFullTtl = ("a repeated request gets a full TTL again", 203)
         => ["engines may use"],
     /// Restarts: a process says that its predecessor has ended, although it still runs.
     PredecessorDeclaredEnded = ("a process reports a running predecessor as ended", 5)
@@ -117,27 +117,27 @@ mutations! {
     LapseAtOnce = ("the leader does not wait for a lease that may still run", 5)
         => ["although its lease"],
     /// Restarts: a new process continues the epoch of its predecessor.
-    SameEpochAfterRestart = ("a restarted node keeps its epoch", 27)
+    SameEpochAfterRestart = ("a restarted node keeps its epoch", 23)
         => ["engines may use"],
     /// Checkout moves: each time a receipt is shown, it moves units.
-    ReclaimedTwice = ("one receipt moves units twice", 6)
+    ReclaimedTwice = ("one receipt moves units twice", 34)
         => ["double use"],
     /// Checkout moves: units that moved with a checkout may be granted to other engines.
     ReclaimedUnitsAreFree = ("units that moved with a call go to another engine", 25)
         => ["engines may use"],
     /// Checkout moves (ADR 6): the ledger forgets where a checkout went while engines may still
     /// show its old receipt.
-    ForwardingRecordDroppedAtOnce = ("the ledger forgets where a checkout has moved", 146)
+    ForwardingRecordDroppedAtOnce = ("the ledger forgets where a checkout has moved", 290)
         => ["no fault explains", "engines may use"],
     /// Checkout moves (ADR 12): the ledger forgets where merged units were while receipts still
     /// name that place.
     MergeRecordDroppedAtOnce = ("the ledger forgets where merged units were", 1794)
         => ["no fault explains", "engines may use"],
     /// Reductions: a grantor keeps granting from a pool that has lost units in a reduction.
-    ReductionIgnored = ("a node ignores a reduction", 12)
+    ReductionIgnored = ("a node ignores a reduction", 28)
         => ["which was closed or overdrawn"],
     /// Heartbeats of a node that receives no answers are committed.
-    OneWayHeartbeatsCommitted = ("a node that receives no answers keeps its lease", 1030)
+    OneWayHeartbeatsCommitted = ("a node that receives no answers keeps its lease", 1738)
         => ["receives no messages"],
     /// Conservation: a grantor takes more units than the ledger has allocated to its node.
     DrawnBeyondReserve = ("a node takes more units than it was allocated", 0)
@@ -150,7 +150,7 @@ mutations! {
         => ["engines may use"],
     /// Changed timings: frozen units are released by the new timings, although earlier promises
     /// were made by the old ones.
-    UnfreezeByNewTimings = ("frozen units are released by a changed TTL", 939)
+    UnfreezeByNewTimings = ("frozen units are released by a changed TTL", 1099)
         => ["unfrozen while"],
     /// Changed timings: the lease of a silent node ends by the new timings, although its node may
     /// follow the old ones.
@@ -160,19 +160,19 @@ mutations! {
     GrantorHoldsByNewTimings = ("older checkouts are ended by a changed TTL", 467)
         => ["engines may use"],
     /// Changed timings: earlier promises count as expired at once.
-    PromisesForgottenAtOnce = ("the old timings end at once after a change", 194)
+    PromisesForgottenAtOnce = ("the old timings end at once after a change", 358)
         => ["although its lease", "unfrozen while", "engines may use"],
     /// Waiting requests (ADR 14): a node ignores recalls of its idle units.
-    RecallsIgnored = ("a node ignores recalls of idle units", 256)
+    RecallsIgnored = ("a node ignores recalls of idle units", 440)
         => ["the units had been idle"],
     /// Waiting requests (ADR 14): no node learns how long requests at other nodes have waited.
     WaitTimesNotReported = ("a node ignores requests that wait at other nodes", 5)
         => ["service: longest waiters served first"],
     /// Failover: no leader reports the time to the ledger's clock.
-    LedgerClockStopped = ("the ledger's clock stops", 37)
+    LedgerClockStopped = ("the ledger's clock stops", 77)
         => ["its backup set is still on standby"],
     /// Failover: grantors keep granting from a backup set that is not needed any more.
-    DrainingSetGranted = ("a node keeps granting from a draining backup set", 119)
+    DrainingSetGranted = ("a node keeps granting from a draining backup set", 23)
         => ["which was closed or overdrawn"],
     /// Failover: an outage also activates a backup set after the site has become healthy.
     ActiveForHealthySite = ("a backup set is activated for a healthy site", 2)
@@ -185,7 +185,7 @@ mutations! {
     AutonomyEndsWithLease = ("an isolated node's autonomy ends with its lease", 23)
         => ["although its lease"],
     /// Autonomy: the ledger shortens a promise before the node has confirmed that it knows.
-    AutonomyShortenedUnconfirmed = ("an autonomy is shortened before the node knows", 79)
+    AutonomyShortenedUnconfirmed = ("an autonomy is shortened before the node knows", 23)
         => ["although its lease"],
     /// Autonomy: nodes learn the promise that the ledger still waits for, and not the new, shorter
     /// one.
@@ -193,7 +193,7 @@ mutations! {
         => ["although its lease"],
     /// Autonomy: after a node was isolated, its next heartbeat also renews the units that were
     /// frozen.
-    FrozenRenewed = ("a heartbeat renews units that were frozen", 30)
+    FrozenRenewed = ("a heartbeat renews units that were frozen", 194)
         => ["although its lease"],
     /// Replication: a node installs an old snapshot as the newest state.
     StaleSnapshotRestored = ("an old snapshot is installed as the newest", 1)
@@ -302,7 +302,7 @@ mutations! {
     EvictionFreesAtOnce = ("an eviction frees units at once", 1_000_000_016)
         => ["scene: units granted twice"],
     /// Evictions: nodes renew calls without a look at the orders.
-    EvictionIgnored = ("a node ignores an eviction", 1_000_000_014)
+    EvictionIgnored = ("a node ignores an eviction", 1_000_000_038)
         => ["an evicted call was renewed"],
     /// Evictions: an order has no fixed start time.
     EvictionIgnoresAge = ("an eviction also hits younger calls", 1_000_000_002)
