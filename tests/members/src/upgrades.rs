@@ -6,12 +6,14 @@
 //! cluster may raise its level only when all members support it, and must then reject the old
 //! version.
 
+use std::time::Duration;
+
 use anyhow::Context;
 use leasehold_core::id::{NodeId, ProcessId, ShortText};
 use leasehold_core::ledger::command::{Announcement, Command, OperatorOrder, Provenance};
 use leasehold_core::ledger::{Level, SupportedLevels};
 use leasehold_node::membership::MembershipError;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::bug::InjectedBug;
 use crate::node::MemberNode;
@@ -25,6 +27,10 @@ pub(crate) struct SoftwareVersion {
     /// the bug `OldBuildAnnouncesNewLevel`.
     announced_level: Level,
 }
+
+/// How long a restarted node may lack the entry that raises the level. If the crash has swallowed an
+/// append, the leader waits for it as it would for a slow disk.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 const OLD_LEVELS: SupportedLevels = SupportedLevels { lowest: Level(1), highest: Level(1) };
 const NEW_LEVELS: SupportedLevels = SupportedLevels { lowest: Level(1), highest: Level(2) };
@@ -196,9 +202,12 @@ impl MembersWorld {
             node.build = SoftwareVersion::old(None);
             let started = node.start(number, &self.network).await;
             self.trace.record(format_args!("node {id} with its older version: {started:?}"));
-            // The node may need some time to receive the entry that raises the level.
-            sleep(STEP_TIMEOUT).await;
-            let is_running = started.is_ok() && self.network.is_running(number);
+            let has_ended = async {
+                while started.is_ok() && self.network.is_running(number) {
+                    sleep(Duration::from_millis(100)).await;
+                }
+            };
+            let is_running = timeout(CATCH_UP_TIMEOUT, has_ended).await.is_err();
             anyhow::ensure!(!is_running, "node {id} runs a version that can't apply its ledger");
         }
         Ok(())

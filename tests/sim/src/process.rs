@@ -188,7 +188,11 @@ impl SimWorld {
     ) -> ResponseTicket {
         let ticket = self.new_ticket(process, reply_to, item.wait_ms.max(DECISION_TIMEOUT_MS));
         let state = &mut self.processes[process];
+        // A retry joins its queued request, even if that may wait longer.
+        let attempts = state.requests.values().filter(|other| other.request == Some(item.request));
+        let joined_deadline = attempts.map(|attempt| attempt.deadline).max().unwrap_or_default();
         if let Some(received) = state.requests.get_mut(&ticket) {
+            received.deadline = received.deadline.max(joined_deadline);
             received.client = item.client;
             received.tenant = state.catalog.policy.resolve(item.client, item.tenant.as_ref());
             received.lines.clone_from(&item.lines);
