@@ -163,6 +163,11 @@ impl SimWorld {
                 Some(if is_due_to_autonomy { WITHHELD_FOR_AUTONOMY } else { WITHHELD })
             }
             ActionOutcome::Withheld { .. } if must_wait && had_lease => Some(TOO_EARLY_TO_BORROW),
+            ActionOutcome::Withheld { .. }
+                if has_time && had_lease && self.was_busy(machine, &receipt, from) =>
+            {
+                Some(WAITS_FOR_OWN_UNITS)
+            }
             ActionOutcome::Withheld { .. } if self.freed_at >= from => {
                 Some("units became free while it was asked")
             }
