@@ -346,6 +346,9 @@ mutations! {
     /// Checkout moves: a call takes a substitute at a busy node, and leaves its own units frozen.
     OwnUnitsNotAwaited = ("a moving call does not wait for its own units", 1)
         => ["service: too many denials in Kill"],
+    /// Unfreezing: the wait begins with the lease's end, although a call moved to the node after it.
+    WaitIgnoresLaterMove = ("frozen units don't wait for a call that came late", 6)
+        => ["service: units granted twice"],
 }
 
 impl Mutation {

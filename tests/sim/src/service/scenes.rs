@@ -3,9 +3,10 @@
 
 use leasehold_client::state_machine::RpcItems;
 use leasehold_core::entitlement::FeatureLine;
+use leasehold_core::grantor::message::ResponseTicket;
 use leasehold_wire::v1;
 
-use super::tampering::forged_list;
+use super::tampering::{forged_list, forged_unfreeze};
 use crate::entitlements::{parse, production_set};
 use crate::mutation::Mutation;
 use crate::testbed::stage::{FEATURE, SceneStage};
@@ -15,12 +16,21 @@ const TENANT: &str = "default";
 const LEASE_END_MS: u64 = 12_000;
 /// Enough for a request and its commits.
 const STEP_MS: u64 = 200;
+/// The testbed drops the response to this ticket.
+const UNKNOWN_TICKET: ResponseTicket = 0;
 
 /// The second argument is the receipt of the call.
 type ServiceScript = fn(&mut SceneStage, Vec<u8>) -> Result<(), String>;
 
-const SCENES: [ServiceScript; 6] =
-    [listed_call, repeated_checkin, delayed_checkin, delayed_renewal, lapsed_call, longest_waiter];
+const SCENES: [ServiceScript; 7] = [
+    listed_call,
+    repeated_checkin,
+    delayed_checkin,
+    delayed_renewal,
+    lapsed_call,
+    longest_waiter,
+    delayed_hand_over,
+];
 
 pub(super) fn run(seed: u64, mutation: Option<Mutation>) -> Result<(), String> {
     let script = usize::try_from(seed).ok().and_then(|number| SCENES.get(number));
@@ -101,6 +111,32 @@ fn longest_waiter(stage: &mut SceneStage, receipt: Vec<u8>) -> Result<(), String
     stage.wait(1_000);
     stage.end_calls(TENANT, 1);
     stage.require("longest waiters served first", stage.running(), 1)
+}
+
+/// After an outage, node 0 renews the call, and then gets a late request to hand it over to node 1. That
+/// node's lease ended 8 s earlier, so a wait that counts from there ends while the call still runs.
+fn delayed_hand_over(stage: &mut SceneStage, receipt: Vec<u8>) -> Result<(), String> {
+    stage.cluster.kill(1);
+    stage.cluster.set_isolated(0, true);
+    stage.wait(15_000);
+    stage.cluster.set_isolated(0, false);
+    // The new leader has renewed the lease of node 0, and still listens for node 1.
+    stage.wait(3_000);
+    let item =
+        v1::RenewItem { receipt: receipt.clone().into(), age_ms: 18_000, ..Default::default() };
+    stage.send(0, 0, RpcItems::Renew(vec![item]));
+    stage.wait(STEP_MS);
+    let dead_node = stage.cluster.machines[1].id;
+    stage.cluster.at_machine(0, |grantor, now| {
+        grantor.handle_hand_over(now, &receipt, dead_node, UNKNOWN_TICKET);
+    });
+    stage.wait(26_000);
+    if stage.cluster.driver.mutation == Some(Mutation::WaitIgnoresLaterMove) {
+        stage.cluster.propose(vec![forged_unfreeze(&stage.cluster.replica.ledger)]);
+        stage.wait(STEP_MS);
+    }
+    let granted = stage.begin_calls(0, TENANT, 1);
+    stage.require("units granted twice", granted, 0)
 }
 
 /// The call ends, and node 0 grants its unit to another one, which runs without a renewal.

@@ -4,7 +4,7 @@
 use leasehold_client::state_machine::RpcItems;
 use leasehold_core::grantor::message::LedgerOperation;
 use leasehold_core::ledger::command::{AllocationLine, Command, ListedLine};
-use leasehold_core::ledger::{Claim, NodeView, Replica};
+use leasehold_core::ledger::{AllocationState, Claim, Ledger, NodeView, Replica};
 use leasehold_core::receipt::Receipt;
 use leasehold_core::time::{Moment, Timings};
 
@@ -73,4 +73,11 @@ pub(super) fn forged_list(receipt: &[u8]) -> Option<Command> {
         line: AllocationLine { allocation: line.allocation, units: line.units },
     });
     Some(Command::ListCalls { node: receipt.node, epoch: receipt.epoch, lines: lines.collect() })
+}
+
+/// Releases all frozen units.
+pub(super) fn forged_unfreeze(ledger: &Ledger) -> Command {
+    let frozen =
+        ledger.allocations().filter(|(_, allocation)| allocation.state != AllocationState::Live);
+    Command::Unfreeze { allocations: frozen.map(|(id, _)| *id).collect() }
 }
