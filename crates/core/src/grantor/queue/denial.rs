@@ -300,7 +300,7 @@ impl Grantor {
             let was_answered = self.operations.is_answered(waiter.reported_in);
             let denial = match self.definite_denial(&waiter.lines, waiter.scope) {
                 Some(denial) if was_answered => denial,
-                Some(_) | None if was_answered => self.timeout_denial(&waiter),
+                Some(_) | None if was_answered => self.timeout_denial(now, &waiter),
                 Some(_) | None => self.unanswered_reason(now).into(),
             };
             self.deny_removed_waiter(now, waiter, self.soften_allocation_denial(denial));
@@ -353,8 +353,9 @@ impl Grantor {
     }
 
     /// The denial for a request that has timed out although units may exist. They are still on
-    /// their way here, or went to earlier requests.
-    fn timeout_denial(&self, waiter: &Waiter) -> Denial {
+    /// their way here, or went to earlier requests. If only a slow commit is missing, a no-wait request
+    /// gets `NotReady`, so that its engine tries again.
+    fn timeout_denial(&self, now: Now, waiter: &Waiter) -> Denial {
         let missing_line = waiter.lines.iter().find(|line| {
             self.grantable_in_pools(&self.pools_for(&line.feature, waiter.scope)) < line.units
         });
@@ -365,6 +366,14 @@ impl Grantor {
         let entitled =
             self.catalog.directory.entitled_units(&line.feature, waiter.scope.engine_build);
         let breakdown = match self.operations.last_result(&pools) {
+            Some(AllocationResult::Fulfilled) if waiter.is_no_wait => {
+                return DenialKind::NotReady.into();
+            }
+            Some(AllocationResult::Recalling(_))
+                if waiter.is_no_wait && self.operations.is_delayed(now.steady) =>
+            {
+                return DenialKind::NotReady.into();
+            }
             Some(
                 AllocationResult::Recalling(breakdown) | AllocationResult::Exhausted(breakdown),
             ) => *breakdown,

@@ -50,6 +50,17 @@ fn a_denial_counts_only_units_of_sets_that_may_serve_the_engine() {
     assert_eq!(fixture.expect_denial(second), feature_denial(DenialKind::Exhausted, "cpa", 2, 2));
 }
 
+/// Regression: a disk stalled while recalled units were on their way, and callers got `EXHAUSTED`.
+#[test]
+fn a_caller_tries_again_if_the_leader_is_slow_to_bring_recalled_units() {
+    let mut fixture = GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 1)])]);
+    fixture.draw_at(2, FIRST_POOL, 1);
+    let ticket = fixture.checkout(1, &[("cpa", 1)]);
+    fixture.is_connected = false;
+    fixture.advance(600);
+    assert_eq!(fixture.expect_denial(ticket).reason, DenialKind::NotReady);
+}
+
 /// An engine counts the lifetime of a checkout from when it sent the request. So a request waits
 /// for half the lifetime at most. Regression: a request waited for longer than the lifetime, and
 /// the grant had expired when the engine got it.

@@ -126,6 +126,11 @@ impl OperationQueue {
         }
     }
 
+    /// Whether the operation in flight has had no response for a whole interval between two polls.
+    pub(crate) fn is_delayed(&self, now: Moment) -> bool {
+        self.in_flight.as_ref().is_some_and(|sent| now.since(sent.sent_at) >= POLL_INTERVAL_MS)
+    }
+
     pub(crate) fn is_poll_due(&self, now: Moment) -> bool {
         self.next_poll_at <= now
     }
