@@ -72,7 +72,7 @@ mutations! {
         => ["although its lease"],
     /// Leases: the holder of a lease counts from its newest heartbeat, even if an older one
     /// was acknowledged.
-    HolderCountsFromAnswer = ("a node counts its lease from a later heartbeat", 169)
+    HolderCountsFromAnswer = ("a node counts its lease from a later heartbeat", 629)
         => ["although its lease"],
     /// Leases: the holder of a lease keeps granting and renewing after the end of the lease.
     HolderKeepsGranting = ("a node grants and renews after its lease has ended", 3)
@@ -127,7 +127,7 @@ mutations! {
         => ["engines may use"],
     /// Checkout moves (ADR 6): the ledger forgets where a checkout went while engines may still
     /// show its old receipt.
-    ForwardingRecordDroppedAtOnce = ("the ledger forgets where a checkout has moved", 290)
+    ForwardingRecordDroppedAtOnce = ("the ledger forgets where a checkout has moved", 1242)
         => ["no fault explains", "engines may use"],
     /// Checkout moves (ADR 12): the ledger forgets where merged units were while receipts still
     /// name that place.
@@ -160,7 +160,7 @@ mutations! {
     GrantorHoldsByNewTimings = ("older checkouts are ended by a changed TTL", 467)
         => ["engines may use"],
     /// Changed timings: earlier promises count as expired at once.
-    PromisesForgottenAtOnce = ("the old timings end at once after a change", 358)
+    PromisesForgottenAtOnce = ("the old timings end at once after a change", 626)
         => ["although its lease", "unfrozen while", "engines may use"],
     /// Waiting requests (ADR 14): a node ignores recalls of its idle units.
     RecallsIgnored = ("a node ignores recalls of idle units", 440)

@@ -16,7 +16,6 @@
 use leasehold_types::sdk_contract::RENEWALS_PER_TTL;
 use leasehold_wire::v1::{self, checkin_answer, checkout_answer, renew_answer};
 
-use super::returning_units::REPEAT_AFTER_MS;
 use super::session::{HeldStage, SessionStage};
 use super::verdict::{self, CheckoutVerdict, RenewVerdict};
 use super::{CheckoutKey, ClientMachine, ClientNotice, InFlightRpc, RpcAnswers, RpcFailure, RpcId};
@@ -233,8 +232,10 @@ impl ClientMachine {
                 asking.last_denial = Some(denial);
             }
             SessionStage::Asking(asking) if verdict == CheckoutVerdict::DeniedEverywhere => {
-                if denial.is_shortage() && self.returning_units.may_serve(now_ms, asking) {
-                    asking.next_try_ms = now_ms + REPEAT_AFTER_MS;
+                if denial.is_shortage()
+                    && let Some(at_ms) = self.returning_units.next_attempt_ms(now_ms, asking)
+                {
+                    asking.next_try_ms = at_ms;
                     asking.last_denial = Some(denial);
                 } else {
                     self.fail_checkout(key, CheckoutError::Denied(denial));

@@ -279,6 +279,7 @@ impl ClientMachine {
             last_failure: None,
             hedge: Hedge::NotSent,
             first_shortage_ms: None,
+            may_overtake_checkin: terms.wait_ms == 0 && self.may_overtake_checkin(&terms),
         };
         let session = Session { tenant, ..Session::new(terms, SessionStage::Asking(asking)) };
         let key = self.add_session(session);
@@ -311,6 +312,7 @@ impl ClientMachine {
             session.overrun_ms += now_ms.saturating_sub(lapsed.since_ms);
         }
         session.is_checkin_deferred = true;
+        self.returning_units.last_ended = Some(key);
         self.notices.push(ClientNotice::Ended { key });
         // If an RPC is in flight, the check-in waits for it, because it may bring a new receipt.
         if session.in_flight_rpc.is_none() {

@@ -1,36 +1,56 @@
-//! A new checkout may overtake the units that this client has just given back.
-//!
-//! A check-in at the client's first node frees its units where the next checkout goes. At any other
-//! node, and after a move or a failure, they take a detour through the leader. If all other units are
+//! A new checkout may overtake the units that this client has just given back. If all other units are
 //! in use, the next caller of the same phone line would be denied for those milliseconds. So the client
 //! repeats such a checkout.
+//!
+//! * A check-in at the client's first node frees its units where the next checkout goes. But they are
+//!   two requests, which may arrive in either order. One more attempt is enough.
+//! * At any other node, and after a move or a failure, the units take a detour through the leader.
 
 use super::session::{AskingStage, EndingStage};
+use super::{CheckoutKey, CheckoutTerms, ClientMachine};
 
 /// How long units may still be on their way after a check-in's attempt. That covers two commits
 /// between distant sites, and the pause between two recalls.
 const DETOUR_MS: u64 = 750;
 
-/// The pause before a checkout is repeated. After a recall in vain, the leader waits as long.
-pub(super) const REPEAT_AFTER_MS: u64 = 250;
+/// The pause between attempts during a detour. After a recall in vain, the leader waits as long.
+const DETOUR_PAUSE_MS: u64 = 250;
 
-/// Until when units of this client may be on a detour.
-#[derive(Clone, Copy, Debug, Default)]
+/// The pause in which an overtaken check-in reaches a busy node.
+const OVERTAKING_PAUSE_MS: u64 = 50;
+
+#[derive(Debug, Default)]
 pub(super) struct ReturningUnits {
-    until_ms: u64,
+    /// The newest call that has ended. Its session lasts until it is checked in.
+    pub(super) last_ended: Option<CheckoutKey>,
+    /// Until when units may be on a detour.
+    detour_until_ms: u64,
+}
+
+impl ClientMachine {
+    /// Whether the newest call that has ended is not checked in yet, and has one of these features.
+    pub(super) fn may_overtake_checkin(&self, terms: &CheckoutTerms) -> bool {
+        let ended = self.returning_units.last_ended.and_then(|key| self.sessions.get(&key));
+        let is_wanted = |feature: &str| terms.lines.iter().any(|line| line.feature == feature);
+        ended.is_some_and(|ended| ended.terms.lines.iter().any(|line| is_wanted(&line.feature)))
+    }
 }
 
 impl ReturningUnits {
     /// Call this when an attempt of a check-in is due, and when it is accepted.
     pub(super) fn observe(&mut self, now_ms: u64, ending: &EndingStage) {
         if ending.takes_detour {
-            self.until_ms = now_ms + DETOUR_MS;
+            self.detour_until_ms = now_ms + DETOUR_MS;
         }
     }
 
-    /// Whether to repeat a checkout that has found no free unit. That delays a denial by a second at most.
-    pub(super) fn may_serve(self, now_ms: u64, asking: &mut AskingStage) -> bool {
+    /// When to repeat a checkout that has found no free unit. That delays a denial by a second at most.
+    pub(super) fn next_attempt_ms(&self, now_ms: u64, asking: &mut AskingStage) -> Option<u64> {
         let first_denied_ms = *asking.first_shortage_ms.get_or_insert(now_ms);
-        now_ms < self.until_ms.min(first_denied_ms + DETOUR_MS)
+        let may_have_overtaken = std::mem::take(&mut asking.may_overtake_checkin);
+        if now_ms < self.detour_until_ms.min(first_denied_ms + DETOUR_MS) {
+            return Some(now_ms + DETOUR_PAUSE_MS);
+        }
+        may_have_overtaken.then_some(now_ms + OVERTAKING_PAUSE_MS)
     }
 }

@@ -98,6 +98,8 @@ pub(super) struct AskingStage {
     pub(super) hedge: Hedge,
     /// When a node first had no free unit for this checkout.
     pub(super) first_shortage_ms: Option<u64>,
+    /// A check-in was pending when the checkout began: see `returning_units.rs`.
+    pub(super) may_overtake_checkin: bool,
 }
 
 /// The second request of the current attempt, which goes to another node: see `hedging.rs`.
