@@ -35,6 +35,12 @@ impl HistoryTrace {
         inner.lines.push(line);
     }
 
+    /// How many lines contain this text.
+    pub(crate) fn count(&self, text: &str) -> usize {
+        let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        inner.lines.iter().filter(|line| line.contains(text)).count()
+    }
+
     pub(crate) fn take_lines(&self) -> Vec<String> {
         std::mem::take(&mut self.inner.lock().unwrap_or_else(PoisonError::into_inner).lines)
     }

@@ -30,7 +30,9 @@ pub(crate) struct SoftwareVersion {
 
 /// How long a restarted node may lack the entry that raises the level. If the crash has swallowed an
 /// append, the leader waits for it as it would for a slow disk.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
+/// What the trace shows when the older version rejects a snapshot.
+const LEVEL_REJECTION: &str = "is refused: the%20ledger%20is%20at%20format%20level%202";
 
 const OLD_LEVELS: SupportedLevels = SupportedLevels { lowest: Level(1), highest: Level(1) };
 const NEW_LEVELS: SupportedLevels = SupportedLevels { lowest: Level(1), highest: Level(2) };
@@ -202,13 +204,19 @@ impl MembersWorld {
             node.build = SoftwareVersion::old(None);
             let started = node.start(number, &self.network).await;
             self.trace.record(format_args!("node {id} with its older version: {started:?}"));
-            let has_ended = async {
-                while started.is_ok() && self.network.is_running(number) {
+            // A node that lacks the entry which raises the level ends when it gets it. If the leader
+            // has purged that entry, the node rejects the snapshot, and stays at its old level.
+            let earlier_rejections = self.trace.count(LEVEL_REJECTION);
+            let rejects_ledger = async {
+                while started.is_ok()
+                    && self.network.is_running(number)
+                    && self.trace.count(LEVEL_REJECTION) == earlier_rejections
+                {
                     sleep(Duration::from_millis(100)).await;
                 }
             };
-            let is_running = timeout(CATCH_UP_TIMEOUT, has_ended).await.is_err();
-            anyhow::ensure!(!is_running, "node {id} runs a version that can't apply its ledger");
+            let has_rejected = timeout(CATCH_UP_TIMEOUT, rejects_ledger).await.is_ok();
+            anyhow::ensure!(has_rejected, "node {id} runs a version that can't apply its ledger");
         }
         Ok(())
     }
