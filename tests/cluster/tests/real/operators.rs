@@ -204,13 +204,15 @@ async fn holders_history_and_usage_agree_with_the_engines_while_nodes_and_leader
         let history = run_admin_json(&mut cluster, other, &["history", "asr.tier1"]).await;
         let [row] = &history["rows"].as_array()?[..] else { return None };
         let usage = run_admin_json(&mut cluster, leader, &["usage", "totals"]).await;
-        let denied =
-            usage["rows"].as_array()?.iter().find(|row| row["counter"] == "denied_exhausted");
+        // The killed node's units are frozen until its calls renew, and denials meanwhile count apart.
+        let denied = usage["rows"].as_array()?.iter().filter(|row| {
+            row["counter"] == "denied_exhausted" || row["counter"] == "denied_by_failure"
+        });
         let actual = [
             Some(held_units.sum()),
             row["peak"].as_u64(),
             row["went_without"].as_u64(),
-            denied?["counted"].as_u64(),
+            denied.map(|row| row["counted"].as_u64()).sum(),
         ];
         (actual == [8, 8, denials, denials].map(Some)).then_some(())
     })
