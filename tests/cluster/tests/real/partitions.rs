@@ -29,6 +29,9 @@ const CALLS: usize = 10;
 const ENGINE_PARTY: u64 = 1_000;
 /// How long calls may take to begin.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// If a node answers slowly, a call begins at another one. The SDK moves it home after up to 15 s of
+/// health checks, at a random time within 30 s more.
+const FAILBACK_TIMEOUT: Duration = Duration::from_secs(60);
 /// How much longer a busy machine may take.
 const BUSY_MACHINE_MARGIN: Duration = Duration::from_secs(1);
 /// How long a draw may take after an election. With the longest election at default timings, this
@@ -94,7 +97,7 @@ async fn engines_that_are_cut_off_from_their_node_take_their_units_to_another() 
     wait_for_running_calls(engines.use_log(), CALLS, TIMEOUT).await;
     // First cut both directions, and then only the answers of the node.
     for one_way in [false, true] {
-        wait_until("the calls' units are at their node", Duration::from_secs(20), async || {
+        wait_until("the calls' units are at their node", FAILBACK_TIMEOUT, async || {
             (cluster.units_allocated(leader, home_node).await == CALLS as u64).then_some(())
         })
         .await;
