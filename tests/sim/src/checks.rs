@@ -26,8 +26,8 @@ impl SimWorld {
         for engine in &self.engines {
             let EngineStage::Licensed(licensed) = &engine.stage else { continue };
             if licensed.valid_until_true > self.now {
-                for (pool, units) in &licensed.units {
-                    *in_use.entry(*pool).or_default() += units;
+                for (pool, units) in licensed.units() {
+                    *in_use.entry(pool).or_default() += units;
                 }
             }
         }
@@ -86,7 +86,7 @@ impl SimWorld {
             if licensed.valid_until_true <= self.now {
                 continue;
             }
-            let Ok(receipt) = self.receipt_keys.open(&licensed.receipt) else { continue };
+            let Some(receipt) = &licensed.content else { continue };
             let is_here = receipt.node == node && Some(receipt.epoch) == status.epoch;
             let moved_at = self.moved_at.get(&receipt.checkout);
             if is_here && moved_at.is_none_or(|at| at + old_receipt_lifetime < self.now) {

@@ -61,10 +61,10 @@ impl SimWorld {
         }
     }
 
-    fn valid_receipts(&self) -> Vec<Receipt> {
+    fn valid_receipts(&self) -> Vec<&Receipt> {
         let receipts = self.engines.iter().filter_map(|engine| {
             let EngineStage::Licensed(licensed) = &engine.stage else { return None };
-            let receipt = self.receipt_keys.open(&licensed.receipt).ok()?;
+            let receipt = licensed.content.as_ref()?;
             (licensed.valid_until_true > self.now).then_some(receipt)
         });
         receipts.collect()

@@ -12,6 +12,7 @@ use leasehold_core::grantor::EngineSlot;
 use leasehold_core::grantor::message::{CheckoutItem, FeatureUnits};
 use leasehold_core::id::{NodeId, PoolId, RequestId};
 use leasehold_core::limits::WAIT_MS_MAX;
+use leasehold_core::receipt::Receipt;
 use leasehold_core::time::Moment;
 
 use crate::clock::{LocalClock, MS, SECOND, TrueTime};
@@ -78,8 +79,8 @@ pub(crate) struct LicensedCall {
     pub(crate) earlier_receipts: Vec<Vec<u8>>,
     /// Whether a renewal has brought `receipt` while the license was valid.
     pub(crate) is_unbroken: bool,
-    /// The units of the receipt. A real engine can't read them.
-    pub(crate) units: BTreeMap<PoolId, u64>,
+    /// What the receipt says, if it is valid. A real engine can't read it.
+    pub(crate) content: Option<Receipt>,
     pub(crate) node: NodeSlot,
     /// When the engine sent the newest request that was granted or renewed.
     pub(crate) sent: Moment,
@@ -95,6 +96,14 @@ pub(crate) struct LicensedCall {
     pub(crate) ends_at: TrueTime,
     /// Failed renewals since the last success.
     pub(crate) failed_renewals: Vec<FailedRenewal>,
+}
+
+impl LicensedCall {
+    /// The whole pool and the units of each line of the receipt.
+    pub(crate) fn units(&self) -> impl Iterator<Item = (PoolId, u64)> {
+        let lines = self.content.iter().flat_map(|receipt| receipt.lines.iter());
+        lines.map(|line| (line.pool.whole(), line.units.get()))
+    }
 }
 
 /// A request that an engine has sent.

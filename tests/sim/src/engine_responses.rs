@@ -3,10 +3,8 @@
 //! be late, duplicated or out of order, so each handler first finds out whether the engine still
 //! needs this one. `engine` has the engine's state, and sends the requests.
 
-use std::collections::BTreeMap;
-
 use leasehold_core::grantor::message::{Denial, DenialKind};
-use leasehold_core::id::{PoolId, RequestId};
+use leasehold_core::id::RequestId;
 use leasehold_core::tenants::PolicyRule;
 use leasehold_core::time::{ENGINE_DRIFT_PPM, Moment, shorten_for_drift};
 
@@ -265,17 +263,18 @@ impl SimWorld {
         valid_until: Moment,
     ) {
         let lease = self.plan.timings.lease_ms * MS;
-        let units = self.receipt_units(&receipt);
+        let content = self.receipt_keys.open(&receipt).ok();
         let max_leases = if self.plan.profile == FaultProfile::LongPartitions { 16 } else { 8 };
         let duration = self.rng.between(lease / 4, max_leases * lease);
         let ends_at = if self.is_healed { FOREVER } else { self.now + duration };
-        self.trace(|| format!("engine {engine} holds {units:?} until {ends_at}"));
+        let lines = content.as_ref().map(|receipt| &receipt.lines);
+        self.trace(|| format!("engine {engine} holds {lines:?} until {ends_at}"));
         let (renew_at, is_late) = self.next_renewal_at(engine, rpc.sent, valid_until);
         self.engines[engine].stage = EngineStage::Licensed(LicensedCall {
             receipt,
             earlier_receipts: Vec::new(),
             is_unbroken: false,
-            units,
+            content,
             node: rpc.node,
             sent: rpc.sent,
             valid_until,
@@ -288,17 +287,6 @@ impl SimWorld {
         });
         self.event_counts.count("call begun");
         self.check_units();
-    }
-
-    /// The units of each whole pool that a receipt names. Empty if the receipt is invalid.
-    pub(crate) fn receipt_units(&self, receipt: &[u8]) -> BTreeMap<PoolId, u64> {
-        let mut units = BTreeMap::new();
-        if let Ok(receipt) = self.receipt_keys.open(receipt) {
-            for line in receipt.lines.iter() {
-                *units.entry(line.pool.whole()).or_default() += line.units.get();
-            }
-        }
-        units
     }
 
     /// Handles a successful renewal of the receipt `sent_receipt`. `new_receipt` replaces it, if
@@ -315,7 +303,6 @@ impl SimWorld {
         self.revive(engine, sent_receipt);
         let moment = self.engine_moment(engine);
         let new_deadline = self.license_deadline(engine, rpc.sent, valid_for_ms);
-        let units = new_receipt.as_ref().map(|receipt| self.receipt_units(receipt));
         let node = rpc.node;
         let (renew_at, is_late) = match &self.engines[engine].stage {
             EngineStage::Licensed(licensed) => {
@@ -333,11 +320,11 @@ impl SimWorld {
                 if licensed.rpc_id == Some(rpc_id) || rpc.has_timed_out {
                     licensed.rpc_id = None;
                 }
-                if let (Some(new_receipt), Some(units)) = (new_receipt, units) {
+                if let Some(new_receipt) = new_receipt {
+                    licensed.content = self.receipt_keys.open(&new_receipt).ok();
                     licensed
                         .earlier_receipts
                         .push(std::mem::replace(&mut licensed.receipt, new_receipt));
-                    licensed.units = units;
                     licensed.is_unbroken = true;
                     self.event_counts.count("checkout moved with its engine");
                 }

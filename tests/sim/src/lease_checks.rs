@@ -291,7 +291,7 @@ impl SimWorld {
             if licensed.valid_until_true <= self.now {
                 continue;
             }
-            let Ok(receipt) = self.receipt_keys.open(&licensed.receipt) else { continue };
+            let Some(receipt) = &licensed.content else { continue };
             if let Some(line) = receipt.lines.iter().find(|line| is_unfrozen(&line.allocation)) {
                 let left_ms = (licensed.valid_until_true - self.now) / MS;
                 let pool = line.pool;

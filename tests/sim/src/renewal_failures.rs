@@ -131,7 +131,7 @@ impl SimWorld {
         from: TrueTime,
     ) -> Option<&'static str> {
         let EngineStage::Licensed(licensed) = &self.engines[engine].stage else { return None };
-        let receipt = self.receipt_keys.open(&licensed.receipt).ok()?;
+        let receipt = licensed.content.as_ref()?;
         let moved_at = self.moved_at.get(&receipt.checkout).copied();
         // A late renewal at another node may have begun a hand-over that is not committed yet.
         let leaving_since = self.machines[machine].process.and_then(|process| {

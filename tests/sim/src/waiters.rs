@@ -113,8 +113,8 @@ impl SimWorld {
                     }
                 }
                 EngineStage::Licensed(licensed) if !licensed.failed_renewals.is_empty() => {
-                    for (pool, units) in &licensed.units {
-                        let Some(pool) = self.raft.ledger.pools().get(pool) else { continue };
+                    for (pool, units) in licensed.units() {
+                        let Some(pool) = self.raft.ledger.pools().get(&pool) else { continue };
                         *needed.entry(pool.spec.feature.clone()).or_default() += units;
                     }
                 }

@@ -249,7 +249,7 @@ impl SimWorld {
                 .record_violation(format!("the SDK licenses engine {line} without a grant"));
         };
         self.engines[line].stage = EngineStage::Licensed(LicensedCall {
-            units: self.receipt_units(&receipt),
+            content: self.receipt_keys.open(&receipt).ok(),
             receipt,
             node: rpc.node,
             sent: *sent,

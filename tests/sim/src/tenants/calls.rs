@@ -77,7 +77,7 @@ impl SimWorld {
 
     fn checkout_of(&self, engine: EngineIndex) -> Option<CheckoutId> {
         let EngineStage::Licensed(licensed) = &self.engines[engine].stage else { return None };
-        let receipt = self.receipt_keys.open(&licensed.receipt).ok()?;
+        let receipt = licensed.content.as_ref()?;
         (licensed.valid_until_true > self.now).then_some(receipt.checkout)
     }
 
@@ -101,7 +101,7 @@ impl SimWorld {
     pub(crate) fn record_renewed_call(&mut self, engine: EngineIndex) {
         if self.tenants.is_enabled
             && let EngineStage::Licensed(licensed) = &self.engines[engine].stage
-            && let Ok(receipt) = self.receipt_keys.open(&licensed.receipt)
+            && let Some(receipt) = &licensed.content
             && let Some(call) = self.tenants.calls.get_mut(&receipt.checkout)
         {
             if call.tag.tenant == TenantId::NONE && receipt.tag.tenant != TenantId::NONE {

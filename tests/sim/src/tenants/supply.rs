@@ -74,7 +74,7 @@ impl SimWorld {
     fn units_used_by(&self, tenant: TenantId, part: PoolId) -> u64 {
         let receipts = self.engines.iter().filter_map(|engine| {
             let EngineStage::Licensed(licensed) = &engine.stage else { return None };
-            self.receipt_keys.open(&licensed.receipt).ok()
+            licensed.content.as_ref()
         });
         receipts
             .filter(|receipt| receipt.tag.tenant == tenant)
