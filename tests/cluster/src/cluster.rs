@@ -19,6 +19,7 @@ use leasehold_local_cluster::ports::free_address;
 use leasehold_local_cluster::process::{NodeProcess, serve_command};
 use leasehold_transport::Role;
 
+use crate::engine_log::log_engines_to;
 use crate::namespaces::party_address;
 use crate::network::ClusterNetwork;
 use crate::operator::production_sets;
@@ -85,6 +86,7 @@ impl Cluster {
         };
         let processes =
             ClusterProcesses::prepare("leasehold-test-", &certificates).expect("certificates");
+        log_engines_to(&processes.path().join("engines.log"));
         Self {
             processes,
             layouts: BTreeMap::new(),

@@ -25,6 +25,7 @@ mod cluster;
 mod command;
 mod denials;
 mod disk;
+mod engine_log;
 mod engines;
 mod enrolled;
 mod http;
