@@ -5,15 +5,23 @@
 //! proxies. With namespaces, packet filters drop the traffic. Direct connections can't be cut.
 
 use std::collections::btree_map::Entry;
+use std::net::SocketAddr;
+use std::sync::LazyLock;
 
 use leasehold_client::ClientConfig;
 use leasehold_local_cluster::layout::NodeLayout;
 use leasehold_local_cluster::link::ProxyMesh;
 use leasehold_local_cluster::ports::free_address;
+use tokio::runtime::Runtime;
 
 use crate::cluster::Cluster;
 use crate::namespaces::NetworkNamespaces;
 use crate::settings::NetworkMode;
+
+/// Runs the proxies between nodes. On the test's own threads, heartbeats would wait behind the TLS
+/// handshakes of its engines, which cuts the nodes apart on a busy machine.
+static PEER_PROXY_RUNTIME: LazyLock<Runtime> =
+    LazyLock::new(|| Runtime::new().expect("threads for the proxies"));
 
 /// What connects the parties of a running cluster, as its [`NetworkMode`] selects.
 #[derive(Debug)]
@@ -29,13 +37,12 @@ impl Cluster {
         match self.settings.network_mode {
             NetworkMode::Direct | NetworkMode::Fixed => {}
             NetworkMode::Mesh => {
-                let mut mesh = ProxyMesh::new();
-                for id in 1..=self.settings.max_node_id {
+                let proxies = (1..=self.settings.max_node_id).map(|id| {
                     let NodeLayout { ports, peer_address, .. } = self.layout(id);
-                    let address = peer_address.expect("a node of a mesh has one");
-                    mesh.start_proxy_to(id, address, ports.peers).await.expect("a free port");
-                }
-                self.network = ClusterNetwork::Mesh(mesh);
+                    (id, peer_address.expect("a node of a mesh has one"), ports.peers)
+                });
+                let mesh = PEER_PROXY_RUNTIME.spawn(start_mesh(proxies.collect()));
+                self.network = ClusterNetwork::Mesh(mesh.await.expect("free ports"));
             }
             NetworkMode::Namespaces => {
                 let mut namespaces = NetworkNamespaces::new().expect("namespaces");
@@ -125,4 +132,13 @@ impl Cluster {
         }
         config
     }
+}
+
+/// Starts a proxy for each node id, from the first address to the second one.
+async fn start_mesh(proxies: Vec<(u64, SocketAddr, SocketAddr)>) -> ProxyMesh {
+    let mut mesh = ProxyMesh::new();
+    for (id, listen, target) in proxies {
+        mesh.start_proxy_to(id, listen, target).await.expect("a free port");
+    }
+    mesh
 }
