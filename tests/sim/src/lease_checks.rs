@@ -39,10 +39,8 @@ impl SimWorld {
         before: &Ledger,
     ) {
         self.record_moves(command, outcome, before);
-        if self.tenants.is_enabled {
-            let connected = before.connected_leases();
-            self.tenants.connected_at.extend(connected.map(|(_, lease)| (lease.epoch, self.now)));
-        }
+        let connected = before.connected_leases();
+        self.connected_at.extend(connected.map(|(_, lease)| (lease.epoch, self.now)));
         let reserve_before = |id| before.pools().get(id).map_or(0, |pool| pool.reserve);
         if self.raft.ledger.pools().iter().any(|(id, pool)| pool.reserve > reserve_before(id)) {
             self.freed_at = self.now;

@@ -146,7 +146,7 @@ impl SimWorld {
         // the last quarter of a lifetime.
         let has_time = 4 * age_ms <= 3 * self.plan.timings.checkout_ttl_ms;
         let must_wait = has_time && self.needs_to_borrow(machine, &receipt);
-        let had_lease = self.tenants.connected_at.get(&receipt.epoch) >= Some(&asked_at);
+        let had_lease = self.connected_at.get(&receipt.epoch) >= Some(&asked_at);
         match self.dry_run_reclaim(self.machines[machine].node, &receipt)? {
             ActionOutcome::Done if self.lease_ended_at + PROPAGATION_DELAY > from => {
                 Some("the lease of its node had just ended")

@@ -91,6 +91,8 @@ pub(crate) struct SimWorld {
     pub(crate) pool_closed_since: BTreeMap<PoolId, TrueTime>,
     /// When a lease last ended, so that its frozen units could be reclaimed.
     pub(crate) lease_ended_at: TrueTime,
+    /// When each lease was last live and connected in the ledger.
+    pub(crate) connected_at: BTreeMap<Epoch, TrueTime>,
     /// When units last became free.
     pub(crate) freed_at: TrueTime,
     /// The value of `count_drawable_pools` when the final check asked for all free units.
@@ -187,6 +189,7 @@ impl SimWorld {
             ended_epochs: BTreeSet::new(),
             pool_closed_since: BTreeMap::new(),
             lease_ended_at: 0,
+            connected_at: BTreeMap::new(),
             freed_at: 0,
             drawable_pools_at_request: 0,
             was_switching_at_request: false,

@@ -23,11 +23,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use calls::CallFacts;
 use caps::CapPromises;
-use leasehold_core::id::{AllocationId, CheckoutId, Epoch, TenantId};
+use leasehold_core::id::{AllocationId, CheckoutId, TenantId};
 pub(crate) use operators::{PROBED_TENANTS, TenantFault};
 pub(crate) use supply::free_at_node;
 
-use crate::clock::TrueTime;
 use crate::rng::SeededRng;
 
 /// It is a multiple of 4, so that the profiles of faults take turns as they do from seed 0.
@@ -41,8 +40,6 @@ pub(crate) struct TenantOracle {
     pub(crate) is_enabled: bool,
     /// The allocations that have vanished with their caps.
     pub(crate) removed_permits: BTreeSet<AllocationId>,
-    /// When each lease was last live and connected in the ledger.
-    pub(crate) connected_at: BTreeMap<Epoch, TrueTime>,
     rng: SeededRng,
     calls: BTreeMap<CheckoutId, CallFacts>,
     /// How many features all granted checkouts of each tenant had together.
@@ -56,7 +53,6 @@ impl TenantOracle {
             is_enabled: seed >= FIRST_TENANT_SEED,
             rng: SeededRng::new(seed ^ SEED_SALT),
             removed_permits: BTreeSet::new(),
-            connected_at: BTreeMap::new(),
             calls: BTreeMap::new(),
             granted_lines: BTreeMap::new(),
             promises: CapPromises::default(),
