@@ -257,6 +257,15 @@ impl SimWorld {
                     *reclaimable.entry(source).or_default() += units;
                 }
             }
+            // A call that has returned to a node may bring units to an allocation that it once left.
+            if let AllocationAction::Merge { checkout, .. } = action
+                && let ActionOutcome::Merged { into } = outcome
+            {
+                let real_id = self.aliases.get(checkout).copied().unwrap_or(*checkout);
+                for allocation in into {
+                    self.reclaimed.remove(&(real_id, *allocation));
+                }
+            }
         }
         self.check_reclaims(&reclaimable, before);
     }
