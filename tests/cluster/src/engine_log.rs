@@ -2,10 +2,22 @@
 
 use std::fs::File;
 use std::path::Path;
+use std::sync::{Arc, OnceLock};
 
-/// Does nothing if this process has a log already, so the first cluster of a test gets the file.
+use tokio::sync::watch;
+
+/// From now on, all engines of this process log to this file.
 pub(crate) fn log_engines_to(path: &Path) {
-    let file = File::create(path).expect("a file in a temporary directory");
-    let subscriber = tracing_subscriber::fmt().with_env_filter("leasehold_client=debug");
-    let _ = subscriber.with_ansi(false).with_writer(file).try_init();
+    static CURRENT_FILE: OnceLock<watch::Sender<Arc<File>>> = OnceLock::new();
+    let file = Arc::new(File::create(path).expect("a file in a temporary directory"));
+    let current_file = CURRENT_FILE.get_or_init(|| {
+        let (sender, receiver) = watch::channel(Arc::clone(&file));
+        tracing_subscriber::fmt()
+            .with_env_filter("leasehold_client=debug")
+            .with_ansi(false)
+            .with_writer(move || Arc::clone(&receiver.borrow()))
+            .init();
+        sender
+    });
+    current_file.send_replace(file);
 }
