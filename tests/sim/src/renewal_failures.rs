@@ -145,18 +145,18 @@ impl SimWorld {
         // While its former node has a lease, a call borrows, or takes units of a busy node, only in
         // the last quarter of a lifetime.
         let has_time = 4 * age_ms <= 3 * self.plan.timings.checkout_ttl_ms;
-        let must_wait = has_time && self.needs_to_borrow(machine, &receipt);
+        let must_wait = has_time && self.needs_to_borrow(machine, receipt);
         let had_lease = self.connected_at.get(&receipt.epoch) >= Some(&asked_at);
-        match self.dry_run_reclaim(self.machines[machine].node, &receipt)? {
+        match self.dry_run_reclaim(self.machines[machine].node, receipt)? {
             ActionOutcome::Done if self.lease_ended_at + PROPAGATION_DELAY > from => {
                 Some("the lease of its node had just ended")
             }
             ActionOutcome::Done if self.is_too_slow(2, 0) => Some(NETWORK_TOO_SLOW),
             ActionOutcome::LiveAt { node } => {
-                self.explain_hand_over_failure(node, machine, from, &receipt, has_time)
+                self.explain_hand_over_failure(node, machine, from, receipt, has_time)
             }
             // The old node may still grant the units, so only a substitution can help.
-            ActionOutcome::Withheld { allocations } if !self.can_substitute(machine, &receipt) => {
+            ActionOutcome::Withheld { allocations } if !self.can_substitute(machine, receipt) => {
                 let ledger = &self.raft.ledger;
                 let mut withheld = allocations.iter().filter_map(|id| ledger.allocation(*id));
                 let is_due_to_autonomy = withheld.any(|allocation| allocation.autonomy_ms > 0);
@@ -164,21 +164,21 @@ impl SimWorld {
             }
             ActionOutcome::Withheld { .. } if must_wait && had_lease => Some(TOO_EARLY_TO_BORROW),
             ActionOutcome::Withheld { .. }
-                if has_time && had_lease && self.was_busy(machine, &receipt, from) =>
+                if has_time && had_lease && self.was_busy(machine, receipt, from) =>
             {
                 Some(WAITS_FOR_OWN_UNITS)
             }
             ActionOutcome::Withheld { .. } if self.freed_at >= from => {
                 Some("units became free while it was asked")
             }
-            ActionOutcome::Withheld { .. } if self.has_moved_away(machine, &receipt) => {
+            ActionOutcome::Withheld { .. } if self.has_moved_away(machine, receipt) => {
                 Some(FORWARDED_ELSEWHERE)
             }
             ActionOutcome::Withheld { .. } => self.is_too_slow(4, 0).then_some(NETWORK_TOO_SLOW),
             // An older receipt of the same checkout, in a late copy of a renewal, has already moved
             // these units.
             ActionOutcome::Refused(ActionRefusal::TooFewUnits)
-                if !self.can_substitute(machine, &receipt) =>
+                if !self.can_substitute(machine, receipt) =>
             {
                 Some("its units had moved with an older receipt, and no unit was free")
             }
