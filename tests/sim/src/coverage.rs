@@ -206,7 +206,7 @@ const OPTIONAL_KINDS: [&str; 8] = [
 ];
 
 /// The faults that `renewal_failures` and `health` accept as the reason of a failed renewal.
-const FAILURE_EXPLANATIONS: [&str; 29] = [
+const FAILURE_EXPLANATIONS: [&str; 30] = [
     "the node was busy, and the call had time to get its own units",
     "only reserved units were free, and the call had time to get its own",
     "a message between nodes was lost",
@@ -216,6 +216,7 @@ const FAILURE_EXPLANATIONS: [&str; 29] = [
     "its node lived, could not be reached, and no unit was free",
     "its isolated node may grant for as long as its autonomy, and no unit was free",
     "its units had moved with an older receipt, and no unit was free",
+    "a delayed renewal had brought its former units to that node",
     "its wall clock was set",
     "messages from before the healing were still in flight",
     "no leader had a quorum",

@@ -11,10 +11,10 @@
 //! ledger. If neither is possible, the new node substitutes free units.
 
 use leasehold_core::id::{NodeId, PoolId};
-use leasehold_core::ledger::Pool;
 use leasehold_core::ledger::command::{
     ActionOutcome, ActionRefusal, AllocationAction, AllocationLine, Command, CommandOutcome,
 };
+use leasehold_core::ledger::{AllocationState, Pool};
 use leasehold_core::receipt::Receipt;
 
 use crate::clock::{MS, SECOND, TrueTime};
@@ -152,6 +152,9 @@ impl SimWorld {
                 Some("the lease of its node had just ended")
             }
             ActionOutcome::Done if self.is_too_slow(2, 0) => Some(NETWORK_TOO_SLOW),
+            ActionOutcome::LiveAt { node } if self.has_second_copy(machine, node, receipt) => {
+                Some("a delayed renewal had brought its former units to that node")
+            }
             ActionOutcome::LiveAt { node } => {
                 self.explain_hand_over_failure(node, machine, from, receipt, has_time)
             }
@@ -259,6 +262,19 @@ impl SimWorld {
             busy_at.is_some_and(|at| at + MOVE_TIMEOUT >= from)
                 || ledger.pools().get(&pool).is_some_and(is_capped)
         })
+    }
+
+    /// Whether this machine's node has units of a checkout that runs at another node, the `holder`.
+    /// They may be those of another call by now, so the node must not renew it.
+    fn has_second_copy(&self, machine: MachineIndex, holder: NodeId, receipt: &Receipt) -> bool {
+        let node = self.machines[machine].node;
+        node != holder
+            && self.raft.ledger.allocations().any(|(_, allocation)| {
+                allocation.node == node
+                    && allocation.state == AllocationState::Live
+                    && !allocation.units.is_zero()
+                    && allocation.bound.is_some_and(|bound| bound.checkout == receipt.checkout)
+            })
     }
 
     /// Whether the checkout has run at this machine's node before, and moved on from there. Then
