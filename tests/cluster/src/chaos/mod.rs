@@ -213,7 +213,7 @@ impl ChaosRun {
         let mut chaos = Self {
             seed_rng: SeededRng::new(plan.seed),
             rng: SeededRng::new(plan.seed),
-            witness: Witness::new(&cluster, load.use_log(), 0),
+            witness: Witness::new(&cluster, load.use_log(), 0).with_lost_answers(),
             load,
             cluster,
             disks,

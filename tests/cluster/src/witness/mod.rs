@@ -70,6 +70,13 @@ impl Witness {
         }
     }
 
+    /// For faults that lose grants or check-ins. The cluster takes such a checkout for a call that
+    /// may have lost its license, although no engine saw one.
+    #[must_use]
+    pub fn with_lost_answers(self) -> Self {
+        Self { settling_ms: self.settling_ms.max(SETTLING_AFTER_LOSSES_MS), ..self }
+    }
+
     /// Notes that a license set is in force during `span_ms`. Only such features are judged.
     pub fn note_units_in_force(&mut self, features: &[(&str, u64)], span_ms: Range<u64>) {
         let lines = features.iter().map(|(name, units)| ((*name).to_owned(), *units)).collect();
