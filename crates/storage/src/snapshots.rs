@@ -187,16 +187,20 @@ fn load(mut file: &File, path: &Path) -> Result<Snapshot, StorageError> {
         return Err(StorageError::damaged(path, "the snapshot is shorter than its header"));
     };
     let version = &stored_header[8..12];
-    let index = &stored_header[12..20];
-    if &stored_header[..8] == MAGIC && version != VERSION.to_le_bytes() {
+    let index = u64::from_le_bytes(stored_header[12..20].try_into().unwrap_or_default());
+    let expected_header = header(index, content);
+    // If all after the version fits this version's checksum, the version itself is damaged.
+    if &stored_header[..8] == MAGIC
+        && version != VERSION.to_le_bytes()
+        && stored_header[12..] != expected_header[12..]
+    {
         let version = u32::from_le_bytes(version.try_into().unwrap_or_default());
         let reason = format!("snapshot version {version} is unknown, this program reads {VERSION}");
         let source = io::Error::new(io::ErrorKind::Unsupported, reason);
         return Err(StorageError::io(path, "reading a snapshot", source));
     }
-    let index = u64::from_le_bytes(index.try_into().unwrap_or_default());
     // Rebuilding the header checks the magic, the length and the checksum at once.
-    if *stored_header != header(index, content) {
+    if *stored_header != expected_header {
         return Err(StorageError::damaged(path, "the checksum of the snapshot does not match"));
     }
     let content = bytes.split_off(HEADER_BYTES);
@@ -253,12 +257,26 @@ mod tests {
         let path = store.list(SUFFIX).unwrap().remove(0);
         for position in 0..HEADER_BYTES + b"content".len() {
             flip_bit(&path, position);
-            store.newest(Some(7)).unwrap_err();
+            let error = store.newest(Some(7)).unwrap_err();
+            assert!(matches!(error, StorageError::Damaged { .. }), "{position}: {error}");
             flip_bit(&path, position);
         }
         assert!(store.newest(Some(7)).unwrap().is_some());
         fs::write(&path, b"short").unwrap();
         assert!(matches!(store.newest(Some(7)), Err(StorageError::Damaged { .. })));
+    }
+
+    #[test]
+    fn an_intact_snapshot_of_a_later_version_is_not_called_damaged() {
+        let (_data_dir, store) = store();
+        store.save(7, b"").unwrap();
+        let mut bytes = header(7, b"");
+        bytes[8] = 2;
+        let checksum = crc32c::crc32c(&bytes[..CHECKSUMMED_HEADER_BYTES]);
+        bytes[CHECKSUMMED_HEADER_BYTES..].copy_from_slice(&checksum.to_le_bytes());
+        fs::write(store.path(7), bytes).unwrap();
+        let error = store.newest(Some(7)).unwrap_err();
+        assert!(format!("{error:?}").contains("snapshot version 2 is unknown"), "{error:?}");
     }
 
     #[test]
