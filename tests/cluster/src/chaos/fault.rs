@@ -137,13 +137,12 @@ impl ChaosFault {
         match self {
             Self::RollingRestart => DenialBound::Never,
             // When a node is added, all engines are replaced, and their callers arrive together.
-            Self::SlowNetwork | Self::DiskSlow | Self::AllDisksSlow | Self::NodeAdded => {
-                DenialBound::WhileItLasts
-            }
-            // This pause lasts about as long as an SDK tries. So some callers give up just as a node
-            // grants them a unit, and that answer is lost.
             Self::AllNodesPaused
-            | Self::NodeKilled
+            | Self::SlowNetwork
+            | Self::DiskSlow
+            | Self::AllDisksSlow
+            | Self::NodeAdded => DenialBound::WhileItLasts,
+            Self::NodeKilled
             | Self::LeaderKilled
             | Self::AllNodesKilled
             | Self::NodePaused
