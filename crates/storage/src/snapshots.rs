@@ -189,7 +189,7 @@ fn load(mut file: &File, path: &Path) -> Result<Snapshot, StorageError> {
     let version = &stored_header[8..12];
     let index = u64::from_le_bytes(stored_header[12..20].try_into().unwrap_or_default());
     let expected_header = header(index, content);
-    // If all after the version fits this version's checksum, the version itself is damaged.
+    // If the checksum is right for the current version, only the version field is damaged.
     if &stored_header[..8] == MAGIC
         && version != VERSION.to_le_bytes()
         && stored_header[12..] != expected_header[12..]
