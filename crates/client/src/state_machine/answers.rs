@@ -497,7 +497,7 @@ impl ClientMachine {
         // The retry is due at once. The router decides whether it has to wait for a node.
         session.set_next_attempt(now_ms);
         match &mut session.stage {
-            // An attempt that the deadline has cut short says less than the failure before it.
+            // An attempt that ends after the deadline says less than the failure before it.
             SessionStage::Asking(asking)
                 if asking.deadline_ms <= now_ms && asking.last_failure.is_some() => {}
             SessionStage::Asking(asking) => asking.last_failure = Some(failure.detail.clone()),

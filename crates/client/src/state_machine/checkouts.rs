@@ -9,6 +9,8 @@
 //!   stream to wait in polls instead.
 //! * **Long waits.** A node ends a wait after half of a checkout's lifetime. If the caller wants to
 //!   wait longer, the client asks again.
+//! * **Deadlines.** A retry outlives its caller's deadline, so that the client can check in a late
+//!   grant. After an outage, many callers reach their deadlines just as the nodes grant again.
 
 use leasehold_wire::v1;
 
@@ -43,6 +45,7 @@ impl ClientMachine {
                     }),
                 },
             };
+            self.abandon_requests(key);
             return self.fail_checkout(key, error);
         }
         asking.hedge = Hedge::NotSent;
@@ -102,7 +105,11 @@ impl ClientMachine {
         let SessionStage::Asking(asking) = &session.stage else { return None };
         let may_wait = self.links[node].waiting_count < WAITING_STREAMS_MAX;
         let wait_ms = if may_wait { asking.wait_left_ms(now_ms, &session.terms) } else { 0 };
-        let timeout_ms = (self.timeouts.call_ms + wait_ms).min(asking.deadline_ms - now_ms);
+        let mut timeout_ms = self.timeouts.call_ms + wait_ms;
+        if !asking.has_error() {
+            // The caller gets this request's error, which names the node.
+            timeout_ms = timeout_ms.min(asking.deadline_ms - now_ms);
+        }
         let item = checkout_item(session, asking.request_id, wait_ms);
         Some(self.queue_checkout(now_ms, node, timeout_ms, key, item))
     }
@@ -149,20 +156,26 @@ impl ClientMachine {
         let Some(session) = self.sessions.get(&key) else { return };
         let SessionStage::Asking(asking) = &session.stage else { return };
         // A caller that hangs up while the nodes fail it has gone without a license.
-        if asking.last_denial.is_some() || asking.last_failure.is_some() {
+        if asking.has_error() {
             self.failures.add_given_up(
                 asking.next_try_ms.min(asking.deadline_ms),
                 asking,
                 &session.terms.lines,
             );
         }
+        self.abandon_requests(key);
+        self.remove_session(key);
+    }
+
+    /// Stops waiting for the requests of a checkout. What they still bring is checked in.
+    fn abandon_requests(&mut self, key: CheckoutKey) {
+        let Some(session) = self.sessions.get(&key) else { return };
+        let SessionStage::Asking(asking) = &session.stage else { return };
         let hedge_rpc = match asking.hedge {
             Hedge::InFlight(rpc) => Some(rpc),
             Hedge::NotSent | Hedge::Ended => None,
         };
-        let rpcs = [session.in_flight_rpc, hedge_rpc];
-        self.remove_session(key);
-        for rpc in rpcs.into_iter().flatten() {
+        for rpc in [session.in_flight_rpc, hedge_rpc].into_iter().flatten() {
             self.canceled_rpcs.insert(rpc);
             self.abort_if_waiting(rpc);
         }

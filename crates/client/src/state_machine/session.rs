@@ -169,6 +169,11 @@ pub(super) struct EndingStage {
 }
 
 impl AskingStage {
+    /// Whether an attempt has ended with a denial or a failure, which the caller can get.
+    pub(super) fn has_error(&self) -> bool {
+        self.last_denial.is_some() || self.last_failure.is_some()
+    }
+
     /// How much longer the caller is willing to wait for units that are in use.
     pub(super) fn wait_left_ms(&self, now_ms: u64, terms: &CheckoutTerms) -> u64 {
         (self.started_ms + terms.wait_ms).saturating_sub(now_ms)
@@ -237,9 +242,10 @@ impl Session {
     pub(super) fn next_due_ms(&self) -> Option<u64> {
         let is_idle = self.in_flight_rpc.is_none();
         match &self.stage {
-            SessionStage::Asking(asking) => {
-                is_idle.then(|| asking.next_try_ms.min(asking.deadline_ms))
+            SessionStage::Asking(asking) if is_idle => {
+                Some(asking.next_try_ms.min(asking.deadline_ms))
             }
+            SessionStage::Asking(asking) => asking.has_error().then_some(asking.deadline_ms),
             SessionStage::Held(held) if is_idle => {
                 let move_at_ms =
                     held.planned_move.as_ref().map_or(u64::MAX, |planned| planned.at_ms);

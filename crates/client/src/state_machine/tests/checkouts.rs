@@ -79,6 +79,24 @@ fn a_canceled_checkout_that_is_granted_anyway_is_checked_in() {
     assert_eq!(&checkins(&only_call(&mut machine))[0].receipt[..], b"late");
 }
 
+#[test]
+fn a_grant_that_crosses_the_deadline_is_checked_in() {
+    let mut machine = machine_with_nodes(1);
+    let key = machine.checkout(0, checkout_request()).unwrap();
+    let first = only_call(&mut machine);
+    machine.on_call_ended(1_900, first.id, Ok(checkout_denied(Reason::NotReady)));
+    machine.tick(4_990);
+    let last = only_call(&mut machine);
+    assert_eq!(last.deadline_ms, 2_000, "the request must outlive its caller's deadline");
+
+    machine.tick(5_000);
+    let error = CheckoutError::Denied(denied(Reason::NotReady).into());
+    assert_eq!(machine.take_notices(), [ClientNotice::Refused { key, error }]);
+    assert!(!machine.is_empty());
+    machine.on_call_ended(5_010, last.id, Ok(granted("late")));
+    assert_eq!(&checkins(&only_call(&mut machine))[0].receipt[..], b"late");
+}
+
 /// A connection has 1,024 streams. If checkouts took them all, renewals would wait.
 #[test]
 fn thousands_of_checkouts_leave_streams_for_renewals() {
