@@ -347,6 +347,10 @@ impl HistoryRecorder {
                     feed.taint_until(expired_at_ms);
                 }
                 feed.standing = standing;
+                // Other nodes may reclaim all of its calls within this second.
+                if feed.may_have_duplicates(at_ms) {
+                    set_summed(&mut self.sums, feed, false);
+                }
             }
             Activity::CallsDropped => {
                 set_summed(&mut self.sums, feed, false);
@@ -595,13 +599,16 @@ fn time_of_day_ms(now: Now) -> u64 {
 mod tests {
     use super::super::roster::RosterMember;
     use super::*;
-    use crate::activity::ActivityLog;
+    use crate::activity::{ActivityLog, NodeStanding};
     use crate::id::ProcessId;
     use crate::time::Moment;
 
+    fn now(ms: u64) -> Now {
+        Now { steady: Moment(ms), wall_ms: ms.cast_signed() }
+    }
+
     #[test]
     fn a_node_that_joins_leaves_the_counts_exact_but_one_that_restarts_does_not() {
-        let now = |ms: u64| Now { steady: Moment(ms), wall_ms: ms.cast_signed() };
         let mut recorder = HistoryRecorder::resume(MinuteRecord::default(), now(6_000_000));
         let mut logs: BTreeMap<u8, ActivityLog> = BTreeMap::new();
         // Node N runs the Nth of `processes`.
@@ -623,5 +630,35 @@ mod tests {
         assert!(is_exact_after(6_002_500, &[1, 2]));
         assert!(is_exact_after(6_004_500, &[1, 2]));
         assert!(!is_exact_after(6_006_500, &[1, 3]));
+    }
+
+    #[test]
+    fn calls_that_move_in_the_second_in_which_their_node_loses_its_lease_count_once() {
+        let (feature, pool): (FeatureId, _) = ("cpa".parse().unwrap(), PoolId(1));
+        let member = RosterMember { site: "east".parse().unwrap(), live_epoch: Some(Epoch(1)) };
+        let roster = ClusterRoster {
+            members: [(NodeId(1), member.clone()), (NodeId(2), member)].into(),
+            features: [(pool, feature.clone())].into(),
+            ..ClusterRoster::default()
+        };
+        let never = Moment(u64::MAX);
+        let mut logs = [ActivityLog::default(), ActivityLog::default()];
+        for log in &mut logs {
+            let leased = NodeStanding { is_serving: true, is_leased: true };
+            log.confirm_standing(Moment(6_000_000), leased, never);
+        }
+        logs[0].change_in_use(Moment(6_000_500), pool, |_| 5);
+        logs[0].confirm_standing(Moment(6_001_100), NodeStanding::default(), never);
+        logs[1].change_in_use(Moment(6_001_400), pool, |_| 5);
+
+        let mut recorder = HistoryRecorder::resume(MinuteRecord::default(), now(6_000_000));
+        let now_ms = 6_003_000;
+        for ((node, request), log) in recorder.requests(now(now_ms), &roster).iter().zip(&mut logs)
+        {
+            let page = log.read(Moment(now_ms), ProcessId([1; 16]), request);
+            recorder.add_page(*node, page, now_ms..now_ms);
+        }
+        recorder.advance(now(now_ms), &roster, &BTreeMap::new(), &BTreeSet::new());
+        assert_eq!(recorder.current().record.used[&feature][&None].peak, 5);
     }
 }
