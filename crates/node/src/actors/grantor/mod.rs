@@ -316,10 +316,18 @@ impl GrantorThread {
         let now = now(&self.clock);
         match completion {
             GrantorCompletion::Responded(key, response) => {
-                if let PeerResponse::OpenLease(OpenLeaseResponse { outcome, .. }) = &response {
-                    self.on_lease_opening(&state.grantor, *outcome);
-                }
+                let PeerResponse::OpenLease(OpenLeaseResponse { outcome, .. }) = &response else {
+                    return state.grantor.on_peer_response(now, key, response);
+                };
+                self.on_lease_opening(&state.grantor, *outcome);
+                let old_epoch = state.grantor.status().epoch;
                 state.grantor.on_peer_response(now, key, response);
+                // The grantor ignores a lease that is outdated, or whose catalog it still lacks.
+                if let Some(epoch) = state.grantor.status().epoch
+                    && Some(epoch) != old_epoch
+                {
+                    tracing::info!(%epoch, "this node has a new lease, and may grant units");
+                }
             }
             GrantorCompletion::PeerCallEnded { to, requests, responses } => {
                 let abandoned = self.peer_calls.on_call_ended(to, responses.is_some());
@@ -339,8 +347,7 @@ impl GrantorThread {
 
     fn on_lease_opening(&mut self, grantor: &Grantor, outcome: OpenLeaseOutcome) {
         match outcome {
-            OpenLeaseOutcome::Opened(epoch) => {
-                tracing::info!(%epoch, "this node has a new lease, and may grant units");
+            OpenLeaseOutcome::Opened(_) => {
                 let recorded = (self.identity.record_lease_opened)(self.identity.process);
                 let recorded = async move {
                     recorded.await;
