@@ -61,6 +61,7 @@ const NOT_ATTEMPTED: &str = "nothing was tried";
 const UNANSWERED: &str = "there was no time left for an answer";
 const MOVING: &str = "the checkout was moving between nodes";
 const FORWARDED_ELSEWHERE: &str = "its old receipts led from that node to another";
+const SECOND_COPY: &str = "a delayed renewal had brought its former units to that node";
 const NETWORK_TOO_SLOW: &str = "the network was too slow for a checkout move";
 const WITHHELD_FOR_AUTONOMY: &str =
     "its isolated node may grant for as long as its autonomy, and no unit was free";
@@ -147,13 +148,17 @@ impl SimWorld {
         let has_time = 4 * age_ms <= 3 * self.plan.timings.checkout_ttl_ms;
         let must_wait = has_time && self.needs_to_borrow(machine, receipt);
         let had_lease = self.connected_at.get(&receipt.epoch) >= Some(&asked_at);
-        match self.dry_run_reclaim(self.machines[machine].node, receipt)? {
+        let here = self.machines[machine].node;
+        match self.dry_run_reclaim(here, receipt)? {
             ActionOutcome::Done if self.lease_ended_at + PROPAGATION_DELAY > from => {
                 Some("the lease of its node had just ended")
             }
             ActionOutcome::Done if self.is_too_slow(2, 0) => Some(NETWORK_TOO_SLOW),
-            ActionOutcome::LiveAt { node } if self.has_second_copy(machine, node, receipt) => {
-                Some("a delayed renewal had brought its former units to that node")
+            ActionOutcome::Done if self.has_second_copy(here, receipt) => Some(SECOND_COPY),
+            ActionOutcome::LiveAt { node }
+                if node != here && self.has_second_copy(here, receipt) =>
+            {
+                Some(SECOND_COPY)
             }
             ActionOutcome::LiveAt { node } => {
                 self.explain_hand_over_failure(node, machine, from, receipt, has_time)
@@ -264,17 +269,16 @@ impl SimWorld {
         })
     }
 
-    /// Whether this machine's node has units of a checkout that runs at another node, the `holder`.
-    /// They may be those of another call by now, so the node must not renew it.
-    fn has_second_copy(&self, machine: MachineIndex, holder: NodeId, receipt: &Receipt) -> bool {
-        let node = self.machines[machine].node;
-        node != holder
-            && self.raft.ledger.allocations().any(|(_, allocation)| {
-                allocation.node == node
-                    && allocation.state == AllocationState::Live
-                    && !allocation.units.is_zero()
-                    && allocation.bound.is_some_and(|bound| bound.checkout == receipt.checkout)
-            })
+    /// Whether the node has other units for this checkout than those in its receipt. They may be those
+    /// of another call by now, so the node must not renew it.
+    fn has_second_copy(&self, node: NodeId, receipt: &Receipt) -> bool {
+        self.raft.ledger.allocations().any(|(id, allocation)| {
+            allocation.node == node
+                && allocation.state == AllocationState::Live
+                && !allocation.units.is_zero()
+                && allocation.bound.is_some_and(|bound| bound.checkout == receipt.checkout)
+                && receipt.lines.iter().all(|line| line.allocation != *id)
+        })
     }
 
     /// Whether the checkout has run at this machine's node before, and moved on from there. Then
