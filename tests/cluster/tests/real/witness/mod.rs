@@ -123,6 +123,8 @@ async fn calls_that_lose_their_license_at_healthy_nodes_are_counted() {
     // Only the SDK can tell healthy nodes of a caller who reached none of them.
     scene.engines[0].clone().call(Arc::clone(&scene.use_log), PLENTIFUL, Duration::ZERO).await;
     scene.wait_for_lost_calls(calls).await;
+    // A request that was held back would be granted to nobody, and expire like a lost call.
+    SITES.iter().for_each(|node| scene.cluster.mesh().route(engines_at(1), *node).reset());
     scene.cluster.heal();
     scene.witness.note_fault_since(from_ms);
     let verdict = scene.close().await;
