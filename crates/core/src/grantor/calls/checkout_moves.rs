@@ -372,8 +372,12 @@ impl CheckoutMoves {
     }
 
     /// Opens the circuit breaker of a node that did not respond to a request for the checkout
-    /// `probe`.
+    /// `probe`. A request may fail after the node's lease has ended. Then the breaker stays closed,
+    /// because it would hold back the reclaims of that node's checkouts.
     pub(crate) fn mark_unresponsive(&mut self, now: Moment, source: SourceNode, probe: CheckoutId) {
+        if !self.may_have_live_lease(source) {
+            return;
+        }
         let SourceNode { node, epoch } = source;
         let breaker = UnresponsiveNode {
             epoch,
@@ -451,5 +455,24 @@ impl MoveIndex {
             | MovePhase::Arriving
             | MovePhase::ForwardingCheckin(_) => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_that_fails_after_the_end_of_a_lease_holds_back_no_reclaim() {
+        let [probe, other] = [1, 2].map(|byte| CheckoutId([byte; 16]));
+        let mut moves = CheckoutMoves::default();
+        moves.apply_live_epochs(&[(NodeId(2), Epoch(7))].into());
+        let source = moves.source_node(NodeId(2));
+        moves.mark_unresponsive(Moment(0), source, probe);
+        assert!(moves.should_skip_request(Moment(1), source, other));
+
+        moves.apply_live_epochs(&BTreeMap::new());
+        moves.mark_unresponsive(Moment(2), source, probe);
+        assert!(!moves.should_skip_request(Moment(3), source, other));
     }
 }
