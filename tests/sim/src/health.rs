@@ -84,7 +84,8 @@ impl SimWorld {
         let node = self.machines[machine].node;
         let with_same_id =
             self.machines.iter().filter(|other| other.node == node && other.process.is_some());
-        if self.machines[machine].process.is_none() || with_same_id.count() > 1 {
+        // The leader measures the time without responses in heartbeats, and a paused node sends none.
+        if self.is_paused(self.machines[machine].process?) || with_same_id.count() > 1 {
             return None;
         }
         let node_peer = NetworkPeer::Machine(machine);
