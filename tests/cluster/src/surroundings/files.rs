@@ -3,7 +3,6 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, FileType, Mode, OFlags, mknodat};
@@ -67,18 +66,24 @@ pub(super) fn damage_history(history_dir: &Path, id: u64) {
         1 => fs::write(history_dir.join("CURRENT"), "nonsense").expect("a file of our own"),
         _ => {
             assert!(files_containing(".sst").count() > 0, "{} has no table", history_dir.display());
-            files_containing(".sst").for_each(|path| change_two_bytes(&path));
+            files_containing(".sst").for_each(|path| damage_data_blocks(&path));
         }
     }
 }
 
-/// Inverts two bytes in a table's first data block, which a node reads only when it needs it.
-fn change_two_bytes(path: &Path) {
-    const OFFSET: u64 = 8;
-    let file = File::options().read(true).write(true).open(path).expect("a file of our own");
-    let mut bytes = [0; 2];
-    file.read_exact_at(&mut bytes, OFFSET).expect("two bytes");
-    file.write_all_at(&bytes.map(|byte| !byte), OFFSET).expect("two other bytes");
+/// Inverts bytes in each of a table's data blocks, which a node reads only when it needs them. One
+/// block is not enough, because a newer table may have replaced all of its values.
+fn damage_data_blocks(path: &Path) {
+    /// The index follows the data blocks, and then the properties, whose names begin like this.
+    const PROPERTY: &[u8] = b"rocksdb.";
+    const INDEX_BYTES_MAX: usize = 100;
+    const BLOCK_BYTES_MIN: usize = 64;
+    let mut table = fs::read(path).expect("a file of our own");
+    let properties_at =
+        table.windows(PROPERTY.len()).position(|bytes| bytes == PROPERTY).expect("a table");
+    let data = &mut table[..properties_at - INDEX_BYTES_MAX];
+    data.iter_mut().step_by(BLOCK_BYTES_MIN).for_each(|byte| *byte = !*byte);
+    fs::write(path, table).expect("a file of our own");
 }
 
 fn files_in(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
