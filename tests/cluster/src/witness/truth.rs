@@ -11,6 +11,8 @@ pub(super) const MINUTE_MS: u64 = 60_000;
 /// The cluster counts a caller once no node has granted its retries for 10 s. The rest is for
 /// rounding, and for a busy machine.
 pub(super) const DECISION_MS: u64 = 13_000;
+/// How long a check-in takes without a fault. A line's next call can begin meanwhile.
+const CHECKIN_TRAVEL_MS: u64 = 20;
 /// An engine waits this long for a node, before it sends its check-in to another.
 const REQUEST_TIMEOUT_MS: u64 = 2_000;
 
@@ -61,9 +63,10 @@ impl Truth {
     pub(super) fn uses_until_checkin(&self) -> Vec<UseInterval> {
         let mut uses = self.uses.clone();
         for used in &mut uses {
-            if self.faults.iter().any(|fault| fault.span_ms.contains(&used.until_ms)) {
-                used.until_ms += REQUEST_TIMEOUT_MS;
-            }
+            let is_in_fault =
+                self.faults.iter().any(|fault| fault.span_ms.contains(&used.until_ms));
+            let travel_ms = if is_in_fault { REQUEST_TIMEOUT_MS } else { CHECKIN_TRAVEL_MS };
+            used.until_ms = used.until_ms.saturating_add(travel_ms);
         }
         uses
     }
