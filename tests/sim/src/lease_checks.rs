@@ -249,11 +249,16 @@ impl SimWorld {
                 && *outcome == ActionOutcome::Done
             {
                 let real_id = self.aliases.get(checkout).copied().unwrap_or(*checkout);
+                // After a merge, two lines of a receipt may lead to one allocation.
+                let mut by_source: BTreeMap<AllocationId, u64> = BTreeMap::new();
                 for AllocationLine { allocation, units } in lines {
                     let source = merged_into(before, *checkout, *allocation).unwrap_or(*allocation);
+                    *by_source.entry(source).or_default() += units.get();
+                }
+                for (source, units) in by_source {
                     self.record_reclaimed_call(real_id, source);
                     let is_first = self.reclaimed.insert((real_id, source));
-                    let units = if is_first { units.get() } else { 0 };
+                    let units = if is_first { units } else { 0 };
                     *reclaimable.entry(source).or_default() += units;
                 }
             }
