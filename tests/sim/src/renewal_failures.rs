@@ -149,17 +149,14 @@ impl SimWorld {
         let must_wait = has_time && self.needs_to_borrow(machine, receipt);
         let had_lease = self.connected_at.get(&receipt.epoch) >= Some(&asked_at);
         let here = self.machines[machine].node;
+        let has_second_copy = self.has_second_copy(here, receipt);
         match self.dry_run_reclaim(here, receipt)? {
             ActionOutcome::Done if self.lease_ended_at + PROPAGATION_DELAY > from => {
                 Some("the lease of its node had just ended")
             }
             ActionOutcome::Done if self.is_too_slow(2, 0) => Some(NETWORK_TOO_SLOW),
-            ActionOutcome::Done if self.has_second_copy(here, receipt) => Some(SECOND_COPY),
-            ActionOutcome::LiveAt { node }
-                if node != here && self.has_second_copy(here, receipt) =>
-            {
-                Some(SECOND_COPY)
-            }
+            ActionOutcome::Done if has_second_copy => Some(SECOND_COPY),
+            ActionOutcome::LiveAt { node } if node != here && has_second_copy => Some(SECOND_COPY),
             ActionOutcome::LiveAt { node } => {
                 self.explain_hand_over_failure(node, machine, from, receipt, has_time)
             }
