@@ -228,9 +228,13 @@ impl NodeFeed {
         self.standing.is_serving || !self.is_open
     }
 
-    /// Whether the node has calls from before a lapse of its lease, which others may have taken over.
-    pub(super) fn may_have_lost_calls_to_others(&self) -> bool {
-        !self.standing.is_leased && !self.in_use.is_empty()
+    /// Other nodes may have taken over the calls from before a lapse of the node's lease. These calls
+    /// have expired here at `expired_at_ms`.
+    pub(super) fn set_standing(&mut self, standing: NodeStanding, expired_at_ms: u64) {
+        if !self.standing.is_leased && !self.in_use.is_empty() {
+            self.taint_until(expired_at_ms);
+        }
+        self.standing = standing;
     }
 
     pub(super) fn drop_calls(&mut self) {
@@ -247,7 +251,7 @@ impl NodeFeed {
         self.stale_copies.push_back((checkout, continued_at, at_ms));
     }
 
-    pub(super) fn taint_until(&mut self, until_ms: u64) {
+    fn taint_until(&mut self, until_ms: u64) {
         self.tainted_until_ms = self.tainted_until_ms.max(until_ms);
     }
 

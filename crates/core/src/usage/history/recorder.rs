@@ -343,10 +343,7 @@ impl HistoryRecorder {
                 }
             }
             Activity::Standing(standing) => {
-                if feed.may_have_lost_calls_to_others() {
-                    feed.taint_until(expired_at_ms);
-                }
-                feed.standing = standing;
+                feed.set_standing(standing, expired_at_ms);
                 // Other nodes may reclaim all of its calls within this second.
                 if feed.may_have_duplicates(at_ms) {
                     set_summed(&mut self.sums, feed, false);
