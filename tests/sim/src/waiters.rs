@@ -137,8 +137,7 @@ impl SimWorld {
         if attempt.rpc_id != Some(rpc_id) {
             return;
         }
-        // The node's clock may be fast.
-        let elapsed = self.plan.timings.extend_for_drift(self.now - rpc.sent_at);
+        let elapsed = self.now - rpc.sent_at;
         let wait = DECISION_TIMEOUT.max(attempt.item.wait_ms * MS);
         // At its deadline, a request is denied even if units are on their way.
         let has_timed_out = elapsed >= wait && wait < self.max_delivery_time();
