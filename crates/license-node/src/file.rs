@@ -5,15 +5,20 @@
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Read as _, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, lchown};
 use std::path::Path;
 
 use anyhow::{Context, bail};
 use leasehold_types::entitlement::{Entitlement, EntitlementError};
 use leasehold_types::file_text;
 use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
+use rustix::fs::{Access, AtFlags, CWD, accessat};
+use rustix::io::Errno;
+use rustix::process::{getegid, geteuid};
 use serde::de::DeserializeOwned;
 use toml::de::{DeTable, DeValue};
+
+use crate::text::join;
 
 /// Reads a hand-written TOML file.
 pub(crate) fn read_toml<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
@@ -171,12 +176,41 @@ pub(crate) fn restrict_to_owner(path: &Path) {
 
 /// Gives a new file to the server's user, if the superuser has made it.
 pub(crate) fn give_to_folder_owner(path: &Path) -> anyhow::Result<()> {
-    if !rustix::process::geteuid().is_root() {
+    if !geteuid().is_root() {
         return Ok(());
     }
     let owner = open_parent_folder(path)?.metadata()?;
-    chown(path, Some(owner.uid()), Some(owner.gid()))
+    if owner.uid() == 0 {
+        return Ok(());
+    }
+    lchown(path, Some(owner.uid()), Some(owner.gid()))
         .with_context(|| format!("{} can't be given to its user", path.display()))
+}
+
+/// Fails if this user lacks `access` to some of `paths` because they belong to another user, as
+/// after a copy by root. The error names them, and the command that repairs all of `folder`.
+pub(crate) fn check_ownership(
+    folder: &Path,
+    paths: &[impl AsRef<Path>],
+    access: Access,
+) -> anyhow::Result<()> {
+    let user = geteuid().as_raw();
+    let denied = paths.iter().map(AsRef::as_ref).filter_map(|path: &Path| {
+        let owner = fs::metadata(path).ok()?.uid();
+        let is_denied = accessat(CWD, path, access, AtFlags::EACCESS) == Err(Errno::ACCESS);
+        let owner_name = if owner == 0 { "root".to_owned() } else { format!("user {owner}") };
+        (is_denied && owner != user).then(|| format!("{} belongs to {owner_name}", path.display()))
+    });
+    let denied = join(denied);
+    if !denied.is_empty() {
+        bail!(
+            "permission denied, because {denied}: if the server runs as this user ({user}), run \
+             `sudo chown -R {user}:{} {}`. Otherwise, run this command as the server's user",
+            getegid().as_raw(),
+            folder.display()
+        );
+    }
+    Ok(())
 }
 
 /// Fsyncs the parent folder, so that the name of a new or renamed file survives a power failure.
@@ -187,10 +221,14 @@ pub(crate) fn sync_parent_folder(path: &Path) -> anyhow::Result<()> {
 
 /// Opens the folder that a file is in.
 pub(crate) fn open_parent_folder(path: &Path) -> anyhow::Result<File> {
+    let folder = parent_folder(path);
+    File::open(folder).with_context(|| format!("cannot open the folder {}", folder.display()))
+}
+
+pub(crate) fn parent_folder(path: &Path) -> &Path {
     // The parent of a bare file name is the empty path, which can't be opened.
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    let folder = folder.unwrap_or_else(|| Path::new("."));
-    File::open(folder).with_context(|| format!("cannot open the folder {}", folder.display()))
+    folder.unwrap_or_else(|| Path::new("."))
 }
 
 /// Whether the file is an entitlement, even in a newer format that this program can't read.

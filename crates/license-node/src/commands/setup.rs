@@ -175,6 +175,7 @@ async fn init(
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
     let keys_folder = folder.keys_path();
+    files::check_ownership(&keys_folder)?;
     let had_keys = files::key_set_path(&keys_folder).exists();
     ensure!(
         if_needed || !had_keys,

@@ -144,6 +144,7 @@ async fn replace_tables(
     if let Some(previous_database) = &previous_database {
         let partial_path = path_with_suffix(path, ".part");
         export_to_file(&mut transaction, &partial_path).await?;
+        file::give_to_folder_owner(&partial_path)?;
         fs::rename(partial_path, previous_database)?;
         file::sync_parent_folder(path)?;
     }

@@ -60,6 +60,7 @@ pub(super) async fn record_id(
         && read_recorded_id(path) != Some(id)
     {
         file::replace_with_mode(&id_file_path(path), format!("{id}\n").as_bytes(), 0o600)?;
+        file::give_to_folder_owner(&id_file_path(path))?;
     }
     Ok(())
 }

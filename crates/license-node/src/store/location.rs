@@ -5,6 +5,7 @@ use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 
 use anyhow::bail;
+use rustix::fs::Access;
 
 use super::postgres::PostgresUrl;
 use crate::file;
@@ -47,6 +48,7 @@ pub(crate) fn url_path(folder: &Path) -> PathBuf {
 }
 
 pub(super) fn read_url(path: &Path) -> anyhow::Result<PostgresUrl> {
+    file::check_ownership(file::parent_folder(path), &[path], Access::READ_OK)?;
     let url = file::read_text(path, URL_FILE_BYTES_MAX)?.parse();
     url.map_err(|error: anyhow::Error| error.context(path.display().to_string()))
 }
@@ -64,7 +66,7 @@ pub(super) fn lock_shared(folder: &Path) -> anyhow::Result<Option<File>> {
     if !folder.exists() {
         return Ok(None);
     }
-    let lock = file::open_parent_folder(&sqlite_path(folder))?;
+    let lock = open_folder(folder)?;
     match lock.try_lock_shared() {
         Err(TryLockError::WouldBlock) => bail!(
             "the database of {} is being restored or moved: try again in a minute",
@@ -78,9 +80,14 @@ pub(super) fn lock_shared(folder: &Path) -> anyhow::Result<Option<File>> {
 
 /// Fails if another process uses the folder, and keeps others out until the file is closed.
 pub(super) fn lock_exclusive(folder: &Path) -> anyhow::Result<File> {
-    let lock = file::open_parent_folder(&sqlite_path(folder))?;
+    let lock = open_folder(folder)?;
     if let Err(TryLockError::WouldBlock) = lock.try_lock() {
         bail!("{} is in use: stop `license-node serve`, then try again", folder.display());
     }
     Ok(lock)
+}
+
+fn open_folder(folder: &Path) -> anyhow::Result<File> {
+    file::check_ownership(folder, &[folder], Access::READ_OK)?;
+    file::open_parent_folder(&sqlite_path(folder))
 }

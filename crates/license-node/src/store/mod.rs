@@ -149,8 +149,9 @@ impl VendorDatabase {
                         may_create,
                         "{location} does not exist: run `license-node init` first, or `restore` if it is lost"
                     );
-                    // SQLite accepts an empty file, and gives its own files the same permissions.
+                    // SQLite accepts an empty file, and gives its own files the same mode and owner.
                     file::write_new(path, b"", 0o600)?;
+                    file::give_to_folder_owner(path)?;
                 }
                 (sqlite::open_writer(path).await?, sqlite::readers(path, READERS)?)
             }

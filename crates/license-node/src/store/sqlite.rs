@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
+use rustix::fs::Access;
 use sqlx::any::{AnyConnectOptions, AnyPoolOptions, install_default_drivers};
 use sqlx::{AnyPool, ConnectOptions as _};
 
@@ -22,6 +23,9 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Opens the file, and brings its tables up to date. The pool has one connection.
 pub(super) async fn open_writer(path: &Path) -> anyhow::Result<AnyPool> {
+    let folder = file::parent_folder(path);
+    let [wal, index] = ["-wal", "-shm"].map(|suffix| identity::path_with_suffix(path, suffix));
+    file::check_ownership(folder, &[folder, path, &wal, &index], Access::WRITE_OK)?;
     restrict_database_files(path);
     let database_id = identity::check_wal_matches(path)?;
     let cannot_open = || format!("{} can't be opened", path.display());

@@ -21,6 +21,7 @@ use anyhow::{Context, ensure};
 use ed25519_dalek::SigningKey;
 use leasehold_types::exchange::sealed::DecryptionKey;
 use leasehold_types::exchange::{KeySet, KeyUse, NamedKey, PublicKey};
+use rustix::fs::Access;
 
 use crate::{file, keys};
 
@@ -41,7 +42,10 @@ pub(crate) fn root_paths(folder: &Path) -> [PathBuf; 2] {
 /// Generates all keys and the first key set. If `root` is given, it is used as the root key.
 pub(crate) fn create(folder: &Path, root: Option<SigningKey>) -> anyhow::Result<()> {
     const VERSION: u64 = 1;
-    file::make_private_folder(folder)?;
+    if !folder.exists() {
+        file::make_private_folder(folder)?;
+        file::give_to_folder_owner(folder)?;
+    }
     let root = match root {
         Some(root) => root,
         None => keys::generate_pair(folder, ROOT_KEY_NAME)?,
@@ -49,7 +53,16 @@ pub(crate) fn create(folder: &Path, root: Option<SigningKey>) -> anyhow::Result<
     let signing_keys = generate_signing_keys(folder, str::to_owned)?;
     let key_set = KeySet::new(VERSION, signing_keys, vec![generate_exchange_key(folder, VERSION)?]);
     file::replace(&key_set_path(folder), &key_set.sign(&root))?;
-    file::sync_parent_folder(&key_set_path(folder))
+    commit_new_files(folder)
+}
+
+/// Fails if a file that the server needs belongs to another user, and would seem to be missing.
+pub(crate) fn check_ownership(folder: &Path) -> anyhow::Result<()> {
+    let mut paths = vec![folder.to_owned(), key_set_path(folder)];
+    paths.extend(SIGNING_KEYS.map(|(name, _)| private_path(folder, name)));
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    paths.extend(entries.map(|entry| entry.path()).filter(|path| is_seed(path)));
+    file::check_ownership(folder, &paths, Access::READ_OK)
 }
 
 /// Keeps other processes from making or renaming keys, until the returned file is closed.
@@ -61,7 +74,7 @@ pub(super) fn lock(folder: &Path) -> anyhow::Result<File> {
 }
 
 pub(super) fn is_writable(folder: &Path) -> bool {
-    rustix::fs::access(folder, rustix::fs::Access::WRITE_OK).is_ok()
+    rustix::fs::access(folder, Access::WRITE_OK).is_ok()
 }
 
 /// Returns `None` if the vendor keeps the root's public key elsewhere.
@@ -189,7 +202,7 @@ pub(super) fn read_decryption_keys(folder: &Path) -> anyhow::Result<Vec<Decrypti
     let mut keys = Vec::new();
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "seed") {
+        if is_seed(&path) {
             let text = file::read_text(&path, SEED_FILE_BYTES_MAX)?;
             // The seed is a secret. `PublicKey` is only used here for its text format.
             let seed: PublicKey =
@@ -198,4 +211,8 @@ pub(super) fn read_decryption_keys(folder: &Path) -> anyhow::Result<Vec<Decrypti
         }
     }
     Ok(keys)
+}
+
+fn is_seed(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "seed")
 }

@@ -64,6 +64,7 @@ impl SignedKeySet {
     /// Returns the active key set, and whether `key-set.json` has it. The file is ahead of a
     /// database that is new, upgraded or restored. Its key set is then stored.
     async fn active(folder: &Path, store: &VendorDatabase) -> anyhow::Result<(Self, bool)> {
+        files::check_ownership(folder)?;
         let path = files::key_set_path(folder);
         let in_file = path.exists().then(|| {
             let envelope = file::read_text(&path, KEY_SET_BYTES_MAX)?;
