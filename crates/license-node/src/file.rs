@@ -10,6 +10,7 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 use leasehold_types::entitlement::{Entitlement, EntitlementError};
+use leasehold_types::exchange::sealed::recipient_of;
 use leasehold_types::file_text;
 use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
@@ -116,10 +117,27 @@ pub(crate) fn write_new(path: &Path, bytes: &[u8], mode: u32) -> anyhow::Result<
 /// that no program reads half of one. Any other kind of file is not overwritten, because a mistyped
 /// path must not destroy a key.
 pub(crate) fn replace_envelope(path: &Path, envelope: &[u8]) -> anyhow::Result<()> {
+    check_envelope_path(path)?;
+    replace(path, envelope)
+}
+
+/// Fails if [`replace_envelope`] would refuse this path.
+pub(crate) fn check_envelope_path(path: &Path) -> anyhow::Result<()> {
     if path.exists() && !is_envelope(path)? {
         bail!("{} exists and is no entitlement: choose another --out", path.display());
     }
-    replace(path, envelope)
+    Ok(())
+}
+
+/// Fails if a reply would overwrite anything but a reply, a report or an empty file.
+pub(crate) fn check_reply_path(path: &Path) -> anyhow::Result<()> {
+    /// More than the header of a sealed message.
+    const START_BYTES: usize = 1_024;
+    let has_content = fs::metadata(path).is_ok_and(|metadata| metadata.len() > 0);
+    if has_content && recipient_of(&read_start(path, START_BYTES)?).is_err() {
+        bail!("{} exists and is no reply: choose another --out", path.display());
+    }
+    Ok(())
 }
 
 /// Replaces or creates a file atomically. The umask decides who may read it.

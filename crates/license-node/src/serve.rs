@@ -32,6 +32,7 @@ use crate::service::exchange::ReportHandler;
 use crate::service::monitor::Monitor;
 use crate::service::rate_limiter::ClientRateLimiter;
 use crate::service::{health, http};
+use crate::store::location::Location;
 use crate::store::{VendorDatabase, is_unavailable};
 use crate::vault::ActiveVault;
 
@@ -113,6 +114,9 @@ pub(crate) async fn serve(
         let router =
             metrics_router(log.clone())?.merge(health::start(reports.clone(), stop.clone()));
         tokio::spawn(serve_http(listener, router, stop.clone()));
+    } else if let Location::Postgres(_) = store.location() {
+        // By these checks, a `restore` on another machine sees that this server runs.
+        drop(health::start(reports.clone(), stop.clone()));
     }
     if let Some(address) = options.portal.office {
         let tls = options.portal.tls_files()?;

@@ -231,6 +231,8 @@ pub(super) async fn export_entitlement(
     options: &ExportOptions,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
+    // The export is recorded before its file is written.
+    file::check_envelope_path(&options.out)?;
     let vault = Vault::open(&folder.keys_path(), &office.store).await?;
     let entitlement = office.export_entitlement(options.installation).await?;
     let envelope = vault.sign_entitlement(&entitlement)?;
@@ -247,6 +249,7 @@ pub(super) async fn answer_report_file(
     options: &ExchangeOptions,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
+    file::check_reply_path(&options.out)?;
     let report_handler = ReportHandler {
         store: office.store.clone(),
         vault: ActiveVault::open(folder.keys_path(), &office.store).await?,

@@ -103,7 +103,8 @@ async fn move_database(
 async fn restore(folder: &LicenseNodeDir, from: &Path, out: &mut impl Write) -> anyhow::Result<()> {
     folder.create()?;
     let url = folder.database.as_deref();
-    let summary = backup::restore(&folder.dir, url, from, &current_user()).await?;
+    let summary =
+        backup::restore(&folder.dir, url, &folder.keys_path(), from, &current_user()).await?;
     writeln!(out, "restored {} from {}", Location::resolve(&folder.dir, url)?, from.display())?;
     write_restore_summary(folder, summary, out)
 }
@@ -119,6 +120,7 @@ fn write_restore_summary(
         newest_order,
         newest_statement,
         installations_with_voided_code,
+        has_other_root,
     } = summary;
     if let Some(previous_database) = previous_database {
         writeln!(out, "the database of before is now {}", previous_database.display())?;
@@ -149,11 +151,14 @@ fn write_restore_summary(
              used since: make another one with `license-node code {installation}`"
         )?;
     }
-    if !folder.keys_path().exists() {
+    let keys_folder = folder.keys_path();
+    if !keys_folder.exists() {
+        writeln!(out, "the keys are missing: copy their folder to {}", keys_folder.display())?;
+    } else if has_other_root {
         writeln!(
             out,
-            "the keys are missing: copy their folder to {}",
-            folder.keys_path().display()
+            "{} has another root key: replace it by the backup's keys",
+            keys_folder.display()
         )?;
     }
     // A cluster sends its entitlement (the signed list of its licenses) back to a restored server.
@@ -180,6 +185,12 @@ async fn init(
     ensure!(
         if_needed || !had_keys,
         "{} exists already: choose another --dir, or run `license-node restore` if only the database is lost",
+        keys_folder.display()
+    );
+    ensure!(
+        had_keys || !files::has_signing_key(&keys_folder),
+        "{} has keys, but no key-set.json: copy the whole folder back, or move it away if no \
+         cluster trusts these keys",
         keys_folder.display()
     );
     let root_key = root.map(crate::keys::read_private).transpose()?;

@@ -9,6 +9,7 @@ use leasehold_types::exchange::PublicKey;
 use leasehold_types::names::{ClusterId, Series};
 
 use super::Office;
+use crate::calendar::timestamp;
 use crate::event::{Activity, AsText, ClusterFlag};
 use crate::notices::silence::{self, SILENT_AFTER_S, Silence};
 use crate::paging::{ListPage, PageRequest};
@@ -19,6 +20,7 @@ use crate::store::series::{self, SeriesTotals};
 use crate::store::unknown_clusters::{self, UnknownClusterRecord};
 use crate::store::usage::{self, UsageDetail, UsageRow};
 use crate::store::{Connection, events, flags, serials};
+use crate::text::quoted;
 
 pub(crate) struct ListedCluster {
     pub(crate) cluster: ClusterRecord,
@@ -159,6 +161,7 @@ impl Office {
     ) -> anyhow::Result<Option<ClusterId>> {
         let mut transaction = self.write().await?;
         let installation = sales::installation(&mut transaction, installation).await?;
+        check_replaces(&mut transaction, cluster, &installation).await?;
         if !unknown_clusters::adopt(&mut transaction, cluster, installation.id).await? {
             let message = format!("no unknown cluster {cluster} has reported");
             bail!(NotFound.of("cluster", message).see("cluster unknown"));
@@ -179,6 +182,13 @@ impl Office {
         if !series::set_billed(&mut transaction, cluster, series, billed).await? {
             let message = format!("cluster {cluster} has no series {series}");
             bail!(NotFound.of("series", message).see(&format!("cluster series {cluster}")));
+        }
+        if !billed && series::list_totals(&mut transaction, cluster).await?.len() == 1 {
+            let message = format!(
+                "{series} is the only series of cluster {cluster}, so it has the production's \
+                 usage. A rehearsal has its own series, and is billed only if it reports"
+            );
+            bail!(Conflict.of("series", message).see(&format!("cluster series {cluster}")));
         }
         let event =
             Activity::BillingChanged { cluster: AsText(cluster), series: AsText(series), billed };
@@ -262,6 +272,33 @@ impl Office {
         events::record(&mut transaction, installation, &event).await?;
         transaction.commit().await
     }
+}
+
+/// Fails if the installation's cluster has reported since the unknown cluster `successor` appeared.
+/// The two then run side by side, so the installation is probably another customer's.
+async fn check_replaces(
+    connection: &mut Connection,
+    successor: ClusterId,
+    installation: &Installation,
+) -> anyhow::Result<()> {
+    let Some(id) = installation.cluster else { return Ok(()) };
+    let current = clusters::get(connection, id).await?;
+    let unknown = unknown_clusters::list(connection).await?;
+    let runs_beside = unknown
+        .iter()
+        .any(|unknown| unknown.id == successor && unknown.first_at < current.last_contact_at);
+    if runs_beside && !current.is_retired {
+        let message = format!(
+            "installation {} of {} has the cluster {id}, which still reports (last at {}): check \
+             the installation's number. If the customer has replaced that cluster, run \
+             `license-node cluster retire {id}` first",
+            installation.id,
+            quoted(&installation.customer),
+            timestamp(current.last_contact_at)
+        );
+        bail!(Conflict.of("installation", message));
+    }
+    Ok(())
 }
 
 pub(super) async fn list_clusters(

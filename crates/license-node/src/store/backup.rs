@@ -22,12 +22,12 @@ use super::identity::{self, path_with_suffix};
 use super::location::{self, Location, sqlite_path};
 use super::sqlite::{self, open_without_wal};
 use super::{
-    Connection, VendorDatabase, WriteTransaction, codes, events, fences, migrations, serials,
-    statements, transfer,
+    Connection, VendorDatabase, WriteTransaction, codes, events, fences, key_sets, migrations,
+    serials, statements, transfer,
 };
 use crate::calendar::{Month, timestamp};
 use crate::event::Activity;
-use crate::file;
+use crate::{file, vault};
 
 /// The files that SQLite keeps next to a database.
 const SIDE_FILES: [&str; 3] = ["-wal", "-shm", "-journal"];
@@ -44,6 +44,8 @@ pub(crate) struct DatabaseRestoreSummary {
     /// The installations (customers' accounts, one for each cluster) whose unused activation code
     /// was voided.
     pub(crate) installations_with_voided_code: Vec<i64>,
+    /// Whether the folder `keys` belongs to another License Node than the backup.
+    pub(crate) has_other_root: bool,
 }
 
 impl VendorDatabase {
@@ -97,6 +99,7 @@ pub(super) async fn export_to_file(source: &mut Connection, path: &Path) -> anyh
 pub(crate) async fn restore(
     folder: &Path,
     url: Option<&str>,
+    keys_folder: &Path,
     from: &Path,
     actor: &str,
 ) -> anyhow::Result<DatabaseRestoreSummary> {
@@ -107,9 +110,21 @@ pub(crate) async fn restore(
     let is_same_file = fs::canonicalize(&path)
         .is_ok_and(|canonical| fs::canonicalize(from).ok() == Some(canonical));
     ensure!(!is_same_file, "{} is the database itself: name a backup", from.display());
+    if let Location::Postgres(url) = &location {
+        url.check_no_server_runs().await?;
+    }
     let staged_path = path_with_suffix(&path, ".restoring");
     let restored = async {
-        let summary = stage_backup(&staged_path, from, actor).await?;
+        let summary = stage_backup(&staged_path, keys_folder, from, actor).await?;
+        // After a needless `init`, there is nothing to lose, and the right keys may follow.
+        ensure!(
+            !(summary.has_other_root && has_customers(&location).await.unwrap_or(false)),
+            "{} is the backup of another License Node, with another root key than {}: choose \
+             another file. To replace this License Node and its customers, first move its keys \
+             away, and copy the backup's keys there",
+            from.display(),
+            keys_folder.display()
+        );
         let previous_database = match location {
             Location::Sqlite(_) => replace_file(&path, &staged_path).await?,
             Location::Postgres(_) => replace_tables(location, &path, &staged_path, actor).await?,
@@ -119,6 +134,15 @@ pub(crate) async fn restore(
     let summary = restored.await;
     remove_with_side_files(&staged_path);
     summary
+}
+
+/// Fails if the database is lost or damaged.
+async fn has_customers(location: &Location) -> anyhow::Result<bool> {
+    let database = VendorDatabase::connect(location.clone(), false).await?;
+    let query = sqlx::query("SELECT id FROM customers LIMIT 1");
+    let customer = query.fetch_optional(&database.writer).await;
+    database.close().await;
+    Ok(customer?.is_some())
 }
 
 /// Returns where the replaced database is preserved.
@@ -159,6 +183,7 @@ async fn replace_tables(
 /// Copies the backup `from` to `staged_path`, checks it, and prepares it for use.
 async fn stage_backup(
     staged_path: &Path,
+    keys_folder: &Path,
     from: &Path,
     actor: &str,
 ) -> anyhow::Result<DatabaseRestoreSummary> {
@@ -184,6 +209,7 @@ async fn stage_backup(
         sqlx::query_scalar(count_tables).fetch_one(&mut copy).await.with_context(invalid_backup)?;
     ensure!(table_count == 2, invalid_backup());
     migrations::run(&mut copy).await.with_context(invalid_backup)?;
+    let has_other_root = vault::has_other_root(keys_folder, &key_sets::all(&mut copy).await?);
     // The file that a move has left behind is a backup, too.
     fences::remove(&mut copy).await?;
     identity::assign_new_id(&mut copy).await?;
@@ -194,7 +220,7 @@ async fn stage_backup(
     let summary = prepare_for_lost_changes(transaction).await;
     pool.close().await;
     File::open(staged_path)?.sync_all()?;
-    summary
+    Ok(DatabaseRestoreSummary { has_other_root, ..summary? })
 }
 
 /// Protects a restored database against what may have happened after the backup.
@@ -205,6 +231,7 @@ pub(crate) async fn prepare_for_lost_changes(
     let newest_order: Option<(String, i64)> = query.fetch_optional(&mut *transaction).await?;
     let summary = DatabaseRestoreSummary {
         previous_database: None,
+        has_other_root: false,
         newest_order: newest_order.map(|(reference, at)| (reference, timestamp(at))),
         newest_statement: statements::newest_month(&mut transaction).await?,
         // A code that is unused in the backup may have been used since. If it stayed valid, anyone

@@ -10,7 +10,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use futures::future::BoxFuture;
 use sqlx::any::{AnyConnectOptions, AnyPoolOptions, install_default_drivers};
 use sqlx::{AnyPool, ConnectOptions as _, Connection as _};
@@ -97,13 +97,8 @@ impl PostgresUrl {
     }
 
     /// Brings the tables up to date. Returns false if there are none, unless it `may_create` them.
-    ///
-    /// This doesn't use a pool, which would hide the cause of a failure behind its timeout.
     pub(super) async fn migrate(&self, may_create: bool) -> anyhow::Result<bool> {
-        install_default_drivers();
-        let connect =
-            async { anyhow::Ok(tokio::time::timeout(CONNECT_TIMEOUT, self.0.connect()).await??) };
-        let mut connection = connect.await.with_context(|| format!("can't connect to {self}"))?;
+        let mut connection = self.connect().await?;
         let query = sqlx::query_as(
             "SELECT current_setting('server_encoding'), to_regclass('_sqlx_migrations') IS NOT NULL",
         );
@@ -118,6 +113,48 @@ impl PostgresUrl {
         }
         connection.close().await?;
         Ok(has_tables || may_create)
+    }
+
+    /// Fails if a server on any machine uses the database under this user's name.
+    ///
+    /// A session alone proves nothing, because those of a dead machine or a connection pooler
+    /// linger. But a running server checks its health each second, in a snapshot that ends with
+    /// `ROLLBACK`. So this watches whether such a session goes on.
+    pub(super) async fn check_no_server_runs(&self) -> anyhow::Result<()> {
+        /// Together 3 s, or three health checks.
+        const POLLS: u32 = 30;
+        const POLL_INTERVAL: Duration = Duration::from_millis(100);
+        let mut connection = self.connect().await?;
+        let query = sqlx::query_scalar("SELECT extract(epoch FROM now())::float8");
+        let began_at: f64 = query.fetch_one(&mut connection).await?;
+        for _ in 0..POLLS {
+            let query = sqlx::query_as(
+                "SELECT count(*), string_agg(DISTINCT coalesce(host(client_addr), 'localhost'), ', ') \
+                 FILTER (WHERE query = 'ROLLBACK' AND query_start > to_timestamp($1)) \
+                 FROM pg_stat_activity WHERE datname = current_database() \
+                 AND usename = session_user AND pid <> pg_backend_pid()",
+            );
+            let (sessions, servers): (i64, Option<String>) =
+                query.bind(began_at).fetch_one(&mut connection).await?;
+            if let Some(servers) = servers {
+                bail!(
+                    "{self} is in use from {servers}: stop each `license-node serve`, then try again"
+                );
+            }
+            if sessions == 0 {
+                break;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(connection.close().await?)
+    }
+
+    /// This doesn't use a pool, which would hide the cause of a failure behind its timeout.
+    async fn connect(&self) -> anyhow::Result<Connection> {
+        install_default_drivers();
+        let connect =
+            async { anyhow::Ok(tokio::time::timeout(CONNECT_TIMEOUT, self.0.connect()).await??) };
+        connect.await.with_context(|| format!("can't connect to {self}"))
     }
 
     pub(super) fn pool(&self, size: u32) -> AnyPool {

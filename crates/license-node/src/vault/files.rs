@@ -39,6 +39,10 @@ pub(crate) fn root_paths(folder: &Path) -> [PathBuf; 2] {
     keys::pair_paths(folder, ROOT_KEY_NAME)
 }
 
+pub(crate) fn has_signing_key(folder: &Path) -> bool {
+    SIGNING_KEYS.iter().any(|(name, _)| private_path(folder, name).exists())
+}
+
 /// Generates all keys and the first key set. If `root` is given, it is used as the root key.
 pub(crate) fn create(folder: &Path, root: Option<SigningKey>) -> anyhow::Result<()> {
     const VERSION: u64 = 1;

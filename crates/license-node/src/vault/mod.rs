@@ -98,6 +98,16 @@ impl SignedKeySet {
     }
 }
 
+/// Whether `folder` belongs to another License Node than a database with these key sets. That is
+/// unknown, and so false, if either has no key set.
+pub(crate) fn has_other_root(folder: &Path, envelopes: &[String]) -> bool {
+    let in_file = file::read_text(&files::key_set_path(folder), KEY_SET_BYTES_MAX);
+    let root = in_file.ok().and_then(|envelope| signer_id(&envelope));
+    root.is_some()
+        && !envelopes.is_empty()
+        && envelopes.iter().all(|envelope| signer_id(envelope) != root)
+}
+
 /// The id of the root key, as an envelope states it. That is enough to notice a mix-up of folders.
 fn signer_id(envelope: &str) -> Option<serde_json::Value> {
     envelope.parse::<serde_json::Value>().ok()?.pointer("/signatures/0/keyid").cloned()

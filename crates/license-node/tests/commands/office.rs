@@ -11,7 +11,7 @@ use crate::fixture::{TestLicenseNode, new_postgres_database};
 
 impl TestLicenseNode {
     /// The folder of each release, with two customers and their usage.
-    fn of_releases() -> impl Iterator<Item = Self> {
+    pub(crate) fn of_releases() -> impl Iterator<Item = Self> {
         let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/releases");
         fs::read_dir(releases).expect("the releases").flatten().map(|release| {
             let node = Self(tempfile::tempdir().expect("a temporary folder"));
@@ -233,7 +233,7 @@ fn keys_from_an_older_copy_serve_no_cluster_and_reuse_no_version() {
     node.shell("rm -r office/keys; mv copy office/keys");
     node.type_in("--dir other init");
     node.type_in("backup backup.db");
-    node.type_in("--dir other restore backup.db");
+    assert!(node.type_in("--dir other restore backup.db").contains("has another root key"));
     node.assert_refuses("--dir other rotate-keys --signing", "has another root key");
     node.assert_refuses("export 1 --out x", "lacks the keys of key set 2");
     node.assert_refuses("rotate-keys", "replace them with --signing");

@@ -105,6 +105,19 @@ fn a_backup_of_either_database_restores_into_both_and_the_replaced_data_is_kept(
     assert!(node.type_in("restored").contains("the activation code of installation 1 is void"));
 }
 
+#[tokio::test]
+#[ignore = "needs scripts/with-postgres"]
+async fn a_restore_is_refused_while_another_machine_serves_but_not_for_the_session_of_a_dead_one() {
+    let node = TestLicenseNode::open();
+    node.type_in("backup backup.db");
+    node.shell("cp -a office second");
+    let server = node.serve();
+    node.assert_refuses("--dir second restore backup.db", "stop each `license-node serve`");
+    drop(server);
+    let _lingering = node.execute("ROLLBACK").await;
+    node.type_in("--dir second restore backup.db");
+}
+
 #[track_caller]
 fn wait_for_answer(address: SocketAddr, request: &str, expected: &str) {
     let deadline = Instant::now() + Duration::from_secs(30);
