@@ -144,6 +144,23 @@ tests:
         eval_time: 22m
         exp_samples: []
 
+  - name: a daily backup fails, and is repeated by hand
+    interval: 1m
+    input_series:
+      - { series: 'up{job="license-node",instance="a"}', values: '1x120' }
+      - { series: 'license_node_backup_age_seconds{job="license-node",instance="a"}', values: '126000+60x100 0+60x20' }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 59m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 95m
+        exp_samples:
+          - { labels: '{alertname="LicenseNodeBackupOverdue"}', value: 1 }
+      - expr: *firing
+        eval_time: 105m
+        exp_samples: []
+
   - name: two servers report the same support cases
     interval: 1m
     input_series:

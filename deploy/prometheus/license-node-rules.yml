@@ -91,6 +91,14 @@ groups:
         annotations:
           runbook: docs/license-node-install.md#licensenodecertificateexpires
           summary: "The certificate of {{ $labels.instance }} for {{ $labels.use }} expires soon"
+      - alert: LicenseNodeBackupOverdue
+        # Backups are daily. After a downtime, the timer needs some minutes to make up for one.
+        expr: max by (job) (license_node_backup_age_seconds) > 36 * 3600
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/license-node-install.md#licensenodebackupoverdue
+          summary: "The License Node's database has had no backup for {{ $value | humanizeDuration }}"
       - alert: LicenseNodeClustersSilent
         expr: max by (job) (license_node_clusters_silent) > 0
         for: 1h

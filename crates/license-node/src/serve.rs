@@ -231,6 +231,10 @@ fn metrics_router(log: LogQueue) -> anyhow::Result<Router> {
         "license_node_office_requests_total",
         "Requests for the API and the pages, by HTTP status."
     );
+    metrics::describe_gauge!(
+        "license_node_backup_age_seconds",
+        "Time since the last backup, or without one since a server first ran."
+    );
     metrics::describe_gauge!("license_node_clusters_flagged", "Clusters with a flag.");
     metrics::describe_gauge!("license_node_ready", "0 while this check of /readyz fails.");
     metrics::describe_gauge!("leasehold_dependency_failing", "1 while the log can't be written.");

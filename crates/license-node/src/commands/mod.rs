@@ -16,13 +16,13 @@ mod tokens;
 mod usage;
 
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 
 use crate::file;
 use crate::office::Office;
-use crate::store::VendorDatabase;
+use crate::store::{VendorDatabase, jobs};
 
 /// The folder with the vendor's database and keys.
 #[derive(Args)]
@@ -122,7 +122,8 @@ pub(crate) enum OfficeCommand {
     Silent(listing::ListOptions),
     /// Copies the database, as it is now, to a file. The keys are not in it: copy their folder.
     Backup {
-        /// The new file.
+        /// The new file. Or a folder, which then keeps one backup of this database for each day of
+        /// the month.
         to: PathBuf,
     },
 }
@@ -174,10 +175,21 @@ async fn dispatch(
         OfficeCommand::Link(options) => people::print_link(office, options, out).await?,
         OfficeCommand::Token(command) => tokens::run(office, command, out).await?,
         OfficeCommand::Silent(options) => return clusters::list_silent(office, options, out).await,
-        OfficeCommand::Backup { to } => {
-            office.store.back_up(to).await?;
-            writeln!(out, "copied to {}", to.display())?;
-        }
+        OfficeCommand::Backup { to } => back_up(office, to, out).await?,
     }
     Ok(OfficeOutcome::Done)
+}
+
+async fn back_up(office: &Office, to: &Path, out: &mut impl Write) -> anyhow::Result<()> {
+    let path = office.store.back_up(to).await?;
+    let recorded = async {
+        let mut transaction = office.store.write(&office.actor).await?;
+        jobs::record_backup(&mut transaction).await?;
+        transaction.commit().await
+    };
+    // The backup of a read-only replica, or from a full disk, is still a good one.
+    if let Err(error) = recorded.await {
+        writeln!(std::io::stderr(), "warning: the backup's time is not recorded: {error:#}")?;
+    }
+    Ok(writeln!(out, "copied to {}", path.display())?)
 }

@@ -53,6 +53,7 @@ impl Monitor {
         let mut transaction = self.store.write(SERVER_ACTOR).await?;
         // The heartbeat shows that a server is running. Gaps between heartbeats are the downtime.
         jobs::record_heartbeat(&mut transaction).await?;
+        jobs::expect_backups(&mut transaction).await?;
         // The daily log is the job `silent`. Only one server gets its lock each day.
         let is_daily_log_due = jobs::try_lock(&mut transaction, "silent", DAY_S).await?;
         transaction.commit().await?;
@@ -61,7 +62,9 @@ impl Monitor {
         let silent_clusters = silent_clusters(&mut snapshot, self.silent_after_s).await?;
         let undelivered = events::count_undelivered(&mut snapshot).await?;
         let flagged = flags::count_clusters(&mut snapshot).await?;
+        let backup = jobs::backup_age(&mut snapshot).await?;
         drop(snapshot);
+        metrics::gauge!("license_node_backup_age_seconds").set(backup.age_s as f64);
         metrics::gauge!("license_node_clusters_flagged").set(flagged as f64);
         metrics::gauge!("license_node_events_undelivered").set(undelivered as f64);
         metrics::gauge!("license_node_clusters_silent").set(silent_clusters.len() as f64);

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use jiff::Timestamp;
+use sha2::{Digest as _, Sha256};
 use sqlx::Connection as _;
 
 use super::copy::copy_all;
@@ -27,7 +28,7 @@ use super::{
 };
 use crate::calendar::{Month, timestamp};
 use crate::event::Activity;
-use crate::{file, vault};
+use crate::{file, text, vault};
 
 /// The files that SQLite keeps next to a database.
 const SIDE_FILES: [&str; 3] = ["-wal", "-shm", "-journal"];
@@ -49,10 +50,37 @@ pub(crate) struct DatabaseRestoreSummary {
 }
 
 impl VendorDatabase {
-    /// Writes a consistent snapshot of the database to `to`, which must not exist. The file gets
-    /// that name only when it is complete.
-    pub(crate) async fn back_up(&self, to: &Path) -> anyhow::Result<()> {
+    /// Writes a consistent snapshot of the database to a new file, or to today's file in a
+    /// folder. Returns the file.
+    pub(crate) async fn back_up(&self, to: &Path) -> anyhow::Result<PathBuf> {
+        if to.is_dir() {
+            let path = to.join(self.daily_backup_name().await?);
+            self.write_backup(&path).await?;
+            file::give_to_folder_owner(&path)?;
+            return Ok(path);
+        }
         ensure!(!to.exists(), "{} exists already: choose another file", to.display());
+        self.write_backup(to).await?;
+        Ok(to.to_owned())
+    }
+
+    /// Returns a name such as `day-07-5f3a9c1e.db`, which repeats after a month.
+    ///
+    /// Its id comes from the first event. So it survives moves and restores, but differs in a
+    /// database that was set up anew, even with the same keys. A database from before version 0.3
+    /// may have customers, but no event yet.
+    async fn daily_backup_name(&self) -> anyhow::Result<String> {
+        let query = sqlx::query_scalar(
+            "SELECT coalesce((SELECT key || happened_at FROM events ORDER BY number LIMIT 1), \
+             (SELECT name FROM customers ORDER BY id LIMIT 1), '')",
+        );
+        let origin: String = query.fetch_one(&mut *self.read().await?).await?;
+        let id = text::hex(&Sha256::digest(origin)[..4]);
+        Ok(format!("day-{}-{id}.db", Timestamp::now().strftime("%d")))
+    }
+
+    /// The file gets the name `to` only when it is complete.
+    async fn write_backup(&self, to: &Path) -> anyhow::Result<()> {
         let partial_path = path_with_suffix(to, ".part");
         file::remove_best_effort(&partial_path);
         let copy_result =

@@ -4,6 +4,7 @@
 //! * A named job is a lock with an expiry, so only one instance runs the job in each interval.
 //! * Each instance records a heartbeat. A long gap between heartbeats is downtime, in which no
 //!   cluster could report. Downtimes are stored in the table `absences`.
+//! * Each backup records its time, so that all instances know its age.
 
 use super::{Connection, WriteTransaction};
 use crate::calendar::now_s;
@@ -77,4 +78,36 @@ async fn current_downtime(connection: &mut Connection) -> anyhow::Result<Option<
         }
         _ => Ok(None),
     }
+}
+
+/// For how long the database has had no backup.
+pub(crate) struct BackupAge {
+    /// The Unix time of the last backup.
+    pub(crate) last_at: Option<i64>,
+    /// Without a backup, this counts from the first [`expect_backups`].
+    pub(crate) age_s: i64,
+}
+
+/// Starts the clock for the first backup, unless it runs already.
+pub(crate) async fn expect_backups(transaction: &mut WriteTransaction) -> anyhow::Result<()> {
+    let sql = "INSERT INTO jobs VALUES ('backups expected', $1) ON CONFLICT DO NOTHING";
+    sqlx::query(sql).bind(now_s()).execute(&mut **transaction).await?;
+    Ok(())
+}
+
+pub(crate) async fn record_backup(transaction: &mut WriteTransaction) -> anyhow::Result<()> {
+    let sql =
+        "INSERT INTO jobs VALUES ('backup', $1) ON CONFLICT (name) DO UPDATE SET last_run = $1";
+    sqlx::query(sql).bind(now_s()).execute(&mut **transaction).await?;
+    Ok(())
+}
+
+pub(crate) async fn backup_age(connection: &mut Connection) -> anyhow::Result<BackupAge> {
+    let last_run = |name: &'static str| {
+        sqlx::query_scalar("SELECT last_run FROM jobs WHERE name = $1").bind(name)
+    };
+    let last_at: Option<i64> = last_run("backup").fetch_optional(&mut *connection).await?;
+    let expected_at = last_run("backups expected").fetch_optional(connection).await?;
+    let age_s = last_at.or(expected_at).map_or(0, |since| (now_s() - since).max(0));
+    Ok(BackupAge { last_at, age_s })
 }

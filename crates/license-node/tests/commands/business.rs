@@ -13,6 +13,7 @@ use rustix::fs::{CWD, Mode, mkfifoat};
 use sqlx::{Connection as _, SqliteConnection};
 
 use crate::fixture::TestLicenseNode;
+use crate::postgres::wait_for_answer;
 
 #[test]
 fn an_order_prints_gains_losses_and_ignored_keys() {
@@ -118,6 +119,44 @@ async fn a_database_that_another_program_has_open_is_not_replaced() {
     assert!(!node.path("office/license-node.db.restoring").exists());
     other.close().await.unwrap();
     node.run(&["restore", "backup.db"]);
+}
+
+#[test]
+fn a_database_that_is_set_up_anew_leaves_the_daily_backups_of_the_lost_one() {
+    let node = TestLicenseNode::open();
+    node.shell("mkdir backups anew; cp -a office/keys anew");
+    let back_up = |folder: &str| {
+        let printed = node.type_in(&format!("--dir {folder} backup backups"));
+        printed.trim().trim_start_matches("copied to ").to_owned()
+    };
+    let lost = back_up("office");
+    node.type_in("--dir anew init --if-needed");
+    back_up("anew");
+    node.type_in("--dir anew customer keep Bank --contact Ada");
+    back_up("anew");
+    assert!(node.type_in(&format!("--dir anew restore {lost}")).contains("newest order is first"));
+    // The restored database continues the lost one's files. The day may have changed.
+    assert_eq!(back_up("anew").rsplit('-').next(), lost.rsplit('-').next());
+}
+
+#[tokio::test]
+async fn a_metric_has_the_time_without_a_backup() {
+    let node = TestLicenseNode::open();
+    let assert_age_begins_with = |digits: &str| {
+        let metrics = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let serve = ["serve", "--listen=127.0.0.1:0", &format!("--metrics={metrics}")];
+        let _server = node.start(node.command(&serve));
+        let expected = format!("\nlicense_node_backup_age_seconds {digits}");
+        wait_for_answer(metrics, "GET /metrics", &expected);
+    };
+    let let_time_pass = "UPDATE jobs SET last_run = last_run - 777000";
+    assert_age_begins_with("");
+    let _database = node.execute(let_time_pass).await;
+    node.assert_refuses("backup missing/backup.db", "can't be written");
+    assert_age_begins_with("777");
+    node.type_in("backup backup.db");
+    let _database = node.execute(let_time_pass).await;
+    assert_age_begins_with("777");
 }
 
 /// Returns the database that a restore has replaced and preserved.

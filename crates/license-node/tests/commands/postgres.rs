@@ -119,7 +119,7 @@ async fn a_restore_is_refused_while_another_machine_serves_but_not_for_the_sessi
 }
 
 #[track_caller]
-fn wait_for_answer(address: SocketAddr, request: &str, expected: &str) {
+pub(crate) fn wait_for_answer(address: SocketAddr, request: &str, expected: &str) {
     let deadline = Instant::now() + Duration::from_secs(30);
     let mut answer = String::new();
     while !answer.contains(expected) {

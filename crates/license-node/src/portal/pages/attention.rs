@@ -6,9 +6,10 @@ use super::cells::{count_cell, installation_cell, sentence, text_cell, time_cell
 use super::customers::search_form;
 use super::statements;
 use super::visit::Visit;
-use crate::calendar::{DAY_S, add_days, days_between, now_s, today};
+use crate::calendar::{DAY_S, add_days, days_between, now_s, timestamp, today};
 use crate::notices::contracts::{FIRST_NOTICE_DAYS, without_successor};
 use crate::notices::silence::SILENT_AFTER_S;
+use crate::store::jobs::{self, BackupAge};
 use crate::store::search::{self, ContractEnd, EventScope, FEW_DAYS_LEFT, PAGE_ROWS};
 use crate::store::{Connection, unknown_clusters};
 use crate::text::join;
@@ -53,12 +54,34 @@ pub(super) async fn page(visit: &Visit) -> anyhow::Result<Page> {
             sections.push(Section::new(heading, [Block::Note(advice.into()), Block::Table(table)]));
         }
     }
-    if sections.is_empty() {
+    let backup = jobs::backup_age(&mut snapshot).await?;
+    if sections.is_empty() && backup.age_s <= BACKUP_OVERDUE_S {
         let text = "No cluster is silent or flagged, and no contract ends soon.";
         sections.push(Section::new("Nothing needs attention", [Block::notice(Tone::Good, text)]));
     }
+    sections.push(backup_section(&backup));
     sections.insert(0, Section::new("Find a customer", [search_form(visit)]));
     Ok(Page::new("What needs attention", sections))
+}
+
+/// A daily backup is half a day late. The alert `LicenseNodeBackupOverdue` has the same limit.
+const BACKUP_OVERDUE_S: i64 = 36 * 3_600;
+
+fn backup_section(backup: &BackupAge) -> Section {
+    let text = match backup.last_at {
+        Some(last_at) => format!(
+            "The last backup is {} h old, from {}.",
+            backup.age_s / 3_600,
+            timestamp(last_at).strftime("%Y-%m-%d %H:%M UTC")
+        ),
+        None => "No backup is recorded yet.".to_owned(),
+    };
+    let block = if backup.age_s > BACKUP_OVERDUE_S {
+        Block::notice(Tone::Warn, format!("{text} Check the job `license-node-backup`."))
+    } else {
+        Block::text(text)
+    };
+    Section::new("Database backup", [block])
 }
 
 pub(super) async fn events_page(visit: &Visit) -> anyhow::Result<Page> {
