@@ -126,7 +126,7 @@ pub(crate) struct CheckoutMoves {
     live_epochs: BTreeMap<NodeId, Epoch>,
     /// *Superseded* lines, and when to return them. Their units arrived here after the checkout had
     /// already been given a substitute.
-    superseded: VecDeque<(Moment, Vec<ReceiptLine>)>,
+    superseded: VecDeque<(Moment, CheckoutId, Vec<ReceiptLine>)>,
     /// Checkouts that were renewed without stating the receipt's age, so they may have ended long
     /// ago. Each is remembered for one checkout TTL: see `Grantor::should_defer_reclaim`.
     pub(crate) receipts_without_age: ExpiringCheckoutSet,
@@ -259,19 +259,32 @@ impl CheckoutMoves {
     /// When the next request must be answered, or the next superseded line returned.
     pub(crate) fn next_deadline(&self) -> Option<Moment> {
         let first_move = self.index.deadlines.first().map(|(at, _)| *at);
-        let superseded = self.superseded.front().map(|(at, _)| *at);
+        let superseded = self.superseded.front().map(|(at, ..)| *at);
         first_move.into_iter().chain(superseded).min()
     }
 
     /// Records that the checkout for which these lines came already runs on other units. No engine
     /// uses these lines from `at` on.
-    pub(crate) fn supersede(&mut self, at: Moment, lines: Vec<ReceiptLine>) {
-        self.superseded.push_back((at, lines));
+    pub(crate) fn supersede(&mut self, at: Moment, id: CheckoutId, lines: Vec<ReceiptLine>) {
+        self.superseded.push_back((at, id, lines));
+    }
+
+    /// Takes superseded lines of this receipt's checkout, if they have all the units that it names.
+    pub(crate) fn take_superseded_for(&mut self, receipt: &Receipt) -> Option<Vec<ReceiptLine>> {
+        let units_by_pool = |lines: &[ReceiptLine]| {
+            let mut units: Vec<_> = lines.iter().map(|line| (line.pool, line.units)).collect();
+            units.sort_unstable();
+            units
+        };
+        let index = self.superseded.iter().position(|(_, id, lines)| {
+            *id == receipt.checkout && units_by_pool(lines) == units_by_pool(&receipt.lines)
+        })?;
+        self.superseded.remove(index).map(|(.., lines)| lines)
     }
 
     /// Superseded lines that no engine uses any longer.
     pub(crate) fn take_superseded(&mut self, now: Moment) -> Option<Vec<ReceiptLine>> {
-        let (_, lines) = self.superseded.pop_front_if(|(at, _)| *at <= now)?;
+        let (.., lines) = self.superseded.pop_front_if(|(at, ..)| *at <= now)?;
         Some(lines)
     }
 

@@ -350,8 +350,20 @@ impl Grantor {
         // a substitute. But the engine may not have its new receipt yet, and may still rely on
         // these lines. So hold them until the old receipt has expired.
         if !lines.is_empty() {
-            self.moves.supersede(self.catalog.held_until(now.steady), lines);
+            self.moves.supersede(self.catalog.held_until(now.steady), id, lines);
         }
+    }
+
+    /// Lets a checkout run here again, on its superseded lines, if its substitute has left for another
+    /// node. An engine that never got the substitute's receipt still has one that leads to these lines.
+    pub(crate) fn resume_on_superseded_lines(&mut self, now: Now, receipt: &Receipt) -> bool {
+        let id = receipt.checkout;
+        if self.checkouts.get(id).is_some() || !self.outgoing_moves.departed.contains(id) {
+            return false;
+        }
+        let Some(lines) = self.moves.take_superseded_for(receipt) else { return false };
+        self.on_units_arrived(now, id, receipt.tag, lines);
+        true
     }
 
     /// Releases superseded units, once the old receipts of their checkouts have expired.
@@ -383,7 +395,7 @@ impl Grantor {
             // The engine may still rely on those that came with the checkout.
             let (bound, own): (Vec<_>, Vec<_>) =
                 arrived.into_iter().partition(|line| self.balances.is_bound(line.allocation));
-            self.moves.supersede(self.catalog.held_until(now.steady), bound);
+            self.moves.supersede(self.catalog.held_until(now.steady), id, bound);
             own.iter().for_each(|line| self.release_line(now, line));
             self.abort_move(id, &DenialKind::NotReady.into());
             return;
@@ -477,11 +489,11 @@ impl Grantor {
     /// but did not.
     pub(crate) fn end_moves_without_units(&mut self, now: Now, reclaims: &[CheckoutId]) {
         for id in reclaims {
-            let is_lost = self
-                .moves
-                .get(*id)
-                .is_some_and(|checkout_move| checkout_move.phase == MovePhase::Arriving);
-            if is_lost {
+            let arriving =
+                self.moves.get(*id).filter(|waiting| waiting.phase == MovePhase::Arriving);
+            if let Some(receipt) = arriving.map(|waiting| waiting.receipt.clone())
+                && !self.resume_on_superseded_lines(now, &receipt)
+            {
                 self.finish_move_as_ended(now, *id);
             }
         }

@@ -7,10 +7,13 @@
 //! and a manual clock.
 
 use super::harness::*;
+use crate::grantor::calls::hand_over::to_allocation_lines;
 use crate::grantor::message::{GrantorResponse, HandOverOutcome, PeerRequest};
 use crate::id::{Epoch, NodeId};
+use crate::ledger::command::AllocationAction;
 use crate::ledger::tests::fixture::*;
 use crate::receipt::ReceiptLine;
+use crate::tenants::CallTag;
 use crate::units::Units;
 
 /// After a restart, a grantor does not know the calls of its earlier epochs, so it can't say that
@@ -86,4 +89,32 @@ fn headroom_is_not_drawn_from_one_pool_and_returned_from_another() {
         fixture.advance(100);
         assert_eq!(operation_count(&fixture), settled_count, "no units are drawn or returned");
     }
+}
+
+/// Regression: a call got a substitute just before its own units arrived, and then the substitute moved
+/// on. The engine had missed both answers, and its first receipt got `ReceiptExpired`.
+#[test]
+fn a_call_continues_on_its_own_units_if_its_substitute_has_moved_on() {
+    let mut fixture = GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 10)])]);
+    let allocation = fixture.draw_at(2, FIRST_POOL, 1);
+    let epoch = newest_epoch(&fixture.replica.ledger, 2);
+    let lines = [ReceiptLine { pool: FIRST_POOL, allocation, units: Units::from(1) }];
+    let receipt = make_receipt(2, epoch, 1, &lines);
+    let id = decode_receipt(&receipt).checkout;
+    fixture.renew(&receipt, 10_000);
+    fixture.answer_hand_over(id, None);
+    let late_hand_over = AllocationAction::HandOver {
+        checkout: id,
+        to: NodeId(1),
+        lines: to_allocation_lines(&lines),
+        tag: CallTag::default(),
+    };
+    apply_next_operation(&mut fixture.replica.ledger, 2, &[late_hand_over]);
+    fixture.advance(1_500);
+    let moved = fixture.hand_over(&receipt, 2);
+    assert_eq!(fixture.answer(moved), Some(&GrantorResponse::HandOver(HandOverOutcome::Moved)));
+
+    let ticket = fixture.renew(&receipt, 12_000);
+    let answer = fixture.answer(ticket);
+    assert!(matches!(answer, Some(GrantorResponse::Renewed { .. })), "{answer:?}");
 }
