@@ -145,6 +145,12 @@ impl DenialKind {
     }
 }
 
+impl Denial {
+    fn idle_units(&self) -> u64 {
+        self.units_entitled.saturating_sub(self.units_in_use.saturating_add(self.units_frozen))
+    }
+}
+
 impl InvalidRequestField {
     #[must_use]
     pub fn new(field: &'static str, expected: &'static str) -> Self {
@@ -344,16 +350,14 @@ impl Grantor {
         let usable = self.pools_for(&line.feature, scope);
         let free = self.grantable_in_pools(&usable) + self.grantable_in_pools(&foreign);
         let denial = exhausted_denial(&line.feature, breakdown, free);
-        let unused = denial
-            .units_entitled
-            .saturating_sub(denial.units_in_use.saturating_add(denial.units_frozen));
-        let is_reserved =
-            !foreign.is_empty() && unused >= line.units && self.operations.is_scarce(&usable);
+        let is_reserved = !foreign.is_empty()
+            && denial.idle_units() >= line.units
+            && self.operations.is_scarce(&usable);
         Denial { rule: is_reserved.then_some(PolicyRule::ReservedForOthers), ..denial }
     }
 
     /// The denial for a request that has timed out although units may exist. They are still on
-    /// their way here, or went to earlier requests. If only a slow commit is missing, a no-wait request
+    /// their way here, or went to earlier requests. If only commits are missing, a no-wait request
     /// gets `NotReady`, so that its engine tries again.
     fn timeout_denial(&self, now: Now, waiter: &Waiter) -> Denial {
         let missing_line = waiter.lines.iter().find(|line| {
@@ -369,8 +373,10 @@ impl Grantor {
             Some(AllocationResult::Fulfilled) if waiter.is_no_wait => {
                 return DenialKind::NotReady.into();
             }
-            Some(AllocationResult::Recalling(_))
-                if waiter.is_no_wait && self.operations.is_delayed(now.steady) =>
+            Some(AllocationResult::Recalling(breakdown))
+                if waiter.is_no_wait
+                    && (self.operations.is_delayed(now.steady)
+                        || self.are_units_coming(line, waiter.scope, *breakdown)) =>
             {
                 return DenialKind::NotReady.into();
             }
@@ -382,6 +388,17 @@ impl Grantor {
             Some(AllocationResult::Fulfilled) | None => UnitBreakdown::default(),
         };
         self.shortage_denial(line, waiter.scope, UnitBreakdown { entitled, ..breakdown })
+    }
+
+    /// Whether the leader knows of enough idle units that nothing keeps from this line.
+    fn are_units_coming(
+        &self,
+        line: &FeatureUnits,
+        scope: PoolScope,
+        breakdown: UnitBreakdown,
+    ) -> bool {
+        let denial = self.shortage_denial(line, scope, breakdown);
+        !breakdown.has_silent_holder && denial.rule.is_none() && denial.idle_units() >= line.units
     }
 
     /// After a catalog change, denies the waiting requests that no license set can satisfy anymore.
