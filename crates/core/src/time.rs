@@ -252,6 +252,12 @@ impl Timings {
         u64::try_from(scaled.div_ceil(u128::from(PPM))).unwrap_or(u64::MAX)
     }
 
+    /// How much time may have passed while a slow clock counted `measured_ms`. Rounded down.
+    pub(crate) fn longest_true_ms(&self, measured_ms: u64) -> u64 {
+        let rate = u128::from(PPM.saturating_sub(self.clock_drift_ppm).max(1));
+        u64::try_from(u128::from(measured_ms) * u128::from(PPM) / rate).unwrap_or(u64::MAX)
+    }
+
     /// The TTL to send to an engine, if its units are safe for `duration_ms`. Rounded down. The
     /// engine itself subtracts [`ENGINE_DRIFT_PPM`] (1 %) for the drift of its clock, so only the
     /// part of ρ above that is subtracted here.

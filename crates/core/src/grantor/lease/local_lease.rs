@@ -242,10 +242,9 @@ impl MissedTime {
 
 /// Whether more time has passed on the wall clock than the steady clock and its errors explain.
 fn was_steady_clock_paused(past: Now, now: Now, timings: &Timings) -> bool {
-    let wall_ms = now.wall_ms.saturating_sub(past.wall_ms);
-    let elapsed_ms = timings.extend_for_drift(now.steady.since(past.steady));
-    let explained_ms = elapsed_ms.saturating_add(timings.margin_ms);
-    wall_ms > i64::try_from(explained_ms).unwrap_or(i64::MAX)
+    let wall_ms = u64::try_from(now.wall_ms.saturating_sub(past.wall_ms)).unwrap_or(0);
+    wall_ms
+        > timings.longest_true_ms(now.steady.since(past.steady)).saturating_add(timings.margin_ms)
 }
 
 #[cfg(test)]
@@ -394,5 +393,13 @@ mod tests {
             may_grant = lease.may_grant(now, &timings);
         }
         assert!(!may_grant);
+    }
+
+    #[test]
+    fn a_clock_that_is_as_slow_as_allowed_was_not_paused() {
+        let four_hours_later = |steady_ms| Now { steady: Moment(steady_ms), ..at(14_400_000) };
+        let timings = Timings::default();
+        assert!(!was_steady_clock_paused(at(0), four_hours_later(14_256_000), &timings));
+        assert!(was_steady_clock_paused(at(0), four_hours_later(14_255_000), &timings));
     }
 }
