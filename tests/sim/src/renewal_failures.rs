@@ -133,12 +133,7 @@ impl SimWorld {
     ) -> Option<&'static str> {
         let EngineStage::Licensed(licensed) = &self.engines[engine].stage else { return None };
         let receipt = licensed.content.as_ref()?;
-        let moved_at = self.moved_at.get(&receipt.checkout).copied();
-        // A late renewal at another node may have begun a hand-over that is not committed yet.
-        let leaving_since = self.machines[machine].process.and_then(|process| {
-            self.processes[process].hand_over_asked_at.get(&receipt.checkout).copied()
-        });
-        if moved_at.max(leaving_since).is_some_and(|at| at + MOVE_TIMEOUT > from) {
+        if self.was_moving(machine, receipt, from) {
             return Some(MOVING);
         }
         let asked_at = from.max(self.now.saturating_sub(REQUEST_TIMEOUT));
@@ -147,7 +142,8 @@ impl SimWorld {
         // the last quarter of a lifetime.
         let has_time = 4 * age_ms <= 3 * self.plan.timings.checkout_ttl_ms;
         let must_wait = has_time && self.needs_to_borrow(machine, receipt);
-        let had_lease = self.connected_at.get(&receipt.epoch) >= Some(&asked_at);
+        let had_lease = self.connected_at.get(&receipt.epoch) >= Some(&asked_at)
+            || self.raft.ledger.connected_leases().any(|(_, lease)| lease.epoch == receipt.epoch);
         let here = self.machines[machine].node;
         let has_second_copy = self.has_second_copy(here, receipt);
         match self.dry_run_reclaim(here, receipt)? {
@@ -156,6 +152,11 @@ impl SimWorld {
             }
             ActionOutcome::Done if self.is_too_slow(2, 0) => Some(NETWORK_TOO_SLOW),
             ActionOutcome::Done if has_second_copy => Some(SECOND_COPY),
+            // An earlier partition has frozen the units. But a node sends no reclaims for a silent node
+            // with a lease, so the call waits as all others of that node do.
+            ActionOutcome::Done if had_lease && receipt.node != here => {
+                self.explain_hand_over_failure(receipt.node, machine, from, receipt, has_time)
+            }
             ActionOutcome::LiveAt { node } if node != here && has_second_copy => Some(SECOND_COPY),
             ActionOutcome::LiveAt { node } => {
                 self.explain_hand_over_failure(node, machine, from, receipt, has_time)
@@ -192,6 +193,15 @@ impl SimWorld {
             | ActionOutcome::Merged { .. }
             | ActionOutcome::Refused(_) => None,
         }
+    }
+
+    fn was_moving(&self, machine: MachineIndex, receipt: &Receipt, from: TrueTime) -> bool {
+        let moved_at = self.moved_at.get(&receipt.checkout).copied();
+        // A late renewal at another node may have begun a hand-over that is not committed yet.
+        let leaving_since = self.machines[machine].process.and_then(|process| {
+            self.processes[process].hand_over_asked_at.get(&receipt.checkout).copied()
+        });
+        moved_at.max(leaving_since).is_some_and(|at| at + MOVE_TIMEOUT > from)
     }
 
     /// Why `machine` could not get a checkout from `holder`, whose lease is live.
@@ -404,10 +414,12 @@ impl SimWorld {
         let at_ms = self.now / MS;
         let description =
             format!("engine {engine} at {at_ms} ms, {cause}: {}", attempts.join(", "));
-        let is_due_to_autonomy = licensed
-            .failed_renewals
-            .iter()
-            .any(|failure| failure.explanation == WITHHELD_FOR_AUTONOMY);
+        // A node's own recovery explains its failures first, so the ledger is asked once more.
+        let last_obstacles = (0..self.machines.len())
+            .filter_map(|machine| self.explain_move_failure(engine, machine, self.now));
+        let failures = licensed.failed_renewals.iter().map(|failure| failure.explanation);
+        let is_due_to_autonomy =
+            failures.chain(last_obstacles).any(|obstacle| obstacle == WITHHELD_FOR_AUTONOMY);
         self.event_counts.count(&format!("call lost: {explanation}"));
         if explanation == NOT_ATTEMPTED {
             self.record_violation(format!(

@@ -21,6 +21,15 @@ fn no_unit_is_granted_twice_and_all_clusters_recover() {
     require_success(&run_many(0..seeds, &|_, _| {}));
 }
 
+/// Each has a sequence of faults that fewer than one seed in 10,000 has.
+#[test]
+fn rare_histories_break_no_rule() {
+    for seed in [27_286, 34_447, 39_370, 53_292, 55_679, 64_919, 71_666, 76_128, 78_831] {
+        let failures = run_many(seed..seed + 1, &|_, _| {}).failures;
+        assert_eq!(failures.first().map(SeedReport::describe_failure), None);
+    }
+}
+
 #[test]
 fn caps_reservations_and_evictions_hold_under_all_faults() {
     require_success(&run_tenants_many(0..TENANT_SEEDS, &|_, _| {}));
