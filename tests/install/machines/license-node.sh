@@ -128,7 +128,7 @@ check_database_outage() {
 expect_order_in_backup() {
     expect_private vendor license-node /var/backups/license-node
     # shellcheck disable=SC2016 # the machine expands it
-    mentions "its newest order is PO-1" on vendor sh -ec 'set -- /var/backups/license-node/day-*.db
+    mentions "its newest order is PO-1" on vendor sh -ec 'set -- /var/backups/license-node/day-??.db
         license-node --dir "$(mktemp -d)" restore "$1"; rm "$@"' || fail "the backup lacks the order"
 }
 

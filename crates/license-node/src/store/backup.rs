@@ -54,9 +54,11 @@ impl VendorDatabase {
     /// folder. Returns the file.
     pub(crate) async fn back_up(&self, to: &Path) -> anyhow::Result<PathBuf> {
         if to.is_dir() {
-            let path = to.join(self.daily_backup_name().await?);
+            let day = Timestamp::now().strftime("day-%d").to_string();
+            let path = to.join(format!("{day}-{}.db", self.backup_id().await?));
             self.write_backup(&path).await?;
             file::give_to_folder_owner(&path)?;
+            add_second_name(&path, &to.join(format!("{day}.db")))?;
             return Ok(path);
         }
         ensure!(!to.exists(), "{} exists already: choose another file", to.display());
@@ -64,19 +66,18 @@ impl VendorDatabase {
         Ok(to.to_owned())
     }
 
-    /// Returns a name such as `day-07-5f3a9c1e.db`, which repeats after a month.
+    /// The id in a name such as `day-07-5f3a9c1e.db`.
     ///
-    /// Its id comes from the first event. So it survives moves and restores, but differs in a
+    /// It comes from the first event. So it survives moves and restores, but differs in a
     /// database that was set up anew, even with the same keys. A database from before version 0.3
     /// may have customers, but no event yet.
-    async fn daily_backup_name(&self) -> anyhow::Result<String> {
+    async fn backup_id(&self) -> anyhow::Result<String> {
         let query = sqlx::query_scalar(
             "SELECT coalesce((SELECT key || happened_at FROM events ORDER BY number LIMIT 1), \
              (SELECT name FROM customers ORDER BY id LIMIT 1), '')",
         );
         let origin: String = query.fetch_one(&mut *self.read().await?).await?;
-        let id = text::hex(&Sha256::digest(origin)[..4]);
-        Ok(format!("day-{}-{id}.db", Timestamp::now().strftime("%d")))
+        Ok(text::hex(&Sha256::digest(origin)[..4]))
     }
 
     /// The file gets the name `to` only when it is complete.
@@ -162,6 +163,17 @@ pub(crate) async fn restore(
     let summary = restored.await;
     remove_with_side_files(&staged_path);
     summary
+}
+
+/// Makes `name` a hard link to a backup, for scripts that don't know the id. Some network file systems
+/// need a copy.
+fn add_second_name(backup: &Path, name: &Path) -> anyhow::Result<()> {
+    let partial_path = path_with_suffix(name, ".part");
+    file::remove_best_effort(&partial_path);
+    fs::hard_link(backup, &partial_path)
+        .or_else(|_| fs::copy(backup, &partial_path).map(drop))
+        .and_then(|()| fs::rename(&partial_path, name))
+        .with_context(|| format!("{} can't be written", name.display()))
 }
 
 /// Fails if the database is lost or damaged.
