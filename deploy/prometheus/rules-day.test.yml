@@ -22,6 +22,23 @@ tests:
         exp_samples:
           - { labels: 'ALERTS{alertname="LeaseholdOverrideForgotten",alertstate="firing",severity="warning",job="leasehold"}', value: 1 }
 
+  - name: LeaseholdBackupFileOld, after two days, until the next backup
+    interval: 5m
+    input_series:
+      - { series: 'leasehold_server_is_leader{job="leasehold",instance="west"}', values: '1x80' }
+      - { series: 'leasehold_backup_file_age_seconds{job="leasehold",instance="west"}', values: '169200+300x60 0+300x19' }
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 2h
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 4h
+        exp_samples:
+          - { labels: 'ALERTS{alertname="LeaseholdBackupFileOld",alertstate="firing",severity="warning",job="leasehold"}', value: 1 }
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 6h
+        exp_samples: []
+
   - name: LeaseholdCheckoutTooOld names the machine, and resolves with the check-in
     interval: 5m
     input_series:

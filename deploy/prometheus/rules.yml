@@ -171,6 +171,19 @@ groups:
           description: >-
             An operator drained a site, fenced a node, or changed a backup set. `leasehold status`
             names the order, the operator and the reason.
+      - alert: LeaseholdBackupFileOld
+        # A daily backup may fail once. After an upgrade, the hourly timer gets the time to save its first.
+        expr: >-
+          max by (job) (
+            leasehold_backup_file_age_seconds and on (job, instance) leasehold_server_is_leader == 1
+          ) > 172800
+        for: 2h
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/troubleshooting.md#leaseholdbackupfileold
+          summary: "No backup was saved for {{ $value | humanizeDuration }}"
+          description: >-
+            A restore would forget all changes since then. Check the job that runs `leasehold backup save`.
       - alert: LeaseholdUnitsWithheld
         expr: >-
           max by (job, member, member_site) (

@@ -254,6 +254,10 @@ def test_two_processes_have_one_node_id(three_sites, sign_in, tmp_path):
     leader, original = three_sites.leader(), three_sites.followers()[0]
     copy = Node(three_sites, original.id, tmp_path / "copy", f"{three_sites.network}.8")
     copy.configure()
+    # At an address of its own, the copy would find the original, and not start.
+    config = copy.folder / "node.toml"
+    address = original.address("peers")
+    config.write_text(config.read_text().replace("[node]", f'[node]\npeer_address = "{address}"'))
     original.stop()
     shutil.copytree(original.folder / "data", copy.folder / "data")
     original.start()
@@ -261,7 +265,7 @@ def test_two_processes_have_one_node_id(three_sites, sign_in, tmp_path):
     person = sign_in(leader, "viewer")
     copy.start("--moved")
     person.sees(f"A second process has asked for the lease of node {original.name}")
-    person.sees("Find and stop the copy")
+    person.sees("find and stop the copy")
     person.screenshot("incident-11-contested")
     person.follow(f"Open {original.name}")
     person.sees("node.contested", within="#events")

@@ -1,5 +1,6 @@
 //! The gRPC routes of the operators' API.
 
+use leasehold_node::salvage::JOURNAL_BYTES_MAX;
 use leasehold_wire::v1::admin_server::AdminServer;
 use leasehold_wire::v1::audit_server::AuditServer;
 use leasehold_wire::v1::certification_server::CertificationServer;
@@ -48,7 +49,10 @@ pub fn unguarded_routes(
         .add_service(RecoveryServer::new(recovery))
         .add_service(PoliciesServer::new(policy))
         .add_service(FailoverServer::new(failover))
-        .add_service(UsageServer::new(UsageService { context: context.clone() }))
+        .add_service(
+            UsageServer::new(UsageService { context: context.clone() })
+                .max_decoding_message_size(JOURNAL_BYTES_MAX),
+        )
         .add_service(AuditServer::new(AuditService { context: context.clone() }))
         .add_service(EnginesServer::new(EnginesService { context: context.clone() }))
         .add_service(TenantsServer::new(TenantsService { context: context.clone() }))

@@ -377,12 +377,20 @@ impl Consensus {
         )
     }
 
-    /// A member's address, as the newest membership in this node's log gives it.
+    /// A member's address, as the newest membership in this node's log or a redirect gives it.
     #[must_use]
     pub fn address(&self, node: NodeId) -> Option<String> {
         let metrics = self.inner.metrics.borrow_watched();
-        let peer = metrics.membership_config.membership().get_node(&node.0);
-        peer.map(|peer| peer.address.clone())
+        let recorded = metrics.membership_config.membership().get_node(&node.0)?;
+        let moved = self.inner.network.redirects.follow(node.0, recorded);
+        Some(moved.map_or_else(|| recorded.address.clone(), |peer| peer.address))
+    }
+
+    /// Sends this node's messages for a member to `address`, until the member's recorded address changes.
+    pub fn redirect(&self, node: NodeId, address: &str) {
+        let Some(recorded) = self.inner.quorum.peer(node.0) else { return };
+        tracing::info!(%node, address, "a member answers at a new address");
+        self.inner.network.redirects.insert(node.0, &recorded, address.to_owned());
     }
 
     /// The channel for Raft's messages to a member. A follower can use it to keep the connection

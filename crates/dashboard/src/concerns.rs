@@ -242,12 +242,6 @@ pub(crate) fn node_concerns(context: &PageContext, node: &v1::NodeStatus) -> Vec
 
 fn process_concerns(context: &PageContext, node: &v1::NodeStatus) -> Vec<Concern> {
     let mut concerns = Vec::new();
-    if node.is_contested {
-        let what = format!("A second process has asked for the lease of node {}.", node.name);
-        let advice = "That process grants nothing. Find and stop the copy, and never copy a data \
-                      directory. Then restart the node, which ends this alarm.";
-        concerns.push(Concern::new(Tone::Bad, what, advice));
-    }
     if let Some(sync_us) = node.disk_sync_us.filter(|us| *us >= SLOW_SYNC_US) {
         let what = format!(
             "The disk of {} is slow: a sync takes {}.",
@@ -446,15 +440,20 @@ fn warning_button(overview: &ClusterOverview, warning: &v1::StatusWarning) -> Op
         WarningKind::Address | WarningKind::Dependency => diagnostics_button(),
         WarningKind::Certificate
         | WarningKind::Clock
+        | WarningKind::Configuration
+        | WarningKind::LeaseContested
         | WarningKind::StartFlag
         | WarningKind::NodeFenced
         | WarningKind::NodeIsolated
         | WarningKind::RemovedNodeHoldsUnits => node_button(overview.node(warning.node_id)?),
         WarningKind::SiteDrained
         | WarningKind::SiteServedElsewhere
+        | WarningKind::SiteHoldsQuorum
+        | WarningKind::SplitBrain
         | WarningKind::SiteWithoutNodes
         | WarningKind::NoFaultTolerance => Button::link("Sites and nodes", "/nodes"),
         WarningKind::DataLost
+        | WarningKind::BackupOld
         | WarningKind::Sealed
         | WarningKind::Closed
         | WarningKind::Rehearsal

@@ -64,13 +64,7 @@ impl Certificates {
         let credentials = match (tls.files(), self.issuer.clone()) {
             (None, Some(issuer)) => {
                 let callers = if is_for_peers { Callers::Nodes } else { Callers::Clients };
-                let secret = issuer.file().to_owned();
-                let files = CredentialPaths {
-                    certificate_and_key: Some((secret.clone(), secret.clone())),
-                    ca: secret,
-                    revoked: tls.revoked.clone(),
-                    revoked_copy: None,
-                };
+                let files = paths_of_secret(&issuer, tls.revoked.clone());
                 self.find_or_open(files, Some(callers), |files| {
                     Credentials::from_issuer(issuer, callers, files)
                 })
@@ -191,6 +185,16 @@ impl Certificates {
         let suffix: Vec<char> = path.chars().rev().take(MAX_COPY_NAME_CHARS).collect();
         let suffix: String = suffix.into_iter().rev().collect();
         Some(self.data_dir.as_ref()?.join(format!("revoked{suffix}")))
+    }
+}
+
+pub(crate) fn paths_of_secret(issuer: &NodeIssuer, revoked: Option<PathBuf>) -> CredentialPaths {
+    let secret = issuer.file().to_owned();
+    CredentialPaths {
+        certificate_and_key: Some((secret.clone(), secret.clone())),
+        ca: secret,
+        revoked,
+        revoked_copy: None,
     }
 }
 

@@ -43,5 +43,7 @@ pub mod random;
 pub mod recovery;
 pub mod removal_signal;
 pub mod retry;
+pub mod salvage;
+pub mod secret_check;
 pub mod services;
 pub mod testing;

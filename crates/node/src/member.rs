@@ -42,7 +42,8 @@ use crate::membership::Membership;
 use crate::observations::Observations;
 use crate::peers::{Dialer, Peers};
 use crate::purpose::Purpose;
-use crate::removal_signal::RemovalSignal;
+use crate::removal_signal::{Removal, RemovalSignal};
+use crate::salvage::JOURNAL_BYTES_MAX;
 use crate::services::members::MembershipService;
 use crate::services::peers::PeerService;
 
@@ -104,6 +105,8 @@ impl Member {
         let node = identity.config.node;
         // `lost_checkout_ttl_ms` is set only if this node was restored from a backup.
         let restored_process = identity.lost_checkout_ttl_ms.map(|_| identity.process);
+        let processes =
+            identity.former_processes.iter().copied().chain([identity.process]).collect();
         let (proposals, proposals_task) = proposals_actor(consensus.clone());
         let (allocator, allocator_inbox) = allocator_mailbox(consensus.clone());
         let (grantor, grantor_inbox) = grantor_mailbox();
@@ -145,6 +148,7 @@ impl Member {
             directory,
             context: context.clone(),
             restored_process,
+            processes,
             change_lock: Arc::default(),
             is_stopping: Arc::default(),
             restart: CancellationToken::new(),
@@ -170,7 +174,9 @@ impl Member {
             .add_service(DeskServer::new(peers.clone()))
             .add_service(SurveyServer::new(peers.clone()))
             .add_service(HistoryServer::new(peers))
-            .add_service(MembershipServer::new(members))
+            .add_service(
+                MembershipServer::new(members).max_decoding_message_size(JOURNAL_BYTES_MAX),
+            )
     }
 
     /// Creates the actor that announces this start to the cluster.
@@ -210,7 +216,7 @@ impl Member {
     }
 
     /// Waits until the cluster removes this node, and returns the reason.
-    pub async fn wait_until_removed(&self) -> String {
+    pub async fn wait_until_removed(&self) -> Removal {
         self.context.removal_signal.wait().await
     }
 }

@@ -7,7 +7,8 @@
 //! go to the ledger instead, through the vendor sync actor.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use leasehold_core::grantor::message::{GrantorReport, RejectedEngines};
@@ -39,6 +40,7 @@ struct ObservationsInner {
     wrong_addresses: Mutex<Vec<ShortText>>,
     disk_sync_us: Mutex<Option<u64>>,
     rejected_engines: Mutex<Vec<RejectedEngines>>,
+    served_before_seal: OnceLock<Range<u64>>,
 }
 
 impl Observations {
@@ -54,6 +56,7 @@ impl Observations {
                 wrong_addresses: Mutex::default(),
                 disk_sync_us: Mutex::default(),
                 rejected_engines: Mutex::default(),
+                served_before_seal: OnceLock::new(),
             }),
             dependencies: Dependencies::default(),
         }
@@ -130,6 +133,14 @@ impl Observations {
         );
         *self.inner.rejected_engines.lock().unwrap_or_else(PoisonError::into_inner) =
             rejected.collect();
+    }
+
+    pub(crate) fn set_served_before_seal(&self, unix_ms: Range<u64>) {
+        self.inner.served_before_seal.get_or_init(|| unix_ms);
+    }
+
+    pub(crate) fn served_before_seal(&self) -> Option<Range<u64>> {
+        self.inner.served_before_seal.get().cloned()
     }
 
     /// Adds the observations to a report of the grantor.

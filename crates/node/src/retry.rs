@@ -7,10 +7,13 @@
 
 use std::time::Duration;
 
+use leasehold_core::ledger::command::{Command, CommandOutcome, CommandRefusal};
 use leasehold_transport::was_never_connected;
 use tokio::time::Instant;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
+
+use crate::actors::node_context::NodeContext;
 
 /// How long an order is retried: the time of a few elections. The operator waits meanwhile.
 const RETRY_WINDOW: Duration = Duration::from_secs(6);
@@ -71,6 +74,30 @@ where
             "no node confirmed the order within {timeout:?}: check its result before you try again"
         )))
     })
+}
+
+/// Commits a command, and retries while there is no leader. It retries only attempts that certainly
+/// were not executed.
+///
+/// # Errors
+/// The inner `Err` is a refusal by the ledger. The outer `Err` means that the command was not
+/// committed, or that its outcome is unknown.
+pub async fn commit_with_retry(
+    context: &NodeContext,
+    command: Command,
+) -> Result<Result<CommandOutcome, CommandRefusal>, Status> {
+    let propose = || context.propose(vec![command.clone()]);
+    let outcomes = retry_during_election(ORDER_TIMEOUT, was_not_executed, propose).await?;
+    match outcomes.into_iter().next() {
+        Some(CommandOutcome::Refused(refusal)) => Ok(Err(refusal)),
+        Some(outcome) => Ok(Ok(outcome)),
+        None => Err(Status::internal("the ledger gave no answer")),
+    }
+}
+
+#[must_use]
+pub fn refusal_status(refusal: &CommandRefusal) -> Status {
+    Status::failed_precondition(refusal.to_string())
 }
 
 #[cfg(test)]

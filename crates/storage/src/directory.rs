@@ -29,7 +29,7 @@ use crate::owner_only::restrict_to_owner;
 use crate::restored::{self, RESTORED_FILE};
 use crate::snapshots::SnapshotStore;
 use crate::usage::UsageStore;
-use crate::{files, predecessors};
+use crate::{files, predecessors, removed};
 
 /// The node that opens a directory, and the recovery flags that the operator has passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -251,6 +251,14 @@ impl DataDirectory {
     #[must_use]
     pub fn is_rehearsal(&self) -> bool {
         self.is_rehearsal
+    }
+
+    /// Lets the next start [set this node aside](crate::set_aside_removed_node).
+    ///
+    /// # Errors
+    /// The directory can't be written.
+    pub fn mark_removed(&self) -> Result<(), OpenError> {
+        removed::mark(&self.path, self.metadata.node)
     }
 
     /// Opens the log. Call this at most once per process. All stores of a process share the

@@ -35,6 +35,16 @@ pub enum OpenError {
     )]
     Copied { path: PathBuf },
     #[error(
+        "the node in data directory {path} runs as user {owner}, and could not open the files that root \
+         would leave there: start its service, or run this as its user, such as with `sudo -u leasehold`"
+    )]
+    OtherUser { path: PathBuf, owner: u32 },
+    #[error(
+        "data directory {path} has files of another user, such as {}. If the node once ran as root, run \
+         `sudo chown -R {user} {path}`", .names.join(", ")
+    )]
+    ForeignFiles { path: PathBuf, names: Vec<String>, user: u32 },
+    #[error(
         "data directory {path} is a copy. `--moved` is still in the start command from an earlier \
          move: remove it. Only if the directory was moved again for good, and nothing was set \
          back to an earlier state, delete the file `said-moved` in it, and start the node once \

@@ -58,7 +58,7 @@ pub(crate) fn restrict_to_owner(directory: &Path) {
 
 /// Folders that the node doesn't need in order to grant licenses. They may be on other disks, so a
 /// start waits for them only briefly, in case such a disk hangs.
-const OPTIONAL_FOLDERS: [&str; 2] = ["history", "diagnostics"];
+pub(crate) const OPTIONAL_FOLDERS: [&str; 2] = ["history", "diagnostics"];
 const OPTIONAL_FOLDERS_DEADLINE: Duration = Duration::from_secs(1);
 
 fn restrict_or_warn(paths: &[PathBuf]) {
@@ -75,8 +75,8 @@ fn restrict_or_warn(paths: &[PathBuf]) {
 
 /// Whether a node creates the file or folder with this name. The operator may keep others in the
 /// directory, such as an audit file that a group reads.
-fn is_created_by_node(name: &str) -> bool {
-    const NAMES: [&str; 12] = [
+pub(crate) fn is_created_by_node(name: &str) -> bool {
+    const NAMES: [&str; 14] = [
         "lock",
         "stamp",
         "process",
@@ -89,6 +89,8 @@ fn is_created_by_node(name: &str) -> bool {
         "audit.new",
         "restored",
         "rehearsal",
+        "recovery",
+        "removed",
     ];
     const PREFIXES: [&str; 5] = ["audit-copies.", "durable-", "history-", "revoked", "said-"];
     NAMES.contains(&name.trim_end_matches(TEMPORARY_SUFFIX))

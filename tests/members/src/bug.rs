@@ -53,7 +53,7 @@ pub const MAX_SEARCHED_SEEDS: u64 = 500;
 impl InjectedBug {
     /// Each bug with its name on the command line, and a seed that catches it, so that the tests
     /// need not search for one.
-    pub const ALL: [(&'static str, InjectedBug, u64); 31] = [
+    pub const ALL: [(&'static str, InjectedBug, u64); 33] = [
         ("acknowledges-before-sync", Self::AcknowledgesBeforeSync, 0),
         ("refused-join-votes", Self::RefusedJoinVotes, 18),
         ("init-after-join", Self::InitAfterJoin, 1),
@@ -79,6 +79,8 @@ impl InjectedBug {
         ("waits-by-old-timings", Self::Recovery(RecoveryBug::WaitsByOldTimings), 0),
         ("numbers-not-raised", Self::Recovery(RecoveryBug::NumbersNotRaised), 0),
         ("rebuild-keeps-series", Self::Recovery(RecoveryBug::RebuildKeepsSeries), 0),
+        ("recover-asks-only-survivors", Self::Recovery(RecoveryBug::AsksOnlySurvivors), 1),
+        ("restore-asks-no-node", Self::Recovery(RecoveryBug::RestoreAsksNoNode), 2),
         ("majority-founds", Self::Formation(FormationBug::MajorityFounds), 0),
         ("silence-removes", Self::Formation(FormationBug::SilenceRemoves), 0),
         (

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::Context;
 
 use crate::bug::InjectedBug;
+use crate::recovery::{RecoveryBug, wrong_commands};
 use crate::rng::SeededRng;
 use crate::trace::HistoryTrace;
 use crate::world::{FaultCounts, MembersWorld};
@@ -46,6 +47,9 @@ const STEP_PAUSES: [(u64, Duration); 3] =
 /// The first invariant that was violated.
 pub fn run(seed: u64, bug: Option<InjectedBug>, is_printed: bool) -> anyhow::Result<HistoryReport> {
     match bug {
+        Some(InjectedBug::Recovery(
+            RecoveryBug::AsksOnlySurvivors | RecoveryBug::RestoreAsksNoNode,
+        )) => run_wrong_commands(seed, bug, is_printed),
         Some(InjectedBug::Recovery(_)) => run_recovery(seed, bug, is_printed),
         Some(InjectedBug::Formation(_)) => run_formation(seed, bug, is_printed),
         Some(InjectedBug::Disk(_)) => run_disks(seed, bug, is_printed),
@@ -63,6 +67,20 @@ pub fn run_recovery(
     is_printed: bool,
 ) -> anyhow::Result<HistoryReport> {
     simulate(seed, bug, is_printed, async |world| recovery::run_history(world, seed).await)
+}
+
+/// Runs the history of `seed` in which an operator gives commands that don't fit the situation.
+///
+/// # Errors
+/// The first invariant that was violated.
+pub fn run_wrong_commands(
+    seed: u64,
+    bug: Option<InjectedBug>,
+    is_printed: bool,
+) -> anyhow::Result<HistoryReport> {
+    simulate(seed, bug, is_printed, async |world| {
+        Box::pin(wrong_commands::run_history(world, seed)).await
+    })
 }
 
 /// Runs the history of `seed` in which the nodes form their cluster from a list of members.

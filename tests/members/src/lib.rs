@@ -20,7 +20,7 @@
 //!
 //! Other histories lose their quorum, and are recovered: see `recovery`. In a third kind, the nodes
 //! form their cluster from a list, and replace members that lost their disks: see `formation`.
-//! In a fourth, disks are slow, hang or fail: see `disks`.
+//! In a fourth, disks are slow, hang or fail: see `disks`. In a fifth, an operator gives wrong commands.
 //!
 //! All clocks are equal here. `tests/sim` simulates wrong clocks, with a model of consensus.
 
@@ -45,6 +45,9 @@ mod world;
 pub use bug::{InjectedBug, MAX_SEARCHED_SEEDS};
 pub use disks::DiskBug;
 pub use formation::FormationBug;
-pub use history::{HistoryReport, run, run_disks, run_formation, run_recovery, run_removed_leader};
+pub use history::{
+    HistoryReport, run, run_disks, run_formation, run_recovery, run_removed_leader,
+    run_wrong_commands,
+};
 pub use recovery::RecoveryBug;
 pub use world::FaultCounts;

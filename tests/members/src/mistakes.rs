@@ -29,7 +29,7 @@ impl MembersWorld {
     }
 
     /// An operator runs `cluster init` at any node.
-    async fn bootstrap_again(&mut self) -> anyhow::Result<()> {
+    pub(crate) async fn bootstrap_again(&mut self) -> anyhow::Result<()> {
         let Some(id) = self.pick_node(|node| node.process.is_some()) else { return Ok(()) };
         self.count_fault("cluster bootstrapped again");
         let node = self.nodes.get(&id).context("the bootstrapping node is unknown")?;

@@ -508,7 +508,12 @@ async fn exit_on_removal_or_failure(
     tokio::select! {
         biased;
         () = stop.cancelled() => {}
-        _ = member.wait_until_removed() => network.end_process(process),
+        removal = member.wait_until_removed() => {
+            drop(member.grantor.retire().await);
+            member.consensus.disconnect();
+            stop.run_until_cancelled(Box::pin(member.membership.leave(removal, None))).await;
+            network.end_process(process);
+        }
         () = member.wait_until_restart() => network.end_process(process),
         _ = member.consensus.wait_for_failure() => network.fail_process(process).await,
     }

@@ -9,7 +9,7 @@ use std::{panic, thread};
 
 use leasehold_members_sim::{
     InjectedBug, MAX_SEARCHED_SEEDS, run, run_disks, run_formation, run_recovery,
-    run_removed_leader,
+    run_removed_leader, run_wrong_commands,
 };
 
 const SEEDS: u64 = 60;
@@ -40,6 +40,15 @@ fn a_recovery_keeps_its_promises_whichever_write_a_crash_interrupts() {
 fn a_list_of_members_gives_one_cluster_whichever_disks_are_lost() {
     for seed in (0..9).chain([38]) {
         run_formation(seed, None, false).unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
+    }
+}
+
+/// The first five seeds have each situation once.
+#[test]
+fn wrong_commands_grant_no_unit_twice_and_end_no_quorum() {
+    for seed in 0..5 {
+        run_wrong_commands(seed, None, false)
+            .unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
     }
 }
 

@@ -213,14 +213,7 @@ impl SimWorld {
             }
             (Command::Allocate { .. }, _) => "units preallocated at their home site",
             (Command::Freeze { .. }, _) => "freeze refused, a heartbeat came first",
-            (Command::OpenLease { after, .. }, CommandOutcome::Opened { .. }) => {
-                let is_first = after.0 == 0;
-                if is_first { "epoch opened" } else { "epoch reopened" }
-            }
-            (Command::OpenLease { .. }, CommandOutcome::LeaseHeld { .. }) => {
-                "lease opening blocked by a competing process"
-            }
-            (Command::OpenLease { .. }, _) => "lease opening refused",
+            (Command::OpenLease { after, .. }, _) => opening_kind(after.0 == 0, outcome),
             (Command::SetTimings { .. }, CommandOutcome::Done) => "fault timings changed",
             (Command::FinishTimingsChange { .. }, _) => "timings change finished",
             (Command::ConfirmLeaseEnd { .. }, _) => "lease end confirmed for frozen allocations",
@@ -250,6 +243,9 @@ impl SimWorld {
                 | Command::Announce { .. }
                 | Command::Fence { .. }
                 | Command::Unfence { .. }
+                | Command::RecordConfiguration { .. }
+                | Command::ConfirmStopped { .. }
+                | Command::RecordBackup
                 | Command::RecordMemberChange { .. }
                 | Command::SetTimings { .. }
                 | Command::CloseLease { .. }
@@ -368,4 +364,14 @@ impl SimWorld {
 /// The units that a node grants to no other call: those in use, and those that it holds back.
 fn granted_units(report: &GrantorReport, pool: PoolId) -> u64 {
     report.pools.get_or_default(pool).in_use + report.held_back.get(&pool).copied().unwrap_or(0)
+}
+
+fn opening_kind(is_first: bool, outcome: &CommandOutcome) -> &'static str {
+    if matches!(outcome, CommandOutcome::Opened { .. }) {
+        if is_first { "epoch opened" } else { "epoch reopened" }
+    } else if matches!(outcome, CommandOutcome::LeaseHeld { .. }) {
+        "lease opening blocked by a competing process"
+    } else {
+        "lease opening refused"
+    }
 }

@@ -70,6 +70,9 @@ impl SimWorld {
             | Command::Allocate { .. }
             | Command::Fence { .. }
             | Command::Unfence { .. }
+            | Command::RecordConfiguration { .. }
+            | Command::ConfirmStopped { .. }
+            | Command::RecordBackup
             | Command::RecordMemberChange { .. }
             | Command::SetTimings { .. }
             | Command::FinishTimingsChange { .. }

@@ -65,6 +65,7 @@ const REQUIRED_ROLES: &[(&str, Role)] = &[
     ("/leasehold.v1.Policies/ShowPolicy", Viewer),
     ("/leasehold.v1.Policies/Evict", Operator),
     ("/leasehold.v1.Recovery/SaveBackup", Admin),
+    ("/leasehold.v1.Recovery/ConfirmBackup", Admin),
     ("/leasehold.v1.Recovery/InspectSurvivor", Viewer),
     ("/leasehold.v1.Recovery/SealSurvivor", Admin),
     ("/leasehold.v1.Recovery/ResumeSurvivor", Admin),

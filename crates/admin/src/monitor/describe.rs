@@ -272,6 +272,10 @@ fn leases_and_pools() {
          although a backup set covers it."
     );
     describe_gauge!(
+        "leasehold_backup_file_age_seconds",
+        "How long ago a backup was last saved, or how long the cluster has run without one."
+    );
+    describe_gauge!(
         "leasehold_override_age_seconds",
         "How long the oldest override of an operator, such as a drain or a fence, has lasted."
     );

@@ -218,6 +218,7 @@ fn member_labels(node: NodeId, site: &SiteName) -> [(&'static str, String); 2] {
 /// Publishes the cluster-wide state: timings, the entitlement, vendor contact, sites and backup
 /// sets.
 pub(super) fn ledger(ledger: &Ledger, has_failed_check: bool, now_ms: i64) {
+    backup_age(ledger);
     oldest_override(ledger, now_ms);
     let lease_ms = ledger.timings().map_or(0, |timings| timings.lease_ms);
     gauge!("leasehold_lease_seconds").set(ms_to_seconds(lease_ms));
@@ -305,6 +306,12 @@ pub(super) fn clocks(wrong: &[WrongClock]) {
         let sign = if *ahead_ms < 0 { -1.0 } else { 1.0 };
         let ahead_s = ms_to_seconds(ahead_ms.unsigned_abs()) * sign;
         gauge!("leasehold_clock_wrong_seconds", "of" => node.to_string()).set(ahead_s);
+    }
+}
+
+fn backup_age(ledger: &Ledger) {
+    if let Some(age_ms) = ledger.time_without_backup_ms() {
+        gauge!("leasehold_backup_file_age_seconds").set(ms_to_seconds(age_ms));
     }
 }
 

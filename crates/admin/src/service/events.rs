@@ -458,6 +458,15 @@ fn member_changed(node: NodeId, change: &MemberChange) -> KindAndText {
             "node.clock-right",
             format!("the clock of node {node} shows what most others do again"),
         ),
+        MemberChange::Renamed { to } => ("node.renamed", format!("node {node} is now named {to}")),
+        MemberChange::Stopped => (
+            "node.stopped",
+            format!("the removed node {node} has confirmed that it grants nothing"),
+        ),
+        MemberChange::MetOtherGeneration { other } => (
+            "cluster.split-brain",
+            format!("node {node} has met node {other}, which ran this cluster separately"),
+        ),
         MemberChange::AddressChanged { at } => {
             ("node.address", format!("an operator changed the address of node {node} to {at}"))
         }

@@ -56,10 +56,13 @@ fn wire_leaderless(
     wall_ms: i64,
     voter_health: &VoterHealth,
 ) -> v1::Leaderless {
+    let admin_address =
+        |node| replica.ledger.node(node)?.announced.as_ref()?.admin_address.as_ref();
     let voters = voter_health.0.iter().map(|(node, is_reachable)| v1::Voter {
         node_id: node.0,
         site: replica.ledger.site_of(*node).map(ToString::to_string).unwrap_or_default(),
         answers: *is_reachable,
+        admin_address: admin_address(*node).map(ToString::to_string).unwrap_or_default(),
         is_fenced: replica.ledger.node(*node).is_some_and(|node| node.fence.is_some()),
     });
     // `picture_age_ms` is how stale this node's state is: the time since the last heartbeat that it

@@ -23,6 +23,7 @@ mod fault_tolerance;
 pub mod history;
 mod leader;
 mod level;
+mod member_warnings;
 mod orders;
 mod placement;
 pub mod policy;

@@ -14,7 +14,7 @@ use leasehold_core::ledger::command::{Command, CommandOutcome, CommandRefusal, O
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::membership::with_order;
 use leasehold_node::peers::parse_field;
-use leasehold_node::retry::{ORDER_TIMEOUT, retry_during_election, was_not_executed};
+pub(crate) use leasehold_node::retry::{commit_with_retry, refusal_status};
 use leasehold_transport::PeerInfo;
 use tonic::{Extensions, Request, Status};
 
@@ -62,28 +62,6 @@ pub(crate) async fn commit_order_idempotent(
         Err(refusal) if is_duplicate(&refusal) => Ok(true),
         Err(refusal) => Err(refusal_status(&refusal)),
     }
-}
-
-/// Commits a command, and retries while there is no leader. It retries only attempts that certainly
-/// were not executed.
-///
-/// The inner `Err` is a refusal by the ledger. The outer `Err` means that the command was not
-/// committed, or that its outcome is unknown.
-pub(crate) async fn commit_with_retry(
-    context: &NodeContext,
-    command: Command,
-) -> Result<Result<CommandOutcome, CommandRefusal>, Status> {
-    let propose = || context.propose(vec![command.clone()]);
-    let outcomes = retry_during_election(ORDER_TIMEOUT, was_not_executed, propose).await?;
-    match outcomes.into_iter().next() {
-        Some(CommandOutcome::Refused(refusal)) => Ok(Err(refusal)),
-        Some(outcome) => Ok(Ok(outcome)),
-        None => Err(Status::internal("the ledger gave no answer")),
-    }
-}
-
-pub(crate) fn refusal_status(refusal: &CommandRefusal) -> Status {
-    Status::failed_precondition(refusal.to_string())
 }
 
 /// Waits until `is_applied` holds for this node's ledger, so that its next responses show a

@@ -41,7 +41,7 @@ use crate::service::callers::caller_status;
 use crate::service::pool_status::{add_usable_sites, pool_statuses};
 use crate::service::timings::wire_timings;
 use crate::service::warnings::Warning;
-use crate::service::{clocks, fault_tolerance, placement, recovery, warnings};
+use crate::service::{clocks, fault_tolerance, member_warnings, placement, recovery, warnings};
 
 /// How long it may take until a heartbeat is applied, on a busy machine.
 const MAX_COMMIT_MS: u64 = 500;
@@ -227,6 +227,7 @@ pub(crate) fn status_from_replica(
         typed_warnings: Vec::new(),
         certificate: super::certification::certificate_status(ledger),
         has_policy: !ledger.policy().is_empty(),
+        last_backup_unix_ms: recovery::wire_last_backup(ledger),
         is_development: sources.purpose == Purpose::Development,
         counted_by_cluster_id: bytes::Bytes::new(),
         waiting_for: String::new(),
@@ -261,6 +262,10 @@ fn collect_warnings(
         .chain(recovery::warnings(replica, sources.now))
         .chain(warnings::collect(ledger, sources.node, certificates))
         .chain(rehearsal)
+        .chain(member_warnings::collect(ledger, &sources.raft))
+        .chain(
+            recovery::old_backup_warning(ledger).filter(|_| sources.purpose == Purpose::Production),
+        )
         .chain(super::tenants::warnings::collect(ledger))
         .chain(clocks::warnings(replica, sources.now, &sources.summed.reports))
         .chain(warnings::certificates_of_others(ledger, sources.node, &sources.summed.reports))

@@ -13,17 +13,17 @@ use std::collections::{BTreeMap, HashMap};
 use leasehold_core::entitlement::{Date, SetKind};
 use leasehold_core::exchange::{Report, ReportedUse};
 use leasehold_core::id::FeatureId;
-use leasehold_core::ledger::command::{Command, CommandOutcome, CommandRefusal};
+use leasehold_core::ledger::command::Command;
 use leasehold_core::ledger::{Ledger, SeriesUsageTotals};
 use leasehold_core::usage::journal::Journal;
 use leasehold_core::usage::{CounterValues, UsageCounter, UsageCounts};
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::peers::parse_field;
+use leasehold_node::salvage::{SalvageOutcome, parse_journal, salvage};
 use leasehold_wire::v1;
 use leasehold_wire::v1::usage_server::Usage;
 use tonic::{Request, Response, Status};
 
-use crate::service::orders::{commit_with_retry, refusal_status};
 use crate::service::status::wire_set_kind;
 
 #[derive(Clone)]
@@ -87,64 +87,12 @@ impl Usage for UsageService {
         &self,
         request: Request<v1::SalvageUsageRequest>,
     ) -> Result<Response<v1::SalvageUsageResponse>, Status> {
-        // Only sealed (closed) segments can be aggregated, so seal the one that was being written.
-        let mut journal = Journal::from_bytes(&request.get_ref().journal)
-            .ok_or_else(|| Status::invalid_argument("journal: these are not bytes of a journal"))?
-            .with_open_segment_sealed();
+        let journal = parse_journal(&request.get_ref().journal)?;
         let node = journal.node();
-        let (is_known_series, has_live_lease) = self.context.consensus.read(|replica| {
-            (
-                replica.ledger.usage().knows_series_of(&journal),
-                replica.ledger.is_live_and_connected(node),
-            )
-        });
-        if !is_known_series {
-            return Err(Status::failed_precondition(format!(
-                "the journal is that of node {node} of another cluster, or this cluster no longer \
-                 has the totals that it belongs to"
-            )));
-        }
-        if has_live_lease {
-            return Err(Status::failed_precondition(format!(
-                "node {node} has a live lease: if the node runs, it adds its usage to the totals \
-                 itself; if the node is dead, try again in a moment"
-            )));
-        }
-        let segment_count = journal.sealed().count();
-        let mut refused = 0;
-        while let Some(segment) = journal.oldest_sealed().cloned() {
-            let number = segment.number;
-            match commit_with_retry(&self.context, Command::AggregateUsage { node, segment })
-                .await?
-            {
-                Ok(CommandOutcome::Done) => _ = journal.on_aggregated(number),
-                Err(CommandRefusal::AlreadyAggregated { number, digest }) => {
-                    // `number` and `digest` identify the node's last segment in the totals. If the
-                    // journal has that segment, `on_refused` removes all segments up to it, and
-                    // they count as aggregated. Otherwise the journal has diverged from the totals:
-                    // all remaining segments are dropped, and count as refused.
-                    let segments_left = journal.sealed().count();
-                    let has_diverged = journal.on_refused(number, digest).is_some();
-                    refused += if has_diverged { segments_left } else { 0 };
-                }
-                Err(refusal) => return Err(refusal_status(&refusal)),
-                Ok(_) => return Err(Status::internal("the ledger gave another answer")),
-            }
-        }
-        // The journal also holds usage that engines (the licensed programs) have sent in numbered
-        // reports. An engine may retry a report at several nodes, so these are kept outside the
-        // segments, and the ledger deduplicates them.
-        while journal.reports().next().is_some() {
-            let reports = journal.oldest_reports();
-            journal.on_reports_counted(&reports);
-            let count_reports = Command::CountReports { node, reports };
-            commit_with_retry(&self.context, count_reports)
-                .await?
-                .map_err(|refusal| refusal_status(&refusal))?;
-        }
+        let SalvageOutcome { aggregated, refused } = salvage(&self.context, journal).await?;
         Ok(Response::new(v1::SalvageUsageResponse {
             node_id: node.0,
-            segments_folded: (segment_count - refused) as u64,
+            segments_folded: aggregated as u64,
             segments_refused: refused as u64,
         }))
     }

@@ -30,6 +30,7 @@ use super::convert::transfer_response_from_wire;
 use super::health::{PeerHealthTracker, RaftRpcKind};
 use super::message::{self, HasRaftTerms};
 use super::quorum::QuorumMonitor;
+use super::redirects::Redirects;
 use super::rpc::{self, AppendOutcome, PendingAppend, RaftRpcCall, RpcError, has_peer_responded};
 use super::{
     MESSAGE_BYTES_MAX, PeerAuthenticator, PeerChannelError, PeerChannelFactory, PeerGrpcChannel,
@@ -46,6 +47,7 @@ pub(crate) struct PeerNetwork {
     transport: PeerChannelFactory,
     quorum: QuorumMonitor,
     channels: PeerChannelCache,
+    pub(crate) redirects: Redirects,
     pub(crate) pacer: ElectionPacer,
     /// Canceled when this node stops or fails.
     pub(crate) closed: CancellationToken,
@@ -73,7 +75,15 @@ impl PeerNetwork {
         let closed = CancellationToken::new();
         let pacer = ElectionPacer::new(quorum.election_max());
         let channels = PeerChannelCache::default();
-        Self { authenticator, transport, quorum, channels, pacer, closed }
+        Self {
+            authenticator,
+            transport,
+            quorum,
+            channels,
+            redirects: Redirects::default(),
+            pacer,
+            closed,
+        }
     }
 
     /// Fails the RPCs in flight, and all later ones. openraft waits for its appends when it stops,
@@ -104,7 +114,8 @@ impl PeerNetwork {
         target: u64,
         peer: &Peer,
     ) -> Result<PeerGrpcChannel, PeerChannelError> {
-        self.with_channel(target, peer, |cached| cached.channel.clone())
+        let moved = self.redirects.follow(target, peer);
+        self.with_channel(target, moved.as_ref().unwrap_or(peer), |cached| cached.channel.clone())
     }
 
     fn channel_with_health(
@@ -156,8 +167,9 @@ impl RaftNetworkFactory<TypeConfig> for PeerNetwork {
 
     async fn new_client(&mut self, target: u64, node: &Peer) -> PeerClient {
         let network = self.clone();
-        let client = network.client(target, node);
-        PeerClient { client, network, target, is_for_heartbeats: false }
+        let moved = network.redirects.follow(target, node);
+        let client = network.client(target, moved.as_ref().unwrap_or(node));
+        PeerClient { client, peer: node.clone(), network, target, is_for_heartbeats: false }
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &Peer) -> PeerClient {
@@ -169,6 +181,8 @@ impl RaftNetworkFactory<TypeConfig> for PeerNetwork {
 pub(crate) struct PeerClient {
     network: PeerNetwork,
     target: u64,
+    /// As in Raft's membership.
+    peer: Peer,
     /// An error if the peer's address is invalid. openraft asks for a new client when a change of
     /// the membership corrects the address.
     client: Result<(PeerHealthTracker, RaftClient<PeerGrpcChannel>), PeerChannelError>,
@@ -191,7 +205,10 @@ impl PeerClient {
         if self.network.closed.is_cancelled() {
             return Err(rpc::stopping_error());
         }
-        let (health, client) = self.client.as_ref().map_err(Unreachable::new)?;
+        let moved = self.network.redirects.follow(self.target, &self.peer);
+        let redirected = moved.map(|peer| self.network.client(self.target, &peer));
+        let current = redirected.as_ref().unwrap_or(&self.client);
+        let (health, client) = current.as_ref().map_err(Unreachable::new)?;
         let authenticator = &self.network.authenticator;
         let header = authenticator.header_for(NodeId(self.target), health.peer().incarnation);
         let header = header

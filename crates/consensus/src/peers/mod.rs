@@ -13,6 +13,7 @@ mod convert;
 mod health;
 mod message;
 mod quorum;
+mod redirects;
 mod rpc;
 mod server;
 

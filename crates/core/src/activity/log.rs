@@ -4,6 +4,7 @@
 //! A grant costs one fingerprint. Changes of one pool within a millisecond share an entry.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
 use super::{
     Activity, ActivityCursor, ActivityPage, ActivityRequest, ActivitySnapshot, CallKey,
@@ -11,6 +12,7 @@ use super::{
 };
 use crate::id::{CheckoutId, PoolId, ProcessId};
 use crate::time::Moment;
+use crate::usage::history::MIN_OUTAGE_S;
 
 /// Enough for an hour at 50 calls a second, which bridges most times without a leader.
 const MAX_LOG_BYTES: usize = 12 << 20;
@@ -38,6 +40,8 @@ pub(crate) struct ActivityLog {
     standing_expires_at: Moment,
     leased_since: Moment,
     service_changed_at: Moment,
+    /// When the node began to serve, apart from gaps that are too short for an outage.
+    service_began_at: Option<Moment>,
 }
 
 #[derive(Debug)]
@@ -164,6 +168,7 @@ impl ActivityLog {
             complete_until_ms: now.0,
             read_at_ms: now.0,
             process_started_ms: self.started_at.0,
+            served_before_seal: None,
         };
         let mut bytes = 0;
         for (at_ms, activity) in segments.flat_map(|segment| &segment.entries).skip(skipped) {
@@ -175,6 +180,12 @@ impl ActivityLog {
             page.entries.push((*at_ms, activity.clone()));
         }
         page
+    }
+
+    /// The last time of service that has ended.
+    pub(crate) fn last_service(&self) -> Option<Range<Moment>> {
+        let began_at = self.service_began_at.filter(|_| !self.standing.is_serving)?;
+        Some(began_at..self.service_changed_at)
     }
 
     /// A process that was stopped has served no caller, whatever its log said last.
@@ -198,6 +209,11 @@ impl ActivityLog {
         self.push(at, Activity::Standing(standing));
         self.standing = standing;
         if standing.is_serving != previous.is_serving {
+            let ends_outage =
+                standing.is_serving && at.since(self.service_changed_at) >= MIN_OUTAGE_S * 1_000;
+            if ends_outage || self.service_began_at.is_none() {
+                self.service_began_at = Some(at);
+            }
             self.service_changed_at = at;
         }
     }

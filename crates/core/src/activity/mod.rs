@@ -242,6 +242,9 @@ pub struct ActivityPage {
     pub complete_until_ms: u64,
     pub read_at_ms: u64,
     pub process_started_ms: u64,
+    /// See [`Seal::served_unix_ms`](crate::recovery::Seal::served_unix_ms).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub served_before_seal: Option<std::ops::Range<u64>>,
 }
 
 /// A node's state at one position of its log.

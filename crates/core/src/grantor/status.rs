@@ -83,6 +83,8 @@ pub struct GrantorStatus {
     /// What the node reports to the leader with its heartbeats.
     pub report: GrantorReport,
     pub counters: GrantorCounters,
+    /// When the node has last served. `None` while it serves, or if it never did.
+    pub last_service: Option<std::ops::Range<Moment>>,
 }
 
 impl GrantorStatus {
@@ -108,6 +110,7 @@ impl Grantor {
     pub fn status(&self) -> GrantorStatus {
         GrantorStatus {
             epoch: self.lease.epoch(),
+            last_service: self.activity.last_service(),
             grant_until: self.lease.grant_until(),
             grant_isolated_until: self.grant_isolated_until(),
             free_with_autonomy: self.balances.free_with_autonomy(),

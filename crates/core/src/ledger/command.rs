@@ -197,6 +197,14 @@ pub enum Command {
     /// Follows `CloseLease`, and says which calls use the frozen units. Each call's units are then free
     /// as soon as it ends. A long list takes several commands, and may stay incomplete.
     ListCalls { node: NodeId, epoch: Epoch, lines: Vec<ListedLine> },
+    /// Stores what a member's configuration file says. A new name takes effect, unless another member
+    /// has it.
+    RecordConfiguration { node: NodeId, configuration: MemberConfiguration },
+    /// The process that held this lease of a removed node has stopped for good. So its units need not
+    /// wait for the end of their autonomy.
+    ConfirmStopped { node: NodeId, epoch: Epoch },
+    /// A backup has just been written to a file.
+    RecordBackup,
 }
 
 /// Who may ask the leader to commit a command.
@@ -267,7 +275,10 @@ impl Command {
             }
             Self::RaiseLevel { .. } => (1, AnyNode, false),
             Self::CloseLease { node, .. } => (1, Node(*node), false),
-            Self::ListCalls { node, .. } => (4, Node(*node), false),
+            Self::ListCalls { node, .. } | Self::RecordConfiguration { node, .. } => {
+                (4, Node(*node), false)
+            }
+            Self::ConfirmStopped { .. } | Self::RecordBackup => (4, AnyNode, false),
             Self::AggregateUsage { node, segment } => (segment.level(), Node(*node), false),
             Self::CountReports { node, reports } => {
                 let has_tenants = reports.iter().any(|report| !report.by_tenant.is_empty());
@@ -277,15 +288,7 @@ impl Command {
                 let level = if announcement.has_stale_start_flag { 2 } else { 1 };
                 (level, Node(*node), false)
             }
-            Self::RecordMemberChange { node, change } => match change {
-                MemberChange::UsageDropped(_) | MemberChange::JournalSetAside => {
-                    (1, Node(*node), true)
-                }
-                MemberChange::Promoted
-                | MemberChange::AddressChanged { .. }
-                | MemberChange::BecameLeader { .. } => (1, Leader, true),
-                MemberChange::ClockWrong { .. } | MemberChange::ClockRight => (2, Leader, true),
-            },
+            Self::RecordMemberChange { node, change } => change.rules(*node),
             Self::Cloud(command) => command.rules(),
             // `Ordered` has the rules of the command that it wraps, but can't be nested.
             Self::Ordered { command, .. } => {
@@ -293,6 +296,20 @@ impl Command {
             }
         };
         CommandRules { level: Level(level), proposer, allows_order }
+    }
+}
+
+impl MemberChange {
+    fn rules(&self, node: NodeId) -> (u32, Proposer, bool) {
+        match self {
+            Self::UsageDropped(_) | Self::JournalSetAside => (1, Proposer::Node(node), true),
+            Self::Promoted | Self::AddressChanged { .. } | Self::BecameLeader { .. } => {
+                (1, Proposer::Leader, true)
+            }
+            Self::ClockWrong { .. } | Self::ClockRight => (2, Proposer::Leader, true),
+            Self::Renamed { .. } | Self::Stopped => (4, Proposer::Leader, false),
+            Self::MetOtherGeneration { .. } => (4, Proposer::Node(node), false),
+        }
     }
 }
 
@@ -378,6 +395,20 @@ pub enum MemberChange {
     ClockWrong { ahead_s: i64 },
     /// The member's wall clock agrees with most others again. Needs format level 2.
     ClockRight,
+    /// The member's configuration has given it a new name.
+    Renamed { to: NodeName },
+    /// The removed node has confirmed that it grants nothing.
+    Stopped,
+    /// The node `other` ran this cluster separately, after a false statement at a recovery.
+    MetOtherGeneration { other: NodeId },
+}
+
+/// What a member's configuration file says about it. The cluster may know the member otherwise.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberConfiguration {
+    pub name: NodeName,
+    pub site: SiteName,
+    pub peer_address: Option<Address>,
 }
 
 /// What a node reports about itself at each start.

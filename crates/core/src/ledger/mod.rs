@@ -47,6 +47,7 @@ use command::{
 };
 pub use invariant::{InvariantViolation, check_transition};
 use leases::autonomy::PendingAutonomyReductions;
+pub use leases::members::MEMBER_RECORDS_LEVEL;
 use leases::receipt_keys::StoredReceiptKeys;
 use leases::recovery::RecoveryState;
 pub use leases::recovery::{ClosedLease, Closure, RECOVERY_LEVEL, RecoveryEdit, RecoveryMode};
@@ -169,11 +170,21 @@ pub struct NodeRecord {
     pub fence: Option<OperatorOverride>,
     /// What the node reported at its last start.
     pub announced: Option<Announcement>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub configured: Option<command::MemberConfiguration>,
 }
 
 impl NodeRecord {
     fn new(site: SiteName, name: NodeName) -> Self {
-        Self { site, name, removed: false, lease: None, fence: None, announced: None }
+        Self {
+            site,
+            name,
+            removed: false,
+            lease: None,
+            fence: None,
+            announced: None,
+            configured: None,
+        }
     }
 }
 
@@ -300,12 +311,7 @@ impl Ledger {
     }
 
     fn try_apply(&mut self, command: &Command) -> Result<CommandOutcome, CommandRefusal> {
-        // `Ordered` may wrap a `Bootstrap`. The wrapped command is checked in its own call of this
-        // function.
-        let may_be_first = matches!(command, Command::Bootstrap(_) | Command::Ordered { .. });
-        if self.bootstrap_config.is_none() && !may_be_first {
-            return Err(CommandRefusal::NotBootstrapped);
-        }
+        self.require_bootstrapped_for(command)?;
         self.check_command_level(command)?;
         match command {
             Command::Bootstrap(config) => self.bootstrap(config)?,
@@ -340,10 +346,12 @@ impl Ledger {
             }
             Command::Unfence { node } => self.unfence(*node)?,
             Command::Announce { node, announcement } => self.announce(*node, announcement)?,
-            Command::RecordMemberChange { node, change } => {
-                self.member_mut(*node)?;
-                self.record_event(EventKind::MemberChanged { node: *node, change: change.clone() });
+            Command::RecordMemberChange { node, change } => self.record_change(*node, change)?,
+            Command::RecordConfiguration { node, configuration } => {
+                self.record_configuration(*node, configuration)?;
             }
+            Command::ConfirmStopped { node, epoch } => self.confirm_stopped(*node, *epoch),
+            Command::RecordBackup => self.record_backup(),
             Command::SetTimings { after, timings } => self.set_timings(*after, *timings)?,
             Command::FinishTimingsChange { change } => self.finish_timings_change(*change),
             Command::Ordered { order, command } => return self.apply_ordered(order, command),
@@ -368,6 +376,15 @@ impl Ledger {
             Command::Tenants(step) => self.apply_tenants(step).map_err(CommandRefusal::Tenants)?,
         }
         Ok(CommandOutcome::Done)
+    }
+
+    fn require_bootstrapped_for(&self, command: &Command) -> Result<(), CommandRefusal> {
+        // `Ordered` may wrap a `Bootstrap`. The wrapped command is checked when it is applied.
+        let may_be_first = matches!(command, Command::Bootstrap(_) | Command::Ordered { .. });
+        if self.bootstrap_config.is_none() && !may_be_first {
+            return Err(CommandRefusal::NotBootstrapped);
+        }
+        Ok(())
     }
 
     /// Applies an operator's command, so that its events name the operator and the reason.

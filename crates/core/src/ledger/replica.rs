@@ -238,6 +238,9 @@ impl AppliedTimes {
             | Command::CloseLease { .. }
             | Command::ListCalls { .. }
             | Command::Unfence { .. }
+            | Command::RecordConfiguration { .. }
+            | Command::ConfirmStopped { .. }
+            | Command::RecordBackup
             | Command::RecordMemberChange { .. }
             | Command::SetTimings { .. }
             | Command::FinishTimingsChange { .. }

@@ -16,12 +16,15 @@
 //! inspects them again. So a recovery continues after any interruption, and two operators who give
 //! the same command do the same.
 
+mod generations;
 mod planner;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
+pub use generations::GenerationStanding;
 pub use planner::{RecoveryPlan, RecoveryRefusal, RecoveryRequest, RecoveryStep, plan};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -58,6 +61,10 @@ pub struct Seal {
     /// `None` until the node is resumed.
     pub choice: Option<RecoveryChoice>,
     pub order: OperatorOrder,
+    /// When the node has last served, by the cluster's time of day. Its activity log is lost in the
+    /// restart, so the history would take the whole time without a leader for an outage.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub served_unix_ms: Option<Range<u64>>,
 }
 
 /// From whose log the cluster continues, and how.

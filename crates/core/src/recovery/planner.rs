@@ -95,6 +95,21 @@ pub enum RecoveryRefusal {
          don't reach each other"
     )]
     SurvivorsAreQuorum,
+    #[error(
+        "node {node} is not lost: it runs, and has a leader. So the cluster has a quorum, and only the \
+         survivors are cut off. Repair the network, or remove them with `leasehold node remove` at node {node}"
+    )]
+    OthersHaveQuorum { node: NodeId },
+    #[error(
+        "node {node} is not lost: it takes part in another recovery, and two clusters would grant the same \
+         units. Continue with that one, and repair the network"
+    )]
+    OthersHaveRecovered { node: NodeId },
+    #[error(
+        "node {node} is not lost: it answers, and a rebuild needs all other nodes to be off. Repair the \
+         network between the nodes, or stop node {node} for good"
+    )]
+    OtherNodeRuns { node: NodeId },
 }
 
 fn describe_mode(mode: RecoveryMode) -> String {
@@ -108,13 +123,15 @@ fn describe_mode(mode: RecoveryMode) -> String {
 
 type Survivors = BTreeMap<NodeId, SurvivorState>;
 
-/// The mode of the recovery, and its next step.
+/// The mode of the recovery, and its next step. `others` are the nodes that answer the operator at
+/// the addresses of lost ones.
 ///
 /// # Errors
 /// The recovery is not needed, or not safe.
 pub fn plan(
     request: &RecoveryRequest,
     survivors: &Survivors,
+    others: &BTreeMap<NodeId, SurvivorState>,
 ) -> Result<RecoveryPlan, RecoveryRefusal> {
     let newest = survivors.iter().max_by_key(|(node, state)| (state.last_entry, Reverse(**node)));
     let (&chosen, newest) = newest.ok_or(RecoveryRefusal::NoSurvivors)?;
@@ -154,6 +171,7 @@ pub fn plan(
                 closed_leases: seals.filter_map(|seal| seal.closed_lease.clone()).collect(),
             };
             check_quorum_is_lost(survivors, newest, begun, choice.mode)?;
+            check_others(others, newest, choice.mode)?;
             choice
         }
     };
@@ -268,6 +286,34 @@ fn check_quorum_is_lost(
         return Err(RecoveryRefusal::SurvivorsAreQuorum);
     }
     Ok(())
+}
+
+/// Checks the operator's statement about the lost nodes. The survivors can't, if they are cut off.
+fn check_others(
+    others: &BTreeMap<NodeId, SurvivorState>,
+    newest: &SurvivorState,
+    mode: RecoveryMode,
+) -> Result<(), RecoveryRefusal> {
+    let own_recovery = newest.unfinished_seal().map(|seal| &seal.recovery);
+    let left_generation = own_recovery.map_or(newest.generation_hash, |own| own.generation_hash);
+    let is_other_recovery = |seal: &Seal| {
+        seal.recovery.generation_hash == left_generation && Some(&seal.recovery) != own_recovery
+    };
+    let running = || others.iter().filter(|(_, other)| other.cluster == newest.cluster);
+    for (&node, other) in running() {
+        if other.seal.as_ref().is_some_and(is_other_recovery) {
+            return Err(RecoveryRefusal::OthersHaveRecovered { node });
+        }
+        if other.has_leader {
+            return Err(RecoveryRefusal::OthersHaveQuorum { node });
+        }
+    }
+    match running().next() {
+        Some((&node, _)) if mode != RecoveryMode::Takeover => {
+            Err(RecoveryRefusal::OtherNodeRuns { node })
+        }
+        Some(_) | None => Ok(()),
+    }
 }
 
 fn count_survivors(voters: &BTreeSet<NodeId>, survivors: &Survivors) -> usize {

@@ -42,7 +42,7 @@ impl Cluster {
     }
 
     fn plan(&self) -> Result<RecoveryPlan, RecoveryRefusal> {
-        plan(&self.request, &self.survivors)
+        plan(&self.request, &self.survivors, &BTreeMap::new())
     }
 
     /// Performs the next step at its first node only.
@@ -55,8 +55,14 @@ impl Cluster {
                 state.generation_hash = hash_generation(*generation);
                 let needs_rebuild = state.seal.is_some();
                 let order = OperatorOrder::default();
-                state.seal =
-                    Some(Seal { recovery, needs_rebuild, closed_lease: None, choice: None, order });
+                state.seal = Some(Seal {
+                    recovery,
+                    needs_rebuild,
+                    closed_lease: None,
+                    choice: None,
+                    order,
+                    served_unix_ms: None,
+                });
             }
             RecoveryStep::Resume { nodes, choice, .. } => {
                 self.node(nodes[0].0).seal.as_mut().unwrap().choice = Some(choice);
@@ -181,4 +187,35 @@ fn the_bytes_of_a_seal_never_change() {
     let stored = br#"{"format":1,"seal":{"recovery":{"generation_hash":[1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1],"survivors":[1,2]},"needs_rebuild":false,"closed_lease":{"node":1,"epoch":4,"used":[{"allotment":9,"units":2}]},"choice":{"chosen":2,"term":8,"mode":{"Rebuild":{"longest_checkout_ms":60000}},"closed_leases":[]},"order":{"by":"admin","reason":"fire"}}}"#;
     assert_eq!(Seal::from_bytes(stored).unwrap().to_bytes(), stored);
     assert_eq!(Seal::from_bytes(&stored[..100]), None);
+}
+
+#[test]
+fn lost_nodes_that_answer_the_operator_stop_a_rebuild_and_a_second_takeover() {
+    let node = NodeId(3);
+    let plan_beside = |survivors: &[u64], lost: &[u64], other: &SurvivorState| {
+        let Cluster { request, survivors, .. } = Cluster::new(survivors, lost);
+        plan(&request, &survivors, &[(node, other.clone())].into()).map(|plan| plan.mode)
+    };
+    let mut west = Cluster::new(&[3, 4], &[1, 2]);
+    let cut_off = west.node(3).clone();
+    let with_leader = SurvivorState { has_leader: true, ..cut_off.clone() };
+    let stranger = SurvivorState { cluster: ClusterId([9; 16]), ..with_leader.clone() };
+    let RecoveryStep::Seal { recovery, .. } = west.plan().unwrap().step else { panic!("no seal") };
+    let order = OperatorOrder::default();
+    let seal = Seal {
+        recovery,
+        needs_rebuild: false,
+        closed_lease: None,
+        choice: None,
+        order,
+        served_unix_ms: None,
+    };
+    let sealed = SurvivorState { seal: Some(seal), ..cut_off.clone() };
+
+    assert_eq!(plan_beside(&[1], &[2, 3], &cut_off), Err(RecoveryRefusal::OtherNodeRuns { node }));
+    assert_eq!(plan_beside(&[1], &[2, 3], &stranger), Ok(REBUILD));
+    let take_over = |other| plan_beside(&[1, 2], &[3, 4], other);
+    assert_eq!(take_over(&cut_off), Ok(RecoveryMode::Takeover));
+    assert_eq!(take_over(&with_leader), Err(RecoveryRefusal::OthersHaveQuorum { node }));
+    assert_eq!(take_over(&sealed), Err(RecoveryRefusal::OthersHaveRecovered { node }));
 }

@@ -26,7 +26,7 @@ use leasehold_core::id::{
 use leasehold_core::ledger::cloud::command::{CloudCommand, ExchangeStep, FailedAttempt};
 use leasehold_core::ledger::command::{
     AllocationAction, AllocationLine, Announcement, BootstrapConfig, Command, Heartbeat,
-    ListedLine, MemberChange, OperatorOrder, Provenance,
+    ListedLine, MemberChange, MemberConfiguration, OperatorOrder, Provenance,
 };
 use leasehold_core::ledger::sign_ins::{Inviter, SignInCommand, SignInLink, SignInRole};
 use leasehold_core::ledger::{
@@ -449,7 +449,23 @@ fn history_of_level_4() -> Vec<Command> {
         reclaim_one(14),
     ];
     commands.push(operate(HOLDER, epoch.0, 1, actions));
+    commands.extend(member_records(epoch));
     commands
+}
+
+fn member_records(epoch: Epoch) -> [Command; 4] {
+    let configuration = MemberConfiguration {
+        name: "renamed".parse().unwrap(),
+        site: "north".parse().unwrap(),
+        peer_address: "renamed.example:7402".parse().ok(),
+    };
+    let change = MemberChange::MetOtherGeneration { other: NodeId(77) };
+    [
+        Command::RecordConfiguration { node: HOLDER, configuration },
+        Command::RecordMemberChange { node: HOLDER, change },
+        Command::ConfirmStopped { node: HOLDER, epoch },
+        Command::RecordBackup,
+    ]
 }
 
 /// Leaves a policy, a removed tenant, an eviction, and a moved call with permits and reserved units.

@@ -108,7 +108,12 @@ pub(crate) fn warning_subject(
             mentioning.or_else(|| causes.find(|site| !site.is_empty()))
         }
         WarningKind::Address
+        | WarningKind::BackupOld
         | WarningKind::Certificate
+        | WarningKind::Configuration
+        | WarningKind::LeaseContested
+        | WarningKind::SiteHoldsQuorum
+        | WarningKind::SplitBrain
         | WarningKind::Clock
         | WarningKind::Closed
         | WarningKind::Contract

@@ -5,6 +5,7 @@
 //! the first node that accepts a connection. The target puts a timeout on each request, and turns
 //! gRPC errors into messages and exit codes.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::future::Future;
 use std::io::ErrorKind;
@@ -32,6 +33,7 @@ use leasehold_wire::v1::policies_client::PoliciesClient;
 use leasehold_wire::v1::recovery_client::RecoveryClient;
 use leasehold_wire::v1::tenant_usage_client::TenantUsageClient;
 use leasehold_wire::v1::usage_client::UsageClient;
+use tokio::task::JoinSet;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 
@@ -87,6 +89,9 @@ const DEFAULT_ADMIN_ADDRESS: &str = "127.0.0.1:7401";
 #[derive(Clone, Debug)]
 pub(super) struct AdminTarget {
     address: LastTriedAddress,
+    /// All that the operator has named.
+    addresses: Vec<String>,
+    connector: Connector,
     channel: Channel,
     /// Why the node rejected this client's certificate on the newest connection, if it did.
     last_rejection: LastCertificateRejection,
@@ -98,6 +103,8 @@ pub(super) struct AdminTarget {
 /// How long a command waits for an answer. The node answers a read from memory. A change needs a
 /// commit, which may have to wait for elections.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a command waits for a node that is probably dead. One without a leader needs over a second.
+const OTHER_NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a starting node may take to open its admin port. Until then, the program retries every
 /// `NODE_START_RETRY_INTERVAL`.
 const NODE_START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -197,7 +204,7 @@ impl AdminTarget {
             .with_context(|| format!("--admin {first} is no address"))?;
         let is_encrypted = connector.is_encrypted();
         let resolver = connector.resolver().clone();
-        let (connector, last_rejection) = connector.watched();
+        let (watched, last_rejection) = connector.clone().watched();
         // In the worst case, the attempt at each address before the last one times out.
         let mut connect_allowance =
             CONNECT_ATTEMPT_TIMEOUT * u32::try_from(addresses.len() - 1).unwrap_or(0);
@@ -205,9 +212,42 @@ impl AdminTarget {
         if addresses.iter().any(|address| resolver.cached_addresses(address).is_empty()) {
             connect_allowance += RESOLVER_TIMEOUT;
         }
-        let (connector, address) = FallbackConnector::new(connector, resolver, addresses);
-        let channel = endpoint.connect_with_connector_lazy(connector);
-        Ok(Self { address, channel, last_rejection, is_encrypted, connect_allowance })
+        let (fallback, address) = FallbackConnector::new(watched, resolver, addresses.clone());
+        let channel = endpoint.connect_with_connector_lazy(fallback);
+        Ok(Self {
+            address,
+            addresses,
+            connector,
+            channel,
+            last_rejection,
+            is_encrypted,
+            connect_allowance,
+        })
+    }
+
+    /// Asks the nodes at the other addresses in `--admin` and at `more`, all at once. Returns the
+    /// answers that come in time, each with its address.
+    pub(super) async fn ask_others<T, F>(
+        &self,
+        more: Vec<String>,
+        ask: impl Fn(Self) -> F,
+    ) -> BTreeMap<String, T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Option<T>> + Send + 'static,
+    {
+        let mut addresses: BTreeSet<String> = self.addresses.iter().cloned().chain(more).collect();
+        addresses.remove(&self.address());
+        let mut requests = JoinSet::new();
+        for address in addresses {
+            let Ok(target) = Self::new(std::slice::from_ref(&address), self.connector.clone())
+            else {
+                continue;
+            };
+            let answer = tokio::time::timeout(OTHER_NODE_TIMEOUT, ask(target));
+            requests.spawn(async move { Some((address, answer.await.ok()??)) });
+        }
+        requests.join_all().await.into_iter().flatten().collect()
     }
 
     /// A channel to the port for other nodes of the node on this machine, with that node's certificate.

@@ -1,6 +1,7 @@
 //! `leasehold backup`: saves a backup from a running node, checks one, and restores one into an
 //! empty data directory. Only `save` needs a node.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
@@ -11,9 +12,9 @@ use clap::{Args, Subcommand};
 use leasehold_authority::KEY_MODE;
 use leasehold_display::{format_duration, format_time, ms_since};
 use leasehold_server::config::{IdSource, NodeConfig};
-use leasehold_server::{Backup, restore_backup};
+use leasehold_server::{Backup, check_restore, restore_backup};
 use leasehold_types::names::{ClusterId, ShortText};
-use leasehold_wire::internal::v1::SaveOwnBackupRequest;
+use leasehold_wire::internal::v1::{ConfirmOwnBackupRequest, SaveOwnBackupRequest};
 use leasehold_wire::v1;
 use serde::Serialize;
 
@@ -36,7 +37,8 @@ pub(super) enum BackupCommand {
 
 #[derive(Debug, Args)]
 pub(super) struct SaveOptions {
-    /// The file to write. If it exists, it must be a backup of the same cluster, and is replaced.
+    /// The file to write. A backup of the same cluster is replaced. One of another cluster is kept, and
+    /// gets that cluster's id into its name.
     file: PathBuf,
     /// Asks the node on this machine that has this configuration, with the node's own certificate
     /// instead of an operator's. Run the command as the node's user.
@@ -107,29 +109,90 @@ async fn save(
     SaveOptions { file, config, connection }: &SaveOptions,
     output: Output,
 ) -> Result<(), Failure> {
-    let saved = match config {
-        Some(config) => fetch_as_node(config).await?,
-        None => {
-            let target = connection.target().await?;
-            target.call(target.recovery().save_backup(v1::SaveBackupRequest {})).await?
-        }
+    let source = match config {
+        Some(config) => BackupSource::OwnNode(connect_as_node(config)?),
+        None => BackupSource::AdminPort(connection.target().await?),
     };
+    let saved = source.fetch().await?;
     let backup = Backup::from_bytes(&saved.backup)
         .map_err(|invalid| Failure::failed(format!("the node's backup {invalid}")))?;
-    // An empty file is what `mktemp` leaves.
-    if file.metadata().is_ok_and(|existing| existing.len() > 0) {
-        read_backup(file, Some(backup.header.cluster)).map_err(|refusal| {
-            Failure::failed(format!(
-                "{refusal}. It was not replaced: name another file, or delete this one"
-            ))
-        })?;
-    }
+    make_room(file, backup.header.cluster)?;
     replace_file(file, &saved.backup, KEY_MODE)?;
     saved.warnings.iter().for_each(|warning| print_notice(warning));
+    if let Err(failure) = source.confirm().await {
+        print_notice(&format!("`leasehold status` won't show this backup: {failure}"));
+    }
     output.print(&BackupSummary::new(file, &backup), |summary| summary.text("is saved"))
 }
 
-async fn fetch_as_node(file: &Path) -> Result<v1::SaveBackupResponse, Failure> {
+/// Checks that `file` may be replaced by a backup of `cluster`. Another cluster's backup is renamed, so
+/// it neither blocks a timer's backups, nor is lost to a cluster that was founded by mistake.
+fn make_room(file: &Path, cluster: ClusterId) -> Result<(), Failure> {
+    // An empty file is what `mktemp` leaves.
+    if !file.metadata().is_ok_and(|existing| existing.len() > 0) {
+        return Ok(());
+    }
+    let existing = read_backup(file, None).map_err(|refusal| {
+        Failure::failed(format!(
+            "{refusal}. It was not replaced: name another file, or delete this one"
+        ))
+    })?;
+    let other = existing.header.cluster;
+    if other == cluster {
+        return Ok(());
+    }
+    let mut name = OsString::from(format!("{other}-"));
+    name.push(file.file_name().unwrap_or_default());
+    let kept = file.with_file_name(name);
+    make_room(&kept, other)?;
+    std::fs::rename(file, &kept).with_context(|| format!("{} can't be renamed", file.display()))?;
+    print_notice(&format!(
+        "{} was a backup of another cluster, and is kept as {}",
+        file.display(),
+        kept.display()
+    ));
+    Ok(())
+}
+
+/// The node that saves a backup.
+enum BackupSource {
+    AdminPort(AdminTarget),
+    OwnNode(AdminTarget),
+}
+
+impl BackupSource {
+    async fn fetch(&self) -> Result<v1::SaveBackupResponse, Failure> {
+        match self {
+            Self::AdminPort(target) => {
+                target.call(target.recovery().save_backup(v1::SaveBackupRequest {})).await
+            }
+            Self::OwnNode(target) => {
+                let response = target
+                    .call(target.own_backup().save_own_backup(SaveOwnBackupRequest {}))
+                    .await?;
+                Ok(response.saved.unwrap_or_default())
+            }
+        }
+    }
+
+    async fn confirm(&self) -> Result<(), Failure> {
+        match self {
+            Self::AdminPort(target) => {
+                let request = v1::ConfirmBackupRequest {};
+                target.call_if_supported(target.recovery().confirm_backup(request)).await.map(drop)
+            }
+            Self::OwnNode(target) => {
+                let request = ConfirmOwnBackupRequest {};
+                target
+                    .call_if_supported(target.own_backup().confirm_own_backup(request))
+                    .await
+                    .map(drop)
+            }
+        }
+    }
+}
+
+fn connect_as_node(file: &Path) -> Result<AdminTarget, Failure> {
     let config = NodeConfig::load(file).map_err(anyhow::Error::from)?;
     if config.node.id_source == IdSource::Random {
         return Err(Failure::failed(format!(
@@ -138,10 +201,7 @@ async fn fetch_as_node(file: &Path) -> Result<v1::SaveBackupResponse, Failure> {
             config.node.data_dir.display()
         )));
     }
-    let target = AdminTarget::as_node(&config)?;
-    let response =
-        target.call(target.own_backup().save_own_backup(SaveOwnBackupRequest {})).await?;
-    Ok(response.saved.unwrap_or_default())
+    AdminTarget::as_node(&config)
 }
 
 async fn restore(options: RestoreOptions, output: Output) -> Result<(), Failure> {
@@ -149,6 +209,9 @@ async fn restore(options: RestoreOptions, output: Output) -> Result<(), Failure>
     let backup = read_backup(&file, confirm)?;
     let config = NodeConfig::load(&config).map_err(anyhow::Error::from)?;
     require_owner(&config.node.data_dir)?;
+    if !rehearsal {
+        check_restore(&backup, &config).await.context("nothing was restored")?;
+    }
     let summary = BackupSummary::new(&file, &backup);
     let wait = format_duration(backup.ledger.rebuild_wait_ms(longest_checkout.ms()));
     if confirm.is_none() && !rehearsal {

@@ -31,6 +31,9 @@ pub(super) struct LeaderlessStatus {
     quorum: u32,
     #[serde(skip)]
     voters: Vec<v1::Voter>,
+    /// The address of a node that has a leader, if the answering node is only cut off.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    leader_seen_at: Option<String>,
 }
 
 /// The result of a command, with the additional JSON field `leaderless`.
@@ -50,8 +53,9 @@ impl LeaderCheck {
         let call = client.show_leader(v1::ShowLeaderRequest::default());
         // An older node lacks this method. The command then proceeds as if there were a leader.
         let response = target.call_if_supported(call).await?.unwrap_or_default();
-        let leader_check = Self { leaderless: response.leaderless.map(LeaderlessStatus::from) };
-        if let Some(leaderless) = &leader_check.leaderless {
+        let mut leader_check = Self { leaderless: response.leaderless.map(LeaderlessStatus::from) };
+        if let Some(leaderless) = &mut leader_check.leaderless {
+            leaderless.leader_seen_at = find_node_with_leader(target, &leaderless.voters).await;
             print_notice(&leaderless.text());
         }
         Ok(leader_check)
@@ -82,6 +86,17 @@ impl LeaderCheck {
     }
 }
 
+/// One node can't tell a lost quorum from its own isolation, but the operator may reach the others.
+async fn find_node_with_leader(target: &AdminTarget, voters: &[v1::Voter]) -> Option<String> {
+    let silent = voters.iter().filter(|voter| !voter.answers);
+    let ask = |other: AdminTarget| async move {
+        let request = v1::ShowLeaderRequest { skip_election_wait: true };
+        other.client().show_leader(request).await.ok()?.into_inner().leader
+    };
+    let addresses = silent.map(|voter| voter.admin_address.clone()).collect();
+    target.ask_others(addresses, ask).await.into_keys().next()
+}
+
 impl From<v1::Leaderless> for LeaderlessStatus {
     fn from(leaderless: v1::Leaderless) -> Self {
         let v1::Leaderless { picture_age_ms, voters, needed } = leaderless;
@@ -89,13 +104,26 @@ impl From<v1::Leaderless> for LeaderlessStatus {
             voters.iter().filter(|voter| voter.answers).map(|voter| voter.node_id).collect();
         let silent =
             voters.iter().filter(|voter| !voter.answers).map(|voter| voter.node_id).collect();
-        Self { state_age_ms: picture_age_ms, answering, silent, quorum: needed, voters }
+        Self {
+            state_age_ms: picture_age_ms,
+            answering,
+            silent,
+            quorum: needed,
+            voters,
+            leader_seen_at: None,
+        }
     }
 }
 
 impl LeaderlessStatus {
     pub(super) fn text(&self) -> String {
         let age = format_duration(self.state_age_ms);
+        if let Some(address) = &self.leader_seen_at {
+            return format!(
+                "THIS NODE IS CUT OFF FROM THE LEADER. The state shown here is {age} old. The node at {address} has a \
+                 leader, so the cluster needs no recovery: use `--admin {address}`, and repair the network between the nodes"
+            );
+        }
         let voter_count = self.voters.len();
         let silent = match self.silent.len() {
             0 => String::new(),
@@ -167,7 +195,7 @@ mod tests {
             node_id,
             site: site.to_owned(),
             answers,
-            is_fenced: false,
+            ..v1::Voter::default()
         };
         let voters = vec![voter(1, "east", true), voter(2, "west", false), voter(3, "west", false)];
         v1::Leaderless { picture_age_ms: 252_000, voters, needed: 2 }.into()

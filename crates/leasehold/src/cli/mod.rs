@@ -226,7 +226,7 @@ async fn run_command(CliArguments { output, command }: CliArguments) -> Result<(
         CliCommand::Renew(arguments) => engine::renew(arguments, output).await,
         CliCommand::Checkin(arguments) => engine::checkin(arguments, output).await,
         CliCommand::Health(connection) => engine::health(&connection, output).await,
-        CliCommand::Certs(command) => certs::run(&command, output),
+        CliCommand::Certs(command) => certs::run(&command, output).await,
         CliCommand::Completions(options) => shell::completions(&options),
         CliCommand::Man(options) => shell::man(&options),
     }

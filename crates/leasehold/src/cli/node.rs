@@ -66,7 +66,7 @@ pub(super) struct MemberOptions {
 #[derive(Debug, Args)]
 pub(super) struct FenceOptions {
     /// Confirms that the machine is off and stays off. Its running calls then move to other nodes
-    /// at once. If the machine runs after all, units may be used twice.
+    /// at once. This is refused if the node answers. If it runs unseen, units may be used twice.
     #[arg(long)]
     powered_off: bool,
     // `order` holds the options that most node commands share: the node, and the operator's reason.
@@ -134,6 +134,9 @@ pub(super) async fn run(command: NodeCommand, output: Output) -> Result<(), Fail
         NodeCommand::Fence(FenceOptions { powered_off, order }) => {
             let NodeActionOptions { member, reason } = order;
             let (node, target) = member.resolve().await?;
+            if powered_off {
+                require_no_answer(&target, node).await?;
+            }
             warn_of_loss(&target, node, v1::Departure::Fenced).await;
             let request = v1::FenceNodeRequest { node_id: node, powered_off, reason };
             target.call(target.client().fence_node(request)).await?;
@@ -177,6 +180,36 @@ async fn remove(options: NodeActionOptions, output: Output) -> Result<(), Failur
         target.call_with_timeout(REMOVAL_TIMEOUT, target.client().remove_node(request)).await?;
     removed.warnings.iter().for_each(|warning| print_notice(warning));
     print_change(output, node, "removed")
+}
+
+/// Refuses `--powered-off` for a node that answers the operator. The leader does the same, but can't
+/// ask a node that is cut off.
+async fn require_no_answer(target: &AdminTarget, node: u64) -> Result<(), Failure> {
+    let status = status::fetch(target).await?;
+    let Some(member) = status.nodes.iter().find(|member| member.node_id == node) else {
+        return Ok(());
+    };
+    let ask = |other: AdminTarget| async move { status::fetch(&other).await.ok() };
+    let answers = target.ask_others(vec![member.admin_address.clone()], ask).await;
+    let is_node = |answer: &v1::StatusResponse| {
+        answer.answering_node == node && answer.cluster_id == status.cluster_id
+    };
+    if !is_node(&status) && !answers.values().any(is_node) {
+        return Ok(());
+    }
+    let is_predecessor = |other: &&v1::NodeStatus| {
+        other.name == member.name
+            && other.node_id != node
+            && other.lease() == v1::LeaseState::Removed
+    };
+    let remedy = match status.nodes.iter().filter(is_predecessor).max_by_key(|other| other.epoch) {
+        Some(former) => format!(
+            "If you mean the node that it has replaced, run `leasehold node fence {} --powered-off`",
+            former.node_id
+        ),
+        None => "Turn it off first, or leave out --powered-off".to_owned(),
+    };
+    Err(Failure::failed(format!("node {node} is not powered off: it answers. {remedy}")))
 }
 
 impl MemberOptions {

@@ -14,12 +14,13 @@ use leasehold_server::recovery::{
 use leasehold_types::names::{ClusterId, NodeId, ShortText};
 use leasehold_wire::v1;
 use serde::Serialize;
+use tokio::sync::Mutex;
 use tonic::Status;
 
 use super::admin::AdminOptions;
 use super::print::print_notice;
 use super::serve::parse_checkout_lifetime;
-use super::{AdminTarget, Exit, Failure, Output};
+use super::{AdminTarget, Exit, Failure, Output, status};
 
 #[derive(Debug, Args)]
 pub(super) struct RecoverOptions {
@@ -80,6 +81,9 @@ struct RecoveryOutput {
 /// The survivors' admin ports.
 struct AdminLink {
     targets: BTreeMap<NodeId, AdminTarget>,
+    /// The addresses at which lost nodes may answer. A silent one is asked only once, because running
+    /// calls don't outlast many timeouts.
+    other_addresses: Mutex<Vec<String>>,
     reason: String,
 }
 
@@ -89,9 +93,8 @@ pub(super) async fn run(options: RecoverOptions, output: Output) -> Result<(), F
         longest_checkout_ms: options.longest_checkout.ms(),
         wants_rebuild: options.rebuild,
     };
-    let targets = find_survivors(&options.connection, &request).await?;
-    let survivors: BTreeSet<NodeId> = targets.keys().copied().collect();
-    let link = AdminLink { targets, reason: options.reason.to_string() };
+    let link = find_nodes(&options, &request).await?;
+    let survivors: BTreeSet<NodeId> = link.targets.keys().copied().collect();
     let plan = inspect_and_plan(&link, &survivors, &request).await.map_err(to_failure)?;
     if let Some(other) = options.confirm.filter(|confirmed| *confirmed != plan.cluster) {
         let found = plan.cluster;
@@ -132,10 +135,12 @@ pub(super) async fn run(options: RecoverOptions, output: Output) -> Result<(), F
 }
 
 /// Asks the nodes in `--admin`, and then the other members that these name.
-async fn find_survivors(
-    connection: &AdminOptions,
+async fn find_nodes(
+    options: &RecoverOptions,
     request: &RecoveryRequest,
-) -> Result<BTreeMap<NodeId, AdminTarget>, Failure> {
+) -> Result<AdminLink, Failure> {
+    let connection = &options.connection;
+    let mut other_addresses = Vec::new();
     let mut survivors = BTreeMap::new();
     let mut announced = BTreeMap::new();
     let mut failure =
@@ -144,10 +149,7 @@ async fn find_survivors(
         let target = connection.target_at(&address).await?;
         match identify(&target, request).await {
             Ok(state) if request.lost.contains(&NodeId(state.node_id)) => {
-                print_notice(&format!(
-                    "node {} is in --lost, but answers at {address}",
-                    state.node_id
-                ));
+                other_addresses.push(address);
             }
             Ok(state) => {
                 survivors.insert(NodeId(state.node_id), target);
@@ -161,7 +163,11 @@ async fn find_survivors(
         return Err(failure);
     }
     for (node, address) in announced.into_iter().map(|(id, address)| (NodeId(id), address)) {
-        if survivors.contains_key(&node) || request.lost.contains(&node) || address.is_empty() {
+        if survivors.contains_key(&node) || address.is_empty() {
+            continue;
+        }
+        if request.lost.contains(&node) {
+            other_addresses.push(address);
             continue;
         }
         // The planner names each member that is neither found nor lost.
@@ -174,7 +180,22 @@ async fn find_survivors(
             Err(refusal) => print_notice(&format!("node {node}: {refusal}")),
         }
     }
-    Ok(survivors)
+    let other_addresses = Mutex::new(other_addresses);
+    Ok(AdminLink { targets: survivors, other_addresses, reason: options.reason.to_string() })
+}
+
+/// The state of a node that should be lost. `None` if it has no data of a cluster, or does not answer.
+async fn inspect_other(target: AdminTarget) -> Option<(NodeId, SurvivorState)> {
+    let request = v1::InspectSurvivorRequest::default();
+    if let Ok(state) = target.call(target.recovery().inspect_survivor(request)).await {
+        return Some((NodeId(state.node_id), wire::parse_state(state).ok()?));
+    }
+    // A node of release 0.2.0, or one whose ledger differs, can't be inspected.
+    let status = status::fetch(&target).await.ok()?;
+    let cluster = ClusterId(status.cluster_id[..].try_into().ok()?);
+    let state =
+        SurvivorState { cluster, has_leader: status.leader.is_some(), ..SurvivorState::default() };
+    Some((NodeId(status.answering_node), state))
 }
 
 async fn identify(
@@ -252,7 +273,7 @@ impl RecoveryOutput {
         let countdown = if self.wait_ms > 0 { " `leasehold status` counts down." } else { "" };
         format!(
             "The {} is done: {}.{countdown}\n\
-             Next: add nodes under new ids, and save a backup.\n",
+             Next: bring the lost machines back as new nodes, and save a backup.\n",
             self.mode,
             self.wait_text()
         )
@@ -305,6 +326,14 @@ impl SurvivorLink for AdminLink {
             )));
         }
         wire::parse_state(state)
+    }
+
+    async fn inspect_others(&self) -> BTreeMap<NodeId, SurvivorState> {
+        let Some(survivor) = self.targets.values().next() else { return BTreeMap::new() };
+        let mut addresses = self.other_addresses.lock().await;
+        let answers = survivor.ask_others(addresses.clone(), inspect_other).await;
+        addresses.retain(|address| answers.contains_key(address));
+        answers.into_values().filter(|(node, _)| !self.targets.contains_key(node)).collect()
     }
 
     async fn seal(&self, node: NodeId, recovery: &RecoveryId) -> Result<(), Status> {

@@ -13,11 +13,13 @@ use clap::Args;
 use leasehold_host::LogQueue;
 use leasehold_server::config::{NodeConfig, Setting};
 use leasehold_server::{
-    Certificates, EntrySkip, Node, RunError, StartOptions, Telemetry, serve_as_removed,
+    Certificates, EntrySkip, Node, RunError, StartOptions, Telemetry, check_ownership,
+    serve_as_removed, set_aside_removed_node,
 };
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::log::start_log;
+use super::print::print_notice;
 use super::serve_dev::{DevelopmentOptions, DevelopmentSetup};
 use super::{Failure, Output};
 
@@ -30,7 +32,8 @@ pub(super) struct ServeOptions {
     config: Option<PathBuf>,
     /// Confirms that the data directory was moved here for good: the node that used it before never
     /// runs again, and no file was set back to an earlier state. If a copy and its original run at
-    /// the same time, both grant the same units.
+    /// the same time, both grant the same units. A node whose name and address have both changed needs
+    /// this, too.
     #[arg(long)]
     moved: bool,
     /// Confirms that the data directory of a cluster of one node was set back to an earlier state,
@@ -65,7 +68,7 @@ pub(super) struct ServeOptions {
 pub(super) async fn run(options: &ServeOptions, output: Output) -> Result<(), Failure> {
     leasehold_server::create_files_for_owner_only();
     let (config, development) = match &options.config {
-        Some(file) => (NodeConfig::load(file).map_err(anyhow::Error::from)?, None),
+        Some(file) => (prepare_node(file)?, None),
         None if options.development.dev => {
             let setup = DevelopmentSetup::new(&options.development, output)?;
             (setup.config.clone(), Some(setup))
@@ -83,6 +86,20 @@ pub(super) async fn run(options: &ServeOptions, output: Output) -> Result<(), Fa
         let _ = log.write_all(format!("leasehold: {failure}\n").as_bytes());
         Failure::silent(failure.exit())
     })
+}
+
+/// Loads the configuration. If the data directory is that of a node that has left, it is that of a
+/// new node afterward.
+fn prepare_node(file: &Path) -> anyhow::Result<NodeConfig> {
+    let config = NodeConfig::load(file)?;
+    check_ownership(&config.node.data_dir)?;
+    let Some(folder) = set_aside_removed_node(&config.node.data_dir)? else { return Ok(config) };
+    print_notice(&format!(
+        "this node joins under a new id. The removed node's files are in {}",
+        folder.display()
+    ));
+    // The id came from the files that were moved.
+    Ok(NodeConfig::load(file)?)
 }
 
 async fn serve(
@@ -122,9 +139,7 @@ async fn serve(
     match Box::pin(node.run(wait_for_shutdown_signal(stop))).await {
         Ok(()) => {}
         Err(RunError::Removed { reason }) if stay_if_removed => {
-            tracing::error!(
-                "{reason}. The node has stopped working for good: remove its container and its data"
-            );
+            tracing::error!("{reason}. Until then, this process only reports that");
             let serving = Box::pin(serve_as_removed(
                 &config,
                 &reason,

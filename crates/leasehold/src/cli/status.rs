@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 
 use leasehold_display::{
-    SiteState, format_duration, lease_state_name, new_table, node_role_name, reason_name,
+    SiteState, format_duration, lease_state_name, ms_since, new_table, node_role_name, reason_name,
     render_table, set_kind_name, set_state_name,
 };
 use leasehold_wire::v1;
@@ -56,6 +56,8 @@ pub(super) struct ClusterStatus {
     entitlement_serial: Option<u64>,
     /// The vendor's certificate for this cluster. `null` without a cluster, and at older nodes.
     certificate: Option<CertificateState>,
+    /// When the last backup was saved. 0: never. `null` below format level 4.
+    last_backup_unix_ms: Option<i64>,
     /// The version of the data formats that all nodes can read. `null` if it is not known.
     format_level: Option<u32>,
     /// The nodes that need an upgrade before the level can rise. Empty if no node is upgraded yet.
@@ -227,6 +229,7 @@ impl From<v1::StatusResponse> for ClusterStatus {
             applied_index: status.applied_index,
             entitlement_serial: Some(status.entitlement_serial).filter(|serial| *serial > 0),
             certificate: status.certificate.as_ref().map(CertificateState::from),
+            last_backup_unix_ms: status.last_backup_unix_ms,
             cluster_wide: status.cluster_wide,
             figures_age_ms: status.figures_age_ms,
             closed_for_ms: status.closed_for_ms,
@@ -346,12 +349,17 @@ pub(super) fn text(status: &ClusterStatus) -> String {
     // A development node has no vendor.
     let certificate = status.certificate.as_ref().filter(|_| !status.development);
     let certificate = certificate.map(CertificateState::line).unwrap_or_default();
+    let backup = match status.last_backup_unix_ms.filter(|_| !status.development) {
+        Some(0) => "last backup  none\n".to_owned(),
+        Some(unix_ms) => format!("last backup  {} ago\n", format_duration(ms_since(unix_ms))),
+        None => String::new(),
+    };
     let purpose = if status.development { ", for development only" } else { "" };
     format!(
         "{}cluster      {cluster}{purpose}\n\
          leader       {leader}\n\
          entitlement  {entitlement}\n\
-         {certificate}{level}answer of    node {node} (version {version}), applied index {}\n\
+         {certificate}{backup}{level}answer of    node {node} (version {version}), applied index {}\n\
          figures      {}\n\
          {}\n{}\n{}\n{}",
         status.callers.text,

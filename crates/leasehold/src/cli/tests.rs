@@ -372,7 +372,7 @@ fn without_a_leader_a_site_whose_nodes_do_not_answer_is_down() {
         node_id,
         site: site.to_owned(),
         answers,
-        is_fenced: false,
+        ..v1::Voter::default()
     };
     let voters = vec![voter(1, "east", true), voter(2, "west", false)];
     let mut status = failover::FailoverStatus::from(response);
@@ -451,7 +451,8 @@ fn without_a_leader_nodes_that_answer_are_not_called_silent() {
     status.leader = None;
     status.nodes[0].set_lease(v1::LeaseState::Silent);
     (status.sites[0].live_nodes, status.sites[0].silent_nodes) = (0, 1);
-    let voter = v1::Voter { node_id: 1, site: "east".to_owned(), answers: true, is_fenced: false };
+    let voter =
+        v1::Voter { node_id: 1, site: "east".to_owned(), answers: true, ..v1::Voter::default() };
     let leaderless = v1::Leaderless { picture_age_ms: 0, voters: vec![voter], needed: 2 };
     let leader_check = LeaderCheck { leaderless: Some(leaderless.into()) };
     let text = status::text(&status::ClusterStatus::from_response(status, &leader_check));

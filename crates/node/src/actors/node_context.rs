@@ -18,8 +18,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
+use leasehold_actor::AskError;
 use leasehold_clock::Clock;
 use leasehold_consensus::{Consensus, ProposeError};
+use leasehold_core::activity::{ActivityPage, ActivityRequest};
 use leasehold_core::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
 use leasehold_core::analysis::loss::VoterHealth;
 use leasehold_core::grantor::message::{
@@ -51,7 +53,7 @@ use crate::peers::summed_reports::SummedReports;
 use crate::peers::tenant_use::ClusterTenantUse;
 use crate::peers::{NodeReports, PeerError, Peers};
 use crate::purpose::Purpose;
-use crate::removal_signal::RemovalSignal;
+use crate::removal_signal::{Removal, RemovalSignal};
 use crate::retry::not_executed;
 
 /// How often a request that waits for the leader checks whether that node still leads. This is
@@ -98,6 +100,15 @@ impl NodeContext {
     /// was in contact recently.
     pub async fn leader(&self) -> Option<LeaderLocation> {
         if self.consensus.has_live_leader().await { self.last_known_leader() } else { None }
+    }
+
+    /// A page of this node's activity log, for the leader's recorder.
+    pub(crate) async fn read_activity(
+        &self,
+        request: ActivityRequest,
+    ) -> Result<ActivityPage, AskError> {
+        let page = self.grantor.read_activity(request).await?;
+        Ok(ActivityPage { served_before_seal: self.observations.served_before_seal(), ..page })
     }
 
     /// The node that leads.
@@ -451,7 +462,7 @@ impl NodeContext {
         if let Err(error) = &answer
             && error.is_removal()
         {
-            self.removal_signal.notify(&error.to_string());
+            self.removal_signal.notify(Removal::WhileRunning);
         }
         ok_or_log(answer)
     }

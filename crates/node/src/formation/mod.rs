@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use leasehold_actor::{BoxError, CancellationToken};
-use leasehold_consensus::Peer;
 use leasehold_core::id::{Address, ClusterId, NodeId, ShortText};
 use leasehold_core::ledger::command::OperatorOrder;
 use leasehold_storage::MembershipState;
@@ -132,22 +131,6 @@ impl FormationTask {
             tokio::time::sleep(pause).await;
         }
         self.formation.set_waiting_for(None);
-        self.warn_of_other_record();
-    }
-
-    /// The cluster may have admitted this node before it had its list, or before the list was edited.
-    fn warn_of_other_record(&self) {
-        let Membership { node, peer, consensus, .. } = &self.membership;
-        let status = consensus.committed_status();
-        let Some(Peer { name, address, .. }) = status.member(*node) else { return };
-        if *name != peer.name || !address.eq_ignore_ascii_case(&peer.address) {
-            tracing::warn!(
-                "the cluster knows this node as {name} at {address}, and not as {} at {}. So after a lost disk, \
-                 it joins only once you have run `leasehold node remove {node}`",
-                peer.name,
-                peer.address
-            );
-        }
     }
 
     /// A joint consensus still needs a quorum of the old voters, so it does not count.

@@ -343,7 +343,23 @@ impl Membership {
         order: OperatorOrder,
     ) -> Result<(), MembershipError> {
         let epoch = self.consensus.read(|replica| replica.ledger.view(node).newest_epoch);
+        if powered_off {
+            self.require_powered_off(node).await?;
+        }
         self.commit(with_order(order, Command::Fence { node, epoch, powered_off })).await
+    }
+
+    /// Refuses the statement that a machine is off, if its node answers this one.
+    async fn require_powered_off(&self, node: NodeId) -> Result<(), MembershipError> {
+        let is_running = node == self.node
+            || self.describe_member(node).await.is_some_and(|answer| answer.node_id == node.0);
+        if !is_running {
+            return Ok(());
+        }
+        Err(refused(format!(
+            "node {node} is not powered off: it answers the leader. If you mean a node that it has replaced, give \
+             that node's id"
+        )))
     }
 
     /// Commits one command to the ledger. A refusal becomes an error.

@@ -1,8 +1,8 @@
 //! Cluster membership. This file has the join protocol. The submodules have the leader's side of
 //! all changes (`change`), their routing (`forward`), background repair (`reconcile`),
 //! leadership transfer (`succession`), members that lost their disk (`replacement`), the records
-//! that a leaving node passes on (`hand_over`), and how a node learns of its removal
-//! (`removal_check`).
+//! that a leaving node passes on (`hand_over`), a new name or address (`configuration`), how a node
+//! learns of its removal (`survey`), and its last request (`leave`).
 //!
 //! ```text
 //!  operator ─ join via M ─▶ new node ── Describe ──▶ M            which cluster, who leads
@@ -24,12 +24,14 @@
 //! old id, because it may have cast a vote that it no longer remembers.
 
 mod change;
+mod configuration;
 mod forward;
 mod hand_over;
+mod leave;
 mod reconcile;
-mod removal_check;
 mod replacement;
 mod succession;
+mod survey;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,15 +43,15 @@ use leasehold_consensus::{Consensus, Peer, PeerGrpcChannel, node_removed_status}
 use leasehold_core::id::{Address, ClusterId, Generation, NodeId, ProcessId};
 use leasehold_core::ledger::command::{Command, OperatorOrder};
 use leasehold_core::ledger::{Level, SupportedLevels};
-use leasehold_storage::{MembershipState, MembershipStore};
+use leasehold_storage::MembershipStore;
 use leasehold_wire::internal::v1 as wire;
 use leasehold_wire::internal::v1::membership_client::MembershipClient;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
 
+pub use self::leave::Departure;
 use crate::actors::node_context::NodeContext;
-use crate::formation::Formation;
 pub use crate::peers::MembershipChange;
 use crate::peers::{DialError, Dialer};
 use crate::purpose::Purpose;
@@ -74,6 +76,8 @@ pub struct Membership {
     pub(crate) context: NodeContext,
     /// The id of this process, if the node was restored from a backup at this start.
     pub(crate) restored_process: Option<ProcessId>,
+    /// This process, and the earlier ones whose end the lock on the data directory proves.
+    pub(crate) processes: Arc<[ProcessId]>,
     /// Locked during a change of members. A change takes two commits. Without the lock, the
     /// reconciliation loop would mistake a change between its commits for an interrupted one.
     pub(crate) change_lock: Arc<Mutex<()>>,
@@ -150,7 +154,7 @@ impl Membership {
         if self.peer.address.is_empty() {
             return Err(refused("this node has no section [peers]: the others could not reach it"));
         }
-        let description = self.fetch_description(via, None).await?;
+        let description = self.fetch_description(via).await?;
         let cluster =
             <[u8; 16]>::try_from(&description.cluster_id[..]).map(ClusterId).map_err(|_| {
                 refused(format!(
@@ -360,16 +364,13 @@ impl Membership {
         Ok(())
     }
 
-    /// Asks the node at an address which cluster it belongs to, and who leads there. `expected` is
-    /// this node's cluster, if that has a member at the address.
+    /// Asks the node at an address which cluster it belongs to, and who leads there.
     async fn fetch_description(
         &self,
         address: &str,
-        expected: Option<ClusterId>,
     ) -> Result<wire::DescribeResponse, MembershipError> {
-        let expected_cluster_id =
-            expected.map(|cluster| cluster.0.to_vec().into()).unwrap_or_default();
-        let request = wire::DescribeRequest { node_id: self.node.0, expected_cluster_id };
+        let request =
+            wire::DescribeRequest { node_id: self.node.0, ..wire::DescribeRequest::default() };
         let response = self.connect(address, None, JOIN_TIMEOUT).await?.describe(request).await;
         response.map(tonic::Response::into_inner).map_err(|status| {
             // A status has a `source` only if the connection failed, not if the other node sent it.
@@ -395,35 +396,6 @@ impl Membership {
             DialError::InvalidAddress { .. } => refused(error.to_string()),
             DialError::NoConnection { .. } => unavailable(error.to_string()),
         })
-    }
-
-    /// Describes this node's cluster to the node `caller`. `caller` is `None` if the id of that
-    /// node is not known. If `caller` was removed from the cluster, the response says so, and does
-    /// not name the leader.
-    pub async fn describe_cluster(&self, caller: Option<NodeId>) -> wire::DescribeResponse {
-        // A rehearsal has removed all nodes of the real cluster, and must not make them end.
-        let is_removed = caller.is_some_and(|caller| self.consensus.has_left(caller))
-            && self.context.purpose != Purpose::Rehearsal;
-        let leader = if is_removed { None } else { self.context.leader_id().await };
-        let leader_address = leader.and_then(|leader| self.consensus.address(leader));
-        // A node that is still joining names no cluster, because it doesn't know yet whether it was
-        // admitted.
-        let state = self.consensus.membership_state();
-        let formation = self.context.formation.as_ref();
-        let listed_members = formation.into_iter().flat_map(Formation::members);
-        let member_of = state.generation().map(|(cluster, _)| cluster);
-        wire::DescribeResponse {
-            cluster_id: member_of.map(|cluster| cluster.0.to_vec().into()).unwrap_or_default(),
-            leader: leader.map_or(0, |leader| leader.0),
-            leader_address: leader_address.unwrap_or_default(),
-            is_removed,
-            node_id: self.node.0,
-            is_fresh: state == MembershipState::Fresh && self.consensus.recent_caller().is_none(),
-            listed_members: listed_members.map(ToString::to_string).collect(),
-            first_listed_node: formation
-                .and_then(Formation::first_listed_node)
-                .map_or(0, |node| node.0),
-        }
     }
 }
 

@@ -14,6 +14,7 @@ use leasehold_core::ledger::command::{Command, MemberChange};
 use super::change::{has_caught_up, with_change_timeout};
 use super::{Membership, MembershipError, unavailable};
 use crate::random::random;
+use crate::recovery::Survivor;
 
 /// How often to check the members. A learner gets its vote within this time after it has caught up.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
@@ -27,10 +28,12 @@ impl Membership {
     /// # Errors
     /// None.
     pub async fn run(self, stop: CancellationToken) -> Result<(), BoxError> {
+        Survivor { membership: self.clone() }.recall_service().await;
         tokio::select! {
             biased;
             ended = self.reconcile(stop) => ended,
-            never = self.watch_for_removal() => match never {},
+            never = self.keep_surveying() => match never {},
+            never = self.publish_configuration() => match never {},
         }
     }
 
@@ -80,6 +83,7 @@ impl Membership {
         self.step_down_if_vendor_unreachable(last_seen_exchange).await;
         self.finish_joint_change().await;
         self.publish_own_address().await;
+        self.publish_names().await;
         self.complete_removals().await;
         self.rotate_receipt_key().await;
         self.promote_learners().await;
@@ -195,6 +199,24 @@ impl Membership {
         let peer = Peer { address: self.peer.address.clone(), ..recorded.clone() };
         if let Err(error) = with_change_timeout(self.consensus.set_peer(self.node, peer)).await {
             tracing::debug!(%error, "the cluster still has the former address of this node");
+        }
+    }
+
+    /// Copies new names from the ledger into Raft's membership, where replacements look for them.
+    async fn publish_names(&self) {
+        let status = self.consensus.committed_status();
+        for (node, peer) in status.voters.into_iter().chain(status.learners) {
+            let name = self.consensus.read(|replica| {
+                let record =
+                    replica.ledger.node(node).filter(|record| record.configured.is_some())?;
+                (record.name != peer.name).then(|| record.name.clone())
+            });
+            let Some(name) = name else { continue };
+            if let Err(error) =
+                with_change_timeout(self.consensus.set_peer(node, Peer { name, ..peer })).await
+            {
+                tracing::debug!(%node, %error, "the consensus still has the former name of a node");
+            }
         }
     }
 

@@ -481,6 +481,18 @@ impl Peers {
         self.call(leader, CHANGE_TIMEOUT, build_request, send).await
     }
 
+    /// Tells a member this node's new address.
+    pub(crate) async fn relocate(
+        &self,
+        node: NodeId,
+        peer_address: String,
+    ) -> Result<(), PeerError> {
+        let mut membership = self.membership_client(node)?;
+        let build_request = |header| Ok(wire::RelocateRequest { header, peer_address });
+        let send = async |request| Ok(membership.relocate(request).await.map(drop)?);
+        self.call(node, FANOUT_TIMEOUT, build_request, send).await
+    }
+
     /// Checks that a node answers. Returns `true` if the node keeps running, and `false` if it is
     /// being stopped. Older versions never report a stop.
     ///

@@ -28,6 +28,9 @@ pub trait SurvivorLink {
         request: &RecoveryRequest,
     ) -> impl Future<Output = Result<SurvivorState, Status>>;
 
+    /// Inspects the nodes that answer the operator at the addresses of lost ones.
+    fn inspect_others(&self) -> impl Future<Output = BTreeMap<NodeId, SurvivorState>>;
+
     fn seal(&self, node: NodeId, recovery: &RecoveryId)
     -> impl Future<Output = Result<(), Status>>;
 
@@ -66,7 +69,7 @@ pub async fn inspect_and_plan(
     request: &RecoveryRequest,
 ) -> Result<RecoveryPlan, CoordinatorError> {
     let states = call_all(survivors.iter().copied(), |node| link.inspect(node, request)).await?;
-    Ok(plan(request, &states)?)
+    Ok(plan(request, &states, &link.inspect_others().await)?)
 }
 
 /// Takes the survivors through the recovery, and returns when they all have a leader. It rebuilds
@@ -114,7 +117,7 @@ async fn run_round(
     asked: &RecoveryRequest,
 ) -> Result<RecoveryStep, CoordinatorError> {
     let states = call_all(survivors.iter().copied(), |node| link.inspect(node, asked)).await?;
-    let RecoveryPlan { mode, step, .. } = plan(request, &states)?;
+    let RecoveryPlan { mode, step, .. } = plan(request, &states, &link.inspect_others().await)?;
     if mode != RecoveryMode::Takeover && !request.wants_rebuild {
         return Err(CoordinatorError::NeedsRebuild);
     }

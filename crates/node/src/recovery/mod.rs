@@ -19,7 +19,7 @@ pub use coordinator::{CoordinatorError, SurvivorLink, inspect_and_plan, recover}
 use leasehold_core::id::NodeId;
 use leasehold_core::recovery::Seal;
 use leasehold_storage::{MembershipStore, OpenError};
-pub use restore::{RestoreOptions, restore};
+pub use restore::{RestoreOptions, require_cluster_gone, restore};
 pub use start::prepare_start;
 pub use survivor::Survivor;
 
@@ -43,6 +43,16 @@ pub enum RecoveryError {
     NotEmpty,
     #[error("node {node} was removed before this backup: give this node another id")]
     RemovedNode { node: NodeId },
+    #[error(
+        "the cluster is not lost: its node at {address} runs, and has a leader. A restore would grant all \
+         units a second time. To replace this machine's node, let it join with an empty data directory"
+    )]
+    ClusterLives { address: String },
+    #[error(
+        "the cluster is not lost: its node at {address} runs, and has newer data than a backup. Start its \
+         other nodes, or run `leasehold recover` there. To go back to the backup, stop all nodes first"
+    )]
+    NodeSurvives { address: String },
 }
 
 fn read_seal(directory: &dyn MembershipStore) -> Result<Option<Seal>, RecoveryError> {

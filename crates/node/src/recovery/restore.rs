@@ -1,9 +1,9 @@
 //! Restores a backup: a rebuild whose only survivor is a node with an empty data directory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use leasehold_consensus::{Backup, Peer, RaftStores};
-use leasehold_core::id::Generation;
+use leasehold_core::id::{Address, Generation, NodeId};
 use leasehold_core::ledger::command::OperatorOrder;
 use leasehold_core::ledger::{RecoveryEdit, RecoveryMode};
 use leasehold_core::recovery::LogPosition;
@@ -11,6 +11,7 @@ use leasehold_core::usage::Series;
 use leasehold_storage::{MembershipState, MembershipStore};
 
 use super::RecoveryError;
+use crate::peers::Dialer;
 use crate::random::random;
 
 #[derive(Clone, Debug)]
@@ -22,6 +23,31 @@ pub struct RestoreOptions {
     pub is_rehearsal: bool,
     pub order: OperatorOrder,
     pub wall_ms: i64,
+}
+
+/// Checks the operator's statement that all other nodes are off. `node` asks the addresses in its
+/// `cluster.members`, and those of the backup's members.
+///
+/// # Errors
+/// A node of the backup's cluster answers.
+pub async fn require_cluster_gone(
+    backup: &Backup,
+    node: NodeId,
+    listed: &[Address],
+    dialer: &Dialer,
+) -> Result<(), RecoveryError> {
+    let members = backup.ledger.nodes().filter(|(_, record)| !record.removed);
+    let recorded = members.filter_map(|(id, _)| backup.ledger.configured_address(id));
+    let addresses: BTreeSet<String> = recorded.chain(listed).map(ToString::to_string).collect();
+    let running =
+        dialer.find_nodes_of(backup.header.cluster, node, addresses.into_iter().collect()).await;
+    match running.into_iter().max_by_key(|(_, answer)| answer.leader != 0) {
+        Some((address, answer)) if answer.leader != 0 => {
+            Err(RecoveryError::ClusterLives { address })
+        }
+        Some((address, _)) => Err(RecoveryError::NodeSurvives { address }),
+        None => Ok(()),
+    }
 }
 
 /// Writes the cluster of `backup` into a directory whose node does not run. The snapshot is written

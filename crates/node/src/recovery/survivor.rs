@@ -2,6 +2,7 @@
 //! choice on its disk. Then it restarts, and `start.rs` makes the record take effect.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use futures::future::join_all;
 use leasehold_consensus::LogEnd;
@@ -11,10 +12,12 @@ use leasehold_core::ledger::command::{Command, OperatorOrder};
 use leasehold_core::recovery::{
     RecoveryChoice, RecoveryId, RecoveryRequest, Seal, SurvivorState, hash_generation,
 };
+use leasehold_core::time::Moment;
 use leasehold_storage::MembershipStore;
 use tonic::Status;
 
 use super::read_seal;
+use crate::actors::history::cluster_time_ms;
 use crate::membership::Membership;
 
 /// A node's handle for a recovery; cheap to clone.
@@ -36,7 +39,7 @@ impl Survivor {
                 "the ledger of node {node} differs from the others': stop the node, and add it to --lost"
             )));
         }
-        let lost_that_answer = self.find_answering(&request.lost, cluster).await;
+        let lost_that_answer = self.find_answering(&request.lost).await;
         let has_leader = context.leader_with_quorum().await.is_some();
         let directory = directory.lock().await;
         let seal = self.current_seal(&*directory)?;
@@ -95,7 +98,9 @@ impl Survivor {
             Some(_) | None => None,
         };
         tracing::warn!(by = %order.by, "an operator seals this node for a recovery, so it restarts");
-        let seal = Seal { recovery, needs_rebuild, closed_lease, choice: None, order };
+        let served_unix_ms = self.last_service_unix_ms().await;
+        let seal =
+            Seal { recovery, needs_rebuild, closed_lease, choice: None, order, served_unix_ms };
         self.record_and_restart(&mut *directory, &seal)
     }
 
@@ -132,6 +137,24 @@ impl Survivor {
         self.record_and_restart(&mut *directory, &Seal { choice: Some(choice), order, ..seal })
     }
 
+    async fn last_service_unix_ms(&self) -> Option<Range<u64>> {
+        let context = &self.membership.context;
+        let Some(service) = context.grantor.status().await.last_service else {
+            return context.observations.served_before_seal();
+        };
+        let now = Moment(context.clock.now());
+        let to_unix_ms = |at| cluster_time_ms(context).saturating_sub(now.since(at));
+        Some(to_unix_ms(service.start)..to_unix_ms(service.end))
+    }
+
+    /// After a start, lets the history know when this node served before its newest seal.
+    pub(crate) async fn recall_service(&self) {
+        let seal = read_seal(&*self.membership.directory.lock().await).ok().flatten();
+        if let Some(unix_ms) = seal.and_then(|seal| seal.served_unix_ms) {
+            self.membership.context.observations.set_served_before_seal(unix_ms);
+        }
+    }
+
     /// The node restarts even if the write fails, because its grantor may have stopped for good.
     fn record_and_restart(
         &self,
@@ -165,13 +188,9 @@ impl Survivor {
         log_end.map_err(|error| Status::unavailable(format!("the log can't be read: {error}")))
     }
 
-    /// Those of `nodes` that still run as members of `cluster`. A node that has lost its disk does
+    /// Those of `nodes` that still run as members of this cluster. A node that has lost its disk does
     /// not count.
-    async fn find_answering(
-        &self,
-        nodes: &BTreeSet<NodeId>,
-        cluster: ClusterId,
-    ) -> BTreeSet<NodeId> {
+    async fn find_answering(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let status = self.membership.consensus.status();
         // A machine that has lost its disk may have joined again, under a new id at the same address.
         let is_address_reused = |node: NodeId| {
@@ -179,10 +198,11 @@ impl Survivor {
             let mut members = status.voters.iter().chain(&status.learners);
             members.any(|(id, peer)| !nodes.contains(id) && Some(&peer.address) == address)
         };
-        let probes = nodes.iter().filter(|node| !is_address_reused(**node)).map(async |node| {
-            let description = self.membership.describe_member(*node).await?;
-            (description.cluster_id == cluster.0[..]).then_some(*node)
-        });
+        let asked = nodes
+            .iter()
+            .filter(|node| status.member(**node).is_some() && !is_address_reused(**node));
+        let probes =
+            asked.map(async |node| self.membership.describe_member(*node).await.map(|_| *node));
         join_all(probes).await.into_iter().flatten().collect()
     }
 }

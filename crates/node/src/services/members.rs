@@ -121,6 +121,31 @@ impl MembershipRpc for MembershipService {
         Ok(Response::new(wire::ChangeResponse { was_so: !result? }))
     }
 
+    async fn relocate(
+        &self,
+        request: Request<wire::RelocateRequest>,
+    ) -> Result<Response<wire::RelocateResponse>, Status> {
+        let from =
+            self.peers.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let address = parse_field("peer_address", &request.get_ref().peer_address)?;
+        self.membership.follow_relocation(from, &address).await?;
+        Ok(Response::new(wire::RelocateResponse {}))
+    }
+
+    async fn leave(
+        &self,
+        request: Request<wire::LeaveRequest>,
+    ) -> Result<Response<wire::LeaveResponse>, Status> {
+        let node = NodeId(request.get_ref().node_id);
+        let consensus = &self.peers.context.consensus;
+        consensus.check_caller(peer_certificate(request.extensions()).as_ref(), Some(node))?;
+        let own_cluster = consensus.membership_state().cluster();
+        if own_cluster.is_none_or(|cluster| request.get_ref().cluster_id != cluster.0[..]) {
+            return Err(Status::failed_precondition("this node belongs to another cluster"));
+        }
+        self.membership.accept_leave(node, request.into_inner()).await.map(Response::new)
+    }
+
     /// Commits commands for another node, if that node is allowed to propose them.
     async fn propose(
         &self,

@@ -335,7 +335,7 @@ impl History for PeerService {
         request: Request<wire::ActivityRequest>,
     ) -> Result<Response<wire::ActivityResponse>, Status> {
         self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
-        let page = self.context.grantor.read_activity(decode(&request.get_ref().payload)?).await;
+        let page = self.context.read_activity(decode(&request.get_ref().payload)?).await;
         let payload = encode(&page.map_err(ask_error_to_status)?)?;
         Ok(Response::new(wire::ActivityResponse { payload }))
     }

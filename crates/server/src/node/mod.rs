@@ -11,6 +11,8 @@
 //! A [`Member`] is what a node needs to belong to a cluster: Raft, and the actors that grant
 //! licenses. This module adds the disk, the listeners and the monitoring around it.
 
+mod clones;
+mod departure;
 mod development;
 mod listeners;
 mod restore;
@@ -41,7 +43,7 @@ use tonic_health::server::health_reporter;
 
 use self::listeners::Listeners;
 pub use self::listeners::check_files;
-pub use self::restore::restore_backup;
+pub use self::restore::{check_restore, restore_backup};
 pub use self::shutdown::{RunError, serve_as_removed};
 use self::state::{OpenedState, open_state};
 use self::tasks::ShutdownStages;
@@ -68,6 +70,17 @@ pub enum StartError {
          this node there, and let it join under a new id with an empty data directory"
     )]
     RestoredWithOtherMembers { members: Vec<u64> },
+    #[error(
+        "the data directory is that of {recorded}, but this node is configured as {configured}. If the disk \
+         was cloned, empty the data directory, so that this node joins as a new one. If the node itself has \
+         a new name and address, start it once with `serve --moved`"
+    )]
+    OtherNameAndAddress { recorded: String, configured: String },
+    #[error(
+        "the data directory is a copy of that of node {node}, which still runs at {address}: empty the data \
+         directory, and let this node join as a new one. To move node {node}, stop it before you copy its data"
+    )]
+    OriginalRuns { node: u64, address: String },
     #[error("the operating system gave no random bytes")]
     Random(#[from] getrandom::Error),
     #[error("the node has too few threads: raise their limit (TasksMax=, ulimit -u)")]

@@ -4,11 +4,23 @@ use leasehold_clock::Clock;
 use leasehold_consensus::{Backup, ConsensusStartError, RaftStores};
 use leasehold_core::id::ShortText;
 use leasehold_core::ledger::command::OperatorOrder;
+use leasehold_node::certificates::Certificates;
 use leasehold_node::config::NodeConfig;
-use leasehold_node::recovery::{RestoreOptions, restore};
+use leasehold_node::peers::Dialer;
+use leasehold_node::recovery::{RestoreOptions, require_cluster_gone, restore};
 
 use super::state::{local_peer, open_directory};
 use super::{StartError, StartOptions};
+
+/// Checks that no node of the backup's cluster answers the node of `config`. This writes nothing.
+///
+/// # Errors
+/// One does, or the node's certificate can't be used to ask.
+pub async fn check_restore(backup: &Backup, config: &NodeConfig) -> Result<(), StartError> {
+    let dialer = Dialer::Network(Certificates::read_only(config).peer_connector(config)?);
+    let listed = config.cluster.as_ref().map_or(&[][..], |cluster| &cluster.members);
+    Ok(require_cluster_gone(backup, config.node.id(), listed, &dialer).await?)
+}
 
 /// Makes the node of `config` the only member of the cluster in `backup`. The node must not run.
 ///

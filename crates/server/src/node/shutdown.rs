@@ -18,6 +18,7 @@ use tonic::body::Body;
 use tonic::codegen::http;
 use tower::service_fn;
 
+use super::departure::depart;
 use super::listeners::Listeners;
 use super::{Node, StartError};
 
@@ -54,14 +55,16 @@ impl Node {
     /// A vital part has failed, the node was removed from the cluster, or it has to start again.
     pub async fn run(self, signal: impl Future<Output = ()>) -> Result<(), RunError> {
         let mut failure = None;
+        let mut removal = None;
         let actors_result = {
             let failure = &mut failure;
+            let removal = &mut removal;
             let member = &self.member;
             let shutdown_trigger = async move {
                 tokio::select! {
                     biased;
                     cause = member.consensus.wait_for_failure() => *failure = Some(cause.into()),
-                    reason = member.wait_until_removed() => *failure = Some(RunError::Removed { reason }),
+                    reason = member.wait_until_removed() => *removal = Some(reason),
                     // There is no quorum, so nothing in `prepare_to_stop` could succeed.
                     () = member.wait_until_restart() => *failure = Some(RunError::Restart),
                     () = signal => {
@@ -75,6 +78,13 @@ impl Node {
                 self.system.run_with_failure_hook(shutdown_trigger, SHUTDOWN_TIMEOUT, disconnect);
             self.watchdog.watch("supervisor", Box::pin(actors)).await
         };
+        if let Some(removal) = removal {
+            let directory = self.directory.lock().await;
+            let membership = &self.member.membership;
+            let advice =
+                depart(removal, actors_result.is_ok(), membership, &self.config, &directory).await;
+            failure = Some(RunError::Removed { reason: format!("{removal}. {advice}") });
+        }
         // When the consensus fails, an actor that uses it may end first, with an error of its own.
         // The failure of the consensus is the cause, so this function returns that.
         let failure = failure.or_else(|| self.member.consensus.failure().map(RunError::from));

@@ -16,7 +16,7 @@ use leasehold_consensus::{
     RaftStores,
 };
 use leasehold_core::grantor::GrantorConfig;
-use leasehold_core::id::{Incarnation, NodeId, ProcessId};
+use leasehold_core::id::{Incarnation, NodeId, ProcessId, SiteName};
 use leasehold_core::ledger::command::{Announcement, Provenance};
 use leasehold_core::time::LOST_CHECKOUT_TTL_MS;
 use leasehold_node::actors::grantor::{GrantorIdentity, RecordLeaseOpened};
@@ -31,6 +31,7 @@ use leasehold_transport::Pseudonyms;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
+use super::clones::require_original;
 use super::{StartError, StartMode, StartOptions};
 
 pub(super) struct OpenedState {
@@ -59,6 +60,8 @@ pub(super) async fn open_state(
     let clock = Clock::Steady;
     let consensus_config = ConsensusConfig { skip: options.skip, ..consensus_config(config) };
     let consensus = start_consensus(consensus_config, &mut directory, &clock, &dialer).await?;
+    let peer = local_peer(config, directory.incarnation());
+    let site = check_record(&peer, purpose, options, &consensus, &dialer).await?;
     // True if the operator gave `--restored` at this start. It stays true across restarts until the
     // node has opened a lease (the right to grant licenses), so a restart can't skip the wait.
     let was_restored = directory.is_restored();
@@ -71,14 +74,9 @@ pub(super) async fn open_state(
     // A flag that an earlier start has already applied is ignored.
     let was_moved = options.was_moved && ignored_flag != Some(RecoveryFlag::Moved);
     let provenance = provenance_of(was_restored, was_moved);
-    let peer = local_peer(config, directory.incarnation());
     let directory = Arc::new(Mutex::new(directory));
     let identity = GrantorIdentity {
-        config: GrantorConfig {
-            node,
-            site: config.node.site.clone(),
-            max_units_per_client: config.engines.units_max(),
-        },
+        config: GrantorConfig { node, site, max_units_per_client: config.engines.units_max() },
         process,
         former_processes,
         lost_checkout_ttl_ms,
@@ -103,6 +101,35 @@ pub(super) async fn open_state(
         ..config.announcement(process, provenance)
     };
     Ok(OpenedState { member_parts, directory, announcement })
+}
+
+/// Checks the configuration against the cluster's record of this node, and returns the node's site.
+/// The recorded site counts, because the ledger gives the node only that site's units.
+async fn check_record(
+    configured: &Peer,
+    purpose: Purpose,
+    options: StartOptions,
+    consensus: &Consensus,
+    dialer: &Dialer,
+) -> Result<SiteName, StartError> {
+    // The members are known only once the Raft core has answered.
+    consensus.ping_core().await;
+    let status = consensus.status();
+    let recorded = status.member(consensus.node()).unwrap_or(configured);
+    if purpose == Purpose::Production
+        && let Err(error) = require_original(recorded, configured, options, consensus, dialer).await
+    {
+        consensus.shutdown().await;
+        return Err(error);
+    }
+    if recorded.site != configured.site {
+        tracing::warn!(
+            "node.site is {}, but this node stays in site {}: a node changes its site by joining again",
+            configured.site,
+            recorded.site
+        );
+    }
+    Ok(recorded.site.clone())
 }
 
 /// Completes a recovery that the directory has recorded, and starts Raft.

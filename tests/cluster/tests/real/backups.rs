@@ -82,6 +82,16 @@ async fn a_damaged_or_foreign_file_is_refused_with_its_cause_and_nothing_is_over
         run_offline_line(&verify).await.assert_exit(1, cause);
         restore(&mut cluster, 2, &file).await.assert_exit(1, cause);
         assert!(!cluster.layout(2).data_dir().exists(), "{cause}");
+        if content == foreign {
+            run_line(&mut cluster, 1, &format!("backup save {file}"))
+                .await
+                .assert_exit(0, "is kept as");
+            assert_eq!(
+                std::fs::read(cluster.path(&format!("{}-bad", other.id()))).unwrap(),
+                foreign
+            );
+            continue;
+        }
         run_line(&mut cluster, 1, &format!("backup save {file}")).await.assert_exit(1, cause);
         assert_eq!(std::fs::read(&file).unwrap(), content, "{cause}");
     }
@@ -93,13 +103,23 @@ async fn a_restore_needs_a_confirmation_and_an_empty_directory() {
     let backup = save(&mut cluster, 1).await;
     let config = cluster.layout(2).config_path();
     let unconfirmed = format!("backup restore {backup} --config {}", config.display());
-    run_offline_line(&unconfirmed).await.assert_exit(2, &format!("--confirm {}", cluster.id()));
-    assert!(!cluster.layout(2).data_dir().exists());
-
-    restore(&mut cluster, 1, &backup).await.assert_exit(1, "is in use by process");
+    // A node records its address within a second of its start.
+    wait_until("the restore finds the running node", Duration::from_secs(30), async || {
+        save(&mut cluster, 1).await;
+        run_offline_line(&unconfirmed)
+            .await
+            .stderr
+            .contains("the cluster is not lost")
+            .then_some(())
+    })
+    .await;
+    restore(&mut cluster, 1, &backup).await.assert_exit(1, "the cluster is not lost");
     // The backup lacks this entitlement.
     cluster.install_features(&[("cpa", 5)]).await;
     cluster.stop(1).await;
+    run_offline_line(&unconfirmed).await.assert_exit(2, &format!("--confirm {}", cluster.id()));
+    assert!(!cluster.layout(2).data_dir().exists());
+
     restore(&mut cluster, 1, &backup).await.assert_exit(1, "has a cluster's data already");
     cluster.start_node(1);
     cluster.draw_units(1, "cpa", 5).await;

@@ -153,3 +153,30 @@ fn serve_on_a_mount(break_disk: &str) -> Result<(StartupFailure, NodeLayout), St
     }
     Ok((StartupFailure { code, stderr }, layout))
 }
+
+#[tokio::test]
+async fn root_does_not_run_the_node_of_another_user_and_its_files_are_named() {
+    const USER: u32 = 65_534;
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 1, &[("cpa", 1)]).await;
+    cluster.stop(1).await;
+    let layout = cluster.layout(1);
+    // Only root can give files away.
+    if std::os::unix::fs::chown(layout.data_dir().join("stamp"), Some(USER), None).is_err() {
+        return;
+    }
+    let as_root = expect_startup_failure(&layout.config_path()).await;
+    assert!(as_root.stderr.contains("runs as user 65534"), "{as_root:?}");
+
+    // The build's folder may be closed to that user, so it runs the program from its own.
+    let script = format!(
+        "cp '{}' program; chown -R {USER} .; chown 0 '{}'/log/CURRENT; \
+         setpriv --reuid {USER} ./program serve --config '{}'",
+        leasehold_program().display(),
+        layout.data_dir().display(),
+        layout.config_path().display(),
+    );
+    let output =
+        Command::new("sh").args(["-ec", &script]).current_dir(cluster.path("")).output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(error.contains("such as log/CURRENT.") && error.contains("chown -R 65534"), "{error}");
+}

@@ -25,9 +25,9 @@ use crate::vendor_proxy::VendorProxy;
 const ENTITLED: [(&str, u64); 1] = [("asr.tier1", 10)];
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The leader must use the corrected address without a restart.
+/// The leader must use the new address without a restart.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_gets_the_log_at_its_new_address_once_an_operator_has_corrected_it() {
+async fn a_member_gets_the_log_at_the_new_address_in_its_configuration() {
     let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &ENTITLED).await;
     let leader = cluster.leader(1).await;
     let moved_node = [1, 2, 3].into_iter().find(|id| *id != leader).expect("two do not lead");
@@ -50,10 +50,11 @@ async fn a_member_gets_the_log_at_its_new_address_once_an_operator_has_corrected
     );
 
     let address = new_layout.ports.peers.to_string();
-    wait_until("the member answers at its new address", TIMEOUT, async || {
-        set_address(&mut admin, moved_node, address.clone()).await.ok()
+    wait_until("the leader knows the new address", TIMEOUT, async || {
+        cluster.status(leader).await.nodes.into_iter().find(|node| node.peer_address == address)
     })
     .await;
+    set_address(&mut admin, moved_node, address.clone()).await.unwrap();
     cluster.wait_until_ready(moved_node).await;
     let status = cluster.status(leader).await;
     let member = status.nodes.iter().find(|node| node.node_id == moved_node).unwrap();

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use leasehold_cluster_tests::{
-    Cluster, ClusterSettings, EngineGroup, NodeLayout, NodePorts, expect_startup_failure, http_get,
-    node_command, sleep_checkout_ttl, wait_until,
+    Cluster, ClusterSettings, EngineGroup, NodeLayout, NodePorts, expect_startup_failure,
+    expect_startup_failure_with, http_get, node_command, sleep_checkout_ttl, wait_until,
 };
 use leasehold_wire::v1;
 use tonic::Code;
@@ -211,6 +211,11 @@ async fn of_two_processes_with_one_node_id_the_older_one_grants_and_one_event_re
     cluster.wait_until_ready(duplicated).await;
     let epoch = epoch_of(&mut cluster, leader, duplicated).await;
 
+    let refusal = expect_startup_failure_with(&copy.config_path(), &["--moved"]).await;
+    assert!(refusal.stderr.contains("which still runs at"), "{refusal:?}");
+    // With the original's address, the copy can't tell the two apart.
+    let copy = NodeLayout { peer_address: Some(original.ports.peers), ..copy };
+    copy.write_config().unwrap();
     let mut copy_command = node_command(&copy.config_path());
     let _copy_process = copy_command.arg("--moved").kill_on_drop(true).spawn().unwrap();
     let count_contested_events = async |cluster: &mut Cluster| {
@@ -227,6 +232,7 @@ async fn of_two_processes_with_one_node_id_the_older_one_grants_and_one_event_re
         (count_contested_events(&mut cluster).await > 0).then_some(())
     })
     .await;
+    assert!(cluster.status(leader).await.warnings.concat().contains("a second process has asked"));
     wait_until("the second process says why it is not ready", TIMEOUT, async || {
         let (_, page) = http_get(copy.ports.http, "/readyz").await?;
         page.contains("another process has this node's lease").then_some(())
@@ -259,8 +265,12 @@ async fn a_copy_of_the_leader_does_not_disturb_the_cluster() {
         cluster.stop(id).await;
         let original = cluster.layout(id);
         let directory = cluster.path(&format!("copy-{id}"));
-        let copy =
-            NodeLayout { directory, ports: NodePorts::find_free().unwrap(), ..original.clone() };
+        let copy = NodeLayout {
+            directory,
+            ports: NodePorts::find_free().unwrap(),
+            peer_address: Some(original.ports.peers),
+            ..original.clone()
+        };
         copy.write_config().unwrap();
         copy_directory(&original.data_dir(), &copy.data_dir());
         copies.push(copy);

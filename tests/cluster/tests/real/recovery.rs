@@ -81,15 +81,13 @@ async fn one_of_two_sites_takes_over_and_loses_no_call() {
     wait_for_started_calls(west.use_log(), west.use_log().calls_started() + 5, TIMEOUT).await;
     assert_none_lost(west.use_log());
 
+    assert_west_is_not_lost(&mut cluster).await;
+
     cluster.heal();
     for node in WEST.1 {
         cluster.wait_for_removal_exit(node).await;
     }
-    for node in WEST.1 {
-        let fence = format!("node fence {node} --powered-off");
-        run_line(&mut cluster, 1, "status").await.assert_exit(0, &fence);
-        run_line(&mut cluster, 1, &fence).await.assert_exit(0, "");
-    }
+    // The west's nodes have confirmed their stop, so their units don't wait for the autonomy.
     wait_for_running_calls(east.use_log(), ALL_UNITS, TIMEOUT).await;
     east.stop().await;
     assert_none_lost(east.use_log());
@@ -150,6 +148,60 @@ async fn assert_only_confirmation_changes_anything(cluster: &mut Cluster) {
         assert!(!cluster.layout(node).data_dir().join("recovery").exists(), "{node} is sealed");
         assert_eq!(cluster.status(node).await.nodes.len(), 4);
     }
+}
+
+/// After the takeover, only the operator reaches both sites.
+async fn assert_west_is_not_lost(cluster: &mut Cluster) {
+    let second_takeover = format!("recover --lost 1,2 --confirm {}", cluster.id());
+    run_line(cluster, 3, &second_takeover).await.assert_exit(1, "takes part in another recovery");
+    let fence = "node fence 3 --powered-off";
+    run_line(cluster, 1, "status").await.assert_exit(0, fence);
+    run_line(cluster, 1, fence).await.assert_exit(1, "node 3 is not powered off");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_command_ends_a_quorum_from_which_one_node_is_cut_off() {
+    if !rerun_in_own_namespaces("recovery::no_command_ends_a_quorum_from_which_one_node_is_cut_off")
+    {
+        return;
+    }
+    let network_mode = NetworkMode::Namespaces;
+    let settings = ClusterSettings { network_mode, max_node_id: 3, ..ClusterSettings::quick() };
+    let mut cluster = Cluster::start(settings, 3, &ENTITLED).await;
+    wait_until("node 1 knows where all nodes serve operators", TIMEOUT, async || {
+        cluster
+            .status(1)
+            .await
+            .nodes
+            .iter()
+            .all(|node| !node.admin_address.is_empty())
+            .then_some(())
+    })
+    .await;
+    cluster.cut_both_ways(1, 2);
+    cluster.cut_both_ways(1, 3);
+    cluster.wait_until_leaderless(1).await;
+    wait_until("the others have a leader", TIMEOUT, async || {
+        cluster.status(2).await.leader.filter(|leader| *leader != 1)
+    })
+    .await;
+
+    let status = run_line(&mut cluster, 1, "status").await;
+    status.assert_exit(3, "the cluster needs no recovery");
+    assert!(!status.stderr.contains("leasehold recover"), "{status:?}");
+    let rebuild = format!("recover --lost 2,3 --rebuild --confirm {}", cluster.id());
+    run_line(&mut cluster, 1, &rebuild)
+        .await
+        .assert_exit(1, "is not lost: it runs, and has a leader");
+    assert!(!cluster.layout(1).data_dir().join("recovery").exists());
+    run_line(&mut cluster, 2, "node fence 1 --powered-off")
+        .await
+        .assert_exit(1, "is not powered off");
+    run_line(&mut cluster, 2, "node remove 3")
+        .await
+        .assert_exit(1, "only 1 of 2 voters would be up");
+    cluster.heal();
+    cluster.wait_until_ready(1).await;
 }
 
 async fn assert_takeover_is_recorded(cluster: &mut Cluster) {
@@ -242,6 +294,22 @@ async fn usage_that_a_survivor_exports_is_billed_once_after_a_takeover() {
 #[tokio::test(flavor = "multi_thread")]
 async fn usage_that_a_survivor_exports_is_billed_once_after_a_rebuild() {
     export_and_recover(3, "recover --lost 1,2 --rebuild --longest-checkout 8s").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_returns_after_a_takeover_hands_over_its_usage_once() {
+    let (mut cluster, license_node) = start_enrolled(ClusterSettings::quick(), 2, &[]).await;
+    leave_seven_in_journal(&mut cluster, 2).await;
+    cluster.kill_9(2);
+    cluster.wait_until_leaderless(1).await;
+    let takeover = format!("recover --lost 2 --confirm {}", cluster.id());
+    run_line(&mut cluster, 1, &takeover).await.assert_exit(0, "is done");
+    for _ in 0..2 {
+        cluster.start_node(2);
+        cluster.wait_for_removal_exit(2).await;
+        assert_billed_once(&mut cluster, 1, &license_node, 14).await;
+    }
+    assert!(cluster.log_since(2, 0).contains("The cluster has its usage"));
 }
 
 /// Kills all nodes but the last, while half of its usage is only in its journal.

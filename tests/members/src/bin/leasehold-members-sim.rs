@@ -1,6 +1,7 @@
 //! The command line of the members simulator, for `make sim T=members`. A *history* is the
-//! deterministic run of a cluster under faults. Each seed has four: `random` faults, a `recovery`,
-//! the `formation` of a cluster from a list of members, and bad `disks`. `--only KIND` runs one.
+//! deterministic run of a cluster under faults. Each seed has five: `random` faults, a `recovery`,
+//! the `formation` of a cluster from a list of members, bad `disks`, and `wrong-commands`.
+//! `--only KIND` runs one.
 //!
 //! `--seeds A..B` runs many histories, and `--seed N --trace` runs one and prints every event.
 //! `--bug NAME` injects a bug, and the run stops when a history catches it. `--bugs` searches for
@@ -16,7 +17,7 @@ use std::time::Instant;
 use anyhow::{Context, bail, ensure};
 use leasehold_members_sim::{
     FaultCounts, HistoryReport, InjectedBug, MAX_SEARCHED_SEEDS, run, run_disks, run_formation,
-    run_recovery,
+    run_recovery, run_wrong_commands,
 };
 use leasehold_results::{LayerResults, MutationResult};
 
@@ -33,11 +34,12 @@ struct HistoryTotals {
 type RunHistory = fn(u64, Option<InjectedBug>, bool) -> anyhow::Result<HistoryReport>;
 
 /// The kinds of histories, by their names on the command line.
-const KINDS: [(&str, RunHistory); 4] = [
+const KINDS: [(&str, RunHistory); 5] = [
     ("random", run),
     ("recovery", run_recovery),
     ("formation", run_formation),
     ("disks", run_disks),
+    ("wrong-commands", run_wrong_commands),
 ];
 
 const CHECKS: [&str; 11] = [
@@ -90,7 +92,10 @@ fn main() -> anyhow::Result<()> {
             "--only" => {
                 let kind = value()?;
                 kinds.retain(|(name, _)| *name == kind);
-                ensure!(!kinds.is_empty(), "expected --only random, recovery, formation or disks");
+                ensure!(
+                    !kinds.is_empty(),
+                    "expected --only random, recovery, formation, disks or wrong-commands"
+                );
             }
             "--trace" => is_printed = true,
             "--results" => results_path = Some(PathBuf::from(value()?)),

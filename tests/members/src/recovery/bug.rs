@@ -38,6 +38,10 @@ pub enum RecoveryBug {
     NumbersNotRaised,
     /// A rebuild continues the usage totals in the backup.
     RebuildKeepsSeries,
+    /// A recovery does not ask the nodes that the operator calls lost.
+    AsksOnlySurvivors,
+    /// A restore does not ask whether the cluster still runs.
+    RestoreAsksNoNode,
 }
 
 impl RecoveryBug {

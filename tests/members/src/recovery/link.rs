@@ -2,7 +2,7 @@
 //! requests and answers, and a node that does not run answers nothing.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use leasehold_core::id::NodeId;
 use leasehold_core::ledger::command::OperatorOrder;
@@ -18,6 +18,8 @@ use crate::network::MemoryNetwork;
 pub(super) struct MemoryLink {
     /// Each node's newest process, with its number.
     pub(super) processes: RefCell<BTreeMap<NodeId, (u64, Survivor)>>,
+    /// The nodes that the operator calls lost, and can still reach.
+    pub(super) others: BTreeMap<NodeId, Survivor>,
     /// The end of each log when it was first reported, for the bug `AnswersBeforeRaftStops`.
     first_positions: RefCell<BTreeMap<NodeId, LogPosition>>,
     network: MemoryNetwork,
@@ -26,7 +28,13 @@ pub(super) struct MemoryLink {
 
 impl MemoryLink {
     pub(super) fn new(network: MemoryNetwork, bug: Option<RecoveryBug>) -> Self {
-        Self { processes: RefCell::default(), first_positions: RefCell::default(), network, bug }
+        Self {
+            processes: RefCell::default(),
+            others: BTreeMap::new(),
+            first_positions: RefCell::default(),
+            network,
+            bug,
+        }
     }
 
     async fn call<T>(
@@ -62,6 +70,18 @@ impl SurvivorLink for MemoryLink {
         }
         self.bug.inspect(|bug| bug.falsify(&mut state));
         Ok(state)
+    }
+
+    async fn inspect_others(&self) -> BTreeMap<NodeId, SurvivorState> {
+        let request =
+            RecoveryRequest { lost: BTreeSet::new(), longest_checkout_ms: 0, wants_rebuild: false };
+        let mut states = BTreeMap::new();
+        for (node, other) in
+            self.others.iter().filter(|_| self.bug != Some(RecoveryBug::AsksOnlySurvivors))
+        {
+            states.extend(Box::pin(other.inspect(&request)).await.map(|state| (*node, state)));
+        }
+        states
     }
 
     async fn seal(&self, node: NodeId, recovery: &RecoveryId) -> Result<(), Status> {

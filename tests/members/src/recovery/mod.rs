@@ -1,5 +1,5 @@
 //! Histories in which a cluster loses its quorum, and an operator recovers it with the product's
-//! own coordinator, or restores a backup. The operator's statements are always true.
+//! own coordinator, or restores a backup. The operator's statements are true, except in `wrong_commands`.
 //!
 //! The seed selects a [`Scene`], the ledger's format level, and the write of a survivor before or
 //! after which it crashes. Besides the checks of every history, these hold at the end:
@@ -14,6 +14,7 @@ mod link;
 mod operator;
 mod scenes;
 mod verdict;
+pub(crate) mod wrong_commands;
 
 pub use bug::RecoveryBug;
 pub(crate) use operator::Operator;

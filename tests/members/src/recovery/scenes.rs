@@ -81,7 +81,9 @@ pub(crate) async fn run_history(world: &mut MembersWorld, seed: u64) -> anyhow::
         | Scene::TwoLeaders
         | Scene::SurvivorDies => (4, &[1, 2]),
     };
-    world.form_cluster(size, scene == Scene::TwoSites).await?;
+    let is_older = world.rng.chance_percent(40);
+    let build = if is_older { SoftwareVersion::new() } else { SoftwareVersion::current() };
+    world.form_cluster(size, build, scene == Scene::TwoSites).await?;
     if scene == Scene::Restore {
         return world.restore_from_backup().await;
     }
@@ -122,10 +124,11 @@ fn scene_for(bug: RecoveryBug) -> Scene {
         RecoveryBug::KeepsGeneration => Scene::SlowChosen,
         RecoveryBug::AnswersBeforeRaftStops => Scene::LinkFlaps,
         RecoveryBug::OrdersLogsByTerm | RecoveryBug::DropsUncommitted => Scene::TwoLeaders,
-        RecoveryBug::TakeoverBelowHalf => Scene::MajorityLost,
+        RecoveryBug::TakeoverBelowHalf | RecoveryBug::AsksOnlySurvivors => Scene::MajorityLost,
         RecoveryBug::TakeoverIgnoresJoint => Scene::JointMembership,
         RecoveryBug::TakeoverIgnoresAutonomy | RecoveryBug::RetiresKeysEarly => Scene::TwoSites,
         RecoveryBug::ForgetsVote
+        | RecoveryBug::RestoreAsksNoNode
         | RecoveryBug::OpensWhileClosed
         | RecoveryBug::WaitsByOldTimings
         | RecoveryBug::NumbersNotRaised
@@ -134,11 +137,14 @@ fn scene_for(bug: RecoveryBug) -> Scene {
 }
 
 impl MembersWorld {
-    /// Forms a cluster at format level 2 or 3, with running engines.
-    async fn form_cluster(&mut self, size: usize, has_set_per_site: bool) -> anyhow::Result<()> {
-        let is_older = self.rng.chance_percent(40);
-        self.fixed_build =
-            Some(if is_older { SoftwareVersion::new() } else { SoftwareVersion::current() });
+    /// Forms a cluster with running engines.
+    pub(super) async fn form_cluster(
+        &mut self,
+        size: usize,
+        build: SoftwareVersion,
+        has_set_per_site: bool,
+    ) -> anyhow::Result<()> {
+        self.fixed_build = Some(build);
         self.has_two_sites = true;
         self.network.stop_faults();
         self.found(if has_set_per_site { install_by_site } else { install_command }).await?;
@@ -148,7 +154,7 @@ impl MembersWorld {
         Ok(())
     }
 
-    async fn grow_to(&mut self, size: usize) -> anyhow::Result<()> {
+    pub(super) async fn grow_to(&mut self, size: usize) -> anyhow::Result<()> {
         for _ in 0..MAX_GROWTH_ATTEMPTS {
             let Some(leader) = self.leader() else {
                 sleep(STEP_TIMEOUT).await;

@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 
 use leasehold_consensus::Backup;
 use leasehold_core::id::SiteName;
-use leasehold_core::ledger::Replica;
-use leasehold_core::ledger::cloud::Enrollment;
+use leasehold_core::ledger::cloud::{DAY_MS, Enrollment};
+use leasehold_core::ledger::command::Command;
+use leasehold_core::ledger::{Ledger, MEMBER_RECORDS_LEVEL, Replica};
 use leasehold_core::time::Moment;
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::membership::Membership;
@@ -18,7 +19,7 @@ use leasehold_wire::internal::v1 as internal;
 use leasehold_wire::internal::v1::own_backup_server::{OwnBackup, OwnBackupServer};
 use leasehold_wire::v1::recovery_server::Recovery;
 use leasehold_wire::v1::{self, WarningKind};
-use tonic::{Request, Response, Status};
+use tonic::{Extensions, Request, Response, Status};
 
 use crate::service::not_bootstrapped;
 use crate::service::orders::parse_order;
@@ -50,6 +51,18 @@ impl RecoveryService {
             Status::failed_precondition(format!("this node is {purpose}, so it has no backups"))
         })
     }
+
+    fn require_own_certificate(&self, extensions: &Extensions) -> Result<(), Status> {
+        let certificate = peer_certificate(extensions);
+        let own_id = Some(self.context.node);
+        // Without TLS, any user of the machine could call.
+        if certificate.is_none() {
+            return Err(Status::permission_denied(
+                "the listener [peers] has no TLS: save the backup as an operator, without --config",
+            ));
+        }
+        self.context.consensus.check_caller(certificate.as_ref(), own_id).map(drop)
+    }
 }
 
 #[tonic::async_trait]
@@ -73,6 +86,16 @@ impl Recovery for RecoveryService {
             Ok(v1::SaveBackupResponse { backup: backup.to_bytes()?.into(), warnings })
         });
         saved.await.map_err(|error| Status::internal(error.to_string()))?.map(Response::new)
+    }
+
+    async fn confirm_backup(
+        &self,
+        _request: Request<v1::ConfirmBackupRequest>,
+    ) -> Result<Response<v1::ConfirmBackupResponse>, Status> {
+        if self.context.consensus.read(|replica| replica.ledger.level()) >= MEMBER_RECORDS_LEVEL {
+            self.context.propose(vec![Command::RecordBackup]).await?;
+        }
+        Ok(Response::new(v1::ConfirmBackupResponse {}))
     }
 
     async fn inspect_survivor(
@@ -114,18 +137,19 @@ impl OwnBackup for RecoveryService {
         &self,
         request: Request<internal::SaveOwnBackupRequest>,
     ) -> Result<Response<internal::SaveOwnBackupResponse>, Status> {
-        let certificate = peer_certificate(request.extensions());
-        let own_id = Some(self.context.node);
-        // Without TLS, any user of the machine could call.
-        if certificate.is_none() {
-            return Err(Status::permission_denied(
-                "the listener [peers] has no TLS: save the backup as an operator, without --config",
-            ));
-        }
-        self.context.consensus.check_caller(certificate.as_ref(), own_id)?;
+        self.require_own_certificate(request.extensions())?;
         let saved = self.save_backup(Request::new(v1::SaveBackupRequest {})).await?.into_inner();
         tracing::info!("this node's own user has saved a backup");
         Ok(Response::new(internal::SaveOwnBackupResponse { saved: Some(saved) }))
+    }
+
+    async fn confirm_own_backup(
+        &self,
+        request: Request<internal::ConfirmOwnBackupRequest>,
+    ) -> Result<Response<internal::ConfirmOwnBackupResponse>, Status> {
+        self.require_own_certificate(request.extensions())?;
+        self.confirm_backup(Request::new(v1::ConfirmBackupRequest {})).await?;
+        Ok(Response::new(internal::ConfirmOwnBackupResponse {}))
     }
 }
 
@@ -145,6 +169,22 @@ fn backup_warnings(backup: &Backup, has_leader: bool) -> Vec<String> {
         );
     }
     warnings
+}
+
+pub(crate) fn wire_last_backup(ledger: &Ledger) -> Option<i64> {
+    (ledger.level() >= MEMBER_RECORDS_LEVEL).then(|| ledger.last_backup_unix_ms().unwrap_or(0))
+}
+
+/// A daily backup may fail once without a warning.
+const BACKUP_WARNING_DAYS: u64 = 2;
+
+pub(crate) fn old_backup_warning(ledger: &Ledger) -> Option<Warning> {
+    let days = ledger.time_without_backup_ms()? / DAY_MS;
+    let text = format!(
+        "no backup was saved for {days} days: check the job that runs `leasehold backup save`, such as with \
+         `journalctl -u leasehold-backup`"
+    );
+    (days >= BACKUP_WARNING_DAYS).then(|| Warning::new(WarningKind::BackupOld, text))
 }
 
 /// The countdowns after a recovery or a removal, and the sites that a recovery has left empty.

@@ -84,8 +84,9 @@ fn parse_seal(seal: v1::Seal) -> Result<Seal, Status> {
         needs_rebuild: seal.needs_rebuild,
         closed_lease: seal.closed_lease.map(parse_closed_lease).transpose()?,
         choice: seal.choice.map(parse_choice).transpose()?,
-        // The coordinator does not need it.
+        // The coordinator does not need these.
         order: OperatorOrder::default(),
+        served_unix_ms: None,
     })
 }
 

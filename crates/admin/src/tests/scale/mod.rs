@@ -227,6 +227,7 @@ fn page(request: &ActivityRequest, entries: Vec<Activity>, now: Now) -> Activity
     let count = entries.len() as u64;
     let times_ms = (0..).map(|index| now.steady.0 - 30_000 + 30_000 * index / count.max(1));
     ActivityPage {
+        served_before_seal: None,
         first: request.cursor.unwrap_or(ActivityCursor { process: ProcessId::default(), next: 0 }),
         snapshot: request
             .needs_snapshot

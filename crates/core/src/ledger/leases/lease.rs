@@ -15,7 +15,9 @@
 use std::collections::BTreeMap;
 
 use crate::id::{AllocationId, Epoch, NodeId, ProcessId};
-use crate::ledger::command::{AllocationLine, CommandOutcome, CommandRefusal, Heartbeat};
+use crate::ledger::command::{
+    AllocationLine, CommandOutcome, CommandRefusal, Heartbeat, MemberChange,
+};
 use crate::ledger::event::EventKind;
 use crate::ledger::units::operate::LeaseHolder;
 use crate::ledger::{AllocationState, CompetingProcess, FrozenLease, LeaseRecord, Ledger, Level};
@@ -262,7 +264,7 @@ impl Ledger {
         // The units of a removed node wait for its autonomy, too, unless its machine is off.
         let is_removed = self.node(node).is_some_and(|member| member.removed);
         if is_removed && powered_off && self.level >= Level(3) {
-            if self.confirm_all_leases_ended(node) {
+            if self.confirm_leases_ended(node, |_| true) {
                 self.record_event(EventKind::Fenced { node, epoch, units: 0, powered_off });
             }
             return Ok(());
@@ -282,7 +284,7 @@ impl Ledger {
         let units = self.end_lease(node, state);
         // An operator may fence a node again to confirm that it is off. Other nodes may then take
         // over its checkouts at once, instead of waiting for the end of its lease.
-        let had_maybe_live_units = powered_off && self.confirm_all_leases_ended(node);
+        let had_maybe_live_units = powered_off && self.confirm_leases_ended(node, |_| true);
         if is_new_fence || had_maybe_live_units {
             self.record_event(EventKind::Fenced { node, epoch, units, powered_off });
         }
@@ -338,13 +340,23 @@ impl Ledger {
         self.allocations.update(id, |allocation| allocation.state = ended);
     }
 
-    /// Changes all `MaybeLive` allocations of a node to `Ended`, because its machine is off.
-    /// Returns whether it had any.
-    fn confirm_all_leases_ended(&mut self, node: NodeId) -> bool {
+    /// Units of the node's earlier leases keep waiting, because another process may hold them.
+    pub(crate) fn confirm_stopped(&mut self, node: NodeId, epoch: Epoch) {
+        let is_removed = self.node(node).is_some_and(|member| member.removed);
+        if is_removed && self.confirm_leases_ended(node, |other| other == epoch) {
+            self.record_event(EventKind::MemberChanged { node, change: MemberChange::Stopped });
+        }
+    }
+
+    /// Changes a node's `MaybeLive` allocations to `Ended`, if their lease `has_ended`. Returns
+    /// whether it had any.
+    fn confirm_leases_ended(&mut self, node: NodeId, has_ended: impl Fn(Epoch) -> bool) -> bool {
         let maybe_live = AllocationState::Frozen(FrozenLease::MaybeLive);
         let maybe_live_ids = self.allocations.frozen().filter(|id| {
             let allocation = self.allocations.get(*id);
-            allocation.is_some_and(|frozen| frozen.node == node && frozen.state == maybe_live)
+            allocation.is_some_and(|frozen| {
+                frozen.node == node && frozen.state == maybe_live && has_ended(frozen.epoch)
+            })
         });
         let maybe_live_ids: Vec<AllocationId> = maybe_live_ids.collect();
         for id in &maybe_live_ids {

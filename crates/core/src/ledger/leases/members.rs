@@ -2,11 +2,16 @@
 //! nodes, and the announcement that each node makes at its start. Only members can open a lease,
 //! and so grant licenses. Raft's own set of voters is managed elsewhere.
 
-use crate::id::{NodeId, NodeName, SiteName};
-use crate::ledger::command::{Announcement, CommandRefusal, Provenance};
+use crate::id::{Address, NodeId, NodeName, SiteName};
+use crate::ledger::command::{
+    Announcement, CommandRefusal, MemberChange, MemberConfiguration, Provenance,
+};
 use crate::ledger::event::EventKind;
 use crate::ledger::{FrozenLease, Ledger, Level, NodeRecord};
 use crate::usage::Series;
+
+/// The format level from which the ledger records configurations, stopped nodes, backups and split brains.
+pub const MEMBER_RECORDS_LEVEL: Level = Level(4);
 
 impl Ledger {
     /// Adds a member. The id of a removed node is never accepted again.
@@ -62,6 +67,39 @@ impl Ledger {
             }
         }
         Ok(())
+    }
+
+    pub(crate) fn record_change(
+        &mut self,
+        node: NodeId,
+        change: &MemberChange,
+    ) -> Result<(), CommandRefusal> {
+        self.member_mut(node)?;
+        self.record_event(EventKind::MemberChanged { node, change: change.clone() });
+        Ok(())
+    }
+
+    /// A site never changes, because the node's units and its calls belong to that site.
+    pub(crate) fn record_configuration(
+        &mut self,
+        node: NodeId,
+        configuration: &MemberConfiguration,
+    ) -> Result<(), CommandRefusal> {
+        let name = &configuration.name;
+        let is_in_use = self.nodes.values().any(|member| !member.removed && member.name == *name);
+        let member = self.member_mut(node)?;
+        member.configured = Some(configuration.clone());
+        if is_in_use {
+            return Ok(());
+        }
+        member.name = name.clone();
+        self.record_change(node, &MemberChange::Renamed { to: name.clone() })
+    }
+
+    /// The peer address in the configuration of a member, or of a former one.
+    #[must_use]
+    pub fn configured_address(&self, node: NodeId) -> Option<&Address> {
+        self.node(node)?.configured.as_ref()?.peer_address.as_ref()
     }
 
     /// Removes a member. Its license units freeze, so that no other node grants them. They freeze

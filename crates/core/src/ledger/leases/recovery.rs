@@ -14,10 +14,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, NodeId, NodeName, SiteName};
-use crate::ledger::command::{AllocationLine, CommandRefusal, OperatorOrder};
+use crate::ledger::command::{AllocationLine, CommandRefusal, MemberChange, OperatorOrder};
 use crate::ledger::event::EventKind;
 use crate::ledger::units::allocations::AllocationTable;
-use crate::ledger::{AllocationState, FrozenLease, Ledger, Level, NodeRecord};
+use crate::ledger::{
+    AllocationState, FrozenLease, Ledger, Level, MEMBER_RECORDS_LEVEL, NodeRecord,
+};
 use crate::usage::Series;
 
 /// The format level of a ledger that was recovered.
@@ -57,13 +59,18 @@ pub struct RecoveryEdit {
     pub next_series: Series,
 }
 
-/// What remains of recoveries. It has its default below [`RECOVERY_LEVEL`].
+/// What remains of backups and recoveries. It has its default below [`RECOVERY_LEVEL`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RecoveryState {
     closure: Option<Closure>,
     /// The lost nodes whose site has had no member since. Such a site counts as down, so that
     /// backup sets cover it.
     unreplaced: BTreeSet<NodeId>,
+    /// The time of day of the newest recovery. It rises with each, whatever the clocks say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    recovered_unix_ms: Option<i64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    last_backup_unix_ms: Option<i64>,
 }
 
 /// No node gets a lease, because checkouts that the ledger has forgotten may still run.
@@ -87,6 +94,10 @@ impl Ledger {
         if self.level < RECOVERY_LEVEL {
             self.record_event(EventKind::LevelRaised { from: self.level, to: RECOVERY_LEVEL });
             self.level = RECOVERY_LEVEL;
+        }
+        if self.level >= MEMBER_RECORDS_LEVEL {
+            let earliest_ms = self.recovered_unix_ms().saturating_add(1);
+            self.recovery.recovered_unix_ms = Some(edit.wall_ms.max(earliest_ms));
         }
         let members = self.nodes.iter().filter(|(_, node)| !node.removed).map(|(id, _)| *id);
         let lost: Vec<NodeId> = members.filter(|id| !edit.survivors.contains_key(id)).collect();
@@ -206,6 +217,57 @@ impl Ledger {
         longest_window_ms.map_or(0, |window_ms| {
             timings.extend_for_drift(window_ms) + timings.unfreeze_after_ms()
         })
+    }
+
+    /// When the cluster was last recovered or restored, or 0. At lower format levels, only the event
+    /// log knows that.
+    #[must_use]
+    pub fn recovered_unix_ms(&self) -> i64 {
+        self.recovery.recovered_unix_ms.unwrap_or_else(|| {
+            let recoveries =
+                self.events().filter(|event| matches!(event.kind, EventKind::Recovered { .. }));
+            recoveries.map(|event| event.wall_ms).max().unwrap_or(0)
+        })
+    }
+
+    /// Whether the event log shows that a recovery has removed this node, and not an operator's order.
+    #[must_use]
+    pub fn was_declared_lost(&self, node: NodeId) -> bool {
+        self.events().any(|event| matches!(&event.kind, EventKind::Recovered { lost, .. } if lost.contains(&node)))
+    }
+
+    /// The node of another generation that a member has met last, if that was within this time.
+    #[must_use]
+    pub fn split_brain_within(&self, within_ms: u64) -> Option<NodeId> {
+        let recent =
+            self.events().filter(|event| self.wall_ms().abs_diff(event.wall_ms) < within_ms);
+        let meetings = recent.filter_map(|event| {
+            let EventKind::MemberChanged {
+                change: MemberChange::MetOtherGeneration { other }, ..
+            } = event.kind
+            else {
+                return None;
+            };
+            Some((event.wall_ms, other))
+        });
+        meetings.max().map(|(_, other)| other)
+    }
+
+    pub(crate) fn record_backup(&mut self) {
+        self.recovery.last_backup_unix_ms = Some(self.wall_ms());
+    }
+
+    #[must_use]
+    pub fn last_backup_unix_ms(&self) -> Option<i64> {
+        self.recovery.last_backup_unix_ms
+    }
+
+    /// The time since the last backup or, without one, for how long the cluster has run. `None` if
+    /// the format level is too low to tell.
+    #[must_use]
+    pub fn time_without_backup_ms(&self) -> Option<u64> {
+        let age_ms = self.last_backup_unix_ms().map(|saved_ms| self.wall_ms().abs_diff(saved_ms));
+        (self.level >= MEMBER_RECORDS_LEVEL).then(|| age_ms.unwrap_or(self.clock_ms()))
     }
 
     #[must_use]

@@ -316,7 +316,8 @@ impl EventKind {
                     MemberChange::UsageDropped(_)
                     | MemberChange::JournalSetAside
                     | MemberChange::ClockWrong { .. }
-                    | MemberChange::ClockRight,
+                    | MemberChange::ClockRight
+                    | MemberChange::MetOtherGeneration { .. },
                 ..
             } => EventGroup::Automatic(self.node()),
             Self::Bootstrapped { .. }

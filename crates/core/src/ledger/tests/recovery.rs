@@ -103,3 +103,19 @@ fn a_rebuild_after_a_takeover_keeps_waiting_for_the_nodes_that_may_still_run() {
     recover(&mut restored, REBUILD, Vec::new());
     assert_eq!([kept, lost].map(|id| allocation_units(&restored, id)), [None, Some(5)]);
 }
+
+#[test]
+fn only_the_stopped_lease_of_a_removed_node_ends_without_its_autonomy() {
+    let (ledger, _, lost) = two_sites();
+    let mut ledger = at_claims_level(ledger);
+    let node = NodeId(2);
+    let [other_epoch, epoch] = [1, 2].map(|node| newest_epoch(&ledger, node));
+    let confirm = |ledger: &mut Ledger, epoch| {
+        apply_ok(ledger, &Command::ConfirmStopped { node, epoch });
+        ledger.allocation(lost).unwrap().state
+    };
+    assert_eq!(confirm(&mut ledger, epoch), AllocationState::Live);
+    apply_ok(&mut ledger, &remove(node));
+    assert_eq!(confirm(&mut ledger, other_epoch), AllocationState::Frozen(FrozenLease::MaybeLive));
+    assert_eq!(confirm(&mut ledger, epoch), AllocationState::Frozen(FrozenLease::Ended));
+}

@@ -21,7 +21,8 @@ use crate::id::{
 };
 use crate::ledger::command::{
     ActionOutcome, ActionRefusal, AllocationAction, AllocationLine, Announcement, BootstrapConfig,
-    Command, CommandOutcome, CommandRefusal, Heartbeat, ListedLine, MemberChange, Provenance,
+    Command, CommandOutcome, CommandRefusal, Heartbeat, ListedLine, MemberChange,
+    MemberConfiguration, Provenance,
 };
 use crate::ledger::sign_ins::{Inviter, SignInCommand, SignInLink, SignInRole};
 use crate::ledger::tests::fixture;
@@ -279,12 +280,27 @@ fn plain_command() -> impl Strategy<Value = Command> {
         5 => failover::command(),
         6 => cloud::command().prop_map(Command::Cloud),
         4 => stop_command(),
+        2 => member_record(),
         1 => (node(), announcement())
             .prop_map(|(node, announcement)| Command::Announce { node, announcement }),
         1 => node()
             .prop_map(|node| Command::RecordMemberChange { node, change: MemberChange::Promoted }),
         1 => (0..4_u32, 0..4_u32)
             .prop_map(|(from, to)| Command::RaiseLevel { from: Level(from), to: Level(to) }),
+    ]
+}
+
+fn member_record() -> impl Strategy<Value = Command> {
+    prop_oneof![
+        (node(), node()).prop_map(|(node, namesake)| {
+            let site = "east".parse().unwrap();
+            let configuration =
+                MemberConfiguration { name: namesake.into(), site, peer_address: None };
+            Command::RecordConfiguration { node, configuration }
+        }),
+        (node(), number())
+            .prop_map(|(node, epoch)| Command::ConfirmStopped { node, epoch: Epoch(epoch) }),
+        Just(Command::RecordBackup),
     ]
 }
 

@@ -110,7 +110,7 @@ fn the_fuzz_tests_generate_every_command() {
 }
 
 /// The number of variants of [`Command`].
-const COMMAND_KINDS: usize = 37;
+const COMMAND_KINDS: usize = 40;
 
 /// The match has no `_`, so a new command does not compile until it is added here.
 fn command_name(command: &Command) -> &'static str {
@@ -134,6 +134,9 @@ fn command_name(command: &Command) -> &'static str {
         Command::SetDay { .. } => "SetDay",
         Command::CloseLease { .. } => "CloseLease",
         Command::ListCalls { .. } => "ListCalls",
+        Command::RecordConfiguration { .. } => "RecordConfiguration",
+        Command::ConfirmStopped { .. } => "ConfirmStopped",
+        Command::RecordBackup => "RecordBackup",
         Command::Unfence { .. } => "Unfence",
         Command::RecordMemberChange { .. } => "RecordMemberChange",
         Command::RaiseLevel { .. } => "RaiseLevel",
@@ -244,12 +247,11 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
             let view = view_of(node);
             *epoch = view.newest_epoch;
             *operation = view.operation.saturating_add(1);
-            let existing: Vec<_> = ledger.allocations().map(|(id, _)| *id).collect();
-            for (number, action) in actions.iter_mut().enumerate() {
-                steer_action(ledger, action, &existing, index.index(1 << 20) + number);
-            }
+            steer_actions(ledger, actions, index);
         }
-        Command::Allocate { node, epoch, .. } | Command::Fence { node, epoch, .. } => {
+        Command::Allocate { node, epoch, .. }
+        | Command::Fence { node, epoch, .. }
+        | Command::ConfirmStopped { node, epoch } => {
             *epoch = view_of(node).newest_epoch;
         }
         Command::Freeze { node, epoch, seq, .. } => {
@@ -298,6 +300,8 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
         | Command::RecordOutage(_)
         | Command::AcknowledgeOutages { .. }
         | Command::SignIn(_)
+        | Command::RecordConfiguration { .. }
+        | Command::RecordBackup
         | Command::RecordMemberChange { .. } => {}
     }
     command
@@ -373,5 +377,12 @@ pub(super) fn corrupt_bytes(mut bytes: Vec<u8>, corruptions: &[(Index, Vec<u8>)]
 fn steer_list(ledger: &Ledger, node: &mut NodeId, epoch: &mut Epoch, lines: &mut [ListedLine]) {
     for (listed, (id, allocation)) in lines.iter_mut().zip(ledger.allocations()) {
         (*node, *epoch, listed.line.allocation) = (allocation.node, allocation.epoch, *id);
+    }
+}
+
+fn steer_actions(ledger: &Ledger, actions: &mut [AllocationAction], index: Index) {
+    let existing: Vec<_> = ledger.allocations().map(|(id, _)| *id).collect();
+    for (number, action) in actions.iter_mut().enumerate() {
+        steer_action(ledger, action, &existing, index.index(1 << 20) + number);
     }
 }

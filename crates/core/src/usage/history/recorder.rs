@@ -490,7 +490,8 @@ impl HistoryRecorder {
             }
             // Today's lease says nothing about the time before this node led.
             let is_leased = roster.is_leased(*node) && span_ms.start >= self.started_ms;
-            (is_leased && feed.may_serve_in_silence()) || feed.has_overflowed_at(span_ms.start)
+            (is_leased && feed.may_serve_in_silence())
+                || feed.has_unlogged_service_at(span_ms.start)
         })
     }
 
@@ -657,5 +658,35 @@ mod tests {
         }
         recorder.advance(now(now_ms), &roster, &BTreeMap::new(), &BTreeSet::new());
         assert_eq!(recorder.current().record.used[&feature][&None].peak, 5);
+    }
+
+    #[test]
+    fn the_service_of_a_process_that_a_recovery_has_ended_is_no_outage() {
+        let member = RosterMember { site: "east".parse().unwrap(), live_epoch: Some(Epoch(1)) };
+        let roster =
+            ClusterRoster { members: [(NodeId(1), member)].into(), ..ClusterRoster::default() };
+        // A new process serves from `started_ms` on, and leads.
+        let lead = |minute, process, started_ms: u64, served_before_seal| {
+            let mut log = ActivityLog::default();
+            let leased = NodeStanding { is_serving: true, is_leased: true };
+            log.confirm_standing(Moment(started_ms), leased, Moment(u64::MAX));
+            let mut recorder = HistoryRecorder::resume(minute, now(started_ms));
+            let now_ms = started_ms + 3_000;
+            let request = &recorder.requests(now(now_ms), &roster)[&NodeId(1)];
+            let page = log.read(Moment(now_ms), ProcessId([process; 16]), request);
+            recorder.add_page(
+                NodeId(1),
+                ActivityPage { served_before_seal, ..page },
+                now_ms..now_ms,
+            );
+            recorder.advance(now(now_ms), &roster, &BTreeMap::new(), &BTreeSet::new());
+            recorder
+        };
+        let before_partition = lead(MinuteRecord::default(), 1, 6_000_000, None).current();
+        let mut recorder = lead(before_partition, 2, 6_300_000, Some(6_000_000..6_290_000));
+        assert_eq!(
+            recorder.unstored_outages(|_| false),
+            [ServiceOutage { from_s: 6_290, until_s: 6_300 }]
+        );
     }
 }

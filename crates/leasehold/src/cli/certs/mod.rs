@@ -3,6 +3,7 @@
 
 mod dev;
 mod issue;
+mod rotation_check;
 mod secret;
 
 use std::fs::DirBuilder;
@@ -29,11 +30,11 @@ pub(super) enum CertsCommand {
     Dev(dev::DevOptions),
 }
 
-pub(super) fn run(command: &CertsCommand, output: Output) -> Result<(), Failure> {
+pub(super) async fn run(command: &CertsCommand, output: Output) -> Result<(), Failure> {
     match command {
         CertsCommand::Secret(options) => secret::create(options, output),
         CertsCommand::Issue(options) => issue::run(options, output),
-        CertsCommand::Rotate(options) => secret::rotate(options, output),
+        CertsCommand::Rotate(options) => secret::rotate(options, output).await,
         CertsCommand::Dev(options) => dev::run(options, output),
     }
 }

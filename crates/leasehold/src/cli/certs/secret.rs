@@ -11,6 +11,8 @@ use serde::Serialize;
 
 use super::create_private_folder;
 use super::issue::{CertificateRequest, DEFAULT_DAYS, IssuedFiles, ProfileOptions, is_valid_name};
+use super::rotation_check::require_accepted;
+use crate::cli::admin::AdminOptions;
 use crate::cli::files::replace_file;
 use crate::cli::{Failure, Output};
 
@@ -28,11 +30,14 @@ pub(in crate::cli) struct SecretOptions {
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct RotateOptions {
-    /// The step to take. Give cluster.secret to every node before you take the next.
+    /// The step to take. Give cluster.secret to every node before you take the next. With a
+    /// connection to the cluster, a step is refused if a node lacks the one before.
     step: Step,
     /// The folder that `leasehold certs secret` has written. Its files are replaced.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
+    #[command(flatten)]
+    connection: AdminOptions,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -101,8 +106,8 @@ pub(super) fn create(options: &SecretOptions, output: Output) -> Result<(), Fail
     })
 }
 
-pub(super) fn rotate(
-    RotateOptions { step, dir }: &RotateOptions,
+pub(super) async fn rotate(
+    RotateOptions { step, dir, connection }: &RotateOptions,
     output: Output,
 ) -> Result<(), Failure> {
     let files = AuthorityFiles::in_folder(dir);
@@ -123,6 +128,9 @@ pub(super) fn rotate(
         Step::Retire => (RotationStep::Retire, "The old secret is worthless then"),
     };
     authorities.rotate(step).map_err(anyhow::Error::from)?;
+    if !matches!(step, RotationStep::Add) {
+        require_accepted(&authorities, dir, connection).await?;
+    }
     files.write(&authorities)?;
     output.print(&files, |AuthorityFiles { secret, ca, .. }| {
         let for_clients = match step {

@@ -51,6 +51,7 @@ use tokio::task::{JoinSet, yield_now};
 
 use crate::actors::node_context::NodeContext;
 use crate::actors::{now, wake_at};
+use crate::removal_signal::Removal;
 
 /// A callback that records on disk that this process has opened a lease.
 pub type RecordLeaseOpened =
@@ -380,7 +381,7 @@ impl GrantorThread {
             (view, is_newer.then(|| replica.ledger.catalog()), is_diverged)
         });
         if self.context.consensus.has_left(node) {
-            self.context.removal_signal.notify("this node was removed from the cluster");
+            self.context.removal_signal.notify(Removal::WhileRunning);
         }
         let now = now(&self.clock);
         grantor.on_ledger_compared(now, is_diverged);

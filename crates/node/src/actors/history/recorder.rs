@@ -151,7 +151,7 @@ impl RecorderTask {
 
     async fn poll(&self, node: NodeId, request: ActivityRequest) -> PollResult {
         if node == self.context.node {
-            let page = self.context.grantor.read_activity(request).await;
+            let page = self.context.read_activity(request).await;
             return page.map_or(PollResult::NoAnswer, PollResult::Page);
         }
         match self.context.peers.activity(node, &request).await {

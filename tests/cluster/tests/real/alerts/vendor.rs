@@ -17,8 +17,12 @@ async fn alerts_on_an_absent_vendor_and_a_forgotten_drain_fire_and_resolve() {
     license_node.kill();
     let drain = ["site", "drain", "site-2", "--reason", "new disks"];
     run_admin(&mut monitored.cluster, 1, &drain).await;
-    let overdue_alerts =
-        ["LeaseholdContactEnds", "LeaseholdOverrideForgotten", "LeaseholdVendorNotHeard"];
+    let overdue_alerts = [
+        "LeaseholdBackupFileOld",
+        "LeaseholdContactEnds",
+        "LeaseholdOverrideForgotten",
+        "LeaseholdVendorNotHeard",
+    ];
     monitored.expect_alerts("nobody looks for eight weeks", &overdue_alerts).await;
     license_node.start(&[]).await.unwrap();
     run_admin(&mut monitored.cluster, 1, &["cloud", "sync"]).await;

@@ -16,6 +16,9 @@ async fn a_node_saves_its_own_backup_and_the_cluster_forms_again_around_the_rest
     let cluster = before.cluster;
     let saved = deployment.run("backup save --config machine-2/node.toml backup").await;
     saved.assert_exit(0, "is saved");
+    deployment
+        .wait_for_status(0, "the backup", |status| status.last_backup_unix_ms > Some(0))
+        .await;
     let verified = deployment.run(&format!("backup verify backup --cluster {cluster}")).await;
     verified.assert_exit(0, "is intact");
     assert_only_own_certificate_saves(&deployment, before).await;

@@ -116,7 +116,11 @@ async fn the_secret_is_rotated_under_load_without_a_restart_and_the_old_one_is_r
 
 /// Takes one step of a rotation, and hands out the files that it names.
 async fn rotate(deployment: &Deployment, step: &str) {
-    let output = deployment.run(&format!("certs rotate {step} --dir secrets")).await;
+    let run = async |step| {
+        deployment.run(&format!("certs rotate {step} --dir secrets --profile production")).await
+    };
+    let output = run(step).await;
+    assert!(!output.stderr.contains("not checked"), "{output:?}");
     output.assert_exit(0, "Copy secrets/cluster.secret to each node");
     if output.stdout.contains("secrets/ca.pem") {
         for folder in ["engine", PROFILE_DIR] {
@@ -124,6 +128,11 @@ async fn rotate(deployment: &Deployment, step: &str) {
             std::fs::rename(deployment.path("ca.new"), deployment.path(folder).join("ca.pem"))
                 .unwrap();
         }
+    }
+    if let Some(next_step) =
+        ["add", "switch", "retire"].into_iter().skip_while(|known| *known != step).nth(1)
+    {
+        run(next_step).await.assert_exit(1, "nothing was changed, because this step would cut off");
     }
     for machine in MACHINES {
         deployment.give_secret(machine, "secrets/cluster.secret");

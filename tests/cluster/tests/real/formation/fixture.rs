@@ -111,7 +111,7 @@ impl Deployment {
     }
 
     /// Writes the machine's `node.toml`. It ends with the section `[cluster]`, and `last_lines`.
-    fn configure(&self, machine: usize, last_lines: &str) {
+    pub(super) fn configure(&self, machine: usize, last_lines: &str) {
         let NodePorts { engines, admin, peers, http, .. } = self.ports[machine];
         let Timings { lease_ms, heartbeat_ms, checkout_ttl_ms, margin_ms, election_max_ms, .. } =
             settings().timings;
@@ -149,10 +149,34 @@ impl Deployment {
     }
 
     pub(super) fn start(&mut self, machine: usize) {
+        self.start_with(machine, &[]);
+    }
+
+    pub(super) fn start_with(&mut self, machine: usize, options: &[&str]) {
         let config = self.machine_path(machine, "node.toml");
         let mut command = serve_command(&[], &leasehold_program(), &config);
-        let process = NodeProcess::spawn(&mut command, &self.machine_path(machine, "log.txt"));
+        let process =
+            NodeProcess::spawn(command.args(options), &self.machine_path(machine, "log.txt"));
         self.processes[machine] = Some(process.unwrap());
+    }
+
+    pub(super) fn process(&mut self, machine: usize) -> &mut NodeProcess {
+        self.processes[machine].as_mut().expect("a started node")
+    }
+
+    /// Waits until the machine's node has ended with this exit code, and with this text in its last line.
+    pub(super) async fn expect_exit(&mut self, machine: usize, code: i32, text: &str) {
+        let exit = self.process(machine).wait_for_exit(TIMEOUT).await;
+        let log = std::fs::read_to_string(self.machine_path(machine, "log.txt")).unwrap();
+        let last_line = log.lines().last().unwrap_or_default();
+        println!("machine {machine}: {last_line}");
+        assert_eq!(exit.and_then(|exit| exit.code()), Some(code), "{last_line}");
+        assert!(last_line.contains(text), "{last_line}");
+    }
+
+    pub(super) async fn wait_for_warning(&self, machine: usize, text: &str) {
+        let has_warning = |status: &v1::StatusResponse| status.warnings.concat().contains(text);
+        self.wait_for_status(machine, text, has_warning).await;
     }
 
     /// Kills the machine's node with SIGKILL.

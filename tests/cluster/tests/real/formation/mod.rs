@@ -3,7 +3,9 @@
 
 mod backups;
 mod certificates;
+mod configuration;
 mod fixture;
 mod founding;
 mod load;
 mod replacement;
+mod wrong_commands;

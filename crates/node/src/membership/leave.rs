@@ -1,0 +1,158 @@
+//! The last request of a removed node, and how a member serves it. The node has stopped granting by
+//! then. It hands over the usage that only it has, which after a takeover may be that of hours. It also
+//! names its processes, so that their units need not wait for the end of an autonomy.
+
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use leasehold_core::id::{ClusterId, Generation, NodeId};
+use leasehold_core::ledger::MEMBER_RECORDS_LEVEL;
+use leasehold_core::ledger::command::Command;
+use leasehold_core::recovery::hash_generation;
+use leasehold_core::usage::journal::Journal;
+use leasehold_wire::internal::v1 as wire;
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Status};
+
+use super::Membership;
+use super::survey::standing_in;
+use crate::removal_signal::Removal;
+use crate::retry::{commit_with_retry, refusal_status};
+use crate::salvage::{parse_journal, salvage};
+
+/// How long a node looks for a member with a leader. A takeover may be just finishing.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// A full journal takes some hundred commits.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// What a removed node's last request has achieved.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Departure {
+    /// The cluster has all usage. `may_return`: no operator has ordered this node's removal.
+    Complete { may_return: bool },
+    /// The cluster can't take the usage.
+    UsageRefused { reason: String },
+    /// No member has answered, or the members run an older version.
+    Unconfirmed,
+}
+
+impl Membership {
+    /// Call this only after the grantor has stopped for good, with the node's final journal.
+    pub async fn leave(&self, removal: Removal, journal: Option<&Journal>) -> Departure {
+        let Some((cluster, generation)) = self.consensus.membership_state().generation() else {
+            return Departure::Unconfirmed;
+        };
+        let request = wire::LeaveRequest {
+            node_id: self.node.0,
+            cluster_id: cluster.0.to_vec().into(),
+            journal: journal.map(Journal::to_bytes).unwrap_or_default().into(),
+            stopped_processes: self
+                .processes
+                .iter()
+                .map(|process| process.0.to_vec().into())
+                .collect(),
+            ends_split_brain: matches!(removal, Removal::SplitBrain { .. }),
+        };
+        let deadline = Instant::now() + SEARCH_TIMEOUT;
+        loop {
+            match self.send_leave(cluster, generation, request.clone()).await {
+                Ok(wire::LeaveResponse { usage_refusal, may_return })
+                    if usage_refusal.is_empty() =>
+                {
+                    return Departure::Complete { may_return };
+                }
+                Ok(response) => return Departure::UsageRefused { reason: response.usage_refusal },
+                Err(status)
+                    if status.code() == Code::Unimplemented || Instant::now() > deadline =>
+                {
+                    tracing::warn!(
+                        "this node can't tell the cluster that it has stopped: {}",
+                        status.message()
+                    );
+                    return Departure::Unconfirmed;
+                }
+                Err(_) => sleep(RETRY_DELAY).await,
+            }
+        }
+    }
+
+    /// Sends the request to the first node that answers for the cluster that continues.
+    async fn send_leave(
+        &self,
+        cluster: ClusterId,
+        generation: Generation,
+        request: wire::LeaveRequest,
+    ) -> Result<wire::LeaveResponse, Status> {
+        let ask = |address| self.dialer.find_nodes_of(cluster, self.node, vec![address]);
+        let mut answers: FuturesUnordered<_> =
+            self.known_addresses().into_iter().map(ask).collect();
+        while let Some(mut found) = answers.next().await {
+            let Some((address, answer)) = found.pop() else { continue };
+            let continues = standing_in(&answer).map_or(answer.is_removed, |other| {
+                other.has_leader && (answer.is_removed || other.hash != hash_generation(generation))
+            });
+            if continues {
+                let mut client = self.connect(&address, None, LEAVE_TIMEOUT).await?;
+                return Ok(client.leave(request).await?.into_inner());
+            }
+        }
+        Err(Status::unavailable("no member with a leader answers"))
+    }
+
+    /// Serves the request of `node`, whose certificate the caller has checked.
+    pub(crate) async fn accept_leave(
+        &self,
+        node: NodeId,
+        request: wire::LeaveRequest,
+    ) -> Result<wire::LeaveResponse, Status> {
+        if request.ends_split_brain {
+            self.record_split_brain(node).await;
+        }
+        let is_removed = self.is_removed(node);
+        let (stopped_epoch, was_lost) = self.consensus.read(|replica| {
+            let ledger = &replica.ledger;
+            let lease = ledger.node(node).and_then(|record| record.lease.as_ref());
+            // A copy of the node can't speak for the original.
+            let stopped = lease.filter(|lease| {
+                request.stopped_processes.iter().any(|process| *process == lease.process.0[..])
+            });
+            let can_record = is_removed && ledger.level() >= MEMBER_RECORDS_LEVEL;
+            (
+                stopped.filter(|_| can_record).map(|lease| lease.epoch),
+                ledger.was_declared_lost(node),
+            )
+        });
+        if let Some(epoch) = stopped_epoch {
+            let confirmed =
+                commit_with_retry(&self.context, Command::ConfirmStopped { node, epoch }).await?;
+            confirmed.map_err(|refusal| refusal_status(&refusal))?;
+        }
+        let usage_refusal = match self.take_journal(node, &request.journal).await {
+            Ok(()) => String::new(),
+            Err(status) if status.code() == Code::FailedPrecondition => status.message().to_owned(),
+            Err(status) => return Err(status),
+        };
+        Ok(wire::LeaveResponse { usage_refusal, may_return: was_lost || !is_removed })
+    }
+
+    async fn take_journal(&self, node: NodeId, bytes: &[u8]) -> Result<(), Status> {
+        if bytes.is_empty() {
+            return Ok(());
+        }
+        let journal = parse_journal(bytes)?;
+        if journal.node() != node || !self.is_removed(node) {
+            return Err(Status::failed_precondition(format!(
+                "it does not know node {node} as a former member"
+            )));
+        }
+        if salvage(&self.context, journal).await?.refused > 0 {
+            return Err(Status::failed_precondition(format!(
+                "its totals have other usage of node {node}"
+            )));
+        }
+        tracing::info!(%node, "a removed node has handed over its usage");
+        Ok(())
+    }
+}
