@@ -55,6 +55,16 @@ app.kubernetes.io/version: {{ .Chart.AppVersion | replace "+" "_" | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end -}}
 
+{{/*
+The annotations of an object that must outlive its manifest. Argo CD honors Helm's annotation only when it deletes
+the application, and would prune the object in a sync.
+*/}}
+{{- define "leasehold.keep" -}}
+helm.sh/resource-policy: keep
+argocd.argoproj.io/sync-options: Prune=false,Delete=false
+argocd.argoproj.io/compare-options: IgnoreExtraneous
+{{- end -}}
+
 {{/* What the pods of nodes and jobs share. */}}
 {{- define "leasehold.pod" -}}
 automountServiceAccountToken: false

@@ -29,8 +29,7 @@ metadata:
   name: {{ $claim }}
   namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "leasehold.labels" . | nindent 4 }}
-  annotations:
-    helm.sh/resource-policy: keep
+  annotations: {{- include "leasehold.keep" . | nindent 4 }}
 spec: {{- include "leasehold.claim" .Values.backup | nindent 2 }}
 {{- if ne "Bound" (dig "status" "phase" "" (lookup "v1" "PersistentVolumeClaim" .Release.Namespace $claim)) }}
 ---

@@ -53,11 +53,8 @@ metadata:
   namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "leasehold.dataLabels" . | nindent 4 }}
   annotations:
-    helm.sh/resource-policy: keep
+    {{- merge (include "leasehold.keep" . | fromYaml) (.Values.persistence.annotations | default dict) | toYaml | nindent 4 }}
     leasehold/restore: "true"
-    {{- with .Values.persistence.annotations }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
 spec: {{- include "leasehold.claim" .Values.persistence | nindent 2 }}
 ---
 {{ include "leasehold.job" (dict "root" . "task" "restore" "spec" (include "leasehold.restoreSpec" .)) }}

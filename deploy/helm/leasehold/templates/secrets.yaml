@@ -31,8 +31,7 @@ metadata:
   name: {{ $secret }}
   namespace: {{ $.Release.Namespace | quote }}
   labels: {{- include "leasehold.labels" $ | nindent 4 }}
-  annotations:
-    helm.sh/resource-policy: keep
+  annotations: {{- include "leasehold.keep" $ | nindent 4 }}
 data: {{- toYaml $data | nindent 2 }}
 {{- end }}
 ---

@@ -14,6 +14,9 @@ metadata:
   {{- include "license-node.metadata" (dict "root" $ "suffix" $suffix) | nindent 2 }}
   annotations:
     helm.sh/resource-policy: keep
+    # Otherwise Argo CD deletes the claim when the values no longer need it, as in a move to PostgreSQL.
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    argocd.argoproj.io/compare-options: IgnoreExtraneous
 spec:
   accessModes: [ReadWriteOnce]
   {{- with $claim.storageClass }}
