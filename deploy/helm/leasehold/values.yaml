@@ -26,29 +26,67 @@ image:
   # Names of Secrets with the registry's password.
   pullSecrets: []
 
-# The number of nodes: 3 survive the loss of one, and 5 the loss of two. Change it with `helm upgrade`,
-# because `kubectl scale` doesn't change the list of members. New pods join by themselves, and the others
-# restart one at a time.
+# The number of nodes in this release. A cluster of 3 survives the loss of one, and of 5 the loss of two. Change
+# it with `helm upgrade`, because `kubectl scale` doesn't change the list of members. New pods join by
+# themselves, and the others restart one at a time.
 replicas: 3
 # To lower `replicas`, run `leasehold node remove NAME` for the pods with the highest numbers, and name them
 # here, such as [leasehold-3, leasehold-4]. After the upgrade, delete their volume claims.
 removedNodes: []
 
-# The site (data center) of each pod: pod 0 gets the first, pod 1 the second, and the list repeats. Pods have
-# no fixed zone, so [east, west, central] with `spread.zones: required` gives three sites in three zones, but
-# the scheduler decides which zone `east` is. Don't change the site of a pod that has run.
+# The site (data center) of this release's pods. Install one release for each site, and keep its pods there with
+# nodeSelector or affinity: see docs/kubernetes.md. Don't change the site of a pod that has run.
+#
+# With several entries, pod 0 gets the first, pod 1 the second, and the list repeats. The scheduler doesn't
+# know these sites, so `east` may be any zone, and two pods of one site may be in different zones.
 sites: [main]
 
-# Whether pods must run in different zones and on different machines: `required`, `preferred` or `ignored`.
-# With `required`, a pod stays pending if there is no place for it. A volume keeps its pod in its zone, so
-# decide this before you install.
+# For a cluster with nodes outside this release: all its nodes, as HOST or HOST:PORT, in lower case. Each
+# release and each node.toml needs the same list, in the same order. Name a pod by its host in external.pods, or
+# as POD.NAME.NAMESPACE.svc.cluster.local if all nodes reach that. By default, the pods of this release.
+members: []
+
+# Addresses for engines and nodes outside Kubernetes. Each pod gets a Service, POD-external, with port 7400. If
+# `members` has its host, the Service also has 7401 and 7402.
+external:
+  # One entry for each pod. `host` is a name or IP address that you point to the pod's Service. The node
+  # announces it to all engines. `annotations` are optional, and for that Service only. For example:
+  #
+  #   - host: east-0.example
+  #     annotations: { external-dns.alpha.kubernetes.io/hostname: east-0.example }
+  pods: []
+  service:
+    # LoadBalancer, or ClusterIP behind your own gateway, which must pass TLS through.
+    type: LoadBalancer
+    # Most clouds make a public load balancer, unless an annotation asks for an internal one.
+    annotations: {}
+    loadBalancerSourceRanges: []
+
+# Admits only this release's pods and the listed senders to the nodes. Outgoing connections stay open. Each list
+# has entries as in a NetworkPolicy's `from`, such as { ipBlock: { cidr: 10.1.0.0/16 } }.
+networkPolicy:
+  enabled: false
+  # Port 7400. Required.
+  engines: []
+  # Ports 7400 to 7402, for the nodes outside this release.
+  members: []
+  # Port 7401. `kubectl port-forward` needs no entry.
+  operators: []
+  # Port 7403. The probes of Kubernetes need no entry.
+  monitoring: []
+  # Port 7404.
+  dashboard: []
+
+# Whether this release's pods must run in different zones and on different machines: `required`, `preferred` or
+# `ignored`. With `required`, a pod stays pending if there is no place for it. That takes three zones, or two
+# for two sites or two pods. A volume keeps its pod in its zone, so decide this before you install.
 spread:
   zones: preferred
   machines: preferred
 
 # By default, the chart makes two Secrets at the first install, and keeps them in upgrades and after
 # `helm uninstall`. That needs Helm's `lookup`. With `helm template` or Argo CD, which would make new ones each
-# time, make your own:
+# time, and with `members`, make your own:
 #
 #   leasehold certs secret --out cluster
 #   kubectl create secret generic my-cluster --from-file cluster/cluster.secret --from-file cluster/ca.pem
@@ -123,6 +161,9 @@ monitoring:
   serviceMonitor:
     enabled: false
     interval: 10s
+    # The label `job`, by default leasehold/NAMESPACE/NAME. It begins with `leasehold`, and all nodes of a
+    # cluster need the same, so set it if you set `members`.
+    job: ""
     labels: {}
   # The alerts cover all clusters that a Prometheus scrapes, so enable them in only one release.
   rules:
@@ -166,6 +207,8 @@ podSecurityContext:
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: { type: RuntimeDefault }
 nodeSelector: {}
+# A pod's `affinity`, in addition to `spread`. Jobs take only its nodeAffinity.
+affinity: {}
 tolerations: []
 priorityClassName: ""
 

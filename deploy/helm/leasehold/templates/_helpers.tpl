@@ -13,14 +13,14 @@
 {{ include "leasehold.name" . }}-dashboard.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end -}}
 
-{{/* The host names of all nodes, separated by commas. */}}
+{{/* The host names of this release's nodes within Kubernetes, separated by commas. */}}
 {{- define "leasehold.hosts" -}}
 {{- range $ordinal := until (int .Values.replicas) -}}
 {{ if $ordinal }},{{ end }}{{ include "leasehold.name" $ }}-{{ $ordinal }}.{{ include "leasehold.domain" $ }}
 {{- end -}}
 {{- end -}}
 
-{{/* HOST:PORT of all nodes, separated by commas. Takes a list of the root context and the port. */}}
+{{/* HOST:PORT of those nodes, separated by commas. Takes a list of the root context and the port. */}}
 {{- define "leasehold.addresses" -}}
 {{- $port := last . -}}
 {{ include "leasehold.hosts" (first .) | replace "," (print ":" $port ",") }}:{{ $port }}

@@ -23,6 +23,15 @@ labels:
   app.kubernetes.io/component: {{ last . }}
 {{- end -}}
 
+{{/* Jobs run where nodes may run, because the first pod that mounts a volume decides its zone. */}}
+{{- define "leasehold.jobPod" -}}
+{{ include "leasehold.pod" . }}
+{{- with (.Values.affinity).nodeAffinity }}
+affinity:
+  nodeAffinity: {{- toYaml . | nindent 4 }}
+{{- end }}
+{{- end -}}
+
 {{- define "leasehold.jobContainer" -}}
 {{ include "leasehold.container" . }}
 resources: {{- toYaml .Values.jobResources | nindent 2 }}

@@ -6,7 +6,7 @@ mounts the claim, and does nothing else.
 template:
   metadata: {{- include "leasehold.jobPodMetadata" (list . "bind") | nindent 4 }}
   spec:
-    {{- include "leasehold.pod" . | nindent 4 }}
+    {{- include "leasehold.jobPod" . | nindent 4 }}
     restartPolicy: Never
     containers:
       - name: bind
@@ -60,7 +60,7 @@ spec:
       template:
         metadata: {{- include "leasehold.jobPodMetadata" (list $ "backup") | nindent 10 }}
         spec:
-          {{- include "leasehold.pod" $ | nindent 10 }}
+          {{- include "leasehold.jobPod" $ | nindent 10 }}
           restartPolicy: Never
           initContainers: {{- include "leasehold.adminInitContainer" $admin | nindent 12 }}
           containers:

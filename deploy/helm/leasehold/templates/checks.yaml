@@ -22,8 +22,9 @@
   {{- fail (printf "vendor.url is %q, but must be a URL such as https://licenses.vendor.example" $vendor.url) -}}
 {{- end -}}
 
-{{- if eq $replicas 2 -}}
-  {{- fail "replicas is 2, but two nodes fail more often than one, because the cluster needs both: use 1, 3 or 5" -}}
+{{- $zone := get (.Values.nodeSelector | default dict) "topology.kubernetes.io/zone" -}}
+{{- if and $zone (eq .Values.spread.zones "required") (gt $replicas 1) -}}
+  {{- fail (printf "spread.zones is required, but nodeSelector allows only the zone %s, so pods would stay pending: set spread.zones=ignored" $zone) -}}
 {{- else if gt (len .Values.sites) $replicas -}}
   {{- fail (printf "sites has %d entries, but replicas is %d, so a site would have no node" (len .Values.sites) $replicas) -}}
 {{- end -}}
@@ -34,7 +35,7 @@
   {{- end -}}
 {{- end -}}
 {{- with regexFind "(?m)^[ \\t]*\\[(node|cluster|http|log)\\]" .Values.extraConfig -}}
-  {{- fail (printf "extraConfig has the section %s, which the chart writes: use the values timeZone, sites, extraHosts and log" (trim .)) -}}
+  {{- fail (printf "extraConfig has the section %s, which the chart writes: use the values timeZone, sites, members, external, extraHosts and log" (trim .)) -}}
 {{- else -}}
   {{- if not (regexMatch "^(\\s|#.*\\n?)*(\\[|$)" .Values.extraConfig) -}}
     {{- fail "extraConfig must begin with a section, such as [cloud]" -}}

@@ -1,21 +1,28 @@
-{{- /* One node.toml for each pod. They differ only in the site. */ -}}
+{{- /* One node.toml for each pod. They differ only in the site, the name and the addresses. */ -}}
 {{- define "leasehold.config" -}}
 {{- $hosts := prepend .Values.extraHosts (include "leasehold.domain" .) -}}
 {{- if .Values.dashboard.enabled -}}
   {{- $hosts = append $hosts (include "leasehold.dashboardHost" .) -}}
 {{- end -}}
 vendor.public.pem: {{ .Values.vendor.publicKey | quote }}
-{{- range $ordinal := until (int .Values.replicas) }}
-{{ include "leasehold.name" $ }}-{{ $ordinal }}.toml: |
+{{- range $node := include "leasehold.nodes" . | fromJsonArray }}
+{{ $node.name }}.toml: |
   [node]
-  site = {{ index $.Values.sites (mod $ordinal (len $.Values.sites)) | quote }}
+  site = {{ quote $node.site }}
+  {{- if $.Values.members }}
+  name = {{ quote $node.name }}
+  peer_address = "{{ $node.member }}:7402"
+  {{- end }}
+  {{- with $node.externalHost }}
+  engine_address = "{{ . }}:7400"
+  {{- end }}
   time_zone = {{ $.Values.timeZone | quote }}
   # The volume's own folder belongs to root.
   data_dir = "/var/lib/leasehold/data"
 
   [cluster]
-  members = {{ include "leasehold.hosts" $ | splitList "," | toJson }}
-  hosts = {{ toJson $hosts }}
+  members = {{ include "leasehold.members" $ }}
+  hosts = {{ eq $node.member $node.host | ternary $hosts (append $hosts $node.host) | toJson }}
   secret_file = "cluster.secret"
   trust = ["vendor.public.pem"]
 

@@ -10,7 +10,7 @@ backoffLimit: 3
 template:
   metadata: {{- include "leasehold.jobPodMetadata" (list . "enroll") | nindent 4 }}
   spec:
-    {{- include "leasehold.pod" . | nindent 4 }}
+    {{- include "leasehold.jobPod" . | nindent 4 }}
     # A failed pod stays, with the vendor's answer in its log.
     restartPolicy: Never
     initContainers: {{- include "leasehold.adminInitContainer" $admin | nindent 6 }}

@@ -1,6 +1,9 @@
 {{- $name := include "leasehold.name" . }}
 {{- with .Values.monitoring.serviceMonitor }}
 {{- if .enabled }}
+{{- if and (include "leasehold.otherMembers" $ | fromJsonArray) (not .job) }}
+  {{- fail "monitoring.serviceMonitor.job is missing, so the alerts would take each release for a cluster: set the same name in all releases, such as leasehold-production" }}
+{{- end }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
@@ -22,7 +25,7 @@ spec:
         serverName: {{ include "leasehold.domain" $ }}
       relabelings:
         # The alerts need one job for each cluster, with a name that begins with `leasehold`.
-        - { action: replace, targetLabel: job, replacement: leasehold/{{ $.Release.Namespace }}/{{ $name }} }
+        - { action: replace, targetLabel: job, replacement: {{ .job | default (printf "leasehold/%s/%s" $.Release.Namespace $name) | quote }} }
         # A pod keeps its name in a restart, but not its address.
         - { action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name] }
 {{- end }}

@@ -5,7 +5,7 @@ backoffLimit: 0
 template:
   metadata: {{- include "leasehold.jobPodMetadata" (list . "restore") | nindent 4 }}
   spec:
-    {{- include "leasehold.pod" . | nindent 4 }}
+    {{- include "leasehold.jobPod" . | nindent 4 }}
     restartPolicy: Never
     # The program finds its entry among the members by the host name.
     hostname: {{ $first }}

@@ -15,6 +15,9 @@ uninstall, reads them back from the cluster.
   {{- if or $authority (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
     {{- fail (printf "the Secret %s is missing, and a new one would lock out the running nodes and all engines: create it again, or name yours in secrets.cluster. For a new cluster, uninstall, and delete the Secret %s" $clusterName $authorityName) }}
   {{- end }}
+  {{- with include "leasehold.otherMembers" . | fromJsonArray }}
+    {{- fail (printf "members has %s, which would reject a secret that this release makes: put the cluster's secret into a Secret, and set secrets.cluster" (first .)) }}
+  {{- end }}
   {{- /* Both last 30 years, as the program's do. */}}
   {{- $suffix := randAlphaNum 16 | sha256sum | trunc 8 }}
   {{- $nodes := genCA (print "Leasehold node authority " $suffix) 10950 }}
