@@ -21,6 +21,8 @@ from pathlib import Path
 IDLE_MS_MAX = 3_000
 # The units of a removed node may also be frozen for a checkout's lifetime and a margin.
 IDLE_AFTER_REMOVAL_MS_MAX = IDLE_MS_MAX + 31_000
+# Those of a lost site are frozen only after an election and a lease: see docs/sites.md.
+IDLE_AFTER_LOSS_MS_MAX = IDLE_AFTER_REMOVAL_MS_MAX + 2_000 + 10_000
 
 
 @dataclass
@@ -98,8 +100,14 @@ def idle_spans_ms(in_use: list[tuple[int, int]], units: int) -> list[range]:
     return spans
 
 
-def idle_limit_ms(span: range, removals_ms: list[list[int]]) -> int:
-    if any(from_ms <= span.stop and span.start <= until_ms for from_ms, until_ms in removals_ms):
+def overlaps(span: range, faults_ms: list[list[int]]) -> bool:
+    return any(from_ms <= span.stop and span.start <= until_ms for from_ms, until_ms in faults_ms)
+
+
+def idle_limit_ms(span: range, removals_ms: list[list[int]], losses_ms: list[list[int]]) -> int:
+    if overlaps(span, losses_ms):
+        return IDLE_AFTER_LOSS_MS_MAX
+    if overlaps(span, removals_ms):
         return IDLE_AFTER_REMOVAL_MS_MAX
     return IDLE_MS_MAX
 
@@ -107,15 +115,17 @@ def idle_limit_ms(span: range, removals_ms: list[list[int]]) -> int:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--units", type=int, required=True, help="the units in force")
-    parser.add_argument(
-        "--removal",
-        type=int,
-        nargs=2,
-        action="append",
-        default=[],
-        metavar=("FROM_MS", "UNTIL_MS"),
-        help="when a node was removed or replaced, on the engines' clock",
-    )
+    faults = {"--removal": "a node was removed or replaced", "--loss": "a site was lost"}
+    for option, fault in faults.items():
+        parser.add_argument(
+            option,
+            type=int,
+            nargs=2,
+            action="append",
+            default=[],
+            metavar=("FROM_MS", "UNTIL_MS"),
+            help=f"when {fault}, on the engines' clock",
+        )
     parser.add_argument("logs", type=Path, nargs="+")
     options = parser.parse_args()
 
@@ -143,7 +153,7 @@ def main() -> int:
         f"callers were denied needlessly for {len(span)} ms from {span.start} on,"
         f" expected {limit_ms} ms at most"
         for span in idle_spans
-        if len(span) > (limit_ms := idle_limit_ms(span, options.removal))
+        if len(span) > (limit_ms := idle_limit_ms(span, options.removal, options.loss))
     ]
     for flaw in flaws:
         print(f"judge: {flaw}", file=sys.stderr)

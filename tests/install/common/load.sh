@@ -27,7 +27,7 @@ start_load() { # DIR HOST:PORT,... CERTIFICATES
     load_dir=$1
     load_pids=()
     load_input_pids=()
-    load_removals=()
+    load_faults=()
     mkdir "$load_dir"
     if [ "$LONG_CALLS" -gt 0 ]; then
         start_engine long "$2" "$3" "$LONG_CALLS" "$FEATURE" "$LONG_CALL_S"
@@ -39,11 +39,21 @@ start_load() { # DIR HOST:PORT,... CERTIFICATES
     wait_for_calls short-2 "$SHORT_CALLS"
 }
 
-# Runs a command that removes or replaces a node. The judge takes all other faults for planned stops.
+# Runs a command that removes or replaces a node.
 as_node_removal() { # COMMAND...
-    load_removals+=(--removal "$(engine_time_ms)")
-    "$@"
-    load_removals+=("$(engine_time_ms)")
+    as_fault --removal "$@"
+}
+
+# Runs a command that makes nodes fail without a warning.
+as_site_loss() { # COMMAND...
+    as_fault --loss "$@"
+}
+
+# The judge takes all other faults for planned stops.
+as_fault() { # JUDGE-OPTION COMMAND...
+    load_faults+=("$1" "$(engine_time_ms)")
+    "${@:2}"
+    load_faults+=("$(engine_time_ms)")
 }
 
 # The steady clock of crates/clock.
@@ -57,8 +67,8 @@ finish_load() {
     local judge=$root/tests/install/common/judge.py
     sleep "$AFTERMATH_S"
     stop_load
-    "$judge" --units "$UNITS" "${load_removals[@]}" "$load_dir"/*.calls || fail "the engines' logs are in $load_dir"
-    if "$judge" --units $((UNITS - 1)) "${load_removals[@]}" "$load_dir"/*.calls >/dev/null 2>&1; then
+    "$judge" --units "$UNITS" "${load_faults[@]}" "$load_dir"/*.calls || fail "the engines' logs are in $load_dir"
+    if "$judge" --units $((UNITS - 1)) "${load_faults[@]}" "$load_dir"/*.calls >/dev/null 2>&1; then
         fail "the judge accepts one call too many"
     fi
 }

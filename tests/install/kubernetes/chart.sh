@@ -5,14 +5,9 @@ NODES=(leasehold-{0,1,2}.leasehold.default.svc.cluster.local)
 
 test_chart() {
     local cluster
-    step "starting Kubernetes"
-    start_kubernetes
-    trap save_state EXIT
+    start_chart_test
     add_volumes 8
     import_image image.tar
-    chart=$("$root/deploy/helm/package" "$work")
-    start_vendor "$work/vendor" "$MACHINE:7500"
-    values=(--set-file vendor.publicKey=vendor/vendor.public.pem --set "vendor.url=$vendor_url")
 
     validate_chart
     install_chart
@@ -27,6 +22,15 @@ test_chart() {
     finish_load
     [ "$(cluster_id operator)" = "$cluster" ] || fail "the nodes formed another cluster"
     restore_backup "$cluster"
+}
+
+start_chart_test() {
+    step "starting $(kubelet --version), with Helm $(helm version --template '{{.Version}}')"
+    start_kubernetes
+    trap save_state EXIT
+    chart=$("$root/deploy/helm/package" "$work")
+    start_vendor "$work/vendor" "$MACHINE:7500"
+    values=(--set-file vendor.publicKey=vendor/vendor.public.pem --set "vendor.url=$vendor_url")
 }
 
 validate_chart() {
@@ -100,10 +104,10 @@ upgrade_chart() {
     local secrets
     step "a rolling upgrade"
     secrets=$(secret_files)
-    ctr --namespace k8s.io images tag "localhost/leasehold:$(helm show chart "$chart" | sed -n 's/^appVersion: //p')" \
-        localhost/leasehold:next >/dev/null
+    ctr --namespace k8s.io images tag "localhost/leasehold:$(chart_version)" localhost/leasehold:next >/dev/null
     upgrade --set image.tag=next --wait --timeout 6m
     kubectl rollout status statefulset/leasehold --timeout 1m >/dev/null
+    check_pauses
     [ "$(secret_files)" = "$secrets" ] || fail "the upgrade changed the secrets"
     await_enroll_job
     await_cluster
@@ -111,7 +115,7 @@ upgrade_chart() {
 
 delete_pod() {
     local leader
-    leader=$(operator node list --output json | jq --exit-status --raw-output '.nodes[] | select(.role == "leader").name')
+    leader=$(leader_name)
     step "deleting the leader's pod, $leader"
     kubectl delete pod "$leader" >/dev/null
     await_cluster
@@ -167,6 +171,14 @@ operator() { # ARGUMENT...
     timeout 60 leasehold "$@" --profile leasehold
 }
 
+chart_version() {
+    helm show chart "$chart" | sed -n 's/^appVersion: //p'
+}
+
+leader_name() {
+    operator node list --output json | jq --exit-status --raw-output '.nodes[] | select(.role == "leader").name'
+}
+
 node_id() { # NAME
     operator node list --output json |
         jq --exit-status --arg name "$1" '.nodes[] | select(.name == $name and .lease == "live").id'
@@ -175,6 +187,16 @@ node_id() { # NAME
 addresses() { # PORT
     local IFS=,
     echo "${NODES[*]/%/:$1}"
+}
+
+# The steps of `secrets` in values.yaml.
+make_own_secrets() { # NAMESPACE...
+    local namespace
+    leasehold certs secret --out cluster >/dev/null
+    for namespace; do
+        kubectl --namespace "$namespace" create secret generic cluster --from-file cluster/cluster.secret,cluster/ca.pem
+        kubectl --namespace "$namespace" create secret generic authority --from-file cluster/authority.secret
+    done >/dev/null
 }
 
 secret_file() { # SECRET KEY
@@ -188,6 +210,6 @@ secret_files() {
 
 # The logs of pods are in memory, and end with the namespaces.
 save_state() {
-    timeout 20 kubectl get pods,jobs,pvc,events --output wide >"$work/kubernetes.txt" 2>&1 || true
+    timeout 20 kubectl get pods,jobs,pvc,events --all-namespaces --output wide >"$work/kubernetes.txt" 2>&1 || true
     cp --recursive /var/log/pods "$work/pods" || true
 }

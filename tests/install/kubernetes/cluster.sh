@@ -1,11 +1,13 @@
 # To be sourced after ../common/lib.sh: a Kubernetes of one machine. The caller runs as process 1 of the
 # namespaces that `in_namespaces` makes, so everything ends with it. It sets $tools, and $work to an empty folder.
 #
-# Pods are on a bridge, without ClusterIP services, resource limits or a way out.
+# Pods are on a bridge, without resource limits or a way out. The addresses of Services need `start_proxy`.
 # shellcheck shell=bash disable=SC2154 # the caller sets $work and $tools
 
 # The bridge's address. The API server, CoreDNS and the vendor listen on it.
 MACHINE=10.58.0.1
+# The first three bytes of the addresses of load balancers.
+LOAD_BALANCERS=10.58.2
 PAUSE_IMAGE=localhost/pause:test
 
 # Runs a command in new network, mount, process, host name and cgroup namespaces.
@@ -83,8 +85,9 @@ start_kubernetes() {
 start_containerd() {
     mkdir "$work/cni"
     cat >"$work/cni/pods.conflist" <<END
-{"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "bridge", "bridge": "pods",
-  "ipam": {"type": "host-local", "subnet": "${MACHINE%.1}.0/24", "gateway": "$MACHINE"}}]}
+{"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "bridge", "bridge": "pods", "hairpinMode": true,
+  "ipam": {"type": "host-local", "subnet": "${MACHINE%.1}.0/24", "gateway": "$MACHINE",
+    "routes": [{"dst": "$LOAD_BALANCERS.0/24", "gw": "$MACHINE"}]}}]}
 END
     cat >"$work/containerd.toml" <<END
 version = 2
@@ -162,11 +165,13 @@ END
         --node-labels topology.kubernetes.io/zone=zone-a
 }
 
-# Answers are cached for 30 s, as in a cluster that kubeadm made.
+# Answers are cached for 30 s, as in a cluster that kubeadm made. $work/hosts has the names under `example`.
 start_dns() {
+    touch "$work/hosts"
     cat >"$work/Corefile" <<END
 .:53 {
     bind $MACHINE
+    hosts $work/hosts example
     kubernetes cluster.local {
         kubeconfig $KUBECONFIG test
         ttl 30
@@ -177,9 +182,26 @@ END
     daemon coredns -conf "$work/Corefile"
 }
 
+# These settings belong to the network namespace. With the zeros, kube-proxy leaves the machine's alone.
+start_proxy() {
+    echo 1 >/proc/sys/net/ipv4/ip_forward
+    echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables || fail "this test needs the kernel module br_netfilter"
+    ip route add "$LOAD_BALANCERS.0/24" dev pods
+    daemon kube-proxy --kubeconfig "$KUBECONFIG" --cluster-cidr "${MACHINE%.1}.0/24" --oom-score-adj 0 \
+        --conntrack-max-per-core 0 --conntrack-tcp-timeout-established 0 --conntrack-tcp-timeout-close-wait 0
+}
+
+# Gives a Service the address of a name in $work/hosts, as a cloud would. kube-proxy then forwards that address.
+assign_load_balancer() { # NAMESPACE SERVICE HOST
+    local address
+    address=$(awk -v host="$3" '$2 == host { print $1 }' "$work/hosts")
+    kubectl --namespace "$1" patch service "$2" --subresource status \
+        --patch "{\"status\": {\"loadBalancer\": {\"ingress\": [{\"ip\": \"$address\"}]}}}" >/dev/null
+}
+
 # Adds empty volumes to the default storage class. Like a cloud's disks, they are bound only when a
 # pod needs them, belong to root, and have a folder lost+found.
-add_volumes() { # COUNT
+add_volumes() { # COUNT [MACHINE]
     local folder
     kubectl apply --filename - >/dev/null <<END
 apiVersion: storage.k8s.io/v1
@@ -203,7 +225,7 @@ spec:
   local: {path: $folder}
   nodeAffinity:
     required:
-      nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: In, values: [machine]}]}]
+      nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: In, values: [${2:-machine}]}]}]
 END
     done | kubectl create --filename - >/dev/null
 }
