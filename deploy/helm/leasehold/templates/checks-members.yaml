@@ -32,7 +32,3 @@
     {{- fail (printf "members has %s, and this release also has a pod %s: give each release its own name, because nodes are known by their pods' names" . $name) -}}
   {{- end -}}
 {{- end -}}
-
-{{- if eq (len $members) 2 -}}
-  {{- fail (printf "%s, but two nodes fail more often than one, because the cluster needs both: use 1, 3 or 5" (empty .Values.members | ternary "replicas is 2" "members has 2 entries")) -}}
-{{- end -}}

@@ -22,6 +22,9 @@
   {{- fail (printf "vendor.url is %q, but must be a URL such as https://licenses.vendor.example" $vendor.url) -}}
 {{- end -}}
 
+{{- if eq (include "leasehold.members" . | fromJsonArray | len) 2 -}}
+  {{- fail (printf "%s, but two nodes fail more often than one, because the cluster needs both: use 1, 3 or 5" (empty .Values.members | ternary "replicas is 2" "members has 2 entries")) -}}
+{{- end -}}
 {{- $zone := get (.Values.nodeSelector | default dict) "topology.kubernetes.io/zone" -}}
 {{- if and $zone (eq .Values.spread.zones "required") (gt $replicas 1) -}}
   {{- fail (printf "spread.zones is required, but nodeSelector allows only the zone %s, so pods would stay pending: set spread.zones=ignored" $zone) -}}
