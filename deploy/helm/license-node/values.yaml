@@ -69,7 +69,8 @@ extraArgs: []
 # More containers in each server's pod, such as an identity proxy.
 extraContainers: []
 
-# The volume has up to 31 copies of the database, day-01.db to day-31.db. `helm uninstall` keeps it.
+# The volume has up to 31 copies of each database, day-01-ID.db to day-31-ID.db. `helm uninstall` keeps it.
+# Without any backup, the alert LicenseNodeBackupOverdue fires.
 backup:
   enabled: true
   schedule: "17 2 * * *"

@@ -27,7 +27,7 @@ spec:
 {{- end -}}
 
 {{- if .Values.backup.enabled }}
-{{- $script := "rm -f new.db; license-node backup new.db; mv new.db day-$$(date -u +%d).db" }}
+{{- $script := "license-node backup /var/backups/license-node" }}
 apiVersion: batch/v1
 kind: CronJob
 metadata: {{- include "license-node.metadata" (dict "root" . "suffix" "-backup") | nindent 2 }}
