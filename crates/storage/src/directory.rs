@@ -253,6 +253,19 @@ impl DataDirectory {
         self.is_rehearsal
     }
 
+    /// Makes the directory count as a copy again, because the operator's `--moved` was false.
+    ///
+    /// # Errors
+    /// The directory can't be written.
+    pub fn revoke_move(&self) -> Result<(), OpenError> {
+        // The same bytes in a new file name another inode than their own.
+        let stamp = self.path.join("stamp");
+        fs::read(&stamp)
+            .and_then(|bytes| files::replace(&stamp, &[&bytes]))
+            .map_err(|source| OpenError::io(&self.path, "writing the stamp", source))?;
+        RecoveryFlag::Moved.clear(&self.path)
+    }
+
     /// Lets the next start [set this node aside](crate::set_aside_removed_node).
     ///
     /// # Errors

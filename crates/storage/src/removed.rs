@@ -35,28 +35,45 @@ pub fn set_aside_removed_node(path: &Path) -> Result<Option<PathBuf>, OpenError>
     let _lock = DirectoryLock::acquire(path)?;
     // Another process may have done the work before this one got the lock.
     let Some(node) = read_marker() else { return Ok(None) };
-    let folder = path.join(format!("{MARKER_FILE}-{node}"));
-    move_files(path, &folder)
-        .map_err(|source| OpenError::io(path, "moving the removed node's files aside", source))?;
-    Ok(Some(folder))
-}
-
-fn move_files(path: &Path, folder: &Path) -> io::Result<()> {
+    let folder = format!("{MARKER_FILE}-{node}");
     let must_move = |name: &str| {
         is_created_by_node(name)
             && !["lock", MARKER_FILE].contains(&name)
             && !name.starts_with("revoked")
     };
-    fs::create_dir_all(folder)?;
+    move_entries(path, &folder, must_move)
+        .and_then(|()| fs::remove_file(path.join(MARKER_FILE)))
+        .and_then(|()| files::sync_directory(path))
+        .map_err(|source| OpenError::io(path, "moving the removed node's files aside", source))?;
+    Ok(Some(path.join(folder)))
+}
+
+/// Moves entries of `path` into its subfolder `folder`. A mount point or a link to another disk stays,
+/// and gets such a subfolder itself.
+fn move_entries(path: &Path, folder: &str, must_move: fn(&str) -> bool) -> io::Result<()> {
+    let target = path.join(folder);
+    fs::create_dir_all(&target)?;
     for entry in fs::read_dir(path)? {
         let name = entry?.file_name();
-        if name.to_str().is_some_and(must_move) {
-            fs::rename(path.join(&name), folder.join(&name))?;
+        if !name.to_str().is_some_and(must_move) {
+            continue;
+        }
+        let source = path.join(&name);
+        let move_content = || {
+            move_entries(&source, folder, |name| {
+                !name.starts_with(MARKER_FILE) && name != "lost+found"
+            })
+        };
+        if source.is_symlink() && source.is_dir() {
+            move_content()?;
+            continue;
+        }
+        match fs::rename(&source, target.join(&name)) {
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => move_content()?,
+            moved => moved?,
         }
     }
-    files::sync_directory(folder)?;
-    files::sync_directory(path)?;
-    fs::remove_file(path.join(MARKER_FILE))?;
+    files::sync_directory(&target)?;
     files::sync_directory(path)
 }
 
@@ -69,13 +86,15 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
         fs::create_dir_all(path.join("removed-7/log")).unwrap();
-        for name in ["stamp", "recovery", "notes.txt"] {
+        fs::create_dir(path.join("other-disk")).unwrap();
+        std::os::unix::fs::symlink("other-disk", path.join("history")).unwrap();
+        for name in ["stamp", "history/CURRENT", "notes.txt"] {
             fs::write(path.join(name), "").unwrap();
         }
         assert_eq!(set_aside_removed_node(path).unwrap(), None);
         mark(path, NodeId(7)).unwrap();
         assert_eq!(set_aside_removed_node(path).unwrap(), Some(path.join("removed-7")));
-        for name in ["removed-7/log", "removed-7/stamp", "removed-7/recovery", "notes.txt"] {
+        for name in ["removed-7/log", "removed-7/stamp", "history/removed-7/CURRENT", "notes.txt"] {
             assert!(path.join(name).exists(), "{name}");
         }
         assert_eq!(set_aside_removed_node(path).unwrap(), None);

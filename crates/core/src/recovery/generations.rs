@@ -36,7 +36,8 @@ impl GenerationStanding {
         }
     }
 
-    fn is_serving(&self) -> bool {
+    #[must_use]
+    pub fn is_serving(&self) -> bool {
         self.has_leader && !self.is_closed
     }
 }

@@ -102,7 +102,7 @@ pub enum RecoveryRefusal {
     OthersHaveQuorum { node: NodeId },
     #[error(
         "node {node} is not lost: it takes part in another recovery, and two clusters would grant the same \
-         units. Continue with that one, and repair the network"
+         units. Continue with that one. If both sides are sealed, first stop the nodes of one for good"
     )]
     OthersHaveRecovered { node: NodeId },
     #[error(

@@ -11,12 +11,14 @@ use leasehold_core::ledger::MEMBER_RECORDS_LEVEL;
 use leasehold_core::ledger::command::Command;
 use leasehold_core::recovery::hash_generation;
 use leasehold_core::usage::journal::Journal;
+use leasehold_core::usage::{Series, UsageCounts};
 use leasehold_wire::internal::v1 as wire;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use super::Membership;
 use super::survey::standing_in;
+use crate::peers::{decode, encode};
 use crate::removal_signal::Removal;
 use crate::retry::{commit_with_retry, refusal_status};
 use crate::salvage::{parse_journal, salvage};
@@ -27,23 +29,25 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// A full journal takes some hundred commits.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// What a removed node's last request has achieved.
+/// The answer to a removed node's last request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Departure {
-    /// The cluster has all usage. `may_return`: no operator has ordered this node's removal.
-    Complete { may_return: bool },
-    /// The cluster can't take the usage.
-    UsageRefused { reason: String },
-    /// No member has answered, or the members run an older version.
-    Unconfirmed,
+pub struct Departure {
+    /// No operator has ordered this node's removal.
+    pub may_return: bool,
+    /// Why the cluster lacks some of this node's usage.
+    pub usage_refusal: Option<String>,
 }
 
 impl Membership {
     /// Call this only after the grantor has stopped for good, with the node's final journal.
-    pub async fn leave(&self, removal: Removal, journal: Option<&Journal>) -> Departure {
-        let Some((cluster, generation)) = self.consensus.membership_state().generation() else {
-            return Departure::Unconfirmed;
-        };
+    /// `None`: no member has answered, or the members run an older version.
+    pub async fn leave(&self, removal: Removal, journal: Option<&Journal>) -> Option<Departure> {
+        let (cluster, generation) = self.consensus.membership_state().generation()?;
+        let unreported_totals = self.consensus.read(|replica| {
+            let totals = &replica.ledger.usage().totals;
+            (!totals.acknowledged.is_at_least(&totals.counted))
+                .then(|| encode(&(totals.series, &totals.counted)))
+        });
         let request = wire::LeaveRequest {
             node_id: self.node.0,
             cluster_id: cluster.0.to_vec().into(),
@@ -53,17 +57,16 @@ impl Membership {
                 .iter()
                 .map(|process| process.0.to_vec().into())
                 .collect(),
+            unreported_totals: unreported_totals.transpose().ok()?.unwrap_or_default(),
             ends_split_brain: matches!(removal, Removal::SplitBrain { .. }),
         };
         let deadline = Instant::now() + SEARCH_TIMEOUT;
         loop {
             match self.send_leave(cluster, generation, request.clone()).await {
-                Ok(wire::LeaveResponse { usage_refusal, may_return })
-                    if usage_refusal.is_empty() =>
-                {
-                    return Departure::Complete { may_return };
+                Ok(wire::LeaveResponse { usage_refusal, may_return }) => {
+                    let usage_refusal = Some(usage_refusal).filter(|reason| !reason.is_empty());
+                    return Some(Departure { may_return, usage_refusal });
                 }
-                Ok(response) => return Departure::UsageRefused { reason: response.usage_refusal },
                 Err(status)
                     if status.code() == Code::Unimplemented || Instant::now() > deadline =>
                 {
@@ -71,7 +74,7 @@ impl Membership {
                         "this node can't tell the cluster that it has stopped: {}",
                         status.message()
                     );
-                    return Departure::Unconfirmed;
+                    return None;
                 }
                 Err(_) => sleep(RETRY_DELAY).await,
             }
@@ -129,12 +132,29 @@ impl Membership {
                 commit_with_retry(&self.context, Command::ConfirmStopped { node, epoch }).await?;
             confirmed.map_err(|refusal| refusal_status(&refusal))?;
         }
-        let usage_refusal = match self.take_journal(node, &request.journal).await {
+        let taken = self.take_journal(node, &request.journal).await;
+        let usage_refusal = match taken.and_then(|()| self.require_totals(&request)) {
             Ok(()) => String::new(),
             Err(status) if status.code() == Code::FailedPrecondition => status.message().to_owned(),
             Err(status) => return Err(status),
         };
         Ok(wire::LeaveResponse { usage_refusal, may_return: was_lost || !is_removed })
+    }
+
+    /// Totals can't be merged, so what another generation has added to its own is missing here.
+    fn require_totals(&self, request: &wire::LeaveRequest) -> Result<(), Status> {
+        if request.unreported_totals.is_empty() {
+            return Ok(());
+        }
+        let (series, counted): (Series, UsageCounts) = decode(&request.unreported_totals)?;
+        let has_them = self.consensus.read(|replica| {
+            let mut all_totals = replica.ledger.usage().all_totals();
+            all_totals.any(|totals| totals.series == series && totals.counted.is_at_least(&counted))
+        });
+        if has_them && !request.ends_split_brain {
+            return Ok(());
+        }
+        Err(Status::failed_precondition("it has continued from an earlier state than this node"))
     }
 
     async fn take_journal(&self, node: NodeId, bytes: &[u8]) -> Result<(), Status> {

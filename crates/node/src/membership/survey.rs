@@ -10,7 +10,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use leasehold_core::id::{ClusterId, Digest, NodeId};
+use leasehold_core::id::{Digest, NodeId};
 use leasehold_core::ledger::MEMBER_RECORDS_LEVEL;
 use leasehold_core::ledger::command::{Command, MemberChange};
 use leasehold_core::recovery::{GenerationStanding, hash_generation};
@@ -27,23 +27,53 @@ const SURVEY_INTERVAL: Duration = Duration::from_secs(5);
 /// A split brain that lasts gets one event in this time.
 const SPLIT_BRAIN_EVENT_INTERVAL_MS: u64 = 10 * 60_000;
 
+/// What an answer means for the node that has asked.
+enum Verdict {
+    Stay,
+    End(Removal),
+    /// Neither side serves. But this one may be in an election, after which the other would end, too.
+    /// So the next survey decides.
+    EndIfUnchanged(Removal),
+}
+
 impl Membership {
     pub(super) async fn keep_surveying(&self) -> Infallible {
         // The members are known only once the Raft core has answered.
         self.consensus.ping_core().await;
+        let mut was_in_doubt = false;
         loop {
-            let is_follower =
-                self.context.leader_id().await.is_some_and(|leader| leader != self.node);
-            if !is_follower
-                && let Some((cluster, _)) = self.consensus.membership_state().generation()
-            {
-                self.survey(cluster).await;
+            let mut is_in_doubt = false;
+            for answer in self.survey().await {
+                match self.judge(&answer).await {
+                    Verdict::Stay => {}
+                    Verdict::EndIfUnchanged(_) if !was_in_doubt => is_in_doubt = true,
+                    Verdict::End(removal) | Verdict::EndIfUnchanged(removal) => {
+                        self.context.removal_signal.notify(removal)
+                    }
+                }
             }
+            was_in_doubt = is_in_doubt;
             tokio::time::sleep(SURVEY_INTERVAL).await;
         }
     }
 
-    async fn survey(&self, cluster: ClusterId) {
+    /// A follower leaves the survey to its leader, unless it has a redirect, which may be outdated.
+    async fn needs_survey(&self) -> bool {
+        let status = self.consensus.status();
+        let mut members = status.voters.into_iter().chain(status.learners);
+        let has_redirect =
+            members.any(|(node, peer)| self.consensus.address(node) != Some(peer.address));
+        has_redirect || self.context.leader_id().await.is_none_or(|leader| leader == self.node)
+    }
+
+    /// Follows the members that have moved, and returns all answers.
+    async fn survey(&self) -> Vec<wire::DescribeResponse> {
+        let Some((cluster, _)) = self.consensus.membership_state().generation() else {
+            return Vec::new();
+        };
+        if !self.needs_survey().await {
+            return Vec::new();
+        }
         let status = self.consensus.status();
         let members = || status.voters.keys().chain(status.learners.keys()).copied();
         let reachable = self.consensus.reachable_nodes();
@@ -70,36 +100,34 @@ impl Membership {
                 self.consensus.redirect(*node, address);
             }
         }
-        let mut answers: Vec<_> = in_place.into_iter().flatten().collect();
-        answers.extend(elsewhere.into_iter().map(|(_, answer)| answer));
-        for answer in answers {
-            self.end_if_removed(own, &answer).await;
-        }
+        in_place
+            .into_iter()
+            .flatten()
+            .chain(elsewhere.into_iter().map(|(_, answer)| answer))
+            .collect()
     }
 
-    async fn end_if_removed(
-        &self,
-        own: Option<GenerationStanding>,
-        answer: &wire::DescribeResponse,
-    ) {
+    async fn judge(&self, answer: &wire::DescribeResponse) -> Verdict {
+        let standings = self.generation_standing().await.zip(standing_in(answer));
+        let Some((own, other)) = standings.filter(|(own, other)| own.competes_with(other)) else {
+            return if answer.is_removed {
+                Verdict::End(Removal::WhileAway)
+            } else {
+                Verdict::Stay
+            };
+        };
         let other_node = NodeId(answer.node_id);
-        let signal = &self.context.removal_signal;
-        match own.zip(standing_in(answer)).filter(|(own, other)| own.competes_with(other)) {
-            Some((own, other)) if own.yields_to(&other) => {
-                // Lost nodes that return without a quorum are the ordinary end of a recovery.
-                let is_in_order = answer.is_removed && !own.has_leader && !own.is_closed;
-                signal.notify(if is_in_order {
-                    Removal::WhileAway
-                } else {
-                    Removal::SplitBrain { other_node }
-                });
-            }
-            Some((own, other)) if own.has_leader && other.has_leader => {
+        if !own.yields_to(&other) {
+            if own.has_leader && other.has_leader {
                 self.record_split_brain(other_node).await;
             }
-            None if answer.is_removed => signal.notify(Removal::WhileAway),
-            Some(_) | None => {}
+            return Verdict::Stay;
         }
+        // Lost nodes that return without a quorum are the ordinary end of a recovery.
+        let is_ordinary = answer.is_removed && !own.has_leader && !own.is_closed;
+        let removal =
+            if is_ordinary { Removal::WhileAway } else { Removal::SplitBrain { other_node } };
+        if other.is_serving() { Verdict::End(removal) } else { Verdict::EndIfUnchanged(removal) }
     }
 
     pub(super) async fn record_split_brain(&self, other: NodeId) {
@@ -145,10 +173,14 @@ impl Membership {
         addresses
     }
 
-    /// `None` for a node that has yet to get the ledger. A rehearsal has none either, because it must
-    /// neither stop the real cluster nor stop for it.
+    /// `None` for a node that has yet to get the ledger, or is sealed. A rehearsal has none either,
+    /// because it must neither stop the real cluster nor stop for it.
     pub(super) async fn generation_standing(&self) -> Option<GenerationStanding> {
-        let (_, generation) = self.consensus.membership_state().generation()?;
+        let (_, generation) = self
+            .consensus
+            .membership_state()
+            .generation()
+            .filter(|_| !self.consensus.is_sealed())?;
         self.context.purpose.require_production().ok()?;
         let has_leader = self.context.leader_id().await.is_some();
         self.consensus.read(|replica| {

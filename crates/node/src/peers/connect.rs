@@ -95,12 +95,7 @@ impl Dialer {
                 let endpoint = endpoint(&address())
                     .map_err(|_| DialError::InvalidAddress { address: address() })?
                     .timeout(request_timeout);
-                // This connection has only one attempt, so it waits for a slow resolver. A failed
-                // lookup is ignored here, because the connection attempt reports it.
-                if connector.resolver().cached_addresses(&address()).is_empty() {
-                    let _ =
-                        timeout(RESOLVER_TIMEOUT, connector.resolver().look_up(&address())).await;
-                }
+                self.resolve(&address()).await;
                 let connector = PeerConnector::without_logging(
                     connector.clone().with_timeout(CONNECT_TIMEOUT),
                     expected,
@@ -111,6 +106,16 @@ impl Dialer {
                     .map_err(|source| DialError::NoConnection { address: address(), source })
             }
             Self::InProcess(dial) => Ok(dial(address)),
+        }
+    }
+
+    /// Waits for a slow resolver, before a connection that has only one attempt. A failed lookup is
+    /// ignored here, because that attempt reports it.
+    pub(super) async fn resolve(&self, address: &str) {
+        if let Self::Network(connector) = self
+            && connector.resolver().cached_addresses(address).is_empty()
+        {
+            let _ = timeout(RESOLVER_TIMEOUT, connector.resolver().look_up(address)).await;
         }
     }
 

@@ -38,6 +38,7 @@ impl Dialer {
     ) -> Vec<(String, DescribeResponse)> {
         let answers = addresses.into_iter().map(|address| async move {
             let request = DescribeRequest { node_id: caller.0, ..DescribeRequest::default() };
+            self.resolve(&address).await;
             let description = self.describe(&address, request).await?;
             (description.cluster_id == cluster.0[..]).then_some((address, description))
         });

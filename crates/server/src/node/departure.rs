@@ -7,6 +7,7 @@ use leasehold_node::membership::{Departure, Membership};
 use leasehold_node::removal_signal::Removal;
 use leasehold_storage::{DataDirectory, StoredJournal};
 
+const RESTART: &str = "Restart it, and it joins again under a new id";
 const JOIN_AGAIN: &str = "To use the machine again, start it with a new id and an empty data directory. \
      Without node.id, a node with cluster.secret_file chooses the id itself";
 
@@ -19,36 +20,32 @@ pub(super) async fn depart(
     config: &NodeConfig,
     directory: &DataDirectory,
 ) -> String {
-    let journal = match directory.usage_store().load() {
-        StoredJournal::Value(bytes) => {
-            Journal::from_bytes(&bytes).filter(|journal| !journal.is_empty())
-        }
+    let stored = directory.usage_store().load();
+    let journal = match &stored {
+        StoredJournal::Value(bytes) => Journal::from_bytes(bytes),
         StoredJournal::Empty | StoredJournal::Damaged => None,
     };
-    let departure = if have_actors_stopped {
-        membership.leave(removal, journal.as_ref()).await
-    } else {
-        Departure::Unconfirmed
+    let is_damaged = journal.is_none() && !matches!(stored, StoredJournal::Empty);
+    let journal = journal.filter(|journal| !journal.is_empty());
+    let departure =
+        if have_actors_stopped { membership.leave(removal, journal.as_ref()).await } else { None };
+    let Some(Departure { may_return, usage_refusal }) = departure else {
+        let path = directory.path().display();
+        let salvage = journal.map(|_| {
+            format!("It has unbilled usage: first run `leasehold usage salvage {path}`. ")
+        });
+        return salvage.unwrap_or_default() + JOIN_AGAIN;
     };
-    match departure {
-        Departure::Complete { may_return: true } if chooses_own_id(config) => match directory
-            .mark_removed()
-        {
-            Ok(()) => "The cluster has its usage. Restart it, and it joins again under a new id"
-                .to_owned(),
-            Err(error) => format!("The cluster has its usage, but {error}. {JOIN_AGAIN}"),
-        },
-        Departure::Complete { .. } => format!("The cluster has its usage. {JOIN_AGAIN}"),
-        Departure::UsageRefused { reason } => format!(
-            "The cluster can't take its unbilled usage, because {reason}. Keep a copy of the data directory, and \
-             tell the vendor. {JOIN_AGAIN}"
+    let usage = match usage_refusal.or(is_damaged.then(|| "the journal is damaged".to_owned())) {
+        Some(reason) => format!(
+            "The cluster lacks some of its usage, because {reason}: keep a copy of the data directory, and tell \
+             the vendor"
         ),
-        Departure::Unconfirmed if journal.is_some() => format!(
-            "It has unbilled usage: first run `leasehold usage salvage {}`. {JOIN_AGAIN}",
-            directory.path().display()
-        ),
-        Departure::Unconfirmed => JOIN_AGAIN.to_owned(),
-    }
+        None => "The cluster has its usage".to_owned(),
+    };
+    // Without the marker, the long way still works.
+    let can_return = may_return && chooses_own_id(config) && directory.mark_removed().is_ok();
+    format!("{usage}. {}", if can_return { RESTART } else { JOIN_AGAIN })
 }
 
 /// Whether the node gets a new id, and a certificate for it, with an empty data directory.

@@ -61,7 +61,11 @@ pub(super) async fn open_state(
     let consensus_config = ConsensusConfig { skip: options.skip, ..consensus_config(config) };
     let consensus = start_consensus(consensus_config, &mut directory, &clock, &dialer).await?;
     let peer = local_peer(config, directory.incarnation());
-    let site = check_record(&peer, purpose, options, &consensus, &dialer).await?;
+    let checked = check_record(&peer, purpose, options, &consensus, &dialer).await;
+    if checked.is_err() && options.was_moved {
+        directory.revoke_move()?;
+    }
+    let site = checked?;
     // True if the operator gave `--restored` at this start. It stays true across restarts until the
     // node has opened a lease (the right to grant licenses), so a restart can't skip the wait.
     let was_restored = directory.is_restored();

@@ -213,6 +213,8 @@ async fn of_two_processes_with_one_node_id_the_older_one_grants_and_one_event_re
 
     let refusal = expect_startup_failure_with(&copy.config_path(), &["--moved"]).await;
     assert!(refusal.stderr.contains("which still runs at"), "{refusal:?}");
+    let refusal = expect_startup_failure(&copy.config_path()).await;
+    assert!(refusal.stderr.contains("is a copy, or was restored"), "{refusal:?}");
     // With the original's address, the copy can't tell the two apart.
     let copy = NodeLayout { peer_address: Some(original.ports.peers), ..copy };
     copy.write_config().unwrap();

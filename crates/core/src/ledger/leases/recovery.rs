@@ -230,6 +230,14 @@ impl Ledger {
         })
     }
 
+    /// Copies the time of a recovery out of the event log, which would forget it.
+    pub(crate) fn keep_recovery_time(&mut self) {
+        let unix_ms = self.recovered_unix_ms();
+        if self.level >= MEMBER_RECORDS_LEVEL && unix_ms > 0 {
+            self.recovery.recovered_unix_ms = Some(unix_ms);
+        }
+    }
+
     /// Whether the event log shows that a recovery has removed this node, and not an operator's order.
     #[must_use]
     pub fn was_declared_lost(&self, node: NodeId) -> bool {

@@ -140,6 +140,7 @@ impl Ledger {
             });
         }
         self.level = to;
+        self.keep_recovery_time();
         self.record_event(EventKind::LevelRaised { from, to });
         Ok(())
     }
