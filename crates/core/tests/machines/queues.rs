@@ -211,7 +211,9 @@ impl QueueHarness {
                     CallStage::Running { receipt, until: now + call.duration_ms }
                 }
                 GrantorResponse::Denied(denial) => {
-                    prop_assert_eq!(denial.reason, DenialKind::Exhausted);
+                    // A request that does not wait is told to ask again if units are on their way.
+                    let may_retry = call.wait_ms == 0 && denial.reason == DenialKind::NotReady;
+                    prop_assert!(may_retry || denial.reason == DenialKind::Exhausted, "{denial:?}");
                     prop_assert!(
                         !self.had_enough_units(call),
                         "{now}: {call:?} was denied needlessly"
