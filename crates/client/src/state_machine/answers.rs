@@ -158,6 +158,7 @@ impl ClientMachine {
         }
         let is_awaited = self.clear_in_flight_rpc(key, rpc.id);
         if is_awaited && is_usable {
+            self.check_in_expired_checkout(now_ms, key, rpc.node);
             self.become_held(now_ms, rpc, key, granted.receipt.into(), valid_until_ms);
             // Older nodes don't accept usage in `Report` RPCs.
             if granted.takes_reports
@@ -203,6 +204,9 @@ impl ClientMachine {
         key: CheckoutKey,
         denial: Denial,
     ) {
+        if denial.is_shortage() {
+            self.check_in_expired_checkout(now_ms, key, rpc.node);
+        }
         let request_id = self.new_request_id();
         let verdict = verdict::for_checkout(denial.reason);
         let pause_ms = match verdict {
@@ -382,6 +386,7 @@ impl ClientMachine {
             // The answer arrived after the license had lapsed. The node has extended the old
             // receipt, so check that receipt in.
             SessionStage::Lapsed(lapsed) if !has_new_receipt => {
+                lapsed.may_be_extended = false;
                 let receipt = lapsed.receipt.clone();
                 self.check_in_orphan_if_any(now_ms, rpc, receipt);
             }

@@ -418,6 +418,11 @@ impl ClientMachine {
         let SessionStage::Held(held) = &mut session.stage else { return };
         let receipt = std::mem::take(&mut held.receipt);
         let node = held.node;
+        let may_be_extended = held.has_sent_renewal
+            && matches!(
+                verdict::for_renewal(held.last_denial),
+                verdict::RenewVerdict::TryOtherNode
+            );
         let is_evicted = session.eviction.is_some();
         // A call that has ended by now has lost nothing, and the cluster knows of an eviction.
         if !session.is_checkin_deferred && !is_evicted {
@@ -431,6 +436,7 @@ impl ClientMachine {
             since_ms,
             receipt,
             node,
+            may_be_extended,
             request_id,
             next_try_ms: now_ms,
         });
@@ -484,6 +490,19 @@ impl ClientMachine {
         let terms = CheckoutTerms { lines: Vec::new(), wait_ms: 0, build_date: String::new() };
         let ending = EndingStage::new(now_ms, receipt, node);
         self.add_session(Session::new(terms, SessionStage::Ending(ending)));
+    }
+
+    /// Checks in the expired checkout of a lapsed session, once, if a node may have extended it.
+    /// Otherwise its units would stay in use for a whole lifetime. Call this when `node` has shown
+    /// that it serves again, so that an outage sees no additional requests.
+    fn check_in_expired_checkout(&mut self, now_ms: u64, key: CheckoutKey, node: NodeIndex) {
+        if let Some(session) = self.sessions.get_mut(&key)
+            && let SessionStage::Lapsed(lapsed) = &mut session.stage
+            && std::mem::take(&mut lapsed.may_be_extended)
+        {
+            let receipt = lapsed.receipt.clone();
+            self.check_in_orphan(now_ms, receipt, node);
+        }
     }
 
     fn fail_checkout(&mut self, key: CheckoutKey, error: CheckoutError) {

@@ -143,6 +143,9 @@ pub(super) struct LapsedStage {
     /// check-in, which reports the overrun.
     pub(super) receipt: Vec<u8>,
     pub(super) node: NodeIndex,
+    /// Whether a node may have extended the expired checkout, for a renewal whose answer never came
+    /// or that it denied while the checkout was still moving there.
+    pub(super) may_be_extended: bool,
     /// The idempotency key of the checkout that replaces the expired one.
     pub(super) request_id: [u8; 16],
     pub(super) next_try_ms: u64,

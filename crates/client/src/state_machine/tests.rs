@@ -245,6 +245,18 @@ fn a_late_answer_to_a_renewal_does_not_revive_a_lapsed_license() {
 }
 
 #[test]
+fn a_lapsed_license_that_a_node_may_have_extended_is_checked_in_when_nodes_serve_again() {
+    for answer in [granted("new"), checkout_denied(Reason::Exhausted)] {
+        let (mut machine, _) = machine_with_license(1);
+        let _unanswered_renewal = next_call(&mut machine);
+        machine.tick(DEADLINE_MS);
+        let checkout = only_call(&mut machine);
+        machine.on_call_ended(DEADLINE_MS + 10, checkout.id, Ok(answer));
+        assert_eq!(&checkins(&only_call(&mut machine))[0].receipt[..], b"first");
+    }
+}
+
+#[test]
 fn the_time_between_lapse_and_new_license_is_reported_once_as_overrun() {
     let (mut machine, _) = machine_with_license(1);
     let (_, renewal) = next_call(&mut machine);
@@ -252,6 +264,7 @@ fn the_time_between_lapse_and_new_license_is_reported_once_as_overrun() {
     let checkout = only_call(&mut machine);
     assert!(machine.in_flight.contains_key(&renewal.id));
     machine.on_call_ended(DEADLINE_MS + 700, checkout.id, Ok(granted("new")));
+    assert_eq!(checkins(&only_call(&mut machine))[0].overrun_ms, 0);
 
     let (sent_ms, call) = next_call(&mut machine);
     assert_eq!(
