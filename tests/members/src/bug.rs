@@ -56,7 +56,7 @@ impl InjectedBug {
     pub const ALL: [(&'static str, InjectedBug, u64); 33] = [
         ("acknowledges-before-sync", Self::AcknowledgesBeforeSync, 0),
         ("refused-join-votes", Self::RefusedJoinVotes, 18),
-        ("init-after-join", Self::InitAfterJoin, 1),
+        ("init-after-join", Self::InitAfterJoin, 4),
         ("callback-skipped", Self::CallbackSkipped, 2),
         ("old-directory-votes", Self::OldDirectoryVotes, 18),
         ("duplicate-process-votes", Self::DuplicateProcessVotes, 18),
@@ -79,8 +79,8 @@ impl InjectedBug {
         ("waits-by-old-timings", Self::Recovery(RecoveryBug::WaitsByOldTimings), 0),
         ("numbers-not-raised", Self::Recovery(RecoveryBug::NumbersNotRaised), 0),
         ("rebuild-keeps-series", Self::Recovery(RecoveryBug::RebuildKeepsSeries), 0),
-        ("recover-asks-only-survivors", Self::Recovery(RecoveryBug::AsksOnlySurvivors), 1),
-        ("restore-asks-no-node", Self::Recovery(RecoveryBug::RestoreAsksNoNode), 2),
+        ("recover-asks-only-survivors", Self::Recovery(RecoveryBug::AsksOnlySurvivors), 3),
+        ("restore-asks-no-node", Self::Recovery(RecoveryBug::RestoreAsksNoNode), 1),
         ("majority-founds", Self::Formation(FormationBug::MajorityFounds), 0),
         ("silence-removes", Self::Formation(FormationBug::SilenceRemoves), 0),
         (

@@ -148,9 +148,9 @@ impl SimWorld {
         self.check_timings_settled();
         self.check_policy_confirmed();
         // A grantor may not have the answer to its last operation yet. That is no leak, so wait for
-        // it.
+        // it, and for the operations that begin meanwhile.
         let started_at = *self.accounting_started_at.get_or_insert(self.now);
-        if self.has_operation_in_flight() && started_at + SECOND > self.now {
+        if self.has_operation_in_flight() && started_at + 5 * SECOND > self.now {
             self.schedule_final_check(self.now + 10 * MS, FinalCheckStep::CheckAccounting);
             return;
         }
