@@ -69,7 +69,7 @@ impl VendorDatabase {
     /// The id in a name such as `day-07-5f3a9c1e.db`.
     ///
     /// It comes from the first event. So it survives moves and restores, but differs in a
-    /// database that was set up anew, even with the same keys. A database from before version 0.3
+    /// newly created database, even with the same keys. A database from before version 0.3
     /// may have customers, but no event yet.
     async fn backup_id(&self) -> anyhow::Result<String> {
         let query = sqlx::query_scalar(

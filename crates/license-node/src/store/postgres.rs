@@ -119,7 +119,7 @@ impl PostgresUrl {
     ///
     /// A session alone proves nothing, because those of a dead machine or a connection pooler
     /// linger. But a running server checks its health each second, in a snapshot that ends with
-    /// `ROLLBACK`. So this watches whether such a session goes on.
+    /// `ROLLBACK`. So this looks for a session that keeps running these checks.
     pub(super) async fn check_no_server_runs(&self) -> anyhow::Result<()> {
         /// Together 3 s, or three health checks.
         const POLLS: u32 = 30;
