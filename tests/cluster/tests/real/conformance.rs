@@ -57,3 +57,13 @@ fn the_java_sdk_passes_its_own_tests() {
 fn the_nodejs_sdk_passes_all_scenarios() {
     run_scenarios("node");
 }
+
+#[test]
+fn the_go_sdk_passes_all_scenarios() {
+    run_scenarios("go");
+}
+
+#[test]
+fn the_go_sdk_passes_its_own_tests() {
+    assert_succeeds("sdk/go/tests/run", &[]);
+}

@@ -20,8 +20,8 @@ use tokio::runtime::Handle;
 use crate::renewed_certificates::write_certificate;
 use crate::usage::wait_until_billed_once;
 
-const RUNNERS: [&str; 7] =
-    ["rust", "c", "c-event-loop", "python", "python-asyncio", "java", "node"];
+const RUNNERS: [&str; 8] =
+    ["rust", "c", "c-event-loop", "python", "python-asyncio", "java", "node", "go"];
 /// The running calls of each runner. In each round, all of them report work, and a new call
 /// replaces the oldest one.
 const CALLS: u64 = 100;
