@@ -55,7 +55,7 @@ dist: $(if $(PROGRAMS),,build) ## Build .deb, .rpm, tarball, image, chart and SB
 	@rm -rf target/dist
 	$(STAGE) "release files" deploy/packages/build target/dist
 
-packages: ## Build the SDKs for C, Python, Java and Node.js, into target/packages (MACHINE=aarch64 adds arm64)
+packages: ## Build the SDKs for C, Python, Java, Node.js and Go, into target/packages (MACHINE=aarch64 adds arm64)
 	$(STAGE) "tools" scripts/setup sdk $(ADDED_MACHINE)
 	$(STAGE) "packages" sdk/package $(ADDED_MACHINE)
 

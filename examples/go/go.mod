@@ -1,3 +1,7 @@
 module example/engine
 
 go 1.19
+
+require leasehold v0.0.0
+
+replace leasehold => ../../sdk/go

@@ -96,7 +96,8 @@ for_this_node() { # LANGUAGE
             lh_config_add_vendor_key(config, getenv($name), strlen(getenv($name)));|" ;;
     true-cpp) edit="s|\"dev\")|&.tls($ca, $certificate, $key).vendor_key(getenv($name))|" ;;
     true-go) edit="s|\"log\"|&; \"os\"|
-        s|\"dev\"}|&, CA: $ca, Certificate: $certificate, Key: $key, VendorKeys: [][]byte{[]byte(os.Getenv($name))}|" ;;
+        s|Nodes: nodes|&, TLS: \&leasehold.TLS{CAFile: $ca, CertificateFile: $certificate, KeyFile: $key}, \
+            VendorKeys: [][]byte{[]byte(os.Getenv($name))}|" ;;
     true-python) edit="1s|^|import os\n|
         s|\"dev\"}|&, ca=$ca, certificate=$certificate, key=$key, vendor_keys=[os.environb[b$name]]|" ;;
     true-java) edit="1s|^|import java.nio.file.Paths;\n|
