@@ -5,11 +5,16 @@ each phone call. The client renews the license, moves it to another node if one 
 the work that the vendor bills. It logs to the logger `leasehold`. All times are in seconds.
 """
 
+from pkgutil import extend_path as _extend_path
+
 from ._asyncio import AsyncClient, AsyncLicense
 from ._base import ClusterCheck, Counts
 from ._errors import Closed, Denied, Forked, Invalid, LeaseholdError, Overloaded, Unavailable
 from ._native import version as __version__
 from ._threads import Client, License
+
+# protoc generates the gRPC stubs as `leasehold.v1`, in another folder of `sys.path`.
+__path__ = _extend_path(__path__, __name__)
 
 __all__ = [
     "AsyncClient",

@@ -185,6 +185,15 @@ class Cancellation(unittest.TestCase):
         self.assertLess(time.monotonic() - began, 10)
 
 
+class Imports(unittest.TestCase):
+    def test_the_package_does_not_hide_generated_stubs(self) -> None:
+        with tempfile.TemporaryDirectory() as folder:
+            Path(folder, "leasehold/v1").mkdir(parents=True)
+            Path(folder, "leasehold/v1/licensing_pb2.py").touch()
+            program = "import leasehold.v1.licensing_pb2; leasehold.Client"
+            subprocess.run([sys.executable, "-c", program], cwd=folder, check=True)
+
+
 class Settings(unittest.TestCase):
     def test_an_engine_version_is_three_numbers(self) -> None:
         leasehold.Client(NODE, engine_version="14.1.100").close()
