@@ -68,6 +68,11 @@ impl Grantor {
         std::mem::take(&mut self.checkin_log.unsaved)
     }
 
+    /// Puts back ids from [`Grantor::take_checked_in`] that did not reach the journal.
+    pub fn put_back_checked_in(&mut self, checked_in: Vec<CheckoutId>) {
+        self.checkin_log.unsaved.extend(checked_in);
+    }
+
     /// Loads the check-ins that the node's previous process has stored.
     pub fn restore_checked_in(&mut self, now: Now, checked_in: BTreeSet<CheckoutId>) {
         self.checkin_log.from_previous_process = checked_in;
@@ -140,7 +145,9 @@ impl Grantor {
             return;
         };
         let Some(checkout) = self.checkouts.get_mut(id) else { return };
-        checkout.receivers = checkout.receivers.saturating_sub(1);
+        if checkout.receivers < u8::MAX {
+            checkout.receivers = checkout.receivers.saturating_sub(1);
+        }
         if checkout.receivers > 0 || checkout.state != CheckoutState::Running {
             return;
         }

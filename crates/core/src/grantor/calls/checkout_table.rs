@@ -66,8 +66,10 @@ pub(crate) struct Checkout {
     pub usage: CheckoutUsage,
     /// How many responses with this grant may have reached the engine. Each retry of the request
     /// adds one, and each response that could not be delivered subtracts one. The grant may be
-    /// taken back only if none has arrived.
-    pub receivers: u16,
+    /// taken back only if none has arrived. At its maximum, the count stays.
+    pub receivers: u8,
+    /// The grant named no tenant, although `origin` may have got one from a later policy.
+    pub began_without_tenant: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,6 +97,16 @@ impl CheckoutUsage {
 }
 
 impl Checkout {
+    /// The origin as the grant's receipt states it. A retry must get the same bytes, or its engine
+    /// would take them for a second checkout, and check the running call in.
+    pub(crate) fn origin_at_grant(&self) -> CheckoutOrigin {
+        let mut origin = self.origin;
+        if self.began_without_tenant {
+            origin.tag.tenant = TenantId::NONE;
+        }
+        origin
+    }
+
     /// When the checkout stops counting as in use, unless it is renewed. An engine uses 99 % of the
     /// lifetime, counted from before the request arrived. This is a little earlier, so that the
     /// checkout never counts together with the one that replaces it.
@@ -271,7 +283,7 @@ impl CheckoutTable {
     /// Records that `count` more clients were answered with the grant of this request.
     pub(crate) fn add_receivers(&mut self, request: RequestId, count: usize) {
         let Some(id) = self.by_request(request).map(|checkout| checkout.id) else { return };
-        let count = u16::try_from(count).unwrap_or(u16::MAX);
+        let count = u8::try_from(count).unwrap_or(u8::MAX);
         if let Some(checkout) = self.get_mut(id) {
             checkout.receivers = checkout.receivers.saturating_add(count);
         }
@@ -467,6 +479,7 @@ mod tests {
             state: CheckoutState::Running,
             usage: CheckoutUsage::InUse,
             receivers: 1,
+            began_without_tenant: true,
         }
     }
 

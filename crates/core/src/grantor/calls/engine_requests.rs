@@ -197,7 +197,7 @@ impl Grantor {
             let receipt = self.seal_receipt(
                 checkout.id,
                 checkout.issued_at,
-                &checkout.origin,
+                &checkout.origin_at_grant(),
                 &checkout.lines,
             );
             // A checkout that has ended has no lifetime left.

@@ -25,7 +25,7 @@ use crate::grantor::lease::granting_right::GrantingRight;
 use crate::grantor::message::{DenialKind, FeatureUnits, GrantorResponse};
 use crate::grantor::queue::wait_queue::{GroupDemand, QueueKey, QueuePosition, Waiter, WaiterKind};
 use crate::grantor::units::pool_balance::{PoolBalance, ReleasedUnits};
-use crate::id::{CheckoutId, FeatureId, PoolId};
+use crate::id::{CheckoutId, FeatureId, PoolId, TenantId};
 
 use crate::limits::LINES_PER_RECEIPT_MAX;
 use crate::receipt::{ReceiptLine, ReceiptLines};
@@ -173,6 +173,7 @@ impl Grantor {
             state: CheckoutState::Running,
             usage,
             receivers: 1,
+            began_without_tenant: origin.tag.tenant == TenantId::NONE,
         };
         let check_at = checkout.in_use_until();
         self.checkouts.insert(checkout, check_at);

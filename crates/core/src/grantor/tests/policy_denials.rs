@@ -37,6 +37,18 @@ fn an_evicted_call_counts_once_and_not_as_lost_whatever_follows_its_denial() {
 }
 
 #[test]
+fn a_retry_gets_the_same_receipt_although_a_policy_has_given_the_call_a_tenant() {
+    let mut scene = Scene::new(json!({}));
+    let receipt = scene.node.expect_granted(1, &[("cpa", 1)]);
+    let policy = Policy { tenants: serde_json::from_value(json!({"default": {}})).unwrap() };
+    let after = scene.node.replica.ledger.policy().revision();
+    let command = Command::Tenants(TenantCommand::SetPolicy { after, policy });
+    apply_ok(&mut scene.node.replica.ledger, &command);
+    scene.node.deliver_catalog();
+    assert_eq!(scene.node.expect_granted(1, &[("cpa", 1)]), receipt);
+}
+
+#[test]
 fn the_expiry_of_a_call_that_was_evicted_at_another_node_is_no_loss() {
     let mut scene = Scene::new(json!({"default": {"max_duration_s": 2}}));
     scene.node.expect_granted(1, &[("cpa", 1)]);
