@@ -114,7 +114,8 @@ async fn kill_site(settings: ClusterSettings, calls: usize, role: KilledRole) {
 /// nodes can't tell that from a crash, so they can't use these units for the autonomy's 15 minutes.
 #[tokio::test(flavor = "multi_thread")]
 async fn running_calls_of_a_dead_site_with_autonomy_continue_on_backup_units() {
-    let settings = ClusterSettings::quick();
+    // The quick timings leave as little as 1 s between the backup set's start and a call's end.
+    let settings = ClusterSettings::standard();
     let mut cluster = Cluster::start(settings, 3, &[(FEATURE, 20)]).await;
     let leader = cluster.leader(1).await;
     let [dying, other] = other_nodes(leader);
@@ -131,7 +132,7 @@ async fn running_calls_of_a_dead_site_with_autonomy_continue_on_backup_units() {
     wait_for_running_calls(&use_log, 20, TIMEOUT * 2).await;
 
     cluster.kill_9(dying);
-    sleep_for(Duration::from_millis(2 * settings.timings.checkout_ttl_ms)).await;
+    sleep_for(Duration::from_millis(settings.timings.checkout_ttl_ms)).await;
     assert_eq!(use_log.calls_running(Clock::Steady.now()), 20);
     let status = failover_status(&mut cluster, other).await;
     assert!(status.contains(&format!("active for {site}, outage")), "{status}");

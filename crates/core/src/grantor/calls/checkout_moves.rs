@@ -130,6 +130,8 @@ pub(crate) struct CheckoutMoves {
     /// Checkouts that were renewed without stating the receipt's age, so they may have ended long
     /// ago. Each is remembered for one checkout TTL: see `Grantor::should_defer_reclaim`.
     pub(crate) receipts_without_age: ExpiringCheckoutSet,
+    /// Checkouts whose units the ledger has just withheld: see `Grantor::try_known_substitution`.
+    pub(crate) withheld: ExpiringCheckoutSet,
 }
 
 /// Secondary indexes, derived from `CheckoutMoves::by_checkout`.

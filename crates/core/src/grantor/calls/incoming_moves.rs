@@ -113,6 +113,8 @@ impl Grantor {
         // be unresponsive.
         if is_new_move && (is_isolated || self.moves.should_skip_request(now.steady, source, id)) {
             self.start_substitution(id, Some(source));
+        } else if is_new_move {
+            self.try_known_substitution(now, id);
         }
         if is_isolated {
             // This node is isolated and gets no more units, so try its free units at once.
@@ -220,6 +222,7 @@ impl Grantor {
 
     /// Handles the ledger's response to a reclaim. The view in that response is applied afterwards.
     pub(crate) fn on_reclaim_outcome(&mut self, now: Now, id: CheckoutId, outcome: &ActionOutcome) {
+        self.note_whether_withheld(now, id, outcome);
         if self
             .moves
             .get(id)
@@ -338,7 +341,10 @@ impl Grantor {
             // More lines than one receipt holds can arrive if they were reclaimed with several
             // receipts of this checkout. The engine continues with only one receipt, so the excess
             // lines are released later, see below.
-            let excess = lines.split_off(lines.len().min(LINES_PER_RECEIPT_MAX));
+            let mut excess = lines.split_off(lines.len().min(LINES_PER_RECEIPT_MAX));
+            if !is_unknown {
+                excess.extend(self.take_surplus_lines(id, &mut lines));
+            }
             // Record the checkout even if it has ended here or no request waits for it any longer.
             // Its engine may have continued at another node, and still use these units.
             self.counters.reclaimed += 1;
@@ -352,6 +358,20 @@ impl Grantor {
         if !lines.is_empty() {
             self.moves.supersede(self.catalog.held_until(now.steady), id, lines);
         }
+    }
+
+    /// Takes the arriving lines of the features that a running checkout does not lack. An isolated node
+    /// may have switched some of its lines, while another node has reclaimed all the old ones.
+    fn take_surplus_lines(&self, id: CheckoutId, lines: &mut Vec<ReceiptLine>) -> Vec<ReceiptLine> {
+        let Some(missing) = self.missing_lines(GrantingRight::Leased, id) else {
+            return Vec::new();
+        };
+        let feature = |line: &ReceiptLine| self.catalog.spec(line.pool).map(|spec| &spec.feature);
+        let is_needed =
+            |line: &ReceiptLine| missing.iter().any(|gap| feature(gap) == feature(line));
+        let is_clear = lines.iter().any(is_needed)
+            && missing.iter().chain(lines.iter()).all(|line| feature(line).is_some());
+        lines.extract_if(.., |line| is_clear && !is_needed(line)).collect()
     }
 
     /// Lets a checkout run here again, on its superseded lines, if its substitute has left for another
@@ -494,7 +514,12 @@ impl Grantor {
             if let Some(receipt) = arriving.map(|waiting| waiting.receipt.clone())
                 && !self.resume_on_superseded_lines(now, &receipt)
             {
-                self.finish_move_as_ended(now, *id);
+                // A receipt from before a switch of pools leads here, although the call has moved on.
+                if self.outgoing_moves.departed.contains(*id) && !self.has_pending_checkin(*id) {
+                    self.abort_move(*id, &DenialKind::NotReady.into());
+                } else {
+                    self.finish_move_as_ended(now, *id);
+                }
             }
         }
     }

@@ -21,8 +21,12 @@ use crate::grantor::message::{Denial, DenialKind, FeatureUnits};
 use crate::grantor::queue::wait_queue::{Waiter, WaiterKind};
 use crate::grantor::tenants::reserved_parts::PoolReach;
 use crate::id::{AllocationId, CheckoutId, FeatureId, PoolId, TenantId};
+use crate::ledger::command::ActionOutcome;
 use crate::receipt::{ReceiptLine, ReceiptLines};
 use crate::time::{Moment, Now};
+
+/// Long enough for an engine to ask the other nodes and come back.
+const WITHHELD_MEMORY_MS: u64 = 5_000;
 
 impl Grantor {
     /// Makes a move wait for free units of this node, which replace all its lines.
@@ -41,6 +45,39 @@ impl Grantor {
         let (lines, reclaimable): (Vec<_>, Vec<_>) =
             lines.partition(|line| withheld.contains(&line.allocation));
         self.substitute_lines(id, None, &lines, reclaimable);
+    }
+
+    /// Remembers the outcome of a reclaim for the next attempt, even if its move has timed out.
+    pub(crate) fn note_whether_withheld(
+        &mut self,
+        now: Now,
+        id: CheckoutId,
+        outcome: &ActionOutcome,
+    ) {
+        // Remove up to two expired entries for each new one, so that the set shrinks over time.
+        self.moves.withheld.take_expired(now.steady, 2);
+        if matches!(outcome, ActionOutcome::Withheld { .. }) {
+            self.moves.withheld.insert(id, now.steady + WITHHELD_MEMORY_MS);
+        } else {
+            self.moves.withheld.remove(id);
+        }
+    }
+
+    /// Gives free units at once to a call whose own were just withheld for an autonomy. If commits are
+    /// slow, another reclaim would use up the attempt, and the free units would follow the engine's
+    /// retries from node to node without meeting one.
+    pub(crate) fn try_known_substitution(&mut self, now: Now, id: CheckoutId) {
+        let Some(checkout_move) = self.moves.get(id) else { return };
+        let is_withheld = self.moves.withheld.expires_at(id).is_some_and(|at| now.steady < at)
+            && checkout_move.receipt.lines.iter().all(|line| self.catalog.has_autonomy(line.pool));
+        if !is_withheld || checkout_move.has_call_ended || self.outgoing_moves.departed.contains(id)
+        {
+            return;
+        }
+        self.start_substitution(id, None);
+        self.serve_queue(now);
+        // If no unit was free, the move is still there, and its own units may be available by now.
+        self.moves.set_phase(id, MovePhase::ReclaimPending);
     }
 
     /// Queues a move for free units of the same features as `lines`. `source`: the node that may

@@ -9,9 +9,10 @@
 use super::harness::*;
 use crate::entitlement::LicenseSet;
 use crate::grantor::message::{DenialKind, GrantorResponse, LedgerOperation, PeerRequest};
-use crate::id::NodeId;
+use crate::id::{NodeId, PoolId};
 use crate::ledger::command::Command;
 use crate::ledger::tests::fixture::*;
+use crate::receipt::ReceiptLine;
 
 const AUTONOMY_MS: u64 = 60_000;
 
@@ -227,4 +228,26 @@ fn a_heartbeat_after_an_isolation_does_not_renew_frozen_units() {
         matches!(renewed, Some(GrantorResponse::Renewed { receipt: Some(_), .. })),
         "{renewed:?}"
     );
+}
+
+#[test]
+fn the_retry_of_a_call_whose_units_are_withheld_takes_a_free_unit_without_a_commit() {
+    let western_set = LicenseSet {
+        autonomy_s: Some(AUTONOMY_MS / 1_000),
+        ..with_home("west", production_set("western", &[("cpa", 1)]))
+    };
+    let mut fixture = home_fixture_with(vec![production_set("all", &[("cpa", 1)]), western_set]);
+    let pool = PoolId(1);
+    let line = ReceiptLine { pool, allocation: fixture.draw_at(2, pool, 1), units: 1.into() };
+    let receipt = make_receipt(2, newest_epoch(&fixture.replica.ledger, 2), 1, &[line]);
+    let local_call = fixture.expect_granted(1, &[("cpa", 1)]);
+    fixture.advance(AFTER_LEASE_MS);
+    let first = fixture.renew(&receipt, AFTER_LEASE_MS);
+    fixture.advance(1_000);
+    assert_eq!(fixture.expect_denial(first).reason, DenialKind::NotReady);
+
+    fixture.is_connected = false;
+    fixture.checkin(&local_call);
+    let retry = fixture.renew(&receipt, AFTER_LEASE_MS + 1_000);
+    assert!(matches!(fixture.answer(retry), Some(GrantorResponse::Renewed { .. })));
 }

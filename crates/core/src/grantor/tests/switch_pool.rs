@@ -8,7 +8,7 @@
 //! clock.
 
 use super::harness::*;
-use crate::grantor::message::GrantorResponse;
+use crate::grantor::message::{DenialKind, GrantorResponse, HandOverOutcome};
 use crate::id::{PoolId, SetName};
 use crate::ledger::command::Command;
 use crate::ledger::tests::fixture::*;
@@ -103,4 +103,16 @@ fn waiting_requests_get_free_units_before_running_calls_move_to_them() {
     fixture.checkin(&on_production);
     fixture.advance(500);
     assert!(matches!(fixture.answer(waiting), Some(GrantorResponse::Granted { .. })));
+}
+
+#[test]
+fn a_call_that_missed_the_answers_to_a_switch_and_a_move_is_not_told_that_it_has_ended() {
+    let (mut fixture, on_production, on_backup) = with_a_draining_backup_set();
+    open_next_lease(&mut fixture.replica.ledger, 2, 9);
+    fixture.checkin(&on_production);
+    renew_for_new_receipt(&mut fixture, &on_backup).expect("a new receipt");
+    let moved = fixture.hand_over(&on_backup, 2);
+    assert_eq!(fixture.answer(moved), Some(&GrantorResponse::HandOver(HandOverOutcome::Moved)));
+    let ticket = fixture.renew(&on_backup, 2_000);
+    assert_eq!(fixture.expect_denial(ticket).reason, DenialKind::NotReady);
 }
