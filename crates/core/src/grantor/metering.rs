@@ -215,13 +215,12 @@ impl Grantor {
         receipt_bytes: &[u8],
         usage: &EngineUsage,
     ) -> Result<AttributedUsage, DenialKind> {
-        let receipt = self.open_receipt(now, client, receipt_bytes)?;
+        let (receipt, tenant) = self.open_reported_receipt(now, client, receipt_bytes)?;
         let overrun_ms = usage.overrun_ms.min(OVERRUN_MS_PER_REPORT_MAX);
         self.add_overrun_to_status(&receipt.lines, overrun_ms);
         // A key is `None` if the line's pool is not in the catalog.
         let billing_keys: Vec<Option<(&FeatureId, SetKind)>> =
             receipt.lines.iter().map(|line| self.catalog.billing_key(line.pool)).collect();
-        let tenant = self.tenant_of(receipt.client, receipt.tag);
         let mut attributed = AttributedUsage { tenant, ..AttributedUsage::default() };
         for (feature, kind) in billing_keys.iter().flatten() {
             let overrun = CounterValues::single(UsageCounter::OverrunMilliseconds, overrun_ms);
@@ -247,6 +246,27 @@ impl Grantor {
             attributed.counted.add(&work.feature, kind, &counts);
         }
         Ok(attributed)
+    }
+
+    /// Verifies the receipt of a report, and finds the tenant whose work it is. The engine's certificate
+    /// may have been renewed under a new name, or the key retired. Such a receipt could also be stolen,
+    /// or forged by a removed node, so it charges only a tenant for which `client` may act.
+    fn open_reported_receipt(
+        &mut self,
+        now: Now,
+        client: ClientId,
+        bytes: &[u8],
+    ) -> Result<(Receipt, TenantId), DenialKind> {
+        let opened = self.open_receipt(now, client, bytes);
+        let is_proven = opened.is_ok();
+        let receipt = opened.or_else(|reason| {
+            let keyrings = [&self.catalog.receipt_keys, &self.catalog.retired_keys];
+            keyrings.iter().find_map(|keys| keys.open(bytes).ok()).ok_or(reason)
+        })?;
+        let policy = self.catalog.policy();
+        let tenant = self.tenant_of(receipt.client, receipt.tag);
+        let may_charge = is_proven || policy.may_act_for(client, tenant);
+        Ok((receipt, if may_charge { tenant } else { policy.default_tenant(client) }))
     }
 
     /// Counts a denial. Usage is kept separately for production and backup sets, but a request

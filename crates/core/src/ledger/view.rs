@@ -131,6 +131,9 @@ pub struct Catalog {
     pub reserved_parts: BTreeMap<PoolId, ReservedPart>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub evictions: Vec<EvictionFilter>,
+    /// Keys that verify receipts only in reports of work.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub retired_keys: Vec<[u8; 32]>,
 }
 
 /// Where the units of one pool are.
@@ -203,6 +206,7 @@ impl Ledger {
             timings_change: self.timings_change_number(),
             wait_timings: self.pending_timings_change().map(|(_, timings)| timings),
             receipt_keys: self.receipt_keys.secrets(),
+            retired_keys: self.receipt_keys.retired_secrets(),
             entitled: self.entitlement.is_some(),
             has_contact_lapsed: self.has_contact_lapsed(),
             sets: self.sets.clone(),

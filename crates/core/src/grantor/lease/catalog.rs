@@ -24,6 +24,7 @@ pub(crate) struct CatalogCache {
     /// Which pools serve this node's site, derived from the catalog.
     pub(crate) directory: PoolDirectory,
     pub(crate) receipt_keys: ReceiptKeyring,
+    pub(crate) retired_keys: ReceiptKeyring,
     /// The longest timings that nodes or engines may still rely on. `None`: the current timings are
     /// the longest.
     promised_timings: Option<Timings>,
@@ -36,6 +37,7 @@ impl CatalogCache {
     pub(crate) fn replace(&mut self, now: Moment, catalog: Catalog, site: &SiteName) {
         debug_assert!(catalog.version > self.catalog.version, "a catalog never goes back");
         self.receipt_keys.update(catalog.cluster, &catalog.receipt_keys, now);
+        self.retired_keys.update(catalog.cluster, &catalog.retired_keys, now);
         self.directory = PoolDirectory::new(&catalog, site);
         self.apply_promised(catalog.version, catalog.wait_timings);
         self.catalog = catalog;

@@ -203,3 +203,24 @@ fn receipt_from_node_2() -> Vec<u8> {
 fn receipt_under_new_key() -> Vec<u8> {
     decode_receipt(&receipt_from_node_2()).seal(&ReceiptKey::new(CLUSTER, &[4; 32]))
 }
+
+#[test]
+fn work_counts_under_a_new_name_or_a_retired_key_but_neither_renews_a_call() {
+    let mut fixture = GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 1)])]);
+    let [old_name, new_name] = ["old", "new"].map(ClientId::from_name);
+    let mut item = checkout_item(1, &[("cpa", 1)]);
+    item.client = old_name;
+    let ticket = fixture.submit(item);
+    let Some(GrantorResponse::Granted { receipt, .. }) = fixture.answer(ticket).cloned() else {
+        panic!("not granted");
+    };
+    let now = fixture.now();
+    let mut catalog = fixture.replica.ledger.catalog();
+    for client in [new_name, old_name] {
+        assert!(fixture.grantor.open_receipt(now, client, &receipt).is_err());
+        fixture.grantor.attribute_usage(now, client, &receipt, &EngineUsage::default()).unwrap();
+        catalog.version += 1;
+        catalog.retired_keys = std::mem::replace(&mut catalog.receipt_keys, vec![[9; 32]]);
+        fixture.grantor.catalog.replace(now.steady, catalog.clone(), &"east".parse().unwrap());
+    }
+}

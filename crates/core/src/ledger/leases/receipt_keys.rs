@@ -4,12 +4,18 @@
 //!
 //! The first key comes with the bootstrap of the cluster. After a node is removed, the leader adds
 //! a new key, because the removed node knows the earlier ones. It retires the old keys once the
-//! receipts made with them have expired.
+//! receipts made with them have expired. A retired key only verifies reports of work, which an engine
+//! that was cut off may send days later.
 
 use serde::{Deserialize, Serialize};
 
+use crate::ledger::record::level::{Level, is_default};
 use crate::ledger::{BootstrapConfig, Ledger};
 use crate::limits::RECEIPT_KEYS_MAX;
+
+/// From this level on, retired keys are kept.
+const RETIRED_KEYS_LEVEL: Level = Level(4);
+const RETIRED_KEY_LIFETIME_MS: u64 = 7 * 24 * 3_600_000;
 
 /// The keys with which receipts are verified, in the order in which the keys were made. The last
 /// one also authenticates new receipts.
@@ -19,6 +25,16 @@ pub(crate) struct StoredReceiptKeys {
     /// A node was removed since the last key was made.
     #[serde(rename = "is_due")]
     is_rotation_due: bool,
+    /// Oldest first.
+    #[serde(default, skip_serializing_if = "is_default")]
+    retired: Vec<RetiredKey>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct RetiredKey {
+    secret: [u8; 32],
+    /// On the ledger's clock.
+    until_ms: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,7 +47,7 @@ struct NumberedKey {
 impl StoredReceiptKeys {
     pub(crate) fn from_bootstrap(config: &BootstrapConfig) -> Self {
         let first_key = NumberedKey { number: 0, secret: config.receipt_key };
-        Self { keys: vec![first_key], is_rotation_due: false }
+        Self { keys: vec![first_key], ..Self::default() }
     }
 
     pub(crate) fn newest_number(&self) -> Option<u64> {
@@ -40,6 +56,10 @@ impl StoredReceiptKeys {
 
     pub(crate) fn secrets(&self) -> Vec<[u8; 32]> {
         self.keys.iter().map(|key| key.secret).collect()
+    }
+
+    pub(crate) fn retired_secrets(&self) -> Vec<[u8; 32]> {
+        self.retired.iter().map(|key| key.secret).collect()
     }
 
     /// Asks for a new key, because a removed node knows the newest one.
@@ -74,14 +94,47 @@ impl Ledger {
         }
     }
 
-    /// Deletes the keys whose number is below `before`. The newest key is never deleted.
+    /// Retires the keys whose number is below `before`, but never the newest one.
     pub(crate) fn retire_keys(&mut self, before: u64) {
         let newest = self.receipt_keys.newest_number();
-        let keys = &mut self.receipt_keys.keys;
-        let count_before = keys.len();
-        keys.retain(|key| key.number >= before || Some(key.number) == newest);
-        if keys.len() < count_before {
+        let StoredReceiptKeys { keys, retired, .. } = &mut self.receipt_keys;
+        let is_old = |key: &mut NumberedKey| key.number < before && Some(key.number) != newest;
+        let old: Vec<NumberedKey> = keys.extract_if(.., is_old).collect();
+        if old.is_empty() {
+            return;
+        }
+        self.catalog_version += 1;
+        if self.level >= RETIRED_KEYS_LEVEL {
+            let until_ms = self.clock_ms.saturating_add(RETIRED_KEY_LIFETIME_MS);
+            retired.extend(old.iter().map(|key| RetiredKey { secret: key.secret, until_ms }));
+            retired.drain(..retired.len().saturating_sub(RECEIPT_KEYS_MAX));
+        }
+    }
+
+    pub(crate) fn expire_retired_keys(&mut self) {
+        let retired = &mut self.receipt_keys.retired;
+        if retired.extract_if(.., |key| key.until_ms <= self.clock_ms).count() > 0 {
             self.catalog_version += 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ledger::tests::fixture::bootstrapped_ledger;
+
+    #[test]
+    fn retired_keys_are_limited_in_number_and_age() {
+        let mut ledger = bootstrapped_ledger(&[(1, "east")], vec![]);
+        ledger.level = RETIRED_KEYS_LEVEL;
+        let keys = (1..30).map(|number| NumberedKey { number, secret: [0; 32] });
+        ledger.receipt_keys.keys.extend(keys);
+        ledger.retire_keys(u64::MAX);
+        for (elapsed_ms, count) in [(RETIRED_KEY_LIFETIME_MS - 1, RECEIPT_KEYS_MAX), (1, 0)] {
+            ledger.clock_ms += elapsed_ms;
+            ledger.expire_retired_keys();
+            assert_eq!(ledger.catalog().retired_keys.len(), count);
         }
     }
 }

@@ -53,6 +53,13 @@ impl ReportDeduplicator {
         is_new
     }
 
+    /// Gives up an engine's oldest gaps if it has too many, because numbers within gaps have split them.
+    pub(crate) fn limit_gaps(&mut self, engine: EngineId) {
+        if let Some(SeenReportNumbers { gaps, .. }) = self.engines.get_mut(&engine) {
+            gaps.drain(..gaps.len().saturating_sub(REPORT_GAPS_MAX));
+        }
+    }
+
     /// Whether [`Self::insert_if_new`] would accept this report now.
     pub(crate) fn would_count(&self, report: &EngineReport) -> bool {
         let is_new = |seen: &SeenReportNumbers| {
@@ -128,6 +135,17 @@ mod tests {
             deduplicator.insert_if_new(&report(2, 3, 0), 0),
             "each engine has numbers of its own"
         );
+    }
+
+    #[test]
+    fn numbers_that_split_gaps_take_limited_space() {
+        let mut deduplicator = ReportDeduplicator::default();
+        let engine = EngineId([1; 16]);
+        for number in [1_000].into_iter().chain((2..500).step_by(2)) {
+            assert!(deduplicator.insert_if_new(&report(1, number, 0), 0));
+            deduplicator.limit_gaps(engine);
+        }
+        assert_eq!(deduplicator.engines[&engine].gaps.len(), REPORT_GAPS_MAX);
     }
 
     #[test]

@@ -261,6 +261,9 @@ impl Ledger {
             if !self.usage.reports.insert_if_new(report, self.clock_ms) {
                 continue;
             }
+            if self.level >= Level(4) {
+                self.usage.reports.limit_gaps(report.engine);
+            }
             let EngineReport { series, counted, by_tenant, day, .. } = report;
             let is_series_known = self.add_to_totals(*series, counted, by_tenant, true, *day);
             // A restored node may have received the report before it opened a lease. The series of

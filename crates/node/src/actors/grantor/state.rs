@@ -203,11 +203,10 @@ impl GrantorState {
             }
             GrantorRequest::TakeUsage { reply } => {
                 let taken = (self.grantor.take_usage(), self.grantor.take_checked_in());
-                // If the caller has stopped waiting, keep the usage for the next request, because
-                // it is billed. The list of check-ins is dropped. It is only used to deny late
-                // renewals after a restart.
-                if let Err((usage, _)) = reply.try_send(taken) {
+                // If the caller has stopped waiting, keep both for the next request.
+                if let Err((usage, checked_in)) = reply.try_send(taken) {
                     self.grantor.put_back_usage(&usage);
+                    self.grantor.put_back_checked_in(checked_in);
                 }
             }
             GrantorRequest::RestoreCheckedIn(checkouts) => {

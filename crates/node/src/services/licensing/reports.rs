@@ -175,7 +175,8 @@ impl LicensingService {
                     ));
                 }
                 Err(_) => {
-                    let reason = "this cluster did not make the receipt for this client".to_owned();
+                    let reason =
+                        "this cluster did not make the receipt, or its key is too old".to_owned();
                     uncounted.push(v1::UncountedWork { item, feature: String::new(), reason });
                     Vec::new()
                 }
