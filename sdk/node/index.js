@@ -23,7 +23,7 @@ const { addon } = require('./native');
  * @property {boolean} [learnsNodes] Whether to use the other nodes that these nodes name (true).
  * @property {string} [buildDate] `YYYY-MM-DD`. Licenses whose maintenance ended before it are not
  *   granted.
- * @property {string} [engineVersion] Three numbers, such as `14.1.100`, for reports to the vendor.
+ * @property {string} [engineVersion] A version such as `14.1.100`, for reports to the vendor.
  * @property {number} [connectMs] The time to connect (1000).
  * @property {number} [requestMs] The time for one request (2000).
  * @property {number} [checkoutMs] The time for all attempts of a checkout (5000).

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use leasehold_client::{
     ClientConfig, Deadlines, Endpoint, PemSource, Security, TlsSources, VendorKeys,
 };
+use leasehold_types::exchange::BuildVersion;
 
 use crate::SdkError;
 
@@ -103,14 +104,12 @@ impl ClientSettings {
 
     pub(crate) fn parse_engine_version(&self) -> Result<Option<[u16; 3]>, SdkError> {
         let Some(text) = &self.engine_version else { return Ok(None) };
-        let numbers: Option<Vec<u16>> = text.split('.').map(|part| part.parse().ok()).collect();
-        match numbers.as_deref() {
-            Some(&[major, minor, patch]) => Ok(Some([major, minor, patch])),
-            Some(_) | None => Err(invalid_settings_error(&format!(
-                "the engine version `{text}` is not valid: expected three numbers up to 65535, \
+        BuildVersion::of_engine(text).numbers().map(Some).ok_or_else(|| {
+            invalid_settings_error(&format!(
+                "the engine version `{text}` is not valid: expected one to three numbers up to 65535, \
                  such as 14.1.100"
-            ))),
-        }
+            ))
+        })
     }
 
     /// The same settings for a forked child, which may change its working directory.
@@ -175,13 +174,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_engine_version_is_three_numbers() {
+    fn an_engine_version_begins_with_numbers() {
         let parse = |text: &str| {
             let engine_version = Some(text.to_owned());
             ClientSettings { engine_version, ..ClientSettings::default() }.parse_engine_version()
         };
-        assert_eq!(parse("14.1.100").unwrap(), Some([14, 1, 100]));
-        for text in ["", "14.1", "10.0.0.7", "1.2.3-acme", "1.2.65536"] {
+        assert_eq!(parse("v14.1").unwrap(), Some([14, 1, 0]));
+        for text in ["", "acme", "1..2", "1.2.65536"] {
             assert!(parse(text).is_err(), "{text}");
         }
     }

@@ -86,11 +86,11 @@ impl Observations {
     }
 
     /// Records the version in an engine's request, if it has one.
-    pub(crate) fn record_engine_version(&self, text: String) {
+    pub(crate) fn record_engine_version(&self, text: &str) {
         if text.is_empty() {
             return;
         }
-        let version = BuildVersion::from(text);
+        let version = BuildVersion::of_engine(text);
         let mut versions = self.engine_versions();
         if versions.len() < ENGINE_VERSIONS_MAX {
             versions.insert(version);
@@ -177,18 +177,18 @@ mod tests {
     #[test]
     fn engine_versions_wait_for_the_ledger_and_have_no_free_text() {
         let observations = Observations::new("east".parse().unwrap(), Moment(0));
-        observations.record_engine_version(String::new());
+        observations.record_engine_version("");
         let waiting = || observations.engine_versions_to_propose(|_| false);
         assert!(waiting().is_empty());
-        for text in ["14.1.100", "1.2.3-acme", "10.0.0.7"] {
-            observations.record_engine_version(text.to_owned());
+        for text in ["acme 1.2", "1.2.3-acme", "6.1", "v7.0.0", "19.2.100.4512"] {
+            observations.record_engine_version(text);
         }
         assert_eq!(
             waiting().into_iter().map(String::from).collect::<Vec<_>>(),
-            ["other", "14.1.100"]
+            ["other", "1.2.3", "6.1.0", "7.0.0", "19.2.100"]
         );
         for patch in 0..100 {
-            observations.record_engine_version(format!("1.0.{patch}"));
+            observations.record_engine_version(&format!("1.0.{patch}"));
         }
         assert_eq!(waiting().len(), ENGINE_VERSIONS_MAX);
         observations.engine_versions_to_propose(|_| true);

@@ -173,7 +173,7 @@ void lh_config_set_deadlines(lh_config *config, uint32_t connect_ms, uint32_t re
 void lh_config_set_learns_nodes(lh_config *config, bool learns_nodes);
 /* "YYYY-MM-DD". Licenses whose maintenance ended before that day are not granted. */
 void lh_config_set_build_date(lh_config *config, const char *date);
-/* Three numbers, such as "14.1.100". The cluster reports your engine's version to the vendor. */
+/* A version such as "14.1.100". The cluster reports your engine's version to the vendor. */
 void lh_config_set_engine_version(lh_config *config, const char *version);
 /* Gets lines for your log, such as a lapsed license or work that no node has counted. */
 void lh_config_set_log(lh_config *config, lh_on_log on_log, void *user);

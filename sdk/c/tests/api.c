@@ -61,8 +61,8 @@ static void a_mistake_is_an_error_that_names_it(void) {
     REFUSES(lh_client_open(NULL, &client, &error), "`config` is NULL");
     REFUSES(lh_client_open(config, &client, &error), "no node");
     lh_config_add_node(config, address, NULL);
-    lh_config_set_engine_version(config, "14.1-acme");
-    REFUSES(lh_client_open(config, &client, &error), "engine version `14.1-acme`");
+    lh_config_set_engine_version(config, "acme-14.1");
+    REFUSES(lh_client_open(config, &client, &error), "engine version `acme-14.1`");
     lh_config_set_tls(config, NULL, "engine.pem", "engine-key.pem", NULL);
     REFUSES(lh_client_open(config, &client, &error), "`ca` is NULL");
     lh_config_free(config);

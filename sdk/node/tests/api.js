@@ -266,7 +266,7 @@ describe('the SDK for Node.js', { timeout: 120000 }, () => {
     }
   });
 
-  it('refuses an engine version that is not three numbers', () => {
-    assert.throws(() => new Client({ nodes: [address], engineVersion: '14.1' }), /three numbers/);
+  it('refuses an engine version without numbers', () => {
+    assert.throws(() => new Client({ nodes: [address], engineVersion: 'new' }), /three numbers/);
   });
 });

@@ -142,7 +142,7 @@ class BaseClient:
             engine's code, because a customer can replace a file.
         learns_nodes: whether the client also uses the other nodes that these nodes name.
         build_date: `YYYY-MM-DD`. Licenses whose maintenance ended before it are not granted.
-        engine_version: three numbers, such as `14.1.100`, which the cluster reports to the vendor.
+        engine_version: a version such as `14.1.100`, which the cluster reports to the vendor.
         connect_timeout, request_timeout, checkout_timeout: the time to connect, for one request,
             and for all attempts of a checkout.
         """

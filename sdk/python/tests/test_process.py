@@ -195,9 +195,9 @@ class Imports(unittest.TestCase):
 
 
 class Settings(unittest.TestCase):
-    def test_an_engine_version_is_three_numbers(self) -> None:
+    def test_an_engine_version_begins_with_numbers(self) -> None:
         leasehold.Client(NODE, engine_version="14.1.100").close()
-        self.assertRaises(leasehold.Invalid, leasehold.Client, NODE, engine_version="14.1")
+        self.assertRaises(leasehold.Invalid, leasehold.Client, NODE, engine_version="new")
 
 
 class StartCheck(unittest.TestCase):

@@ -112,6 +112,27 @@ impl From<MajorMinorVersion> for String {
     }
 }
 
+impl BuildVersion {
+    /// Reads a version as vendors write it, such as `6.1`, `v7.0.0-rc1` or `19.2.100.4512`. Only the
+    /// first three numbers are kept.
+    #[must_use]
+    pub fn of_engine(text: &str) -> Self {
+        let text = text.trim().trim_start_matches(['v', 'V']);
+        let mut parts = text.split(['-', '+', ' ']).next().unwrap_or_default().split('.');
+        let mut next = || parts.next().map_or(Some(0), |part| part.parse().ok());
+        match [next(), next(), next()] {
+            [Some(major), Some(minor), Some(patch)] => Self(Some([major, minor, patch])),
+            _ => Self(None),
+        }
+    }
+
+    /// `None` for `other`.
+    #[must_use]
+    pub fn numbers(self) -> Option<[u16; 3]> {
+        self.0
+    }
+}
+
 impl From<String> for BuildVersion {
     fn from(text: String) -> Self {
         let numbers: Option<Vec<u16>> = text.split('.').map(|part| part.parse().ok()).collect();

@@ -130,7 +130,7 @@ impl Licensing for LicensingService {
         let site = self.record_engine_site(&request.site);
         let client =
             named_client_of(&extensions, &request.engine_instance, request.sdk_version, site);
-        self.observations.record_engine_version(request.engine_version);
+        self.observations.record_engine_version(&request.engine_version);
         let mut malformed = Vec::new();
         let items = request.items.into_iter().map(|item| {
             let request = RequestId(item.request_id[..].try_into().unwrap_or_default());
@@ -163,7 +163,7 @@ impl Licensing for LicensingService {
         let client =
             named_client_of(&extensions, &request.engine_instance, request.sdk_version, site);
         let bearer = bearer_of(&extensions);
-        self.observations.record_engine_version(request.engine_version);
+        self.observations.record_engine_version(&request.engine_version);
         let reports = request.items.iter().map(|item| (&item.receipt, &item.usage[..]));
         let reports = ReportedItem::parse_all(reports, bearer);
         let items = request.items.into_iter().map(|item| parse_renewal(item, bearer)).collect();

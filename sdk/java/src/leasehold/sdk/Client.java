@@ -279,7 +279,7 @@ public final class Client implements AutoCloseable {
             return this;
         }
 
-        /** Three numbers, such as {@code 14.1.100}, which the cluster reports to the vendor. */
+        /** A version such as {@code 14.1.100}, which the cluster reports to the vendor. */
         public Builder engineVersion(String engineVersion) {
             this.engineVersion = engineVersion;
             return this;
