@@ -1,7 +1,8 @@
 """How long new callers wait when their site goes dark.
 
 Three nodes stand for three sites, with TLS and default timings. Each site has an engine. SIGSTOP
-then freezes one node, so that it answers nothing and resets no connection.
+then freezes one node, so that it answers nothing and resets no connection. A second engine of
+that site starts in the dark.
 """
 
 from __future__ import annotations
@@ -69,19 +70,21 @@ class Waits:
     without_license: int
 
 
-def measure(program: Path, engine: Path, work: Path, seconds: float, of_leader: bool) -> Waits:
+def measure(
+    program: Path, engine: Path, work: Path, seconds: float, of_leader: bool
+) -> dict[str, Waits]:
     """Freezes the leader or a follower of a new cluster for `seconds`."""
     work.mkdir()
     with contextlib.ExitStack() as stack:
         nodes = stack.enter_context(cluster(program, work))
         arguments = ["certs/ca.pem", "certs/engine.pem", "certs/engine-key.pem"]
         arguments += [word for node in nodes for word in (node.addresses["engines"], node.site)]
-        engines = {
-            node.site: stack.enter_context(
-                background(work / f"{node.site}.calls", engine, node.site, *arguments, cwd=work)
-            )
-            for node in nodes
-        }
+
+        def start_engine(name: str, site: str) -> Process:
+            log = work / f"{name}.calls"
+            return stack.enter_context(background(log, engine, site, *arguments, cwd=work))
+
+        engines = {node.site: start_engine(node.site, node.site) for node in nodes}
         for node in nodes:
             node.wait_for_calls()
         victims = [node for node in nodes if node.is_leader() == of_leader]
@@ -89,8 +92,10 @@ def measure(program: Path, engine: Path, work: Path, seconds: float, of_leader: 
             raise Broken("the cluster has no single leader before its site goes dark")
         victims[0].process.child.send_signal(signal.SIGSTOP)
         dark_since_ns = time.monotonic_ns()
+        site = victims[0].site
+        dark = {"running": engines[site], "starting": start_engine("starting", site)}
         time.sleep(seconds)
-        return finish(engines[victims[0].site], dark_since_ns)
+        return {state: finish(each, dark_since_ns) for state, each in dark.items()}
 
 
 def finish(engine: Process, dark_since_ns: int) -> Waits:

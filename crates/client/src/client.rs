@@ -59,8 +59,7 @@ pub struct ClientStatus {
 }
 
 impl Client {
-    /// Starts a client. Call this on a tokio runtime. The client connects to a node when it sends
-    /// its first request.
+    /// Starts a client. Call this on a tokio runtime. The client connects in the background.
     ///
     /// # Errors
     /// If a setting is wrong or a TLS file can't be used.
@@ -136,10 +135,7 @@ impl Client {
         let is_same_site: Vec<bool> = config.endpoints.iter().map(is_own_site).collect();
         let Deadlines { call_ms, checkout_ms, .. } = config.deadlines;
         let seed = u64::from_be_bytes(random_bytes()?);
-        // The router probes a failed node with an ordinary request, so a probe has the same timeout
-        // as any other RPC.
-        let probe_timeout_ms = call_ms;
-        let router = Router::new(&is_same_site, probe_timeout_ms, seed);
+        let router = Router::new(&is_same_site, call_ms, seed);
         let first_request_id = u128::from_be_bytes(random_bytes()?);
         let timeouts = MachineTimeouts { call_ms, checkout_ms };
         let machine = ClientMachine::new(timeouts, router, first_request_id);

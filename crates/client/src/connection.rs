@@ -277,14 +277,14 @@ impl Connection {
     }
 
     /// Asks the node's gRPC health service whether the node grants new checkouts. Nodes of the
-    /// first release don't have this health check, so the result for them is `false`.
+    /// first release don't have this health check, so they count as serving.
     pub(crate) async fn is_serving(&self, timeout_ms: u64) -> Result<bool, CallError> {
         let request = HealthCheckRequest { service: CHECKOUT_HEALTH_SERVICE.to_owned() };
         let mut health = self.health.clone();
         let response_future = health.check(with_deadline(request, timeout_ms));
         match self.await_response(timeout_ms, response_future).await {
             Ok(answer) => Ok(answer.status() == ServingStatus::Serving),
-            Err(CallError { code: Code::Unimplemented | Code::NotFound, .. }) => Ok(false),
+            Err(CallError { code: Code::Unimplemented | Code::NotFound, .. }) => Ok(true),
             Err(error) => Err(error),
         }
     }

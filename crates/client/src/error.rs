@@ -75,6 +75,12 @@ impl Denial {
             || (self.rule() == Some(PolicyRule::CapReached) && self.retry_after_ms > 0)
     }
 
+    /// A node sends 0 if it does not know how many units are in use.
+    fn is_use_unknown(&self) -> bool {
+        let has_figures = self.units_in_use > 0 || self.units_frozen > 0 || self.rule().is_some();
+        self.reason == Reason::Exhausted && self.units_entitled > 0 && !has_figures
+    }
+
     /// The placeholder for an answer from a newer node that this version of the SDK can't decode.
     pub(crate) fn unspecified() -> Self {
         Self {
@@ -108,6 +114,12 @@ impl fmt::Display for Denial {
             if self.units_in_use > 0 {
                 write!(f, ", {} in use by the tenant", self.units_in_use)?;
             }
+        } else if self.is_use_unknown() {
+            write!(
+                f,
+                ", {} units in all, of which too few reached this node in time",
+                self.units_entitled
+            )?;
         } else if self.units_entitled > 0 {
             write!(f, ", {} of {} units in use", self.units_in_use, self.units_entitled)?;
         }
@@ -133,6 +145,7 @@ impl fmt::Display for Denial {
 fn describe_reason(denial: &Denial) -> &'static str {
     match denial.reason {
         Reason::Unspecified => "the node gave a reason that this SDK does not know",
+        Reason::Exhausted if denial.is_use_unknown() => "no unit is free here",
         Reason::Exhausted => "no unit is free",
         Reason::NoEntitlement => "the cluster has no entitlement: install one",
         // `NotEntitled` has three causes, which the other fields of the denial tell apart.

@@ -30,7 +30,7 @@ impl FailureReporter {
         &mut self,
         now_ms: u64,
         machine: &mut ClientMachine,
-        nodes: &mut NodeConnections,
+        nodes: &NodeConnections,
     ) {
         if !machine.has_failures() || now_ms < self.next_report_ms {
             return;
@@ -46,8 +46,10 @@ impl FailureReporter {
             None => return,
         }
         let Some(report) = machine.failure_report(now_ms) else { return };
-        let node = (report.node + self.retries) % nodes.len().max(1);
-        let Some(connection) = nodes.connection(now_ms, node) else { return };
+        let order = machine.router().order();
+        let first = order.iter().position(|node| *node == report.node).unwrap_or(0);
+        let node = order[(first + self.retries) % order.len()];
+        let connection = nodes.connection(node);
         self.in_flight.spawn(async move {
             let result = connection.report_failures(&report).await;
             // A node of an older version takes no reports.

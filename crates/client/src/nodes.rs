@@ -1,10 +1,11 @@
-//! The client's connection pool, with node discovery.
+//! The client's connections, and the background work that keeps them right, even while it is idle:
 //!
-//! The pool starts with the configured nodes, and adds those that a node lists in its answer to
-//! `ListNodes`. The client's task takes a connection from here for each RPC. Discovery and DNS
-//! refresh have no timer: they run, when due, whenever a connection is taken.
-
-use std::collections::BTreeSet;
+//! * **Discovery.** It adds the nodes that `ListNodes` names, and forgets them when they are missing
+//!   there. Configured addresses always stay.
+//! * **Reconnecting.** An address that the cluster does not list may be a load balancer's. While no node
+//!   is up, the client tries new connections to it. The old one stays until a new one serves, because it
+//!   may still renew calls.
+//! * **DNS.** It refreshes the addresses of unused nodes, too, in case DNS fails with the node in use.
 
 use leasehold_types::proof::VendorKeys;
 use leasehold_wire::v1::EngineNode;
@@ -12,37 +13,40 @@ use tokio::task::JoinSet;
 
 use crate::check::CheckPlan;
 use crate::config::{ClientConfig, ENDPOINTS_MAX, InvalidConfig, TlsSources};
-use crate::connection::{CallError, Connection, Dialer, SharedEngineVersion};
+use crate::connection::{Connection, Dialer, SharedEngineVersion};
+use crate::router::{NodeIndex, NodeState, Router};
+use crate::state_machine::ClientMachine;
 use crate::trust::add_proof_failure;
 
-/// How often the client asks for the list of nodes. At this rate, engines (the programs that use
-/// this client) find a new node within minutes, and a thousand engines cause little load.
-const DISCOVERY_INTERVAL_MS: u64 = 60_000;
-/// How long the client waits before it retries a failed request for the list.
-const DISCOVERY_RETRY_DELAY_MS: u64 = 5_000;
-/// How often the client refreshes stale DNS addresses of all nodes, even of idle ones. This keeps
-/// failover working if DNS fails together with the node that the engine uses.
-const DNS_REFRESH_INTERVAL_MS: u64 = 5_000;
+/// How often the client asks for the list of nodes, and refreshes stale DNS addresses.
+const DISCOVERY_INTERVAL_MS: u64 = 5_000;
+/// The pause before a new connection is an eighth of the time without service, within these bounds.
+const RECONNECT_PAUSE_MS_MIN: u64 = 500;
+const RECONNECT_PAUSE_MS_MAX: u64 = 10_000;
 
 pub(crate) struct NodeConnections {
-    /// One connection for each node. The client's load balancer (`Router`) uses the same indexes.
-    connections: Vec<Connection>,
-    /// The addresses of `connections`, to skip nodes that are already known.
-    addresses: BTreeSet<String>,
+    /// With the router's indexes. The entry of a forgotten node stays until its index is used again.
+    nodes: Vec<KnownNode>,
+    configured_count: usize,
     dialer: Dialer,
     /// The engine's own site (data center). Empty if it is not configured.
     site: String,
-    /// When to request the list of nodes. `u64::MAX` if discovery is disabled.
+    learns_nodes: bool,
     next_discovery_ms: u64,
-    next_dns_refresh_ms: u64,
-    /// The `ListNodes` request in flight. There is at most one.
-    list_requests: JoinSet<Result<Vec<EngineNode>, CallError>>,
+    /// The requests in flight. One that fails brings no news.
+    requests: JoinSet<Option<NodeNews>>,
 }
 
-/// A node that the client did not know before.
-pub(crate) struct DiscoveredNode {
-    /// Whether the node is in the engine's own site.
-    pub(crate) is_same_site: bool,
+struct KnownNode {
+    connection: Connection,
+    /// The cluster has listed this address for a single node, so it is no load balancer's.
+    is_one_node: bool,
+    reconnected_at_ms: u64,
+}
+
+pub(crate) enum NodeNews {
+    Listed { by: NodeIndex, nodes: Vec<EngineNode> },
+    Reconnected { node: NodeIndex, connection: Box<Connection> },
 }
 
 impl NodeConnections {
@@ -52,16 +56,18 @@ impl NodeConnections {
         vendor_keys: Option<VendorKeys>,
     ) -> Result<Self, InvalidConfig> {
         let dialer = Dialer::new(config, tls, vendor_keys)?;
-        let addresses = config.endpoints.iter().map(|endpoint| endpoint.address.clone());
-        let connections = config.endpoints.iter().map(|endpoint| dialer.dial(&endpoint.address));
+        let nodes = config.endpoints.iter().map(|endpoint| {
+            let connection = dialer.dial(&endpoint.address)?;
+            Ok(KnownNode { connection, is_one_node: false, reconnected_at_ms: 0 })
+        });
         Ok(Self {
-            connections: connections.collect::<Result<_, _>>()?,
-            addresses: addresses.collect(),
+            nodes: nodes.collect::<Result<_, InvalidConfig>>()?,
+            configured_count: config.endpoints.len(),
             site: config.site.clone(),
             dialer,
-            next_discovery_ms: if config.learns_nodes { 0 } else { u64::MAX },
-            next_dns_refresh_ms: 0,
-            list_requests: JoinSet::new(),
+            learns_nodes: config.learns_nodes,
+            next_discovery_ms: 0,
+            requests: JoinSet::new(),
         })
     }
 
@@ -69,62 +75,132 @@ impl NodeConnections {
         self.dialer.engine_version()
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.connections.len()
-    }
-
     /// Prepares a start check that asks the nodes in this order.
-    pub(crate) fn plan_check(&self, order: &[usize]) -> CheckPlan {
-        let nodes = order.iter().filter_map(|node| self.connections.get(*node).cloned()).collect();
+    pub(crate) fn plan_check(&self, order: &[NodeIndex]) -> CheckPlan {
+        let nodes = self.connections(order);
         CheckPlan { nodes, site: self.site.clone(), timeout_ms: self.dialer.deadlines.checkout_ms }
     }
 
-    /// Makes the text of an error name a node's failed proof of its vendor, if there is one.
-    pub(crate) fn add_proof_failure(&self, last_error: &mut String) {
-        add_proof_failure(last_error, &self.connections);
+    /// Makes the text of an error name a failed proof of the vendor, if one of `nodes` has one.
+    pub(crate) fn add_proof_failure(&self, last_error: &mut String, nodes: &[NodeIndex]) {
+        add_proof_failure(last_error, &self.connections(nodes));
     }
 
-    /// Returns the connection to a node for a request. If it is time to update the list of nodes,
-    /// this function also asks that node for the list.
-    pub(crate) fn connection(&mut self, now_ms: u64, node: usize) -> Option<Connection> {
-        let connection = self.connections.get(node)?.clone();
-        if self.next_dns_refresh_ms <= now_ms {
-            self.next_dns_refresh_ms = now_ms + DNS_REFRESH_INTERVAL_MS;
-            self.connections.iter().for_each(Connection::refresh_addresses);
+    pub(crate) fn connection(&self, node: NodeIndex) -> Connection {
+        self.nodes[node].connection.clone()
+    }
+
+    fn connections(&self, nodes: &[NodeIndex]) -> Vec<Connection> {
+        nodes.iter().map(|node| self.connection(*node)).collect()
+    }
+
+    /// Starts the background work that is due.
+    pub(crate) fn poll(&mut self, now_ms: u64, router: &Router) {
+        if !router.is_any_up() {
+            self.reconnect_if_due(now_ms, router);
         }
-        if self.next_discovery_ms <= now_ms && self.list_requests.is_empty() {
+        if self.next_discovery_ms <= now_ms
+            && let Some(by) = router.best_answering()
+        {
             self.next_discovery_ms = now_ms + DISCOVERY_INTERVAL_MS;
-            let list_connection = connection.clone();
-            self.list_requests.spawn(async move { list_connection.list_nodes().await });
+            self.connections(router.order()).iter().for_each(Connection::refresh_addresses);
+            let connection = self.connection(by);
+            self.requests.spawn(async move {
+                Some(NodeNews::Listed { by, nodes: connection.list_nodes().await.ok()? })
+            });
         }
-        Some(connection)
     }
 
-    /// Reads the lists that have arrived, and adds the nodes that the client did not know. Returns
-    /// the added nodes, in the order of their indexes.
-    pub(crate) fn take_discovered(&mut self, now_ms: u64) -> Vec<DiscoveredNode> {
-        let mut added = Vec::new();
-        while let Some(answer) = self.list_requests.try_join_next() {
-            let Ok(Ok(nodes)) = answer else {
-                // The node can't be reached, or its version does not know this request.
-                self.next_discovery_ms =
-                    self.next_discovery_ms.min(now_ms + DISCOVERY_RETRY_DELAY_MS);
-                continue;
-            };
-            for EngineNode { address, site } in nodes {
-                if self.connections.len() >= ENDPOINTS_MAX || self.addresses.contains(&address) {
-                    continue;
-                }
-                let Ok(connection) = self.dialer.dial(&address) else { continue };
-                tracing::info!(address, site, "the client has found another node of the cluster");
-                connection.refresh_addresses();
-                self.connections.push(connection);
-                self.addresses.insert(address);
-                added.push(DiscoveredNode {
-                    is_same_site: !self.site.is_empty() && site == self.site,
-                });
+    /// Handshakes are costly, so this tries one address at a time. Silence may mean overload, and is a
+    /// reason only if there is no other address.
+    fn reconnect_if_due(&mut self, now_ms: u64, router: &Router) {
+        let candidates = router.order().iter().copied().filter(|node| {
+            !self.nodes[*node].is_one_node
+                && (router.state(*node) == NodeState::Refusing || self.configured_count == 1)
+        });
+        let Some(node) = candidates.min_by_key(|node| self.nodes[*node].reconnected_at_ms) else {
+            return;
+        };
+        let since_ms = router.since_ms(node);
+        let pause_ms = (now_ms.saturating_sub(since_ms) / 8)
+            .clamp(RECONNECT_PAUSE_MS_MIN, RECONNECT_PAUSE_MS_MAX);
+        let last_ms =
+            self.nodes.iter().map(|known| known.reconnected_at_ms).fold(since_ms, u64::max);
+        if now_ms < last_ms + pause_ms {
+            return;
+        }
+        self.nodes[node].reconnected_at_ms = now_ms;
+        let Ok(connection) = self.dialer.dial(self.nodes[node].connection.address()) else {
+            return;
+        };
+        let timeout_ms = self.dialer.deadlines.call_ms;
+        self.requests.spawn(async move {
+            let is_serving = connection.is_serving(timeout_ms).await.ok()?;
+            is_serving.then(|| NodeNews::Reconnected { node, connection: Box::new(connection) })
+        });
+    }
+
+    /// `None` if no request is in flight.
+    pub(crate) async fn next_news(&mut self) -> Option<NodeNews> {
+        loop {
+            if let Ok(Some(news)) = self.requests.join_next().await? {
+                return Some(news);
             }
         }
-        added
+    }
+
+    pub(crate) fn apply(&mut self, now_ms: u64, news: NodeNews, machine: &mut ClientMachine) {
+        match news {
+            NodeNews::Reconnected { node, .. } if machine.router().state(node) == NodeState::Up => {
+            }
+            NodeNews::Reconnected { node, connection } => {
+                self.nodes[node].connection = *connection;
+                machine.on_reconnected(now_ms, node);
+            }
+            NodeNews::Listed { by, nodes } => {
+                // A node that does not serve may have an old list.
+                if machine.router().state(by) == NodeState::Up && !nodes.is_empty() {
+                    self.forget_unlisted(now_ms, &nodes, machine);
+                }
+                nodes.iter().for_each(|listed| self.learn(listed, &nodes, machine));
+            }
+        }
+    }
+
+    fn forget_unlisted(&self, now_ms: u64, list: &[EngineNode], machine: &mut ClientMachine) {
+        for node in machine.router().order().to_vec() {
+            let address = self.nodes[node].connection.address();
+            if node >= self.configured_count && list.iter().all(|listed| listed.address != address)
+            {
+                tracing::info!(address, "the client forgets a node that has left the cluster");
+                machine.forget_node(now_ms, node);
+            }
+        }
+    }
+
+    fn learn(&mut self, listed: &EngineNode, list: &[EngineNode], machine: &mut ClientMachine) {
+        let EngineNode { address, site } = listed;
+        // Several nodes may announce the address of their load balancer.
+        let is_one_node = list.iter().filter(|other| other.address == *address).count() == 1;
+        let order = machine.router().order();
+        if let Some(node) =
+            order.iter().find(|node| self.nodes[**node].connection.address() == address)
+        {
+            self.nodes[*node].is_one_node = is_one_node;
+            return;
+        }
+        if !self.learns_nodes || order.len() >= ENDPOINTS_MAX {
+            return;
+        }
+        let Ok(connection) = self.dialer.dial(address) else { return };
+        tracing::info!(address, site, "the client has found another node of the cluster");
+        connection.refresh_addresses();
+        let is_same_site = !self.site.is_empty() && *site == self.site;
+        let known = KnownNode { connection, is_one_node, reconnected_at_ms: 0 };
+        // Its address may not work from here.
+        match self.nodes.get_mut(machine.add_node(is_same_site, NodeState::Unconfirmed)) {
+            Some(forgotten) => *forgotten = known,
+            None => self.nodes.push(known),
+        }
     }
 }

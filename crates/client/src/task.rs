@@ -27,7 +27,7 @@ use crate::connection::{CallError, Connection};
 use crate::error::{CheckinError, CheckoutError, Denial};
 use crate::failure_reporter::FailureReporter;
 use crate::guard::{Guard, GuardRelease, GuardState, GuardStateSender, Release};
-use crate::nodes::NodeConnections;
+use crate::nodes::{NodeConnections, NodeNews};
 use crate::observer::{Observer, Use};
 use crate::pending::CheckoutReply;
 use crate::state_machine::{
@@ -39,7 +39,8 @@ use crate::state_machine::{
 /// mailbox means that the engine's runtime is stalled.
 pub(crate) const MAILBOX_CAPACITY: usize = 4_096;
 /// The longest sleep. Tokio's timers stop while the host is suspended, but licenses keep expiring.
-/// With short sleeps, the task notices that soon after the host resumes.
+/// With short sleeps, the task notices that soon after the host resumes. They also keep an idle
+/// client pinging and discovering.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 /// How many inputs the task handles before it applies their effects. This bounds the delay of the
 /// first one to about a millisecond.
@@ -96,6 +97,7 @@ enum ClientTaskInput {
     Request(Option<ClientRequest>),
     Release(Release),
     Completion(RpcCompletion),
+    NodeNews(NodeNews),
     /// A timer of the state machine may be due.
     Wake,
 }
@@ -166,10 +168,11 @@ impl ClientTask {
         });
         tokio::select! {
             biased;
+            Some(news) = self.nodes.next_news() => ClientTaskInput::NodeNews(news),
             Some(release) = self.releases.recv() => ClientTaskInput::Release(release),
             Some(Ok(completion)) = self.in_flight_rpcs.join_next() => ClientTaskInput::Completion(completion),
             request = self.requests.recv(), if has_handles => ClientTaskInput::Request(request),
-            () = tokio::time::sleep(sleep_duration), if wake_at_ms.is_some() => ClientTaskInput::Wake,
+            () = tokio::time::sleep(sleep_duration) => ClientTaskInput::Wake,
         }
     }
 
@@ -192,6 +195,10 @@ impl ClientTask {
             ClientTaskInput::Completion((rpc_id, result)) => {
                 self.abort_handles.remove(&rpc_id);
                 self.machine.on_call_ended(self.clock.now(), rpc_id, result);
+            }
+            ClientTaskInput::NodeNews(news) => {
+                self.nodes.apply(self.clock.now(), news, &mut self.machine);
+                self.machine.tick(self.clock.now());
             }
             ClientTaskInput::Wake => self.machine.tick(self.clock.now()),
         }
@@ -248,7 +255,7 @@ impl ClientTask {
                 self.start_checkout(tenant, terms, reply)
             }
             ClientRequest::PlanCheck { reply } => {
-                let _ = reply.send(self.nodes.plan_check(self.machine.node_order()));
+                let _ = reply.send(self.nodes.plan_check(self.machine.router().order()));
             }
             ClientRequest::Flush { reply } => {
                 // Guards that were released before the flush may still be in their own channel.
@@ -282,11 +289,9 @@ impl ClientTask {
     fn apply_effects(&mut self) {
         self.dispatch_notices();
         let now_ms = self.clock.now();
-        for node in self.nodes.take_discovered(now_ms) {
-            self.machine.add_node(node.is_same_site);
-        }
+        self.nodes.poll(now_ms, self.machine.router());
         for rpc in self.machine.take_calls() {
-            let Some(connection) = self.nodes.connection(now_ms, rpc.node) else { continue };
+            let connection = self.nodes.connection(rpc.node);
             if may_wait(&rpc) {
                 let (handle, aborted) = oneshot::channel();
                 self.abort_handles.insert(rpc.id, handle);
@@ -298,7 +303,7 @@ impl ClientTask {
         for rpc_id in self.machine.take_calls_to_abort() {
             self.abort_handles.remove(&rpc_id);
         }
-        self.failure_reporter.poll(now_ms, &mut self.machine, &mut self.nodes);
+        self.failure_reporter.poll(now_ms, &mut self.machine, &self.nodes);
         self.complete_flushes(now_ms);
     }
 
@@ -333,7 +338,7 @@ impl ClientTask {
             }
             ClientNotice::Refused { key, mut error } => {
                 if let CheckoutError::Unavailable { last, .. } = &mut error {
-                    self.nodes.add_proof_failure(last);
+                    self.nodes.add_proof_failure(last, self.machine.router().order());
                 }
                 if let Some(reply) =
                     self.guards.remove(&key).and_then(|entry| entry.checkout_waiter)

@@ -198,7 +198,7 @@ const OPTIONAL_KINDS: [&str; 8] = [
     "a free unit went to a running call",
     "a backup set went on standby while a request waited for it",
     "call lost",
-    "call lost: the SDK had backed off from all nodes",
+    "call lost: no node answered the SDK's pings",
     "call lost: the engine renewed late",
     "late grant of a request that is being retried",
     "reclaim refused: the node sent no heartbeat for longer than a lease: try again after its next heartbeat",

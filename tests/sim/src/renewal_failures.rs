@@ -55,8 +55,8 @@ const PROPAGATION_DELAY: TrueTime = 300 * MS;
 pub(crate) const LOST_CALL_PREFIX: &str = "a running call was lost";
 /// After a timeout, the SDK avoids a node for this long, even if the node has recovered.
 const SDK_SLOW_NODE_PENALTY: TrueTime = 5 * SECOND;
-/// The SDK sends one request at a time to a node that has failed, and that may be another call's.
-const ALL_NODES_AVOIDED: &str = "the SDK had backed off from all nodes";
+/// The SDK sends no renewal to a node that has failed, until that node answers a ping.
+const ALL_NODES_AVOIDED: &str = "no node answered the SDK's pings";
 const NOT_ATTEMPTED: &str = "nothing was tried";
 const UNANSWERED: &str = "there was no time left for an answer";
 const MOVING: &str = "the checkout was moving between nodes";
@@ -215,6 +215,10 @@ impl SimWorld {
     ) -> Option<&'static str> {
         let holder_machine = self.machines.iter().rposition(|other| other.node == holder);
         if holder_machine == Some(machine) {
+            let mut others = self.machines.iter().filter(|other| other.node != holder);
+            if others.any(|other| self.has_second_copy(other.node, receipt)) {
+                return Some(FORWARDED_ELSEWHERE);
+            }
             // The checkout runs here, but may be about to move to another node.
             return self.is_too_slow(3, 0).then_some(NETWORK_TOO_SLOW);
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::machine_types::{
     ReleasedCheckoutTerms, ReleasedFailureReport, ReleasedOutgoingRpc, ReleasedRpcAnswers,
 };
+use crate::router::NodeState;
 use crate::state_machine::{
     CheckoutKey, ClientMachine, ClientNotice, MachineTimeouts, NodeIndex, Router, RpcFailure,
     RpcId, Unreported,
@@ -25,7 +26,11 @@ impl ReleasedMachine {
 
     /// Adds a node and returns its index. `is_same_site` says whether it is in the engine's site.
     pub fn add_node(&mut self, is_same_site: bool) -> NodeIndex {
-        self.0.add_node(is_same_site)
+        // These drivers expect a failover to the new node even before its first ping.
+        self.0.add_node(
+            is_same_site,
+            if is_same_site { NodeState::Unconfirmed } else { NodeState::Up },
+        )
     }
 
     /// Starts a checkout. Returns `None` if too many are already waiting.

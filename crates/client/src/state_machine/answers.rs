@@ -17,24 +17,22 @@ use leasehold_types::sdk_contract::RENEWALS_PER_TTL;
 use leasehold_wire::v1::{self, checkin_answer, checkout_answer, renew_answer};
 
 use super::session::{HeldStage, SessionStage};
-use super::verdict::{self, CheckoutVerdict, RenewVerdict};
+use super::verdict::{self, RenewVerdict};
 use super::{CheckoutKey, ClientMachine, ClientNotice, InFlightRpc, RpcAnswers, RpcFailure, RpcId};
-use crate::error::{CheckinError, CheckoutError, Denial};
-use crate::router::NodeIndex;
+use crate::error::{CheckinError, Denial};
+use crate::router::{NodeIndex, NodeState};
 
 /// The bounds for the retry delay that a node asks for, and the default if it asks for none.
 const RETRY_MS_MIN: u64 = 250;
 const RETRY_MS_MAX: u64 = 5_000;
 const RETRY_MS_DEFAULT: u64 = 1_000;
-/// If less of a caller's wait is left, the node has waited for all of it, on a faster clock.
-const WAIT_LEFT_MS_MIN: u64 = 100;
 
 /// The RPC that an answer belongs to.
 #[derive(Clone, Copy)]
-struct CompletedRpc {
+pub(super) struct CompletedRpc {
     id: RpcId,
-    node: NodeIndex,
-    sent_ms: u64,
+    pub(super) node: NodeIndex,
+    pub(super) sent_ms: u64,
 }
 
 impl ClientMachine {
@@ -45,7 +43,7 @@ impl ClientMachine {
         rpc_id: RpcId,
         result: Result<RpcAnswers, RpcFailure>,
     ) {
-        let Some(InFlightRpc { node, sent_ms, keys, is_waiting, is_aborted }) =
+        let Some(InFlightRpc { node, sent_ms, keys, is_waiting, is_aborted, is_ping }) =
             self.in_flight.remove(&rpc_id)
         else {
             return;
@@ -55,26 +53,27 @@ impl ClientMachine {
         let link = &mut self.links[node];
         link.waiting_count -= usize::from(is_waiting);
         let rpc = CompletedRpc { id: rpc_id, node, sent_ms };
+        if is_ping {
+            self.router.end_ping(now_ms, node);
+        }
         match result {
             Ok(answers) => {
-                self.failures.last_answering_node = node;
-                let is_ping = link.detector.on_answer(now_ms, rpc_id, sent_ms);
-                // A node that fails requests may still answer pings, so these only end a silence.
-                if (!is_ping || self.router.is_silent(node)) && self.router.on_success(node) {
-                    self.retry_deferred_sessions(now_ms);
+                link.detector.on_answer(now_ms, rpc_id, sent_ms, is_ping);
+                let previous_state = self.router.state(node);
+                if let RpcAnswers::Health { is_serving } = answers {
+                    self.router.on_health(now_ms, node, is_serving);
+                } else {
+                    self.router.on_answer(now_ms, node);
                 }
-                // A ping is no health check for failback. It would begin a healthy period, and the
-                // node's next outage would then count as a flap.
-                if !is_ping {
-                    self.on_answers(now_ms, rpc, &keys, answers);
+                if previous_state != NodeState::Up && self.router.state(node) != previous_state {
+                    self.on_node_recovered(now_ms, node);
                 }
+                self.on_answers(now_ms, rpc, &keys, answers);
             }
-            // A failed ping must not lengthen the backoff, which also delays renewals.
-            Err(_) if is_aborted || link.detector.is_ping(rpc_id) => {
-                link.detector.on_failure(now_ms, rpc_id)
-            }
+            Err(_) if is_aborted => link.detector.on_failure(rpc_id),
             Err(failure) => {
-                link.detector.on_failure(now_ms, rpc_id);
+                link.detector.on_failure(rpc_id);
+                link.last_failure = Some(failure.detail.clone());
                 self.router.on_failure(now_ms, node, sent_ms);
                 self.on_report_ended(now_ms, rpc_id, None);
                 for key in keys {
@@ -103,10 +102,7 @@ impl ClientMachine {
                 self.on_checkin_answer(now_ms, rpc, key, answer);
             }),
             // Health checks and usage reports are not sent for any session, so `keys` is empty.
-            RpcAnswers::Health { is_serving } => {
-                self.router.on_health(now_ms, rpc.node, is_serving);
-                0
-            }
+            RpcAnswers::Health { .. } => 0,
             RpcAnswers::Report(answer) => {
                 self.on_report_ended(now_ms, rpc.id, Some(answer));
                 0
@@ -190,71 +186,6 @@ impl ClientMachine {
                 asking.last_failure = Some("the license expired before the answer arrived".into());
             }
             SessionStage::Lapsed(lapsed) => lapsed.request_id = request_id,
-            SessionStage::Held(_) | SessionStage::Ending(_) => {}
-        }
-        self.reschedule(key);
-    }
-
-    /// Fails a session's first checkout if the denial is final. Otherwise schedules a retry. A
-    /// lapsed session retries unless it is evicted, because its guard still needs a license.
-    fn on_checkout_denied(
-        &mut self,
-        now_ms: u64,
-        rpc: CompletedRpc,
-        key: CheckoutKey,
-        denial: Denial,
-    ) {
-        if denial.is_shortage() {
-            self.check_in_expired_checkout(now_ms, key, rpc.node);
-        }
-        let request_id = self.new_request_id();
-        let verdict = verdict::for_checkout(denial.reason);
-        let pause_ms = match verdict {
-            CheckoutVerdict::DeniedEverywhere => self.router.jitter(retry_delay_ms(&denial)),
-            CheckoutVerdict::TryOtherNode | CheckoutVerdict::AvoidNode => 0,
-        };
-        let Some(session) = self.sessions.get_mut(&key) else { return };
-        match verdict {
-            CheckoutVerdict::DeniedEverywhere => {}
-            CheckoutVerdict::TryOtherNode => {
-                session.denied_until.insert(rpc.node, now_ms + retry_delay_ms(&denial));
-            }
-            CheckoutVerdict::AvoidNode => {
-                self.router.avoid(now_ms, rpc.node, retry_delay_ms(&denial));
-            }
-        }
-        session.set_next_attempt(now_ms + pause_ms);
-        match &mut session.stage {
-            // The caller is willing to wait longer than the node has let it.
-            SessionStage::Asking(asking)
-                if denial.is_shortage()
-                    && asking.wait_left_ms(now_ms, &session.terms) >= WAIT_LEFT_MS_MIN =>
-            {
-                // After a wait in the node's queue, the pause has passed already.
-                let wait_ends_ms = now_ms + asking.wait_left_ms(now_ms, &session.terms);
-                asking.next_try_ms = (rpc.sent_ms + pause_ms).clamp(now_ms, wait_ends_ms);
-                asking.last_denial = Some(denial);
-            }
-            SessionStage::Asking(asking) if verdict == CheckoutVerdict::DeniedEverywhere => {
-                if denial.is_shortage()
-                    && let Some(at_ms) = self.returning_units.next_attempt_ms(now_ms, asking)
-                {
-                    asking.next_try_ms = at_ms;
-                    asking.last_denial = Some(denial);
-                } else {
-                    self.fail_checkout(key, CheckoutError::Denied(denial));
-                }
-            }
-            SessionStage::Asking(asking) => asking.last_denial = Some(denial),
-            SessionStage::Lapsed(_) if denial.is_eviction() => self.on_evicted(now_ms, key, denial),
-            SessionStage::Lapsed(lapsed) => {
-                // Otherwise the id stays, so that nodes don't take the retries for new callers.
-                if denial.reason == v1::Reason::RequestReused {
-                    lapsed.request_id = request_id;
-                }
-                let since_ms = lapsed.since_ms;
-                self.notices.push(ClientNotice::Lapsed { key, since_ms, denied: Some(denial) });
-            }
             SessionStage::Held(_) | SessionStage::Ending(_) => {}
         }
         self.reschedule(key);
@@ -481,7 +412,7 @@ impl ClientMachine {
             session.denied_until.retain(|_, until_ms| *until_ms > now_ms);
             session.denied_until.insert(node, now_ms + retry_delay_ms(denial));
             ending.next_try_ms = now_ms;
-            ending.last_failure = denial.to_string().into();
+            ending.last_failure = Some(denial.to_string());
         }
         self.reschedule(key);
     }
@@ -507,7 +438,7 @@ impl ClientMachine {
                 if asking.deadline_ms <= now_ms && asking.last_failure.is_some() => {}
             SessionStage::Asking(asking) => asking.last_failure = Some(failure.detail.clone()),
             SessionStage::Ending(ending) => {
-                ending.last_failure = failure.detail.clone().into();
+                ending.last_failure = Some(failure.detail.clone());
                 if failure.was_not_done {
                     ending.has_sent_checkin = false;
                 } else if let Some(license) = &mut ending.license {
@@ -553,21 +484,6 @@ impl ClientMachine {
             self.reschedule(key);
         }
     }
-
-    /// Retries at once all sessions that were waiting for a node, because a node has recovered.
-    fn retry_deferred_sessions(&mut self, now_ms: u64) {
-        let key_if_deferred = |(key, session): (&CheckoutKey, &super::Session)| {
-            (session.is_deferred && session.in_flight_rpc.is_none()).then_some(*key)
-        };
-        let keys: Vec<CheckoutKey> = self.sessions.iter().filter_map(key_if_deferred).collect();
-        for key in keys {
-            if let Some(session) = self.sessions.get_mut(&key) {
-                session.is_deferred = false;
-                session.set_next_attempt(now_ms);
-            }
-            self.reschedule(key);
-        }
-    }
 }
 
 /// Calls `handle` for each key with its answer. Returns how many keys have an answer.
@@ -588,7 +504,7 @@ fn renewal_time_ms(sent_ms: u64, valid_until_ms: u64) -> u64 {
     sent_ms + valid_until_ms.saturating_sub(sent_ms) / RENEWALS_PER_TTL
 }
 
-fn retry_delay_ms(denial: &Denial) -> u64 {
+pub(super) fn retry_delay_ms(denial: &Denial) -> u64 {
     match denial.retry_after_ms {
         0 => RETRY_MS_DEFAULT,
         requested_ms => requested_ms.clamp(RETRY_MS_MIN, RETRY_MS_MAX),

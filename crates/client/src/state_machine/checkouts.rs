@@ -40,9 +40,7 @@ impl ClientMachine {
                 Some(denial) => CheckoutError::Denied(denial),
                 None => CheckoutError::Unavailable {
                     tried_for_ms: now_ms - asking.started_ms,
-                    last: asking.last_failure.take().unwrap_or_else(|| {
-                        "all license servers failed lately, and none may be asked yet".to_owned()
-                    }),
+                    last: asking.last_failure.take().unwrap_or_else(|| self.describe_outage()),
                 },
             };
             self.abandon_requests(key);
@@ -81,7 +79,13 @@ impl ClientMachine {
         let session = self.sessions.get_mut(&key)?;
         let preferred_node = None;
         match self.router.route(now_ms, preferred_node, &session.denied_until) {
-            RouteDecision::WaitUntil(until_ms) => session.defer_until(until_ms),
+            RouteDecision::WaitUntil(until_ms) => {
+                session.defer_until(until_ms);
+                let outage = self.describe_outage();
+                if let Some(asking) = self.asking_stage(key) {
+                    asking.last_failure = Some(outage);
+                }
+            }
             RouteDecision::Node(node) => {
                 let link = &self.links[node];
                 if link.detector.checkouts().len() - link.waiting_count < PROMPT_STREAMS_MAX {

@@ -20,7 +20,6 @@ pub(super) struct FailureOutbox {
     /// Each failure, and when it happened. Oldest first.
     failures: VecDeque<(u64, EngineFailure)>,
     has_omissions: bool,
-    pub(super) last_answering_node: NodeIndex,
 }
 
 /// The oldest failures that no node has confirmed.
@@ -29,7 +28,7 @@ pub struct FailureReport {
     pub failures: Vec<EngineFailure>,
     /// The outbox was full, so later failures were dropped.
     pub has_omissions: bool,
-    /// The node that answered last, which is the first to try.
+    /// The first node to try.
     pub node: NodeIndex,
 }
 
@@ -51,7 +50,7 @@ impl ClientMachine {
         self.has_failures().then(|| FailureReport {
             failures: aged.collect(),
             has_omissions: outbox.has_omissions,
-            node: outbox.last_answering_node,
+            node: self.router.best_answering().unwrap_or_default(),
         })
     }
 

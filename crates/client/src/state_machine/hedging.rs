@@ -1,9 +1,9 @@
 //! Hedged checkouts (Dean and Barroso, "The Tail at Scale", 2013): no caller waits for a node that
 //! has gone dark.
 //!
-//! When `silence.rs` declares a node silent, each checkout in flight there gets one second request
-//! at another node, with the same request id. New checkouts avoid the silent node until it answers
-//! a ping. The two requests race:
+//! When `silence.rs` declares a node silent, its whole site may be dark, so the client pings the other
+//! nodes. Each checkout in flight gets one second request, with the same request id, at the first node
+//! that answers. The two requests race:
 //!
 //! | the first to end brings | the session | the other request |
 //! |---|---|---|
@@ -13,80 +13,52 @@
 //! A denial must not decide, because its cause may be that the other request holds the last unit.
 
 use super::session::{Hedge, SessionStage};
-use super::silence::DetectorStep;
-use super::{CheckoutKey, ClientMachine, RpcId, RpcItems};
-use crate::router::NodeIndex;
+use super::silence::{DetectorStep, PING_TIMEOUT_MS_MIN};
+use super::{CheckoutKey, ClientMachine, RpcId};
+use crate::router::RouteDecision;
 
 impl ClientMachine {
     /// Performs the steps that the failure detectors have due.
     pub(super) fn detect_silence(&mut self, now_ms: u64) {
         for node in 0..self.links.len() {
-            let detector = &mut self.links[node].detector;
-            match detector.take_due_step(now_ms) {
+            let Some(step) = self.links[node].detector.take_due_step(now_ms) else { continue };
+            match step {
                 // With a single node, there is nothing to do about its silence.
-                Some(_) if self.links.len() == 1 => {}
-                Some(DetectorStep::Ping) => self.ping(now_ms, node),
-                Some(DetectorStep::DeclareSilent) => self.on_silence(now_ms, node),
-                None => {}
+                _ if self.links.len() == 1 => {}
+                _ if !self.router.state(node).is_answering() => self.hedge_checkouts(now_ms),
+                DetectorStep::Ping => self.ping(now_ms, node),
+                DetectorStep::DeclareSilent => {
+                    self.router.doubt_nodes(now_ms, now_ms - PING_TIMEOUT_MS_MIN);
+                    self.hedge_checkouts(now_ms);
+                }
             }
         }
     }
 
-    /// Pings the nodes that are silent, so that they get requests again when they are back. This
-    /// runs only before other requests, so an idle client sends no pings.
-    pub(super) fn ping_silent_nodes(&mut self, now_ms: u64) {
-        for node in 0..self.links.len() {
-            if self.router.is_silent(node)
-                && self.links[node].detector.is_time_to_ping_again(now_ms)
-            {
-                self.ping(now_ms, node);
-            }
-        }
-    }
-
-    fn ping(&mut self, now_ms: u64, node: NodeIndex) {
-        if !self.links[node].detector.has_ping_in_flight() {
-            let rpc = self.queue_rpc(now_ms, node, self.timeouts.call_ms, RpcItems::Health);
-            self.links[node].detector.on_ping_sent(now_ms, rpc);
-        }
-    }
-
-    fn on_silence(&mut self, now_ms: u64, node: NodeIndex) {
-        self.router.set_silent(node);
-        // If the whole site is dark, the next checkout goes to a neighbor that this client may never
-        // have used. It must not wait for that node as if it were far away.
-        let round_trip_ms = self.links[node].detector.round_trip_ms();
-        for neighbor in self.router.neighbors_of(node) {
-            self.links[neighbor].detector.assume_round_trip(round_trip_ms);
-        }
-        let rpcs = self.links[node].detector.checkouts().filter_map(|rpc| self.in_flight.get(&rpc));
+    /// Hedges the checkouts that are overdue at nodes that don't answer.
+    pub(super) fn hedge_checkouts(&mut self, now_ms: u64) {
+        let silent = (0..self.links.len()).filter(|node| !self.router.state(*node).is_answering());
+        let rpcs = silent.flat_map(|node| self.links[node].detector.overdue_checkouts());
+        let rpcs = rpcs.filter_map(|rpc| self.in_flight.get(&rpc));
         let keys: Vec<CheckoutKey> = rpcs.flat_map(|rpc| rpc.keys.iter().copied()).collect();
-        let mut lacks_target = false;
         for key in keys {
-            lacks_target |= !self.hedge(now_ms, key, node);
-        }
-        if lacks_target {
-            self.links[node].detector.declare_silent_later(now_ms);
+            self.hedge(now_ms, key);
         }
     }
 
-    /// Sends the second request of a session whose first one is at the `silent` node, unless it has
-    /// had one. Returns `false` if no other node is available for it now.
-    fn hedge(&mut self, now_ms: u64, key: CheckoutKey, silent: NodeIndex) -> bool {
-        let Some(session) = self.sessions.get(&key) else { return true };
-        let SessionStage::Asking(asking) = &session.stage else { return true };
-        if asking.hedge != Hedge::NotSent || asking.deadline_ms <= now_ms {
-            return true;
-        }
-        let Some(node) = self.router.route_hedge(now_ms, silent, &session.denied_until) else {
-            return false;
-        };
-        if let Some(rpc) = self.queue_checkout_attempt(now_ms, key, node)
+    /// Sends the second request of a session, unless it has had one.
+    fn hedge(&mut self, now_ms: u64, key: CheckoutKey) {
+        let Some(session) = self.sessions.get(&key) else { return };
+        let SessionStage::Asking(asking) = &session.stage else { return };
+        if asking.hedge == Hedge::NotSent
+            && now_ms < asking.deadline_ms
+            && let RouteDecision::Node(node) =
+                self.router.route(now_ms, None, &session.denied_until)
+            && let Some(rpc) = self.queue_checkout_attempt(now_ms, key, node)
             && let Some(asking) = self.asking_stage(key)
         {
             asking.hedge = Hedge::InFlight(rpc);
         }
-        true
     }
 
     /// Ends the race of a session's two requests, because `rpc` has ended. From now on, the session

@@ -24,8 +24,9 @@
 //! | `checkouts.rs` | builds, batches and cancels the requests for new licenses |
 //! | `sending.rs` | builds and batches renewals and check-ins |
 //! | `answers.rs` | handles the results of RPCs |
+//! | `pings.rs` | finds out which nodes serve |
 //! | `silence.rs`, `hedging.rs` | notice a node that has gone dark, and ask another one |
-//! | `verdict.rs` | the retry policy for each denial reason |
+//! | `verdict.rs`, `denials.rs` | the retry policy for each denial reason, and when a denial is final |
 //! | `last_renewal.rs` | frees the units of a call whose node has crashed |
 //! | `returning_units.rs` | repeats a checkout that has overtaken this client's check-in |
 //! | `eviction.rs` | a license that an operator has taken back |
@@ -41,12 +42,14 @@
 
 mod answers;
 mod checkouts;
+mod denials;
 mod eviction;
 mod failures;
 mod flush;
 mod hedging;
 mod last_renewal;
 mod moves;
+mod pings;
 mod reports;
 mod returning_units;
 mod sending;
@@ -175,7 +178,7 @@ pub struct ClientMachine {
     next_key: CheckoutKey,
     next_rpc_id: RpcId,
     /// When to check next whether running checkouts can move to a better node.
-    next_health_check_ms: u64,
+    next_move_planning_ms: u64,
     /// Request ids count up from a random 128-bit number, so that no two engines use the same id.
     next_request_id: u128,
     sends_last_renewals: bool,
@@ -188,12 +191,14 @@ pub struct ClientMachine {
     notices: Vec<ClientNotice>,
 }
 
-/// The checkouts in flight at one node.
+/// The requests to one node.
 #[derive(Debug, Default)]
 struct NodeLink {
     detector: SilenceDetector,
-    /// How many of them may wait in the node's queue.
+    /// How many checkouts in flight may wait in the node's queue.
     waiting_count: usize,
+    /// Why the node is down.
+    last_failure: Option<String>,
 }
 
 /// An RPC that has not completed yet.
@@ -207,6 +212,7 @@ struct InFlightRpc {
     is_waiting: bool,
     /// The request is aborted, now or soon, so its failure says nothing about the node.
     is_aborted: bool,
+    is_ping: bool,
 }
 
 /// The maximum number of checkouts that wait for a grant. A node's queue has the same limit.
@@ -220,7 +226,7 @@ impl ClientMachine {
     pub fn new(timeouts: MachineTimeouts, router: Router, first_request_id: u128) -> Self {
         Self {
             timeouts,
-            links: (0..router.node_count()).map(|_| NodeLink::default()).collect(),
+            links: router.order().iter().map(|_| NodeLink::default()).collect(),
             router,
             sessions: BTreeMap::new(),
             asking_count: 0,
@@ -231,7 +237,7 @@ impl ClientMachine {
             rpcs_to_abort: BTreeSet::new(),
             next_key: 1,
             next_rpc_id: 1,
-            next_health_check_ms: 0,
+            next_move_planning_ms: 0,
             next_request_id: first_request_id,
             sends_last_renewals: true,
             returning_units: Default::default(),
@@ -240,17 +246,6 @@ impl ClientMachine {
             outgoing_rpcs: Vec::new(),
             notices: Vec::new(),
         }
-    }
-
-    /// All nodes, the best first.
-    pub(crate) fn node_order(&self) -> &[NodeIndex] {
-        self.router.order()
-    }
-
-    /// Adds a node and returns its index. `is_same_site` says whether it is in the engine's site.
-    pub fn add_node(&mut self, is_same_site: bool) -> NodeIndex {
-        self.links.push(NodeLink::default());
-        self.router.add(is_same_site)
     }
 
     /// Starts a checkout. Returns `None` if too many are already waiting.
@@ -278,6 +273,7 @@ impl ClientMachine {
             last_denial: None,
             last_failure: None,
             hedge: Hedge::NotSent,
+            denied_by: Vec::new(),
             first_shortage_ms: None,
             may_overtake_checkin: terms.wait_ms == 0 && self.may_overtake_checkin(&terms),
         };
@@ -324,14 +320,10 @@ impl ClientMachine {
 
     /// Does everything that is due. Call it at [`ClientMachine::next_wake`] at the latest.
     pub fn tick(&mut self, now_ms: u64) {
-        self.check_better_nodes(now_ms);
+        self.plan_due_moves(now_ms);
         self.abort_due_rpcs(now_ms);
         self.detect_silence(now_ms);
-        if self.schedule.first().is_some_and(|(due_ms, _)| *due_ms <= now_ms) {
-            self.ping_silent_nodes(now_ms);
-        }
         let mut renewals = RenewalBatches::new();
-        let mut route_cache = BTreeMap::new();
         while let Some((due_ms, key)) = self.schedule.first().copied()
             && due_ms <= now_ms
         {
@@ -347,27 +339,28 @@ impl ClientMachine {
                     let since_ms = held.valid_until_ms;
                     self.become_lapsed(now_ms, key, since_ms);
                 }
-                SessionStage::Held(_) => {
-                    self.batch_renewal(now_ms, key, &mut route_cache, &mut renewals)
-                }
+                SessionStage::Held(_) => self.batch_renewal(now_ms, key, &mut renewals),
                 SessionStage::Ending(_) => self.send_checkin(now_ms, key),
             }
         }
         // Renewals that are due soon join those that are sent anyway, which saves RPCs.
         if !renewals.is_empty() {
-            self.batch_early_renewals(now_ms, &mut route_cache, &mut renewals);
+            self.batch_early_renewals(now_ms, &mut renewals);
         }
         self.send_renewals(now_ms, renewals);
         self.send_reports(now_ms);
+        self.send_due_pings(now_ms);
     }
 
     /// Returns when [`ClientMachine::tick`] has something to do next, or `None` if no timer is
-    /// pending.
+    /// pending. An idle machine has no timer, but a tick still sends the pings that are due.
     pub fn next_wake(&self) -> Option<u64> {
         let next_session_ms = self.schedule.first().map(|(due_ms, _)| *due_ms);
         let detectors_ms = self.links.iter().filter_map(|link| link.detector.next_wake());
         let next_abort_ms = self.planned_aborts.first().map(|(due_ms, _)| *due_ms);
-        detectors_ms.chain(next_session_ms).chain(next_abort_ms).chain(self.next_report_ms()).min()
+        let timers_ms = detectors_ms.chain(next_session_ms).chain(next_abort_ms);
+        let next_ms = timers_ms.chain(self.next_report_ms()).min()?;
+        Some(self.router.next_ping().map_or(next_ms, |(ping_ms, _)| ping_ms.min(next_ms)))
     }
 
     /// Takes the requests to send. Until then, further checkouts and check-ins join them. So pass
@@ -563,7 +556,7 @@ impl EndingStage {
             node,
             deadline_ms: now_ms + CHECKIN_TIMEOUT_MS,
             next_try_ms: now_ms,
-            last_failure: "all license servers failed lately".into(),
+            last_failure: None,
             license: None,
             has_sent_checkin: false,
             takes_detour: false,

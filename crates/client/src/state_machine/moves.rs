@@ -7,21 +7,21 @@
 //! over from the current node. Until then, the current node still has it. These rules keep the
 //! license safe, and the load low:
 //!
-//! * The client tests a node with health checks, never with a renewal.
-//! * The node must have been healthy for a while ([`crate::health`]).
+//! * The client tests a node with pings, never with a renewal.
+//! * The node must have been healthy for a while ([`crate::flaps`]).
 //! * Each checkout moves at a random time, long before its license would expire.
 //! * If the better node denies the renewal, the client renews at the current node at once.
 //!
-//! For example, the engine's own node passes health checks at 0, 5 and 10 s, and is then stable. At
-//! the next check, at 15 s, each checkout that is held elsewhere gets a time from 15 to 45 s. When
+//! For example, the engine's own node is back at 0 s, and is stable at 10 s. At the next planning,
+//! say at 15 s, each checkout that is held elsewhere gets a time from 15 to 45 s. When
 //! that time comes, `batch_renewal` in `sending.rs` sends its renewal to the better node.
 
 use std::collections::BTreeSet;
 
 use leasehold_wire::v1::Reason;
 
+use super::ClientMachine;
 use super::session::{HeldStage, SessionStage};
-use super::{ClientMachine, RpcItems};
 use crate::router::{NodeIndex, Router};
 
 /// A planned move of a checkout to a better node.
@@ -33,9 +33,8 @@ pub(super) struct PlannedMove {
     deadline_ms: u64,
 }
 
-/// How often the client checks the health of better nodes, while checkouts are held elsewhere. Ten
-/// thousand engines that wait for a node then send it 2,000 checks per second.
-const HEALTH_CHECK_INTERVAL_MS: u64 = 5_000;
+/// How often the client looks for checkouts that could move.
+const PLANNING_INTERVAL_MS: u64 = 5_000;
 /// An engine spreads its moves over this time, in steps of `MOVE_STEP_MS`. Each move costs both
 /// nodes an entry in the cluster's Raft log, so a site's checkouts must not all move at once.
 const MOVE_SPREAD_MS: u64 = 30_000;
@@ -49,22 +48,14 @@ const MOVE_TIMEOUT_MS: u64 = 3_000;
 const MOVE_BACKOFF_MS: u64 = 60_000;
 
 impl ClientMachine {
-    /// Sends a health check to each node that would be better for some checkout, and to newly
-    /// discovered nodes of the engine's site. Plans moves if a better node is stable.
-    pub(super) fn check_better_nodes(&mut self, now_ms: u64) {
-        if now_ms < self.next_health_check_ms {
+    /// Plans the moves of all checkouts for which a better node is stable.
+    pub(super) fn plan_due_moves(&mut self, now_ms: u64) {
+        if now_ms < self.next_move_planning_ms {
             return;
         }
-        self.next_health_check_ms = now_ms + HEALTH_CHECK_INTERVAL_MS;
+        self.next_move_planning_ms = now_ms + PLANNING_INTERVAL_MS;
         let held_stages = self.sessions.values().filter_map(|session| session.stage.held());
         let current_nodes: BTreeSet<NodeIndex> = held_stages.map(|held| held.node).collect();
-        let better_nodes = current_nodes.iter().flat_map(|node| self.router.better_than(*node));
-        let nodes_to_check: BTreeSet<NodeIndex> =
-            better_nodes.chain(self.router.untried().to_vec()).collect();
-        let timeout_ms = self.timeouts.call_ms.min(HEALTH_CHECK_INTERVAL_MS);
-        for node in nodes_to_check {
-            self.queue_rpc(now_ms, node, timeout_ms, RpcItems::Health);
-        }
         for node in current_nodes {
             if self.router.move_target(now_ms, node).is_some() {
                 self.plan_moves(now_ms, node);

@@ -120,7 +120,6 @@ impl ClientMachine {
                 self.queue_rpc(now_ms, node, self.timeouts.call_ms, items);
             }
         }
-        self.ping_silent_nodes(now_ms);
     }
 
     /// Moves the usage of running checkouts into the outbox. Returns whether any session uses

@@ -2,7 +2,7 @@
 //! `checkouts.rs` builds the requests for new licenses.
 //!
 //! `ClientMachine::tick` calls these functions for each session (the state of one checkout) that is
-//! due. They ask the router for a node. If all nodes are backed off, the session is deferred.
+//! due. They ask the router for a node. If there is none, the session is deferred.
 //! Nothing is sent here: the RPCs are queued until the caller, which does the I/O, takes them.
 //!
 //! A renewal or check-in identifies its checkout by the *receipt*, the opaque token that the node
@@ -30,12 +30,7 @@ pub(super) type RenewalBatches = BTreeMap<NodeIndex, Vec<(CheckoutKey, v1::Renew
 
 impl ClientMachine {
     /// Adds the renewals that are due soon, so that they share a message with those that are due.
-    pub(super) fn batch_early_renewals(
-        &mut self,
-        now_ms: u64,
-        route_cache: &mut BTreeMap<NodeIndex, RouteDecision>,
-        renewals: &mut RenewalBatches,
-    ) {
+    pub(super) fn batch_early_renewals(&mut self, now_ms: u64, renewals: &mut RenewalBatches) {
         let window = (now_ms + 1, 0)..(now_ms + BATCH_WINDOW_MS, CheckoutKey::MAX);
         let keys: Vec<CheckoutKey> = self.schedule.range(window).map(|(_, key)| *key).collect();
         for key in keys {
@@ -44,19 +39,16 @@ impl ClientMachine {
                 && !session.is_deferred
                 && held.is_renewal_due_soon(now_ms)
             {
-                self.batch_renewal(now_ms, key, route_cache, renewals);
+                self.batch_renewal(now_ms, key, renewals);
             }
         }
     }
 
-    /// Adds a session's renewal to a batch. `route_cache` holds the routing decisions of this tick,
-    /// keyed by the node that holds the checkout. So the renewals of one node stay in one batch,
-    /// even if they fail over.
+    /// Adds a session's renewal to a batch.
     pub(super) fn batch_renewal(
         &mut self,
         now_ms: u64,
         key: CheckoutKey,
-        route_cache: &mut BTreeMap<NodeIndex, RouteDecision>,
         renewals: &mut RenewalBatches,
     ) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
@@ -76,19 +68,7 @@ impl ClientMachine {
             renewals.entry(better_node).or_default().push((key, item));
             return;
         }
-        let denied_until = &mut session.denied_until;
-        denied_until.retain(|_, until_ms| *until_ms > now_ms);
-        let current_node = held.node;
-        // If a node has denied this session, bypass the cache, which might lead to that node.
-        let target = if denied_until.is_empty() {
-            let router = &mut self.router;
-            *route_cache
-                .entry(current_node)
-                .or_insert_with(|| router.route(now_ms, Some(current_node), denied_until))
-        } else {
-            self.router.route(now_ms, Some(current_node), denied_until)
-        };
-        match target {
+        match self.router.route(now_ms, Some(held.node), &session.denied_until) {
             RouteDecision::WaitUntil(until_ms) => {
                 session.defer_until(until_ms);
                 self.reschedule(key);
@@ -117,7 +97,7 @@ impl ClientMachine {
         let Some(session) = self.sessions.get_mut(&key) else { return };
         let SessionStage::Ending(ending) = &mut session.stage else { return };
         if ending.deadline_ms <= now_ms {
-            let last = std::mem::take(&mut ending.last_failure).into_owned();
+            let last = ending.last_failure.take().unwrap_or_else(|| self.describe_outage());
             self.finish_checkin(key, Err(CheckinError::Unavailable { last }));
             return;
         }
@@ -188,7 +168,9 @@ impl ClientMachine {
     ) -> RpcId {
         let id = self.next_rpc_id;
         self.next_rpc_id += 1;
-        self.in_flight.insert(id, InFlightRpc { node, sent_ms: now_ms, ..InFlightRpc::default() });
+        let is_ping = matches!(items, RpcItems::Health);
+        self.in_flight
+            .insert(id, InFlightRpc { node, sent_ms: now_ms, is_ping, ..InFlightRpc::default() });
         self.outgoing_rpcs.push(OutgoingRpc { id, node, deadline_ms: timeout_ms, items });
         id
     }

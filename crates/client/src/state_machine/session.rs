@@ -9,7 +9,6 @@
 //! A *receipt* is the opaque token from a node with which the client renews and checks in.
 //! *Overrun* is the time for which the engine kept using an expired license.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -53,7 +52,7 @@ pub(super) struct Session {
     pub(super) due_ms: Option<u64>,
     /// The guard is gone. The check-in starts as soon as no RPC is in flight.
     pub(super) is_checkin_deferred: bool,
-    /// The session waits because all nodes are backed off. It is retried as soon as a node
+    /// The session waits because no node may be asked. It is retried as soon as a node
     /// recovers.
     pub(super) is_deferred: bool,
     /// The guard adds usage here, and requests report it.
@@ -96,6 +95,8 @@ pub(super) struct AskingStage {
     /// The error to return at the deadline otherwise. `None` until an attempt has failed.
     pub(super) last_failure: Option<String>,
     pub(super) hedge: Hedge,
+    /// The nodes that have given a definite denial, so that it is no use waiting for them.
+    pub(super) denied_by: Vec<NodeIndex>,
     /// When a node first had no free unit for this checkout.
     pub(super) first_shortage_ms: Option<u64>,
     /// A check-in was pending when the checkout began: see `returning_units.rs`.
@@ -160,7 +161,7 @@ pub(super) struct EndingStage {
     /// When the client stops retrying the check-in.
     pub(super) deadline_ms: u64,
     pub(super) next_try_ms: u64,
-    pub(super) last_failure: Cow<'static, str>,
+    pub(super) last_failure: Option<String>,
     /// Set while a last renewal is possible: see `last_renewal.rs`.
     pub(super) license: Option<UnbrokenLicense>,
     /// The newest request was a check-in that a node may have executed.

@@ -23,24 +23,19 @@ use super::RpcId;
 const ROUND_TRIPS_PER_STEP: u64 = 3;
 /// The shortest steps. They allow for the scheduling delays of a busy machine.
 const PING_DELAY_MS_MIN: u64 = 50;
-const PING_TIMEOUT_MS_MIN: u64 = 150;
+pub(super) const PING_TIMEOUT_MS_MIN: u64 = 150;
 /// While checkouts wait in a node's queue, the time between pings doubles up to this.
 const PING_DELAY_MS_MAX: u64 = 1_000;
-/// The round trip to a node that has not answered yet. Both steps then outlast the default timeout
-/// for connecting, so a slow first handshake sends no call to another site.
-const UNKNOWN_ROUND_TRIP_MS: u64 = 200;
-/// The least time between two pings to a silent node.
-const SILENT_PING_INTERVAL_MS: u64 = 500;
 
 #[derive(Debug, Default)]
 pub(super) struct SilenceDetector {
-    /// The estimate of the round trip. `None` until the node has answered.
-    round_trip_ms: Option<u64>,
+    /// The estimate of the round trip. 0 until the node has answered a ping.
+    round_trip_ms: u64,
     /// When each checkout RPC in flight was sent.
     checkouts: BTreeMap<RpcId, u64>,
     timer: Option<(u64, DetectorStep)>,
-    ping_in_flight: Option<RpcId>,
-    last_ping_ms: u64,
+    /// The checkouts up to this one were in flight at the verdict, and no answer has come since.
+    overdue_until: RpcId,
 }
 
 /// What is due when the detector's timer fires.
@@ -61,67 +56,43 @@ impl SilenceDetector {
         }
     }
 
-    pub(super) fn on_ping_sent(&mut self, now_ms: u64, rpc: RpcId) {
-        self.ping_in_flight = Some(rpc);
-        self.last_ping_ms = now_ms;
-    }
-
-    /// Records an answer to any RPC. Returns whether that was the ping.
-    pub(super) fn on_answer(&mut self, now_ms: u64, rpc: RpcId, sent_ms: u64) -> bool {
+    /// Records an answer to any RPC.
+    pub(super) fn on_answer(&mut self, now_ms: u64, rpc: RpcId, sent_ms: u64, is_ping: bool) {
         let sample_ms = now_ms.saturating_sub(sent_ms);
-        let is_ping = self.ping_in_flight.take_if(|ping| *ping == rpc).is_some();
-        self.round_trip_ms = Some(match self.round_trip_ms {
-            Some(estimate_ms) if sample_ms < estimate_ms => estimate_ms.midpoint(sample_ms),
-            _ if is_ping => sample_ms,
+        if sample_ms < self.round_trip_ms {
+            self.round_trip_ms = self.round_trip_ms.midpoint(sample_ms);
+        } else if is_ping {
             // Other requests may have waited for the leader or a disk, so they raise nothing.
-            estimate_ms => estimate_ms.unwrap_or(sample_ms.min(UNKNOWN_ROUND_TRIP_MS)),
-        });
+            self.round_trip_ms = sample_ms;
+        }
         self.checkouts.remove(&rpc);
+        self.overdue_until = 0;
         self.restart(now_ms);
-        is_ping
     }
 
     /// Records that an RPC has failed or was aborted.
-    pub(super) fn on_failure(&mut self, now_ms: u64, rpc: RpcId) {
-        let is_ping = self.ping_in_flight.take_if(|ping| *ping == rpc).is_some();
+    pub(super) fn on_failure(&mut self, rpc: RpcId) {
         self.checkouts.remove(&rpc);
-        // An overloaded node may reject a ping. That is no silence.
-        if is_ping || self.checkouts.is_empty() {
-            self.restart(now_ms);
+        if self.checkouts.is_empty() {
+            self.timer = None;
         }
     }
 
     /// Returns the step that is due. The caller pings, unless a ping is in flight already.
     pub(super) fn take_due_step(&mut self, now_ms: u64) -> Option<DetectorStep> {
         let (_, step) = self.timer.take_if(|(due_ms, _)| *due_ms <= now_ms)?;
-        if step == DetectorStep::Ping {
-            // The timeout counts from now. If this process was paused, the node still gets its time.
-            self.declare_silent_later(now_ms);
+        if step == DetectorStep::DeclareSilent {
+            self.overdue_until = self.checkouts.last_key_value().map_or(0, |(rpc, _)| *rpc);
         }
-        Some(step)
-    }
-
-    /// Makes [`DetectorStep::DeclareSilent`] due after a ping's timeout, unless the node answers.
-    pub(super) fn declare_silent_later(&mut self, now_ms: u64) {
+        // The timeout counts from now. If this process was paused, the node still gets its time. The
+        // verdict is repeated, because a checkout may find no other node at first.
         let timeout_ms = self.step_ms().max(PING_TIMEOUT_MS_MIN);
         self.timer = Some((now_ms + timeout_ms, DetectorStep::DeclareSilent));
+        Some(step)
     }
 
     pub(super) fn next_wake(&self) -> Option<u64> {
         self.timer.map(|(due_ms, _)| due_ms)
-    }
-
-    pub(super) fn is_ping(&self, rpc: RpcId) -> bool {
-        self.ping_in_flight == Some(rpc)
-    }
-
-    pub(super) fn has_ping_in_flight(&self) -> bool {
-        self.ping_in_flight.is_some()
-    }
-
-    /// Whether to find out now if a silent node is back.
-    pub(super) fn is_time_to_ping_again(&self, now_ms: u64) -> bool {
-        self.ping_in_flight.is_none() && self.last_ping_ms + SILENT_PING_INTERVAL_MS <= now_ms
     }
 
     /// The checkout RPCs in flight at the node.
@@ -129,13 +100,8 @@ impl SilenceDetector {
         self.checkouts.keys().copied()
     }
 
-    pub(super) fn round_trip_ms(&self) -> Option<u64> {
-        self.round_trip_ms
-    }
-
-    /// Takes the round trip of a neighbor, if this node's own is not known.
-    pub(super) fn assume_round_trip(&mut self, round_trip_ms: Option<u64>) {
-        self.round_trip_ms = self.round_trip_ms.or(round_trip_ms);
+    pub(super) fn overdue_checkouts(&self) -> impl Iterator<Item = RpcId> {
+        self.checkouts.range(..=self.overdue_until).map(|(rpc, _)| *rpc)
     }
 
     /// Begins a new wait for the remaining checkouts. It lasts as long as the newest of them has
@@ -152,6 +118,6 @@ impl SilenceDetector {
     }
 
     fn step_ms(&self) -> u64 {
-        ROUND_TRIPS_PER_STEP * self.round_trip_ms.unwrap_or(UNKNOWN_ROUND_TRIP_MS)
+        ROUND_TRIPS_PER_STEP * self.round_trip_ms
     }
 }

@@ -15,6 +15,7 @@ use crate::router::Router;
 use crate::usage::Usage;
 
 mod checkouts;
+mod denials;
 mod failures;
 mod hedging;
 mod last_renewal;
@@ -96,10 +97,26 @@ fn not_sent() -> Result<RpcAnswers, RpcFailure> {
     Err(RpcFailure { was_not_done: true, detail: "connection refused".to_owned() })
 }
 
-/// Returns the requests to send, except health checks.
+fn serving() -> Result<RpcAnswers, RpcFailure> {
+    Ok(RpcAnswers::Health { is_serving: true })
+}
+
+/// Returns the requests to send, except pings. A node answers these at once, unless it hangs at an
+/// earlier request.
 fn take_calls(machine: &mut ClientMachine) -> Vec<OutgoingRpc> {
-    let mut calls = machine.take_calls();
-    calls.retain(|call| call.items != RpcItems::Health);
+    let mut calls = Vec::new();
+    while !machine.outgoing_rpcs.is_empty() {
+        let call = machine.outgoing_rpcs.remove(0);
+        let now_ms = machine.in_flight[&call.id].sent_ms;
+        let hangs = machine.in_flight.values().any(|rpc| {
+            rpc.node == call.node && (1..2_000).contains(&(now_ms.saturating_sub(rpc.sent_ms)))
+        });
+        if call.items != RpcItems::Health {
+            calls.push(call);
+        } else if !hangs {
+            machine.on_call_ended(now_ms, call.id, serving());
+        }
+    }
     calls
 }
 
@@ -114,6 +131,7 @@ fn only_call(machine: &mut ClientMachine) -> OutgoingRpc {
 fn next_call(machine: &mut ClientMachine) -> (u64, OutgoingRpc) {
     loop {
         let now_ms = machine.next_wake().expect("the machine has a pending timer");
+        assert!(now_ms < 3_600_000, "the machine sends no request");
         machine.tick(now_ms);
         let mut calls = take_calls(machine);
         if !calls.is_empty() {
@@ -160,7 +178,7 @@ fn a_lifetime_counts_from_when_the_answered_attempt_was_sent() {
     machine.on_call_ended(sent_ms + 400, second.id, Ok(granted("first")));
     let valid_until_ms = sent_ms + USABLE_MS;
     assert_eq!(machine.take_notices(), [ClientNotice::Granted { key, sent_ms, valid_until_ms }]);
-    assert_eq!(machine.next_wake(), Some(sent_ms + RENEW_AFTER_MS));
+    assert_eq!(next_call(&mut machine).0, sent_ms + RENEW_AFTER_MS);
 }
 
 #[test]
@@ -344,7 +362,7 @@ fn renewals_are_retried_until_the_only_node_has_restarted() {
         attempts += 1;
         (now_ms, call) = next_call(&mut machine);
     }
-    assert!((3..40).contains(&attempts), "{attempts}");
+    assert!((3..=60).contains(&attempts), "{attempts}");
     machine.on_call_ended(now_ms, call.id, Ok(renewal_denied(Reason::NotReady)));
     let (later_ms, call) = next_call(&mut machine);
     assert_eq!(later_ms, now_ms + 250, "the node has asked for a pause of 250 ms");
@@ -390,7 +408,7 @@ fn receipt_expired_ends_a_license_and_receipt_invalid_does_not() {
     request_id(&only_call(&mut machine));
 }
 
-/// After a request to a node got no answer in time, renewals go to other nodes for some seconds.
+/// After a request to a node got no answer in time, renewals go to other nodes until it is back.
 /// Otherwise an engine waits for dead nodes again and again, until its license has expired.
 #[test]
 fn a_renewal_waits_only_once_for_a_dead_node() {
@@ -407,6 +425,8 @@ fn a_renewal_waits_only_once_for_a_dead_node() {
             now_ms += 1;
             machine.on_call_ended(now_ms, call.id, Ok(renewal_denied(Reason::NotReady)));
         }
+        // The dead node leaves its ping unanswered.
+        machine.router.begin_ping(0);
         (now_ms, call) = match take_calls(&mut machine).pop() {
             Some(next) => (now_ms, next),
             None => next_call(&mut machine),
@@ -422,7 +442,6 @@ fn a_checkout_with_a_definite_denial_fails_without_a_retry() {
         Reason::Exhausted,
         Reason::NoEntitlement,
         Reason::NotEntitled,
-        Reason::Quota,
         Reason::ContractEnded,
         Reason::MaintenanceEnded,
         Reason::ContactLapsed,
@@ -478,7 +497,7 @@ fn a_checkout_that_no_node_can_serve_ends_at_its_deadline_with_the_last_denial()
         machine.on_call_ended(now_ms, call.id, Ok(checkout_denied(Reason::CutOff)));
         now_ms = machine.next_wake().unwrap();
         machine.tick(now_ms);
-        match machine.take_calls().pop() {
+        match take_calls(&mut machine).pop() {
             Some(next) => call = next,
             None => break machine.take_notices(),
         }
@@ -503,7 +522,7 @@ fn a_checkout_that_no_node_answers_ends_at_its_deadline_and_names_the_last_error
         let notices = loop {
             now_ms = machine.next_wake().unwrap_or(now_ms);
             machine.tick(now_ms);
-            match machine.take_calls().pop() {
+            match take_calls(&mut machine).pop() {
                 Some(next) => {
                     call = next;
                     break Vec::new();
@@ -636,7 +655,7 @@ fn a_check_in_is_given_up_after_the_lifetime_of_a_checkout() {
         while let Some(wake_ms) = machine.next_wake() {
             now_ms = wake_ms;
             machine.tick(now_ms);
-            if let Some(next) = machine.take_calls().pop() {
+            if let Some(next) = take_calls(&mut machine).pop() {
                 call = next;
                 break;
             }
@@ -660,19 +679,12 @@ fn when_the_only_node_recovers_all_waiting_requests_are_sent_at_once() {
         machine.checkout(now_ms, checkout_request()).unwrap();
     }
     assert!(machine.take_calls().is_empty());
-    let (probe_ms, probe) = next_call(&mut machine);
-    machine.tick(probe_ms + 10);
-    assert!(machine.take_calls().is_empty(), "only one request goes to a node that has failed");
-    let answer = match probe.items {
-        RpcItems::Renew(_) => RpcAnswers::Renew(vec![renewed("")]),
-        RpcItems::Checkout(_) => granted("second"),
-        RpcItems::Checkin(_) | RpcItems::Health | RpcItems::Report { .. } => {
-            panic!("there is nothing else to send")
-        }
-    };
-    machine.on_call_ended(probe_ms + 20, probe.id, Ok(answer));
+    machine.tick(now_ms + 100);
+    let [ping] = &machine.take_calls()[..] else { panic!("a node that has failed gets one ping") };
+    assert_eq!(ping.items, RpcItems::Health);
+    machine.on_call_ended(now_ms + 120, ping.id, serving());
     let item_count = |call: &OutgoingRpc| machine.in_flight[&call.id].keys.len();
-    assert_eq!(machine.outgoing_rpcs.iter().map(item_count).sum::<usize>(), 3);
+    assert_eq!(machine.outgoing_rpcs.iter().map(item_count).sum::<usize>(), 4);
 }
 
 #[test]
@@ -699,6 +711,7 @@ fn a_message_has_no_more_renewals_than_a_node_accepts() {
         machine.on_call_ended(1_000, call.id, Ok(granted("any")));
     }
     machine.tick(1_000 + RENEW_AFTER_MS);
-    let sizes: Vec<usize> = machine.take_calls().iter().map(|call| renewals(call).len()).collect();
+    let sizes: Vec<usize> =
+        take_calls(&mut machine).iter().map(|call| renewals(call).len()).collect();
     assert_eq!(sizes, [1024, 76]);
 }

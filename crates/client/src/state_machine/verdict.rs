@@ -15,13 +15,13 @@ pub(crate) fn valid_until(sent_ms: u64, valid_for_ms: u64) -> u64 {
 /// What to do after a denied checkout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CheckoutVerdict {
-    /// Other nodes would give the same answer, so don't fail over. A new checkout returns the
+    /// Other nodes would give the same answer, but see `denials.rs`. A new checkout returns the
     /// denial to its caller. A checkout that replaces an expired license has no caller waiting for
     /// it, and is retried after a pause.
     DeniedEverywhere,
     /// This node can't serve this request now: ask another node.
     TryOtherNode,
-    /// This node can't serve any request now: all requests avoid it for a while.
+    /// This node can't serve any request now: all requests avoid it until it passes a ping.
     AvoidNode,
 }
 

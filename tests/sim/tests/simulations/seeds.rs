@@ -28,6 +28,10 @@ fn rare_histories_break_no_rule() {
         let failures = run_many(seed..seed + 1, &|_, _| {}).failures;
         assert_eq!(failures.first().map(SeedReport::describe_failure), None);
     }
+    for seed in [2_049, 2_441, 3_870, 6_525] {
+        let failures = run_tenants_many(seed..seed + 1, &|_, _| {}).failures;
+        assert_eq!(failures.first().map(SeedReport::describe_failure), None);
+    }
 }
 
 #[test]

@@ -10,7 +10,8 @@ fn warm_machine(is_same_site: &[bool], round_trip_ms: u64) -> (ClientMachine, No
     let timeouts = MachineTimeouts { call_ms: 2_000, checkout_ms: 5_000 };
     let mut machine = ClientMachine::new(timeouts, Router::new(is_same_site, 2_000, 1), 1);
     machine.checkout(0, checkout_request()).unwrap();
-    let call = only_call(&mut machine);
+    let [call, ping] = &machine.take_calls()[..] else { panic!("expected a checkout and a ping") };
+    machine.on_call_ended(round_trip_ms, ping.id, serving());
     machine.on_call_ended(round_trip_ms, call.id, Ok(checkout_denied(Reason::Exhausted)));
     machine.take_notices();
     (machine, call.node)
@@ -49,10 +50,6 @@ fn answer_pings(machine: &mut ClientMachine, ping_ms: u64, until_ms: u64) -> usi
         }
     }
     pings
-}
-
-fn serving() -> Result<RpcAnswers, RpcFailure> {
-    Ok(RpcAnswers::Health { is_serving: true })
 }
 
 #[test]
@@ -121,7 +118,7 @@ fn new_checkouts_avoid_a_silent_node_until_it_answers_a_ping() {
     machine.tick(START_MS + 50);
     let ping = machine.take_calls().remove(0);
     machine.tick(START_MS + 200);
-    machine.take_calls();
+    take_calls(&mut machine);
     machine.checkout(START_MS + 201, checkout_request());
     assert_ne!(only_call(&mut machine).node, dark);
     machine.on_call_ended(START_MS + 210, ping.id, serving());
@@ -130,15 +127,31 @@ fn new_checkouts_avoid_a_silent_node_until_it_answers_a_ping() {
 }
 
 #[test]
-fn when_a_site_of_two_nodes_goes_dark_each_caller_reaches_another_site_in_200_ms() {
-    let Race { mut machine, first, second, hedged_ms, .. } =
-        race_at(&[true, true, false], checkout_request());
-    assert_eq!(second.node, 2);
-    machine.on_call_ended(hedged_ms, second.id, Ok(granted("second")));
-    machine.checkout(hedged_ms, checkout_request());
-    assert_eq!(only_call(&mut machine).node, 1 - first.node);
-    let (now_ms, hedge) = next_call(&mut machine);
-    assert_eq!((now_ms - hedged_ms, hedge.node), (200, 2));
+fn a_site_that_is_dark_from_the_start_costs_the_first_caller_200_ms_and_later_ones_nothing() {
+    let timeouts = MachineTimeouts { call_ms: 2_000, checkout_ms: 5_000 };
+    let mut machine = ClientMachine::new(timeouts, Router::new(&[true, true, false], 2_000, 1), 1);
+    let mut unanswered = Vec::new();
+    let mut waits_ms = Vec::new();
+    for now_ms in (1_000..9_000).step_by(10) {
+        for (_, id) in unanswered.extract_if(.., |(timeout_ms, _)| *timeout_ms <= now_ms) {
+            machine.on_call_ended(now_ms, id, no_answer());
+        }
+        if now_ms % 1_000 == 0 {
+            machine.checkout(now_ms, checkout_request());
+        }
+        machine.tick(now_ms);
+        while let Some(call) = machine.outgoing_rpcs.pop() {
+            if call.node != 2 {
+                unanswered.push((now_ms + 1_000, call.id));
+            } else if call.items == RpcItems::Health {
+                machine.on_call_ended(now_ms, call.id, serving());
+            } else {
+                waits_ms.push(now_ms % 1_000);
+                machine.on_call_ended(now_ms, call.id, Ok(granted("far")));
+            }
+        }
+    }
+    assert_eq!(waits_ms, [200, 0, 0, 0, 0, 0, 0, 0]);
 }
 
 #[test]
@@ -181,9 +194,11 @@ fn a_node_that_answers_only_pings_stays_avoided_after_a_timeout() {
     only_call(&mut machine);
     answer_pings(&mut machine, 1, START_MS + 2_000);
     machine.on_call_ended(START_MS + 2_000, timed_out.id, no_answer());
-    let retry = only_call(&mut machine);
-    machine.on_call_ended(START_MS + 2_000, retry.id, Ok(granted("elsewhere")));
-    assert!(answer_pings(&mut machine, 1, START_MS + 2_900) > 0);
+    for retry in take_calls(&mut machine) {
+        machine.on_call_ended(START_MS + 2_000, retry.id, Ok(granted("elsewhere")));
+    }
+    machine.tick(START_MS + 2_800);
+    take_calls(&mut machine);
     machine.checkout(START_MS + 2_900, checkout_request());
     assert_ne!(only_call(&mut machine).node, stalled);
 }
