@@ -8,15 +8,14 @@ use std::io::{IsTerminal, Read, stdin};
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use anyhow::Context;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use clap::builder::BoolishValueParser;
 use leasehold_client::connection::Connection;
 use leasehold_client::{
-    CallError, ClientConfig, Deadlines, Denial, Endpoint, Security, TlsFiles, new_request_id,
-    rule_name,
+    CallError, ClientConfig, Deadlines, Denial, Endpoint, Reason, Security, TlsFiles,
+    new_request_id, rule_name,
 };
 use leasehold_display::reason_name;
 use leasehold_types::file_text;
@@ -40,7 +39,7 @@ use super::{Failure, Output};
 #[command(next_help_heading = "Connection")]
 pub(super) struct EngineOptions {
     /// The address at which a node serves engines. With several, separated by commas, the command uses
-    /// the first that answers.
+    /// the first that can serve it.
     #[arg(
         long,
         env = "LEASEHOLD_ENGINES",
@@ -83,20 +82,20 @@ pub(super) struct CheckoutArguments {
     /// The features to check out, each with its number of units (1 if it is left out). The node
     /// grants all of them or none.
     #[arg(required = true, value_name = "FEATURE[=UNITS]")]
-    lines: Vec<FeatureArgument>,
+    pub(super) lines: Vec<FeatureArgument>,
     /// The tenant that the checkout belongs to. Without it, or if the policy does not declare the
     /// name, that is the client's default tenant.
     #[arg(long, value_name = "NAME")]
-    tenant: Option<TenantName>,
+    pub(super) tenant: Option<TenantName>,
     /// How long to wait for units that are in use.
     #[arg(long, value_name = "MS", default_value_t = 0)]
-    wait_ms: u64,
+    pub(super) wait_ms: u64,
     /// The date on which the engine's software was built. License sets whose software maintenance
     /// ended before that date grant nothing.
     #[arg(long, value_name = "YYYY-MM-DD")]
-    build_date: Option<String>,
+    pub(super) build_date: Option<String>,
     #[command(flatten)]
-    connection: EngineOptions,
+    pub(super) connection: EngineOptions,
 }
 
 #[derive(Debug, Args)]
@@ -150,6 +149,8 @@ struct DenialOutput {
     /// The rule of the policy that has caused the denial.
     #[serde(skip_serializing_if = "Option::is_none")]
     rule: Option<String>,
+    #[serde(skip)]
+    is_node_specific: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -158,7 +159,7 @@ struct EngineRequestOutput {
 }
 
 pub(super) async fn checkout(arguments: CheckoutArguments, output: Output) -> Result<(), Failure> {
-    let connection = arguments.connection.connect().await?;
+    let config = arguments.connection.client_config().await?;
     // The API takes a batch of checkouts (items). Each has one *line* per requested feature.
     let lines = arguments.lines.into_iter();
     let item = v1::CheckoutItem {
@@ -171,54 +172,105 @@ pub(super) async fn checkout(arguments: CheckoutArguments, output: Output) -> Re
         tenant: arguments.tenant.map(String::from).unwrap_or_default(),
         ..v1::CheckoutItem::default()
     };
-    let answers = connection.checkout(vec![item]).await.map_err(|error| request_failure(&error))?;
-    let answer = match answers.into_iter().next().and_then(|answer| answer.answer) {
-        Some(checkout_answer::Answer::Granted(granted)) => EngineRequestOutcome::Granted {
-            receipt: STANDARD.encode(&granted.receipt),
-            valid_for_ms: granted.valid_for_ms,
-        },
-        Some(checkout_answer::Answer::Denied(denied)) => {
-            EngineRequestOutcome::Denied(denied.into())
-        }
-        None => return Err(unknown_response_failure()),
-    };
-    print_outcome(answer, output)
+    let answer = ask_in_turn(&config, async |node| {
+        let answer = node.checkout(vec![item.clone()]).await?.pop().and_then(|item| item.answer);
+        Ok(answer.map(|answer| match answer {
+            checkout_answer::Answer::Granted(granted) => EngineRequestOutcome::Granted {
+                receipt: STANDARD.encode(&granted.receipt),
+                valid_for_ms: granted.valid_for_ms,
+            },
+            checkout_answer::Answer::Denied(denied) => EngineRequestOutcome::Denied(denied.into()),
+        }))
+    });
+    print_outcome(answer.await?, output)
 }
 
 pub(super) async fn renew(arguments: RenewArguments, output: Output) -> Result<(), Failure> {
-    let connection = arguments.connection.connect().await?;
+    let config = arguments.connection.client_config().await?;
     let old_receipt = arguments.receipt.read()?;
     let receipt = old_receipt.clone().into();
     let item = v1::RenewItem { receipt, age_ms: arguments.age_ms, ..v1::RenewItem::default() };
-    let answers = connection.renew(vec![item]).await.map_err(|error| request_failure(&error))?;
-    let answer = match answers.into_iter().next().and_then(|answer| answer.answer) {
-        Some(renew_answer::Answer::Renewed(renewed)) => {
-            // The node sends a receipt only if it has changed.
-            let is_new = !renewed.receipt.is_empty();
-            let receipt = if is_new { &renewed.receipt[..] } else { &old_receipt };
-            EngineRequestOutcome::Renewed {
-                receipt: STANDARD.encode(receipt),
-                receipt_changed: is_new,
-                valid_for_ms: renewed.valid_for_ms,
+    let answer = ask_in_turn(&config, async |node| {
+        let answer = node.renew(vec![item.clone()]).await?.pop().and_then(|item| item.answer);
+        Ok(answer.map(|answer| match answer {
+            renew_answer::Answer::Renewed(renewed) => {
+                // The node sends a receipt only if it has changed.
+                let is_new = !renewed.receipt.is_empty();
+                let receipt = if is_new { &renewed.receipt[..] } else { &old_receipt };
+                EngineRequestOutcome::Renewed {
+                    receipt: STANDARD.encode(receipt),
+                    receipt_changed: is_new,
+                    valid_for_ms: renewed.valid_for_ms,
+                }
             }
-        }
-        Some(renew_answer::Answer::Denied(denied)) => EngineRequestOutcome::Denied(denied.into()),
-        None => return Err(unknown_response_failure()),
-    };
-    print_outcome(answer, output)
+            renew_answer::Answer::Denied(denied) => EngineRequestOutcome::Denied(denied.into()),
+        }))
+    });
+    print_outcome(answer.await?, output)
 }
 
 pub(super) async fn checkin(arguments: CheckinArguments, output: Output) -> Result<(), Failure> {
-    let connection = arguments.connection.connect().await?;
+    let config = arguments.connection.client_config().await?;
     let receipt = arguments.receipt.read()?.into();
     let item = v1::CheckinItem { receipt, ..v1::CheckinItem::default() };
-    let answers = connection.checkin(vec![item]).await.map_err(|error| request_failure(&error))?;
-    let answer = match answers.into_iter().next().and_then(|answer| answer.answer) {
-        Some(checkin_answer::Answer::Accepted(_)) => EngineRequestOutcome::CheckedIn,
-        Some(checkin_answer::Answer::Denied(denied)) => EngineRequestOutcome::Denied(denied.into()),
-        None => return Err(unknown_response_failure()),
-    };
-    print_outcome(answer, output)
+    let answer = ask_in_turn(&config, async |node| {
+        let answer = node.checkin(vec![item.clone()]).await?.pop().and_then(|item| item.answer);
+        Ok(answer.map(|answer| match answer {
+            checkin_answer::Answer::Accepted(_) => EngineRequestOutcome::CheckedIn,
+            checkin_answer::Answer::Denied(denied) => EngineRequestOutcome::Denied(denied.into()),
+        }))
+    });
+    print_outcome(answer.await?, output)
+}
+
+/// Sends a request to one node after the other, until one gives an answer that holds for the cluster.
+async fn ask_in_turn(
+    config: &ClientConfig,
+    request: impl AsyncFn(&Connection) -> Result<Option<EngineRequestOutcome>, CallError>,
+) -> Result<EngineRequestOutcome, Failure> {
+    let mut nodes = Connection::to_all(config).map_err(anyhow::Error::from)?;
+    let mut last_denial = None;
+    loop {
+        let node = take_first_answering(&mut nodes).await?;
+        match (request(&node).await, nodes.first().map(Connection::address)) {
+            (Ok(Some(EngineRequestOutcome::Denied(denial))), Some(next))
+                if denial.is_node_specific =>
+            {
+                print_notice(&format!("{}: {}; trying {next}", node.address(), denial.text));
+                last_denial = Some(EngineRequestOutcome::Denied(denial));
+            }
+            (Ok(answer), _) => return answer.ok_or_else(unknown_response_failure),
+            (Err(error), Some(next)) => print_notice(&format!("{error}; trying {next}")),
+            (Err(error), None) => return last_denial.ok_or_else(|| request_failure(&error)),
+        }
+    }
+}
+
+/// Removes nodes from the list up to the first one that answers, and returns that one.
+async fn take_first_answering(nodes: &mut Vec<Connection>) -> Result<Connection, Failure> {
+    let resolver_deadline = tokio::time::Instant::now() + RESOLVER_TIMEOUT;
+    while !nodes.is_empty() {
+        let node = nodes.remove(0);
+        // Wait for the DNS lookup. A timeout is ignored, because the next request reports it.
+        let _ = tokio::time::timeout_at(resolver_deadline, node.wait_for_resolver()).await;
+        // The last address needs no probe: the request itself reports a failure.
+        let Some(next) = nodes.first() else { return Ok(node) };
+        match node.list_nodes().await {
+            Ok(_) => return Ok(node),
+            Err(error) => print_notice(&format!("{error}; trying {}", next.address())),
+        }
+    }
+    Err(Failure::failed("no address is given"))
+}
+
+/// Returns the first node that answers, and its list of the cluster's nodes.
+pub(super) async fn list_nodes(
+    config: &ClientConfig,
+) -> Result<(Connection, Vec<v1::EngineNode>), Failure> {
+    let mut nodes = Connection::to_all(config).map_err(anyhow::Error::from)?;
+    let node = take_first_answering(&mut nodes).await?;
+    let list = node.list_nodes().await.map_err(|error| request_failure(&error))?;
+    Ok((node, list))
 }
 
 /// Prints an answer. A denial is returned as an error, so that the command fails. With JSON output,
@@ -283,8 +335,7 @@ fn request_failure(error: &CallError) -> Failure {
 }
 
 impl EngineOptions {
-    /// Connects to the first node that answers.
-    async fn connect(&self) -> Result<Connection, Failure> {
+    pub(super) async fn client_config(&self) -> Result<ClientConfig, Failure> {
         let (engines, files, plain_text) = self.with_profile()?;
         engines.iter().try_for_each(|address| check_address("engines", address))?;
         let has_no_setting = !plain_text && files.ca.is_none() && files.cert.is_none();
@@ -295,33 +346,13 @@ impl EngineOptions {
             files.security(plain_text, "give --ca (or LEASEHOLD_CA)")?
         };
         let endpoint = |address: String| Endpoint { address, site: String::new() };
-        let config = ClientConfig {
+        Ok(ClientConfig {
             endpoints: engines.into_iter().map(endpoint).collect(),
-            // No node discovery: use only the given addresses.
-            learns_nodes: false,
+            learns_nodes: true,
             site: String::new(),
             security,
             deadlines: Deadlines::default(),
-        };
-        let mut connections = Connection::to_all(&config).map_err(anyhow::Error::from)?;
-        let resolver_deadline = tokio::time::Instant::now() + RESOLVER_TIMEOUT;
-        while let Some(connection) = connections.first() {
-            // Wait for the DNS lookup. A timeout is ignored, because the next request reports it.
-            let _ =
-                tokio::time::timeout_at(resolver_deadline, connection.wait_for_resolver()).await;
-            // The last address needs no probe: the request itself reports a failure.
-            if connections.len() == 1 {
-                break;
-            }
-            match connections[0].list_nodes().await {
-                Ok(_) => break,
-                Err(error) => {
-                    print_notice(&format!("{error}; trying {}", connections[1].address()))
-                }
-            }
-            connections.remove(0);
-        }
-        Ok(connections.into_iter().next().context("no address is given")?)
+        })
     }
 
     /// Returns the addresses, the TLS files, and whether to connect without encryption. If a
@@ -372,6 +403,17 @@ impl From<v1::Denied> for DenialOutput {
         Self {
             reason: reason_name(denial.reason),
             rule: denial.rule().map(rule_name),
+            is_node_specific: matches!(
+                (denial.reason, denial.rule()),
+                (
+                    Reason::CutOff
+                        | Reason::NotReady
+                        | Reason::Draining
+                        | Reason::Quarantined
+                        | Reason::Quota,
+                    None
+                )
+            ),
             text: denial.to_string(),
             feature: denial.feature,
             retry_after_ms: denial.retry_after_ms,
@@ -475,8 +517,7 @@ struct EngineNode {
 }
 
 pub(super) async fn health(connection: &EngineOptions, output: Output) -> Result<(), Failure> {
-    let connection = connection.connect().await?;
-    let nodes = connection.list_nodes().await.map_err(|error| request_failure(&error))?;
+    let (connection, nodes) = list_nodes(&connection.client_config().await?).await?;
     let nodes = nodes.into_iter().map(|node| EngineNode { address: node.address, site: node.site });
     let health = HealthOutput { address: connection.address().to_owned(), nodes: nodes.collect() };
     output.print(&health, health_text)

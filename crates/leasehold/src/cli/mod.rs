@@ -42,6 +42,7 @@ mod profile;
 mod recover;
 #[cfg(test)]
 mod reference;
+mod run;
 mod serve;
 mod serve_dev;
 mod set;
@@ -88,6 +89,7 @@ Exit codes:
   2    the command line is wrong
   3    the node could not be reached, or knows no leader: try again, or another node
   4    serve: the node was removed from its cluster; don't start it again
+  75   run: the license was denied; once the command runs, the exit code is its own
   130  ended by Ctrl-C";
 
 #[derive(Debug, Subcommand)]
@@ -156,6 +158,8 @@ enum CliCommand {
     Audit(audit::AuditOptions),
     /// Checks the network from a node to the other nodes and to the vendor, and says what to repair.
     Doctor(doctor::DoctorOptions),
+    /// Runs a command under a license, which it holds until the command ends.
+    Run(run::RunArguments),
     /// Checks out units, as an engine does, and prints the receipt.
     Checkout(engine::CheckoutArguments),
     /// Renews a checkout, as an engine does.
@@ -178,13 +182,10 @@ enum CliCommand {
 #[must_use]
 pub fn main() -> ExitCode {
     let arguments = CliArguments::parse();
-    match run(arguments) {
-        Ok(()) => Exit::Done.into(),
-        Err(failure) => failure.report(),
-    }
+    run(arguments).unwrap_or_else(|failure| failure.report())
 }
 
-fn run(arguments: CliArguments) -> Result<(), Failure> {
+fn run(arguments: CliArguments) -> Result<ExitCode, Failure> {
     let runtime =
         leasehold_transport::build_runtime().context("the async runtime can't be started")?;
     let result = runtime.block_on(Box::pin(run_command(arguments)));
@@ -194,8 +195,9 @@ fn run(arguments: CliArguments) -> Result<(), Failure> {
     result
 }
 
-async fn run_command(CliArguments { output, command }: CliArguments) -> Result<(), Failure> {
-    match command {
+async fn run_command(CliArguments { output, command }: CliArguments) -> Result<ExitCode, Failure> {
+    let result = match command {
+        CliCommand::Run(arguments) => return Box::pin(run::run(arguments)).await,
         CliCommand::Serve(options) => Box::pin(serve::run(&options, output)).await,
         CliCommand::Config(command) => config::run(&command, output),
         CliCommand::Demo(options) => Box::pin(demo::run(&options, output)).await,
@@ -229,5 +231,6 @@ async fn run_command(CliArguments { output, command }: CliArguments) -> Result<(
         CliCommand::Certs(command) => certs::run(&command, output).await,
         CliCommand::Completions(options) => shell::completions(&options),
         CliCommand::Man(options) => shell::man(&options),
-    }
+    };
+    result.map(|()| Exit::Done.into())
 }

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)] // clippy.toml allows it in tests, but not in their helpers.
 
 mod development;
+mod licensed_command;
 mod policy;
 
 use std::io::{BufRead, BufReader};
