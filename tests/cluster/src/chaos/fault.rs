@@ -136,11 +136,12 @@ impl ChaosFault {
     pub(super) fn denial_bound(self) -> DenialBound {
         match self {
             Self::RollingRestart => DenialBound::Never,
-            Self::AllNodesPaused => DenialBound::WithLostAnswers,
             // When a node is added, all engines are replaced, and their callers arrive together.
-            Self::SlowNetwork | Self::DiskSlow | Self::AllDisksSlow | Self::NodeAdded => {
-                DenialBound::WhileItLasts
-            }
+            Self::AllNodesPaused
+            | Self::SlowNetwork
+            | Self::DiskSlow
+            | Self::AllDisksSlow
+            | Self::NodeAdded => DenialBound::WhileItLasts,
             Self::NodeKilled
             | Self::LeaderKilled
             | Self::AllNodesKilled
