@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::sync::Arc;
 
+use leasehold_transport::Shedding;
 use tokio::sync::watch;
 
 /// Fails while operators have drained the node's site (its data center), so that it grants nothing
@@ -30,6 +31,8 @@ pub const RESPONSIVE_CHECK: &str = "responsive";
 #[derive(Clone, Debug)]
 pub struct Readiness {
     checks: Arc<watch::Sender<ReadinessChecks>>,
+    /// For the engines' listener.
+    pub shedding: Shedding,
 }
 
 /// The latest result of one check.
@@ -48,7 +51,7 @@ impl Readiness {
     pub fn requiring(names: &[&'static str]) -> Self {
         let unchecked = || ReadinessCheck { ok: false, detail: "not checked yet".to_owned() };
         let checks = names.iter().map(|name| (*name, unchecked())).collect();
-        Self { checks: Arc::new(watch::Sender::new(checks)) }
+        Self { checks: Arc::new(watch::Sender::new(checks)), shedding: Shedding::default() }
     }
 
     /// Records the result of the check `name`.

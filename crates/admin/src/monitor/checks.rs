@@ -97,6 +97,9 @@ impl Monitor {
             not_granting_reason(grantor, now, is_disk_stalled)
         };
         set_check("lending", can_grant, why_not_granting);
+        // A balancer may have no other node, so keep each connection that can still renew a call.
+        let has_drained = drain_detail.is_some() && grantor.running == 0;
+        self.readiness.shedding.set(is_bootstrapped && (!can_grant || has_drained));
         let expiry_detail = self.certificates.expired_for_engines().map(|(file, at)| {
             let file = file.display();
             format!("engines can't connect, because {file} has expired on {at}: renew it")

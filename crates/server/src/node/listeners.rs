@@ -137,6 +137,7 @@ impl Listeners {
         health: HealthServer<H>,
     ) {
         let dashboard = self.dashboard_service(member, restored_process);
+        let engines = self.engines.with_shedding(http_state.readiness.shedding.clone());
         stages.edge.spawn("http", |stop| {
             run_on_dedicated_pool("http", async move {
                 http::serve(self.http, http_state, stop).await;
@@ -146,7 +147,7 @@ impl Listeners {
         let clock = member.context.clock.clone();
         let licensing = LicensingService::new(member.context.clone(), clock.clone());
         let consensus = member.context.consensus.clone();
-        let engines = self.engines.with_proof(Arc::new(move |binding| {
+        let engines = engines.with_proof(Arc::new(move |binding| {
             Some(consensus.read(|replica| replica.ledger.prover())?.frame(binding))
         }));
         // Engines are served on dedicated threads, so that even many engines can't starve Raft or

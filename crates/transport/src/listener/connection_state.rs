@@ -337,7 +337,7 @@ impl Drop for ResponseChunk {
 }
 
 /// Returns a random duration from 90 % to 110 % of `duration`.
-fn add_jitter(duration: Duration) -> Duration {
+pub(super) fn add_jitter(duration: Duration) -> Duration {
     // Without random numbers, all connections get the same age, which is harmless.
     let random = getrandom::u32().unwrap_or(u32::MAX / 2);
     duration.mul_f64(0.9 + 0.2 * f64::from(random) / f64::from(u32::MAX))

@@ -138,6 +138,7 @@ async fn serve_connections(
 ) {
     let is_for_peers = listener.admission_control.kind == ListenerKind::Peers;
     let grace_period = if is_for_peers { PEERS_GRACE_PERIOD } else { SHUTDOWN_GRACE_PERIOD };
+    let shedding = listener.shedding.clone();
     let mut incoming = listener.incoming();
     let mut connection_tasks = JoinSet::new();
     loop {
@@ -161,6 +162,7 @@ async fn serve_connections(
                 request
             });
         let stop = stop.clone();
+        let shedding = shedding.clone();
         let spawner = Arc::clone(&connection_state);
         spawner.spawn_connection(&mut connection_tasks, async move {
             let service = TowerToHyperService::new(service_with_peer);
@@ -169,10 +171,11 @@ async fn serve_connections(
                 result = &mut serving => Some(result),
                 () = stop.cancelled() => None,
                 () = connection_state.wait_for_max_age() => None,
+                () = shedding.wait_until_due() => None,
             };
             let result = match early_result {
                 Some(result) => result,
-                // The server stops, or the connection is too old. Requests in flight may finish.
+                // The client has to connect again. Requests in flight may finish.
                 None => {
                     serving.as_mut().graceful_shutdown();
                     serving.await

@@ -27,6 +27,7 @@ pub(crate) mod open_files;
 pub(crate) mod pseudonyms;
 mod rejections;
 pub(crate) mod server;
+pub(crate) mod shedding;
 pub(crate) mod workers;
 
 use std::cell::RefCell;
@@ -50,6 +51,7 @@ pub use rejections::{RecentRejections, RejectedClient, RejectionCallback};
 use rustls::ServerConfig;
 use rustls::server::Acceptor;
 use server::{PRESENTED_CERTIFICATE, ROLE_REJECTION};
+use shedding::Shedding;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc;
@@ -76,6 +78,7 @@ pub struct Listener {
     admission_control: AdmissionControl,
     /// Watches the listener's dedicated threads. `None`: the listener has no such threads.
     thread_watchdog: Option<Watchdog>,
+    shedding: Shedding,
 }
 
 /// The limits of a listener.
@@ -237,7 +240,13 @@ impl Listener {
             kind,
             proof: ProofSender::default(),
         };
-        Ok(Self { socket: Arc::new(socket), address, admission_control, thread_watchdog: None })
+        Ok(Self {
+            socket: Arc::new(socket),
+            address,
+            admission_control,
+            thread_watchdog: None,
+            shedding: Shedding::default(),
+        })
     }
 
     /// Gives the listener a dedicated thread for each processor. Otherwise it works on the runtime
@@ -245,6 +254,11 @@ impl Listener {
     #[must_use]
     pub fn with_own_threads(self, watchdog: Watchdog) -> Self {
         Self { thread_watchdog: Some(watchdog), ..self }
+    }
+
+    #[must_use]
+    pub fn with_shedding(self, shedding: Shedding) -> Self {
+        Self { shedding, ..self }
     }
 
     /// Sends a frame from `source` to each engine that verifies its vendor.
