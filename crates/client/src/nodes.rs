@@ -33,6 +33,8 @@ pub(crate) struct NodeConnections {
     site: String,
     learns_nodes: bool,
     next_discovery_ms: u64,
+    /// The node that was asked for the list, until one arrives.
+    owes_list: Option<NodeIndex>,
     /// The requests in flight. One that fails brings no news.
     requests: JoinSet<Option<NodeNews>>,
 }
@@ -67,6 +69,7 @@ impl NodeConnections {
             dialer,
             learns_nodes: config.learns_nodes,
             next_discovery_ms: 0,
+            owes_list: None,
             requests: JoinSet::new(),
         })
     }
@@ -99,9 +102,10 @@ impl NodeConnections {
         if !router.is_any_up() {
             self.reconnect_if_due(now_ms, router);
         }
-        if self.next_discovery_ms <= now_ms
-            && let Some(by) = router.best_answering()
+        if let Some(by) = router.best_answering()
+            && (self.next_discovery_ms <= now_ms || self.owes_list.is_some_and(|asked| asked != by))
         {
+            self.owes_list = Some(by);
             self.next_discovery_ms = now_ms + DISCOVERY_INTERVAL_MS;
             self.connections(router.order()).iter().for_each(Connection::refresh_addresses);
             let connection = self.connection(by);
@@ -158,6 +162,7 @@ impl NodeConnections {
                 machine.on_reconnected(now_ms, node);
             }
             NodeNews::Listed { by, nodes } => {
+                self.owes_list = None;
                 // A node that does not serve may have an old list.
                 if machine.router().state(by) == NodeState::Up && !nodes.is_empty() {
                     self.forget_unlisted(now_ms, &nodes, machine);

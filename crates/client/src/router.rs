@@ -179,8 +179,12 @@ impl Router {
 
     /// Whether it is worth a caller's time to wait for this node.
     pub(crate) fn may_serve_soon(&self, now_ms: u64, node: NodeIndex) -> bool {
-        let NodeRecord { state, since_ms, .. } = self.nodes[node];
-        matches!(state, NodeState::Up | NodeState::Unconfirmed) || now_ms < since_ms + STALL_MS_MAX
+        let NodeRecord { state, since_ms, has_ping_in_flight, ping_at_ms, .. } = self.nodes[node];
+        // A node behind one that is up gets no pings, so it may be back.
+        let is_outdated = !has_ping_in_flight && ping_at_ms < now_ms;
+        matches!(state, NodeState::Up | NodeState::Unconfirmed)
+            || is_outdated
+            || now_ms < since_ms + STALL_MS_MAX
     }
 
     /// Whether the node may have crashed since `since_ms`, even if it answers again.
@@ -273,9 +277,10 @@ impl Router {
         }
         let was_answering = record.state.is_answering();
         self.set_state(now_ms, node, NodeState::Down);
-        if was_answering && sent_ms + SLOW_FAILURE_MS <= now_ms {
-            // A node whose requests hang may still answer pings.
+        if was_answering && sent_ms + SLOW_FAILURE_MS <= now_ms && self.order.len() > 1 {
+            // A node whose requests hang may still answer pings, so the others get a head start.
             self.nodes[node].ping_at_ms = now_ms + PING_PAUSE_MS_MAX;
+            self.nodes[node].urgent_ping_at_ms = now_ms + SLOW_FAILURE_MS;
             self.doubt_nodes(now_ms, sent_ms);
         }
     }

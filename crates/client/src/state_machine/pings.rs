@@ -42,9 +42,10 @@ impl ClientMachine {
     /// Retries at once all requests that were waiting for a node.
     pub(super) fn on_node_recovered(&mut self, now_ms: u64, node: NodeIndex) {
         self.links[node].last_failure = None;
+        let is_up = self.router.state(node) == NodeState::Up;
         let mut keys: Vec<CheckoutKey> = Vec::new();
         for (key, session) in &mut self.sessions {
-            if self.router.state(node) == NodeState::Up {
+            if is_up {
                 session.denied_until.remove(&node);
             }
             if session.in_flight_rpc.is_none() && std::mem::take(&mut session.is_deferred) {
@@ -55,7 +56,10 @@ impl ClientMachine {
         for key in keys {
             self.reschedule(key);
         }
-        self.hedge_checkouts(now_ms);
+        // A checkout has only one hedge, and a node that serves may answer in a moment.
+        if is_up {
+            self.hedge_checkouts(now_ms);
+        }
     }
 
     /// The error for a request that has found no node to ask.

@@ -7,6 +7,7 @@
 use std::io::{IsTerminal, Read, stdin};
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::time::Instant;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -172,8 +173,10 @@ pub(super) async fn checkout(arguments: CheckoutArguments, output: Output) -> Re
         tenant: arguments.tenant.map(String::from).unwrap_or_default(),
         ..v1::CheckoutItem::default()
     };
-    let answer = ask_in_turn(&config, async |node| {
-        let answer = node.checkout(vec![item.clone()]).await?.pop().and_then(|item| item.answer);
+    let answer = ask_in_turn(&config, async |node, elapsed_ms| {
+        let item =
+            v1::CheckoutItem { wait_ms: item.wait_ms.saturating_sub(elapsed_ms), ..item.clone() };
+        let answer = node.checkout(vec![item]).await?.pop().and_then(|item| item.answer);
         Ok(answer.map(|answer| match answer {
             checkout_answer::Answer::Granted(granted) => EngineRequestOutcome::Granted {
                 receipt: STANDARD.encode(&granted.receipt),
@@ -190,8 +193,14 @@ pub(super) async fn renew(arguments: RenewArguments, output: Output) -> Result<(
     let old_receipt = arguments.receipt.read()?;
     let receipt = old_receipt.clone().into();
     let item = v1::RenewItem { receipt, age_ms: arguments.age_ms, ..v1::RenewItem::default() };
-    let answer = ask_in_turn(&config, async |node| {
-        let answer = node.renew(vec![item.clone()]).await?.pop().and_then(|item| item.answer);
+    let answer = ask_in_turn(&config, async |node, elapsed_ms| {
+        // 0 means that the age is unknown.
+        let age_ms = if item.age_ms == 0 { 0 } else { item.age_ms.saturating_add(elapsed_ms) };
+        let answer = node
+            .renew(vec![v1::RenewItem { age_ms, ..item.clone() }])
+            .await?
+            .pop()
+            .and_then(|item| item.answer);
         Ok(answer.map(|answer| match answer {
             renew_answer::Answer::Renewed(renewed) => {
                 // The node sends a receipt only if it has changed.
@@ -213,7 +222,7 @@ pub(super) async fn checkin(arguments: CheckinArguments, output: Output) -> Resu
     let config = arguments.connection.client_config().await?;
     let receipt = arguments.receipt.read()?.into();
     let item = v1::CheckinItem { receipt, ..v1::CheckinItem::default() };
-    let answer = ask_in_turn(&config, async |node| {
+    let answer = ask_in_turn(&config, async |node, _| {
         let answer = node.checkin(vec![item.clone()]).await?.pop().and_then(|item| item.answer);
         Ok(answer.map(|answer| match answer {
             checkin_answer::Answer::Accepted(_) => EngineRequestOutcome::CheckedIn,
@@ -224,15 +233,18 @@ pub(super) async fn checkin(arguments: CheckinArguments, output: Output) -> Resu
 }
 
 /// Sends a request to one node after the other, until one gives an answer that holds for the cluster.
+/// `request` also gets the milliseconds since the first attempt.
 async fn ask_in_turn(
     config: &ClientConfig,
-    request: impl AsyncFn(&Connection) -> Result<Option<EngineRequestOutcome>, CallError>,
+    request: impl AsyncFn(&Connection, u64) -> Result<Option<EngineRequestOutcome>, CallError>,
 ) -> Result<EngineRequestOutcome, Failure> {
     let mut nodes = Connection::to_all(config).map_err(anyhow::Error::from)?;
     let mut last_denial = None;
+    let mut first_attempt_at = None;
     loop {
         let node = take_first_answering(&mut nodes).await?;
-        match (request(&node).await, nodes.first().map(Connection::address)) {
+        let elapsed_ms = elapsed_ms(*first_attempt_at.get_or_insert_with(Instant::now));
+        match (request(&node, elapsed_ms).await, nodes.first().map(Connection::address)) {
             (Ok(Some(EngineRequestOutcome::Denied(denial))), Some(next))
                 if denial.is_node_specific =>
             {
@@ -244,6 +256,10 @@ async fn ask_in_turn(
             (Err(error), None) => return last_denial.ok_or_else(|| request_failure(&error)),
         }
     }
+}
+
+pub(super) fn elapsed_ms(since: Instant) -> u64 {
+    u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Removes nodes from the list up to the first one that answers, and returns that one.

@@ -59,7 +59,7 @@ fn append_connection_options(page: &mut String, root: &Command) {
     page.push_str("\n## Connection\n\nFor operators' commands:\n\n");
     append_arguments(page, root.find_subcommand("status").unwrap(), true);
     page.push_str(
-        "\nFor `checkout`, `renew`, `checkin` and `health`, which use the engines' port:\n\n",
+        "\nFor `run`, `checkout`, `renew`, `checkin` and `health`, which use the engines' port:\n\n",
     );
     append_arguments(page, root.find_subcommand("health").unwrap(), true);
 }

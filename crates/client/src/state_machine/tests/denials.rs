@@ -26,11 +26,13 @@ fn another_sites_denial_waits_for_a_better_node_that_has_stalled_but_not_for_lon
 #[test]
 fn a_clients_limit_is_final_when_each_node_has_stated_it() {
     let mut machine = machine_with_nodes(2);
-    machine.checkout(1_000, checkout_request());
+    // This failure is long over, but the client has had no reason to find that out.
+    machine.router.on_failure(1, 1, 0);
+    machine.checkout(60_000, checkout_request());
     for node in [0, 1] {
         let call = only_call(&mut machine);
         assert_eq!(call.node, node);
-        machine.on_call_ended(1_000, call.id, Ok(checkout_denied(Reason::Quota)));
+        machine.on_call_ended(60_000, call.id, Ok(checkout_denied(Reason::Quota)));
     }
     assert!(matches!(machine.take_notices()[..], [ClientNotice::Refused { .. }]));
 }

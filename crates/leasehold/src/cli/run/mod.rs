@@ -21,7 +21,7 @@ use tokio::process::{Child, Command};
 use work_pipe::WorkPipe;
 
 use super::Failure;
-use super::engine::{CheckoutArguments, list_nodes};
+use super::engine::{CheckoutArguments, elapsed_ms, list_nodes};
 use super::print::print_notice;
 
 #[derive(Debug, Args)]
@@ -54,8 +54,8 @@ const EXIT_NOT_FOUND: u8 = 127;
 const EXIT_SIGNAL_BASE: i32 = 128;
 
 const LICENSE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The least pause between two checkouts of a long wait.
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// The pause between two attempts of a long wait.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LicenseState {
@@ -64,17 +64,26 @@ enum LicenseState {
     Evicted,
 }
 
-pub(super) async fn run(arguments: RunArguments) -> Result<ExitCode, Failure> {
+pub(super) async fn run(mut arguments: RunArguments) -> Result<ExitCode, Failure> {
     let mut config = arguments.checkout.connection.client_config().await?;
     if let Some(site) = &arguments.site {
-        prefer_site(&mut config, site).await?;
+        let started_at = Instant::now();
+        let wait_ms = &mut arguments.checkout.wait_ms;
+        while let Err(failure) = prefer_site(&mut config, site).await {
+            if *wait_ms <= elapsed_ms(started_at) {
+                return Err(failure);
+            }
+            print_notice(&format!("{failure}; still waiting"));
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+        *wait_ms = wait_ms.saturating_sub(elapsed_ms(started_at));
     }
     let client = Client::connect(&config).map_err(anyhow::Error::from)?;
     let mut signals = Signals::listen().context("signals can't be received")?;
     let result = run_licensed(&client, &arguments, &mut signals).await;
     let is_billed = tokio::select! {
         is_billed = client.try_flush() => is_billed,
-        _ = signals.next() => false,
+        () = signals.next_stop() => false,
     };
     if !is_billed {
         print_notice("no node has confirmed all of the work, so the vendor's bill may lack some");
@@ -91,8 +100,14 @@ async fn prefer_site(config: &mut ClientConfig, site: &SiteName) -> Result<(), F
         print_notice(&format!("site {site} has no node for engines: `leasehold health` lists all"));
     }
     for node in nodes {
-        config.endpoints.retain(|given| given.address != node.address);
-        config.endpoints.push(Endpoint { address: node.address, site: node.site });
+        let endpoint = Endpoint { address: node.address, site: node.site };
+        let only_this = ClientConfig { endpoints: vec![endpoint.clone()], ..config.clone() };
+        match config.endpoints.iter_mut().find(|given| given.address == endpoint.address) {
+            Some(given) => *given = endpoint,
+            None if list_nodes(&only_this).await.is_ok() => config.endpoints.push(endpoint),
+            // Behind a load balancer, the nodes' own addresses may not work.
+            None => {}
+        }
     }
     Ok(())
 }
@@ -136,10 +151,7 @@ async fn check_out(client: &Client, arguments: &CheckoutArguments) -> Result<Gua
         arguments.lines.iter().map(|line| (line.feature.as_str(), line.units)).collect();
     let tenant = arguments.tenant.as_ref().map_or("", |name| name.as_str());
     let started_at = Instant::now();
-    let left_ms = || {
-        let waited_ms = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
-        arguments.wait_ms.saturating_sub(waited_ms)
-    };
+    let left_ms = || arguments.wait_ms.saturating_sub(elapsed_ms(started_at));
     loop {
         let build_date = arguments.build_date.clone();
         let options = CheckoutOptions { wait_ms: left_ms().min(WAIT_MS_MAX), build_date };

@@ -1,8 +1,10 @@
 //! The signals that `leasehold run` passes on to its command.
 
+use std::fs::File;
 use std::future::poll_fn;
 use std::io;
 use std::task::Poll;
+use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, getpgrp, kill_process};
 use rustix::termios::tcgetpgrp;
@@ -35,17 +37,32 @@ impl Signals {
         })
         .await
     }
+
+    /// Waits for a new request to stop. The one that has ended the command may still be pending.
+    pub(super) async fn next_stop(&mut self) {
+        let counts_from = Instant::now() + Duration::from_secs(1);
+        loop {
+            let is_stop = [Signal::INT, Signal::QUIT, Signal::TERM].contains(&self.next().await);
+            if is_stop && counts_from <= Instant::now() {
+                return;
+            }
+        }
+    }
 }
 
 pub(super) fn forward(signal: Signal, child: &Child) {
     // A terminal sends these to the command, too, and many programs abort at a second Ctrl-C.
-    if [Signal::INT, Signal::QUIT].contains(&signal) && tcgetpgrp(io::stdin()) == Ok(getpgrp()) {
+    if [Signal::INT, Signal::QUIT].contains(&signal) && is_in_foreground() {
         return;
     }
     if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
         // The command may have just ended.
         let _ = kill_process(pid, signal);
     }
+}
+
+fn is_in_foreground() -> bool {
+    File::open("/dev/tty").is_ok_and(|terminal| tcgetpgrp(terminal) == Ok(getpgrp()))
 }
 
 /// The mask of `proc_pid_status(5)`, whose lowest bit is signal 1.
