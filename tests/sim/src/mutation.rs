@@ -65,7 +65,7 @@ macro_rules! mutations {
 
 mutations! {
     /// Leases: the holder of a lease ignores that its clock may be slow.
-    HolderIgnoresDrift = ("a node ignores that its clock may be slow", 135)
+    HolderIgnoresDrift = ("a node ignores that its clock may be slow", 199)
         => ["although its lease"],
     /// Leases: the holder of a lease keeps no margin.
     HolderKeepsNoMargin = ("a node keeps no margin before its lease ends", 259)
@@ -84,7 +84,7 @@ mutations! {
     LeaseEndedEarly = ("the leader ends a lease after half its time", 5)
         => ["although its lease"],
     /// Lease end: a freeze does not check that it names the newest heartbeat.
-    FreezeWithoutCompare = ("a freeze ignores a newer heartbeat", 198)
+    FreezeWithoutCompare = ("a freeze ignores a newer heartbeat", 1682)
         => ["although its lease"],
     /// Lease end: a leader counts from its election, and not from the heartbeats that it has
     /// applied.
@@ -127,7 +127,7 @@ mutations! {
         => ["engines may use"],
     /// Checkout moves (ADR 6): the ledger forgets where a checkout went while engines may still
     /// show its old receipt.
-    ForwardingRecordDroppedAtOnce = ("the ledger forgets where a checkout has moved", 1242)
+    ForwardingRecordDroppedAtOnce = ("the ledger forgets where a checkout has moved", 393)
         => ["no fault explains", "engines may use"],
     /// Checkout moves (ADR 12): the ledger forgets where merged units were while receipts still
     /// name that place.

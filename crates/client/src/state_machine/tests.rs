@@ -499,7 +499,8 @@ fn a_checkout_that_no_node_can_serve_ends_at_its_deadline_with_the_last_denial()
         machine.tick(now_ms);
         match take_calls(&mut machine).pop() {
             Some(next) => call = next,
-            None => break machine.take_notices(),
+            None if machine.is_empty() => break machine.take_notices(),
+            None => {}
         }
     };
     assert_eq!(now_ms, 6_000);

@@ -241,7 +241,8 @@ fn the_retry_of_a_call_whose_units_are_withheld_takes_a_free_unit_without_a_comm
     let line = ReceiptLine { pool, allocation: fixture.draw_at(2, pool, 1), units: 1.into() };
     let receipt = make_receipt(2, newest_epoch(&fixture.replica.ledger, 2), 1, &[line]);
     let local_call = fixture.expect_granted(1, &[("cpa", 1)]);
-    fixture.advance(AFTER_LEASE_MS);
+    freeze_after_silence(&mut fixture.replica.ledger, 2, AFTER_LEASE_MS);
+    fixture.advance(AFTER_HEARTBEAT_MS);
     let first = fixture.renew(&receipt, AFTER_LEASE_MS);
     fixture.advance(1_000);
     assert_eq!(fixture.expect_denial(first).reason, DenialKind::NotReady);
@@ -249,5 +250,6 @@ fn the_retry_of_a_call_whose_units_are_withheld_takes_a_free_unit_without_a_comm
     fixture.is_connected = false;
     fixture.checkin(&local_call);
     let retry = fixture.renew(&receipt, AFTER_LEASE_MS + 1_000);
-    assert!(matches!(fixture.answer(retry), Some(GrantorResponse::Renewed { .. })));
+    let answer = fixture.answer(retry);
+    assert!(matches!(answer, Some(GrantorResponse::Renewed { .. })), "{:?}", fixture.unanswered);
 }
