@@ -1,9 +1,7 @@
-// Links the C library, and converts its arguments.
+// Converts the arguments of the C library.
 
 package leasehold
 
-// #cgo !leasehold_static pkg-config: leasehold
-// #cgo leasehold_static pkg-config: leasehold-static
 // #include <stdint.h>
 // #include <stdlib.h>
 import "C"
