@@ -309,6 +309,10 @@ impl ClientMachine {
         }
         session.is_checkin_deferred = true;
         self.returning_units.last_ended = Some(key);
+        let renewal = session.in_flight_rpc.and_then(|rpc| self.in_flight.get(&rpc));
+        if renewal.zip(session.stage.held()).is_some_and(|(rpc, held)| rpc.node != held.node) {
+            self.returning_units.expect_detour(now_ms);
+        }
         self.notices.push(ClientNotice::Ended { key });
         // If an RPC is in flight, the check-in waits for it, because it may bring a new receipt.
         if session.in_flight_rpc.is_none() {

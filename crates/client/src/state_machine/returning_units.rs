@@ -40,8 +40,13 @@ impl ReturningUnits {
     /// Call this when an attempt of a check-in is due, and when it is accepted.
     pub(super) fn observe(&mut self, now_ms: u64, ending: &EndingStage) {
         if ending.takes_detour {
-            self.detour_until_ms = now_ms + DETOUR_MS;
+            self.expect_detour(now_ms);
         }
+    }
+
+    /// Call this when a call ends in the middle of a move, because its check-in has to wait.
+    pub(super) fn expect_detour(&mut self, now_ms: u64) {
+        self.detour_until_ms = now_ms + DETOUR_MS;
     }
 
     /// When to repeat a checkout that has found no free unit. That delays a denial by a second at most.

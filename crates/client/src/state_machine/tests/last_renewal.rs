@@ -92,3 +92,19 @@ fn a_checkout_that_began_beside_a_pending_check_in_is_repeated_once() {
     machine.on_call_ended(2_050, later.id, Ok(checkout_denied(Reason::Exhausted)));
     assert!(matches!(machine.take_notices()[..], [ClientNotice::Refused { .. }]));
 }
+
+#[test]
+fn a_checkout_is_repeated_while_the_ended_call_before_it_is_still_moving() {
+    let (mut machine, key) = machine_with_license(2);
+    let (started_ms, renewal) = next_call(&mut machine);
+    machine.on_call_ended(started_ms, renewal.id, Ok(renewal_denied(Reason::NotReady)));
+    assert_eq!(only_call(&mut machine).node, 1);
+    machine.depart(started_ms, key);
+    machine.checkout(started_ms, checkout_request());
+    for now_ms in [started_ms, started_ms + 250] {
+        machine.tick(now_ms);
+        let call = only_call(&mut machine);
+        machine.on_call_ended(now_ms, call.id, Ok(checkout_denied(Reason::Exhausted)));
+    }
+    assert_eq!(machine.take_notices(), [ClientNotice::Ended { key }]);
+}
