@@ -114,6 +114,14 @@ async fn an_empty_node_under_another_name_or_address_joins_only_after_a_removal(
     deployment.wait_for_reason(2, &advice).await;
 
     deployment.kill(2);
+    // Until then, the leader takes the next machine for a fourth one.
+    wait_until("the leader notices the loss", TIMEOUT, async || {
+        let logs = [0, 1].map(|machine| deployment.machine_path(machine, "log.txt"));
+        let logs = logs.map(|path| std::fs::read_to_string(path).unwrap()).concat();
+        let mut warnings = logs.lines().filter(|line| line.contains("a node does not answer"));
+        warnings.any(|line| line.contains(&format!("node={lost}"))).then_some(())
+    })
+    .await;
     let [old, new] = [deployment.ports[2].peers, NodePorts::find_free().unwrap().peers];
     deployment.edit_config(2, |text| text.replace(&old.to_string(), &new.to_string()));
     deployment.start(2);
