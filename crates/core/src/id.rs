@@ -134,11 +134,6 @@ impl CheckoutId {
         Self((u128::from(epoch.0) << 64 | u128::from(counter)).to_be_bytes())
     }
 
-    /// The lease under which the checkout began.
-    pub(crate) fn epoch(self) -> Epoch {
-        Epoch((u128::from_be_bytes(self.0) >> 64) as u64)
-    }
-
     /// The id of the checkout that the same node grants `count` checkouts later, in the same epoch.
     pub(crate) fn after(self, count: usize) -> Self {
         Self(u128::from_be_bytes(self.0).wrapping_add(count as u128).to_be_bytes())

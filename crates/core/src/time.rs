@@ -30,6 +30,9 @@ use serde::{Deserialize, Serialize};
 pub struct Moment(pub u64);
 
 impl Moment {
+    /// Later than any reading. Sums saturate here.
+    pub const NEVER: Self = Self(u64::MAX);
+
     /// Milliseconds from `earlier` to `self`; 0 when `earlier` is later.
     #[must_use]
     pub fn since(self, earlier: Moment) -> u64 {

@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use leasehold_types::names::{Incarnation, NodeId, ProcessId};
 
+use crate::autonomy::AutonomyStore;
 use crate::error::{OpenError, StorageError};
 use crate::flags::RecoveryFlag;
 use crate::history::HistoryDirectory;
@@ -61,6 +62,7 @@ pub struct DataDirectory {
     path: PathBuf,
     metadata: DirectoryMetadata,
     lock: Arc<DirectoryLock>,
+    autonomy: AutonomyStore,
     /// Whether the operator has confirmed a restore that is not recorded on disk yet.
     restore_is_unrecorded: bool,
     is_rehearsal: bool,
@@ -129,7 +131,16 @@ impl DataDirectory {
             RecoveryFlag::Moved.clear(path)?
         }
         let path = path.to_owned();
-        Ok(Self { path, metadata, lock, restore_is_unrecorded, is_rehearsal, ignored_flag })
+        let autonomy = AutonomyStore::new(&path, Arc::clone(&lock));
+        Ok(Self {
+            path,
+            metadata,
+            lock,
+            autonomy,
+            restore_is_unrecorded,
+            is_rehearsal,
+            ignored_flag,
+        })
     }
 
     /// The node that the directory at `path` belongs to. This only reads, so the node may run.
@@ -171,6 +182,7 @@ impl DataDirectory {
         Ok(Self {
             path: path.to_owned(),
             metadata,
+            autonomy: AutonomyStore::new(path, Arc::clone(&lock)),
             lock,
             restore_is_unrecorded: false,
             is_rehearsal: false,
@@ -288,6 +300,11 @@ impl DataDirectory {
     #[must_use]
     pub fn usage_store(&self) -> UsageStore {
         UsageStore::new(&self.path, Arc::clone(&self.lock))
+    }
+
+    #[must_use]
+    pub fn autonomy_store(&self) -> AutonomyStore {
+        self.autonomy.clone()
     }
 
     /// The directory of the usage history. This call doesn't access the disk yet.

@@ -27,6 +27,7 @@
 //! * after the first failed write or sync nothing more is acknowledged. The kernel may have
 //!   dropped the pages that it could not write, so a later sync that succeeds proves nothing.
 
+mod autonomy;
 mod compression;
 mod directory;
 mod error;
@@ -44,6 +45,7 @@ mod restored;
 mod snapshots;
 mod usage;
 
+pub use autonomy::AutonomyStore;
 pub use directory::{DataDirectory, DirectoryOpenOptions};
 pub use error::{OpenError, StorageError};
 pub use flags::RecoveryFlag;

@@ -76,7 +76,8 @@ fn restrict_or_warn(paths: &[PathBuf]) {
 /// Whether a node creates the file or folder with this name. The operator may keep others in the
 /// directory, such as an audit file that a group reads.
 pub(crate) fn is_created_by_node(name: &str) -> bool {
-    const NAMES: [&str; 14] = [
+    const NAMES: [&str; 15] = [
+        "autonomy",
         "lock",
         "stamp",
         "process",

@@ -424,6 +424,7 @@ impl MemberProcess {
             former_processes: directory.register_process(number),
             // No history changes the timings, so those in the backup are enough.
             lost_checkout_ttl_ms: directory.is_restored().then_some(0),
+            record_disk: Default::default(),
             record_lease_opened: Arc::new(move |process| {
                 recorder.record_opened(process);
                 Box::pin(ready(()))

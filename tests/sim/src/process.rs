@@ -449,6 +449,7 @@ impl SimWorld {
             GrantorEffect::Answer { ticket, answer } => {
                 return self.send_answer(process, ticket, answer);
             }
+            GrantorEffect::SaveRecord(_) => unreachable!("no set has an unlimited autonomy"),
             GrantorEffect::SendRequest(request) => request,
         };
         let key = request.key();
@@ -456,7 +457,9 @@ impl SimWorld {
             PeerRequest::OpenLease { after } => {
                 let predecessors = self.processes[process].ended_predecessors.clone();
                 let ended_processes = self.mutated_predecessors(process, predecessors);
-                let open = OpenLeaseRequest { node, process: id, after, ended_processes };
+                let has_surrendered = self.processes[process].grantor.has_surrendered();
+                let open =
+                    OpenLeaseRequest { node, process: id, after, ended_processes, has_surrendered };
                 (leader, SimPeerRequest::Open(open))
             }
             PeerRequest::Heartbeat { epoch, seq, last_answered_seq, since, report } => {

@@ -375,6 +375,7 @@ fn backup_state_changed(set: &SetName, state: SetState, causes: &[ActivationCaus
     let causes = causes.iter().map(|cause| match cause {
         ActivationCause::Outage { site, number } => format!("outage {number} of site {site}"),
         ActivationCause::Operator { .. } => "an operator's order".to_owned(),
+        ActivationCause::Isolation { node } => format!("the isolation of node {node}"),
     });
     match state {
         SetState::Active => {
@@ -459,6 +460,9 @@ fn member_changed(node: NodeId, change: &MemberChange) -> KindAndText {
             format!("the clock of node {node} shows what most others do again"),
         ),
         MemberChange::Renamed { to } => ("node.renamed", format!("node {node} is now named {to}")),
+        MemberChange::DeclaredGone => {
+            ("node.gone", format!("the data directory of node {node} will never run again"))
+        }
         MemberChange::Stopped => (
             "node.stopped",
             format!("the removed node {node} has confirmed that it grants nothing"),

@@ -370,6 +370,7 @@ fn wire_cause(cause: &ActivationCause, clock_ms: u64) -> v1::Cause {
         ActivationCause::Outage { site, number } => {
             v1::Cause { site: site.to_string(), outage: *number, ends_in_ms: None }
         }
+        ActivationCause::Isolation { .. } => v1::Cause::default(),
         ActivationCause::Operator { until_ms } => v1::Cause {
             ends_in_ms: until_ms.map(|until_ms| until_ms.saturating_sub(clock_ms)),
             ..v1::Cause::default()

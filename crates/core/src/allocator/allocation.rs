@@ -314,7 +314,10 @@ impl Allocator {
             breakdown.entitled = breakdown.entitled.saturating_add(totals.entitled.get());
         }
         breakdown.has_silent_holder = self.silent_nodes(ledger).any(|node| {
-            node != requester && pools.iter().any(|pool| ledger.has_drawn(node, *pool))
+            // A soft cap has already grown by the permits of an isolated node.
+            let is_replaced = |pool| ledger.policy().is_soft_cap(pool) && ledger.is_isolated(node);
+            node != requester
+                && pools.iter().any(|pool| ledger.has_drawn(node, *pool) && !is_replaced(*pool))
         });
         breakdown.backup_activates_in_ms =
             pools.first().map_or(0, |pool| backup_activates_in_ms(ledger, requester, *pool));

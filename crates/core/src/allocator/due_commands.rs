@@ -152,6 +152,7 @@ impl Allocator {
         // A removed node may grant under its autonomy for hours, and has only the old keys.
         if !every_node_has_key
             || !replica.ledger.has_old_receipt_keys()
+            || replica.ledger.has_absent_holder()
             || !replica.releases_of_removed_nodes().is_empty()
         {
             self.key_rollout = None;
@@ -188,14 +189,18 @@ impl Allocator {
         let live_nodes_are_updated = replica
             .ledger
             .leases()
-            .filter(|(_, lease)| lease.live && predates_change(lease.epoch))
+            .filter(|(node, lease)| {
+                // Inherited units are granted before the node learns of its lease.
+                lease.live
+                    && (predates_change(lease.epoch) || replica.ledger.holds_unlimited(*node))
+            })
             .all(|(node, lease)| uses_new_timings(node, lease.epoch));
         if !live_nodes_are_updated {
             return None;
         }
         let older_lease_may_run = frozen_with_maybe_live_lease(replica)
             .filter_map(|id| replica.ledger.allocation(id))
-            .any(|allocation| predates_change(allocation.epoch));
+            .any(|allocation| predates_change(allocation.epoch) || allocation.is_unlimited());
         if older_lease_may_run {
             return None;
         }

@@ -22,6 +22,9 @@ pub struct OpenLeaseRequest {
     /// Earlier processes of this node that have ended, as the lock on its data directory proves.
     #[serde(rename = "gone")]
     pub ended_processes: Vec<ProcessId>,
+    /// The node's disk records no units with an unlimited autonomy, and the sender grants none.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_surrendered: bool,
 }
 
 /// A node renews its lease.

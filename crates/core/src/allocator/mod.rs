@@ -54,6 +54,7 @@ use crate::grantor::message::{
     OpenLeaseOutcome, OpenLeaseResponse, OperationResponse, PeerResponse, ResponseTicket,
 };
 use crate::id::{Epoch, NodeId, PoolId};
+use crate::ledger::HolderStep;
 use crate::ledger::Replica;
 use crate::ledger::command::{Command, CommandOutcome, CommandRefusal, Heartbeat};
 use crate::limits::ACTIONS_PER_OPERATION_MAX;
@@ -130,7 +131,8 @@ struct BatchedHeartbeat {
     heartbeat: Heartbeat,
     since: u64,
     ticket: ResponseTicket,
-    policy_commands: Vec<Command>,
+    /// What its report tells the ledger.
+    commands: Vec<Command>,
 }
 
 /// A proposal in flight, with all that is needed to respond once it is applied.
@@ -233,8 +235,21 @@ impl Allocator {
             return self
                 .respond(ticket, open_lease_response(replica, request.node, Some(&refused)));
         }
+        if replica.ledger.is_clone_of_holder(request.node, request.process) {
+            let response = OpenLeaseResponse {
+                outcome: OpenLeaseOutcome::Clone,
+                view: replica.ledger.view(request.node),
+            };
+            return self.respond(ticket, PeerResponse::OpenLease(response));
+        }
         let confirm_lease_end = confirm_end_of_dropped_lease(replica, &request);
-        let OpenLeaseRequest { node, process, after, ended_processes } = request;
+        let OpenLeaseRequest { node, process, after, ended_processes, has_surrendered } = request;
+        let is_fenced = replica.ledger.node(node).is_some_and(|member| member.fence.is_some());
+        let surrender = (has_surrendered && is_fenced && replica.ledger.holds_unlimited(node))
+            .then(|| Command::Holder {
+                node,
+                step: HolderStep::Surrender { epoch: after, used: Vec::new() },
+            });
         // Another process with the same node id may still hold a lease.
         let blocking_lease = replica
             .ledger
@@ -256,7 +271,8 @@ impl Allocator {
         }
         let dead_processes = ended_processes;
         let open = Command::OpenLease { node, process, after, dead_processes, takeover_seq };
-        let token = self.propose([open].into_iter().chain(confirm_lease_end).collect());
+        let token =
+            self.propose([open].into_iter().chain(confirm_lease_end).chain(surrender).collect());
         self.pending_proposals.insert(token, AllocatorProposal::OpenLease { node, ticket });
     }
 
@@ -290,7 +306,11 @@ impl Allocator {
             previous.last_answered_seq.max(last_answered_seq)
         });
         let heartbeat = Heartbeat { node, epoch, seq, view_version: since, applied };
-        let policy_commands = tenants::policy_commands(&replica.ledger, heartbeat, &report.policy);
+        let mut commands = tenants::policy_commands(&replica.ledger, heartbeat, &report.policy);
+        if !replica.ledger.knows_autonomy_report(node, &report.autonomy) {
+            let step = HolderStep::Report { epoch, seq, report: report.autonomy.clone() };
+            commands.push(Command::Holder { node, step });
+        }
         let node_report = NodeReport {
             epoch,
             received_at: now.steady,
@@ -309,7 +329,7 @@ impl Allocator {
             self.respond(ticket, PeerResponse::Heartbeat(ack));
             return;
         }
-        self.heartbeat_batch.push(BatchedHeartbeat { heartbeat, since, ticket, policy_commands });
+        self.heartbeat_batch.push(BatchedHeartbeat { heartbeat, since, ticket, commands });
         let live_node_count = replica.ledger.connected_leases().count();
         // If all nodes with a lease have sent a heartbeat, there is nothing more to wait for.
         if self.heartbeat_batch.len() >= live_node_count {
@@ -329,7 +349,7 @@ impl Allocator {
         let heartbeats = batch.iter().map(|batched| batched.heartbeat).collect();
         let mut commands = vec![self.heartbeat_command(now, replica, heartbeats)];
         for batched in &mut batch {
-            commands.append(&mut batched.policy_commands);
+            commands.append(&mut batched.commands);
         }
         let token = self.propose(commands);
         self.pending_proposals.insert(token, AllocatorProposal::Heartbeats(batch));

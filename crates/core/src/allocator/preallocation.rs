@@ -57,7 +57,8 @@ impl Allocator {
         let sets_with_autonomy = ledger.sets().iter().filter(|(_, set)| set.autonomy_ms > 0);
         for (set_name, set) in sets_with_autonomy {
             let Some(home) = &set.home else { continue };
-            if !is_stably_healthy(ledger, home) {
+            // No other site could use a resident set anyway.
+            if !is_stably_healthy(ledger, home) && !set.is_resident_backup() {
                 continue;
             }
             let pools = ledger.pools().iter().filter(|(_, pool)| pool.spec.set == *set_name);
@@ -141,7 +142,11 @@ fn units_to_preallocate(ledger: &Ledger, home: &SiteName, set: &SetRecord, pool:
         .pools()
         .get(&pool.whole())
         .is_some_and(|record| ledger.sets().check_draw(&record.spec, home).is_ok());
-    let reserve = if is_usable_at_home { ledger.reserve(pool).get() } else { 0 };
+    let reserve = if is_usable_at_home || ledger.may_stock(home, pool) {
+        ledger.reserve(pool).get()
+    } else {
+        0
+    };
     // `away` says when sites other than the home may use the set.
     match set.away {
         // Other sites may use idle units, but `set.keep` units are set aside for the home. So the

@@ -929,7 +929,13 @@ impl AllocatorFixture {
         let process = process(100 + u8::try_from(ticket).unwrap());
         let lease = self.replica.ledger.node(NodeId(node)).and_then(|record| record.lease.as_ref());
         let ended_processes = lease.map(|lease| lease.process).into_iter().collect();
-        let request = OpenLeaseRequest { node: NodeId(node), process, after, ended_processes };
+        let request = OpenLeaseRequest {
+            node: NodeId(node),
+            process,
+            after,
+            ended_processes,
+            has_surrendered: false,
+        };
         self.allocator.handle_open(self.now, &self.replica, request, ticket);
         self.run_effects();
         ticket

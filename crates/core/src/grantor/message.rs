@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 use leasehold_types::certificate::CertificateExpiry;
 use serde::{Deserialize, Serialize};
 
+use super::AutonomyRecord;
 use super::EngineSlot;
 pub use super::queue::denial::{Denial, DenialKind, InvalidRequestField};
 pub use super::use_by_pool::{PoolUse, UseByPool};
@@ -27,6 +28,7 @@ use crate::id::{
     CheckoutId, ClientId, Epoch, FeatureId, NodeId, PoolId, RequestId, ShortText, SiteName,
     TenantId, TenantName,
 };
+use crate::ledger::AutonomyReport;
 use crate::ledger::command::{ActionOutcome, AllocationAction};
 use crate::ledger::{NodeView, is_default};
 use crate::time::{Moment, Timings};
@@ -220,6 +222,8 @@ pub struct GrantorReport {
     pub guest_checkouts: BTreeMap<SiteName, u64>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub policy: PolicyReport,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub autonomy: AutonomyReport,
 }
 
 /// What a node reports about tenants. It has its default without a policy.
@@ -274,6 +278,7 @@ impl GrantorReport {
             held_back: BTreeMap::new(),
             peaks: BTreeMap::new(),
             policy: self.policy.free_parts(),
+            autonomy: AutonomyReport::default(),
             waiting: self.waiting.clone(),
             denied: self.denied.clone(),
             unserved_callers: self.unserved_callers.clone(),
@@ -447,6 +452,8 @@ pub enum OpenLeaseOutcome {
     /// ended.
     #[serde(rename = "Held")]
     HeldByOtherProcess,
+    /// The holder of the lease has unlimited units, and has run beside this process, which therefore never gets them.
+    Clone,
 }
 
 /// The response to a heartbeat.
@@ -468,6 +475,8 @@ pub enum GrantorEffect {
     Answer { ticket: ResponseTicket, answer: GrantorResponse },
     /// Send a request, and pass the response to [`super::Grantor::on_peer_response`].
     SendRequest(PeerRequest),
+    /// Replace the record on the disk, sync it, and call [`super::Grantor::on_record_saved`].
+    SaveRecord(Box<AutonomyRecord>),
 }
 
 /// A request that a grantor sends. `HandOver` and `ForwardCheckin` go to the node that has the

@@ -137,7 +137,7 @@ impl Grantor {
         until: Moment,
     ) {
         let before_move_ms = self.meter.time_before_move.remove(&presented.checkout).unwrap_or(0);
-        if !self.is_from_current_epoch(presented) {
+        if !self.is_from_own_lineage(presented) {
             return;
         }
         let tenant = self.tenant_of(presented.client, presented.tag);

@@ -13,7 +13,7 @@
 //! A grantor grants units only while its node lease is valid, measured from when it *sent* the
 //! newest acknowledged heartbeat. If the node is isolated, it may grant units that have an
 //! *autonomy* (a grace period for partitions) for longer. It grants only units that a view lists,
-//! never units that it expects to get. It writes nothing to disk: after a restart, it learns of
+//! never units that it expects to get. No checkout goes to disk: after a restart, it learns of
 //! running checkouts when engines present their receipts again.
 //!
 //! | module | decides |
@@ -38,6 +38,7 @@
 //! | `units::headroom` | how many free units to keep, and which to return |
 //! | `units::{operations, operation_queue}` | what to request from the allocator |
 //! | `tenants` | whose call it is; caps, reservations and evictions |
+//! | `unlimited` | what is granted without any leader, and after a restart |
 //! | `metering` | what usage is counted, and which check-ins are duplicates |
 //!
 //! Methods take the current time and queue [`GrantorEffect`]s, which the caller collects with
@@ -59,6 +60,7 @@ mod tenants;
 #[cfg(test)]
 mod tests;
 mod units;
+mod unlimited;
 mod use_by_pool;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -93,8 +95,13 @@ use tenants::tenant_units::TenantUnits;
 use units::headroom::HeadroomState;
 use units::operation_queue::OperationQueue;
 use units::pool_balance::PoolBalances;
+pub use unlimited::isolation::{Isolation, LocalDecisions};
+pub use unlimited::record::{AutonomyRecord, PlannedStop};
 
 use crate::activity::{ActivityLog, DenialRepeats, RecentCalls};
+use crate::grantor::unlimited::inheritance::Inheritance;
+use crate::grantor::unlimited::isolation::AutonomyState;
+use crate::grantor::unlimited::record::RecordWriter;
 use crate::id::{CheckoutId, NodeId, SiteName};
 use crate::ledger::Catalog;
 use crate::receipt::{Receipt, ReceiptKey, ReceiptLines};
@@ -124,6 +131,9 @@ pub struct Grantor {
     /// The cluster's pools, license sets, timings and receipt keys.
     catalog: CatalogCache,
     lease: LeaseRenewer,
+    record: RecordWriter,
+    inheritance: Inheritance,
+    autonomy: AutonomyState,
     /// The units that this node holds, and how many of them are in use.
     balances: PoolBalances,
     checkouts: CheckoutTable,
@@ -172,6 +182,9 @@ impl Grantor {
             config,
             catalog: CatalogCache::default(),
             lease: LeaseRenewer::default(),
+            record: RecordWriter::default(),
+            inheritance: Inheritance::default(),
+            autonomy: AutonomyState::default(),
             balances: PoolBalances::default(),
             checkouts: CheckoutTable::default(),
             discarded_checkouts: None,
@@ -231,6 +244,8 @@ impl Grantor {
         let had_policy = !self.catalog.policy().is_empty();
         let is_new_policy = catalog.policy.revision() != self.catalog.policy().revision();
         self.catalog.replace(now.steady, catalog, &self.config.site);
+        self.resume_if_possible(now);
+        self.save_record(now.steady);
         if is_new_policy {
             self.on_policy_changed(now, had_policy);
         }
@@ -281,6 +296,7 @@ impl Grantor {
         let move_at = self.moves.next_deadline();
         [operation_at, merge_at, return_at, expiry_at, queue_at, permits_at, move_at]
             .into_iter()
+            .chain([self.autonomy.next_review_at, self.inheritance.grace_ends_at()])
             .flatten()
             .fold(self.lease.next_wake(), Moment::min)
     }
@@ -295,6 +311,9 @@ impl Grantor {
     /// Does everything that is due: ends checkouts, serves and denies waiting requests, renews the
     /// lease, and sends the next operation to the allocator.
     pub fn on_tick(&mut self, now: Now) {
+        self.review_isolation(now);
+        self.end_grace_period_if_due(now);
+        self.notice_silent_leader(now.steady);
         self.peaks.rotate_windows(now.steady);
         self.observe_standing(now);
         self.expire_checkouts(now);
@@ -407,7 +426,7 @@ impl Grantor {
         let receipt = Receipt {
             checkout,
             node: self.config.node,
-            epoch: self.lease.epoch().unwrap_or_default(),
+            epoch: self.receipt_epoch(),
             issued_ms: issued_at.0,
             client: origin.client,
             tag: origin.tag,

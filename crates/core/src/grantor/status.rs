@@ -5,9 +5,12 @@
 //! granting them while it is isolated from the leader.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
+use super::LocalDecisions;
 use super::message::{DenialKind, GrantorReport};
 use super::{Grantor, GrantorInvariantError};
+use crate::id::SetName;
 use crate::id::{Epoch, FeatureId, PoolId};
 use crate::time::Moment;
 
@@ -51,10 +54,16 @@ pub struct GrantorStatus {
     /// Until when the lease allows the grantor to grant units, on the grantor's own clock.
     pub grant_until: Option<Moment>,
     /// Until when the grantor may grant units with an autonomy if its node is isolated. `None`: it
-    /// may grant none, or has no such units.
+    /// may grant none, or has no such units. [`Moment::NEVER`] for an unlimited autonomy.
     pub grant_isolated_until: Option<Moment>,
     /// Free units with an autonomy.
     pub free_with_autonomy: u64,
+    /// The sets with an autonomy of which the node holds units, and that are open to new callers here.
+    pub autonomous_sets: BTreeSet<SetName>,
+    pub local_decisions: LocalDecisions,
+    /// After a restart: the units that are kept for the calls of the earlier process, and until when.
+    pub unclaimed_units: u64,
+    pub grace_ends_at: Option<Moment>,
     /// Running checkouts.
     pub running: usize,
     /// Clients that hold running checkouts.
@@ -97,7 +106,17 @@ impl GrantorStatus {
 }
 
 impl Grantor {
+    fn autonomous_sets(&self) -> BTreeSet<SetName> {
+        let open = self.balances.iter().filter(|(pool, balance)| {
+            balance.autonomy_ms() > 0 && self.catalog.directory.open_feature_of(*pool).is_some()
+        });
+        open.filter_map(|(pool, _)| Some(self.catalog.spec(pool)?.set.clone())).collect()
+    }
+
     fn grant_isolated_until(&self) -> Option<Moment> {
+        if self.balances.has_unlimited() && !self.lease.is_granting_disabled() {
+            return Some(Moment::NEVER);
+        }
         let max_autonomy_ms = self.balances.max_autonomy_ms();
         if max_autonomy_ms == 0 {
             return None;
@@ -114,6 +133,10 @@ impl Grantor {
             grant_until: self.lease.grant_until(),
             grant_isolated_until: self.grant_isolated_until(),
             free_with_autonomy: self.balances.free_with_autonomy(),
+            autonomous_sets: self.autonomous_sets(),
+            local_decisions: self.catalog.local_decisions().clone(),
+            unclaimed_units: self.balances.unclaimed_units(),
+            grace_ends_at: self.inheritance.grace_ends_at(),
             running: self.checkouts.running_count(),
             clients: self.checkouts.client_count(),
             waiting: self.queue.len() + self.permit_queue.len(),

@@ -26,6 +26,7 @@
 
 pub mod cloud;
 pub mod command;
+mod command_rules;
 mod invariant;
 mod leases;
 mod outcome;
@@ -52,6 +53,9 @@ use leases::receipt_keys::StoredReceiptKeys;
 use leases::recovery::RecoveryState;
 pub use leases::recovery::{ClosedLease, Closure, RECOVERY_LEVEL, RecoveryEdit, RecoveryMode};
 pub use leases::timings_change::TimingsChange;
+pub use leases::unlimited::{
+    AutonomyView, HolderStatus, HolderStep, UNLIMITED_AUTONOMY_MS, UNLIMITED_LEVEL,
+};
 pub use record::days::UsageByDay;
 pub use record::digest::Checkpoint;
 pub use record::divergence::{Divergence, DivergenceDetector};
@@ -73,6 +77,7 @@ pub use sites::failover::{ActivationCause, ActivationEpisode, BackupSetState};
 pub use sites::overrides::OverrideTarget;
 use sites::placement::Placements;
 pub use sites::placement::{AwayPolicy, FailoverMode, HomeSetting, Placement, PlacementError};
+pub use sites::resident::{AutonomyReport, LocalActivation, UnlimitedSet};
 pub use sites::sets::{
     ContractPhase, ExpiryKind, InstalledEntitlement, NotServedReason, SetRecord, SetState, SetTable,
 };
@@ -156,6 +161,8 @@ pub struct Ledger {
     sign_ins: SignInTable,
     #[serde(default, skip_serializing_if = "is_default")]
     tenants: TenantState,
+    #[serde(default, skip_serializing_if = "is_default")]
+    holders: BTreeMap<NodeId, leases::unlimited::HolderRecord>,
 }
 
 /// A node that was admitted to the cluster. A removed node stays in the ledger, so that its id is
@@ -352,6 +359,7 @@ impl Ledger {
             }
             Command::ConfirmStopped { node, epoch } => self.confirm_stopped(*node, *epoch),
             Command::RecordBackup => self.record_backup(),
+            Command::Holder { node, step } => self.apply_holder_step(*node, step)?,
             Command::SetTimings { after, timings } => self.set_timings(*after, *timings)?,
             Command::FinishTimingsChange { change } => self.finish_timings_change(*change),
             Command::Ordered { order, command } => return self.apply_ordered(order, command),

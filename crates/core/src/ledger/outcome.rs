@@ -226,4 +226,6 @@ pub enum CommandRefusal {
     SignIn(SignInRefusal),
     #[error(transparent)]
     Tenants(TenantRefusal),
+    #[error("node {node} may still get a lease: fence or remove it first")]
+    NotFenced { node: NodeId },
 }

@@ -241,6 +241,7 @@ impl AppliedTimes {
             | Command::RecordConfiguration { .. }
             | Command::ConfirmStopped { .. }
             | Command::RecordBackup
+            | Command::Holder { .. }
             | Command::RecordMemberChange { .. }
             | Command::SetTimings { .. }
             | Command::FinishTimingsChange { .. }
@@ -282,6 +283,8 @@ impl AppliedTimes {
             return;
         };
         let AllocationState::Frozen(lease_state) = allocation.state else {
+            // A new lease may have inherited the allocation.
+            self.remove_freeze(id);
             if allocation.bound.is_some() {
                 self.arrivals.insert(allocation.node, now);
             }

@@ -18,7 +18,9 @@ use super::{
     Allocation, AllocationState, CLAIMS_LEVEL, Claim, LeaseRecord, Ledger, NodeRecord, Pool,
     PoolSpec, SetTable, is_default,
 };
+use super::{AutonomyView, UnlimitedSet};
 use crate::entitlement::Date;
+use crate::id::SetName;
 use crate::id::{AllocationId, CheckoutId, ClusterId, Epoch, NodeId, PoolId, SiteName};
 use crate::tenants::{ActivePolicy, CallTag, EvictionFilter, ReservedPart, TENANTS_LEVEL};
 use crate::time::Timings;
@@ -75,6 +77,9 @@ pub struct NodeView {
     /// Whether the ledger has reached [`CLAIMS_LEVEL`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub has_claims: bool,
+    /// `None`: the cluster has no unlimited autonomy.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub autonomy: Option<Box<AutonomyView>>,
 }
 
 /// A live allocation, as its node sees it.
@@ -134,6 +139,8 @@ pub struct Catalog {
     /// Keys that verify receipts only in reports of work.
     #[serde(default, skip_serializing_if = "is_default")]
     pub retired_keys: Vec<[u8; 32]>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub unlimited_sets: BTreeMap<SetName, UnlimitedSet>,
 }
 
 /// Where the units of one pool are.
@@ -193,6 +200,7 @@ impl Ledger {
             live_epochs: self.connected_leases().map(|(node, lease)| (node, lease.epoch)).collect(),
             clock_ms: (self.level >= TENANTS_LEVEL).then_some(self.clock_ms),
             has_claims: self.level >= CLAIMS_LEVEL,
+            autonomy: self.autonomy_view(node, since == 0),
         }
     }
 
@@ -210,6 +218,7 @@ impl Ledger {
             entitled: self.entitlement.is_some(),
             has_contact_lapsed: self.has_contact_lapsed(),
             sets: self.sets.clone(),
+            unlimited_sets: self.unlimited_sets(),
             pools: self.pools.iter().map(|(id, pool)| (*id, pool.spec.clone())).collect(),
             policy: self.policy().clone(),
             reserved_parts: self.reserved_parts().clone(),

@@ -72,6 +72,15 @@ impl ActivePolicy {
         &self.caps
     }
 
+    /// See [`TenantRules::has_soft_caps`].
+    #[must_use]
+    pub fn is_soft_cap(&self, pool: PoolId) -> bool {
+        self.caps
+            .get(&pool)
+            .and_then(|cap| self.rules(cap.tenant))
+            .is_some_and(|rules| rules.has_soft_caps)
+    }
+
     /// The pool whose permits the tenant needs for a feature. `None`: the feature has no cap.
     #[must_use]
     pub fn permit_pool(&self, tenant: TenantId, feature: &FeatureId) -> Option<PoolId> {

@@ -44,6 +44,9 @@ pub struct TenantRules {
     pub reserve_site: Option<SiteName>,
     #[serde(skip_serializing_if = "is_default")]
     pub max_duration_s: Option<u32>,
+    /// Permits that a node can't get, because their holder or the leader is silent, deny no caller.
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_soft_caps: bool,
 }
 
 /// A mistake in a policy, and the tenant that has it.
@@ -107,6 +110,11 @@ impl PolicyFlaw {
 }
 
 impl Policy {
+    #[must_use]
+    pub fn has_soft_caps(&self) -> bool {
+        self.tenants.values().any(|rules| rules.has_soft_caps)
+    }
+
     /// # Errors
     /// The first mistake, in the order of the tenants' names.
     pub fn validate(&self) -> Result<(), PolicyError> {

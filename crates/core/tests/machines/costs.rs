@@ -163,6 +163,7 @@ impl CostWorld {
                 self.answers.push(answer);
                 Duration::ZERO
             }
+            GrantorEffect::SaveRecord(_) => unreachable!("no set has an unlimited autonomy"),
             GrantorEffect::SendRequest(request) => {
                 let key = request.key();
                 let response = self.respond(node, request);

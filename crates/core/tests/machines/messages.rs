@@ -30,6 +30,7 @@ const GOLDEN: &str = include_str!("../golden/messages.txt");
 #[test]
 fn messages_that_open_a_lease_keep_their_bytes() {
     let request = OpenLeaseRequest {
+        has_surrendered: false,
         node: NodeId(1),
         process: ProcessId([2; 16]),
         after: Epoch(3),
@@ -151,6 +152,7 @@ fn full_report() -> GrantorReport {
     let by_feature = |count| [("cpa".parse().unwrap(), count)].into();
     let text = |text: &str| text.parse().unwrap();
     GrantorReport {
+        autonomy: Default::default(),
         pools: [(PoolId(1), PoolUse { in_use: 2, free: 3 })].into_iter().collect(),
         waiting: by_feature(4),
         timings_change: 5,

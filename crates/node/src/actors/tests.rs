@@ -115,6 +115,7 @@ pub(crate) async fn single_member_with_idle_grantor(
         process: ProcessId([1; 16]),
         former_processes: Vec::new(),
         lost_checkout_ttl_ms: None,
+        record_disk: Default::default(),
         record_lease_opened: Arc::new(|_| Box::pin(ready(()))),
     };
     let directory = Arc::new(Mutex::new(InMemoryMetadata(MembershipState::Fresh)));

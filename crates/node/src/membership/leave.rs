@@ -7,6 +7,8 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use leasehold_core::id::{ClusterId, Generation, NodeId};
+use leasehold_core::ledger::HolderStep;
+use leasehold_core::ledger::Ledger;
 use leasehold_core::ledger::MEMBER_RECORDS_LEVEL;
 use leasehold_core::ledger::command::Command;
 use leasehold_core::recovery::hash_generation;
@@ -114,22 +116,14 @@ impl Membership {
             self.record_split_brain(node).await;
         }
         let is_removed = self.is_removed(node);
-        let (stopped_epoch, was_lost) = self.consensus.read(|replica| {
-            let ledger = &replica.ledger;
-            let lease = ledger.node(node).and_then(|record| record.lease.as_ref());
-            // A copy of the node can't speak for the original.
-            let stopped = lease.filter(|lease| {
-                request.stopped_processes.iter().any(|process| *process == lease.process.0[..])
-            });
-            let can_record = is_removed && ledger.level() >= MEMBER_RECORDS_LEVEL;
+        let (confirmations, was_lost) = self.consensus.read(|replica| {
             (
-                stopped.filter(|_| can_record).map(|lease| lease.epoch),
-                ledger.was_declared_lost(node),
+                confirmations_of(&replica.ledger, node, &request),
+                replica.ledger.was_declared_lost(node),
             )
         });
-        if let Some(epoch) = stopped_epoch {
-            let confirmed =
-                commit_with_retry(&self.context, Command::ConfirmStopped { node, epoch }).await?;
+        for command in confirmations.into_iter().filter(|_| is_removed) {
+            let confirmed = commit_with_retry(&self.context, command).await?;
             confirmed.map_err(|refusal| refusal_status(&refusal))?;
         }
         let taken = self.take_journal(node, &request.journal).await;
@@ -175,4 +169,27 @@ impl Membership {
         tracing::info!(%node, "a removed node has handed over its usage");
         Ok(())
     }
+}
+
+/// The commands that free the units of a removed node early.
+fn confirmations_of(ledger: &Ledger, node: NodeId, request: &wire::LeaveRequest) -> Vec<Command> {
+    let lease = ledger.node(node).and_then(|record| record.lease.as_ref());
+    let Some(lease) = lease.filter(|_| ledger.level() >= MEMBER_RECORDS_LEVEL) else {
+        return Vec::new();
+    };
+    let epoch = lease.epoch;
+    let mut commands = Vec::new();
+    // A copy of the node can't speak for the original.
+    let is_holder = request.stopped_processes.iter().any(|process| *process == lease.process.0[..]);
+    if is_holder {
+        commands.push(Command::ConfirmStopped { node, epoch });
+    }
+    // Unlimited units belong to the data directory, which a reboot does not change.
+    if ledger.holds_unlimited(node) && (is_holder || !request.ends_split_brain) {
+        commands.push(Command::Holder {
+            node,
+            step: HolderStep::Surrender { epoch, used: Vec::new() },
+        });
+    }
+    commands
 }

@@ -27,8 +27,12 @@ pub(super) async fn depart(
     };
     let is_damaged = journal.is_none() && !matches!(stored, StoredJournal::Empty);
     let journal = journal.filter(|journal| !journal.is_empty());
-    let departure =
-        if have_actors_stopped { membership.leave(removal, journal.as_ref()).await } else { None };
+    // The cluster frees the unlimited units of a node that leaves, so no restart may find them.
+    let departure = if have_actors_stopped && directory.autonomy_store().close().is_ok() {
+        membership.leave(removal, journal.as_ref()).await
+    } else {
+        None
+    };
     let Some(Departure { may_return, usage_refusal }) = departure else {
         let path = directory.path().display();
         let salvage = journal.map(|_| {

@@ -87,6 +87,8 @@ pub enum StartError {
     Threads(#[source] std::io::Error),
     #[error("the trial licenses can't be installed: {reason}")]
     Trial { reason: String },
+    #[error("the file `autonomy` in the data directory can't be deleted: check the disk")]
+    AutonomyRecord(#[source] std::io::Error),
 }
 
 /// The flags that the operator gives for this one start.

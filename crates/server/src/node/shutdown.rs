@@ -8,6 +8,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use leasehold_actor::{ActorFailure, CancellationToken};
+use leasehold_core::ledger::HolderStep;
 use leasehold_core::ledger::command::Command;
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::config::NodeConfig;
@@ -104,9 +105,26 @@ impl Node {
 /// 3. Transfer Raft leadership, so that no node has to wait for an election.
 async fn prepare_to_stop(Member { grantor, membership, context, .. }: &Member) {
     membership.mark_stopping();
+    announce_stop(context).await;
     give_up_lease(context, grantor.retire().await.unwrap_or_default()).await;
     context.journal.flush().await;
     membership.transfer_leadership().await;
+}
+
+/// Activates the backup sets that serve in place of the units which this node keeps, while it still grants.
+async fn announce_stop(context: &NodeContext) {
+    let node = context.node;
+    let epoch = context.consensus.read(|replica| {
+        replica
+            .ledger
+            .connected_epoch(node)
+            .filter(|_| replica.ledger.would_withhold_when_stopped(node))
+    });
+    if let Some(epoch) = epoch {
+        let command = Command::Holder { node, step: HolderStep::AnnounceStop { epoch } };
+        // Without a quorum, the home of such a set activates it by itself.
+        let _ = tokio::time::timeout(LEASE_CLOSE_TIMEOUT, context.propose(vec![command])).await;
+    }
 }
 
 /// Commits `CloseLease` and the lists of running calls. Without a majority, the lease expires by itself.

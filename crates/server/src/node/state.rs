@@ -19,6 +19,7 @@ use leasehold_core::grantor::GrantorConfig;
 use leasehold_core::id::{Incarnation, NodeId, ProcessId, SiteName};
 use leasehold_core::ledger::command::{Announcement, Provenance};
 use leasehold_core::time::LOST_CHECKOUT_TTL_MS;
+use leasehold_node::actors::grantor::RecordDisk;
 use leasehold_node::actors::grantor::{GrantorIdentity, RecordLeaseOpened};
 use leasehold_node::config::NodeConfig;
 use leasehold_node::member::MemberParts;
@@ -78,6 +79,7 @@ pub(super) async fn open_state(
     // A flag that an earlier start has already applied is ignored.
     let was_moved = options.was_moved && ignored_flag != Some(RecoveryFlag::Moved);
     let provenance = provenance_of(was_restored, was_moved);
+    let record_disk = RecordDisk::open(&directory).map_err(StartError::AutonomyRecord)?;
     let directory = Arc::new(Mutex::new(directory));
     let identity = GrantorIdentity {
         config: GrantorConfig { node, site, max_units_per_client: config.engines.units_max() },
@@ -85,6 +87,7 @@ pub(super) async fn open_state(
         former_processes,
         lost_checkout_ttl_ms,
         record_lease_opened: lease_opened_recorder(&directory),
+        record_disk,
     };
     // The configuration was checked, so the time zone exists.
     let calendar = config.node.calendar().unwrap_or_default();

@@ -96,8 +96,16 @@ impl Setting {
 
 /// The keys that are set, in the order of the manual.
 fn settings(rules: &TenantRules) -> impl Iterator<Item = (&'static str, Setting)> {
-    let TenantRules { clients, default_for, features, cap, reserve, reserve_site, max_duration_s } =
-        rules;
+    let TenantRules {
+        has_soft_caps: _,
+        clients,
+        default_for,
+        features,
+        cap,
+        reserve,
+        reserve_site,
+        max_duration_s,
+    } = rules;
     let max_duration = max_duration_s.map(|seconds| format_duration(u64::from(seconds) * 1_000));
     let settings = [
         ("clients", (!clients.is_empty()).then(|| Setting::list(clients))),

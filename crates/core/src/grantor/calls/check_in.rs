@@ -115,6 +115,7 @@ impl Grantor {
         {
             return Err(reason);
         }
+        self.claim_inherited(now, &receipt);
         let checkout = self.checkouts.get(receipt.checkout);
         let ends_checkout =
             checkout.is_some_and(|checkout| checkout.state == CheckoutState::Running);
@@ -134,7 +135,12 @@ impl Grantor {
     /// checkout is not moving to this node.
     fn are_units_frozen(&self, receipt: &Receipt) -> bool {
         let is_moving = self.moves.get(receipt.checkout).is_some();
-        !is_moving && !self.moves.may_have_live_lease(SourceNode::from_receipt(receipt))
+        // Without a leader, the other node's lease would seem live for ever.
+        let is_out_of_reach = self.catalog.local_decisions().is_on_its_own
+            && self.catalog.are_unlimited(&receipt.lines);
+        !is_moving
+            && (is_out_of_reach
+                || !self.moves.may_have_live_lease(SourceNode::from_receipt(receipt)))
     }
 
     /// Handles a grant that did not reach its client, because the client was gone. If no other

@@ -34,6 +34,9 @@ pub(crate) const EXPIRY_BUCKET_MS: u64 = 64;
 /// follows at once.
 const MAX_EXPIRY_CHECKS_PER_TICK: usize = 1_024;
 
+/// Each process has 2⁴⁴ checkout ids: enough for five years of 100,000 a second.
+const GENERATION_SHIFT: u32 = 44;
+
 // With one line, a checkout's record needs no heap allocation.
 const _: () = assert!(size_of::<Checkout>() <= 112, "a million checkouts must fit into 200 MB");
 
@@ -255,6 +258,17 @@ impl CheckoutTable {
                 }
             }
         });
+    }
+
+    /// Skips the ids that earlier processes may have used in the same epoch.
+    pub(crate) fn begin_generation(&mut self, generation: u64) {
+        self.granted_count = generation << GENERATION_SHIFT;
+    }
+
+    /// Whether this process has granted the checkout in `epoch`.
+    pub(crate) fn has_granted(&self, epoch: Epoch, id: CheckoutId) -> bool {
+        let first = self.granted_count >> GENERATION_SHIFT << GENERATION_SHIFT;
+        (CheckoutId::new(epoch, first)..=CheckoutId::new(epoch, self.granted_count)).contains(&id)
     }
 
     /// The id of the next checkout that this node grants under the lease `epoch`.

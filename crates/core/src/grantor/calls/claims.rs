@@ -19,7 +19,7 @@ use crate::units::Units;
 const LINES_PER_LIST: usize = 2_048;
 
 /// More lines than these would not be committed before the node has to stop.
-const LISTED_LINES_MAX: usize = 32 * LINES_PER_LIST;
+pub(crate) const LISTED_LINES_MAX: usize = 32 * LINES_PER_LIST;
 
 /// An engine can repeat a check-in at will, so the actions that wait for the ledger need a limit.
 /// Beyond it, the units of ended calls stay frozen for the usual time.
@@ -55,10 +55,11 @@ impl Grantor {
     pub(crate) fn is_reclaimed_in_error(&self, presented: &Receipt, lines: &[ReceiptLine]) -> bool {
         let is_named =
             |id: &AllocationId| presented.lines.iter().any(|line| line.allocation == *id);
-        lines.iter().any(|line| {
-            let sources = self.balances.doubtful_sources(line.allocation);
-            !sources.is_empty() && !is_named(&line.allocation) && !sources.iter().any(is_named)
-        })
+        self.is_claimed_in_error(presented, lines)
+            || lines.iter().any(|line| {
+                let sources = self.balances.doubtful_sources(line.allocation);
+                !sources.is_empty() && !is_named(&line.allocation) && !sources.iter().any(is_named)
+            })
     }
 
     /// Whether the permits that came with this checkout may be those of another call.

@@ -30,10 +30,12 @@ use crate::grantor::queue::wait_queue::{Waiter, WaiterKind, total_units};
 use crate::grantor::tenants::reserved_parts::{PoolReach, PoolScope};
 use crate::grantor::{Bearer, EngineSlot, Grantor};
 use crate::id::{ClientId, RequestId, TenantId};
+use crate::ledger::UNLIMITED_AUTONOMY_MS;
 use crate::limits::{
     CHECKOUTS_MAX, FEATURES_PER_CHECKOUT_MAX, UNITS_PER_LINE_MAX, WAIT_MS_MAX,
     WAITING_RETRIES_PER_REQUEST_MAX,
 };
+use crate::receipt::ReceiptLine;
 use crate::receipt::{Receipt, ReceiptError};
 use crate::tenants::{CallTag, PolicyRule};
 use crate::time::{Moment, Now};
@@ -83,16 +85,7 @@ impl Grantor {
     ) -> Result<(), Denial> {
         validate_item(item)?;
         let right = self.granting_right(now);
-        // If the steady (monotonic) clock stood still, as in a paused VM, the grantor can't tell
-        // how much of a checkout's lifetime is left. So it can't even repeat an earlier grant. So
-        // after such a pause, two cases get `CutOff`: a retry of a granted request, and any request
-        // while the grantor has no right to grant. Other requests continue below.
-        let was_granted = self.checkouts.by_request(item.request).is_some();
-        if self.has_unconfirmed_pause(now)
-            && (was_granted || matches!(right, GrantingRight::Denied(_)))
-        {
-            return Err(DenialKind::CutOff.into());
-        }
+        self.require_steady_clock(now, right, item.request)?;
         let content = (&item.lines, item.engine_build, &item.tenant);
         let content_hash = (FixedState::default().hash_one(content) >> 32) as u32;
         if self.handle_duplicate_request(item.request, content_hash, ticket)? {
@@ -125,6 +118,11 @@ impl Grantor {
             self.answer(ticket, answer);
             return Ok(());
         }
+        if !has_permits && let Some(lines) = self.take_backup_without_permits(now, item, tenant)? {
+            let answer = self.grant(now, origin, lines, 0);
+            self.answer(ticket, answer);
+            return Ok(());
+        }
         if is_isolated {
             // An isolated grantor queues no requests, because other sites may have free units now.
             return Err(DenialKind::CutOff.into());
@@ -139,6 +137,29 @@ impl Grantor {
         if item.wait_ms > 0 && self.waiter_of(item.request).is_some() {
             self.activity
                 .push(now.steady, Activity::Waiting { request: item.request.into(), wait_ms });
+        }
+        Ok(())
+    }
+
+    /// If the steady (monotonic) clock stood still, as in a paused VM, the grantor can't tell how much of a checkout's
+    /// lifetime is left. So it can't even repeat an earlier grant, unless no other clock ever frees its units.
+    fn require_steady_clock(
+        &mut self,
+        now: Now,
+        right: GrantingRight,
+        request: RequestId,
+    ) -> Result<(), Denial> {
+        let is_timed = |line: &ReceiptLine| {
+            self.balances.autonomy_of(line.allocation) != Some(UNLIMITED_AUTONOMY_MS)
+        };
+        let was_granted = self
+            .checkouts
+            .by_request(request)
+            .is_some_and(|checkout| checkout.lines.iter().any(is_timed));
+        if self.has_unconfirmed_pause(now)
+            && (was_granted || matches!(right, GrantingRight::Denied(_)))
+        {
+            return Err(DenialKind::CutOff.into());
         }
         Ok(())
     }
@@ -239,7 +260,11 @@ impl Grantor {
         ticket: ResponseTicket,
     ) -> Waiter {
         // Even a no-wait request waits briefly, so that the leader can supply free units.
-        let wait_ms = item.wait_ms.clamp(NO_WAIT_TIMEOUT_MS, WAIT_MS_MAX).min(self.max_wait_ms());
+        // No request waits here for long while another site has backup units for it.
+        let is_referred =
+            item.lines.iter().any(|line| self.catalog.directory.is_referred(&line.feature));
+        let wanted_ms = if is_referred { 0 } else { item.wait_ms };
+        let wait_ms = wanted_ms.clamp(NO_WAIT_TIMEOUT_MS, WAIT_MS_MAX).min(self.max_wait_ms());
         Waiter {
             kind: WaiterKind::NewCheckout(origin),
             lines: item.lines.clone(),
@@ -365,6 +390,10 @@ impl Grantor {
         if let GrantingRight::Denied(reason) = right {
             return Err(reason);
         }
+        if self.claim_inherited(now, &receipt) {
+            let uncounted_ms = renewal.usage.uncounted_ms.min(renewal.age_ms);
+            self.meter.time_before_move.insert(receipt.checkout, uncounted_ms);
+        }
         let Some(checkout) = self.checkouts.get(receipt.checkout) else {
             return self.renew_unknown(now, receipt, renewal, ticket);
         };
@@ -473,7 +502,7 @@ impl Grantor {
         engine: EngineSlot,
     ) -> GrantorResponse {
         self.counters.renewed += 1;
-        let epoch = self.lease.epoch();
+        let epoch = self.receipt_epoch();
         let node = self.config.node;
         let mut renewed_at = now.steady;
         let mut reissue = None;
@@ -493,7 +522,7 @@ impl Grantor {
             let is_up_to_date = uses_newest_key
                 && presented.node == node
                 && presented.tag == checkout.origin.tag
-                && Some(presented.epoch) == epoch
+                && presented.epoch == epoch
                 && presented.lines[..] == checkout.lines[..];
             if !is_up_to_date {
                 reissue = Some((checkout.issued_at, checkout.origin, checkout.lines.clone()));

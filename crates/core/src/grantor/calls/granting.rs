@@ -142,11 +142,12 @@ impl Grantor {
     ) -> GrantorResponse {
         origin.tag = self.complete_tag(now.steady, origin.client, origin.tag);
         self.counters.granted += 1;
-        let id = self.checkouts.next_id(self.lease.epoch().unwrap_or_default());
+        let id = self.checkouts.next_id(self.receipt_epoch());
         let receipt = self.seal_receipt(id, now.steady, &origin, &lines);
         self.count_grant(origin.tag.tenant, &lines);
         self.activity.record_grant(now.steady, origin.request.into(), id);
-        self.record_checkout(now, id, origin, lines, CheckoutUsage::InUse, waited_ms);
+        self.record_checkout(now, id, origin, lines.clone(), CheckoutUsage::InUse, waited_ms);
+        self.review_missing_permits(now.steady, origin.tag.tenant, &lines);
         GrantorResponse::Granted { receipt, lifetime: self.catalog.lifetime_from(now.steady) }
     }
 
@@ -202,6 +203,7 @@ impl Grantor {
         for line in lines.iter() {
             self.release_line(now, line);
         }
+        self.revoke_claim(id, &lines);
     }
 
     /// Releases the units of a line that no engine uses any longer. They normally become free here.

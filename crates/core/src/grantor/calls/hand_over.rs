@@ -102,6 +102,7 @@ impl Grantor {
     ) -> Option<HandOverOutcome> {
         let id = receipt.checkout;
         self.resume_on_superseded_lines(now, &receipt);
+        self.claim_inherited(now, &receipt);
         // A checkout that is not in the table has certainly ended only if this node granted it
         // under the current lease and has not handed it over (`has_ended_here`).
         if self.checkouts.get(id).is_none() && !self.has_ended_here(&receipt) {
@@ -114,7 +115,7 @@ impl Grantor {
             .checkouts
             .get(id)
             .is_some_and(|checkout| self.is_reclaimed_in_error(&receipt, &checkout.lines));
-        if is_in_doubt || self.reclaim_frozen_lines(id) {
+        if is_in_doubt || self.inheritance.is_unproven(id) || self.reclaim_frozen_lines(id) {
             return Some(HandOverOutcome::NotNow);
         }
         let Some(checkout) = self.checkouts.get_mut(id) else {
@@ -267,6 +268,10 @@ impl ExpiringCheckoutSet {
     /// When a checkout may be forgotten. `None`: it is not remembered.
     pub(crate) fn expires_at(&self, id: CheckoutId) -> Option<Moment> {
         self.expires_at.get(&id).copied()
+    }
+
+    pub(crate) fn unexpired(&self, now: Moment) -> impl Iterator<Item = CheckoutId> {
+        self.expires_at.iter().filter(move |(_, at)| now < **at).map(|(id, _)| *id)
     }
 
     /// Removes and returns up to `limit` expired checkouts.

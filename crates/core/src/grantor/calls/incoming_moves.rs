@@ -517,6 +517,10 @@ impl Grantor {
                 // A receipt from before a switch of pools leads here, although the call has moved on.
                 if self.outgoing_moves.departed.contains(*id) && !self.has_pending_checkin(*id) {
                     self.abort_move(*id, &DenialKind::NotReady.into());
+                } else if now.steady < self.inheritance.unsettled_until
+                    && !self.has_pending_checkin(*id)
+                {
+                    self.start_substitution(*id, None);
                 } else {
                     self.finish_move_as_ended(now, *id);
                 }

@@ -4,7 +4,7 @@
 pub(super) mod check_in;
 pub(super) mod checkout_moves;
 pub(super) mod checkout_table;
-mod claims;
+pub(super) mod claims;
 pub(super) mod engine_requests;
 pub(super) mod granting;
 pub(super) mod hand_over;

@@ -70,6 +70,10 @@ impl Grantor {
         let Some(checkout_move) = self.moves.get(id) else { return };
         let is_withheld = self.moves.withheld.expires_at(id).is_some_and(|at| now.steady < at)
             && checkout_move.receipt.lines.iter().all(|line| self.catalog.has_autonomy(line.pool));
+        // No new leader would free unlimited units.
+        let is_withheld = is_withheld
+            || (self.catalog.are_unlimited(&checkout_move.receipt.lines)
+                && !self.lease.has_leader(now.steady, self.catalog.timings()));
         if !is_withheld || checkout_move.has_call_ended || self.outgoing_moves.departed.contains(id)
         {
             return;
@@ -97,10 +101,11 @@ impl Grantor {
         if self.moves.get(id).is_some_and(|checkout_move| checkout_move.has_call_ended) {
             return self.abort_move(id, &DenialKind::ReceiptExpired.into());
         }
-        if self.outgoing_moves.departed.contains(id) {
+        if self.outgoing_moves.departed.contains(id) && self.autonomy.isolation.is_none() {
             // The checkout ran here on some allocation A, and recently moved to node X. So the
             // ledger redirects this checkout from A to X. The substitute units might come from A
             // again, and the ledger would then wrongly redirect the new receipt to X, too.
+            // That could only cost the call, so a node takes the risk if X may be dead and no leader can help.
             self.abort_move(id, &DenialKind::NotReady.into());
             return;
         }

@@ -10,11 +10,15 @@
 use std::collections::BTreeMap;
 
 use crate::entitlement::{Date, SetKind};
+use crate::grantor::LocalDecisions;
 use crate::grantor::message::CheckoutLifetime;
 use crate::grantor::units::pool_directory::PoolDirectory;
+use crate::id::SetName;
 use crate::id::{ClusterId, FeatureId, PoolId, SiteName};
 use crate::ledger::{Catalog, PoolSpec};
+use crate::ledger::{ContractPhase, SetRecord};
 use crate::receipt::ReceiptKeyring;
+use crate::receipt::ReceiptLine;
 use crate::tenants::{ActivePolicy, EvictionFilter, ReservedPart};
 use crate::time::{Moment, Timings};
 
@@ -23,6 +27,7 @@ pub(crate) struct CatalogCache {
     catalog: Catalog,
     /// Which pools serve this node's site, derived from the catalog.
     pub(crate) directory: PoolDirectory,
+    local_decisions: LocalDecisions,
     pub(crate) receipt_keys: ReceiptKeyring,
     pub(crate) retired_keys: ReceiptKeyring,
     /// The longest timings that nodes or engines may still rely on. `None`: the current timings are
@@ -38,9 +43,56 @@ impl CatalogCache {
         debug_assert!(catalog.version > self.catalog.version, "a catalog never goes back");
         self.receipt_keys.update(catalog.cluster, &catalog.receipt_keys, now);
         self.retired_keys.update(catalog.cluster, &catalog.retired_keys, now);
-        self.directory = PoolDirectory::new(&catalog, site);
+
         self.apply_promised(catalog.version, catalog.wait_timings);
         self.catalog = catalog;
+        self.rebuild_directory(site);
+    }
+
+    /// Returns whether anything has changed.
+    pub(crate) fn decide_locally(&mut self, decisions: LocalDecisions, site: &SiteName) -> bool {
+        let has_changed = decisions != self.local_decisions;
+        if has_changed {
+            self.local_decisions = decisions;
+            self.rebuild_directory(site);
+        }
+        has_changed
+    }
+
+    pub(crate) fn local_decisions(&self) -> &LocalDecisions {
+        &self.local_decisions
+    }
+
+    fn rebuild_directory(&mut self, site: &SiteName) {
+        self.directory = if self.local_decisions == LocalDecisions::default() {
+            PoolDirectory::new(&self.catalog, site)
+        } else {
+            PoolDirectory::new(&self.local_decisions.applied_to(self.catalog.clone()), site)
+        };
+    }
+
+    pub(crate) fn has_unlimited_sets(&self) -> bool {
+        !self.catalog.unlimited_sets.is_empty()
+    }
+
+    /// The pool's set and its delay, if an isolated node may activate it today.
+    pub(crate) fn local_activation_delay(&self, pool: PoolId) -> Option<(&SetName, u64)> {
+        let (name, set) = self.catalog.unlimited_sets.get_key_value(&self.spec(pool)?.set)?;
+        let is_running = match self.set_of(pool)?.contract {
+            ContractPhase::NotStarted => self.local_decisions.today >= Some(set.starts),
+            ContractPhase::Running => true,
+            ContractPhase::Ended => false,
+        };
+        is_running.then_some((name, set.activate_after_ms?))
+    }
+
+    pub(crate) fn set_of(&self, pool: PoolId) -> Option<&SetRecord> {
+        self.catalog.sets.get(&self.spec(pool)?.set)
+    }
+
+    /// Whether all these lines are of sets with an unlimited autonomy.
+    pub(crate) fn are_unlimited(&self, lines: &[ReceiptLine]) -> bool {
+        lines.iter().all(|line| self.set_of(line.pool).is_some_and(SetRecord::is_unlimited))
     }
 
     /// The catalog's version. 0: no catalog is known yet.
@@ -103,14 +155,12 @@ impl CatalogCache {
 
     /// The end of maintenance of the pool's license set. Engines built later may not use the set.
     pub(crate) fn maintenance_until(&self, pool: PoolId) -> Option<Date> {
-        let set = &self.spec(pool)?.set;
-        Some(self.catalog.sets.get(set)?.maintenance_until)
+        Some(self.set_of(pool)?.maintenance_until)
     }
 
     /// Whether the home site of the pool's license set may grant it during a partition.
     pub(crate) fn has_autonomy(&self, pool: PoolId) -> bool {
-        let set = self.spec(pool).and_then(|spec| self.catalog.sets.get(&spec.set));
-        set.is_some_and(|set| set.autonomy_ms > 0)
+        self.set_of(pool).is_some_and(|set| set.autonomy_ms > 0)
     }
 
     /// The key under which a pool's usage is billed: its feature, and production or backup.

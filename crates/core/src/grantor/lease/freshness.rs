@@ -32,9 +32,14 @@ impl Grantor {
 
     /// Softens a denial that is based on the leader's response to a request for units, if a newer
     /// catalog exists. The grantor has asked only for the license sets that it knows, and the newer
-    /// catalog may have others.
+    /// catalog may have others. A shortage is not final either if another site's backup set is active.
     pub(crate) fn soften_allocation_denial(&self, denial: Denial) -> Denial {
         let may_be_stale = self.catalog.is_outdated() && !denial.reason.is_node_specific();
-        if may_be_stale { DenialKind::NotReady.into() } else { denial }
+        let is_referred = denial.reason == DenialKind::Exhausted
+            && denial
+                .feature
+                .as_ref()
+                .is_some_and(|feature| self.catalog.directory.is_referred(feature));
+        if may_be_stale || is_referred { DenialKind::NotReady.into() } else { denial }
     }
 }

@@ -11,6 +11,7 @@
 use crate::grantor::Grantor;
 use crate::grantor::message::DenialKind;
 use crate::id::AllocationId;
+use crate::ledger::UNLIMITED_AUTONOMY_MS;
 use crate::time::Now;
 
 /// Which units a grantor may grant at a given moment.
@@ -42,21 +43,21 @@ impl Grantor {
     pub fn would_grant_from(&self, now: Now, allocation: AllocationId) -> bool {
         let Some(autonomy_ms) = self.balances.autonomy_of(allocation) else { return false };
         let silent_ms = self.lease.local.clone().silent_ms(now, self.catalog.timings());
-        let may_grant_isolated = || {
-            silent_ms.is_some_and(|silent_ms| {
-                self.may_grant(GrantingRight::Isolated { silent_ms }, autonomy_ms)
-            })
-        };
-        self.would_grant(now) || (!self.lease.is_granting_disabled() && may_grant_isolated())
+        let isolated = GrantingRight::Isolated { silent_ms: silent_ms.unwrap_or(u64::MAX) };
+        self.would_grant(now)
+            || (!self.lease.is_granting_disabled() && self.may_grant(isolated, autonomy_ms))
     }
 
     /// Which units the grantor may grant now.
     pub(crate) fn granting_right(&mut self, now: Now) -> GrantingRight {
+        if self.is_record_behind() {
+            return GrantingRight::Denied(DenialKind::NotReady);
+        }
         let Some(reason) = self.not_granting_reason(now) else { return GrantingRight::Leased };
         let silent_ms = self.lease.local.silent_ms(now, self.catalog.timings());
         // Without a valid lease, only units with an autonomy may be granted. The autonomy starts at
-        // the last acknowledged heartbeat, so a lease without one has no autonomy.
-        let Some(silent_ms) = silent_ms else { return GrantingRight::Denied(reason) };
+        // the last acknowledged heartbeat, so without one, only an unlimited autonomy lasts.
+        let silent_ms = silent_ms.unwrap_or(u64::MAX);
         if self.lease.is_granting_disabled() {
             return GrantingRight::Denied(reason);
         }
@@ -70,7 +71,8 @@ impl Grantor {
         match right {
             GrantingRight::Leased => true,
             GrantingRight::Isolated { silent_ms } => {
-                silent_ms < self.catalog.timings().isolated_grant_window_ms(autonomy_ms)
+                autonomy_ms == UNLIMITED_AUTONOMY_MS
+                    || silent_ms < self.catalog.timings().isolated_grant_window_ms(autonomy_ms)
             }
             GrantingRight::Denied(_) => false,
         }

@@ -18,6 +18,7 @@ use crate::grantor::message::{
 };
 use crate::grantor::units::operation_queue::{INITIAL_RESEND_TIMEOUT_MS, RETRY_DELAY_MS};
 use crate::id::Epoch;
+use crate::ledger::HolderStep;
 use crate::ledger::NodeView;
 use crate::ledger::command::Command;
 use crate::time::{Moment, Now, Timings};
@@ -53,6 +54,8 @@ pub(crate) struct LeaseRenewer {
     has_unreported_drop: bool,
     /// This node's ledger is known to differ from the others'.
     pub(crate) is_diverged: bool,
+    /// The opposite of [`LeaseRenewer::has_leader`] at the last tick.
+    pub(crate) is_leader_silent: bool,
     /// How many times in a row the leader refused a lease because another process of this node has
     /// one.
     open_refusals: u32,
@@ -236,6 +239,9 @@ impl LeaseRenewer {
     fn apply_view(&mut self, now: Moment, view: &NodeView) {
         self.observe_epoch(view.newest_epoch);
         self.is_fenced = view.fenced;
+        // Only this node can free its unlimited units, and an earlier process may have failed to say so.
+        self.has_unreported_drop |=
+            view.fenced && view.autonomy.as_ref().is_some_and(|autonomy| autonomy.holds_units);
         if self.open_refusals > 0 && !view.live && view.newest_epoch == self.newest_epoch {
             // The lease of the other process has ended, so this process can ask at once.
             self.open_refusals = 0;
@@ -272,6 +278,10 @@ impl Grantor {
             OpenLeaseOutcome::HeldByOtherProcess => {
                 self.lease.back_off_for_other_process(now.steady)
             }
+            OpenLeaseOutcome::Clone => {
+                self.on_lease_ended(now);
+                self.lease.back_off_for_other_process(now.steady);
+            }
         }
         self.on_tick(now);
     }
@@ -282,6 +292,7 @@ impl Grantor {
     pub(crate) fn on_lease_ended(&mut self, now: Now) {
         self.lease.close(now.steady);
         self.balances.clear();
+        self.inheritance.clear();
         self.permits = Default::default();
         self.tenants_in_use = Default::default();
         self.activity.drop_calls(now.steady);
@@ -308,11 +319,12 @@ impl Grantor {
             self.abort_move(id, &DenialKind::NotReady.into());
         }
         self.moves.reset_for_new_epoch();
+        self.save_record(now.steady);
     }
 
     /// Stops granting and renewing for good. Engines present their receipts at other nodes. Returns
     /// the commands for the ledger: `CloseLease`, and then the lists of running calls. There are none
-    /// without a lease.
+    /// without a lease. They must wait for [`Grantor::is_record_saved`].
     pub fn retire(&mut self, now: Now) -> Vec<Command> {
         self.drain(now);
         let node = self.config.node;
@@ -321,8 +333,16 @@ impl Grantor {
         used.extend(self.permits_in_use());
         used.extend(self.moved_calls_under_caps());
         let mut commands = Vec::new();
+        let surrenders = self.should_surrender(now.steady);
+        if !surrenders {
+            self.record_planned_stop(now.steady);
+        }
         if let Some(epoch) = self.lease.epoch() {
-            commands.push(Command::CloseLease { node, epoch, used });
+            commands.push(if surrenders {
+                Command::Holder { node, step: HolderStep::Surrender { epoch, used } }
+            } else {
+                Command::CloseLease { node, epoch, used }
+            });
             commands.extend(self.list_calls(epoch));
         }
         self.lease.is_retired = true;
@@ -395,13 +415,11 @@ impl Grantor {
         if let Some((epoch, seq, last_answered_seq)) = self.lease.local.record_sent(now, &timings) {
             let since = self.lease.synced_version;
             let report = Box::new(report);
-            self.send_peer_request(PeerRequest::Heartbeat {
-                epoch,
-                seq,
-                last_answered_seq,
-                since,
-                report,
-            });
+            self.autonomy.on_heartbeat_sent(epoch, seq);
+            self.send_to_leader(
+                now.steady,
+                PeerRequest::Heartbeat { epoch, seq, last_answered_seq, since, report },
+            );
         }
     }
 
@@ -419,6 +437,10 @@ impl Grantor {
         match response {
             Some(response) if response.live => {
                 self.lease.local.record_response(seq);
+                if response.is_renewed {
+                    self.autonomy
+                        .on_heartbeat_committed((epoch, seq), response.view.catalog_version);
+                }
                 if let Some(sent_at) = self.lease.local.sent_at(seq) {
                     self.operations.on_leader_answered(now.steady, sent_at);
                     self.forget_scarcity_of_tenants();
@@ -463,7 +485,10 @@ impl Grantor {
         }
         self.has_claims |= view.has_claims;
         self.lease.apply_view(now.steady, view);
-        let Some(epoch) = self.lease.epoch() else { return };
+        self.autonomy.apply_view(now.steady, view);
+        let Some(epoch) = self.lease.epoch() else {
+            return self.apply_view_without_lease(now, view);
+        };
         if view.newest_epoch != epoch || !view.live {
             // A view from before this epoch was opened says nothing about the epoch.
             if view.newest_epoch >= epoch {
@@ -485,6 +510,9 @@ impl Grantor {
             // The view lists only changes after a version that this grantor has not reached.
             return;
         }
+        if self.lease.synced_version == 0 && !self.inherit_with_lease(now, epoch, view) {
+            return self.on_lease_ended(now);
+        }
         self.lease.newest_view_version = view.version;
         self.lease.synced_version = view.version;
         let moved_here = self.balances.apply_view(now.steady, view, self.operations.is_idle());
@@ -493,6 +521,9 @@ impl Grantor {
             self.on_units_arrived(now, checkout, tag, lines);
         }
         self.moves.apply_live_epochs(&view.live_epochs);
+        if view.autonomy.is_some() && view.allocations.iter().any(|held| !held.pool.is_permits()) {
+            self.save_record(now.steady);
+        }
         self.serve_queue(now);
         self.send_next_operation(now);
     }

@@ -353,7 +353,11 @@ impl Grantor {
         let is_reserved = !foreign.is_empty()
             && denial.idle_units() >= line.units
             && self.operations.is_scarce(&usable);
-        Denial { rule: is_reserved.then_some(PolicyRule::ReservedForOthers), ..denial }
+        Denial {
+            rule: is_reserved.then_some(PolicyRule::ReservedForOthers),
+            is_by_failure: denial.is_by_failure || self.is_waiting_for_claims(),
+            ..denial
+        }
     }
 
     /// The denial for a request that has timed out although units may exist. They are still on

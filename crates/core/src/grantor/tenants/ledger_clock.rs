@@ -24,6 +24,11 @@ impl LedgerClock {
         u64::from(tag.started_s) * 1_000 <= self.reported_ms
     }
 
+    /// Sets the estimate of a process that has not reached a leader yet, unless it has one.
+    pub(crate) fn guess(&mut self, now: Moment, clock_ms: u64) {
+        self.anchor.get_or_insert((clock_ms, now));
+    }
+
     /// The ledger's clock showed `clock_ms` at some time since `asked_at`. The estimate changes only
     /// as far as that contradicts it, so a slow response does no harm.
     pub(crate) fn correct(&mut self, now: Moment, asked_at: Moment, clock_ms: u64) {

@@ -5,10 +5,12 @@
 //! |---|---|
 //! | `permits` | how many permits of each cap are free, and which to overdraw or return |
 //! | `permit_queue`, `permit_waiting` | which request gets the next permit, and which is denied |
+//! | `local_caps` | when a call needs no permits |
 //! | `reserved_parts` | which reserved and shared units a checkout may take |
 //! | `ledger_clock` | how old a call is |
 
 pub(super) mod ledger_clock;
+mod local_caps;
 pub(super) mod permit_queue;
 mod permit_waiting;
 pub(super) mod permits;
@@ -140,7 +142,7 @@ impl Grantor {
         }
         let max_ms = u64::from(self.catalog.policy().rules(tag.tenant)?.max_duration_s?) * 1_000;
         let age_ms = tag.age_ms(self.ledger_clock.read(now)?)?;
-        let is_dated_here = self.lease.epoch() == Some(id.epoch());
+        let is_dated_here = self.checkouts.has_granted(self.receipt_epoch(), id);
         let is_certain = is_dated_here || self.ledger_clock.can_tell_age(tag);
         (age_ms > max_ms && is_certain).then_some(PolicyRule::TooOld)
     }

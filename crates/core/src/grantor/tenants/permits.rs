@@ -152,12 +152,16 @@ impl Grantor {
         lines: &[FeatureUnits],
     ) -> bool {
         let mut needs = self.permit_needs(tenant, lines).into_iter();
-        needs.all(|(pool, units)| {
-            self.may_use_permits(right, pool) && self.unused_permits(pool) >= units
+        needs.all(|(pool, units)| match self.room_under_soft_cap(right, pool) {
+            Some(room) => room >= units,
+            None => self.may_use_permits(right, pool) && self.unused_permits(pool) >= units,
         })
     }
 
     pub(super) fn grantable_permits(&self, right: GrantingRight, pool: PoolId) -> u64 {
+        if let Some(room) = self.room_under_soft_cap(right, pool) {
+            return self.without_awaited(pool, room);
+        }
         if !self.may_use_permits(right, pool) {
             return 0;
         }
@@ -174,9 +178,14 @@ impl Grantor {
 
     /// 0 if the catalog does not have the cap, because then it is unknown which calls count.
     pub(crate) fn free_permits(&self, pool: PoolId) -> u64 {
+        self.without_awaited(pool, self.unused_permits(pool))
+    }
+
+    /// Subtracts the permits of requests that wait for licenses.
+    fn without_awaited(&self, pool: PoolId, permits: u64) -> u64 {
         let Some(cap) = self.catalog.policy().caps().get(&pool) else { return 0 };
         let awaited = self.queue.units_awaited_for(cap.tenant, &cap.features);
-        self.unused_permits(pool).saturating_sub(awaited)
+        permits.saturating_sub(awaited)
     }
 
     fn unused_permits(&self, pool: PoolId) -> u64 {
@@ -188,7 +197,7 @@ impl Grantor {
     }
 
     /// The units of this node's checkouts that count toward a cap. In doubt, a unit counts.
-    fn units_under_cap(&self, pool: PoolId) -> u64 {
+    pub(super) fn units_under_cap(&self, pool: PoolId) -> u64 {
         let Some(cap) = self.catalog.policy().caps().get(&pool) else { return 0 };
         let counts = |licenses: PoolId| {
             self.catalog.spec(licenses).is_none_or(|spec| cap.features.matches(&spec.feature))

@@ -18,6 +18,7 @@ use crate::grantor::lease::granting_right::GrantingRight;
 use crate::grantor::message::FeatureUnits;
 use crate::grantor::queue::wait_queue::Waiter;
 use crate::id::{FeatureId, PoolId, TenantId};
+use crate::ledger::SetRecord;
 use crate::time::Now;
 use crate::units::Units;
 
@@ -39,6 +40,8 @@ pub(crate) enum PoolReach {
     OwnAndShared,
     /// Also the parts of other tenants, if the rest is scarce.
     Borrowing,
+    /// Only the units of resident backup sets.
+    ResidentBackup,
 }
 
 /// Most features have few pools, so the list stays on the stack.
@@ -111,6 +114,11 @@ impl Grantor {
         if scope.reach == PoolReach::Borrowing && is_scarce(&pools) {
             let parts = self.open_parts(feature, scope.engine_build);
             pools.extend(parts.filter(|(_, owner)| *owner != scope.tenant).map(|(part, _)| part));
+        }
+        if scope.reach == PoolReach::ResidentBackup {
+            pools.retain(|pool| {
+                self.catalog.set_of(*pool).is_some_and(SetRecord::is_resident_backup)
+            });
         }
         pools
     }

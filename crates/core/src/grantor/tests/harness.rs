@@ -284,6 +284,7 @@ impl GrantorFixture {
                     {
                         self.run_allocator_request(&request);
                     }
+                    GrantorEffect::SaveRecord(_) => self.grantor.on_record_saved(self.now),
                     GrantorEffect::SendRequest(request) => self.unanswered.push(request),
                 }
             }
@@ -301,6 +302,7 @@ impl GrantorFixture {
                     process: process(1),
                     after: *after,
                     ended_processes: Vec::new(),
+                    has_surrendered: self.grantor.has_surrendered(),
                 };
                 self.allocator.handle_open(now, &self.replica, open, 1);
             }

@@ -279,6 +279,8 @@ impl Grantor {
             let idle = match balance {
                 _ if !is_return_due => 0,
                 _ if pool.is_part() && open_feature.is_some() => self.idle_units_of_part(pool),
+                // The pool may open while this node is isolated.
+                None if pool_balance.is_unlimited() && !self.lease.is_diverged => 0,
                 // All free units go back, because the pool is closed here or this node's replica of
                 // the ledger has diverged.
                 None => free,

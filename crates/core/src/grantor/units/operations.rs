@@ -107,7 +107,7 @@ impl Grantor {
         let synced_version = self.lease.synced_version;
         if !self.operations.is_idle() {
             if let Some(operation) = self.operations.resend_if_due(now.steady, synced_version) {
-                self.send_peer_request(PeerRequest::Operate(operation));
+                self.send_to_leader(now.steady, PeerRequest::Operate(operation));
             }
             return;
         }
@@ -131,7 +131,7 @@ impl Grantor {
         for id in reported_waiters {
             self.queue.mark_reported(id, seq);
         }
-        self.send_peer_request(PeerRequest::Operate(operation));
+        self.send_to_leader(now.steady, PeerRequest::Operate(operation));
     }
 
     /// The actions of the next operation. Actions that engines or other nodes wait for come before
@@ -376,12 +376,13 @@ impl Grantor {
             overrun_ms: self.counters.pool_overrun_ms.clone(),
             clock: self.wall_clock.reading(),
             policy: self.policy_report(),
+            autonomy: self.autonomy_report(),
             ..GrantorReport::default()
         };
         let mut pools: BTreeMap<PoolId, PoolUse> = BTreeMap::new();
         for (pool, balance) in self.balances.iter() {
             let pool_use = pools.entry(pool.whole()).or_default();
-            pool_use.in_use += balance.in_use();
+            pool_use.in_use += balance.in_use() + balance.unclaimed();
             pool_use.free += balance.free();
         }
         for (pool, units) in self.balances.bound_units_by_pool() {

@@ -7,10 +7,12 @@
 //! activates it, and a set with a *home* site may be closed to other sites while its home is up.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use crate::entitlement::{Date, SetKind};
 use crate::grantor::message::{Denial, DenialKind, FeatureUnits};
 use crate::id::{FeatureId, PoolId, SetName, SiteName};
+use crate::ledger::PoolSpec;
 use crate::ledger::{Catalog, NotServedReason, SetRecord, SetState};
 use crate::limits::LINES_PER_RECEIPT_MAX;
 use crate::units::Units;
@@ -27,6 +29,8 @@ pub(crate) struct PoolDirectory {
     features: BTreeMap<FeatureId, Vec<CandidatePool>>,
     /// The feature of each pool, and whether the pool is open.
     pools: BTreeMap<PoolId, (FeatureId, bool)>,
+    /// See [`referred_features`].
+    referred: BTreeSet<FeatureId>,
 }
 
 /// A pool of the feature that this site may draw from, now or at other times.
@@ -85,7 +89,13 @@ impl PoolDirectory {
             has_open_pool: pools.values().any(|(_, is_open)| *is_open),
             features,
             pools,
+            referred: referred_features(catalog, site),
         }
+    }
+
+    /// Whether a caller for whom this site has no units should try another site.
+    pub(crate) fn is_referred(&self, feature: &FeatureId) -> bool {
+        self.referred.contains(feature)
     }
 
     pub(crate) fn has_entitlement(&self) -> bool {
@@ -206,6 +216,8 @@ impl PoolDirectory {
         let reasons = reasons.collect::<Option<Vec<(&SetRecord, SetUnavailableReason)>>>()?;
         let entitled = candidates.iter().map(|candidate| candidate.entitled_units.get()).sum();
         let denial = SetUnavailableReason::most_helpful(reasons.into_iter()).to_denial(entitled);
+        let is_referred = denial.reason == DenialKind::NotEntitled && self.is_referred(feature);
+        let denial = if is_referred { DenialKind::NotReady.into() } else { denial };
         Some(Denial { feature: Some(feature.clone()), ..denial })
     }
 
@@ -239,6 +251,35 @@ impl CandidatePool {
     fn unavailable_reason(&self, engine_build: Option<Date>) -> Option<SetUnavailableReason> {
         SetUnavailableReason::for_set(&self.set, self.may_draw, engine_build)
     }
+}
+
+/// The features for which engines are sent to another site, because the units of a resident backup set don't travel:
+///
+/// * Such a set is active there, and none is here.
+/// * This site has nothing but such a set on standby, and that site has the production set.
+///
+/// That site's denial is final, so no engine goes in circles.
+fn referred_features(catalog: &Catalog, site: &SiteName) -> BTreeSet<FeatureId> {
+    if catalog.unlimited_sets.is_empty() {
+        return BTreeSet::new();
+    }
+    let features_of = |selects: &dyn Fn(&PoolSpec, &SetRecord) -> bool| -> BTreeSet<FeatureId> {
+        let specs = catalog
+            .pools
+            .values()
+            .filter(|spec| catalog.sets.get(&spec.set).is_some_and(|set| selects(spec, set)));
+        specs.map(|spec| spec.feature.clone()).collect()
+    };
+    let is_open_here = |spec: &PoolSpec| catalog.sets.check_draw(spec, site).is_ok();
+    let is_open_at_home = |spec: &PoolSpec, set: &SetRecord| {
+        set.is_home_up && catalog.sets.check_grantable(spec).is_ok()
+    };
+    let backed_up =
+        features_of(&|spec, set| set.is_resident_backup() && is_open_at_home(spec, set));
+    let backed_up_here = features_of(&|spec, set| set.is_resident_backup() && is_open_here(spec));
+    let resident_here = features_of(&|_, set| set.is_resident_backup() && set.serves_at(site));
+    let standing_by = &resident_here - &features_of(&|spec, _| is_open_here(spec));
+    &(&backed_up - &backed_up_here) | &(&standing_by & &features_of(&is_open_at_home))
 }
 
 /// This site's own sets come first, then sets for all sites, sets of other sites, and backup sets.

@@ -2,7 +2,7 @@
 //! the days since the vendor's last reply to a usage report, warns operators, and finally stops new
 //! grants. The limit is in the *entitlement*, the vendor's signed list of licenses. Days pass on
 //! the ledger's clock, which advances only while the cluster has a leader that could contact the
-//! vendor.
+//! vendor. Nodes with an unlimited autonomy add the time in which they ran without one.
 //!
 //! ```text
 //!           7 days            the limit, 60 days or more
@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::command::CloudEvent;
 use crate::ledger::Ledger;
 use crate::ledger::event::EventKind;
+use crate::ledger::is_default;
 use crate::limits::CONTACT_DAYS_MIN;
 
 /// Days after the last reply on which operators get the first warning.
@@ -33,6 +34,26 @@ pub(super) struct VendorContact {
     /// lapsed.
     #[serde(rename = "told")]
     warnings_given: usize,
+    /// The time since then that an isolated node has counted, and the ledger's clock has not.
+    #[serde(default, skip_serializing_if = "is_default")]
+    uncounted_ms: u64,
+}
+
+impl VendorContact {
+    fn age_ms(&self, clock_ms: u64) -> u64 {
+        self.since_ms.map_or(0, |since_ms| {
+            clock_ms.saturating_sub(since_ms).saturating_add(self.uncounted_ms)
+        })
+    }
+}
+
+/// The time without contact, which a node with an unlimited autonomy keeps counting while it is isolated.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ContactCount {
+    /// Identifies the vendor's last answer. Of two counts, the greater one is newer.
+    pub since_ms: u64,
+    pub age_ms: u64,
+    pub limit_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,7 +98,7 @@ impl Ledger {
     #[must_use]
     pub fn contact_age(&self, clock_ms: u64) -> ContactAge {
         let limit_ms = self.contact_limit_days().saturating_mul(self.day_ms());
-        let VendorContact { since_ms, warnings_given } = self.cloud.contact;
+        let VendorContact { since_ms, warnings_given, .. } = self.cloud.contact;
         let state = if since_ms.is_none() {
             ContactState::NotCounted
         } else if warnings_given == 0 {
@@ -87,8 +108,20 @@ impl Ledger {
         } else {
             ContactState::Overdue
         };
-        let age_ms = since_ms.map_or(0, |since_ms| clock_ms.saturating_sub(since_ms));
-        ContactAge { state, age_ms, limit_ms }
+        ContactAge { state, age_ms: self.cloud.contact.age_ms(clock_ms), limit_ms }
+    }
+
+    pub(crate) fn contact_count(&self) -> ContactCount {
+        let ContactAge { age_ms, limit_ms, .. } = self.contact_age(self.clock_ms);
+        ContactCount { since_ms: self.cloud.contact.since_ms.unwrap_or(0), age_ms, limit_ms }
+    }
+
+    /// Takes a node's count if it is higher, unless the vendor has answered meanwhile.
+    pub(crate) fn adopt_contact_count(&mut self, count: ContactCount) {
+        let contact = &mut self.cloud.contact;
+        if contact.since_ms == Some(count.since_ms) {
+            contact.uncounted_ms += count.age_ms.saturating_sub(contact.age_ms(self.clock_ms));
+        }
     }
 
     /// Whether nodes grant nothing new until the vendor answers again.
@@ -121,8 +154,7 @@ impl Ledger {
 
     /// Records the warnings that are due, and the lapse of the contact when its limit is reached.
     pub(in super::super) fn update_contact(&mut self) {
-        let Some(since_ms) = self.cloud.contact.since_ms else { return };
-        let age_ms = self.clock_ms.saturating_sub(since_ms);
+        let age_ms = self.cloud.contact.age_ms(self.clock_ms);
         let day_ms = self.day_ms();
         let limit_days = self.contact_limit_days();
         let upcoming = warning_days(limit_days).into_iter().skip(self.cloud.contact.warnings_given);
@@ -140,15 +172,20 @@ impl Ledger {
 
     /// When the next warning is due, on the ledger's clock.
     pub(in super::super) fn next_contact_warning_ms(&self) -> Option<u64> {
-        let VendorContact { since_ms, warnings_given } = self.cloud.contact;
+        let VendorContact { since_ms, warnings_given, uncounted_ms } = self.cloud.contact;
         let days = warning_days(self.contact_limit_days()).get(warnings_given).copied()?;
-        Some(since_ms?.saturating_add(days.saturating_mul(self.day_ms())))
+        Some(
+            since_ms?
+                .saturating_add(days.saturating_mul(self.day_ms()))
+                .saturating_sub(uncounted_ms),
+        )
     }
 
     /// Restarts the count of days, because the vendor has answered.
     pub(super) fn reset_contact(&mut self) {
         let had_lapsed = self.has_contact_lapsed();
-        self.cloud.contact = VendorContact { since_ms: Some(self.clock_ms), warnings_given: 0 };
+        self.cloud.contact =
+            VendorContact { since_ms: Some(self.clock_ms), ..VendorContact::default() };
         if had_lapsed {
             self.catalog_version += 1;
             self.record_event(EventKind::Cloud(CloudEvent::ContactRestored));
@@ -158,8 +195,8 @@ impl Ledger {
     /// Applies the limit of a new entitlement, which may end or cause a lapse. The first
     /// entitlement starts the count. `had_lapsed`: whether the contact had lapsed before.
     pub(in super::super) fn apply_contact_limit(&mut self, had_lapsed: bool) {
-        let since_ms = *self.cloud.contact.since_ms.get_or_insert(self.clock_ms);
-        let age_ms = self.clock_ms.saturating_sub(since_ms);
+        self.cloud.contact.since_ms.get_or_insert(self.clock_ms);
+        let age_ms = self.cloud.contact.age_ms(self.clock_ms);
         let has_passed = |days: &u64| age_ms >= days.saturating_mul(self.day_ms());
         self.cloud.contact.warnings_given =
             warning_days(self.contact_limit_days()).into_iter().filter(has_passed).count();

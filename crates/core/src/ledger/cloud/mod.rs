@@ -39,7 +39,7 @@ use attempts::FailedAttemptTimes;
 pub use certificate::CERTIFICATE_LEVEL;
 use command::{CloudCommand, CloudEvent, CloudRefusal};
 use contact::VendorContact;
-pub use contact::{ContactAge, ContactState, DAY_MS};
+pub use contact::{ContactAge, ContactCount, ContactState, DAY_MS};
 use engine_versions::EngineVersions;
 use leasehold_types::exchange::{
     ActivationCode, KeySet, KeyUse, PARSER, PARSERS, PublicKey, ReportVerdict,

@@ -76,6 +76,11 @@ impl Ledger {
             return Err(CommandRefusal::TooManyDeadProcesses { max: PREDECESSORS_MAX });
         }
         self.require_open()?;
+        if self.is_clone_of_holder(node, process)
+            && let Some(lease) = self.lease(node)
+        {
+            return Ok(CommandOutcome::LeaseHeld { by: lease.process });
+        }
         let member = self.member_mut(node)?;
         if member.fence.is_some() {
             return Err(CommandRefusal::Fenced { node });
@@ -123,6 +128,7 @@ impl Ledger {
             "{epoch} is not the newest"
         );
         self.member_mut(node)?.lease = Some(LeaseRecord::new(epoch, process));
+        let frozen = frozen.saturating_sub(self.inherit(node, epoch));
         // The node may grant from here on, so it may record usage for the current usage totals.
         // They must no longer be deleted as unused.
         self.usage.totals.is_unused = false;
@@ -215,6 +221,7 @@ impl Ledger {
             });
         }
         self.confirm_autonomy_reductions(heartbeat.node, heartbeat.view_version);
+        self.end_silence(heartbeat.node);
         true
     }
 
@@ -248,7 +255,7 @@ impl Ledger {
         epoch: Epoch,
         used: &[AllocationLine],
     ) -> Result<(), CommandRefusal> {
-        self.live_lease_mut(node, epoch)?;
+        self.announce_stop(node, epoch)?;
         self.return_idle_units(LeaseHolder { node, epoch }, used);
         let units = self.end_lease(node, FrozenLease::Ended);
         self.record_event(EventKind::LeaseClosed { node, epoch, units });
@@ -316,7 +323,7 @@ impl Ledger {
         let mut frozen_units = 0;
         for id in self.allocations.live_of(node).collect::<Vec<_>>() {
             self.allocations.update(id, |allocation| {
-                allocation.state = AllocationState::Frozen(lease_state);
+                allocation.state = allocation.frozen_with(lease_state);
                 frozen_units += allocation.license_units();
             });
         }
@@ -330,13 +337,15 @@ impl Ledger {
     pub(crate) fn confirm_lease_end(&mut self, allocations: &[AllocationId]) {
         let maybe_live = AllocationState::Frozen(FrozenLease::MaybeLive);
         for id in allocations {
-            if self.allocations.get(*id).is_some_and(|allocation| allocation.state == maybe_live) {
+            if self.allocations.get(*id).is_some_and(|allocation| {
+                allocation.state == maybe_live && !allocation.is_unlimited()
+            }) {
                 self.mark_lease_ended(*id);
             }
         }
     }
 
-    fn mark_lease_ended(&mut self, id: AllocationId) {
+    pub(super) fn mark_lease_ended(&mut self, id: AllocationId) {
         let ended = AllocationState::Frozen(FrozenLease::Ended);
         self.allocations.update(id, |allocation| allocation.state = ended);
     }
@@ -356,7 +365,10 @@ impl Ledger {
         let maybe_live_ids = self.allocations.frozen().filter(|id| {
             let allocation = self.allocations.get(*id);
             allocation.is_some_and(|frozen| {
-                frozen.node == node && frozen.state == maybe_live && has_ended(frozen.epoch)
+                frozen.node == node
+                    && frozen.state == maybe_live
+                    && !frozen.is_unlimited()
+                    && has_ended(frozen.epoch)
             })
         });
         let maybe_live_ids: Vec<AllocationId> = maybe_live_ids.collect();

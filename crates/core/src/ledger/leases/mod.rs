@@ -8,3 +8,4 @@ pub(super) mod members;
 pub(super) mod receipt_keys;
 pub(super) mod recovery;
 pub(super) mod timings_change;
+pub(super) mod unlimited;

@@ -106,6 +106,10 @@ impl Ledger {
             // This can't be refused, because the node is a member.
             let _ = self.remove_member(node);
             self.recovery.unreplaced.insert(node);
+            // A rebuild has freed the node's units, for which the operator had to make this statement.
+            if edit.mode != RecoveryMode::Takeover && self.holders.contains_key(&node) {
+                self.record_gone(node);
+            }
         }
         match edit.mode {
             RecoveryMode::Takeover => {
@@ -194,6 +198,7 @@ impl Ledger {
             events: self.events.clone(),
             recovery: self.recovery.clone(),
             tenants: self.tenants.without_holders(),
+            holders: self.holders.clone(),
             ..*self
         }
     }
@@ -215,7 +220,7 @@ impl Ledger {
         let longest_window_ms =
             held.map(|(_, allocation)| allocation.grant_window_ms(timings.lease_ms)).max();
         longest_window_ms.map_or(0, |window_ms| {
-            timings.extend_for_drift(window_ms) + timings.unfreeze_after_ms()
+            timings.extend_for_drift(window_ms).saturating_add(timings.unfreeze_after_ms())
         })
     }
 

@@ -40,9 +40,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use crate::entitlement::SetKind;
+use crate::id::NodeId;
 use crate::id::{FeatureId, PoolId, SetName, SiteName};
 use crate::ledger::command::{Command, CommandRefusal};
 use crate::ledger::event::{EventKind, OperatorOverride};
+use crate::ledger::is_default;
 use crate::ledger::{FailoverMode, Ledger, Placement, SetRecord, SetState, SetTable};
 use crate::limits::{EPISODES_MAX, SETS_MAX};
 use crate::units::Units;
@@ -58,6 +60,8 @@ pub enum ActivationCause {
     /// An operator's order. It ends at `until_ms` on the ledger's clock. If that is `None`, only
     /// another order ends it.
     Operator { until_ms: Option<u64> },
+    /// This node has activated the set while it was isolated.
+    Isolation { node: NodeId },
 }
 
 /// The state and the history of the backup sets.
@@ -107,8 +111,14 @@ pub struct ActivationEpisode {
     pub ended_ms: Option<u64>,
     /// The activation was only an operator's drill.
     pub is_drill: bool,
-    /// For each feature: the maximum of units that were allocated at the same time.
+    /// For each feature: the most units that were allocated at the same time or, of a resident set, in use.
     pub peak: BTreeMap<FeatureId, Units>,
+    /// How much longer the set was active at an isolated node than the ledger's clock shows.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub uncounted_ms: u64,
+    /// When a node last reported an activation of its own.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub adopted_ms: Option<u64>,
 }
 
 impl Ledger {
@@ -211,7 +221,11 @@ impl Ledger {
 
     /// Whether operators have made a step manual for this set. `mode_of` selects the step,
     /// activation or deactivation, in the set's placement (the operators' settings for it).
-    fn is_manual(&self, set: &SetName, mode_of: fn(&Placement) -> Option<FailoverMode>) -> bool {
+    pub(super) fn is_manual(
+        &self,
+        set: &SetName,
+        mode_of: fn(&Placement) -> Option<FailoverMode>,
+    ) -> bool {
         let mode = self.placement(set).and_then(|(_, placement)| mode_of(placement));
         mode == Some(FailoverMode::Manual)
     }
@@ -236,12 +250,12 @@ impl Ledger {
             .retain(|name, _| sets.get(name).is_some_and(|set| set.kind == SetKind::Backup));
     }
 
-    /// Updates the causes of one backup set, and derives its state from them. `operator_cause` is
-    /// the activation that an operator is ordering with this command, if there is one.
-    fn update_backup(
+    /// Updates the causes of one backup set, and derives its state from them. `new_cause` is
+    /// the activation that this command orders or adopts, if there is one.
+    pub(super) fn update_backup(
         &mut self,
         name: &SetName,
-        operator_cause: Option<ActivationCause>,
+        new_cause: Option<ActivationCause>,
         may_end: bool,
     ) {
         let mut backup = self.backups.sets.remove(name).unwrap_or_default();
@@ -249,12 +263,13 @@ impl Ledger {
         let old_state = set.state;
         let old_causes = backup.causes.clone();
 
-        backup.causes.retain(|cause| self.is_cause_in_force(name, set, cause, may_end));
+        let adopted_ms = backup.episode.as_ref().and_then(|episode| episode.adopted_ms);
+        backup.causes.retain(|cause| self.is_cause_in_force(name, set, cause, adopted_ms, may_end));
         backup.ignored_outages.retain(|site, number| self.is_outage_ongoing(site, *number));
         if !self.is_manual(name, |placement| placement.activation) {
             self.add_due_outages(name, set, &mut backup);
         }
-        backup.causes.extend(operator_cause);
+        backup.causes.extend(new_cause);
 
         // An operator's order is in force while it activates the set, or makes the set ignore an
         // outage.
@@ -295,8 +310,10 @@ impl Ledger {
         name: &SetName,
         set: &SetRecord,
         cause: &ActivationCause,
+        adopted_ms: Option<u64>,
         may_end: bool,
     ) -> bool {
+        let needs_manual_end = self.is_manual(name, |placement| placement.deactivation);
         match cause {
             ActivationCause::Operator { until_ms } => {
                 until_ms.is_none_or(|until_ms| self.clock_ms < until_ms)
@@ -307,8 +324,14 @@ impl Ledger {
                 let is_needed = self.is_outage_ongoing(site, *number)
                     || !may_end
                     || !self.has_recovered_home_units(site);
-                let needs_manual_end = self.is_manual(name, |placement| placement.deactivation);
                 set.is_backup_for(site) && (is_needed || needs_manual_end)
+            }
+            // A site that is still down has become a cause of its own by the end of this time.
+            ActivationCause::Isolation { .. } => {
+                let lasts_ms = self.steady_after_ms();
+                needs_manual_end
+                    || adopted_ms
+                        .is_some_and(|at_ms| self.clock_ms < at_ms.saturating_add(lasts_ms))
             }
         }
     }
@@ -322,9 +345,12 @@ impl Ledger {
                 continue;
             }
             let Some(due_ms) = self.activation_due_ms(health, delay_ms) else { continue };
-            // Two cases need no delay: the set is still draining, or an operator drained the site
-            // on purpose.
-            let needs_no_delay = set.state == SetState::Draining || health.drain.is_some();
+            // No delay is needed if the set is still in use, or if the outage is certain to last.
+            let needs_no_delay = set.state == SetState::Draining
+                || health.drain.is_some()
+                || (set.is_resident_backup()
+                    && (set.state == SetState::Active
+                        || self.restarting_sites().any(|other| other == site)));
             if needs_no_delay || due_ms <= self.clock_ms {
                 let cause = ActivationCause::Outage { site: site.clone(), number: outage.number };
                 backup.causes.insert(cause);
@@ -332,10 +358,14 @@ impl Ledger {
         }
     }
 
-    /// Whether all units of the set are in the reserves of its pools.
+    /// Whether all units of the set are in the reserves of its pools, or idle at the home of a resident set.
     fn are_all_units_back(&self, name: &SetName) -> bool {
-        let mut pools = self.pools.values().filter(|pool| pool.spec.set == *name);
-        pools.all(|pool| pool.reserve == pool.spec.entitled.to_signed())
+        let is_resident = self.sets.get(name).is_some_and(SetRecord::is_resident_backup);
+        let mut pools = self.pools.iter().filter(|(_, pool)| pool.spec.set == *name);
+        pools.all(|(id, pool)| {
+            pool.reserve == pool.spec.entitled.to_signed()
+                || (is_resident && self.is_resident_pool_idle(*id))
+        })
     }
 
     /// Sets the state of a backup set, and begins or ends its episode.
@@ -344,6 +374,7 @@ impl Ledger {
         if state == SetState::Standby {
             if let Some(mut episode) = backup.episode.take() {
                 episode.ended_ms = Some(clock_ms);
+                self.forget_isolated_peaks(name);
                 // Bound the counts by dropping those of sets that no longer exist.
                 if self.backups.counts.len() >= SETS_MAX {
                     let sets = &self.sets;
@@ -363,6 +394,8 @@ impl Ledger {
                 ended_ms: None,
                 is_drill: false,
                 peak: BTreeMap::new(),
+                uncounted_ms: 0,
+                adopted_ms: None,
             });
         }
         if self.sets.set_state(name, state) {
@@ -379,12 +412,21 @@ impl Ledger {
     /// Updates the peak of a backup set's episode, after units of pool `id` were drawn.
     pub(crate) fn record_episode_peak(&mut self, id: PoolId) {
         let Some(pool) = self.pools.get(&id) else { return };
-        let backup = self.backups.sets.get_mut(&pool.spec.set);
-        let Some(episode) = backup.and_then(|backup| backup.episode.as_mut()) else { return };
-        let allocated = pool.spec.entitled.to_signed().saturating_sub(pool.reserve);
-        let allocated = Units::from_reserve(allocated);
-        let peak = episode.peak.entry(pool.spec.feature.clone()).or_default();
-        *peak = allocated.max(*peak);
+        if !self.set_of(id).is_some_and(SetRecord::is_resident_backup) {
+            let allocated = pool.spec.entitled.to_signed().saturating_sub(pool.reserve);
+            self.raise_episode_peak(id, Units::from_reserve(allocated).get());
+        }
+    }
+
+    pub(super) fn raise_episode_peak(&mut self, id: PoolId, units: u64) {
+        let Some(spec) = self.pools.get(&id).map(|pool| pool.spec.clone()) else { return };
+        let Some(episode) = self.episode_mut(&spec.set) else { return };
+        let peak = episode.peak.entry(spec.feature).or_default();
+        *peak = Units::new(units).unwrap_or(Units::MAX).max(*peak);
+    }
+
+    pub(super) fn episode_mut(&mut self, set: &SetName) -> Option<&mut ActivationEpisode> {
+        self.backups.sets.get_mut(set)?.episode.as_mut()
     }
 
     /// Activates a backup set by an operator's order, or replaces an earlier such order.
@@ -405,8 +447,7 @@ impl Ledger {
         // Only an episode that this order begins can be a drill.
         if was_standby
             && is_drill
-            && let Some(backup) = self.backups.sets.get_mut(set)
-            && let Some(episode) = &mut backup.episode
+            && let Some(episode) = self.episode_mut(set)
         {
             episode.is_drill = true;
         }
@@ -427,8 +468,8 @@ impl Ledger {
         backup.causes.clear();
         backup.ignored_outages = ongoing_outages;
         backup.operator_override = Some(operator_override);
-        let (operator_cause, may_end) = (None, true);
-        self.update_backup(set, operator_cause, may_end);
+        let (new_cause, may_end) = (None, true);
+        self.update_backup(set, new_cause, may_end);
         Ok(())
     }
 
@@ -459,14 +500,25 @@ impl Ledger {
         let causes = self.backups.sets.values().flat_map(|backup| &backup.causes);
         activations.chain(causes.filter_map(|cause| match cause {
             ActivationCause::Operator { until_ms } => *until_ms,
-            ActivationCause::Outage { .. } => None,
+            ActivationCause::Outage { .. } | ActivationCause::Isolation { .. } => None,
         }))
+    }
+}
+
+impl ActivationEpisode {
+    /// How long the episode has lasted when the ledger's clock shows `now_ms`.
+    #[must_use]
+    pub fn active_ms(&self, now_ms: u64) -> u64 {
+        self.ended_ms
+            .unwrap_or(now_ms)
+            .saturating_sub(self.began_ms)
+            .saturating_add(self.uncounted_ms)
     }
 }
 
 impl ActivationCounts {
     fn add(&mut self, episode: &ActivationEpisode, now_ms: u64) {
-        let active_ms = now_ms.saturating_sub(episode.began_ms);
+        let active_ms = episode.active_ms(now_ms);
         self.activations = self.activations.saturating_add(1);
         self.drills = self.drills.saturating_add(episode.is_drill.into());
         self.active_ms = self.active_ms.saturating_add(active_ms);

@@ -4,5 +4,6 @@
 pub(super) mod failover;
 pub(super) mod overrides;
 pub(super) mod placement;
+pub(super) mod resident;
 pub(super) mod sets;
 pub(super) mod site;

@@ -18,6 +18,7 @@ use crate::id::{PoolId, SetName, SiteName};
 use crate::ledger::command::CommandRefusal;
 use crate::ledger::event::{EventKind, OperatorOverride};
 use crate::ledger::{Ledger, SetRecord};
+use crate::ledger::{Level, UNLIMITED_AUTONOMY_MS, UNLIMITED_LEVEL};
 use crate::limits::AUTONOMY_S_MAX;
 use crate::units::Units;
 
@@ -28,7 +29,7 @@ pub(crate) type Placements = BTreeMap<SetName, (OperatorOverride, Placement)>;
 /// default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
-    /// The site that a production set is for.
+    /// The site that the set is for.
     pub home: Option<HomeSetting>,
     /// When sites other than the home may draw from the set.
     pub away: Option<AwayPolicy>,
@@ -113,9 +114,13 @@ pub enum PlacementError {
     AutonomyWithoutHome,
     #[error(
         "autonomy = {ms} ms is out of range: expected 0 for none, or more than the {lease_ms} ms \
-         of a node lease, and at most a day"
+         of a node lease and at most a day, or unlimited"
     )]
     AutonomyOutOfRange { ms: u64, lease_ms: u64 },
+    #[error(
+        "a backup set takes a home only together with an unlimited autonomy, and no other autonomy"
+    )]
+    BackupNeedsUnlimited,
 }
 
 /// The maximum of sites in one list of a placement. Lists are limited, because they are sent to
@@ -131,13 +136,18 @@ const DEFAULT_HOME_ONLY_AUTONOMY_MS: u64 = 900_000;
 
 impl Placement {
     /// Checks the placement against the set as the entitlement describes it.
-    fn validate(&self, set: &LicenseSet, lease_ms: u64) -> Result<(), PlacementError> {
-        self.validate_fields_for(set.kind)?;
+    fn validate(
+        &self,
+        set: &LicenseSet,
+        lease_ms: u64,
+        level: Level,
+    ) -> Result<(), PlacementError> {
+        self.validate_fields_for(set.kind, level)?;
         self.validate_site_lists(set)?;
         if let Some(ms) = self.activate_after_ms.filter(|ms| *ms > MAX_ACTIVATE_AFTER_MS) {
             return Err(PlacementError::ActivationDelayTooLong { ms });
         }
-        self.validate_autonomy(set, lease_ms)?;
+        self.validate_autonomy(set, lease_ms, level)?;
         let Some(keep) = self.keep else { return Ok(()) };
         if self.away != Some(AwayPolicy::Idle) {
             return Err(PlacementError::KeepWithoutIdle);
@@ -148,12 +158,12 @@ impl Placement {
     }
 
     /// Rejects fields that apply only to the other kind of set.
-    fn validate_fields_for(&self, set_kind: SetKind) -> Result<(), PlacementError> {
+    fn validate_fields_for(&self, set_kind: SetKind, level: Level) -> Result<(), PlacementError> {
         // Each field has the name by which operators set it.
         let production_fields = [
-            ("home", self.home.is_some()),
+            ("home", self.home.is_some() && level < UNLIMITED_LEVEL),
             ("away", self.away.is_some()),
-            ("autonomy", self.autonomy_ms.is_some()),
+            ("autonomy", self.autonomy_ms.is_some() && level < UNLIMITED_LEVEL),
         ];
         let backup_fields = [
             ("covers", self.covers.is_some()),
@@ -196,7 +206,23 @@ impl Placement {
         Ok(())
     }
 
-    fn validate_autonomy(&self, set: &LicenseSet, lease_ms: u64) -> Result<(), PlacementError> {
+    /// The operator's autonomy, or else the entitlement's.
+    fn autonomy_ms_or(&self, entitled_s: Option<u64>) -> Option<u64> {
+        self.autonomy_ms.or(entitled_s.map(|seconds| seconds.saturating_mul(1_000)))
+    }
+
+    fn validate_autonomy(
+        &self,
+        set: &LicenseSet,
+        lease_ms: u64,
+        level: Level,
+    ) -> Result<(), PlacementError> {
+        let is_unlimited = level >= UNLIMITED_LEVEL
+            && self.autonomy_ms_or(set.autonomy_s) == Some(UNLIMITED_AUTONOMY_MS);
+        let is_placed = matches!(self.home, Some(HomeSetting::At(_))) || self.autonomy_ms > Some(0);
+        if set.kind == SetKind::Backup && is_placed && !is_unlimited {
+            return Err(PlacementError::BackupNeedsUnlimited);
+        }
         let Some(ms) = self.autonomy_ms else { return Ok(()) };
         let has_home = match &self.home {
             Some(HomeSetting::At(_)) => true,
@@ -206,7 +232,7 @@ impl Placement {
         if !has_home && ms > 0 {
             return Err(PlacementError::AutonomyWithoutHome);
         }
-        let is_valid = ms == 0 || (lease_ms + 1..=MAX_AUTONOMY_MS).contains(&ms);
+        let is_valid = ms == 0 || is_unlimited || (lease_ms + 1..=MAX_AUTONOMY_MS).contains(&ms);
         if is_valid { Ok(()) } else { Err(PlacementError::AutonomyOutOfRange { ms, lease_ms }) }
     }
 }
@@ -228,23 +254,35 @@ impl SetRecord {
     pub(crate) fn apply_placement(&mut self, placement: &Placement, autonomy_s: Option<u64>) {
         // The placement may be older than the entitlement, so the set may have changed its kind or
         // may cover fewer sites. Settings that don't fit are ignored.
+        let home = match &placement.home {
+            Some(HomeSetting::Floating) => None,
+            Some(HomeSetting::At(site)) => Some(site.clone()),
+            None => self.home.clone(),
+        };
+        let autonomy_ms = placement.autonomy_ms_or(autonomy_s);
         match self.kind {
             SetKind::Production => {
-                match &placement.home {
-                    Some(HomeSetting::Floating) => self.home = None,
-                    Some(HomeSetting::At(site)) => self.home = Some(site.clone()),
-                    None => {}
-                }
+                self.home = home;
                 self.away = placement.away.unwrap_or_default();
                 self.keep = placement.keep.unwrap_or_default();
-                let entitled_ms = autonomy_s.map(|seconds| seconds.saturating_mul(1_000));
                 let default_ms =
                     if self.away == AwayPolicy::Never { DEFAULT_HOME_ONLY_AUTONOMY_MS } else { 0 };
-                let autonomy_ms = placement.autonomy_ms.or(entitled_ms).unwrap_or(default_ms);
+                let autonomy_ms = autonomy_ms.unwrap_or(default_ms);
                 self.autonomy_ms = if self.home.is_some() { autonomy_ms } else { 0 };
             }
             SetKind::Backup => {
-                self.serves_sites = placement.serves_sites.clone().unwrap_or_default();
+                if let Some(home) = home
+                    && autonomy_ms == Some(UNLIMITED_AUTONOMY_MS)
+                {
+                    self.serves_sites = vec![home.clone()];
+                    self.home = Some(home);
+                    self.away = AwayPolicy::Never;
+                    self.autonomy_ms = UNLIMITED_AUTONOMY_MS;
+                } else {
+                    self.serves_sites = placement.serves_sites.clone().unwrap_or_default();
+                    // An entitlement gives a backup set a home only for an unlimited autonomy.
+                    self.home.take_if(|_| autonomy_s.is_some());
+                }
                 let Some(covers) = &placement.covers else { return };
                 let entitled_covers = std::mem::take(&mut self.covers);
                 let allowed =
@@ -314,7 +352,7 @@ impl Ledger {
         }
         let lease_ms = self.timings().map_or(0, |timings| timings.lease_ms);
         placement
-            .validate(&license_set, lease_ms)
+            .validate(&license_set, lease_ms, self.level)
             .map_err(|flaw| CommandRefusal::InvalidPlacement { set: set.clone(), flaw })?;
         if *placement == Placement::default() {
             self.placements.remove(set);

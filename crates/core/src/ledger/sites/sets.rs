@@ -21,6 +21,7 @@ use crate::id::{NodeId, PoolId, SetName, SiteName};
 use crate::ledger::command::{ActionRefusal, CommandOutcome, CommandRefusal};
 use crate::ledger::event::EventKind;
 use crate::ledger::{AwayPolicy, Ledger, Level, Placement, PoolSpec, SiteHealthRecord};
+use crate::ledger::{UNLIMITED_AUTONOMY_MS, UnlimitedSet};
 use crate::limits::SERIALS_SKIPPED_MAX;
 
 /// The entitlement in force, with the document as the vendor signed it.
@@ -194,6 +195,26 @@ impl SetTable {
         sets
     }
 
+    /// Starts and ends contracts by an isolated node's own calendar. It never undoes what the ledger did.
+    pub(crate) fn advance_contracts(
+        &mut self,
+        sets: &BTreeMap<SetName, UnlimitedSet>,
+        today: Date,
+    ) {
+        for (name, set) in sets {
+            let Some(record) = self.records.get_mut(name) else { continue };
+            if today > record.contract_end {
+                record.contract = ContractPhase::Ended;
+            } else if today >= set.starts && record.contract == ContractPhase::NotStarted {
+                record.contract = ContractPhase::Running;
+            }
+        }
+    }
+
+    pub(crate) fn ignore_drains(&mut self) {
+        self.drained_sites.clear();
+    }
+
     /// Sets the state of a set. Returns whether the state has changed.
     pub(crate) fn set_state(&mut self, set: &SetName, state: SetState) -> bool {
         let record = self.records.get_mut(set);
@@ -232,6 +253,17 @@ impl SetRecord {
     #[must_use]
     pub fn serves_at(&self, site: &SiteName) -> bool {
         self.serves_sites.is_empty() || covers(&self.serves_sites, site)
+    }
+
+    #[must_use]
+    pub fn is_unlimited(&self) -> bool {
+        self.autonomy_ms == UNLIMITED_AUTONOMY_MS
+    }
+
+    /// Whether this is a backup set whose units stay at its home, which can activate it without a quorum.
+    #[must_use]
+    pub fn is_resident_backup(&self) -> bool {
+        self.kind == SetKind::Backup && self.is_unlimited()
     }
 
     /// Whether this is a backup set that covers `site`.
@@ -417,7 +449,24 @@ impl Ledger {
 
     /// The home of the pool's set, if it has one.
     pub(crate) fn home_of(&self, pool: PoolId) -> Option<&SiteName> {
-        self.sets.get(&self.pools.get(&pool.whole())?.spec.set)?.home.as_ref()
+        self.set_of(pool)?.home.as_ref()
+    }
+
+    pub(crate) fn set_of(&self, pool: PoolId) -> Option<&SetRecord> {
+        self.sets.get(&self.pools.get(&pool.whole())?.spec.set)
+    }
+
+    /// Whether `site` may hold units that it can't grant yet. During an isolation, a backup set may become
+    /// active, and a contract may start.
+    pub(crate) fn may_stock(&self, site: &SiteName, pool: PoolId) -> bool {
+        self.set_of(pool).is_some_and(|set| {
+            let is_for_later = match set.contract {
+                ContractPhase::NotStarted => true,
+                ContractPhase::Running => set.kind == SetKind::Backup,
+                ContractPhase::Ended => false,
+            };
+            is_for_later && set.is_unlimited() && set.home.as_ref() == Some(site)
+        })
     }
 
     /// Whether `node` may draw from `pool` now.

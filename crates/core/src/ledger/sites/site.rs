@@ -238,10 +238,11 @@ impl Ledger {
         }
     }
 
-    /// Sites with a node that *withholds* units: it may still be granting them, so other nodes
-    /// can't have them yet. There are two cases. The node is isolated. Or the ledger has ended its
-    /// lease (it was fenced, removed or replaced) while its process may still run. The second case
-    /// applies only to units of license sets that have a home site.
+    /// Sites with a node that *withholds* units, so that other nodes can't have them:
+    ///
+    /// * The node is isolated.
+    /// * Its lease has ended (it was fenced, removed or replaced), but it may still grant a set that has a home.
+    /// * It keeps unlimited units through a restart.
     fn withholding_sites(&self) -> BTreeSet<SiteName> {
         let maybe_live = self
             .allocations
@@ -250,7 +251,11 @@ impl Ledger {
             .map(|allocation| allocation.node);
         let isolated = self.leases().filter(|(_, lease)| lease.is_isolated).map(|(node, _)| node);
         let nodes = maybe_live.chain(isolated);
-        nodes.filter_map(|node| self.site_of(node).cloned()).collect()
+        nodes
+            .filter_map(|node| self.site_of(node))
+            .chain(self.restarting_sites())
+            .cloned()
+            .collect()
     }
 
     /// Suspends all drains while every site without a drain is down, because some site has to grant

@@ -255,6 +255,13 @@ impl Ledger {
 
     pub(crate) fn expire_evictions(&mut self) {
         let count_before = self.tenants.evictions.len();
+        if count_before > 0 && self.has_absent_holder() {
+            // When that node is back, each of its calls must come for a renewal.
+            let until_ms = self.clock_ms.saturating_add(2 * self.steady_after_ms());
+            for order in &mut self.tenants.evictions {
+                order.expires_at_ms = order.expires_at_ms.max(until_ms);
+            }
+        }
         self.tenants.evictions.retain(|order| order.expires_at_ms > self.clock_ms);
         if self.tenants.evictions.len() < count_before {
             self.catalog_version += 1;

@@ -27,7 +27,7 @@ impl Ledger {
     }
 
     /// The permits by which a cap has grown, because they are locked at a failed site whose backup
-    /// set is active. Without them, the tenant could not use that set.
+    /// set is active. Without them, the tenant could not use that set. A soft cap grows by all locked permits.
     #[must_use]
     pub fn permits_under_backup(&self, pool: PoolId) -> Units {
         let is_covered = |node: NodeId| {
@@ -40,7 +40,9 @@ impl Ledger {
             |held: &Allocation| held.state != AllocationState::Live || self.is_isolated(held.node);
         self.allocations
             .permits_of(pool)
-            .filter(|(_, held)| is_locked(held) && is_covered(held.node))
+            .filter(|(_, held)| {
+                is_locked(held) && (self.policy().is_soft_cap(pool) || is_covered(held.node))
+            })
             .fold(Units::ZERO, |sum, (_, held)| sum.checked_add(held.units).unwrap_or(Units::MAX))
     }
 

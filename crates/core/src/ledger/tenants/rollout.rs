@@ -49,7 +49,7 @@ impl Ledger {
     }
 
     /// Makes all live nodes confirm again, unless the rollout is over.
-    pub(super) fn repeat_confirmations(&mut self) {
+    pub(crate) fn repeat_confirmations(&mut self) {
         if !self.tenants.rollout.unconfirmed.is_empty() {
             let live: Vec<(Epoch, NodeId)> = self.live_epochs().collect();
             self.tenants.rollout.unconfirmed.extend(live);

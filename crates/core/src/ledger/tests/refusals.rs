@@ -192,7 +192,7 @@ fn a_reclaim_or_hand_over_with_one_invalid_line_moves_no_line() {
     }
 }
 
-/// The number of variants of [`CommandRefusal`] without `Closed`, `SignIn` and `Tenants`.
+/// The number of variants of [`CommandRefusal`] without `Closed`, `NotFenced`, `SignIn` and `Tenants`.
 const REFUSAL_COUNT: usize = 33;
 /// The number of variants of [`ActionRefusal`] without `Isolated`, which the tests in `autonomy`
 /// cover.
@@ -236,6 +236,8 @@ fn refusal_name(refusal: &CommandRefusal) -> &'static str {
         CommandRefusal::AlreadyAggregated { .. } => "AlreadyAggregated",
         // Only a rebuilt ledger is closed, so `recovery` tests this one.
         CommandRefusal::Closed => "Closed",
+        // `unlimited` tests this one.
+        CommandRefusal::NotFenced { .. } => "NotFenced",
         // `ledger/cloud/tests.rs` tests the refusals of the commands about the vendor.
         CommandRefusal::Cloud(_) => "Cloud",
         // `sign_ins` tests these.

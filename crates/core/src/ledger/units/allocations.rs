@@ -32,6 +32,8 @@ pub(crate) struct AllocationTable {
     frozen: BTreeSet<AllocationId>,
     /// The frozen allocations whose old holder may still be granting their units.
     maybe_live: BTreeSet<AllocationId>,
+    /// See [`Allocation::is_unlimited`].
+    unlimited: BTreeMap<NodeId, BTreeSet<AllocationId>>,
     /// The allocations of permits, live and frozen.
     permits: BTreeSet<(PoolId, AllocationId)>,
     /// The sums of a whole pool include those of its reserved parts.
@@ -173,6 +175,14 @@ impl AllocationTable {
         self.maybe_live.iter().filter_map(|id| self.rows.get(id))
     }
 
+    pub(crate) fn unlimited_of(&self, node: NodeId) -> impl Iterator<Item = &Allocation> {
+        self.unlimited.get(&node).into_iter().flatten().filter_map(|id| self.rows.get(id))
+    }
+
+    pub(crate) fn unlimited_holders(&self) -> impl Iterator<Item = NodeId> {
+        self.unlimited.keys().copied()
+    }
+
     /// The frozen allocations, in the order of their numbers.
     pub(crate) fn frozen(&self) -> impl Iterator<Item = AllocationId> {
         self.frozen.iter().copied()
@@ -235,6 +245,9 @@ impl AllocationTable {
         if pool.is_permits() {
             self.permits.insert((pool, id));
         }
+        if allocation.is_unlimited() {
+            self.unlimited.entry(node).or_default().insert(id);
+        }
         match state {
             AllocationState::Live => {
                 self.live.entry(node).or_default().insert(id);
@@ -258,6 +271,7 @@ impl AllocationTable {
         if self.permits.remove(&(pool, id)) && self.permits_of(pool).next().is_none() {
             self.pool_sums.remove(&pool);
         }
+        remove_from_index(&mut self.unlimited, &node, id);
         match state {
             AllocationState::Live => {
                 remove_from_index(&mut self.live, &node, id);

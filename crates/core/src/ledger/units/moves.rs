@@ -90,7 +90,7 @@ impl ForwardingRecords {
     }
 
     /// The checkouts that have left this allocation.
-    fn checkouts_from(&self, from: AllocationId) -> impl Iterator<Item = CheckoutId> {
+    pub(crate) fn checkouts_from(&self, from: AllocationId) -> impl Iterator<Item = CheckoutId> {
         let keys = (from, CheckoutId([0; 16]))..=(from, CheckoutId([0xff; 16]));
         self.targets.range(keys).map(|((_, checkout), _)| *checkout)
     }
@@ -155,6 +155,10 @@ impl Ledger {
             let allocation =
                 self.allocations.get(source).ok_or(ActionRefusal::UnknownAllocation)?;
             match allocation.state {
+                _ if self.resides_elsewhere(allocation.pool, holder.node) => {
+                    withheld.push(line.allocation);
+                    continue;
+                }
                 // An isolated node is cut off from the cluster. It can't be asked for a hand-over,
                 // and may still grant these units.
                 AllocationState::Live if self.is_isolated(allocation.node) => {
@@ -225,6 +229,9 @@ impl Ledger {
             let allocation = self.owned_live_allocation(holder, line.allocation)?;
             if allocation.units < line.units {
                 return Err(ActionRefusal::TooFewUnits);
+            }
+            if self.resides_elsewhere(allocation.pool, to) {
+                return Err(ActionRefusal::NotServedHere);
             }
         }
         for line in lines {

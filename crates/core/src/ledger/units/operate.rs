@@ -103,10 +103,15 @@ impl Ledger {
         units: Units,
     ) -> Result<ActionOutcome, ActionRefusal> {
         self.check_draw(holder.node, pool)?;
+        Ok(ActionOutcome::Drawn { units: self.allocate(holder, pool, units) })
+    }
+
+    /// Returns how many of `units` the holder has got.
+    fn allocate(&mut self, holder: LeaseHolder, pool: PoolId, units: Units) -> Units {
         if self.is_isolated(holder.node) {
             // The node is isolated (its heartbeats have stopped arriving), and can't grant new
             // units before its next heartbeat. So they stay in the reserve, for other nodes.
-            return Ok(ActionOutcome::Drawn { units: Units::ZERO });
+            return Units::ZERO;
         }
         let available = self
             .site_of(holder.node)
@@ -114,12 +119,12 @@ impl Ledger {
         let countable = self.allocations.pool_sums(pool).total().remaining_capacity();
         let drawn = units.min(available).min(countable);
         if drawn.is_zero() {
-            return Ok(ActionOutcome::Drawn { units: drawn });
+            return drawn;
         }
         self.add_to_allocation(holder, pool, drawn);
         self.take_from_reserve(pool, drawn);
         self.record_episode_peak(pool);
-        Ok(ActionOutcome::Drawn { units: drawn })
+        drawn
     }
 
     /// Adds units to the holder's unbound allocation. The caller has checked that the sum fits.
@@ -172,9 +177,12 @@ impl Ledger {
         units: Units,
     ) -> Result<(), CommandRefusal> {
         self.live_lease_mut(node, epoch)?;
-        // The draw is refused if the site may not draw from the pool any more. That changes
-        // nothing, so the refusal does not matter.
-        let _ = self.draw(LeaseHolder { node, epoch }, pool, units);
+        // The set may have changed since the leader decided.
+        if self.check_draw(node, pool).is_ok()
+            || self.site_of(node).is_some_and(|site| self.may_stock(site, pool))
+        {
+            self.allocate(LeaseHolder { node, epoch }, pool, units);
+        }
         Ok(())
     }
 
@@ -249,7 +257,7 @@ impl Ledger {
         for id in self.allocations.live_of(holder.node).collect::<Vec<_>>() {
             let Some(allocation) = self.allocations.get(id) else { continue };
             let Allocation { epoch, pool, units, bound, .. } = *allocation;
-            if epoch != holder.epoch || bound.is_some() {
+            if epoch != holder.epoch || bound.is_some() || allocation.is_unlimited() {
                 continue;
             }
             // A node lists all permits that it knows of. Others may be overdrawn for running calls.

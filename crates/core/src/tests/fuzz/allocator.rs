@@ -112,7 +112,13 @@ fn apply_step(
 ) {
     match step {
         AllocatorStep::Open(node, process, after) => {
-            let request = OpenLeaseRequest { node, process, after, ended_processes: Vec::new() };
+            let request = OpenLeaseRequest {
+                node,
+                process,
+                after,
+                ended_processes: Vec::new(),
+                has_surrendered: false,
+            };
             allocator.handle_open(*now, replica, request, ticket);
         }
         AllocatorStep::Heartbeat { node, epoch, seq, last_acked_seq, report } => {

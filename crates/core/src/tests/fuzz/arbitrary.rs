@@ -410,6 +410,7 @@ pub(super) fn view() -> impl Strategy<Value = NodeView> {
             let (since, allocations, removed) = changes;
             let (fenced, partial_freeze_version, wait_timings) = lease_state;
             NodeView {
+                autonomy: None,
                 has_claims: true,
                 since,
                 removed,

@@ -438,7 +438,7 @@ impl GrantorFuzzer {
                 GrantorEffect::SendRequest(PeerRequest::Operate(operation)) => {
                     self.last_operation = Some(operation)
                 }
-                GrantorEffect::SendRequest(_) => {}
+                GrantorEffect::SendRequest(_) | GrantorEffect::SaveRecord(_) => {}
             }
         }
         // The getters must not panic either.

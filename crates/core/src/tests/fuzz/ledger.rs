@@ -137,6 +137,7 @@ fn command_name(command: &Command) -> &'static str {
         Command::RecordConfiguration { .. } => "RecordConfiguration",
         Command::ConfirmStopped { .. } => "ConfirmStopped",
         Command::RecordBackup => "RecordBackup",
+        Command::Holder { .. } => "Holder",
         Command::Unfence { .. } => "Unfence",
         Command::RecordMemberChange { .. } => "RecordMemberChange",
         Command::RaiseLevel { .. } => "RaiseLevel",
@@ -302,6 +303,7 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
         | Command::SignIn(_)
         | Command::RecordConfiguration { .. }
         | Command::RecordBackup
+        | Command::Holder { .. }
         | Command::RecordMemberChange { .. } => {}
     }
     command

@@ -113,6 +113,7 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
                 }
                 ClusterEvent::Response(ticket, PeerResponse::from_grantor_response(&answer))
             }
+            GrantorEffect::SaveRecord(_) => unreachable!("no set has an unlimited autonomy"),
             GrantorEffect::SendRequest(request) => {
                 let ticket = self.next_number();
                 let process = self.machines[sender].process;
@@ -183,7 +184,10 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
         match request {
             PeerRequest::OpenLease { after } => {
                 let ended_processes = self.machines[sender].ended_processes.clone();
-                let open = OpenLeaseRequest { node, process, after, ended_processes };
+                let has_surrendered =
+                    self.machines[sender].grantor.as_ref().is_some_and(Grantor::has_surrendered);
+                let open =
+                    OpenLeaseRequest { node, process, after, ended_processes, has_surrendered };
                 self.at_leader(|allocator, now, replica| {
                     allocator.handle_open(now, replica, open, ticket)
                 });

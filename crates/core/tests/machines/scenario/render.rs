@@ -160,6 +160,7 @@ fn cause(cause: &ActivationCause) -> String {
     match cause {
         ActivationCause::Outage { site, .. } => format!("for {site}"),
         ActivationCause::Operator { .. } => "by an operator".into(),
+        ActivationCause::Isolation { node } => format!("by node {node}"),
     }
 }
 

@@ -79,6 +79,9 @@ pub(crate) enum GrantorRequest {
     Retire {
         reply: ReplyTo<Vec<Command>>,
     },
+    Renounce {
+        reply: ReplyTo<Vec<Command>>,
+    },
     TakeUsage {
         reply: ReplyTo<(MeteredUsage, Vec<CheckoutId>)>,
     },
@@ -321,6 +324,16 @@ impl GrantorHandle {
     /// Overloaded, stopped, or no answer in time.
     pub async fn retire(&self) -> Result<Vec<Command>, AskError> {
         self.ask_actor_thread(REQUEST_TIMEOUT, |reply| GrantorRequest::Retire { reply }).await
+    }
+
+    /// Like [`GrantorHandle::retire`], and erases the node's unlimited units from its disk.
+    ///
+    /// # Errors
+    /// Overloaded, stopped, or the disk was not written in time.
+    pub async fn renounce(&self) -> Result<(), AskError> {
+        self.ask_actor_thread(REQUEST_TIMEOUT, |reply| GrantorRequest::Renounce { reply })
+            .await
+            .map(drop)
     }
 
     /// Returns the usage that the grantor has counted since the last call of this function, and the

@@ -18,6 +18,7 @@
 pub mod handle;
 pub(crate) mod peer_calls;
 mod pending_responses;
+mod record_disk;
 mod scheduler;
 mod state;
 #[cfg(test)]
@@ -28,6 +29,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::FutureExt;
 pub use handle::{
     Checkin, EngineDetails, GrantorHandle, GrantorInbox, NamedClient, NewCheckout, ReceiptUsage,
     Renewal, grantor_mailbox,
@@ -44,6 +46,7 @@ use leasehold_core::id::{NodeId, ProcessId};
 use leasehold_core::time::{Moment, Now};
 use leasehold_transport::FairSemaphore;
 use peer_calls::{PeerCallBatcher, PeerCallKind};
+pub use record_disk::RecordDisk;
 use state::GrantorState;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -69,6 +72,7 @@ pub struct GrantorIdentity {
     /// it grants units again.
     pub lost_checkout_ttl_ms: Option<u64>,
     pub record_lease_opened: RecordLeaseOpened,
+    pub record_disk: RecordDisk,
 }
 
 pub struct GrantorTask {
@@ -104,6 +108,7 @@ enum GrantorCompletion {
         responses: Option<Vec<PeerResponse>>,
     },
     LeaseRecorded,
+    RecordSaved,
 }
 
 /// How often the grantor's status is published. Computing it iterates over every feature of every
@@ -116,11 +121,14 @@ impl GrantorTask {
     #[must_use]
     pub fn new(
         inbox: GrantorInbox,
-        identity: GrantorIdentity,
+        mut identity: GrantorIdentity,
         clock: Clock,
         context: NodeContext,
     ) -> Self {
         let mut grantor = Grantor::new(identity.config.clone());
+        if let Some(record) = identity.record_disk.found.take() {
+            grantor.load_record(record);
+        }
         if let Some(longest_ttl_ms) = identity.lost_checkout_ttl_ms {
             grantor.on_restored(now(&clock), longest_ttl_ms);
         }
@@ -216,6 +224,11 @@ impl GrantorThread {
             self.send_peer_request(state, request);
         }
         self.send_receipt_batches();
+        if let Some(record) = state.record_to_save.take() {
+            let saved = (self.identity.record_disk.save)(record);
+            self.completions
+                .spawn_on(saved.map(|()| GrantorCompletion::RecordSaved), &self.main_runtime);
+        }
         // Freeing the checkouts of an ended lease can take tens of milliseconds, so do it
         // elsewhere.
         if let Some(discarded) = state.grantor.take_discarded() {
@@ -235,8 +248,13 @@ impl GrantorThread {
                 // `after` is the number of the node's last known lease. The leader refuses the
                 // request if there is a newer lease, so a late duplicate opens nothing.
                 let GrantorIdentity { process, former_processes, .. } = self.identity.clone();
-                let request =
-                    OpenLeaseRequest { node, process, after, ended_processes: former_processes };
+                let request = OpenLeaseRequest {
+                    node,
+                    process,
+                    after,
+                    ended_processes: former_processes,
+                    has_surrendered: state.grantor.has_surrendered(),
+                };
                 self.completions.spawn(async move {
                     let answer = context.open_lease(request).await;
                     let response = answer.map_or(PeerResponse::NoResponse, PeerResponse::OpenLease);
@@ -343,6 +361,7 @@ impl GrantorThread {
                 }
             }
             GrantorCompletion::LeaseRecorded => {}
+            GrantorCompletion::RecordSaved => state.grantor.on_record_saved(now),
         }
     }
 
@@ -356,7 +375,7 @@ impl GrantorThread {
                 };
                 self.completions.spawn_on(recorded, &self.main_runtime);
             }
-            OpenLeaseOutcome::HeldByOtherProcess
+            OpenLeaseOutcome::HeldByOtherProcess | OpenLeaseOutcome::Clone
                 if !grantor.status().is_blocked_by_other_process =>
             {
                 tracing::warn!(
@@ -364,7 +383,9 @@ impl GrantorThread {
                  that lease ends. If it never ends, two processes use this node's id: stop one of them"
                 )
             }
-            OpenLeaseOutcome::HeldByOtherProcess | OpenLeaseOutcome::Outdated => {}
+            OpenLeaseOutcome::HeldByOtherProcess
+            | OpenLeaseOutcome::Clone
+            | OpenLeaseOutcome::Outdated => {}
         }
     }
 

@@ -11,13 +11,16 @@
 //! engines handle. A *caller*, in contrast, is a task that sends a request to the grantor.
 
 use leasehold_actor::Inbox;
+use leasehold_actor::ReplyTo;
 use leasehold_clock::Clock;
+use leasehold_core::grantor::AutonomyRecord;
 use leasehold_core::grantor::message::{
     CheckoutItem, DenialKind, GrantorEffect, GrantorResponse, PeerRequest, PeerRequestKey,
     PeerResponse, ResponseTicket,
 };
 use leasehold_core::grantor::{Bearer, EngineKey, EngineSlot, Grantor};
 use leasehold_core::id::{ClientId, ProcessId};
+use leasehold_core::ledger::command::Command;
 use leasehold_core::time::{Moment, Now};
 use tokio::sync::watch;
 
@@ -40,6 +43,9 @@ pub(crate) struct GrantorState {
     process: ProcessId,
     /// The grantor's requests to the leader and to other nodes. The actor's thread sends them.
     pub(super) peer_requests: Vec<PeerRequest>,
+    pub(super) record_to_save: Option<AutonomyRecord>,
+    /// Answers to `Retire` that wait for the disk.
+    retirements: Vec<(ReplyTo<Vec<Command>>, Vec<Command>)>,
     /// When the actor's own thread will wake by itself.
     pub(super) wakes_at: Moment,
     /// Marked as changed if the ledger has applied entries that the grantor has not seen.
@@ -73,6 +79,8 @@ impl GrantorState {
             grantor,
             process,
             peer_requests: Vec::new(),
+            record_to_save: None,
+            retirements: Vec::new(),
             wakes_at: Moment::default(),
             applied,
             inbox,
@@ -97,6 +105,7 @@ impl GrantorState {
         // Only the actor's thread works off a backlog, sends peer requests and sets its timer.
         self.has_work()
             || !self.peer_requests.is_empty()
+            || self.record_to_save.is_some()
             || self.grantor.next_wake() < self.wakes_at
     }
 
@@ -169,7 +178,13 @@ impl GrantorState {
                 reply.send(self.grantor.handle_recall(now(&self.clock), &recalls));
             }
             // The node is stopping, and gives up its lease.
-            GrantorRequest::Retire { reply } => reply.send(self.grantor.retire(now(&self.clock))),
+            GrantorRequest::Retire { reply } => {
+                self.retirements.push((reply, self.grantor.retire(now(&self.clock))))
+            }
+            GrantorRequest::Renounce { reply } => {
+                self.grantor.renounce(now(&self.clock));
+                self.retirements.push((reply, Vec::new()));
+            }
             GrantorRequest::Status { reply } => reply.send(self.grantor.status()),
             GrantorRequest::ReadCheckouts { from, reply } => {
                 reply.send(self.grantor.read_checkout_page(now(&self.clock).steady, from))
@@ -321,7 +336,11 @@ impl GrantorState {
             match effect {
                 GrantorEffect::Answer { ticket, answer } => self.send_answer(ticket, answer),
                 GrantorEffect::SendRequest(request) => self.peer_requests.push(request),
+                GrantorEffect::SaveRecord(record) => self.record_to_save = Some(*record),
             }
+        }
+        if self.grantor.is_record_saved() {
+            self.retirements.drain(..).for_each(|(reply, commands)| reply.send(commands));
         }
     }
 

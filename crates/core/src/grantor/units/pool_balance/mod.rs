@@ -13,6 +13,8 @@
 //!
 //! A checkout has one *line* ([`ReceiptLine`]) for each allocation that it uses.
 
+mod unlimited;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::grantor::invariant::GrantorInvariantError;
@@ -48,6 +50,8 @@ pub(crate) struct PoolBalance {
     in_use: Units,
     /// Units that the node is returning to the ledger. It has not seen the response yet.
     returning: Units,
+    /// Units that calls of an earlier process may use: see `unlimited/inheritance.rs`.
+    unclaimed: u64,
     /// The autonomy: how long after its last heartbeat an isolated node may keep granting these
     /// units, if that is longer than a lease.
     autonomy_ms: u64,
@@ -60,7 +64,8 @@ impl PoolBalance {
     /// Free units. 0 if more are in use or being returned than were allocated.
     pub(crate) fn free(&self) -> u64 {
         let unused = self.allocated.checked_sub(self.in_use);
-        unused.and_then(|unused| unused.checked_sub(self.returning)).unwrap_or_default().get()
+        let staying = unused.and_then(|unused| unused.checked_sub(self.returning));
+        staying.unwrap_or_default().get().saturating_sub(self.unclaimed)
     }
 
     pub(crate) fn in_use(&self) -> u64 {
@@ -145,6 +150,7 @@ impl RecentGrants {
 /// Units that belong to one checkout that moved here.
 #[derive(Clone, Debug)]
 pub(crate) struct BoundAllocation {
+    checkout: CheckoutId,
     pub pool: PoolId,
     pub units: Units,
     autonomy_ms: u64,
@@ -405,7 +411,7 @@ impl PoolBalances {
             return;
         }
         let doubtful_sources = held.doubtful_sources.clone();
-        let bound = BoundAllocation { pool, units, autonomy_ms, claim, doubtful_sources };
+        let bound = BoundAllocation { checkout, pool, units, autonomy_ms, claim, doubtful_sources };
         self.bound_allocations.insert(allocation, bound);
         let sum = self.bound_units_by_pool.entry(pool).or_default();
         *sum = sum.saturating_add(units.get());

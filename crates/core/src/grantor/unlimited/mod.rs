@@ -1,0 +1,12 @@
+//! The grantor's side of an unlimited autonomy, which needs no leader and survives a restart
+//! (`docs/adr/0028-unlimited-autonomy.md`).
+//!
+//! | module | decides |
+//! |---|---|
+//! | `record` | what the node's disk must say before a request may leave |
+//! | `inheritance` | which units of an earlier process are free, and which calls get the others |
+//! | `isolation` | when the node activates a backup set itself, and when the vendor's limits stop it |
+
+pub(super) mod inheritance;
+pub(super) mod isolation;
+pub(super) mod record;
