@@ -97,6 +97,10 @@ takeover: build test-programs ## A node with tens of thousands of calls ends, on
 tenants: test-programs ## Caps, reservations and evictions through faults, with engines of earlier releases, and 1,000 small caps
 	$(STAGE) "tenants" $(MEASURED_TESTS) --test real --filterset 'test(/^tenants::/)'
 
+two-sites: test-programs ## Two data centers of 1+1, 2+1 and 2+2 nodes fail over, restart and return under load, as root
+	$(STAGE) "two data centers" $(SLOW_PROFILE) --run-ignored only --test-threads 9 --success-output final \
+		--test real --filterset 'test(/^two_sites::/)'
+
 upgrade: test-programs ## From the newest release to this version and back, while engines of both call (UPGRADES=10)
 	$(STAGE) "upgrades" env LEASEHOLD_UPGRADES=$(UPGRADES) $(MEASURED_TESTS) --test real \
 		upgrade:: mixed_versions:: doctor::nodes_of_the_newest_release backups::a_cluster_of_release

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use leasehold_client::{CheckoutError, CheckoutOptions, Client, ClientConfig, Denial};
+use leasehold_client::{CheckoutError, CheckoutOptions, Client, ClientConfig, Denial, Usage};
 use leasehold_clock::Clock;
 use leasehold_local_cluster::rng::SeededRng;
 use leasehold_local_cluster::use_log::{FailedCall, UseLog};
@@ -30,6 +30,8 @@ pub struct EngineGroup {
     verifies_vendor: bool,
     /// The tenant that the engines name. Empty: none.
     tenant: &'static str,
+    /// What each call reports at its start, for its first feature.
+    usage: Option<Usage>,
 }
 
 /// The errors of failed checkouts, each with its time in ms on the engines' clock. Cheap to clone.
@@ -80,6 +82,7 @@ impl EngineGroup {
             tasks: JoinSet::new(),
             verifies_vendor: false,
             tenant: "",
+            usage: None,
         }
     }
 
@@ -95,6 +98,12 @@ impl EngineGroup {
         Self { tenant, ..Self::new() }
     }
 
+    /// Makes each call report one recognition.
+    #[must_use]
+    pub fn with_usage(self) -> Self {
+        Self { usage: Some(Usage { recognitions: 1, ..Usage::default() }), ..self }
+    }
+
     /// An empty group that shares this group's use log, errors and waits. It is for engines that
     /// replace those of this group.
     #[must_use]
@@ -106,6 +115,7 @@ impl EngineGroup {
             waits: self.waits.clone(),
             verifies_vendor: self.verifies_vendor,
             tenant: self.tenant,
+            usage: self.usage,
             ..Self::new()
         }
     }
@@ -153,6 +163,11 @@ impl EngineGroup {
         }
     }
 
+    /// Adds one engine whose denied callers give up.
+    pub fn add_without_redialing(&mut self, config: &ClientConfig, pattern: CallPattern) {
+        self.add_engine(config, pattern, Redialing::Never);
+    }
+
     pub(crate) fn add_engine(
         &mut self,
         config: &ClientConfig,
@@ -164,6 +179,7 @@ impl EngineGroup {
             let seed = u64::try_from(self.tasks.len()).expect("few tasks");
             let call_loop = CallLoop {
                 tenant: self.tenant,
+                usage: self.usage,
                 redialing,
                 pattern,
                 rng: SeededRng::new(seed),
@@ -249,6 +265,7 @@ impl CheckoutWaits {
 /// One task of an engine. It makes one call after another.
 struct CallLoop {
     tenant: &'static str,
+    usage: Option<Usage>,
     redialing: Redialing,
     pattern: CallPattern,
     rng: SeededRng,
@@ -267,6 +284,9 @@ impl CallLoop {
             match client.checkout_for(self.tenant, self.pattern.features, options).await {
                 Ok(guard) => {
                     has_had_a_call = true;
+                    if let Some(usage) = self.usage {
+                        guard.usage(self.pattern.features[0].0, usage);
+                    }
                     self.waits.add(requested_at.elapsed());
                     sleep_unless_stopped(self.next_call_duration(), &mut stop).await;
                     // The call is over. Dropping the guard checks its units in.

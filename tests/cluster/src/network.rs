@@ -15,7 +15,7 @@ use leasehold_local_cluster::ports::free_address;
 use tokio::runtime::Runtime;
 
 use crate::cluster::Cluster;
-use crate::namespaces::NetworkNamespaces;
+use crate::namespaces::{NetworkNamespaces, party_address};
 use crate::settings::NetworkMode;
 
 /// Runs the proxies between nodes. On the test's own threads, heartbeats would wait behind the TLS
@@ -66,6 +66,12 @@ impl Cluster {
                 panic!("this cluster has no mesh")
             }
         }
+    }
+
+    /// With [`NetworkMode::Namespaces`]: the address at which nodes reach a port of this process's network.
+    #[must_use]
+    pub fn hub_address(port: u16) -> SocketAddr {
+        SocketAddr::from((party_address(u64::MAX), port))
     }
 
     /// The command prefix that runs a program in the network namespace of node `id`. It is empty if

@@ -71,6 +71,7 @@ mod surroundings;
 mod tenant_usage;
 mod tenants;
 mod three_nodes;
+mod two_sites;
 mod upgrade;
 mod usage;
 mod vendor_connectivity;
