@@ -46,7 +46,7 @@ mod tests {
     #[test]
     fn the_released_levels_keep_their_parsers() {
         for parsers in [entitlement::PARSERS, exchange::PARSERS] {
-            assert_eq!([1, 2].map(|level| parsers.at_level(level)), [1, 1]);
+            assert_eq!([1, 2, 3].map(|level| parsers.at_level(level)), [1, 1, 1]);
             assert!(parsers.contains(1) && !parsers.contains(0) && !parsers.contains(2));
         }
     }

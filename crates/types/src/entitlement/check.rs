@@ -4,7 +4,10 @@
 
 use std::collections::BTreeSet;
 
-use super::{ANY_SITE, Entitlement, FORMAT, InvalidEntitlement, LicenseSet, SetKind};
+use super::{
+    ANY_SITE, Entitlement, FORMAT, InvalidEntitlement, LicenseSet, PARSER, SetKind,
+    UNLIMITED_AUTONOMY_S, UNLIMITED_PARSER,
+};
 use crate::limits::{
     AUTONOMY_S_MAX, CONTACT_DAYS_MIN, CUSTOMER_CHARACTERS_MAX, FEATURES_PER_SET_MAX, SETS_MAX,
     UNITS_PER_POOL_MAX,
@@ -21,6 +24,10 @@ impl Entitlement {
     /// # Errors
     /// The first field that is wrong, its value and what was expected.
     pub fn validate(&self) -> Result<(), InvalidEntitlement> {
+        self.validate_with_parser(PARSER)
+    }
+
+    pub(super) fn validate_with_parser(&self, parser: u32) -> Result<(), InvalidEntitlement> {
         if self.format != FORMAT {
             return Err(InvalidEntitlement::Format { format: self.format });
         }
@@ -44,7 +51,7 @@ impl Entitlement {
             }
             check_dates(set)?;
             check_sites(set)?;
-            check_autonomy(set)?;
+            check_autonomy(set, parser)?;
             check_features(set)?;
         }
         Ok(())
@@ -127,11 +134,22 @@ fn check_sites(set: &LicenseSet) -> Result<(), InvalidEntitlement> {
 }
 
 /// A set's *home* is the site that it is for. Its *autonomy* is how long that site may keep
-/// granting the set while the site is cut off from the cluster. So only a production set with a
-/// home site can have an autonomy.
-fn check_autonomy(set: &LicenseSet) -> Result<(), InvalidEntitlement> {
+/// granting the set while the site is cut off from the cluster. So only a set with a home site
+/// can have an autonomy, and only a production set a timed one.
+fn check_autonomy(set: &LicenseSet, parser: u32) -> Result<(), InvalidEntitlement> {
     let Some(autonomy_s) = set.autonomy_s else { return Ok(()) };
     let set_name = || set.name.clone();
+    if parser >= UNLIMITED_PARSER {
+        if autonomy_s == UNLIMITED_AUTONOMY_S {
+            return match set.home {
+                Some(_) => Ok(()),
+                None => Err(InvalidEntitlement::UnlimitedWithoutHome { set: set_name() }),
+            };
+        }
+        if set.kind == SetKind::Backup {
+            return Err(InvalidEntitlement::TimedBackupAutonomy { set: set_name(), autonomy_s });
+        }
+    }
     if set.kind == SetKind::Backup || set.home.is_none() {
         return Err(InvalidEntitlement::AutonomyWithoutHome { set: set_name(), autonomy_s });
     }

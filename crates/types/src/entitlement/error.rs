@@ -5,7 +5,7 @@
 //! same text for the same document. A released text must therefore never change. Different texts
 //! need a new *parser*, which is a version of the validation rules (see [`crate::parsers`]).
 
-use super::{Date, FORMAT, PARSER};
+use super::{Date, FORMAT, PARSERS};
 use crate::dsse::DsseError;
 use crate::names::{ClusterId, FeatureId, SetName, SiteName};
 
@@ -16,7 +16,11 @@ pub enum EntitlementError {
     Envelope(#[from] DsseError),
     #[error("format {format} is newer than this software, which reads {FORMAT}: upgrade first")]
     NewerFormat { format: u32 },
-    #[error("parser {parser} is not known to this software, which has {PARSER}: upgrade first")]
+    /// The text names the next older parser, so that a newer one doesn't change it.
+    #[error(
+        "parser {parser} is not known to this software, which has {}: upgrade first",
+        PARSERS.at_level(*parser)
+    )]
     UnknownParser { parser: u32 },
     #[error("payload refused: {reason}")]
     Payload { reason: String },
@@ -79,6 +83,13 @@ pub enum InvalidEntitlement {
     AutonomyWithoutHome { set: SetName, autonomy_s: u64 },
     #[error("set `{set}`: autonomy_s = {autonomy_s} is out of range: expected 1 to {max}")]
     Autonomy { set: SetName, autonomy_s: u64, max: u64 },
+    #[error("set `{set}`: an unlimited autonomy needs a home: give it one, or remove autonomy_s")]
+    UnlimitedWithoutHome { set: SetName },
+    #[error(
+        "set `{set}`: autonomy_s = {autonomy_s}, but a backup set can't have a timed autonomy: \
+         expected \"unlimited\", or remove autonomy_s"
+    )]
+    TimedBackupAutonomy { set: SetName, autonomy_s: u64 },
     #[error("set `{set}`: features is empty: expected at least one")]
     NoFeatures { set: SetName },
     #[error("set `{set}`: features has {count} entries: expected at most {max}")]

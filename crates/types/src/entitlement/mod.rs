@@ -41,10 +41,16 @@ pub const FORMAT: u32 = 1;
 /// relations between fields. One such version is called a *parser*. Its rules never change.
 /// Different rules get a new version, and the old one stays, because nodes with different software
 /// apply the same Raft log and must reach the same state.
-pub const PARSERS: ParserVersions = ParserVersions(&[1]);
+pub const PARSERS: ParserVersions = ParserVersions(&[1, UNLIMITED_PARSER]);
 /// The newest of [`PARSERS`]. During an upgrade, some nodes may lack it. So the replicated state
 /// machine uses the newest parser that all nodes have: see [`ParserVersions::at_level`].
 pub const PARSER: u32 = PARSERS.newest();
+
+/// The value of [`LicenseSet::autonomy_s`] that stands for no limit. It is a number, so that all
+/// parsers decode the same documents, with the same errors.
+pub const UNLIMITED_AUTONOMY_S: u64 = u64::MAX;
+/// The first parser that accepts [`UNLIMITED_AUTONOMY_S`].
+const UNLIMITED_PARSER: u32 = 4;
 
 const DOCUMENT: DocumentType = DocumentType {
     payload_type: "application/vnd.leasehold.entitlement.v1+json",
@@ -92,7 +98,8 @@ pub struct LicenseSet {
     /// The set may be granted only to software that was built on this day or earlier.
     pub maintenance_until: Date,
     /// The set's *autonomy*: for how many seconds the nodes of its home site may keep granting it
-    /// while they are cut off from the cluster. Only for production sets.
+    /// while they are cut off from the cluster. A backup set can only have
+    /// [`UNLIMITED_AUTONOMY_S`].
     ///
     /// A node that is cut off may always grant until its lease ends (10 s by default), so a shorter
     /// autonomy has no effect. `None` means no autonomy. But if operators restrict the set to its
@@ -165,13 +172,20 @@ impl Entitlement {
                 expected: cluster,
             });
         }
-        entitlement.validate()?;
+        entitlement.validate_with_parser(parser)?;
         match newer_than {
             Some(current) if entitlement.serial <= current => {
                 Err(EntitlementError::OldSerial { serial: entitlement.serial, current })
             }
             Some(_) | None => Ok(entitlement),
         }
+    }
+
+    /// The oldest parser that accepts this entitlement.
+    #[must_use]
+    pub fn required_parser(&self) -> u32 {
+        let is_unlimited = |set: &LicenseSet| set.autonomy_s == Some(UNLIMITED_AUTONOMY_S);
+        if self.sets.iter().any(is_unlimited) { UNLIMITED_PARSER } else { 1 }
     }
 
     /// The content of `envelope`, without a check of its signatures or of whether it makes sense.

@@ -85,6 +85,36 @@ fn parser_1_accepts_format_1_and_rejects_format_2() {
 }
 
 #[test]
+fn only_parser_4_accepts_an_unlimited_autonomy_and_parser_1_keeps_its_errors() {
+    let error = |parser, index: usize, home: Option<&str>, autonomy_s| {
+        let mut entitlement = example();
+        entitlement.sets[index].home = home.map(site);
+        entitlement.sets[index].autonomy_s = Some(autonomy_s);
+        let envelope = entitlement.sign(&key());
+        let opened =
+            Entitlement::open_with_parser(parser, &envelope, &[public(&key())], CLUSTER_ID, None);
+        opened.err().map(|error| error.to_string())
+    };
+    for index in [0, 1] {
+        assert_eq!(error(4, index, Some("west"), UNLIMITED_AUTONOMY_S), None);
+        assert!(error(4, index, None, UNLIMITED_AUTONOMY_S).unwrap().contains("needs a home"));
+    }
+    assert_eq!(
+        error(1, 0, Some("west"), UNLIMITED_AUTONOMY_S).unwrap(),
+        "set `main`: autonomy_s = 18446744073709551615 is out of range: expected 1 to 86400"
+    );
+    for autonomy_s in [1, UNLIMITED_AUTONOMY_S] {
+        let expected = format!(
+            "set `spare`: autonomy_s = {autonomy_s}, but only a production set with a home has \
+             autonomy: give it a home, or remove autonomy_s"
+        );
+        assert_eq!(error(1, 1, Some("west"), autonomy_s), Some(expected));
+    }
+    let unknown = "parser 2 is not known to this software, which has 1: upgrade first";
+    assert_eq!(error(2, 0, Some("west"), 1).unwrap(), unknown);
+}
+
+#[test]
 fn a_serial_must_increase() {
     let envelope = example().sign(&key());
     let open = |newer_than| Entitlement::open(&envelope, &[public(&key())], CLUSTER_ID, newer_than);
@@ -268,14 +298,14 @@ fn each_invalid_license_set_is_rejected() {
         ),
         (
             |entitlement| entitlement.sets[1].autonomy_s = Some(1),
-            "set `spare`: autonomy_s = 1, but only a production set with a home has autonomy",
+            "set `spare`: autonomy_s = 1, but a backup set can't have a timed autonomy",
         ),
         (
             |entitlement| entitlement.sets[0].autonomy_s = Some(0),
             "set `main`: autonomy_s = 0 is out of range: expected 1 to 86400",
         ),
         (
-            |entitlement| entitlement.sets[0].autonomy_s = Some(u64::MAX),
+            |entitlement| entitlement.sets[0].autonomy_s = Some(u64::MAX - 1),
             "is out of range: expected 1 to 86400",
         ),
         (|entitlement| entitlement.sets[0].features.clear(), "set `main`: features is empty"),

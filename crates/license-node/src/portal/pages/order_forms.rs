@@ -314,7 +314,10 @@ fn check_set(set: &LicenseSet) -> Result<(), Rejection> {
         | Invalid::DuplicateCover { .. }
         | Invalid::AnyWithOtherSites { .. }
         | Invalid::HomeIsCovered { .. } => "covers",
-        Invalid::AutonomyWithoutHome { .. } | Invalid::Autonomy { .. } => "autonomy_s",
+        Invalid::AutonomyWithoutHome { .. }
+        | Invalid::UnlimitedWithoutHome { .. }
+        | Invalid::TimedBackupAutonomy { .. }
+        | Invalid::Autonomy { .. } => "autonomy_s",
         Invalid::NoFeatures { .. }
         | Invalid::TooManyFeatures { .. }
         | Invalid::DuplicateFeature { .. }
