@@ -181,6 +181,7 @@ fn reports() -> [Report; 3] {
         nodes: vec![ReportedNode { version: "0.1.0".to_owned().into(), host: None }],
         usage: Vec::new(),
         backup: Vec::new(),
+        holders: Vec::new(),
         earlier: Vec::new(),
         days: Vec::new(),
         engines: Vec::new(),

@@ -37,7 +37,7 @@ pub use self::keys::{ExchangeKey, KeySet, KeySetError, KeyUse, NamedKey};
 pub use self::reply::{ReplyError, ReportVerdict, VendorReply};
 pub use self::report::{
     BackupUse, EarlierSeries, EntitlementPart, Report, ReportError, ReportedDay, ReportedEngine,
-    ReportedNode, ReportedUse, SupportedFormats,
+    ReportedHolder, ReportedNode, ReportedUse, SupportedFormats,
 };
 use crate::parsers::ParserVersions;
 

@@ -74,6 +74,9 @@ pub struct Report {
     /// The counts that have increased since the last accepted report, each with its present total.
     pub usage: Vec<ReportedUse>,
     pub backup: Vec<BackupUse>,
+    /// Only the holders that have been silent, or are gone. Short reports each have a part.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub holders: Vec<ReportedHolder>,
     /// The series before the current one, the oldest first, with the counts that are not reported
     /// yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -159,6 +162,18 @@ pub struct BackupUse {
     pub active_seconds: u64,
 }
 
+/// A node that has held units with an unlimited autonomy, which it may grant without a leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReportedHolder {
+    /// The node's number in its cluster.
+    pub node: u64,
+    /// For how long in total the node has held such units without contact to a leader.
+    pub silent_seconds: u64,
+    /// An operator has stated that the node's data directory will never run again, which has freed
+    /// its units.
+    pub gone: bool,
+}
+
 /// The totals of a series that has ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EarlierSeries {
@@ -214,6 +229,7 @@ impl Report {
         let is_too_long = report.row_count() > REPORT_ROWS_MAX
             || report.earlier.len() > EARLIER_SERIES_MAX
             || report.backup.len() > SETS_MAX
+            || report.holders.len() > SETS_MAX
             || report.engines.len() > ENGINE_VERSIONS_MAX;
         if is_too_long {
             return Err(ReportError::TooManyRows);

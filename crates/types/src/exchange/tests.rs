@@ -174,7 +174,9 @@ fn the_largest_report_fits() {
     let earlier = Vec::new();
     let backup = vec![backup; 256];
     let engines = vec![report().engines[0]; crate::limits::ENGINE_VERSIONS_MAX];
-    let payload = Report { usage, nodes, engines, backup, earlier, ..report() }.payload();
+    let holders =
+        vec![ReportedHolder { node: u64::MAX, silent_seconds: u64::MAX, gone: false }; 256];
+    let payload = Report { usage, nodes, engines, backup, holders, earlier, ..report() }.payload();
     assert!(payload.len() <= crate::limits::REPORT_BYTES_MAX, "{} bytes", payload.len());
     let envelope = Report::sign(&payload, [&key(1), &key(2)]);
     assert_eq!(Report::verify(&envelope, &[public(&key(2))]), Ok(payload));
@@ -261,6 +263,7 @@ fn report() -> Report {
         days: Vec::new(),
         entitlement: None,
         entitlement_part: None,
+        holders: Vec::new(),
         proof_key: None,
         code: Some(ActivationCode::from_random_bytes([7; 15])),
     }

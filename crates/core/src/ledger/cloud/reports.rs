@@ -18,8 +18,8 @@ use std::collections::VecDeque;
 
 use leasehold_types::exchange::sealed::{DecryptionKey, SealedMessageKind, seal};
 use leasehold_types::exchange::{
-    BackupUse, KeySet, KeyUse, PublicKey, ReplyError, Report, ReportVerdict, ReportedNode,
-    SupportedFormats, VendorReply,
+    BackupUse, KeySet, KeyUse, PublicKey, ReplyError, Report, ReportVerdict, ReportedHolder,
+    ReportedNode, SupportedFormats, VendorReply,
 };
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -184,6 +184,7 @@ impl Ledger {
             nodes: self.shuffled_machines(&seed),
             usage: Vec::new(),
             backup: self.backup_uses().take(SETS_MAX).collect(),
+            holders: self.reported_holders().take(SETS_MAX).collect(),
             earlier: Vec::new(),
             days: Vec::new(),
             engines: self.cloud.engine_versions.list(),
@@ -218,6 +219,15 @@ impl Ledger {
             drills: count.drills,
             active_seconds: count.active_ms / 1_000,
         })
+    }
+
+    pub(super) fn reported_holders(&self) -> impl Iterator<Item = ReportedHolder> {
+        let holders = self.holders().into_iter().map(|holder| ReportedHolder {
+            node: holder.node.0,
+            silent_seconds: holder.total_silent_ms / 1_000,
+            gone: holder.is_gone,
+        });
+        holders.filter(|holder| holder.silent_seconds > 0 || holder.gone)
     }
 
     /// Whether the last report had no room for all usage that the vendor has not acknowledged.

@@ -8,7 +8,7 @@
 //! | part | at size 100 | what does not fit |
 //! |---|---|---|
 //! | totals and days | 100 rows | stays unacknowledged |
-//! | backup sets, engine versions | 25 each | follows after the [`PageCursors`] |
+//! | backup sets, holders, engine versions | 25 each | follows after the [`PageCursors`] |
 //! | entitlement | 10,000 bytes | follows after the [`PageCursors`] |
 //! | nodes | 25 | is left out: each report has another random sample |
 
@@ -44,6 +44,9 @@ pub(super) struct PageCursors {
     last_engine_version: Option<BuildVersion>,
     /// The serial of an entitlement, and how many bytes of its envelope the vendor has.
     entitlement: Option<(u64, usize)>,
+    /// From format level 4 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    last_holder: Option<u64>,
 }
 
 impl PageSize {
@@ -55,6 +58,7 @@ impl PageSize {
     /// The size at which the largest part of `refused` is halved.
     pub(super) fn reduced(self, refused: &Report) -> Self {
         let entries = refused.backup.len().max(refused.nodes.len()).max(refused.engines.len());
+        let entries = entries.max(refused.holders.len());
         let part = refused.entitlement_part.as_ref().map(|part| &part.text);
         let bytes = part.or(refused.entitlement.as_ref()).map_or(0, String::len);
         let needed = (entries * ROWS_PER_LIST_ENTRY).max(bytes / ENTITLEMENT_BYTES_PER_ROW);
@@ -86,12 +90,15 @@ impl Ledger {
     /// The next report of the round.
     pub(super) fn next_page(&self, seed: ReportSeed, size: PageSize) -> Report {
         let reports = &self.cloud.reports;
-        let PageCursors { last_backup_set, last_engine_version, .. } = &reports.cursors;
+        let PageCursors { last_backup_set, last_engine_version, last_holder, .. } =
+            &reports.cursors;
         let mut report = self.report_without_usage(seed);
         report.nodes.truncate(size.list_entries());
         report.backup = self.backup_uses().collect();
         size.cut(&mut report.backup, |backup| Some(&backup.set) > last_backup_set.as_ref());
         size.cut(&mut report.engines, |engine| Some(engine.version) > *last_engine_version);
+        report.holders = self.reported_holders().collect();
+        size.cut(&mut report.holders, |holder| Some(holder.node) > *last_holder);
         // Totals that keep rising would otherwise leave no room for days.
         let days = self.usage().all_totals().flat_map(unreported_days);
         let day_rows = days.map(|day| day.usage.len()).sum::<usize>().min(size.list_entries());
@@ -191,6 +198,9 @@ impl Ledger {
         if let Some(engine) = report.engines.last() {
             cursors.last_engine_version = Some(engine.version);
         }
+        if let Some(holder) = report.holders.last() {
+            cursors.last_holder = Some(holder.node);
+        }
         cursors.entitlement = unfinished_part
             .map(|part| (report.serial, part.offset.saturating_add(part.text.len())));
         let has_more = next_row.is_some() || has_rows_left || has_entries_left;
@@ -203,6 +213,7 @@ impl Ledger {
             reports.next_row = None;
             cursors.last_backup_set = None;
             cursors.last_engine_version = None;
+            cursors.last_holder = None;
         }
     }
 
@@ -236,8 +247,11 @@ impl Ledger {
         let last_index = size.list_entries() - 1;
         let last_backup = report.backup.get(last_index);
         let last_engine = report.engines.get(last_index);
+        let last_holder = report.holders.get(last_index);
         let engines = self.cloud.engine_versions.list();
         last_backup.is_some_and(|last| self.backup_uses().any(|backup| backup.set > last.set))
+            || last_holder
+                .is_some_and(|last| self.reported_holders().any(|next| next.node > last.node))
             || last_engine
                 .is_some_and(|last| engines.iter().any(|next| next.version > last.version))
     }
