@@ -374,7 +374,7 @@ components:
         starts: { $ref: "#/components/schemas/Day" }
         contract_end: { $ref: "#/components/schemas/Day" }
         maintenance_until: { $ref: "#/components/schemas/Day" }
-        autonomy_s: { type: [integer, "null"], minimum: 1, maximum: 86400 }
+        autonomy_s: { anyOf: [{ type: integer, minimum: 1, maximum: 86400 }, { type: string, enum: [unlimited] }, { type: "null" }] }
         features: { type: array, minItems: 1, maxItems: 256, items: { $ref: "#/components/schemas/FeatureUnits" } }
     FeatureUnits:
       type: object
@@ -459,9 +459,18 @@ components:
         serial: { type: integer, format: int64, description: That of the entitlement that the cluster had at its last report }
         versions: { type: string }
         engine_versions: { type: string }
-        flags: { type: array, items: { type: string, examples: [fork, clone, unbilled, set back, still reports] } }
+        flags: { type: array, items: { type: string, examples: [fork, clone, unbilled, set back, still reports, needs upgrade] } }
         left_days: { type: integer, format: int64, description: For how long it grants without contact. Only within an installation }
         backup_sets: { type: array, items: { $ref: "#/components/schemas/BackupUse" }, description: Only for a single cluster }
+        holders: { type: array, items: { $ref: "#/components/schemas/Holder" }, description: Only for a single cluster }
+    Holder:
+      description: A node that has held units with an unlimited autonomy, and has been silent or is gone
+      type: object
+      required: [node, silent_seconds, gone]
+      properties:
+        node: { type: integer, format: int64 }
+        silent_seconds: { type: integer, format: int64, description: Its total time without contact to a leader }
+        gone: { type: boolean, description: An operator has stated that its data directory will never run again }
     BackupUse:
       type: object
       required: [set, activations, drills, active_seconds]

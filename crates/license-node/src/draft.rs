@@ -23,6 +23,7 @@ struct EntitlementDraft {
     issued: Option<Date>,
     customer: String,
     contact_days: Option<u32>,
+    #[serde(with = "crate::written_sets")]
     sets: Vec<LicenseSet>,
 }
 

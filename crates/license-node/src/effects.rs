@@ -13,6 +13,7 @@ use leasehold_types::names::FeatureId;
 
 use crate::calendar::{add_days, days_between};
 use crate::issuer::{are_related, order_name};
+use crate::written_sets::AutonomySeconds;
 
 /// A gain or loss of units of one feature, on the days `from` to `to` (both inclusive).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -190,7 +191,7 @@ pub(crate) fn describe_other_changes(before: &[LicenseSet], after: &[LicenseSet]
         let covers = |set: &LicenseSet| {
             set.covers.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
         };
-        let autonomy = |set: &LicenseSet| set.autonomy_s.unwrap_or(0).to_string();
+        let autonomy = |set: &LicenseSet| AutonomySeconds(set.autonomy_s.unwrap_or(0)).to_string();
         let terms = [
             ("", home(old), home(new)),
             ("covers ", covers(old), covers(new)),

@@ -94,6 +94,8 @@ pub(crate) enum ClusterFlag {
     Unbilled,
     DatabaseRolledBack,
     RetiredButReporting,
+    /// The cluster lacks the parser for its newest entitlement.
+    NeedsUpgrade,
 }
 
 /// An [`Activity`] or a [`Notice`]. `Display` gives its summary.
@@ -110,12 +112,13 @@ impl Event for Notice {
 }
 
 impl ClusterFlag {
-    const ALL: [Self; 5] = [
+    const ALL: [Self; 6] = [
         Self::Fork,
         Self::Clone,
         Self::Unbilled,
         Self::DatabaseRolledBack,
         Self::RetiredButReporting,
+        Self::NeedsUpgrade,
     ];
 
     /// The name under which the flag is stored and shown.
@@ -126,6 +129,7 @@ impl ClusterFlag {
             Self::Unbilled => "unbilled",
             Self::DatabaseRolledBack => "set back",
             Self::RetiredButReporting => "still reports",
+            Self::NeedsUpgrade => "needs upgrade",
         }
     }
 
@@ -142,6 +146,10 @@ impl ClusterFlag {
             Self::DatabaseRolledBack => {
                 "has an entitlement that this database doesn't know, so it gets no new orders: \
                  if that lasts for two days, enter the missing orders and run `cluster reconcile`"
+            }
+            Self::NeedsUpgrade => {
+                "is too old for an unlimited autonomy, so it rejects its entitlement: ask the \
+                 customer to upgrade to Leasehold 0.4, or order the sets without that autonomy"
             }
             Self::RetiredButReporting => {
                 "is retired but still reports, and will stop granting: ask whether it is production"

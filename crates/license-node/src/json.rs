@@ -7,6 +7,7 @@ use crate::event::{AsText, ClusterFlag};
 use crate::office::overview::InstallationOverview;
 use crate::store::clusters::ClusterRecord;
 use crate::store::sales::Installation;
+use crate::written_sets;
 
 pub(crate) fn installation_json(installation: &Installation) -> Value {
     json!({
@@ -47,7 +48,7 @@ pub(crate) fn overview_json(overview: &InstallationOverview) -> Value {
     let mut document = installation_json(&overview.installation);
     document["installation"] = overview.installation.id.into();
     document["problems"] = json!(overview.problems());
-    document["sets"] = json!(overview.sets);
+    document["sets"] = written_sets::to_json(&overview.sets);
     document["clusters"] = clusters.collect();
     document["codes"] = json!(overview.valid_codes);
     document["events"] = json!(overview.recent_events);

@@ -44,6 +44,7 @@ mod statement_csv;
 mod store;
 mod text;
 mod vault;
+mod written_sets;
 
 use std::io::Write;
 use std::path::PathBuf;

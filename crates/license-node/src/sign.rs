@@ -8,7 +8,9 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use leasehold_types::entitlement::{Entitlement, LicenseSet, UnverifiedEntitlement, key_id};
+use leasehold_types::entitlement::{
+    Entitlement, LicenseSet, UNLIMITED_AUTONOMY_S, UnverifiedEntitlement, key_id,
+};
 use leasehold_types::names::{ClusterId, SiteName};
 
 use crate::text::quoted;
@@ -99,7 +101,9 @@ pub(crate) fn write_set(set: &LicenseSet, out: &mut impl Write) -> anyhow::Resul
         "    {} to {}, maintenance until {}",
         set.starts, set.contract_end, set.maintenance_until
     )?;
-    if let Some(autonomy_s) = set.autonomy_s {
+    if set.autonomy_s == Some(UNLIMITED_AUTONOMY_S) {
+        writeln!(out, "    autonomy unlimited, for clusters from Leasehold 0.4 on")?;
+    } else if let Some(autonomy_s) = set.autonomy_s {
         writeln!(out, "    autonomy {autonomy_s} s")?;
     }
     let width = set.features.iter().map(|line| line.feature.as_str().len()).max().unwrap_or(0);

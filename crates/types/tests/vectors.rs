@@ -199,6 +199,7 @@ fn reports() -> [Report; 3] {
     };
     let usage = vec![row("asr.tier1", 81_234)];
     let full = Report {
+        holders: Vec::new(),
         seq: 42,
         serial: 12,
         from: "2026-12-21".parse().ok(),

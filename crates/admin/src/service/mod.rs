@@ -480,6 +480,11 @@ impl AdminService {
             let cluster = bootstrap_config.cluster;
             let opened =
                 Entitlement::open_with_parser(parser, envelope, &signers, cluster, newer_than);
+            if opened.is_err() && Entitlement::open(envelope, &signers, cluster, newer_than).is_ok() {
+                return Err(Status::failed_precondition(
+                    "this entitlement needs a higher format level: finish the upgrade of all nodes first",
+                ));
+            }
             let entitlement = opened
                 .map_err(|error: EntitlementError| Status::invalid_argument(error.to_string()))?;
             let days = entitlement.contact_days;

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 const MAX_VALUE_CHARACTERS: usize = 400;
 /// The fields that have tables of their own.
 const TABULATED_FIELDS: [&str; 3] = ["usage", "days", "nodes"];
-const FIELD_MEANINGS: [(&str, &str); 21] = [
+const FIELD_MEANINGS: [(&str, &str); 22] = [
     ("backup", "How often backup sets were active"),
     ("cluster", "Random id of the cluster"),
     ("code", "Activation code"),
@@ -24,6 +24,7 @@ const FIELD_MEANINGS: [(&str, &str); 21] = [
     ("entitlement_part", "A piece of the entitlement"),
     ("format", "Format of the report"),
     ("from", "Day of the last accepted report"),
+    ("holders", "Nodes with an unlimited autonomy that were silent, or are gone"),
     ("identity", "Public key that verifies the next reports"),
     ("keys", "Version of the vendor's keys"),
     ("proof_key", "Public key for the vendor to certify"),

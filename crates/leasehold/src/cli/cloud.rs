@@ -299,6 +299,8 @@ engines               versions of the speech engines in use, if the engines give
 usage                 totals by feature: recognitions, syntheses, results of call progress analysis
 days                  the same by day, for days that the vendor does not know yet
 backup                how often backup sets were active, and for how long
+holders               only with an unlimited autonomy: by node id, seconds without contact to a
+                      leader, and whether an operator has declared the data directory gone
 earlier               unreported usage from before the cluster was restored or copied
 test                  only in a test cluster, whose days are shorter
 retired               only after the vendor has replaced this cluster by another one
@@ -312,9 +314,14 @@ Nothing else leaves the site: no address, user, call or time of day, and no name
 didn't write.
 ";
 
+/// Without a quorum, the node first reads all reports of engines that wait on the disks.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(120);
+
 async fn export(options: &FileOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target().await?;
-    let report = target.call(target.cloud().export_report(v1::ExportReportRequest {})).await?;
+    let report = target
+        .call_with_timeout(EXPORT_TIMEOUT, target.cloud().export_report(v1::ExportReportRequest {}))
+        .await?;
     let path = options.file.display();
     std::fs::write(&options.file, &report.sealed)
         .with_context(|| format!("{path} can't be written"))?;

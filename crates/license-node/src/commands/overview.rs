@@ -106,6 +106,7 @@ fn to_sets_file(overview: &InstallationOverview) -> anyhow::Result<String> {
     #[derive(Serialize)]
     struct SetsFile<'a> {
         customer: &'a str,
+        #[serde(with = "crate::written_sets")]
         sets: Vec<LicenseSet>,
     }
     let sets = overview.sets.iter().map(|set| LicenseSet { name: order_name(set), ..set.clone() });

@@ -61,6 +61,7 @@ pub(crate) struct OrderOptions {
 #[derive(Default, Deserialize)]
 struct SetsFile {
     customer: Option<String>,
+    #[serde(with = "crate::written_sets")]
     sets: Vec<LicenseSet>,
 }
 

@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use clap::Args;
-use leasehold_types::exchange::BackupUse;
+use leasehold_types::exchange::{BackupUse, ReportedHolder};
 use leasehold_types::names::ClusterId;
 
 use super::listing::Listing;
@@ -37,7 +37,9 @@ pub(super) async fn list(
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
     if options.backup_sets {
-        return list_backup_sets(office, options, out).await;
+        list_backup_sets(office, options, out).await?;
+        // Scripts expect one array. They get the holders from the API.
+        return if options.json { Ok(()) } else { list_holders(office, options, out).await };
     }
     let detail = match options.month {
         Some(month) => UsageDetail::DaysOf(month),
@@ -84,5 +86,29 @@ async fn list_backup_sets(
         ])
     };
     office.for_each_backup_use(options.customer.as_deref(), print).await?;
+    listing.finish()
+}
+
+async fn list_holders(
+    office: &Office,
+    options: &UsageOptions,
+    out: &mut impl Write,
+) -> anyhow::Result<()> {
+    let holders = office.holders(options.customer.as_deref()).await?;
+    if holders.is_empty() {
+        return Ok(());
+    }
+    writeln!(out, "\nNodes with an unlimited autonomy, which may grant while they are silent:")?;
+    let mut listing =
+        Listing::new(&["cluster", "node", "silent_seconds", "declared_gone"], false, out);
+    for (cluster, ReportedHolder { node, silent_seconds, gone }) in holders {
+        let gone = if gone { "yes" } else { "no" };
+        listing.add_row([
+            cluster.to_string().into(),
+            node.into(),
+            silent_seconds.into(),
+            gone.into(),
+        ])?;
+    }
     listing.finish()
 }

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, bail, ensure};
 use leasehold_types::entitlement::Entitlement;
-use leasehold_types::exchange::BackupUse;
-use leasehold_types::exchange::PublicKey;
+use leasehold_types::exchange::{BackupUse, PublicKey, ReportedHolder};
 use leasehold_types::names::{ClusterId, Series};
 
 use super::Office;
@@ -32,6 +31,7 @@ pub(crate) struct ClusterDetails {
     pub(crate) cluster: ClusterRecord,
     pub(crate) flags: Vec<ClusterFlag>,
     pub(crate) backup_sets: Vec<BackupUse>,
+    pub(crate) holders: Vec<ReportedHolder>,
 }
 
 /// Each cluster takes a query. These two limits keep a page of usage well below 100 ms.
@@ -64,6 +64,7 @@ impl Office {
             cluster: clusters::get(&mut snapshot, id).await?,
             flags: flags::of_cluster(&mut snapshot, id).await?,
             backup_sets: usage::of_backup_sets(&mut snapshot, id).await?,
+            holders: usage::of_holders(&mut snapshot, id).await?,
         })
     }
 
@@ -141,6 +142,20 @@ impl Office {
             }
         }
         Ok(())
+    }
+
+    /// Returns the reported holders of all clusters, or of those of one customer.
+    pub(crate) async fn holders(
+        &self,
+        customer: Option<&str>,
+    ) -> anyhow::Result<Vec<(ClusterId, ReportedHolder)>> {
+        let mut snapshot = self.store.read().await?;
+        let mut all = Vec::new();
+        for cluster in clusters::ids(&mut snapshot, customer).await? {
+            let holders = usage::of_holders(&mut snapshot, cluster).await?;
+            all.extend(holders.into_iter().map(|holder| (cluster, holder)));
+        }
+        Ok(all)
     }
 
     pub(crate) async fn retire(&self, cluster: ClusterId) -> anyhow::Result<()> {

@@ -264,6 +264,7 @@ async fn plan(
         ..current
     };
     next.validate().map_err(|error| Invalid.of(request.field_of(&error), error.to_string()))?;
+    check_cluster_reads(connection, &next).await?;
     // The size doesn't depend on the key.
     let bytes = next.sign(&SigningKey::from_bytes(&[0; 32])).len();
     if bytes > ENTITLEMENT_BYTES_MAX {
@@ -279,6 +280,26 @@ async fn plan(
         contact_days_after: next.contact_days,
         today,
     })
+}
+
+/// A cluster that rejects this entitlement would miss all later orders, too.
+async fn check_cluster_reads(
+    connection: &mut Connection,
+    next: &Entitlement,
+) -> anyhow::Result<()> {
+    let cluster = next.cluster;
+    if next.required_parser() > 1
+        && clusters::find(connection, cluster).await?.is_some_and(|known| !known.is_retired)
+        && let Some(report) = clusters::newest_report(connection, cluster).await?
+        && report.reads.entitlement < next.required_parser()
+    {
+        let message = format!(
+            "cluster {cluster} is too old for an unlimited autonomy: ask the customer to finish an \
+             upgrade to Leasehold 0.4 and to send a report, or order the sets without that autonomy"
+        );
+        bail!(Conflict.of("sets", message));
+    }
+    Ok(())
 }
 
 async fn arrange_delivery(

@@ -7,7 +7,7 @@
 
 use leasehold_types::exchange::{Report, VendorReply};
 
-use crate::event::ClusterFlag::DatabaseRolledBack;
+use crate::event::ClusterFlag::{DatabaseRolledBack, NeedsUpgrade};
 use crate::store::clusters::{self, ClusterRecord};
 use crate::store::sales::{self, Installation};
 use crate::store::{WriteTransaction, flags, serials};
@@ -23,8 +23,8 @@ pub(super) async fn add_newer_entitlement(
     reply: &mut VendorReply,
 ) -> anyhow::Result<()> {
     let installation = sales::installation(transaction, cluster.installation).await?;
-    let is_flagged =
-        flags::of_cluster(transaction, cluster.id).await?.contains(&DatabaseRolledBack);
+    let raised_flags = flags::of_cluster(transaction, cluster.id).await?;
+    let is_flagged = raised_flags.contains(&DatabaseRolledBack);
     let is_lost = serials::is_lost(transaction, installation.id, report.serial).await?;
     // If reports are missing, the file may be from after the database went back.
     let is_from_file =
@@ -54,6 +54,13 @@ pub(super) async fn add_newer_entitlement(
         let entitlement = sales::entitlement(transaction, &installation, cluster.id).await?;
         reply.entitlement = Some(vault.sign_entitlement(&entitlement)?);
         serials::mark_sent(transaction, installation.id).await?;
+        // The cluster gets it anyway, so that its operators see the rejection as an event.
+        if report.reads.entitlement < entitlement.required_parser() {
+            return flags::raise(transaction, cluster, NeedsUpgrade).await;
+        }
+    }
+    if raised_flags.contains(&NeedsUpgrade) {
+        flags::clear(transaction, cluster, NeedsUpgrade).await?;
     }
     Ok(())
 }

@@ -397,6 +397,17 @@ pub(crate) async fn attached_entitlement(
     Ok(report.whole_entitlement(previous))
 }
 
+pub(crate) async fn newest_report(
+    connection: &mut Connection,
+    cluster: ClusterId,
+) -> anyhow::Result<Option<Report>> {
+    let query = sqlx::query_scalar(
+        "SELECT body FROM reports WHERE cluster = $1 ORDER BY received_at DESC, seq DESC LIMIT 1",
+    );
+    let body: Option<Vec<u8>> = query.bind(cluster.to_string()).fetch_optional(connection).await?;
+    Ok(body.as_deref().map(Report::decode_payload).transpose()?)
+}
+
 /// Calls `visit` with the body of each report of a cluster, the newest last.
 pub(crate) async fn for_each_report(
     connection: &mut Connection,

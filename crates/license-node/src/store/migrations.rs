@@ -9,7 +9,7 @@ use sqlx::{AssertSqlSafe, Connection as _, SqlSafeStr as _};
 use super::Connection;
 use super::postgres::is_postgres;
 
-const STEPS: [(&str, &str); 8] = [
+const STEPS: [(&str, &str); 9] = [
     ("the tables", include_str!("schema.sql")),
     ("usage by day", include_str!("days.sql")),
     // `absences` is the table of the server's downtimes.
@@ -19,6 +19,7 @@ const STEPS: [(&str, &str); 8] = [
     ("the API", include_str!("api.sql")),
     ("people and sessions", include_str!("people.sql")),
     ("usage by month", include_str!("months.sql")),
+    ("holders", include_str!("holders.sql")),
 ];
 
 /// These are part of the checksums in PostgreSQL. With the collation, text sorts as in SQLite.

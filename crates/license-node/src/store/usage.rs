@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::TryStreamExt as _;
 use leasehold_types::entitlement::SetKind;
-use leasehold_types::exchange::{BackupUse, Report, ReportedDay, ReportedUse};
+use leasehold_types::exchange::{BackupUse, Report, ReportedDay, ReportedHolder, ReportedUse};
 use leasehold_types::names::{ClusterId, FeatureId};
 use sqlx::{AssertSqlSafe, Row as _};
 
@@ -88,6 +88,7 @@ pub(crate) async fn merge(
         }
     }
     merge_days(transaction, report).await?;
+    merge_holders(transaction, report).await?;
     for backup in &report.backup {
         let upsert = sqlx::query(
             "INSERT INTO backup_use VALUES ($1, $2, $3, $4, $5) \
@@ -101,6 +102,23 @@ pub(crate) async fn merge(
         .bind(to_sql_integer(backup.activations))
         .bind(to_sql_integer(backup.drills))
         .bind(to_sql_integer(backup.active_seconds));
+        upsert.execute(&mut **transaction).await?;
+    }
+    Ok(())
+}
+
+async fn merge_holders(transaction: &mut WriteTransaction, report: &Report) -> anyhow::Result<()> {
+    for holder in &report.holders {
+        let upsert = sqlx::query(
+            "INSERT INTO holders VALUES ($1, $2, $3, $4) \
+             ON CONFLICT (cluster, node) DO UPDATE SET \
+             silent_seconds = CASE WHEN holders.silent_seconds > $3 THEN holders.silent_seconds ELSE $3 END, \
+             is_gone = CASE WHEN holders.is_gone > $4 THEN holders.is_gone ELSE $4 END",
+        )
+        .bind(report.cluster.to_string())
+        .bind(holder.node.to_string())
+        .bind(to_sql_integer(holder.silent_seconds))
+        .bind(i64::from(holder.gone));
         upsert.execute(&mut **transaction).await?;
     }
     Ok(())
@@ -295,6 +313,22 @@ pub(crate) async fn of_backup_sets(
         })
     });
     uses.collect()
+}
+
+pub(crate) async fn of_holders(
+    connection: &mut Connection,
+    cluster: ClusterId,
+) -> anyhow::Result<Vec<ReportedHolder>> {
+    let query = sqlx::query("SELECT * FROM holders WHERE cluster = $1 ORDER BY length(node), node");
+    let rows = query.bind(cluster.to_string()).fetch_all(connection).await?;
+    let holders = rows.iter().map(|row| {
+        Ok(ReportedHolder {
+            node: row.try_get::<&str, _>("node")?.parse()?,
+            silent_seconds: from_sql_integer(row.try_get("silent_seconds")?),
+            gone: row.try_get::<i64, _>("is_gone")? != 0,
+        })
+    });
+    holders.collect()
 }
 
 fn parse_kind(text: &str) -> SetKind {

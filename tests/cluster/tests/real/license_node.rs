@@ -14,14 +14,16 @@ use std::process;
 
 use leasehold_cluster_tests::{leasehold_program, vendor_key as signer};
 use leasehold_core::entitlement::{Date, LicenseSet, SetKind};
-use leasehold_core::exchange::{CONTENT_TYPE, EXCHANGE_PATH, PARSER, ReportVerdict};
+use leasehold_core::exchange::{
+    CONTENT_TYPE, EXCHANGE_PATH, PARSER, ReportVerdict, ReportedHolder,
+};
 use leasehold_core::id::{ClusterId, NodeId, ProcessId, Secret, ShortText};
 use leasehold_core::ledger::cloud::command::CloudCommand;
 use leasehold_core::ledger::cloud::{DAY_MS, ExchangeOutcome, ReportSeed};
 use leasehold_core::ledger::command::{
     Announcement, BootstrapConfig, Command, CommandOutcome, Provenance,
 };
-use leasehold_core::ledger::{Ledger, SupportedLevels};
+use leasehold_core::ledger::{Ledger, Level, SupportedLevels};
 use leasehold_core::time::Timings;
 use leasehold_core::usage::{CounterValues, Segment, Series, UsageCounter, UsageCounts};
 use leasehold_local_cluster::license_node::LicenseNode;
@@ -142,12 +144,16 @@ impl LedgerOnlyCluster {
     }
 
     fn bootstrap_with_day_length(number: u8, contact_day_ms: u64) -> Self {
+        Self::bootstrap_at(SupportedLevels::THIS_BUILD.highest, number, contact_day_ms)
+    }
+
+    fn bootstrap_at(level: Level, number: u8, contact_day_ms: u64) -> Self {
         let config = BootstrapConfig {
             cluster: ClusterId([number; 16]),
             timings: Timings::default(),
             receipt_key: [1; 32],
             trusted_keys: vec![signer().verifying_key().to_bytes()],
-            level: SupportedLevels::THIS_BUILD.highest,
+            level,
             contact_day_ms,
         };
         let mut cluster = Self { ledger: Ledger::default(), seed: number };
@@ -656,4 +662,54 @@ fn a_used_activation_code_is_refused() {
     assert_eq!(cluster.exchange(&vendor), ReportVerdict::Accepted);
     assert_eq!(thief.exchange(&vendor), ReportVerdict::ActivationRefused);
     assert_eq!(cluster.exchange(&vendor), ReportVerdict::Accepted);
+}
+
+#[test]
+fn an_unlimited_autonomy_reaches_a_new_cluster_and_flags_an_old_one() {
+    let vendor = VendorFixture::new();
+    let show_sets = || vendor.run(&["installation", "show", "1", "--toml"]);
+    let order = |reference: &str, sets: &str| {
+        let path = vendor.home().join("sets.toml").display().to_string();
+        std::fs::write(&path, sets).unwrap();
+        vendor.license_node.run(&["order", "place", "1", "--reference", reference, "--sets", &path])
+    };
+    let plain = show_sets();
+    let unlimited = plain.replace("[[sets]]", "[[sets]]\nhome = 'east'\nautonomy_s = 'unlimited'");
+    assert!(order("second", &unlimited).unwrap().contains("0 → unlimited"));
+    assert!(show_sets().contains("autonomy_s = \"unlimited\""));
+    assert_eq!(vendor.json(&["installation", "show", "1"])["sets"][0]["autonomy_s"], "unlimited");
+    assert!(LedgerOnlyCluster::enrolled(1, &vendor).ledger.has_unlimited_autonomy());
+
+    let mut old = LedgerOnlyCluster::bootstrap_at(Level(3), 2, DAY_MS);
+    old.enroll(&vendor);
+    old.exchange(&vendor);
+    assert_eq!((old.ledger.entitlement_serial(), &*vendor.flags(&old)), (None, "needs upgrade"));
+    let error = order("third", &unlimited).unwrap_err().to_string();
+    assert!(error.contains("too old for an unlimited autonomy"), "{error}");
+    order("third", &plain).unwrap();
+    old.exchange(&vendor);
+    assert_eq!((old.ledger.entitlement_serial(), &*vendor.flags(&old)), (Some(3), ""));
+}
+
+#[test]
+fn the_staff_sees_the_longest_silence_of_a_holder_and_that_it_is_gone() {
+    let vendor = VendorFixture::new();
+    let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
+    for (silent_seconds, gone) in [(60, false), (900, true), (70, false)] {
+        let seed = cluster.random_bytes();
+        let mut report = cluster.ledger.next_report(seed);
+        report.holders = vec![ReportedHolder { node: 7, silent_seconds, gone }];
+        let prepare = CloudCommand::PrepareReport {
+            seq: report.seq,
+            body: report.payload(),
+            reply_seed: Secret(seed.0),
+        };
+        cluster.apply(Command::Cloud(prepare));
+        assert_eq!(cluster.exchange(&vendor), ReportVerdict::Accepted);
+    }
+    let listed = vendor.run(&["usage", "--backup-sets"]);
+    assert!(
+        listed.split_whitespace().collect::<Vec<_>>().ends_with(&["7", "900", "yes"]),
+        "{listed}"
+    );
 }

@@ -18,6 +18,7 @@ pub(super) async fn show(request: ApiRequest) -> Answer {
     let details = request.office.cluster_details(request.required("cluster")?).await?;
     let mut document = cluster_json(&details.cluster, &details.flags);
     document["backup_sets"] = json!(details.backup_sets);
+    document["holders"] = json!(details.holders);
     Ok(ok(document))
 }
 

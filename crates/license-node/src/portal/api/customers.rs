@@ -50,6 +50,7 @@ struct InstallationBody {
 #[serde(deny_unknown_fields, expecting = "an object with reference and sets")]
 struct LegacyBody {
     reference: String,
+    #[serde(with = "crate::written_sets")]
     sets: Vec<LicenseSet>,
 }
 

@@ -14,12 +14,13 @@ use crate::issuer::OrderChange;
 use crate::office::orders::{Delivery, OrderConditions, OrderPreview, OrderRequest, PlacedOrder};
 use crate::rejection::RejectionKind::Invalid;
 use crate::store::sales::Order;
+use crate::written_sets;
 
 #[derive(Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct OrderBody {
     reference: String,
-    #[serde(default)]
+    #[serde(default, with = "crate::written_sets")]
     sets: Vec<LicenseSet>,
     #[serde(default)]
     units: Vec<UnitsBody>,
@@ -54,6 +55,7 @@ pub(super) async fn preview(request: ApiRequest) -> Answer {
     let order = request.json::<OrderBody>()?.to_request()?;
     let OrderPreview { lines, losses, fingerprint, sets } =
         request.office.preview_order(request.required("installation")?, &order).await?;
+    let sets = written_sets::to_json(&sets);
     Ok(ok(json!({ "lines": lines, "losses": losses, "fingerprint": fingerprint, "sets": sets })))
 }
 

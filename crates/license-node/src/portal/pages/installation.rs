@@ -1,7 +1,7 @@
 //! The page of one installation: all that a support call or a sale needs, with its problems first.
 
 use leasehold_pages::{Block, Cell, Concern, Page, Section, Table, Tone};
-use leasehold_types::entitlement::{Date, LicenseSet};
+use leasehold_types::entitlement::{Date, LicenseSet, UNLIMITED_AUTONOMY_S};
 
 use super::attention::{days_left_cell, events_table};
 use super::cells::{count_cell, customer_url, installation_title, sentence, text_cell, time_cell};
@@ -84,6 +84,7 @@ pub(super) fn sets_table(sets: &[LicenseSet]) -> anyhow::Result<Table> {
             Some(set.kind.to_string()),
             set.home.as_ref().map(|site| format!("at home in {site}")),
             (!set.covers.is_empty()).then(|| format!("covers {}", join(&set.covers))),
+            (set.autonomy_s == Some(UNLIMITED_AUTONOMY_S)).then(|| "unlimited autonomy".to_owned()),
         ];
         [
             set.name.as_str().into(),

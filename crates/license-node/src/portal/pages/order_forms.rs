@@ -21,6 +21,7 @@ use crate::office::orders::OrderRequest;
 use crate::rejection::{Rejection, RejectionKind};
 use crate::store::sales::Installation;
 use crate::text::{join, quoted};
+use crate::written_sets::AutonomySeconds;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum OrderKind {
@@ -250,8 +251,8 @@ fn set_fields(
         field("home", "Home site (optional)", |set| join(&set.home), Input::Optional),
         field(
             "autonomy_s",
-            "Autonomy in seconds (optional)",
-            |set| join(set.autonomy_s),
+            "Autonomy in seconds, or unlimited (optional)",
+            |set| join(set.autonomy_s.map(AutonomySeconds)),
             Input::Optional,
         ),
     ]
@@ -286,7 +287,10 @@ fn parse_set(visit: &Visit, name_field: &str) -> Result<LicenseSet, Rejection> {
             .collect::<Result<_, _>>()
             .map_err(|error| invalid("covers", error))?,
         home: visit.has_text("home").then(|| visit.parse("home")).transpose()?,
-        autonomy_s: visit.has_text("autonomy_s").then(|| visit.number("autonomy_s")).transpose()?,
+        autonomy_s: visit
+            .has_text("autonomy_s")
+            .then(|| visit.parse("autonomy_s").map(|AutonomySeconds(seconds)| seconds))
+            .transpose()?,
     };
     check_set(&set)?;
     Ok(set)

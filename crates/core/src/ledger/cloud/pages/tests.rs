@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use leasehold_types::exchange::ReportVerdict;
 
 use super::*;
-use crate::entitlement::SetKind;
+use crate::entitlement::{LicenseSet, SetKind, UNLIMITED_AUTONOMY_S};
 use crate::id::NodeId;
-use crate::ledger::Level;
 use crate::ledger::cloud::command::CloudCommand;
 use crate::ledger::cloud::tests::{StubVendor, enroll_command, install_keys};
 use crate::ledger::command::{Command, CommandOutcome};
 use crate::ledger::tests::fixture::*;
+use crate::ledger::{AutonomyReport, HolderStep, Level, LocalActivation};
 use crate::limits::ENGINE_VERSIONS_MAX;
 use crate::usage::{CounterValues, Segment, Series, UsageCounter, UsageCounts};
 
@@ -89,6 +89,45 @@ fn each_round_takes_all_backup_sets_and_engine_versions_through_a_proxy() {
             assert_eq!((sets.len(), versions(&reports).len()), (set_count, version_count));
         }
     }
+}
+
+#[test]
+fn the_vendor_learns_of_a_week_of_isolation_and_of_each_holder_even_in_short_reports() {
+    const WEEK_S: u32 = 7 * 86_400;
+    let mut ledger = cluster(3, 0);
+    ledger.level = Level(4);
+    let spare = with_home("east", backup_for("west", production_set("spare", &[("cpa", 9)])));
+    let spare = LicenseSet { autonomy_s: Some(UNLIMITED_AUTONOMY_S), ..spare };
+    let envelope = entitlement(2, vec![spare.clone()]).sign(&vendor_key());
+    ledger.apply(&Command::InstallEntitlement { envelope, parser: 4 });
+    let pool = *ledger.pools.keys().next_back().unwrap();
+    for node in 1..=3 {
+        draw_allocation(&mut ledger, node, pool, 3);
+        ledger.apply(&heartbeat(node, newest_epoch(&ledger, node), 1));
+    }
+    assert_eq!(ledger.next_report(ReportSeed::default()).holders, []);
+
+    let wall_ms = 1_000 + i64::from(WEEK_S) * 1_000;
+    ledger.apply(&Command::Heartbeat { heartbeats: Vec::new(), wall_ms, elapsed_ms: 0 });
+    let active_ms = u64::from(WEEK_S) * 1_000;
+    let activations = [(spare.name, LocalActivation { active_ms, ..Default::default() })].into();
+    let report = AutonomyReport { activations, ..Default::default() };
+    for node in [1, 2, 1] {
+        let epoch = newest_epoch(&ledger, node);
+        let step = HolderStep::Report { epoch, seq: 1, report: report.clone() };
+        apply_ok(&mut ledger, &Command::Holder { node: NodeId(node), step });
+    }
+    apply_ok(&mut ledger, &remove(NodeId(3)));
+    apply_ok(&mut ledger, &Command::Holder { node: NodeId(3), step: HolderStep::DeclareGone });
+
+    ledger.cloud.reports.rows_max = Some(ROWS_PER_LIST_ENTRY);
+    let reports = run_round(&mut ledger, &StubVendor::new(), NO_LIMIT);
+    let backup = &reports[0].backup[0];
+    assert_eq!((backup.activations, backup.drills, backup.active_seconds), (1, 0, WEEK_S.into()));
+    let holders = reports.iter().map(|report| report.holders[0]);
+    let holders: Vec<_> =
+        holders.map(|holder| (holder.node, holder.silent_seconds, holder.gone)).collect();
+    assert_eq!(holders, [1, 2, 3].map(|node| (node, WEEK_S.into(), node == 3)));
 }
 
 #[test]
