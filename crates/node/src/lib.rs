@@ -46,4 +46,5 @@ pub mod retry;
 pub mod salvage;
 pub mod secret_check;
 pub mod services;
+mod spool;
 pub mod testing;

@@ -29,7 +29,8 @@ pub use leasehold_consensus::{Backup, EntrySkip};
 pub use leasehold_node::certificates::Certificates;
 pub use leasehold_node::{config, secret_check};
 pub use leasehold_storage::{
-    StoredJournal, check_ownership, create_files_for_owner_only, read_usage, set_aside_removed_node,
+    ReportSpool, StoredJournal, check_ownership, create_files_for_owner_only, read_usage,
+    set_aside_removed_node,
 };
 pub use node::{
     Node, RunError, StartError, StartOptions, check_files, check_restore, restore_backup,

@@ -56,4 +56,4 @@ pub use owner_only::create_files_for_owner_only;
 pub use ownership::check_ownership;
 pub use removed::set_aside_removed_node;
 pub use snapshots::{Snapshot, SnapshotStore};
-pub use usage::{StoredJournal, UsageStore, read_usage};
+pub use usage::{ReportSpool, StoredJournal, UsageStore, read_usage};

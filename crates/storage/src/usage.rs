@@ -49,6 +49,13 @@ pub struct UsageStore {
     _lock: Arc<DirectoryLock>,
 }
 
+/// The batches of engines' reports that the journal has no room for. Each is a file `reports-N` in
+/// the format of a slot, and never changes.
+#[derive(Clone, Debug)]
+pub struct ReportSpool {
+    directory: PathBuf,
+}
+
 /// What a journal's directory holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoredJournal {
@@ -61,6 +68,11 @@ pub enum StoredJournal {
 impl UsageStore {
     pub(crate) fn new(data_dir: &Path, lock: Arc<DirectoryLock>) -> Self {
         Self { directory: data_dir.join("usage"), next_checked_in: 0, sequence: 0, _lock: lock }
+    }
+
+    #[must_use]
+    pub fn spool(&self) -> ReportSpool {
+        ReportSpool { directory: self.directory.clone() }
     }
 
     /// Reads the stored value. Call this first, because [`UsageStore::save`] continues from it.
@@ -142,6 +154,88 @@ impl UsageStore {
         })?;
         self.sequence = 0;
         Ok(quarantine_dir)
+    }
+}
+
+const BATCH_PREFIX: &str = "reports-";
+
+impl ReportSpool {
+    #[must_use]
+    pub fn in_data_directory(data_dir: &Path) -> Self {
+        Self { directory: data_dir.join("usage") }
+    }
+
+    /// The numbers of the batches, oldest first.
+    ///
+    /// # Errors
+    /// The directory can't be read.
+    pub fn list(&self) -> Result<Vec<u64>, StorageError> {
+        let entries = match fs::read_dir(&self.directory).and_then(Iterator::collect) {
+            Ok(entries) => entries,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            Err(error) => {
+                return Err(StorageError::io(&self.directory, "listing usage reports", error));
+            }
+        };
+        let number_of = |entry: &fs::DirEntry| {
+            entry.file_name().to_str()?.strip_prefix(BATCH_PREFIX)?.parse().ok()
+        };
+        let mut numbers: Vec<u64> = entries.iter().filter_map(number_of).collect();
+        numbers.sort_unstable();
+        Ok(numbers)
+    }
+
+    /// Adds a batch. On return it is on disk.
+    ///
+    /// # Errors
+    /// The file can't be written.
+    pub fn push(&self, content: &[u8]) -> Result<(), StorageError> {
+        let number = self.list()?.last().map_or(1, |last| last.saturating_add(1));
+        let path = self.path(number);
+        fs::create_dir_all(&self.directory)
+            .and_then(|()| files::replace(&path, &[&header(number, content), content]))
+            .map_err(|source| StorageError::io(&path, "writing usage reports", source))
+    }
+
+    /// `None`: the batch is damaged.
+    ///
+    /// # Errors
+    /// The file can't be read.
+    pub fn read(&self, number: u64) -> Result<Option<Vec<u8>>, StorageError> {
+        let path = self.path(number);
+        let bytes = fs::read(&path)
+            .map_err(|source| StorageError::io(&path, "reading usage reports", source))?;
+        Ok(decode_slot(&bytes).map(|(_, content)| content.to_vec()))
+    }
+
+    /// Deletes a batch. A crash may bring it back.
+    ///
+    /// # Errors
+    /// The file can't be deleted.
+    pub fn remove(&self, number: u64) -> Result<(), StorageError> {
+        let path = self.path(number);
+        fs::remove_file(&path)
+            .map_err(|source| StorageError::io(&path, "deleting usage reports", source))
+    }
+
+    /// Like [`UsageStore::quarantine`], for one batch.
+    ///
+    /// # Errors
+    /// The file can't be renamed.
+    pub fn quarantine(&self, number: u64) -> Result<PathBuf, StorageError> {
+        let mut candidates = (1..)
+            .map(|index| self.directory.join(format!("damaged-{index}/{BATCH_PREFIX}{number}")));
+        let target = candidates.find(|path| !path.exists()).unwrap_or_default();
+        let path = self.path(number);
+        fs::create_dir_all(files::parent(&target))
+            .and_then(|()| fs::rename(&path, &target))
+            .map_err(|source| StorageError::io(&path, "setting damaged reports aside", source))?;
+        Ok(target)
+    }
+
+    #[must_use]
+    pub fn path(&self, number: u64) -> PathBuf {
+        self.directory.join(format!("{BATCH_PREFIX}{number}"))
     }
 }
 

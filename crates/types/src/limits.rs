@@ -151,8 +151,8 @@ pub const COUNT_PER_REPORT_MAX: u64 = 1_000_000;
 pub const OVERRUN_MS_PER_REPORT_MAX: u64 = 24 * 60 * 60 * 1_000;
 /// Recent check-ins that a node still knows after a restart: 2,000 a second for half a minute.
 pub const CHECKED_IN_MAX: usize = 1 << 16;
-/// Engines' usage reports that a node buffers until the ledger has them. This is enough for 50
-/// engines during an hour without a leader. Above this limit, engines keep their reports.
+/// Engines' usage reports that a node buffers until the ledger has them. This limits those in
+/// memory, which its spool on disk has no room for. Above this limit, engines keep their reports.
 pub const REPORTS_WAITING_MAX: usize = 20_000;
 /// Reports of engines in one log entry, which has some 100 bytes for each.
 pub const REPORTS_PER_COMMAND_MAX: usize = 500;

@@ -9,6 +9,7 @@
 //! generation of totals.
 
 use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
 
 use leasehold_core::entitlement::{Date, SetKind};
 use leasehold_core::exchange::{Report, ReportedUse};
@@ -22,9 +23,13 @@ use leasehold_node::peers::parse_field;
 use leasehold_node::salvage::{SalvageOutcome, parse_journal, salvage};
 use leasehold_wire::v1;
 use leasehold_wire::v1::usage_server::Usage;
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use crate::service::status::wire_set_kind;
+
+/// How long the totals wait for spooled reports. The command line waits 10 s for the answer.
+const SPOOL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
 pub struct UsageService {
@@ -37,7 +42,15 @@ impl Usage for UsageService {
         &self,
         _request: Request<v1::UsageTotalsRequest>,
     ) -> Result<Response<v1::UsageTotalsResponse>, Status> {
-        let (journals, silent_nodes) = self.fetch_journals().await;
+        let (journals, mut silent_nodes) = self.fetch_journals().await;
+        // Spools may not fit into memory, so a copy of the ledger adds them up.
+        let mut complete = None;
+        if journals.iter().any(|journal| journal.spooled_batches > 0) {
+            let deadline = Some(Instant::now() + SPOOL_TIMEOUT);
+            let (ledger, unfinished_nodes) = add_journals(&self.context, &journals, deadline).await;
+            silent_nodes.extend(unfinished_nodes);
+            complete = Some(ledger);
+        }
         // Read the totals after the journals. A segment that was aggregated in between is then in
         // both, and `unaggregated_usage` skips it. In the opposite order, it would be in neither.
         let (series, rows) = self.context.consensus.read(|replica| {
@@ -45,7 +58,10 @@ impl Usage for UsageService {
             let pending_vendor_report =
                 replica.ledger.cloud().pending_report().and_then(|pending| pending.parse());
             let rows = usage.all_totals().flat_map(|totals| {
-                let unaggregated = usage.unaggregated_usage(totals.series, &journals);
+                let unaggregated = match &complete {
+                    Some(complete) => usage_beyond(totals, complete),
+                    None => usage.unaggregated_usage(totals.series, &journals),
+                };
                 let mut rows = usage_rows(totals, &unaggregated);
                 add_reported(&mut rows, totals, pending_vendor_report.as_ref());
                 rows
@@ -101,7 +117,7 @@ impl Usage for UsageService {
 impl UsageService {
     /// The journals of all members, and the ids of the members that did not answer.
     async fn fetch_journals(&self) -> (Vec<Journal>, Vec<u64>) {
-        let responses = self.context.survey(|node| self.context.fetch_journal(node)).await;
+        let responses = self.context.survey(|node| self.context.fetch_journal(node, 0)).await;
         let silent = responses.iter().filter(|(_, journal)| journal.is_none());
         let silent = silent.map(|(node, _)| node.0).collect();
         (responses.into_values().flatten().collect(), silent)
@@ -136,18 +152,51 @@ impl DayRange {
 /// for a report without a quorum. The vendor keeps the higher of two totals, so this usage is billed
 /// once, even if the cluster aggregates and reports it later.
 pub(super) async fn ledger_with_journals(context: &NodeContext) -> Ledger {
-    let journals = context.fan_out(|node| context.fetch_journal(node)).await;
+    let journals = context.fan_out(|node| context.fetch_journal(node, 0)).await;
+    let journals: Vec<Journal> = journals.into_values().flatten().collect();
+    add_journals(context, &journals, None).await.0
+}
+
+/// Adds journals and their spools to a copy of the ledger. Also returns the nodes whose spool could
+/// not be read in full.
+async fn add_journals(
+    context: &NodeContext,
+    journals: &[Journal],
+    deadline: Option<Instant>,
+) -> (Ledger, Vec<u64>) {
+    let mut unfinished_nodes = Vec::new();
     let mut ledger = context.consensus.read(|replica| replica.ledger.without_allocations());
-    for journal in journals.into_values().flatten().map(Journal::with_open_segment_sealed) {
+    for journal in journals.iter().cloned().map(Journal::with_open_segment_sealed) {
         let node = journal.node();
         // The ledger refuses what its totals have already.
         for segment in journal.sealed().cloned() {
             ledger.apply(&Command::AggregateUsage { node, segment });
         }
-        ledger
-            .apply(&Command::CountReports { node, reports: journal.reports().cloned().collect() });
+        let count = |part: &Journal| Command::CountReports {
+            node,
+            reports: part.reports().cloned().collect(),
+        };
+        ledger.apply(&count(&journal));
+        for part in 1..=journal.spooled_batches as u64 {
+            if deadline.is_none_or(|deadline| Instant::now() < deadline)
+                && let Some(batch) = context.fetch_journal(node, part).await
+            {
+                ledger.apply(&count(&batch));
+            } else {
+                unfinished_nodes.push(node.0);
+                break;
+            }
+        }
     }
-    ledger
+    (ledger, unfinished_nodes)
+}
+
+/// The usage that `complete` has in addition to `totals`, in the same series.
+fn usage_beyond(totals: &SeriesUsageTotals, complete: &Ledger) -> UsageCounts {
+    let same_series = complete.usage().all_totals().find(|other| other.series == totals.series);
+    let mut usage = same_series.map(|other| other.counted.clone()).unwrap_or_default();
+    usage.subtract_all(&totals.counted);
+    usage
 }
 
 /// The rows of one series: its aggregated totals, and the usage that still waits in journals.

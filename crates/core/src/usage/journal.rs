@@ -24,7 +24,9 @@
 //!
 //! Engines (the client programs) also send numbered reports of their usage. These don't become part
 //! of a segment, because another node may have the same report. They are sent to the ledger as they
-//! are, and the ledger deduplicates them.
+//! are, and the ledger deduplicates them. For the same reason they can't be summed up, so during a
+//! long outage the node moves them to its *spool*: files with one batch each, which is a journal
+//! without segments.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -32,12 +34,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::entitlement::Date;
 use crate::id::{EngineId, NodeId};
+use crate::ledger::is_default;
 use crate::limits::{FEATURES_PER_SEGMENT_MAX, REPORTS_PER_COMMAND_MAX, REPORTS_WAITING_MAX};
 use crate::usage::{EngineReport, MeteredUsage, Segment, Series, TenantUsage, UsageCounts};
 
 /// So many rows of tenants take about as much space as a report without any.
 const TENANT_ROWS_PER_REPORT: usize = 10;
 const MAX_TENANT_ROWS_PER_BATCH: usize = REPORTS_PER_COMMAND_MAX * TENANT_ROWS_PER_REPORT;
+
+/// The reports in one batch of the spool. Reports with many tenants count as several.
+pub const REPORTS_PER_SPOOLED_BATCH: usize = 1_000;
 
 /// One node's usage that is not known to be in the ledger yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,6 +56,9 @@ pub struct Journal {
     /// The engine reports that the ledger has not confirmed, oldest first.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     reports: VecDeque<EngineReport>,
+    /// How many batches the spool had when the node last looked. From format level 4 on.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub spooled_batches: usize,
 }
 
 /// The inclusive range of segment numbers that were dropped because the ledger can't accept them.
@@ -74,7 +83,7 @@ impl Journal {
     #[must_use]
     pub fn new(node: NodeId, last_number: u64) -> Self {
         let open = Segment { number: last_number.saturating_add(1), ..Segment::default() };
-        Self { node, sealed: VecDeque::new(), open, reports: VecDeque::new() }
+        Self { node, sealed: VecDeque::new(), open, reports: VecDeque::new(), spooled_batches: 0 }
     }
 
     /// Seals the open segment and begins a new one. A new process calls this on the journal that it
@@ -132,13 +141,44 @@ impl Journal {
     /// The next batch of reports to propose: the oldest, as many as fit into one ledger command.
     #[must_use]
     pub fn oldest_reports(&self) -> Vec<EngineReport> {
+        self.first_reports(REPORTS_PER_COMMAND_MAX, MAX_TENANT_ROWS_PER_BATCH)
+    }
+
+    fn first_reports(&self, max_reports: usize, max_tenant_rows: usize) -> Vec<EngineReport> {
         let mut tenant_rows = 0;
-        let batch = self.reports.iter().take(REPORTS_PER_COMMAND_MAX).take_while(|report| {
-            let has_room = tenant_rows < MAX_TENANT_ROWS_PER_BATCH;
+        let batch = self.reports.iter().take(max_reports).take_while(|report| {
+            let has_room = tenant_rows < max_tenant_rows;
             tenant_rows += report.by_tenant.row_count();
             has_room
         });
         batch.cloned().collect()
+    }
+
+    /// The oldest reports as a batch for the spool, if there are enough for two batches. At least one
+    /// report stays, or the node would read the batch back at once.
+    #[must_use]
+    pub fn batch_to_spool(&self) -> Option<Self> {
+        if self.report_backlog() < 2 * REPORTS_PER_SPOOLED_BATCH || self.reports.len() < 2 {
+            return None;
+        }
+        let max_reports = REPORTS_PER_SPOOLED_BATCH.min(self.reports.len() - 1);
+        Some(Self {
+            reports: self
+                .first_reports(max_reports, REPORTS_PER_SPOOLED_BATCH * TENANT_ROWS_PER_REPORT)
+                .into(),
+            ..Self::new(self.node, 0)
+        })
+    }
+
+    /// Removes the reports of a batch that the spool has stored.
+    pub fn on_spooled(&mut self, mut batch: Self) {
+        self.on_reports_counted(batch.reports.make_contiguous());
+        self.spooled_batches += 1;
+    }
+
+    /// Queues the reports of a batch from the spool again.
+    pub fn add_batch(&mut self, batch: Self) {
+        self.reports.extend(batch.reports);
     }
 
     /// How many reports are queued. Reports with many tenants count as several.
@@ -268,7 +308,10 @@ impl Journal {
 
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.sealed.is_empty() && self.open.counted.is_empty() && self.reports.is_empty()
+        self.sealed.is_empty()
+            && self.open.counted.is_empty()
+            && self.reports.is_empty()
+            && self.spooled_batches == 0
     }
 }
 

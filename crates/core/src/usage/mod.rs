@@ -241,7 +241,7 @@ impl UsageCounts {
     }
 
     /// No count falls below 0.
-    pub(crate) fn subtract_all(&mut self, other: &Self) {
+    pub fn subtract_all(&mut self, other: &Self) {
         for (feature, kind, counts) in other.rows() {
             self.take(feature, kind, counts);
         }

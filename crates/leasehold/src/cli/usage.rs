@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use jiff::ZonedDateTime;
 use leasehold_display::{new_table, render_table, set_kind_name};
-use leasehold_server::{StoredJournal, read_usage};
+use leasehold_server::{ReportSpool, StoredJournal, read_usage};
 use leasehold_wire::v1;
 use serde::Serialize;
 
@@ -217,6 +217,23 @@ async fn salvage(options: SalvageOptions, output: Output) -> Result<(), Failure>
     let target = connection.target().await?;
     let request = v1::SalvageUsageRequest { journal: journal.into() };
     let response = target.call(target.usage().salvage_usage(request)).await?;
+    // The batches come second, because only the journal shows whether this is the right cluster.
+    let spool = ReportSpool::in_data_directory(&directory);
+    let mut damaged = Vec::new();
+    for number in spool.list().map_err(anyhow::Error::from)? {
+        if let Some(batch) = spool.read(number).map_err(anyhow::Error::from)? {
+            let request = v1::SalvageUsageRequest { journal: batch.into() };
+            target.call(target.usage().salvage_usage(request)).await?;
+        } else {
+            damaged.push(spool.path(number).display().to_string());
+        }
+    }
+    if !damaged.is_empty() {
+        let files = damaged.join(", ");
+        return Err(Failure::failed(format!(
+            "the cluster has all usage except that in these damaged files: {files}"
+        )));
+    }
     let salvaged = SalvageOutput {
         node: response.node_id,
         segments_aggregated: response.segments_folded,

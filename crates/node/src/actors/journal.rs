@@ -14,10 +14,12 @@ use std::time::Duration;
 
 use leasehold_actor::{AskError, BoxError, CancellationToken, Inbox, Mailbox, ReplyTo, mailbox};
 use leasehold_core::id::CheckoutId;
-use leasehold_core::ledger::Replica;
 use leasehold_core::ledger::command::{Command, CommandOutcome, CommandRefusal, MemberChange};
+use leasehold_core::ledger::{Level, Replica};
 use leasehold_core::limits::REPORTS_PER_COMMAND_MAX;
-use leasehold_core::usage::journal::{AddReportOutcome, DroppedSegments, Journal};
+use leasehold_core::usage::journal::{
+    AddReportOutcome, DroppedSegments, Journal, REPORTS_PER_SPOOLED_BATCH,
+};
 use leasehold_core::usage::{EngineReport, UsageCounter, UsageCounts};
 use leasehold_storage::{StorageError, StoredJournal, UsageStore};
 use metrics::{counter, gauge};
@@ -25,6 +27,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::Instant;
 
 use crate::actors::node_context::NodeContext;
+use crate::spool;
 
 /// How often the counts are saved. A process that is killed loses what it has counted since then.
 const SAVE_INTERVAL: Duration = Duration::from_millis(200);
@@ -41,9 +44,13 @@ const MAILBOX_CAPACITY: usize = 1_024;
 /// How long callers wait: the time for an answer of the grantor, and a write to the disk.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Below this level, a rollback could bring a version that ignores the spool.
+const SPOOL_LEVEL: Level = Level(4);
+
 #[derive(Debug)]
 enum JournalRequest {
     Snapshot { reply: ReplyTo<Journal> },
+    ReadBatch { index: usize, reply: ReplyTo<Option<Journal>> },
     Flush { reply: ReplyTo<()> },
     StoreReport { report: EngineReport, reply: ReplyTo<Option<usize>> },
 }
@@ -52,9 +59,13 @@ enum JournalRequest {
 pub struct JournalHandle(Mailbox<JournalRequest>);
 
 impl JournalHandle {
-    /// Returns the journal, with the grantor's newest counts. `None`: the actor did not answer in
-    /// time.
-    pub async fn snapshot(&self) -> Option<Journal> {
+    /// Part 0 is the journal, with the grantor's newest counts. Parts from 1 on are the batches in its
+    /// spool. `None`: the actor did not answer in time, or can't read such a part.
+    pub async fn snapshot(&self, part: u64) -> Option<Journal> {
+        if let Some(index) = usize::try_from(part).ok()?.checked_sub(1) {
+            let request = |reply| JournalRequest::ReadBatch { index, reply };
+            return self.0.ask(REQUEST_TIMEOUT, request).await.ok()?;
+        }
         self.0.ask(REQUEST_TIMEOUT, |reply| JournalRequest::Snapshot { reply }).await.ok()
     }
 
@@ -95,6 +106,8 @@ pub struct JournalTask {
     is_saved: bool,
     /// The last attempt to save the journal has failed.
     has_save_failed: bool,
+    /// When to use the spool again after a failure.
+    spool_retry_at: Option<Instant>,
     /// The proposal in flight. There is at most one, and the oldest usage goes first.
     aggregations: JoinSet<AggregationResult>,
     next_aggregation_at: Instant,
@@ -126,6 +139,7 @@ impl JournalTask {
             is_damaged: false,
             is_saved: true,
             has_save_failed: false,
+            spool_retry_at: None,
             aggregations: JoinSet::new(),
             next_aggregation_at: Instant::now(),
             aggregation_interval: AGGREGATE_INTERVAL,
@@ -159,6 +173,7 @@ impl JournalTask {
                 Some(request) = self.inbox.next() => self.handle(request).await?,
                 _ = ticks.tick() => self.save_new_counts().await?,
             }
+            self.rebalance_spool().await?;
             self.aggregate_if_due().await?;
             self.notify_flush_waiters();
             self.publish_metrics();
@@ -169,6 +184,11 @@ impl JournalTask {
     async fn load(&mut self) -> Result<(), BoxError> {
         let checked_in = self.with_store(|store| store.checked_in()).await?;
         self.context.grantor.restore_checked_in(checked_in.into_iter().map(CheckoutId).collect());
+        // The journal on disk may be missing, or may not know the newest batch.
+        let batches = self.with_store(|store| store.spool().list()).await?;
+        if !batches.is_ok_and(|batches| batches.is_empty()) {
+            self.spool_retry_at = Some(Instant::now());
+        }
         let journal_on_disk = match self.with_store(UsageStore::load).await? {
             StoredJournal::Empty => return Ok(()),
             StoredJournal::Value(bytes) => Journal::from_bytes(&bytes),
@@ -206,6 +226,13 @@ impl JournalTask {
             JournalRequest::Snapshot { reply } => {
                 self.save_new_counts().await?;
                 reply.send(self.journal().clone());
+            }
+            JournalRequest::ReadBatch { index, reply } => {
+                let read = move |store: &mut UsageStore| {
+                    let number = *store.spool().list().ok()?.get(index)?;
+                    spool::read_batch(&store.spool(), number).ok()?
+                };
+                reply.send(self.with_store(read).await?);
             }
             JournalRequest::Flush { reply } => {
                 self.save_new_counts().await?;
@@ -265,12 +292,44 @@ impl JournalTask {
         let saved = self.with_store(move |store| store.save(&bytes)).await?;
         self.is_saved = saved.is_ok();
         if self.is_saved {
-            let waiting = self.journal().report_backlog();
+            let journal = self.journal();
+            let waiting =
+                journal.report_backlog() + journal.spooled_batches * REPORTS_PER_SPOOLED_BATCH;
             self.report_waiters.drain(..).for_each(|reply| reply.send(Some(waiting)));
         } else {
             self.report_waiters.retain(|reply| !reply.is_abandoned());
         }
         self.log_save_result(saved.err());
+        Ok(())
+    }
+
+    /// Moves a batch of reports to the spool or back, if that is due.
+    async fn rebalance_spool(&mut self) -> Result<(), BoxError> {
+        let is_due = match self.spool_retry_at {
+            Some(retry_at) => retry_at <= Instant::now(),
+            None => self.journal.as_ref().is_some_and(spool::is_unbalanced),
+        };
+        let has_level = |replica: &Replica| replica.ledger.level() >= SPOOL_LEVEL;
+        if !is_due || self.is_damaged || !self.context.consensus.read(has_level) {
+            return Ok(());
+        }
+        let mut journal = self.journal().clone();
+        let work = move |store: &mut UsageStore| (spool::rebalance(&mut journal, store), journal);
+        let (result, journal) = self.with_store(work).await?;
+        self.journal = Some(journal);
+        self.is_saved = false;
+        self.spool_retry_at = None;
+        match result {
+            Ok(None) => {}
+            Ok(Some(path)) => {
+                tracing::error!(path = %path.display(), "a file of usage reports is damaged: the node has renamed it");
+                self.record_event(MemberChange::JournalSetAside);
+            }
+            Err(error) => {
+                tracing::error!(%error, "this node can't move waiting usage reports: check the disk");
+                self.spool_retry_at = Some(Instant::now() + AGGREGATE_INTERVAL);
+            }
+        }
         Ok(())
     }
 
@@ -379,8 +438,11 @@ impl JournalTask {
         }
         self.is_saved = false;
         let journal = self.journal();
-        let is_empty = journal.oldest_sealed().is_none() && journal.reports().next().is_none();
+        let is_empty = journal.oldest_sealed().is_none()
+            && journal.reports().next().is_none()
+            && journal.spooled_batches == 0;
         let has_more = journal.oldest_sealed().is_some()
+            || journal.spooled_batches > 0
             || reports.len() == REPORTS_PER_COMMAND_MAX
             || journal.has_full_tenant_batch();
         if is_empty {

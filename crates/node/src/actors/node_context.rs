@@ -391,11 +391,12 @@ impl NodeContext {
 
     /// A node's usage journal: the billable usage that the node has counted, and not yet added to
     /// the ledger's totals.
-    pub async fn fetch_journal(&self, node: NodeId) -> Option<Journal> {
+    /// [`JournalHandle::snapshot`] explains `part`.
+    pub async fn fetch_journal(&self, node: NodeId, part: u64) -> Option<Journal> {
         if node == self.node {
-            return self.journal.snapshot().await;
+            return self.journal.snapshot(part).await;
         }
-        ok_or_log(self.peers.journal(node).await)
+        ok_or_log(self.peers.journal(node, part).await)
     }
 
     /// Asks a node to add its usage journal to the ledger's totals, before the node is removed. If

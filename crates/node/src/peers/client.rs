@@ -247,8 +247,8 @@ impl Peers {
     ///
     /// # Errors
     /// No answer in time, or a refusal.
-    pub async fn journal(&self, node: NodeId) -> Result<Journal, PeerError> {
-        self.request_usage(node, false).await
+    pub async fn journal(&self, node: NodeId, part: u64) -> Result<Journal, PeerError> {
+        self.usage(node, part, false).await
     }
 
     /// Asks the node to add its usage to the ledger's totals. Returns what is left in the node's
@@ -257,12 +257,12 @@ impl Peers {
     /// # Errors
     /// No answer in time, or a refusal.
     pub async fn flush_usage(&self, node: NodeId) -> Result<Journal, PeerError> {
-        self.request_usage(node, true).await
+        self.usage(node, 0, true).await
     }
 
-    async fn request_usage(&self, node: NodeId, flush_first: bool) -> Result<Journal, PeerError> {
+    async fn usage(&self, node: NodeId, part: u64, finish: bool) -> Result<Journal, PeerError> {
         let mut grantor = self.grantor_client(node)?;
-        let build_request = |header| Ok(wire::UsageRequest { header, finish: flush_first });
+        let build_request = |header| Ok(wire::UsageRequest { header, finish, part });
         let send = async |request| decode(&grantor.usage(request).await?.get_ref().payload);
         self.call(node, USAGE_TIMEOUT, build_request, send).await
     }

@@ -208,7 +208,7 @@ impl Desk for PeerService {
         if request.get_ref().finish {
             self.context.journal.flush().await;
         }
-        let journal = self.context.journal.snapshot().await;
+        let journal = self.context.journal.snapshot(request.get_ref().part).await;
         let journal = journal.ok_or_else(|| Status::unavailable("the journal gives no answer"))?;
         Ok(Response::new(wire::UsageResponse { payload: encode(&journal)? }))
     }

@@ -5,7 +5,7 @@ use leasehold_core::usage::journal::Journal;
 use leasehold_node::config::{IdSource, NodeConfig};
 use leasehold_node::membership::{Departure, Membership};
 use leasehold_node::removal_signal::Removal;
-use leasehold_storage::{DataDirectory, StoredJournal};
+use leasehold_storage::{DataDirectory, ReportSpool, StoredJournal};
 
 const RESTART: &str = "Restart it, and it joins again under a new id";
 const JOIN_AGAIN: &str = "To use the machine again, start it with a new id and an empty data directory. \
@@ -27,15 +27,17 @@ pub(super) async fn depart(
     };
     let is_damaged = journal.is_none() && !matches!(stored, StoredJournal::Empty);
     let journal = journal.filter(|journal| !journal.is_empty());
+    let spool = directory.usage_store().spool();
+    let has_usage = journal.is_some() || !spool.list().is_ok_and(|batches| batches.is_empty());
     // The cluster frees the unlimited units of a node that leaves, so no restart may find them.
     let departure = if have_actors_stopped && directory.autonomy_store().close().is_ok() {
-        membership.leave(removal, journal.as_ref()).await
+        leave_with_spool(membership, removal, journal.as_ref(), &spool).await
     } else {
         None
     };
     let Some(Departure { may_return, usage_refusal }) = departure else {
         let path = directory.path().display();
-        let salvage = journal.map(|_| {
+        let salvage = has_usage.then(|| {
             format!("It has unbilled usage: first run `leasehold usage salvage {path}`. ")
         });
         return salvage.unwrap_or_default() + JOIN_AGAIN;
@@ -50,6 +52,24 @@ pub(super) async fn depart(
     // Without the marker, the long way still works.
     let can_return = may_return && chooses_own_id(config) && directory.mark_removed().is_ok();
     format!("{usage}. {}", if can_return { RESTART } else { JOIN_AGAIN })
+}
+
+/// Repeats the request, which is idempotent, with each batch of spooled reports.
+async fn leave_with_spool(
+    membership: &Membership,
+    removal: Removal,
+    journal: Option<&Journal>,
+    spool: &ReportSpool,
+) -> Option<Departure> {
+    let mut departure = membership.leave(removal, journal).await?;
+    for number in spool.list().ok()? {
+        let refusal = match spool.read(number).ok()?.as_deref().and_then(Journal::from_bytes) {
+            Some(batch) => membership.leave(removal, Some(&batch)).await?.usage_refusal,
+            None => Some(format!("{} is damaged", spool.path(number).display())),
+        };
+        departure.usage_refusal = departure.usage_refusal.or(refusal);
+    }
+    Some(departure)
 }
 
 /// Whether the node gets a new id, and a certificate for it, with an empty data directory.

@@ -14,8 +14,15 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::id::EngineId;
+use crate::ledger::Level;
 use crate::limits::{REPORT_GAPS_MAX, REPORTING_ENGINES_MAX};
 use crate::usage::EngineReport;
+
+/// From format level 4 on, an engine may have so many gaps. If it alternates between two nodes
+/// without a leader, the first node to deliver leaves 560 for each week.
+const OUTAGE_GAPS_MAX: usize = 4_096;
+/// Above so many gaps of all engines, which take 16 MB, only [`REPORT_GAPS_MAX`] are allowed.
+const ALL_GAPS_MAX: usize = 1_000_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportDeduplicator {
@@ -40,23 +47,36 @@ struct SeenReportNumbers {
 impl ReportDeduplicator {
     /// Records the report's number. Returns whether the report is new, and has to be added to the
     /// totals.
-    pub(crate) fn insert_if_new(&mut self, report: &EngineReport, now_ms: u64) -> bool {
+    pub(crate) fn insert_if_new(
+        &mut self,
+        report: &EngineReport,
+        now_ms: u64,
+        level: Level,
+    ) -> bool {
         if report.received_ms < self.pruned_before_ms {
             return false;
         }
         let seen = self.engines.entry(report.engine).or_default();
         seen.last_ms = now_ms;
-        let is_new = seen.insert(report.number);
+        let is_new = seen.insert(report.number, level);
         if self.engines.len() > REPORTING_ENGINES_MAX {
             self.prune_idle_engines();
         }
         is_new
     }
 
-    /// Gives up an engine's oldest gaps if it has too many, because numbers within gaps have split them.
-    pub(crate) fn limit_gaps(&mut self, engine: EngineId) {
-        if let Some(SeenReportNumbers { gaps, .. }) = self.engines.get_mut(&engine) {
-            gaps.drain(..gaps.len().saturating_sub(REPORT_GAPS_MAX));
+    /// Gives up the oldest gaps of these reports' engines, if they have too many.
+    pub(crate) fn limit_gaps(&mut self, reports: &[EngineReport]) {
+        let mut touched = reports.iter().filter_map(|report| self.engines.get(&report.engine));
+        if touched.all(|seen| seen.gaps.len() <= REPORT_GAPS_MAX) {
+            return;
+        }
+        let all_gaps: usize = self.engines.values().map(|seen| seen.gaps.len()).sum();
+        let gaps_max = if all_gaps <= ALL_GAPS_MAX { OUTAGE_GAPS_MAX } else { REPORT_GAPS_MAX };
+        for report in reports {
+            if let Some(SeenReportNumbers { gaps, .. }) = self.engines.get_mut(&report.engine) {
+                gaps.drain(..gaps.len().saturating_sub(gaps_max));
+            }
         }
     }
 
@@ -82,13 +102,14 @@ impl ReportDeduplicator {
 
 impl SeenReportNumbers {
     /// Records a number. Returns whether it is new.
-    fn insert(&mut self, number: u64) -> bool {
+    fn insert(&mut self, number: u64, level: Level) -> bool {
         if number > self.highest {
             if number > self.highest + 1 {
                 self.gaps.push((self.highest + 1, number - 1));
             }
             // Give up the oldest gap: if its reports still arrive, they are ignored as duplicates.
-            if self.gaps.len() > REPORT_GAPS_MAX {
+            // From level 4 on, `limit_gaps` does that.
+            if level < Level(4) && self.gaps.len() > REPORT_GAPS_MAX {
                 self.gaps.remove(0);
             }
             self.highest = number;
@@ -128,11 +149,12 @@ mod tests {
     fn each_number_of_an_engine_counts_once_in_any_order() {
         let mut deduplicator = ReportDeduplicator::default();
         let order = [3, 1, 3, 7, 2, 2, 5, 1, 6, 4, 7, 5, 9];
-        let first = order.map(|number| deduplicator.insert_if_new(&report(1, number, 0), 0));
+        let first =
+            order.map(|number| deduplicator.insert_if_new(&report(1, number, 0), 0, Level(4)));
         assert_eq!(first.map(u8::from), [1, 1, 0, 1, 1, 0, 1, 0, 1, 1, 0, 0, 1]);
         assert_eq!(deduplicator.engines[&EngineId([1; 16])].gaps, [(8, 8)]);
         assert!(
-            deduplicator.insert_if_new(&report(2, 3, 0), 0),
+            deduplicator.insert_if_new(&report(2, 3, 0), 0, Level(4)),
             "each engine has numbers of its own"
         );
     }
@@ -141,10 +163,14 @@ mod tests {
     fn numbers_that_split_gaps_take_limited_space() {
         let mut deduplicator = ReportDeduplicator::default();
         let engine = EngineId([1; 16]);
-        for number in [1_000].into_iter().chain((2..500).step_by(2)) {
-            assert!(deduplicator.insert_if_new(&report(1, number, 0), 0));
-            deduplicator.limit_gaps(engine);
+        for number in [10_000].into_iter().chain((2..9_000).step_by(2)) {
+            assert!(deduplicator.insert_if_new(&report(1, number, 0), 0, Level(4)));
+            deduplicator.limit_gaps(&[report(1, number, 0)]);
         }
+        assert_eq!(deduplicator.engines[&engine].gaps.len(), OUTAGE_GAPS_MAX);
+        let full = deduplicator.engines[&engine].clone();
+        deduplicator.engines.extend((2..=255).map(|other| (EngineId([other; 16]), full.clone())));
+        deduplicator.limit_gaps(&[report(1, 1, 0)]);
         assert_eq!(deduplicator.engines[&engine].gaps.len(), REPORT_GAPS_MAX);
     }
 
@@ -155,13 +181,13 @@ mod tests {
         for number in 0..=max_engines {
             let engine = EngineId(u128::from(number).to_be_bytes());
             let report = EngineReport { engine, ..report(0, 1, number) };
-            assert!(deduplicator.insert_if_new(&report, number));
+            assert!(deduplicator.insert_if_new(&report, number, Level(4)));
         }
         assert!(deduplicator.engines.len() < REPORTING_ENGINES_MAX);
         assert!(
-            !deduplicator.insert_if_new(&report(0, 1, 0), max_engines),
+            !deduplicator.insert_if_new(&report(0, 1, 0), max_engines, Level(4)),
             "it may have been counted"
         );
-        assert!(deduplicator.insert_if_new(&report(0, 2, max_engines), max_engines));
+        assert!(deduplicator.insert_if_new(&report(0, 2, max_engines), max_engines, Level(4)));
     }
 }

@@ -258,11 +258,8 @@ impl Ledger {
             return Err(CommandRefusal::UnknownNode { node });
         }
         for report in reports {
-            if !self.usage.reports.insert_if_new(report, self.clock_ms) {
+            if !self.usage.reports.insert_if_new(report, self.clock_ms, self.level) {
                 continue;
-            }
-            if self.level >= Level(4) {
-                self.usage.reports.limit_gaps(report.engine);
             }
             let EngineReport { series, counted, by_tenant, day, .. } = report;
             let is_series_known = self.add_to_totals(*series, counted, by_tenant, true, *day);
@@ -272,6 +269,9 @@ impl Ledger {
             if !is_series_known {
                 self.add_to_totals(self.usage.totals.series, counted, by_tenant, true, *day);
             }
+        }
+        if self.level >= Level(4) {
+            self.usage.reports.limit_gaps(reports);
         }
         Ok(())
     }

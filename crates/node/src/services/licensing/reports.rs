@@ -14,7 +14,7 @@ use std::sync::{Mutex, PoisonError};
 use bytes::Bytes;
 use leasehold_core::grantor::message::EngineUsage;
 use leasehold_core::id::{ClientId, EngineId, FeatureId};
-use leasehold_core::limits::{REPORTS_WAITING_MAX, SEQUENCE_NUMBER_MAX};
+use leasehold_core::limits::{ITEMS_PER_REQUEST_MAX, REPORTS_WAITING_MAX, SEQUENCE_NUMBER_MAX};
 use leasehold_core::usage::{EngineReport, MeteredUsage};
 use leasehold_wire::v1;
 use tonic::Status;
@@ -30,9 +30,9 @@ const REPORT_INTERVAL_MS: u64 = 10_000;
 /// forbids the early reports, before these could cause a backlog.
 const BUSY_REPORT_INTERVAL_MS: u64 = 11_000;
 /// The interval under backpressure. It applies when the node's report queue is more than a tenth
-/// full, because the node can't pass reports on to the ledger. At this rate, the rest of the queue
-/// lasts for a day.
-const BACKLOG_REPORT_INTERVAL_MS: u64 = 600_000;
+/// full, because the node can't pass reports on to the ledger. Work that is reported over ten
+/// minutes late would lose its day at midnight.
+const BACKLOG_REPORT_INTERVAL_MS: u64 = 540_000;
 
 /// The work that one item of a request reports.
 pub(super) struct ReportedItem {
@@ -103,6 +103,8 @@ impl LicensingService {
                 "number: expected 1 for the first report of the process, and one more for each new one",
             ));
         }
+        // The engine has more. If the rest always had to wait, its age would grow without end.
+        let is_full = items.len() == ITEMS_PER_REQUEST_MAX;
         let reports = (0..).zip(items).map(|(index, item)| {
             let v1::ReportItem { receipt, usage, overrun_ms } = item;
             ReportedItem::parse(index, receipt, usage, overrun_ms, bearer)
@@ -117,12 +119,11 @@ impl LicensingService {
         let report = EngineReport { engine, number, received_ms, series, counted, day, by_tenant };
         let waiting = self.journal.store_report(report).await.map_err(ask_error_to_status)?;
         let waiting = waiting.ok_or_else(|| {
-            Status::resource_exhausted(format!(
-                "{REPORTS_WAITING_MAX} reports wait for a leader at this node: keep this one, and send \
-                 it again later"
-            ))
+            Status::resource_exhausted(
+                "too many reports wait for a leader at this node: keep this one, and send it again later"
+            )
         })?;
-        let next_after_ms = if waiting > REPORTS_WAITING_MAX / 10 {
+        let next_after_ms = if waiting > REPORTS_WAITING_MAX / 10 && !is_full {
             BACKLOG_REPORT_INTERVAL_MS
         } else if waiting > REPORTS_WAITING_MAX / 40 {
             BUSY_REPORT_INTERVAL_MS
