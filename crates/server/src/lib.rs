@@ -21,7 +21,9 @@ pub mod recovery {
         RecoveryChoice, RecoveryId, RecoveryPlan, RecoveryRequest, RecoveryStep, SurvivorState,
     };
     pub use leasehold_core::time::LOST_CHECKOUT_TTL_MS;
-    pub use leasehold_node::recovery::{CoordinatorError, SurvivorLink, inspect_and_plan, recover};
+    pub use leasehold_node::recovery::{
+        CoordinatorError, SurvivorLink, frees_unlimited, inspect_and_plan, recover,
+    };
 }
 
 pub use leasehold_admin::http::Telemetry;

@@ -20,7 +20,7 @@ use leasehold_core::id::{NodeId, SetName, SiteName};
 use leasehold_core::ledger::command::{Command, CommandRefusal};
 use leasehold_core::ledger::{
     ActivationCause, ActivationEpisode, FailoverMode, Ledger, Placement, Replica, SetRecord,
-    SetState, SiteHealthRecord,
+    SetState, SiteHealthRecord, UNLIMITED_AUTONOMY_MS, UNLIMITED_LEVEL,
 };
 use leasehold_core::time::Moment;
 use leasehold_node::actors::node_context::NodeContext;
@@ -30,7 +30,8 @@ use leasehold_wire::v1::failover_server::Failover;
 use tonic::{Request, Response, Status};
 
 use crate::service::orders::{
-    commit_order, commit_order_idempotent, parse_order, refusal_status, wait_until_applied,
+    commit_order, commit_order_idempotent, parse_order, refusal_status, require_level,
+    wait_until_applied,
 };
 use crate::service::placement::{placement_from_wire, placement_warnings, wire_override};
 use crate::service::status::wire_set_state;
@@ -53,7 +54,9 @@ impl Failover for FailoverService {
         _request: Request<v1::ShowFailoverRequest>,
     ) -> Result<Response<v1::ShowFailoverResponse>, Status> {
         let now = Moment(self.clock.now());
-        Ok(Response::new(self.context.consensus.read(|replica| build_response(replica, now))))
+        let mut response = self.context.consensus.read(|replica| build_response(replica, now));
+        self.add_local_activations(&mut response.sets);
+        Ok(Response::new(response))
     }
 
     async fn what_if(
@@ -93,6 +96,11 @@ impl Failover for FailoverService {
             "" => placement_from_wire(&placement.clone().unwrap_or_default())?,
             template_set => self.copy_placement(&parse_field("like", template_set)?)?,
         };
+        if placement.autonomy_ms == Some(UNLIMITED_AUTONOMY_MS) {
+            self.context.consensus.read(|replica| {
+                require_level(&replica.ledger, UNLIMITED_LEVEL, "sets with an unlimited autonomy")
+            })?;
+        }
         // This is a compare-and-swap. `after` is the number of the placement that the operator has
         // seen, and the ledger refuses the command if the set was placed again since then.
         let command =
@@ -208,6 +216,20 @@ impl Failover for FailoverService {
 }
 
 impl FailoverService {
+    /// The ledger learns of this node's own activations only when there is a leader again.
+    fn add_local_activations(&self, sets: &mut [v1::BackupSet]) {
+        let activated =
+            self.context.grantor.subscribe_status().borrow().local_decisions.activated.clone();
+        for set in sets {
+            if set.state() != v1::SetState::Active && activated.contains(set.name.as_str()) {
+                set.set_state(v1::SetState::Active);
+                set.causes
+                    .push(v1::Cause { isolated_node: self.context.node.0, ..v1::Cause::default() });
+                set.next = None;
+            }
+        }
+    }
+
     /// Dry-runs `command` on a copy of the ledger. Returns that copy, and the sites that would gain
     /// or lose the right to take units from a set.
     fn preview(&self, command: &Command) -> Result<(Ledger, Vec<v1::DrawChange>), Status> {
@@ -368,9 +390,11 @@ fn wire_backup(ledger: &Ledger, name: &SetName, set: &SetRecord, clock_ms: u64) 
 fn wire_cause(cause: &ActivationCause, clock_ms: u64) -> v1::Cause {
     match cause {
         ActivationCause::Outage { site, number } => {
-            v1::Cause { site: site.to_string(), outage: *number, ends_in_ms: None }
+            v1::Cause { site: site.to_string(), outage: *number, ..v1::Cause::default() }
         }
-        ActivationCause::Isolation { .. } => v1::Cause::default(),
+        ActivationCause::Isolation { node } => {
+            v1::Cause { isolated_node: node.0, ..v1::Cause::default() }
+        }
         ActivationCause::Operator { until_ms } => v1::Cause {
             ends_in_ms: until_ms.map(|until_ms| until_ms.saturating_sub(clock_ms)),
             ..v1::Cause::default()
@@ -383,8 +407,10 @@ fn wire_episode(episode: &ActivationEpisode, clock_ms: u64) -> v1::Episode {
     v1::Episode {
         number: episode.number,
         set: episode.set.to_string(),
-        began_ms_ago: clock_ms.saturating_sub(episode.began_ms),
-        for_ms: episode.ended_ms.unwrap_or(clock_ms).saturating_sub(episode.began_ms),
+        began_ms_ago: clock_ms
+            .saturating_sub(episode.began_ms)
+            .saturating_add(episode.uncounted_ms),
+        for_ms: episode.active_ms(clock_ms),
         ended: episode.ended_ms.is_some(),
         drill: episode.is_drill,
         peak: peak

@@ -269,18 +269,30 @@ impl Admin for AdminService {
         let order = parse_order(&request, reason)?;
         let audit_entry = request.extensions().get::<v1::AuditEntry>().cloned();
         let removal = self.membership.hand_over_and_remove(NodeId(*node_id), order, audit_entry);
-        Ok(Response::new(v1::RemoveNodeResponse { warnings: removal.await? }))
+        let mut warnings = removal.await?;
+        let kept = |ledger: &Ledger| member_warnings::kept_units_notice(ledger, NodeId(*node_id));
+        warnings.extend(self.context.consensus.read(|replica| kept(&replica.ledger)));
+        Ok(Response::new(v1::RemoveNodeResponse { warnings }))
     }
 
     async fn fence_node(
         &self,
         request: Request<v1::FenceNodeRequest>,
     ) -> Result<Response<v1::FenceNodeResponse>, Status> {
-        let v1::FenceNodeRequest { node_id, powered_off, reason } = request.get_ref();
+        let v1::FenceNodeRequest { node_id, powered_off, reason, gone } = request.get_ref();
         let order = parse_order(&request, reason)?;
+        let node = NodeId(*node_id);
+        let consensus = &self.context.consensus;
+        if *gone {
+            self.membership.change(node, MembershipChange::DeclareGone, order).await?;
+            wait_until_applied(consensus, |ledger| !ledger.holds_unlimited(node)).await;
+            return Ok(Response::new(v1::FenceNodeResponse::default()));
+        }
         let change = MembershipChange::Fence { powered_off: *powered_off };
-        self.membership.change(NodeId(*node_id), change, order).await?;
-        Ok(Response::new(v1::FenceNodeResponse {}))
+        self.membership.change(node, change, order).await?;
+        let kept =
+            consensus.read(|replica| member_warnings::kept_units_notice(&replica.ledger, node));
+        Ok(Response::new(v1::FenceNodeResponse { warnings: Vec::from_iter(kept) }))
     }
 
     async fn unfence_node(

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use leasehold_consensus::Consensus;
 use leasehold_core::id::ShortText;
-use leasehold_core::ledger::Ledger;
 use leasehold_core::ledger::command::{Command, CommandOutcome, CommandRefusal, OperatorOrder};
+use leasehold_core::ledger::{Ledger, Level};
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::membership::with_order;
 use leasehold_node::peers::parse_field;
@@ -35,6 +35,19 @@ pub(crate) fn parse_order<T>(request: &Request<T>, reason: &str) -> Result<Opera
         by: operator_name(request.extensions()),
         reason: parse_field("reason", reason)?,
     })
+}
+
+/// Refuses what the cluster's format level lacks. `features` is a plural, such as "soft caps".
+pub(crate) fn require_level(ledger: &Ledger, needed: Level, features: &str) -> Result<(), Status> {
+    ledger.bootstrap_config().ok_or_else(super::not_bootstrapped)?;
+    let level = ledger.level();
+    if level < needed {
+        return Err(Status::failed_precondition(format!(
+            "{features} need format level {needed}, and the cluster is at level {level}: upgrade all \
+             nodes, and see `leasehold cluster level`"
+        )));
+    }
+    Ok(())
 }
 
 /// Commits an operator's order. If the ledger refuses it, the error is `FAILED_PRECONDITION`

@@ -19,6 +19,8 @@ use leasehold_wire::v1;
 use leasehold_wire::v1::placement::Home as WireHome;
 use tonic::Status;
 
+use super::policy::strict_caps_warning;
+
 /// Returns who placed a license set, and the placement. Both are `None` if the set has no
 /// placement.
 pub(crate) fn wire_set_placement(
@@ -135,12 +137,25 @@ pub(crate) fn placement_warnings(ledger: &Ledger, name: &SetName) -> Vec<String>
     if set.kind == SetKind::Backup && !ledger.can_save_running_calls(name) {
         warnings.push(late_activation_warning(name));
     }
-    if set.autonomy_ms > 0 {
+    if set.is_resident_backup() && set.covers.iter().eq(&set.home) {
+        warnings.push(format!(
+            "set {name} covers only its own home, so it fails with that site: give it a home at another site"
+        ));
+    }
+    if set.is_unlimited() {
+        warnings.push(format!(
+            "if a node of the home site dies, its units of set {name} are unavailable until it returns, or \
+             you confirm that its data directory will never run again: `leasehold node fence --gone`"
+        ));
+    } else if set.autonomy_ms > 0 {
         warnings.push(format!(
             "if a node of the home site dies, its units of set {name} are unavailable for {}, unless the \
              node starts again or you confirm that it is off: `leasehold node fence --powered-off`",
             format_duration(set.autonomy_ms)
         ));
+    }
+    if set.autonomy_ms > 0 {
+        warnings.extend(strict_caps_warning(ledger));
     }
     warnings
 }

@@ -334,9 +334,10 @@ fn stale_start_flags(ledger: &Ledger) -> impl Iterator<Item = Warning> {
 }
 
 /// Warnings about isolated nodes. Such a node sends no heartbeats but may still be granting its
-/// units, so no other node can get them.
+/// units, so no other node can get them. `member_warnings` has those with an unlimited autonomy.
 fn isolated_nodes(ledger: &Ledger) -> impl Iterator<Item = Warning> {
-    let isolated = ledger.leases().filter(|(_, lease)| lease.is_isolated);
+    let isolated =
+        ledger.leases().filter(|(node, lease)| lease.is_isolated && !ledger.holds_unlimited(*node));
     isolated.map(|(node, _)| {
         let site = ledger.site_of(node).map(ToString::to_string).unwrap_or_default();
         let text = format!(

@@ -9,15 +9,18 @@
 //! cluster, or is fenced. A fenced node grants nothing, but keeps running and voting.
 
 use leasehold_core::analysis::loss::{
-    self, DisplacedConnections, FailureDomain, LossImpact, VoterHealth,
+    self, DisplacedConnections, FailureDomain, LossImpact, LossScenario, VoterHealth,
 };
-use leasehold_core::id::{NodeId, SiteName};
-use leasehold_core::ledger::Ledger;
+use leasehold_core::id::NodeId;
+use leasehold_core::ledger::{Ledger, SetRecord, UNLIMITED_AUTONOMY_MS};
+use leasehold_core::time::Timings;
+use leasehold_display::format_list;
 use leasehold_node::peers::NodeReports;
 use leasehold_wire::v1;
 use tonic::Status;
 
 use crate::service::not_bootstrapped;
+use crate::service::policy::strictly_capped_tenants;
 use crate::service::recovery::format_wait;
 use crate::service::status::LiveReports;
 
@@ -34,29 +37,28 @@ pub(crate) fn what_if(
     let live = LiveReports::new(ledger, reports);
     let remaining = votes_left(ledger, lost, departure, voters);
     let displaced = loss::displaced_connections(ledger, lost, &live.reports);
-    let losses =
-        loss::impact_by_feature(ledger, lost, &live.reports).into_iter().map(|(feature, loss)| {
-            // Without a quorum no node grants anything, so free units don't help.
-            let nothing_left = LossImpact { in_use: loss.in_use, ..LossImpact::default() };
-            wire_loss(feature.to_string(), if remaining.has_quorum() { loss } else { nothing_left })
-        });
-    let backups = ledger.sets().iter().filter(|(_, set)| match lost {
-        FailureDomain::Site(site) => set.is_backup_for(site),
-        FailureDomain::Node(node) => {
-            ledger.site_of(*node).is_some_and(|site| set.is_backup_for(site))
-        }
-    });
-    let activation_delay_ms = backups.map(|(name, _)| ledger.activation_delay_ms(name)).max();
+    let keeps_quorum = remaining.has_quorum();
+    let is_orderly = departure != v1::Departure::Unspecified;
+    let scenario = LossScenario { ledger, lost, keeps_quorum, is_orderly };
+    let impacts = scenario.impact_by_feature(&live.reports).into_iter();
+    let losses = impacts.map(|(feature, loss)| wire_loss(feature.to_string(), loss));
+    let backups = scenario.activated_sets().into_iter();
+    let activation_delay_ms = backups.map(|name| ledger.activation_delay_ms(name)).max();
     // Two delays begin when the leases of the lost nodes end. Backup sets (standby licenses) wait
     // for their activation delay. The lost nodes' units stay *frozen*, so that no other node can
     // grant them, until all of their checkouts must have expired.
     let lease_end_ms = timings.end_lease_after_ms();
     let mut warnings = Vec::new();
-    if remaining.has_quorum() {
+    if keeps_quorum {
         warnings.extend(fault_tolerance_warning(lost, departure, voters, &remaining));
     } else {
-        warnings.push(no_quorum_warning(ledger, lost));
-        warnings.extend(recovery_advice(&remaining));
+        warnings.push(no_quorum_warning(scenario));
+        warnings.extend(recovery_advice(scenario, &remaining));
+    }
+    if !is_orderly {
+        warnings.extend(withheld_warnings(scenario, &timings));
+        warnings.extend(late_backup_warning(scenario));
+        warnings.extend(caps_warning(scenario));
     }
     warnings.extend(connections_warning(lost, &displaced));
     warnings.extend(vendor_contact_warning(ledger, lost, departure));
@@ -76,10 +78,13 @@ pub(crate) fn what_if(
 /// The warning that a new node gives its site half of the votes.
 pub(crate) fn half_of_votes_warning(ledger: &Ledger, new_node: NodeId) -> Option<String> {
     let (site, site_votes, total_votes) = loss::site_with_half_of_votes(ledger, new_node)?;
+    if ledger.sets().iter().any(|(_, set)| set.is_unlimited() && set.home.as_ref() != Some(site)) {
+        return None;
+    }
     Some(format!(
         "with node {new_node}, site {site} has {site_votes} of {total_votes} votes: if that site fails, no majority is left, and \
-         nodes grant no licenses. Add a node in another site, too. With only two sites, give each a set with an autonomy \
-         instead, and take over with `leasehold recover`: see docs/two-data-centers.md"
+         nodes grant no licenses. Add a node in another site, too. With only two sites, give each a set with an unlimited \
+         autonomy instead: see docs/two-data-centers.md"
     ))
 }
 
@@ -100,14 +105,15 @@ fn votes_left(
 }
 
 /// Without a quorum, only sets with an autonomy are granted, at their home sites.
-fn no_quorum_warning(ledger: &Ledger, lost: &FailureDomain) -> String {
-    let is_left = |home: &SiteName| {
-        let mut members = ledger.nodes().filter(|(_, node)| !node.removed && node.site == *home);
-        members.any(|(id, _)| !lost.contains(ledger, id))
-    };
-    let autonomous = ledger.sets().iter().filter_map(|(name, set)| {
-        let home = set.home.as_ref().filter(|home| set.autonomy_ms > 0 && is_left(home))?;
-        Some(format!("set {name} at {home} for {}", format_wait(set.autonomy_ms)))
+fn no_quorum_warning(scenario: LossScenario<'_>) -> String {
+    let lost = scenario.lost;
+    let autonomous = scenario.autonomous_sets().into_iter().filter_map(|(name, set)| {
+        let home = set.home.as_ref()?;
+        Some(if set.is_unlimited() {
+            format!("set {name} at {home} without a time limit")
+        } else {
+            format!("set {name} at {home} for {}", format_wait(set.autonomy_ms))
+        })
     });
     let autonomous: Vec<String> = autonomous.collect();
     if autonomous.is_empty() {
@@ -116,7 +122,13 @@ fn no_quorum_warning(ledger: &Ledger, lost: &FailureDomain) -> String {
     format!("Without {lost} no majority is left: nodes grant only {}.", autonomous.join(", and "))
 }
 
-fn recovery_advice(remaining: &VoterHealth) -> Option<String> {
+fn recovery_advice(scenario: LossScenario<'_>, remaining: &VoterHealth) -> Option<String> {
+    if scenario.autonomous_sets().iter().any(|(_, set)| set.is_unlimited()) {
+        return Some(format!(
+            "That needs no command. Changes and reports to the vendor wait until {} returns, or you run `leasehold recover`.",
+            scenario.lost
+        ));
+    }
     let advice = match remaining.reachable_count() {
         0 => return None,
         survivors if 2 * survivors == remaining.0.len() => {
@@ -127,6 +139,49 @@ fn recovery_advice(remaining: &VoterHealth) -> Option<String> {
         }
     };
     Some(advice.to_owned())
+}
+
+/// Without a quorum, no units are released anyway.
+fn withheld_warnings(scenario: LossScenario<'_>, timings: &Timings) -> Vec<String> {
+    let lost = scenario.lost;
+    let withheld = scenario.withheld_sets().into_iter().filter(|_| scenario.keeps_quorum);
+    let warnings = withheld.map(|(autonomy_ms, sets)| {
+        let end = if autonomy_ms == UNLIMITED_AUTONOMY_MS {
+            "until it returns, or you run `leasehold node fence --gone`".to_owned()
+        } else {
+            let wait_ms =
+                timings.extend_for_drift(autonomy_ms).saturating_add(timings.unfreeze_after_ms());
+            format!(
+                "for {}, unless it returns, or you run `leasehold node fence --powered-off`",
+                format_wait(wait_ms)
+            )
+        };
+        format!("If {lost} fails, its units of set {} stay unavailable {end}.", format_list(sets))
+    });
+    warnings.collect()
+}
+
+fn late_backup_warning(scenario: LossScenario<'_>) -> Option<String> {
+    let mut late = scenario.activated_sets();
+    late.retain(|set| !scenario.ledger.can_save_running_calls(set));
+    (!late.is_empty())
+        .then(|| format!("Set {} becomes active too late for running calls.", format_list(late)))
+}
+
+/// A backup set that takes over needs none of the permits that are out of reach.
+fn caps_warning(scenario: LossScenario<'_>) -> Option<String> {
+    let LossScenario { ledger, lost, keeps_quorum, .. } = scenario;
+    if !scenario.activated_sets().is_empty() {
+        return None;
+    }
+    let autonomous = scenario.autonomous_sets();
+    let is_granted =
+        |set: &SetRecord| keeps_quorum || autonomous.iter().any(|(_, other)| *other == set);
+    let tenants = strictly_capped_tenants(ledger, is_granted)?;
+    let end = if keeps_quorum { "its units are free" } else { "there is a leader" };
+    Some(format!(
+        "Without {lost}, {tenants} can be denied below the cap until {end}. `soft_caps = true` in the policy prevents that."
+    ))
 }
 
 fn fault_tolerance_warning(
@@ -174,8 +229,8 @@ fn vendor_contact_warning(
 
 fn wire_loss(feature: String, loss: LossImpact) -> v1::Loss {
     let uncovered = loss.unreplaced_units();
-    let LossImpact { in_use: running, free, backup, frozen } = loss;
-    v1::Loss { feature, running, free, backup, frozen, uncovered }
+    let LossImpact { in_use: running, free, backup, frozen, withheld } = loss;
+    v1::Loss { feature, running, free, backup, frozen, uncovered, withheld }
 }
 
 fn to_u32(votes: usize) -> u32 {
@@ -184,12 +239,19 @@ fn to_u32(votes: usize) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use leasehold_core::grantor::message::{ConnectionUse, GrantorReport};
+    use leasehold_core::grantor::message::{ConnectionUse, GrantorReport, PoolUse};
     use leasehold_core::id::Epoch;
+    use leasehold_core::ledger::TenantCommand;
+    use leasehold_core::ledger::command::Command;
+    use leasehold_core::tenants::{Policy, TenantRules};
+    use leasehold_core::units::Units;
     use leasehold_node::peers::AgedReport;
-    use leasehold_node::testing::ledgers::cluster_ledger;
+    use leasehold_node::testing::ledgers::{
+        apply, cluster_ledger, ledger_with_backup, place_at_home,
+    };
 
     use super::*;
+    use crate::service::policy::strict_caps_warning;
 
     /// The answer for a cluster with a node in each site. `reachable` says which nodes answer, and
     /// each node has 40 connections, and room for 10 more.
@@ -248,5 +310,60 @@ mod tests {
             fenced.warnings.iter().all(|warning| warning.contains("connections")),
             "{fenced:?}"
         );
+    }
+
+    /// The answer if `lost` fails. Each node at east uses 4 of its units.
+    fn what_if_fails(ledger: &Ledger, lost: u64) -> v1::WhatIfResponse {
+        let votes = VoterHealth(ledger.leases().map(|(node, _)| (node, true)).collect());
+        let reports = ledger.leases().map(|(node, lease)| {
+            let in_use = if ledger.site_of(node).unwrap().as_str() == "east" { 4 } else { 0 };
+            let own = ledger.allocations().filter(|(_, held)| held.node == node);
+            let pools = own
+                .map(|(_, held)| (held.pool, PoolUse { in_use, free: held.units.get() - in_use }));
+            let report = GrantorReport { pools: pools.collect(), ..GrantorReport::default() };
+            (node, AgedReport { epoch: lease.epoch, age_ms: 0, report })
+        });
+        let lost = FailureDomain::Node(NodeId(lost));
+        what_if(ledger, &lost, v1::Departure::Unspecified, &votes, &reports.collect()).unwrap()
+    }
+
+    #[test]
+    fn without_a_quorum_only_a_backup_set_with_an_unlimited_autonomy_covers_a_site() {
+        let mut ledger = ledger_with_backup(&["east", "west"]);
+        place_at_home(&mut ledger, "main", "east", UNLIMITED_AUTONOMY_MS);
+        assert_eq!(what_if_fails(&ledger, 1).losses[0].uncovered, 4);
+        place_at_home(&mut ledger, "spare", "west", UNLIMITED_AUTONOMY_MS);
+        let v1::WhatIfResponse { losses, backup_in_ms, warnings, .. } = what_if_fails(&ledger, 1);
+        assert_eq!((losses[0].backup, losses[0].uncovered, backup_in_ms), (10, 0, 15_100));
+        assert!(warnings[0].ends_with("set spare at west without a time limit."), "{warnings:?}");
+    }
+
+    #[test]
+    fn one_dead_node_withholds_its_units_for_their_autonomy_which_activates_the_backup_set() {
+        for (autonomy_ms, end) in [(14_400_000, "for 4h 2m 55s"), (UNLIMITED_AUTONOMY_MS, "--gone")]
+        {
+            let mut ledger = ledger_with_backup(&["east", "east", "west"]);
+            place_at_home(&mut ledger, "main", "east", autonomy_ms);
+            let v1::WhatIfResponse { losses, warnings, .. } = what_if_fails(&ledger, 1);
+            let v1::Loss { free, backup, frozen, withheld, .. } = losses[0];
+            assert_eq!((free, backup, frozen, withheld), (1, 10, 0, 5));
+            assert!(warnings[0].contains(end), "{warnings:?}");
+        }
+    }
+
+    #[test]
+    fn only_strict_caps_get_a_warning_under_an_autonomy() {
+        for has_soft_caps in [false, true] {
+            let mut ledger = ledger_with_backup(&["east", "west"]);
+            let cap = [("cpa".parse().unwrap(), Units::new(5).unwrap())].into();
+            let rules = TenantRules { cap, has_soft_caps, ..TenantRules::default() };
+            let policy = Policy { tenants: [("acme".parse().unwrap(), rules)].into() };
+            apply(&mut ledger, &Command::Tenants(TenantCommand::SetPolicy { after: 0, policy }));
+            assert_eq!(strict_caps_warning(&ledger), None);
+            place_at_home(&mut ledger, "main", "east", UNLIMITED_AUTONOMY_MS);
+            assert_eq!(strict_caps_warning(&ledger).is_none(), has_soft_caps);
+            let warnings = what_if_fails(&ledger, 2).warnings.concat();
+            assert_eq!(warnings.contains("tenant acme can be denied"), !has_soft_caps);
+        }
     }
 }

@@ -4,7 +4,7 @@
 //! * whether the remaining voters have a quorum ([`VoterHealth`]),
 //! * whether the other nodes can accept the clients' connections ([`displaced_connections`]),
 //! * whether a remaining node can reach the vendor ([`would_lose_vendor_access`]),
-//! * whether enough license units are free for the running checkouts ([`impact_by_feature`]).
+//! * whether enough license units are free for the running checkouts ([`LossScenario`]).
 //!
 //! The inputs are the *ledger*, the replicated record of which node holds which units, and the
 //! nodes' latest reports. A lost node's units are *frozen* until its checkouts must have expired.
@@ -14,11 +14,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::entitlement::SetKind;
 use crate::grantor::message::GrantorReport;
-use crate::id::{FeatureId, NodeId, PoolId, SiteName};
+use crate::id::{FeatureId, NodeId, PoolId, SetName, SiteName};
 use crate::ledger::cloud::ExchangeOutcome;
 use crate::ledger::command::MemberChange;
 use crate::ledger::event::EventKind;
-use crate::ledger::{AllocationState, Ledger};
+use crate::ledger::{
+    Allocation, AllocationState, ContractPhase, FailoverMode, Ledger, SetRecord, SetState, SetTable,
+};
 
 /// The part of the cluster that is assumed to fail.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,15 +38,10 @@ impl FailureDomain {
         }
     }
 
-    /// The site that would be down: the lost one, or the site of the lost node if no other node
-    /// there may grant licenses.
-    fn failed_site<'a>(&'a self, ledger: &'a Ledger) -> Option<&'a SiteName> {
+    fn site<'a>(&'a self, ledger: &'a Ledger) -> Option<&'a SiteName> {
         match self {
             Self::Site(site) => Some(site),
-            Self::Node(node) => {
-                let site = ledger.site_of(*node)?;
-                (!remaining_sites(ledger, self).contains(site)).then_some(site)
-            }
+            Self::Node(node) => ledger.site_of(*node),
         }
     }
 }
@@ -212,6 +209,8 @@ pub struct LossImpact {
     /// Allocated to the lost nodes. The other nodes can use these units as soon as all checkouts of
     /// the lost nodes must have expired.
     pub frozen: u64,
+    /// Allocated to the lost nodes with an autonomy, which has to end first.
+    pub withheld: u64,
 }
 
 impl LossImpact {
@@ -225,46 +224,151 @@ impl LossImpact {
     }
 }
 
-/// The effect on each feature if `lost` failed.
-#[must_use]
-pub fn impact_by_feature(
-    ledger: &Ledger,
-    lost: &FailureDomain,
-    reports: &ReportsByNode<'_>,
-) -> BTreeMap<FeatureId, LossImpact> {
-    // Backup sets become active only if a whole site is down.
-    let sets = lost.failed_site(ledger).map(|site| ledger.sets_after_outage(site));
-    let sets = sets.unwrap_or_else(|| ledger.sets().clone());
-    let surviving_sites = remaining_sites(ledger, lost);
-    let allocated = units_allocated_to(ledger, lost);
-    let mut impacts: BTreeMap<FeatureId, LossImpact> = BTreeMap::new();
-    for (id, pool) in ledger.pools() {
-        let impact = impacts.entry(pool.spec.feature.clone()).or_default();
-        // Reported numbers have no limit, so the sums saturate.
-        impact.in_use = reports
-            .iter()
-            .filter(|(node, _)| lost.contains(ledger, **node))
-            .map(|(_, report)| report.pools.get_or_default(*id).in_use)
-            .fold(impact.in_use, u64::saturating_add);
-        // Units that no other site may grant are no replacement.
-        if !surviving_sites.iter().any(|site| sets.check_draw(&pool.spec, site).is_ok()) {
-            continue;
-        }
-        // Free units are idle at a surviving node, or in the reserve (not allocated to any node).
-        let idle = reports
-            .iter()
-            .filter(|(node, _)| !lost.contains(ledger, **node))
-            .map(|(_, report)| report.pools.get_or_default(*id).free)
-            .fold(0, u64::saturating_add);
-        // This includes units that are reserved for a tenant, because a running call may borrow them.
-        let free = idle.saturating_add(u64::try_from(pool.reserve).unwrap_or(0));
-        match sets.get(&pool.spec.set).map(|set| set.kind) {
-            Some(SetKind::Backup) => impact.backup = impact.backup.saturating_add(free),
-            Some(SetKind::Production) | None => impact.free = impact.free.saturating_add(free),
-        }
-        impact.frozen += allocated.get(id).copied().unwrap_or(0);
+/// Which license sets would serve without `lost`, and with how many units.
+#[derive(Clone, Copy, Debug)]
+pub struct LossScenario<'a> {
+    pub ledger: &'a Ledger,
+    pub lost: &'a FailureDomain,
+    /// Without a quorum, each node has only the units that it holds with an autonomy.
+    pub keeps_quorum: bool,
+    /// The nodes are fenced or removed while they run, so they return their unlimited units.
+    pub is_orderly: bool,
+}
+
+impl<'a> LossScenario<'a> {
+    /// A failure that leaves a quorum.
+    #[must_use]
+    pub fn failure(ledger: &'a Ledger, lost: &'a FailureDomain) -> Self {
+        Self { ledger, lost, keeps_quorum: true, is_orderly: false }
     }
-    impacts
+
+    #[must_use]
+    pub fn impact_by_feature(self, reports: &ReportsByNode<'_>) -> BTreeMap<FeatureId, LossImpact> {
+        let Self { ledger, lost, keeps_quorum, .. } = self;
+        let sets = self.sets_afterwards();
+        let surviving_sites = remaining_sites(ledger, lost);
+        let frozen = units_by_pool(self.lost_allocations().filter(|held| !self.withholds(held)));
+        let withheld = units_by_pool(self.lost_allocations().filter(|held| self.withholds(held)));
+        let mut impacts: BTreeMap<FeatureId, LossImpact> = BTreeMap::new();
+        for (id, pool) in ledger.pools() {
+            let impact = impacts.entry(pool.spec.feature.clone()).or_default();
+            // Reported numbers have no limit, so the sums saturate.
+            impact.in_use = reports
+                .iter()
+                .filter(|(node, _)| lost.contains(ledger, **node))
+                .map(|(_, report)| report.pools.get_or_default(*id).in_use)
+                .fold(impact.in_use, u64::saturating_add);
+            // Units that no other site may grant are no replacement.
+            if !surviving_sites.iter().any(|site| sets.check_draw(&pool.spec, site).is_ok()) {
+                continue;
+            }
+            // Free units are idle at a surviving node, or in the reserve (not allocated to any node).
+            let mut free = reports
+                .iter()
+                .filter(|(node, _)| !lost.contains(ledger, **node))
+                .filter(|(node, _)| keeps_quorum || ledger.configured_autonomy_ms(**node, *id) > 0)
+                .map(|(_, report)| report.pools.get_or_default(*id).free)
+                .fold(0, u64::saturating_add);
+            if keeps_quorum {
+                // This includes units that are reserved for a tenant, because a running call may borrow them.
+                free = free.saturating_add(u64::try_from(pool.reserve).unwrap_or(0));
+                impact.frozen += frozen.get(id).copied().unwrap_or(0);
+            }
+            impact.withheld += withheld.get(id).copied().unwrap_or(0);
+            match sets.get(&pool.spec.set).map(|set| set.kind) {
+                Some(SetKind::Backup) => impact.backup = impact.backup.saturating_add(free),
+                Some(SetKind::Production) | None => impact.free = impact.free.saturating_add(free),
+            }
+        }
+        impacts
+    }
+
+    /// The backup sets that would become active without an operator, at a site that is left.
+    #[must_use]
+    pub fn activated_sets(self) -> Vec<&'a SetName> {
+        let Self { ledger, lost, keeps_quorum, .. } = self;
+        let sites = remaining_sites(ledger, lost);
+        // One node that withholds units is an outage of its site.
+        let outage = lost.site(ledger).filter(|site| {
+            !sites.contains(site) || self.lost_allocations().any(|held| self.withholds(held))
+        });
+        let activated = ledger.sets().iter().filter(|(name, set)| {
+            // An isolated node can't tell which site has failed.
+            let has_cause = if keeps_quorum {
+                outage.is_some_and(|site| set.is_backup_for(site))
+            } else {
+                set.is_resident_backup()
+            };
+            has_cause
+                && set.contract == ContractPhase::Running
+                && !is_activated_manually(ledger, name)
+                && sites.iter().any(|site| set.serves_at(site))
+        });
+        activated.map(|(name, _)| name).collect()
+    }
+
+    /// The sets with an autonomy that the other nodes would grant.
+    #[must_use]
+    pub fn autonomous_sets(self) -> Vec<(&'a SetName, &'a SetRecord)> {
+        let sites = remaining_sites(self.ledger, self.lost);
+        let activated = self.activated_sets();
+        let autonomous = self.ledger.sets().iter().filter(|(name, set)| {
+            set.autonomy_ms > 0
+                && set.contract == ContractPhase::Running
+                && set.home.as_ref().is_some_and(|home| sites.contains(home))
+                && (set.state == SetState::Active || activated.contains(name))
+        });
+        autonomous.collect()
+    }
+
+    /// The sets of which the lost nodes would withhold units, by their autonomy in milliseconds.
+    #[must_use]
+    pub fn withheld_sets(self) -> BTreeMap<u64, BTreeSet<&'a SetName>> {
+        let mut sets: BTreeMap<u64, BTreeSet<&SetName>> = BTreeMap::new();
+        for held in self.lost_allocations().filter(|held| self.withholds(held)) {
+            let pool = self.ledger.pools().get(&held.pool.whole());
+            sets.entry(held.autonomy_ms).or_default().extend(pool.map(|pool| &pool.spec.set));
+        }
+        sets
+    }
+
+    fn sets_afterwards(self) -> SetTable {
+        let Self { ledger, lost, keeps_quorum, .. } = self;
+        let mut sets = match lost.site(ledger) {
+            Some(site) if !remaining_sites(ledger, lost).contains(site) => {
+                ledger.sets_after_outage(site)
+            }
+            Some(_) | None => ledger.sets().clone(),
+        };
+        for name in self.activated_sets() {
+            sets.set_state(name, SetState::Active);
+        }
+        if !keeps_quorum && self.autonomous_sets().iter().any(|(_, set)| set.is_unlimited()) {
+            sets.ignore_drains();
+        }
+        sets
+    }
+
+    /// The licenses that the lost nodes hold, and that are not frozen yet.
+    fn lost_allocations(self) -> impl Iterator<Item = &'a Allocation> {
+        self.ledger.allocations().map(|(_, held)| held).filter(move |held| {
+            held.state == AllocationState::Live
+                && held.license_units() > 0
+                && self.lost.contains(self.ledger, held.node)
+        })
+    }
+
+    fn withholds(self, held: &Allocation) -> bool {
+        held.autonomy_ms > 0 && !(self.is_orderly && held.is_unlimited())
+    }
+}
+
+/// Whether only operators activate this backup set.
+#[must_use]
+pub fn is_activated_manually(ledger: &Ledger, set: &SetName) -> bool {
+    ledger
+        .placement(set)
+        .is_some_and(|(_, placement)| placement.activation == Some(FailoverMode::Manual))
 }
 
 /// For each site and feature, the units in use that no other site could take over. The number is 0
@@ -276,8 +380,8 @@ pub fn unreplaced_units_by_site(
 ) -> Vec<(SiteName, FeatureId, u64)> {
     let sites = ledger.sites().flat_map(|(site, _)| {
         let is_covered = ledger.sets().iter().any(|(_, set)| set.is_backup_for(site));
-        let impacts =
-            impact_by_feature(ledger, &FailureDomain::Site(site.clone()), reports).into_iter();
+        let lost = FailureDomain::Site(site.clone());
+        let impacts = LossScenario::failure(ledger, &lost).impact_by_feature(reports).into_iter();
         impacts.map(move |(feature, impact)| {
             (site.clone(), feature, if is_covered { impact.unreplaced_units() } else { 0 })
         })
@@ -293,15 +397,12 @@ fn remaining_sites<'a>(ledger: &'a Ledger, lost: &FailureDomain) -> BTreeSet<&'a
         .collect()
 }
 
-/// The units of each pool that the lost nodes hold, and that are not frozen yet.
-fn units_allocated_to(ledger: &Ledger, lost: &FailureDomain) -> BTreeMap<PoolId, u64> {
-    let mut allocated = BTreeMap::new();
-    for (_, allocation) in ledger.allocations() {
-        if allocation.state == AllocationState::Live && lost.contains(ledger, allocation.node) {
-            *allocated.entry(allocation.pool.whole()).or_default() += allocation.license_units();
-        }
+fn units_by_pool<'a>(allocations: impl Iterator<Item = &'a Allocation>) -> BTreeMap<PoolId, u64> {
+    let mut units = BTreeMap::new();
+    for allocation in allocations {
+        *units.entry(allocation.pool.whole()).or_default() += allocation.license_units();
     }
-    allocated
+    units
 }
 
 #[cfg(test)]
@@ -342,12 +443,15 @@ mod tests {
         let west = report(FIRST_POOL, 1, 1);
         let reports = BTreeMap::from([(NodeId(1), &east), (NodeId(2), &west)]);
         let lost = |ledger: &Ledger, site: &str| {
-            impact_by_feature(ledger, &lost_site(site), &reports)["cpa"]
+            LossScenario::failure(ledger, &lost_site(site)).impact_by_feature(&reports)["cpa"]
         };
         let east = lost(&ledger, "east");
-        assert_eq!(east, LossImpact { in_use: 7, free: 3, backup: 3, frozen: 8 });
+        assert_eq!(east, LossImpact { in_use: 7, free: 3, backup: 3, frozen: 8, withheld: 0 });
         assert_eq!(east.unreplaced_units(), 1);
-        assert_eq!(lost(&ledger, "west"), LossImpact { in_use: 1, free: 3, backup: 0, frozen: 2 });
+        assert_eq!(
+            lost(&ledger, "west"),
+            LossImpact { in_use: 1, free: 3, backup: 0, frozen: 2, withheld: 0 }
+        );
         let placement = Placement { away: Some(AwayPolicy::Never), ..Placement::default() };
         let set = "eastern".parse().unwrap();
         apply_ok(&mut ledger, &Command::Place { set, after: 0, placement });
@@ -365,7 +469,8 @@ mod tests {
         let pools = ledger.pools().keys().map(|pool| (*pool, max_use)).collect();
         let absurd = GrantorReport { pools, ..GrantorReport::default() };
         let reports = BTreeMap::from([(NodeId(1), &absurd), (NodeId(2), &absurd)]);
-        let impact = impact_by_feature(&ledger, &lost_site("east"), &reports)["cpa"];
+        let impact =
+            LossScenario::failure(&ledger, &lost_site("east")).impact_by_feature(&reports)["cpa"];
         assert_eq!(
             (impact.in_use, impact.free, impact.unreplaced_units()),
             (u64::MAX, u64::MAX, 0)
@@ -385,11 +490,14 @@ mod tests {
         let used = report(FIRST_POOL, 7, 1);
         let reports = BTreeMap::from([(NodeId(1), &used)]);
         let lost = FailureDomain::Node(NodeId(1));
-        let as_only_node = impact_by_feature(&ledger, &lost, &reports)["cpa"];
-        assert_eq!(as_only_node, LossImpact { in_use: 7, free: 2, backup: 3, frozen: 8 });
+        let as_only_node = LossScenario::failure(&ledger, &lost).impact_by_feature(&reports)["cpa"];
+        assert_eq!(
+            as_only_node,
+            LossImpact { in_use: 7, free: 2, backup: 3, frozen: 8, withheld: 0 }
+        );
         open_next_lease(&mut ledger, 2, 1);
         assert_eq!(
-            impact_by_feature(&ledger, &lost, &reports)["cpa"],
+            LossScenario::failure(&ledger, &lost).impact_by_feature(&reports)["cpa"],
             LossImpact { backup: 0, ..as_only_node }
         );
     }

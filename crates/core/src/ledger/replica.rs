@@ -107,14 +107,16 @@ impl Replica {
     }
 
     /// For each removed node that has frozen units: when this process, as the leader, would release
-    /// the last of them.
+    /// the last of them. This leaves out those that time never frees.
     #[must_use]
     pub fn releases_of_removed_nodes(&self) -> BTreeMap<NodeId, Moment> {
         let wait_ms = self.ledger.wait_timings().map_or(0, |timings| timings.unfreeze_after_ms());
         let mut releases = BTreeMap::new();
         for (id, (_, since)) in &self.applied_times.frozen_since {
             let Some(allocation) = self.ledger.allocation(*id) else { continue };
-            if self.ledger.node(allocation.node).is_some_and(|node| node.removed) {
+            if *since != Moment::NEVER
+                && self.ledger.node(allocation.node).is_some_and(|node| node.removed)
+            {
                 let release: &mut Moment = releases.entry(allocation.node).or_default();
                 *release = (*release).max(*since + wait_ms);
             }

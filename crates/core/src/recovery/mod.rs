@@ -8,9 +8,12 @@
 //!                                        finished ◀── has the recovered ledger ──────┘
 //! ```
 //!
-//! A sealed node neither grants licenses nor takes part in Raft, so its log stays as it is. It has
+//! A sealed node has no lease and takes no part in Raft, so its log stays as it is. It has
 //! a new *generation*, the secret that all messages between members carry, so the lost nodes can
 //! never count its vote again. A seal is never undone.
+//!
+//! A sealed node still grants units with an unlimited autonomy. A rebuild forgets who holds them, so
+//! all survivors *renounce* theirs before the first one is resumed.
 //!
 //! The coordinator stores nothing. It inspects all survivors, [`plan`] says what comes next, and it
 //! inspects them again. So a recovery continues after any interruption, and two operators who give
@@ -97,6 +100,8 @@ pub struct SurvivorState {
     pub state_unix_ms: i64,
     pub takeover_wait_ms: u64,
     pub rebuild_wait_ms: u64,
+    pub has_unlimited_autonomy: bool,
+    pub unlimited_holders: BTreeSet<NodeId>,
     pub seal: Option<Seal>,
 }
 

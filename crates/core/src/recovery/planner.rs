@@ -33,6 +33,11 @@ pub struct RecoveryPlan {
     pub wait_ms: u64,
     /// The time of the last heartbeat in the newest log. A rebuild forgets what came later.
     pub state_unix_ms: i64,
+    /// This is a rebuild that frees units with an unlimited autonomy. The survivors must renounce
+    /// theirs, and the operator must state that no other data directory will ever run again.
+    pub frees_unlimited: bool,
+    /// The lost nodes that keep such units after a takeover. `wait_ms` does not apply to these units.
+    pub lost_holders: BTreeSet<NodeId>,
     pub step: RecoveryStep,
 }
 
@@ -175,6 +180,7 @@ pub fn plan(
             choice
         }
     };
+    let is_takeover = choice.mode == RecoveryMode::Takeover;
     Ok(RecoveryPlan {
         cluster: newest.cluster,
         mode: choice.mode,
@@ -184,6 +190,13 @@ pub fn plan(
             RecoveryMode::Rebuild { .. } => newest.rebuild_wait_ms,
         },
         state_unix_ms: newest.state_unix_ms,
+        frees_unlimited: !is_takeover
+            && survivors.values().any(|state| state.has_unlimited_autonomy),
+        lost_holders: if is_takeover {
+            &newest.unlimited_holders & &request.lost
+        } else {
+            BTreeSet::new()
+        },
         step: next_step(survivors, begun, choice)?,
     })
 }

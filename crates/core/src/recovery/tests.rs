@@ -219,3 +219,16 @@ fn lost_nodes_that_answer_the_operator_stop_a_rebuild_and_a_second_takeover() {
     assert_eq!(take_over(&with_leader), Err(RecoveryRefusal::OthersHaveQuorum { node }));
     assert_eq!(take_over(&sealed), Err(RecoveryRefusal::OthersHaveRecovered { node }));
 }
+
+#[test]
+fn unlimited_units_stay_with_lost_nodes_until_a_takeover_turns_into_a_rebuild() {
+    let mut cluster = Cluster::new(&[1, 2], &[3, 4]);
+    cluster.node(1).unlimited_holders = ids(&[1, 3]);
+    cluster.node(2).has_unlimited_autonomy = true;
+    let takeover = cluster.plan().unwrap();
+    assert_eq!((takeover.frees_unlimited, takeover.lost_holders), (false, ids(&[3])));
+    (0..2).for_each(|_| cluster.step());
+    cluster.request.wants_rebuild = true;
+    let rebuild = cluster.plan().unwrap();
+    assert_eq!((rebuild.frees_unlimited, rebuild.lost_holders), (true, ids(&[])));
+}

@@ -236,7 +236,7 @@ impl OperatorAction {
         let mut failover = api.failover();
         let sent = match self.clone() {
             Self::Fence { node: node_id, powered_off } => admin
-                .fence_node(v1::FenceNodeRequest { node_id, powered_off, reason })
+                .fence_node(v1::FenceNodeRequest { node_id, powered_off, reason, gone: false })
                 .await
                 .map(drop),
             Self::Unfence { node: node_id } => {

@@ -12,6 +12,7 @@ use clap::{Args, Subcommand};
 use leasehold_authority::KEY_MODE;
 use leasehold_display::{format_duration, format_time, ms_since};
 use leasehold_server::config::{IdSource, NodeConfig};
+use leasehold_server::recovery::frees_unlimited;
 use leasehold_server::{Backup, check_restore, restore_backup};
 use leasehold_types::names::{ClusterId, ShortText};
 use leasehold_wire::internal::v1::{ConfirmOwnBackupRequest, SaveOwnBackupRequest};
@@ -67,6 +68,10 @@ pub(super) struct RestoreOptions {
     /// The cluster's id. It confirms the statement that the command prints without this option.
     #[arg(long, value_name = "CLUSTER")]
     confirm: Option<ClusterId>,
+    /// Confirms that no earlier data directory of the cluster will ever run again. This is needed if a
+    /// set has an unlimited autonomy.
+    #[arg(long, conflicts_with = "rehearsal")]
+    gone: bool,
     #[command(flatten)]
     longest_checkout: LongestCheckout,
     /// Rehearses a restore while the cluster still runs elsewhere. The copy never reports to the
@@ -205,7 +210,8 @@ fn connect_as_node(file: &Path) -> Result<AdminTarget, Failure> {
 }
 
 async fn restore(options: RestoreOptions, output: Output) -> Result<(), Failure> {
-    let RestoreOptions { file, config, confirm, longest_checkout, rehearsal, reason } = options;
+    let RestoreOptions { file, config, confirm, gone, longest_checkout, rehearsal, reason } =
+        options;
     let backup = read_backup(&file, confirm)?;
     let config = NodeConfig::load(&config).map_err(anyhow::Error::from)?;
     require_owner(&config.node.data_dir)?;
@@ -214,15 +220,18 @@ async fn restore(options: RestoreOptions, output: Output) -> Result<(), Failure>
     }
     let summary = BackupSummary::new(&file, &backup);
     let wait = format_duration(backup.ledger.rebuild_wait_ms(longest_checkout.ms()));
-    if confirm.is_none() && !rehearsal {
+    let needs_gone = frees_unlimited(&backup);
+    let is_confirmed = confirm.is_some() && (gone || !needs_gone);
+    if !is_confirmed && !rehearsal {
         if output == Output::Table {
             write_stdout(&format!(
                 "{}\n{}\nThe node grants nothing for {wait} after its start.\n",
                 summary.text("is intact"),
-                rebuild_statement(longest_checkout.ms(), summary.state_unix_ms),
+                rebuild_statement(longest_checkout.ms(), summary.state_unix_ms, needs_gone),
             ))?;
         }
-        return Err(require_confirmation(&format!("--confirm {}", summary.cluster)));
+        let gone = if needs_gone { "--gone " } else { "" };
+        return Err(require_confirmation(&format!("{gone}--confirm {}", summary.cluster)));
     }
     leasehold_server::create_files_for_owner_only();
     restore_backup(backup, &config, longest_checkout.ms(), rehearsal, reason)

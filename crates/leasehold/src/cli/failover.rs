@@ -112,8 +112,8 @@ pub(super) struct FailoverStatus {
 struct FailoverSiteRow {
     name: String,
     /// `up`, `down` or `drained`. `recovering`: the site is healthy again, but its outage is not
-    /// over yet. `withholding`: a node there was fenced (shut out by an operator) or replaced. It
-    /// may keep granting until its lease has ended, so other nodes can't use its units yet.
+    /// over yet. `withholding`: a node there is isolated, restarts, or was fenced (shut out by an
+    /// operator) or replaced, and other nodes can't use its units yet.
     state: &'static str,
     /// The time since the site last changed between healthy and unhealthy.
     for_ms: u64,
@@ -268,7 +268,7 @@ impl From<v1::SiteRecord> for FailoverSiteRow {
             (Some(drain), _) => ("drained", drain_text(drain)),
             (None, _) if !up => ("down", String::new()),
             (None, _) if !is_healthy => {
-                let note = "a fenced or replaced node may keep granting until its lease has ended";
+                let note = "an isolated, restarting, fenced or replaced node keeps units";
                 ("withholding", note.to_owned())
             }
             (None, Some(ms)) => {
@@ -336,8 +336,11 @@ impl From<v1::BackupSet> for BackupSetRow {
 }
 
 /// Says why a backup set is active. A cause with a site is that site's outage. A cause without a
-/// site is a manual activation.
+/// site or a node is a manual activation.
 fn cause_text(cause: &v1::Cause) -> String {
+    if cause.isolated_node > 0 {
+        return format!("activated by node {} in its isolation", cause.isolated_node);
+    }
     if !cause.site.is_empty() {
         return format!("active for {}, outage {}", cause.site, cause.outage);
     }
@@ -476,6 +479,8 @@ struct FeatureLossRow {
     frozen: u64,
     /// The part of `running` that `free` and `backup` can't replace.
     uncovered: u64,
+    /// Held by the site or the node with an autonomy, which has to end first.
+    withheld: u64,
 }
 
 /// How long a command waits for the what-if check, before it proceeds without the warnings.
@@ -498,8 +503,8 @@ pub(super) async fn warn_of_loss(target: &AdminTarget, request: v1::WhatIfReques
 impl WhatIfOutput {
     pub(super) fn from_response(request: v1::WhatIfRequest, response: v1::WhatIfResponse) -> Self {
         let features = response.losses.into_iter().map(|loss| {
-            let v1::Loss { feature, running, free, backup, frozen, uncovered } = loss;
-            FeatureLossRow { feature, running, free, backup, frozen, uncovered }
+            let v1::Loss { feature, running, free, backup, frozen, uncovered, withheld } = loss;
+            FeatureLossRow { feature, running, free, backup, frozen, uncovered, withheld }
         });
         // A node with an older software version sends 0 in both vote fields.
         let has_votes = response.votes_needed > 0;
@@ -536,20 +541,28 @@ impl WhatIfOutput {
         self.warnings.iter().cloned().chain(uncovered).collect()
     }
 
-    /// The losses that are worth printing. There are none if the quorum would be lost, because then
-    /// nothing is granted, however many units are free.
+    /// The losses that are worth printing. There are none if nothing would be granted.
     fn relevant_losses(&self) -> &[FeatureLossRow] {
         let keeps_quorum = self.votes_left >= self.votes_needed;
-        if keeps_quorum { &self.features } else { &[] }
+        let has_units = self.features.iter().any(|loss| loss.free > 0 || loss.backup > 0);
+        if keeps_quorum || has_units { &self.features } else { &[] }
     }
 
     fn describe_loss(&self, loss: &FeatureLossRow) -> String {
         let backup_in = format_duration(self.backup_in_ms);
-        let unfreeze_in = format_duration(self.frozen_for_ms);
-        let FeatureLossRow { feature, running, free, backup, frozen, uncovered } = loss;
+        let FeatureLossRow { feature, running, free, backup, frozen, uncovered, withheld } = loss;
         let verdict = match uncovered {
             0 => "covered".to_owned(),
-            units => format!("{units} NOT COVERED until those are free"),
+            units if units <= frozen => format!("{units} NOT COVERED until those are free"),
+            units => format!("{units} NOT COVERED"),
+        };
+        let frozen = match frozen {
+            0 => String::new(),
+            units => format!(", {units} after {}", format_duration(self.frozen_for_ms)),
+        };
+        let withheld = match withheld {
+            0 => String::new(),
+            units => format!("; {units} stay unavailable"),
         };
         let backup = match backup {
             0 => String::new(),
@@ -560,8 +573,8 @@ impl WhatIfOutput {
             (None, node) => format!("node {}", node.unwrap_or_default()),
         };
         format!(
-            "{feature}: {running} units are in use at {lost}; elsewhere {free} are free at once{backup}, \
-             {frozen} after {unfreeze_in}: {verdict}"
+            "{feature}: {running} units are in use at {lost}; elsewhere {free} are free at once{backup}\
+             {frozen}: {verdict}{withheld}"
         )
     }
 }

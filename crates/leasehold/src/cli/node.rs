@@ -67,8 +67,14 @@ pub(super) struct MemberOptions {
 pub(super) struct FenceOptions {
     /// Confirms that the machine is off and stays off. Its running calls then move to other nodes
     /// at once. This is refused if the node answers. If it runs unseen, units may be used twice.
+    /// It frees no units with an unlimited autonomy: see `--gone`.
     #[arg(long)]
     powered_off: bool,
+    /// Like `--powered-off`, and confirms that the node's data directory will never run again. This
+    /// frees its units with an unlimited autonomy, even after a removal. If the directory does run
+    /// again, they may be used twice.
+    #[arg(long)]
+    gone: bool,
     // `order` holds the options that most node commands share: the node, and the operator's reason.
     #[command(flatten)]
     order: NodeActionOptions,
@@ -131,17 +137,7 @@ pub(super) async fn run(command: NodeCommand, output: Output) -> Result<(), Fail
             )
         }
         NodeCommand::Remove(options) => remove(options, output).await,
-        NodeCommand::Fence(FenceOptions { powered_off, order }) => {
-            let NodeActionOptions { member, reason } = order;
-            let (node, target) = member.resolve().await?;
-            if powered_off {
-                require_no_answer(&target, node).await?;
-            }
-            warn_of_loss(&target, node, v1::Departure::Fenced).await;
-            let request = v1::FenceNodeRequest { node_id: node, powered_off, reason };
-            target.call(target.client().fence_node(request)).await?;
-            print_change(output, node, "fenced")
-        }
+        NodeCommand::Fence(options) => fence(options, output).await,
         NodeCommand::Unfence(NodeActionOptions { member, reason }) => {
             let (node, target) = member.resolve().await?;
             let request = v1::UnfenceNodeRequest { node_id: node, reason };
@@ -182,9 +178,23 @@ async fn remove(options: NodeActionOptions, output: Output) -> Result<(), Failur
     print_change(output, node, "removed")
 }
 
-/// Refuses `--powered-off` for a node that answers the operator. The leader does the same, but can't
+async fn fence(options: FenceOptions, output: Output) -> Result<(), Failure> {
+    let FenceOptions { powered_off, gone, order: NodeActionOptions { member, reason } } = options;
+    let (node, target) = member.resolve().await?;
+    let powered_off = powered_off || gone;
+    if powered_off {
+        require_no_answer(&target, node, if gone { "--gone" } else { "--powered-off" }).await?;
+    }
+    warn_of_loss(&target, node, v1::Departure::Fenced).await;
+    let request = v1::FenceNodeRequest { node_id: node, powered_off, reason, gone };
+    let fenced = target.call(target.client().fence_node(request)).await?;
+    fenced.warnings.iter().for_each(|warning| print_notice(warning));
+    print_change(output, node, if gone { "fenced and declared gone" } else { "fenced" })
+}
+
+/// Refuses `option` for a node that answers the operator. The leader does the same, but can't
 /// ask a node that is cut off.
-async fn require_no_answer(target: &AdminTarget, node: u64) -> Result<(), Failure> {
+async fn require_no_answer(target: &AdminTarget, node: u64, option: &str) -> Result<(), Failure> {
     let status = status::fetch(target).await?;
     let Some(member) = status.nodes.iter().find(|member| member.node_id == node) else {
         return Ok(());
@@ -204,10 +214,10 @@ async fn require_no_answer(target: &AdminTarget, node: u64) -> Result<(), Failur
     };
     let remedy = match status.nodes.iter().filter(is_predecessor).max_by_key(|other| other.epoch) {
         Some(former) => format!(
-            "If you mean the node that it has replaced, run `leasehold node fence {} --powered-off`",
+            "If you mean the node that it has replaced, run `leasehold node fence {} {option}`",
             former.node_id
         ),
-        None => "Turn it off first, or leave out --powered-off".to_owned(),
+        None => format!("Turn it off first, or leave out {option}"),
     };
     Err(Failure::failed(format!("node {node} is not powered off: it answers. {remedy}")))
 }

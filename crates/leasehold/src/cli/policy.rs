@@ -59,6 +59,7 @@ struct PolicyOutput {
     revision: u64,
     unconfirmed_nodes: Vec<u64>,
     warnings: Vec<String>,
+    soft_caps: bool,
     tenants: toml::Value,
     toml: String,
 }
@@ -131,7 +132,8 @@ async fn show(connection: &AdminOptions, output: Output) -> Result<(), Failure> 
         target.call(target.policies().show_policy(v1::ShowPolicyRequest {})).await?;
     let mut document: toml::Table = toml.parse().context("the node's policy is not TOML")?;
     let tenants = document.remove("tenants").unwrap_or_else(|| toml::Table::new().into());
-    let shown = PolicyOutput { revision, unconfirmed_nodes, warnings, tenants, toml };
+    let soft_caps = document.get("soft_caps") == Some(&true.into());
+    let shown = PolicyOutput { revision, unconfirmed_nodes, warnings, soft_caps, tenants, toml };
     output.print(&shown, |shown| shown.toml.clone())?;
     print_warnings(&shown.warnings, &shown.unconfirmed_nodes, revision);
     Ok(())
@@ -214,11 +216,13 @@ impl PolicyChangeOutput {
 
 /// The changes of one tenant, in the style of `diff`.
 fn tenant_difference(changes: &[ChangedRule]) -> String {
-    let kept_tenant = changes.first().filter(|first| first.key.is_some());
+    let kept_tenant =
+        changes.first().filter(|first| first.key.is_some() && !first.tenant.is_empty());
     let mut text =
         kept_tenant.map(|first| format!("  [tenants.{}]\n", first.tenant)).unwrap_or_default();
     for change in changes {
-        let key = change.key.as_ref().map(|key| format!("  {key} = ")).unwrap_or_default();
+        let indent = if change.tenant.is_empty() { "" } else { "  " };
+        let key = change.key.as_ref().map(|key| format!("{indent}{key} = ")).unwrap_or_default();
         for (sign, value) in [('-', &change.before), ('+', &change.after)] {
             text.extend(value.as_ref().map(|value| format!("{sign} {key}{value}\n")));
         }

@@ -38,6 +38,10 @@ pub(super) struct RecoverOptions {
     /// voters survive, or if a survivor's disk was set back to an earlier state.
     #[arg(long)]
     rebuild: bool,
+    /// Confirms that the data directories of the lost nodes will never run again. A rebuild needs
+    /// this if a set has an unlimited autonomy.
+    #[arg(long, requires = "rebuild")]
+    gone: bool,
     #[command(flatten)]
     longest_checkout: LongestCheckout,
     /// Why, for the event log: at most 200 bytes.
@@ -75,6 +79,8 @@ struct RecoveryOutput {
     statement: String,
     /// In a takeover, how long the lost nodes' units are unavailable. In a rebuild, all units.
     wait_ms: u64,
+    /// The lost nodes that keep units with an unlimited autonomy beyond `wait_ms`.
+    lost_holders: BTreeSet<NodeId>,
     done: bool,
 }
 
@@ -85,6 +91,7 @@ struct AdminLink {
     /// calls don't outlast many timeouts.
     other_addresses: Mutex<Vec<String>>,
     reason: String,
+    are_lost_gone: bool,
 }
 
 pub(super) async fn run(options: RecoverOptions, output: Output) -> Result<(), Failure> {
@@ -112,10 +119,13 @@ pub(super) async fn run(options: RecoverOptions, output: Output) -> Result<(), F
         print_notice("this recovery has begun, and is not finished");
     }
     let needs_rebuild = plan.mode != RecoveryMode::Takeover;
-    let is_confirmed = options.confirm.is_some() && (options.rebuild || !needs_rebuild);
+    let is_confirmed = options.confirm.is_some()
+        && (options.rebuild || !needs_rebuild)
+        && (options.gone || !plan.frees_unlimited);
     if options.dry_run || !is_confirmed {
         let rebuild = if needs_rebuild { "--rebuild " } else { "" };
-        let confirmation = format!("{rebuild}--confirm {}", plan.cluster);
+        let gone = if plan.frees_unlimited { "--gone " } else { "" };
+        let confirmation = format!("{rebuild}{gone}--confirm {}", plan.cluster);
         output.print(&result, RecoveryOutput::plan_text)?;
         if !options.dry_run {
             return Err(require_confirmation(&confirmation));
@@ -181,7 +191,12 @@ async fn find_nodes(
         }
     }
     let other_addresses = Mutex::new(other_addresses);
-    Ok(AdminLink { targets: survivors, other_addresses, reason: options.reason.to_string() })
+    Ok(AdminLink {
+        targets: survivors,
+        other_addresses,
+        reason: options.reason.to_string(),
+        are_lost_gone: options.gone,
+    })
 }
 
 /// The state of a node that should be lost. `None` if it has no data of a cluster, or does not answer.
@@ -220,10 +235,20 @@ pub(super) fn require_confirmation(options: &str) -> Failure {
     Failure::usage(format!("nothing was changed. If the statement is true, repeat with: {options}"))
 }
 
-pub(super) fn rebuild_statement(longest_checkout_ms: u64, state_unix_ms: i64) -> String {
+pub(super) fn rebuild_statement(
+    longest_checkout_ms: u64,
+    state_unix_ms: i64,
+    frees_unlimited: bool,
+) -> String {
+    let gone = if frees_unlimited {
+        " Their data directories will never run again, because they would grant units with an unlimited \
+         autonomy even without a quorum."
+    } else {
+        ""
+    };
     format!(
         "You vouch for this: Every other node of the cluster is off and stays off, including any that \
-         joined after {since}. No checkout has had a lifetime above {}.\n\
+         joined after {since}.{gone} No checkout has had a lifetime above {}.\n\
          If that is wrong, units are granted twice. Changes after {since} are forgotten, such as \
          entitlements and operators' orders. Running calls lose their licenses.",
         format_duration(longest_checkout_ms),
@@ -239,9 +264,10 @@ impl RecoveryOutput {
     fn new(plan: &RecoveryPlan, survivors: &BTreeSet<NodeId>, request: &RecoveryRequest) -> Self {
         let (mode, statement) = match plan.mode {
             RecoveryMode::Takeover => ("takeover", TAKEOVER_STATEMENT.to_owned()),
-            RecoveryMode::Rebuild { longest_checkout_ms } => {
-                ("rebuild", rebuild_statement(longest_checkout_ms, plan.state_unix_ms))
-            }
+            RecoveryMode::Rebuild { longest_checkout_ms } => (
+                "rebuild",
+                rebuild_statement(longest_checkout_ms, plan.state_unix_ms, plan.frees_unlimited),
+            ),
         };
         Self {
             cluster: plan.cluster.to_string(),
@@ -251,6 +277,7 @@ impl RecoveryOutput {
             chosen: plan.chosen,
             statement,
             wait_ms: plan.wait_ms,
+            lost_holders: plan.lost_holders.clone(),
             done: plan.step == RecoveryStep::Done,
         }
     }
@@ -270,7 +297,11 @@ impl RecoveryOutput {
     }
 
     fn done_text(&self) -> String {
-        let countdown = if self.wait_ms > 0 { " `leasehold status` counts down." } else { "" };
+        let countdown = if self.wait_ms > 0 && self.lost_holders.is_empty() {
+            " `leasehold status` counts down."
+        } else {
+            ""
+        };
         format!(
             "The {} is done: {}.{countdown}\n\
              Next: bring the lost machines back as new nodes, and save a backup.\n",
@@ -283,6 +314,12 @@ impl RecoveryOutput {
         let wait = format_duration(self.wait_ms);
         match (self.mode, self.wait_ms) {
             ("rebuild", _) => format!("no node grants licenses for {wait}"),
+            _ if !self.lost_holders.is_empty() => format!(
+                "the units of {} with an unlimited autonomy are unavailable until their node returns, or you run \
+                 `leasehold node fence NODE --gone`. The others are usable {}",
+                format_nodes(&self.lost_holders),
+                if self.wait_ms > 0 { format!("within {wait}") } else { "at once".to_owned() }
+            ),
             (_, 0) => "all units are usable at once".to_owned(),
             _ => format!("the lost nodes' units are free after {wait}, and the others at once"),
         }
@@ -339,7 +376,21 @@ impl SurvivorLink for AdminLink {
     async fn seal(&self, node: NodeId, recovery: &RecoveryId) -> Result<(), Status> {
         let target = self.target(node)?;
         let recovery = Some(wire::wire_recovery(recovery));
-        let request = v1::SealSurvivorRequest { recovery, reason: self.reason.clone() };
+        let request =
+            v1::SealSurvivorRequest { recovery, reason: self.reason.clone(), renounce: false };
+        target.call(target.recovery().seal_survivor(request)).await.map(drop).map_err(to_status)
+    }
+
+    async fn renounce(&self, node: NodeId, recovery: &RecoveryId) -> Result<(), Status> {
+        if !self.are_lost_gone {
+            return Err(Status::failed_precondition(
+                "the rebuild needs --gone: run the command with --dry-run",
+            ));
+        }
+        let target = self.target(node)?;
+        let recovery = Some(wire::wire_recovery(recovery));
+        let request =
+            v1::SealSurvivorRequest { recovery, reason: self.reason.clone(), renounce: true };
         target.call(target.recovery().seal_survivor(request)).await.map(drop).map_err(to_status)
     }
 
@@ -354,6 +405,7 @@ impl SurvivorLink for AdminLink {
             recovery: Some(wire::wire_recovery(recovery)),
             choice: Some(wire::wire_choice(choice)),
             reason: self.reason.clone(),
+            gone: self.are_lost_gone,
         };
         target.call(target.recovery().resume_survivor(request)).await.map(drop).map_err(to_status)
     }

@@ -68,15 +68,15 @@ pub(super) struct PlaceOptions {
 }
 
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Production sets")]
+#[command(next_help_heading = "Home site")]
 struct ProductionOptions {
-    /// The site that the set is for.
+    /// The site that the set is for. A backup set takes a home only with `--autonomy unlimited`.
     #[arg(long, value_name = "SITE", conflicts_with = "floating")]
     home: Option<String>,
     /// The set is for all sites alike.
     #[arg(long)]
     floating: bool,
-    /// When other sites may also use the set's units.
+    /// When other sites may also use a production set's units.
     #[arg(long, value_name = "WHEN")]
     away: Option<AwayArgument>,
     /// With `--away idle`: how many units of each feature other sites leave to the home site.
@@ -84,8 +84,19 @@ struct ProductionOptions {
     keep: Option<u64>,
     /// How long the home site may keep granting licenses when it is cut off. If a machine there
     /// dies, its units are missing for the same time. `0s`: no longer than any other site.
-    #[arg(long, value_name = "TIME", value_parser = timespan::parse_or_zero)]
+    /// `unlimited` also lasts through restarts, and lets a backup set start without a quorum.
+    #[arg(long, value_name = "TIME", value_parser = parse_autonomy)]
     autonomy: Option<u64>,
+}
+
+/// The API's value for an autonomy without a time limit.
+const UNLIMITED_AUTONOMY_MS: u64 = u64::MAX;
+
+fn parse_autonomy(text: &str) -> Result<u64, String> {
+    if text.eq_ignore_ascii_case("unlimited") {
+        return Ok(UNLIMITED_AUTONOMY_MS);
+    }
+    timespan::parse_or_zero(text).map_err(|expected| format!("{expected}, or `unlimited`"))
 }
 
 #[derive(Debug, Args)]
@@ -138,8 +149,8 @@ pub(super) struct LicenseSetOutput {
     /// If `away` is `idle`: how many units of each feature are reserved for the home site.
     pub(super) keep: u64,
     /// How long the home site may keep granting while it is cut off. 0: until the leases of its
-    /// nodes end.
-    pub(super) autonomy_ms: u64,
+    /// nodes end. `null`: unlimited.
+    pub(super) autonomy_ms: Option<u64>,
     /// The sites whose outage activates a backup set.
     pub(super) covers: Vec<String>,
     /// The sites that may use a backup set while it is active. Empty if all sites may.
@@ -304,7 +315,7 @@ impl From<v1::LicenseSet> for LicenseSetOutput {
                 v1::Away::Idle => Some("idle"),
             },
             keep: set.keep,
-            autonomy_ms: set.autonomy_ms,
+            autonomy_ms: Some(set.autonomy_ms).filter(|ms| *ms != UNLIMITED_AUTONOMY_MS),
             placed: set.placed.map(OverrideOutput::from),
             name: set.name,
             home: Some(set.home).filter(|home| !home.is_empty()),
@@ -352,8 +363,9 @@ pub(super) fn text(sets: &[LicenseSetOutput]) -> String {
                 (Some(away), keep) => format!("{away}, but {keep}"),
             },
             match set.autonomy_ms {
-                0 => "-".to_owned(),
-                ms => format_duration(ms),
+                None => "unlimited".to_owned(),
+                Some(0) => "-".to_owned(),
+                Some(ms) => format_duration(ms),
             },
             match (&set.covers[..], &set.serve_at[..]) {
                 ([], _) => "-".to_owned(),

@@ -312,7 +312,8 @@ fn the_failover_status_has_remarks_about_sites_and_backup_sets() {
         ends_in_ms: Some(3_600_000),
         suspended: true,
     };
-    let cause = |site: &str, outage| v1::Cause { site: site.to_owned(), outage, ends_in_ms: None };
+    let cause =
+        |site: &str, outage| v1::Cause { site: site.to_owned(), outage, ..Default::default() };
     let set = |name: &str, state: v1::SetState| v1::BackupSet {
         name: name.to_owned(),
         state: state.into(),
@@ -385,13 +386,15 @@ fn without_a_leader_a_site_whose_nodes_do_not_answer_is_down() {
 
 /// What would be left without site east, where 38 units are in use.
 fn example_what_if(votes_left: u32, warnings: &[&str]) -> failover::WhatIfOutput {
+    let has_quorum = votes_left >= 2;
     let loss = |feature: &str, running, backup, uncovered| v1::Loss {
         feature: feature.to_owned(),
         running,
-        free: 12,
-        backup,
+        free: if has_quorum { 12 } else { 0 },
+        backup: if has_quorum { backup } else { 0 },
         frozen: 50,
         uncovered,
+        withheld: 0,
     };
     let response = v1::WhatIfResponse {
         losses: vec![loss("asr.tier2", 38, 30, 0), loss("cpa", 38, 0, 26)],

@@ -19,7 +19,7 @@ use leasehold_core::id::{Address, Generation, NodeId};
 use leasehold_core::ledger::command::{
     Command, CommandOutcome, CommandRefusal, MemberChange, OperatorOrder,
 };
-use leasehold_core::ledger::{Ledger, SupportedLevels};
+use leasehold_core::ledger::{HolderStep, Ledger, SupportedLevels};
 use tokio::time::Instant;
 
 use super::{Membership, MembershipChange, MembershipError, refused, unavailable, with_order};
@@ -146,6 +146,7 @@ impl Membership {
                 self.set_address(node, peer_address, order).await?;
             }
             MembershipChange::Fence { powered_off } => self.fence(node, powered_off, order).await?,
+            MembershipChange::DeclareGone => self.declare_gone(node, order).await?,
             MembershipChange::StepDown => return self.step_down(node).await,
             MembershipChange::Unfence => {
                 let is_unfenced = |ledger: &Ledger| {
@@ -347,6 +348,20 @@ impl Membership {
             self.require_powered_off(node).await?;
         }
         self.commit(with_order(order, Command::Fence { node, epoch, powered_off })).await
+    }
+
+    async fn declare_gone(
+        &self,
+        node: NodeId,
+        order: OperatorOrder,
+    ) -> Result<(), MembershipError> {
+        let powered_off = true;
+        self.fence(node, powered_off, order.clone()).await?;
+        if !self.consensus.read(|replica| replica.ledger.holds_unlimited(node)) {
+            return Ok(());
+        }
+        self.commit(with_order(order, Command::Holder { node, step: HolderStep::DeclareGone }))
+            .await
     }
 
     /// Refuses the statement that a machine is off, if its node answers this one.

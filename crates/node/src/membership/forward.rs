@@ -64,7 +64,7 @@ fn retry_predicate(change: &MembershipChange) -> fn(&Status) -> bool {
         // A fence ends a node's lease. With `powered_off`, the operator also confirms that the node
         // is off, so other nodes may take over its licenses at once. This is never retried, because
         // the node may have started and granted licenses since the operator confirmed that.
-        MembershipChange::Fence { powered_off: true } => |_| false,
+        MembershipChange::Fence { powered_off: true } | MembershipChange::DeclareGone => |_| false,
         MembershipChange::Promote
         | MembershipChange::Unfence
         | MembershipChange::Fence { powered_off: false }

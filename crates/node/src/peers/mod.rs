@@ -96,6 +96,8 @@ pub enum MembershipChange {
         powered_off: bool,
     },
     Unfence,
+    /// Fences a node whose data directory will never run again, and frees its unlimited units.
+    DeclareGone,
     /// Makes the member hand its leadership over, if it leads.
     StepDown,
     /// Sets the address at which the other nodes reach the member.
@@ -109,7 +111,10 @@ impl MembershipChange {
         match self {
             Self::Promote => WireChange::Promote(wire::Promote {}),
             Self::Remove => WireChange::Remove(wire::Remove {}),
-            Self::Fence { powered_off } => WireChange::Fence(wire::Fence { powered_off }),
+            Self::Fence { powered_off } => {
+                WireChange::Fence(wire::Fence { powered_off, gone: false })
+            }
+            Self::DeclareGone => WireChange::Fence(wire::Fence { powered_off: true, gone: true }),
             Self::Unfence => WireChange::Unfence(wire::Unfence {}),
             Self::StepDown => WireChange::StepDown(wire::StepDown {}),
             Self::SetAddress { peer_address } => {
@@ -125,6 +130,7 @@ impl MembershipChange {
         Ok(match change {
             Some(WireChange::Promote(_)) => Self::Promote,
             Some(WireChange::Remove(_)) => Self::Remove,
+            Some(WireChange::Fence(fence)) if fence.gone => Self::DeclareGone,
             Some(WireChange::Fence(fence)) => Self::Fence { powered_off: fence.powered_off },
             Some(WireChange::Unfence(_)) => Self::Unfence,
             Some(WireChange::StepDown(_)) => Self::StepDown,

@@ -34,6 +34,12 @@ pub trait SurvivorLink {
     fn seal(&self, node: NodeId, recovery: &RecoveryId)
     -> impl Future<Output = Result<(), Status>>;
 
+    fn renounce(
+        &self,
+        node: NodeId,
+        recovery: &RecoveryId,
+    ) -> impl Future<Output = Result<(), Status>>;
+
     fn resume(
         &self,
         node: NodeId,
@@ -117,7 +123,8 @@ async fn run_round(
     asked: &RecoveryRequest,
 ) -> Result<RecoveryStep, CoordinatorError> {
     let states = call_all(survivors.iter().copied(), |node| link.inspect(node, asked)).await?;
-    let RecoveryPlan { mode, step, .. } = plan(request, &states, &link.inspect_others().await)?;
+    let RecoveryPlan { mode, step, frees_unlimited, .. } =
+        plan(request, &states, &link.inspect_others().await)?;
     if mode != RecoveryMode::Takeover && !request.wants_rebuild {
         return Err(CoordinatorError::NeedsRebuild);
     }
@@ -126,6 +133,10 @@ async fn run_round(
             call_all(nodes.iter().copied(), |node| link.seal(node, recovery)).await?;
         }
         RecoveryStep::Resume { nodes, recovery, choice } => {
+            // The rebuild's wait begins with the first resumed node, so all must have stopped by then.
+            if frees_unlimited {
+                call_all(nodes.iter().copied(), |node| link.renounce(node, recovery)).await?;
+            }
             call_all(nodes.iter().copied(), |node| link.resume(node, recovery, choice)).await?;
         }
         RecoveryStep::Wait { .. } | RecoveryStep::Done => {}

@@ -19,7 +19,7 @@ pub use coordinator::{CoordinatorError, SurvivorLink, inspect_and_plan, recover}
 use leasehold_core::id::NodeId;
 use leasehold_core::recovery::Seal;
 use leasehold_storage::{MembershipStore, OpenError};
-pub use restore::{RestoreOptions, require_cluster_gone, restore};
+pub use restore::{RestoreOptions, frees_unlimited, require_cluster_gone, restore};
 pub use start::prepare_start;
 pub use survivor::Survivor;
 

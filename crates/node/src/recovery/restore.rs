@@ -50,6 +50,14 @@ pub async fn require_cluster_gone(
     }
 }
 
+/// Whether a restore would free units with an unlimited autonomy. The operator must then state that
+/// no other data directory will ever run again.
+#[must_use]
+pub fn frees_unlimited(Backup { ledger, .. }: &Backup) -> bool {
+    // A backup has no live allocations, and a silent holder may not know that its autonomy has ended.
+    ledger.has_unlimited_autonomy() || ledger.holders().iter().any(|holder| holder.silent_ms > 0)
+}
+
 /// Writes the cluster of `backup` into a directory whose node does not run. The snapshot is written
 /// last, so a restore that was interrupted can be repeated.
 ///

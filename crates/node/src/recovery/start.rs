@@ -30,7 +30,7 @@ pub async fn prepare_start(
     }
     let Some(choice) = &seal.choice else {
         tracing::warn!(
-            "this node is sealed, and grants nothing until `leasehold recover` has finished"
+            "this node is sealed, and gets no lease until `leasehold recover` has finished"
         );
         return Ok(Participation::Sealed);
     };

@@ -7,8 +7,8 @@ use std::ops::Range;
 use futures::future::join_all;
 use leasehold_consensus::LogEnd;
 use leasehold_core::id::{ClusterId, Generation, NodeId};
-use leasehold_core::ledger::ClosedLease;
 use leasehold_core::ledger::command::{Command, OperatorOrder};
+use leasehold_core::ledger::{ClosedLease, Ledger, RecoveryMode};
 use leasehold_core::recovery::{
     RecoveryChoice, RecoveryId, RecoveryRequest, Seal, SurvivorState, hash_generation,
 };
@@ -44,11 +44,13 @@ impl Survivor {
         let directory = directory.lock().await;
         let seal = self.current_seal(&*directory)?;
         let LogEnd { ledger, last_entry, term, voter_sets, members } = self.read_log_end()?;
+        let has_unlimited_autonomy = self.has_unlimited_autonomy(&ledger).await;
         let (removed, admitted): (Vec<_>, Vec<_>) =
             ledger.nodes().partition(|(_, record)| record.removed);
         let admin_addresses = admitted.into_iter().map(|(id, record)| {
             (id, record.announced.as_ref().and_then(|announced| announced.admin_address.clone()))
         });
+        let holders = ledger.holders().into_iter().filter(|holder| holder.units > 0);
         Ok(SurvivorState {
             cluster,
             generation_hash: hash_generation(generation),
@@ -63,6 +65,8 @@ impl Survivor {
             state_unix_ms: ledger.wall_ms(),
             takeover_wait_ms: ledger.takeover_wait_ms(&request.lost),
             rebuild_wait_ms: ledger.rebuild_wait_ms(request.longest_checkout_ms),
+            has_unlimited_autonomy,
+            unlimited_holders: holders.map(|holder| holder.node).collect(),
             seal,
         })
     }
@@ -104,37 +108,96 @@ impl Survivor {
         self.record_and_restart(&mut *directory, &seal)
     }
 
-    /// Records from whose log the cluster continues, and restarts. Does nothing if this node has a
-    /// choice for this recovery already.
+    /// Stops granting units with an unlimited autonomy, and erases them from the disk. A sealed node
+    /// can't get new ones, so this lasts through restarts.
     ///
     /// # Errors
-    /// The node is not sealed for this recovery, or its disk can't be written.
+    /// The node is not sealed for this recovery, is resumed for a takeover, or can't write its disk.
+    pub async fn renounce(&self, recovery: &RecoveryId) -> Result<(), Status> {
+        let directory = self.membership.directory.lock().await;
+        match self.require_seal(&*directory, recovery)?.choice.map(|choice| choice.mode) {
+            None => self.erase_unlimited_units().await,
+            // A late duplicate must not stop a node of the rebuilt cluster.
+            Some(RecoveryMode::Rebuild { .. }) => Ok(()),
+            Some(RecoveryMode::Takeover) => {
+                Err(Status::failed_precondition("another command has begun a takeover"))
+            }
+        }
+    }
+
+    /// Records from whose log the cluster continues, and restarts. Does nothing if this node has a
+    /// choice for this recovery already. `are_others_gone`: the operator states that only the
+    /// survivors' data directories will ever run again.
+    ///
+    /// # Errors
+    /// The node is not sealed for this recovery, that statement is missing, or its disk can't be written.
     pub async fn resume(
         &self,
         recovery: RecoveryId,
         choice: RecoveryChoice,
+        are_others_gone: bool,
         order: OperatorOrder,
     ) -> Result<(), Status> {
-        let Membership { node, directory, .. } = &self.membership;
+        let Membership { node, context, directory, .. } = &self.membership;
         let mut directory = directory.lock().await;
-        let seal = self.current_seal(&*directory)?.filter(|seal| seal.recovery == recovery);
-        let Some(seal) = seal else {
-            return Err(Status::unavailable(format!(
-                "node {node} is not sealed for this recovery"
-            )));
-        };
+        let seal = self.require_seal(&*directory, &recovery)?;
         if seal.choice.is_some() {
             return Ok(());
         }
+        let LogEnd { ledger, term, .. } = self.read_log_end()?;
         let is_among_survivors = |id| recovery.survivors.contains(id);
         if !is_among_survivors(node)
             || !is_among_survivors(&choice.chosen)
-            || !(1..=TERM_STEP_MAX).contains(&choice.term.saturating_sub(self.read_log_end()?.term))
+            || !(1..=TERM_STEP_MAX).contains(&choice.term.saturating_sub(term))
         {
             return Err(Status::invalid_argument(format!("the choice does not fit node {node}")));
         }
+        if choice.mode == RecoveryMode::Takeover {
+            // The next process then grants idle unlimited units at once. After an error, it waits.
+            let _ = context.grantor.retire().await;
+        } else if !are_others_gone && self.has_unlimited_autonomy(&ledger).await {
+            return Err(Status::failed_precondition(
+                "the cluster has an unlimited autonomy, so a rebuild needs `leasehold recover --gone`: \
+                 use the node's version of `leasehold`",
+            ));
+        } else {
+            self.erase_unlimited_units().await?;
+        }
+        let served_unix_ms = match (seal.served_unix_ms, self.last_service_unix_ms().await) {
+            (Some(before_seal), Some(last)) => Some(before_seal.start..last.end),
+            (before_seal, last) => before_seal.or(last),
+        };
         tracing::warn!(by = %order.by, chosen = %choice.chosen, "an operator resumes this node, so it restarts");
-        self.record_and_restart(&mut *directory, &Seal { choice: Some(choice), order, ..seal })
+        self.record_and_restart(
+            &mut *directory,
+            &Seal { choice: Some(choice), order, served_unix_ms, ..seal },
+        )
+    }
+
+    /// The leader may have given the grantor units that this node's log lacks.
+    async fn has_unlimited_autonomy(&self, ledger: &Ledger) -> bool {
+        let grantor = &self.membership.context.grantor;
+        ledger.has_unlimited_autonomy()
+            || grantor.status().await.grant_isolated_until == Some(Moment::NEVER)
+    }
+
+    async fn erase_unlimited_units(&self) -> Result<(), Status> {
+        let erased = self.membership.context.grantor.renounce().await;
+        erased.map_err(|error| {
+            Status::unavailable(format!("the file `autonomy` is not erased yet: {error}"))
+        })
+    }
+
+    fn require_seal(
+        &self,
+        directory: &dyn MembershipStore,
+        recovery: &RecoveryId,
+    ) -> Result<Seal, Status> {
+        let node = self.membership.node;
+        let seal = self.current_seal(directory)?.filter(|seal| seal.recovery == *recovery);
+        seal.ok_or_else(|| {
+            Status::unavailable(format!("node {node} is not sealed for this recovery"))
+        })
     }
 
     async fn last_service_unix_ms(&self) -> Option<Range<u64>> {

@@ -9,7 +9,7 @@ use leasehold_core::entitlement::{
 use leasehold_core::grantor::message::{GrantorReport, PoolUse};
 use leasehold_core::id::{ClusterId, Epoch, NodeId, ProcessId};
 use leasehold_core::ledger::command::{BootstrapConfig, Command, CommandOutcome};
-use leasehold_core::ledger::{Ledger, Level};
+use leasehold_core::ledger::{HomeSetting, Ledger, Level, Placement};
 use leasehold_core::time::Timings;
 use leasehold_core::units::Units;
 
@@ -93,6 +93,35 @@ pub fn ledger_with_reports(in_use_by_node: &[u64]) -> (Ledger, NodeReports) {
         reports.insert(node, AgedReport { epoch, age_ms: 0, report });
     }
     (ledger, reports)
+}
+
+/// A cluster with the set `main`, and the backup set `spare` that covers east. Each has 10 units.
+#[must_use]
+pub fn ledger_with_backup(sites: &[&str]) -> Ledger {
+    let mut ledger = cluster_ledger_at(Level(4), sites);
+    let set = |name| production_set(name, "2026-01-01", "2030-12-31", 10);
+    let spare =
+        LicenseSet { kind: SetKind::Backup, covers: vec!["east".parse().unwrap()], ..set("spare") };
+    apply(&mut ledger, &install_command(1, vec![set("main"), spare]));
+    ledger
+}
+
+/// Gives a set of 10 units a home and an autonomy, and divides the units among the nodes there.
+pub fn place_at_home(ledger: &mut Ledger, set: &str, home: &str, autonomy_ms: u64) {
+    let placement = Placement {
+        home: Some(HomeSetting::At(home.parse().unwrap())),
+        autonomy_ms: Some(autonomy_ms),
+        ..Placement::default()
+    };
+    apply(ledger, &Command::Place { set: set.parse().unwrap(), after: 0, placement });
+    let (&pool, _) = ledger.pools().iter().find(|(_, pool)| pool.spec.set.as_str() == set).unwrap();
+    let leases =
+        ledger.leases().filter(|(node, _)| ledger.site_of(*node).unwrap().as_str() == home);
+    let epochs = Vec::from_iter(leases.map(|(node, lease)| (node, lease.epoch)));
+    for &(node, epoch) in &epochs {
+        let units = Units::new(10 / epochs.len() as u64).unwrap();
+        apply(ledger, &Command::Allocate { node, epoch, pool, units });
+    }
 }
 
 /// What a leader with these reports answers to `asking_node`.

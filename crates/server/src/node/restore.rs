@@ -7,7 +7,7 @@ use leasehold_core::ledger::command::OperatorOrder;
 use leasehold_node::certificates::Certificates;
 use leasehold_node::config::NodeConfig;
 use leasehold_node::peers::Dialer;
-use leasehold_node::recovery::{RestoreOptions, require_cluster_gone, restore};
+use leasehold_node::recovery::{RecoveryError, RestoreOptions, require_cluster_gone, restore};
 
 use super::state::{local_peer, open_directory};
 use super::{StartError, StartOptions};
@@ -34,6 +34,10 @@ pub async fn restore_backup(
     reason: ShortText,
 ) -> Result<(), StartError> {
     let mut directory = open_directory(config, StartOptions::default())?;
+    // The node would grant these units, although the restored ledger counts them as free.
+    if !matches!(directory.autonomy_store().load(), Ok(None)) {
+        return Err(RecoveryError::NotEmpty.into());
+    }
     let stores = RaftStores::open(&directory).map_err(ConsensusStartError::from)?;
     let by = ShortText::from_text_lossy("`leasehold backup restore`");
     let options = RestoreOptions {

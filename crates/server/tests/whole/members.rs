@@ -141,12 +141,12 @@ async fn a_fenced_node_grants_nothing_until_it_is_unfenced() {
     let mut engine = second.engine().await;
     checkout_once_ready(&mut engine, 1).await;
 
-    let fence = v1::FenceNodeRequest { node_id: 2, powered_off: false, reason: String::new() };
+    let fence = v1::FenceNodeRequest { node_id: 2, ..Default::default() };
     second.admin().await.fence_node(fence).await.unwrap();
     wait_for_lease(&first, 2, v1::LeaseState::Fenced).await;
     // The fenced node grants units until it learns of the fence. The leader knows of it first.
     assert_eq!(first_denial(&mut engine).await.reason(), v1::Reason::Quarantined);
-    let unknown = v1::FenceNodeRequest { node_id: 77, powered_off: false, reason: String::new() };
+    let unknown = v1::FenceNodeRequest { node_id: 77, ..Default::default() };
     let refused = first.admin().await.fence_node(unknown).await.unwrap_err();
     assert!(refused.message().contains("node 77 is not a member"), "{refused:?}");
 

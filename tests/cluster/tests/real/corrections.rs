@@ -261,6 +261,7 @@ async fn the_event_log_says_who_ordered_a_change_and_why() {
     let fence = |reason: &str| v1::FenceNodeRequest {
         node_id: follower,
         powered_off: false,
+        gone: false,
         reason: reason.to_owned(),
     };
     let refused = admin.fence_node(fence("two\nlines")).await.unwrap_err();

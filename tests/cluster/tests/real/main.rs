@@ -72,6 +72,7 @@ mod tenant_usage;
 mod tenants;
 mod three_nodes;
 mod two_sites;
+mod unlimited_recovery;
 mod upgrade;
 mod usage;
 mod vendor_connectivity;

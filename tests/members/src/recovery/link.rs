@@ -89,6 +89,10 @@ impl SurvivorLink for MemoryLink {
         self.call(node, async |survivor| survivor.seal(recovery.clone(), order).await).await
     }
 
+    async fn renounce(&self, node: NodeId, recovery: &RecoveryId) -> Result<(), Status> {
+        self.call(node, async |survivor| survivor.renounce(recovery).await).await
+    }
+
     async fn resume(
         &self,
         node: NodeId,
@@ -97,7 +101,8 @@ impl SurvivorLink for MemoryLink {
     ) -> Result<(), Status> {
         let order = OperatorOrder::default();
         self.call(node, async |survivor| {
-            survivor.resume(recovery.clone(), choice.clone(), order).await
+            let are_others_gone = true;
+            survivor.resume(recovery.clone(), choice.clone(), are_others_gone, order).await
         })
         .await
     }

@@ -27,7 +27,7 @@ use leasehold_actor::CancellationToken;
 use leasehold_core::analysis::preview;
 use leasehold_core::id::ShortText;
 use leasehold_core::ledger::command::{Command, CommandRefusal};
-use leasehold_core::ledger::{Ledger, TenantCommand, TenantRefusal};
+use leasehold_core::ledger::{Ledger, TenantCommand, TenantRefusal, UNLIMITED_LEVEL};
 use leasehold_core::tenants::{ActivePolicy, Policy, TENANTS_LEVEL};
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_wire::v1;
@@ -35,10 +35,11 @@ use leasehold_wire::v1::policies_server::Policies;
 use parse::{PolicyFile, parse_policy_file};
 use tonic::{Request, Response, Status};
 use warnings::policy_warnings;
+pub(super) use warnings::{strict_caps_warning, strictly_capped_tenants};
 
 use crate::service::orders::{
-    commit_order, commit_with_retry, parse_order, refusal_status, wait_until_applied,
-    wait_until_applied_for,
+    commit_order, commit_with_retry, parse_order, refusal_status, require_level,
+    wait_until_applied, wait_until_applied_for,
 };
 use crate::service::{AdminService, not_bootstrapped};
 
@@ -148,6 +149,9 @@ impl PolicyService {
         self.wait_for_revision(expected.unwrap_or(0)).await;
         let ledger = self.context.consensus.read(|replica| replica.ledger.clone());
         require_tenants_level(&ledger)?;
+        if policy.has_soft_caps() {
+            require_level(&ledger, UNLIMITED_LEVEL, "policies with `soft_caps`")?;
+        }
         let engines_use_tls = self.engines_use_tls;
         run_blocking(move || {
             let before = Arc::clone(ledger.policy());
@@ -222,15 +226,7 @@ fn unconfirmed_nodes(ledger: &Ledger, revision: u64) -> Vec<u64> {
 }
 
 fn require_tenants_level(ledger: &Ledger) -> Result<(), Status> {
-    ledger.bootstrap_config().ok_or_else(not_bootstrapped)?;
-    let level = ledger.level();
-    if level < TENANTS_LEVEL {
-        return Err(Status::failed_precondition(format!(
-            "policies and evictions need format level {TENANTS_LEVEL}, and the cluster is at \
-             level {level}: upgrade all nodes, and see `leasehold cluster level`"
-        )));
-    }
-    Ok(())
+    require_level(ledger, TENANTS_LEVEL, "policies and evictions")
 }
 
 /// Keeps the work on a large policy off the threads that serve engines.

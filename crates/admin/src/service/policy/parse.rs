@@ -75,22 +75,30 @@ impl Mistake {
     }
 }
 
-const TOP_KEYS: [&str; 2] = ["tenants", "replaces_revision"];
+const TOP_KEYS: [&str; 3] = ["tenants", "replaces_revision", "soft_caps"];
 const TENANT_KEYS: [&str; 7] =
     ["clients", "default_for", "features", "cap", "reserve", "reserve_site", "max_duration"];
 
 fn read_document(text: &str) -> Result<PolicyFile, Mistake> {
     let document = DeTable::parse(text).map_err(|error| syntax_mistake(text, &error))?;
     let mut file = PolicyFile::default();
+    let mut has_soft_caps = false;
     for (key, value) in in_file_order(document.get_ref()) {
         match &**key.get_ref() {
             "tenants" => file.policy = read_tenants(value)?,
             "replaces_revision" => file.replaces_revision = Some(read_number(value)?),
+            "soft_caps" => {
+                let wrong_type = || Mistake::wrong_type(value, "true or false without quotes");
+                has_soft_caps = value.get_ref().as_bool().ok_or_else(wrong_type)?;
+            }
             _ => {
                 let advice = "Rules belong below a line such as [tenants.acme]";
                 return Err(unknown_key(key, &TOP_KEYS, advice));
             }
         }
+    }
+    for rules in file.policy.tenants.values_mut() {
+        rules.has_soft_caps = has_soft_caps && !rules.cap.is_empty();
     }
     Ok(file)
 }
@@ -149,8 +157,8 @@ fn read_rules(table: &DeTable<'_>) -> Result<TenantRules, Mistake> {
             }
             "reserve_site" => rules.reserve_site = Some(read_name(value)?),
             "max_duration" => rules.max_duration_s = Some(read_seconds(value)?),
-            "replaces_revision" => {
-                return Err(Mistake::at(key, "`replaces_revision` belongs above the first tenant"));
+            name @ ("replaces_revision" | "soft_caps") => {
+                return Err(Mistake::at(key, format!("`{name}` belongs above the first tenant")));
             }
             _ => {
                 let mut advice = format!("A tenant has the keys {}", TENANT_KEYS.join(", "));

@@ -24,6 +24,9 @@ pub(super) fn render_tenants(policy: &Policy) -> String {
     let declared = policy.tenants.keys().map(TenantName::as_str);
     let default = (!policy.tenants.is_empty()).then_some(DEFAULT_TENANT);
     let mut text = String::new();
+    if policy.has_soft_caps() {
+        text += "soft_caps = true\n";
+    }
     for name in declared.filter(|name| *name != DEFAULT_TENANT).chain(default) {
         text += &format!("\n{}\n", table_header(name));
         for (key, setting) in policy.tenants.get(name).into_iter().flat_map(settings) {
@@ -37,6 +40,15 @@ pub(super) fn render_tenants(policy: &Policy) -> String {
 pub(super) fn differences(before: &Policy, after: &Policy) -> Vec<v1::PolicyChange> {
     let names: BTreeSet<&TenantName> = before.tenants.keys().chain(after.tenants.keys()).collect();
     let mut changes = Vec::new();
+    if before.has_soft_caps() != after.has_soft_caps() {
+        let value = |policy: &Policy| if policy.has_soft_caps() { "true" } else { "" }.to_owned();
+        changes.push(v1::PolicyChange {
+            tenant: String::new(),
+            key: "soft_caps".to_owned(),
+            before: value(before),
+            after: value(after),
+        });
+    }
     for name in names {
         let old = values_by_key(before, name);
         let new = values_by_key(after, name);
@@ -97,6 +109,7 @@ impl Setting {
 /// The keys that are set, in the order of the manual.
 fn settings(rules: &TenantRules) -> impl Iterator<Item = (&'static str, Setting)> {
     let TenantRules {
+        // The file has one key for all tenants.
         has_soft_caps: _,
         clients,
         default_for,

@@ -23,6 +23,7 @@ fn a_mistake_is_refused_with_its_line_and_cause() {
         ("[[tenants.b]]", 2, "a table for each tenant"),
         ("\n[tenants.a]", 3, "only once"),
         ("replaces_revision = 1", 2, "above the first tenant"),
+        ("soft_caps = true", 2, "above the first tenant"),
         ("clients = 'ivr'", 2, "a list in brackets"),
         ("clients = [\u{201C}ivr\u{201D}]", 2, "a plain quote"),
         ("clients = ['ivr ']", 2, "a space"),
@@ -112,6 +113,23 @@ fn the_difference_names_each_changed_value() {
     let rows = changes.iter().map(|change| [&*change.key, &*change.before, &*change.after]);
     let expected = [["cap.\"x\"", "1", "2"], ["features", "", "[]"], ["", "[tenants.b]", ""]];
     assert_eq!(Vec::from_iter(rows), expected);
+}
+
+#[test]
+fn one_key_makes_all_caps_soft_and_is_one_difference() {
+    let with = |line: &str| parse(format!("{line}\n[tenants.a]\ncap.x = 1\n[tenants.b]"));
+    let strict = with("").unwrap();
+    let soft = with("soft_caps = true").unwrap();
+    assert_eq!(
+        Vec::from_iter(soft.tenants.values().map(|rules| rules.has_soft_caps)),
+        [true, false]
+    );
+    assert_eq!(with("soft_caps = false").unwrap(), strict);
+    assert!(with("soft_caps = 'yes'").unwrap_err().contains("line 1: expected true or false"));
+    let changes = differences(&strict, &soft);
+    assert!(
+        matches!(&changes[..], [change] if change.key == "soft_caps" && change.after == "true")
+    );
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use leasehold_core::entitlement::SetKind;
 use leasehold_core::id::{ClientId, FeatureId, ShortText, SiteName, TenantId, TenantName};
-use leasehold_core::ledger::Ledger;
+use leasehold_core::ledger::{Ledger, SetRecord};
 use leasehold_core::tenants::{ANY_CLIENT, ActivePolicy, Tenant, TenantRules};
 use leasehold_display::format_list;
 
@@ -36,11 +36,42 @@ pub(super) fn policy_warnings(ledger: &Ledger, engines_use_tls: bool) -> Vec<Str
         tenants_by_text.entry(text).or_default().insert(tenant);
     }
     let omitted = tenants_by_text.len().saturating_sub(MAX_WARNINGS);
-    let warnings = tenants_by_text.into_iter().take(MAX_WARNINGS).map(|(text, tenants)| {
-        let noun = if tenants.len() == 1 { "tenant" } else { "tenants" };
-        format!("{noun} {}: {text}", format_list(tenants))
-    });
+    let warnings = tenants_by_text
+        .into_iter()
+        .take(MAX_WARNINGS)
+        .map(|(text, tenants)| format!("{}: {text}", name_tenants(&tenants)));
+    let warnings = strict_caps_warning(ledger).into_iter().chain(warnings);
     warnings.chain((omitted > 0).then(|| format!("{omitted} more warnings are left out"))).collect()
+}
+
+/// Warns if strict caps would deny callers that an autonomy is meant to serve.
+pub(crate) fn strict_caps_warning(ledger: &Ledger) -> Option<String> {
+    let tenants = strictly_capped_tenants(ledger, |set| set.autonomy_ms > 0)?;
+    Some(format!(
+        "{tenants}: strict caps can deny callers below the cap while a node with an autonomy is isolated or \
+         dead. To serve them, write `soft_caps = true` at the top of the policy"
+    ))
+}
+
+/// Names the tenants that have a strict cap on a feature of these sets, such as `tenants a, b`.
+pub(crate) fn strictly_capped_tenants(
+    ledger: &Ledger,
+    is_relevant: impl Fn(&SetRecord) -> bool,
+) -> Option<String> {
+    let pools = ledger.pools().values().map(|pool| &pool.spec);
+    let pools = pools.filter(|pool| ledger.sets().get(&pool.set).is_some_and(&is_relevant));
+    let features: BTreeSet<&str> = pools.map(|pool| pool.feature.as_str()).collect();
+    let strict = ledger.policy().tenants().values().filter(|Tenant { rules, .. }| {
+        !rules.has_soft_caps
+            && rules.cap.keys().any(|pattern| matches_any(&pattern.to_string(), &features))
+    });
+    let names: BTreeSet<&TenantName> = strict.map(|tenant| &tenant.name).collect();
+    (!names.is_empty()).then(|| name_tenants(&names))
+}
+
+fn name_tenants(tenants: &BTreeSet<&TenantName>) -> String {
+    let noun = if tenants.len() == 1 { "tenant" } else { "tenants" };
+    format!("{noun} {}", format_list(tenants))
 }
 
 pub(super) fn licensed_features(ledger: &Ledger) -> BTreeSet<&str> {

@@ -25,7 +25,7 @@ use crate::service::not_bootstrapped;
 use crate::service::orders::parse_order;
 use crate::service::warnings::Warning;
 
-pub(crate) const SEALED_WARNING: &str = "this node is sealed for a recovery, and grants nothing: \
+pub(crate) const SEALED_WARNING: &str = "this node is sealed for a recovery, and gets no lease: \
      run the same `leasehold recover` again, to finish it";
 
 #[derive(Clone)]
@@ -111,7 +111,13 @@ impl Recovery for RecoveryService {
         request: Request<v1::SealSurvivorRequest>,
     ) -> Result<Response<v1::SealSurvivorResponse>, Status> {
         let order = parse_order(&request, &request.get_ref().reason)?;
-        self.survivor.seal(wire::parse_recovery(request.into_inner().recovery)?, order).await?;
+        let v1::SealSurvivorRequest { recovery, renounce, .. } = request.into_inner();
+        let recovery = wire::parse_recovery(recovery)?;
+        if renounce {
+            self.survivor.renounce(&recovery).await?;
+        } else {
+            self.survivor.seal(recovery, order).await?;
+        }
         Ok(Response::new(v1::SealSurvivorResponse {}))
     }
 
@@ -120,10 +126,10 @@ impl Recovery for RecoveryService {
         request: Request<v1::ResumeSurvivorRequest>,
     ) -> Result<Response<v1::ResumeSurvivorResponse>, Status> {
         let order = parse_order(&request, &request.get_ref().reason)?;
-        let v1::ResumeSurvivorRequest { recovery, choice, .. } = request.into_inner();
+        let v1::ResumeSurvivorRequest { recovery, choice, gone, .. } = request.into_inner();
         let choice = choice.ok_or_else(|| Status::invalid_argument("choice must be given"))?;
         self.survivor
-            .resume(wire::parse_recovery(recovery)?, wire::parse_choice(choice)?, order)
+            .resume(wire::parse_recovery(recovery)?, wire::parse_choice(choice)?, gone, order)
             .await?;
         Ok(Response::new(v1::ResumeSurvivorResponse {}))
     }
@@ -200,7 +206,7 @@ pub(crate) fn warnings(replica: &Replica, now: Moment) -> Vec<Warning> {
         warnings.push(Warning::critical(WarningKind::Closed, text));
     }
     for (node, released_at) in replica.releases_of_removed_nodes() {
-        if ledger.units_withheld(node) > 0 {
+        if ledger.units_withheld(node) > 0 && !ledger.holds_unlimited(node) {
             let text = format!(
                 "node {node} was removed, and may still grant its units, so they are free only in {}. \
                  If its machine is off, run `leasehold node fence {node} --powered-off`",

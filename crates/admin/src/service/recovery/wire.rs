@@ -46,6 +46,8 @@ pub(super) fn wire_state(node: NodeId, state: SurvivorState) -> v1::InspectSurvi
         state_unix_ms: state.state_unix_ms,
         takeover_wait_ms: state.takeover_wait_ms,
         rebuild_wait_ms: state.rebuild_wait_ms,
+        has_unlimited_autonomy: state.has_unlimited_autonomy,
+        unlimited_holders: wire_ids(&state.unlimited_holders),
         seal: state.seal.map(|seal| v1::Seal {
             recovery: Some(wire_recovery(&seal.recovery)),
             needs_rebuild: seal.needs_rebuild,
@@ -74,6 +76,8 @@ pub fn parse_state(state: v1::InspectSurvivorResponse) -> Result<SurvivorState, 
         state_unix_ms: state.state_unix_ms,
         takeover_wait_ms: state.takeover_wait_ms,
         rebuild_wait_ms: state.rebuild_wait_ms,
+        has_unlimited_autonomy: state.has_unlimited_autonomy,
+        unlimited_holders: parse_ids(state.unlimited_holders),
         seal: state.seal.map(parse_seal).transpose()?,
     })
 }

@@ -19,6 +19,7 @@ use crate::ledger::event::EventKind;
 use crate::ledger::units::allocations::AllocationTable;
 use crate::ledger::{
     AllocationState, FrozenLease, Ledger, Level, MEMBER_RECORDS_LEVEL, NodeRecord,
+    UNLIMITED_AUTONOMY_MS,
 };
 use crate::usage::Series;
 
@@ -213,13 +214,16 @@ impl Ledger {
     }
 
     /// How long after a takeover the units of these nodes would be free. 0 if they hold none.
+    /// This leaves out those that time never frees.
     #[must_use]
     pub fn takeover_wait_ms(&self, lost: &BTreeSet<NodeId>) -> u64 {
         let timings = self.wait_timings().unwrap_or_default();
         let held = self.allocations().filter(|(_, allocation)| lost.contains(&allocation.node));
-        let longest_window_ms =
-            held.map(|(_, allocation)| allocation.grant_window_ms(timings.lease_ms)).max();
-        longest_window_ms.map_or(0, |window_ms| {
+        let windows_ms = held.map(|(_, allocation)| {
+            let has_ended = allocation.state == AllocationState::Frozen(FrozenLease::Ended);
+            if has_ended { timings.lease_ms } else { allocation.grant_window_ms(timings.lease_ms) }
+        });
+        windows_ms.filter(|ms| *ms != UNLIMITED_AUTONOMY_MS).max().map_or(0, |window_ms| {
             timings.extend_for_drift(window_ms).saturating_add(timings.unfreeze_after_ms())
         })
     }

@@ -1,0 +1,76 @@
+//! Recoveries of two sites with an unlimited autonomy, whose units only `--gone` takes from a lost node.
+
+use std::time::Duration;
+
+use leasehold_cluster_tests::{
+    Cluster, ClusterSettings, run_cli, run_engine_cli, run_offline_cli, wait_until,
+};
+use leasehold_local_cluster::vendor::production_set;
+
+use crate::recovery::run_line;
+
+const FEATURE: &str = "asr.tier1";
+const SITE_UNITS: u64 = 100;
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_survivor_grants_right_after_a_takeover_and_only_gone_frees_the_lost_units() {
+    let mut cluster = start_and_lose_east().await;
+    let takeover = format!("recover --lost 1 --confirm {}", cluster.id());
+    run_line(&mut cluster, 2, &takeover).await.assert_exit(0, "fence NODE --gone");
+    assert!(grants(&mut cluster).await, "the restarts count as crashes");
+    run_line(&mut cluster, 2, "node fence 1 --powered-off").await.assert_exit(0, "does not free");
+    run_line(&mut cluster, 2, "status").await.assert_exit(0, "node fence 1 --gone");
+    assert_eq!(cluster.status(2).await.removed_units_free_in_ms, None);
+    run_line(&mut cluster, 2, "node fence 2 --gone").await.assert_exit(1, "it answers");
+    run_line(&mut cluster, 2, "node fence 1 --gone").await.assert_exit(0, "declared gone");
+    assert!(cluster.status(2).await.removed_units_free_in_ms.is_some_and(|ms| ms < 10_000));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rebuild_and_a_restore_need_gone_and_end_the_survivors_autonomy() {
+    let mut cluster = start_and_lose_east().await;
+    let id = cluster.id().to_string();
+    let rebuild = format!("recover --lost 1 --rebuild --confirm {id}");
+    run_line(&mut cluster, 2, &rebuild).await.assert_exit(2, "--rebuild --gone --confirm");
+    assert!(grants(&mut cluster).await);
+    run_line(&mut cluster, 2, &format!("{rebuild} --gone")).await.assert_exit(0, "is done");
+    assert!(!grants(&mut cluster).await, "the survivor has kept its units");
+
+    let backup = cluster.path("backup").display().to_string();
+    run_cli(&mut cluster, 2, "admin", &["backup", "save", &backup])
+        .await
+        .assert_exit(0, "is saved");
+    cluster.kill_9(2);
+    let config = cluster.layout(3).config_path().display().to_string();
+    let mut restore = vec!["backup", "restore", &backup, "--config", &config, "--confirm", &id];
+    run_offline_cli(&restore).await.assert_exit(2, "--gone --confirm");
+    restore.push("--gone");
+    run_offline_cli(&restore).await.assert_exit(0, "is restored");
+}
+
+/// Node 1 at east and node 2 at west get a set each. Then node 1 dies.
+async fn start_and_lose_east() -> Cluster {
+    let mut cluster = Cluster::prepare(ClusterSettings::quick());
+    let sites = [(1, "east"), (2, "west")];
+    sites.iter().for_each(|(node, site)| cluster.set_site(*node, site));
+    let sets =
+        sites.map(|(_, site)| production_set(site, Some(site), [(FEATURE, SITE_UNITS)]).unwrap());
+    cluster.form_with_sets(2, sets.into()).await;
+    for (_, site) in sites {
+        let place = format!("set place {site} --autonomy unlimited --reason test");
+        run_line(&mut cluster, 1, &place).await.assert_exit(0, "--gone");
+    }
+    wait_until("each node holds its set", TIMEOUT, async || {
+        let nodes = cluster.status(2).await.nodes;
+        nodes.iter().all(|node| node.units_lent == SITE_UNITS).then_some(())
+    })
+    .await;
+    cluster.kill_9(1);
+    cluster.wait_until_leaderless(2).await;
+    cluster
+}
+
+async fn grants(cluster: &mut Cluster) -> bool {
+    run_engine_cli(cluster, 2, &["checkout", FEATURE]).await.code == Some(0)
+}
