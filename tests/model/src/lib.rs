@@ -23,6 +23,7 @@
 //! | `opening` | fixed first steps of some checks |
 //! | `mutation` | rules that are removed to test the checker |
 //! | `transition` | how often each transition occurred |
+//! | `unlimited` | a second, smaller model: units that survive a restart |
 //! | `runner` | all checks, and their results |
 
 mod bounds;
@@ -39,8 +40,10 @@ mod protocol;
 pub mod runner;
 mod state;
 mod transition;
+mod unlimited;
 
 pub use bounds::{EventBudget, ModelBounds};
 pub use mutation::ModelMutation;
 pub use opening::ModelOpening;
 pub use protocol::{LeaseModel, ModelStep};
+pub use unlimited::{HolderBounds, HolderMutation};

@@ -213,7 +213,7 @@ pub(crate) fn first_process_number(node: ModelNodeIndex) -> u8 {
 
 /// The commands that bootstrap the cluster, admit both nodes, and install an entitlement with the
 /// units of `bounds`. If it has a backup set, they activate that set.
-fn bootstrap_commands(bounds: &ModelBounds) -> Vec<Command> {
+pub(crate) fn bootstrap_commands(bounds: &ModelBounds) -> Vec<Command> {
     let key = SigningKey::from_bytes(&[7; 32]);
     let cluster = ClusterId([1; 16]);
     let has_home = bounds.autonomy_ms > 0;
@@ -273,7 +273,7 @@ fn bootstrap_commands(bounds: &ModelBounds) -> Vec<Command> {
 }
 
 /// Parses a constant of the model.
-fn parse<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
+pub(crate) fn parse<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
     text.parse().expect("a constant of the model is well-formed")
 }
 

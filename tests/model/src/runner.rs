@@ -3,6 +3,8 @@
 //! bounds, and `refute` removes a safety rule and expects a counterexample.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::hash::Hash;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -12,6 +14,7 @@ use stateright::{Checker, Expectation, HasDiscoveries, Model};
 use crate::bounds::ModelBounds;
 use crate::mutation::ModelMutation;
 use crate::protocol::LeaseModel;
+use crate::unlimited::{HolderBounds, HolderModel, HolderMutation};
 
 /// The result of one check.
 #[derive(Clone, Debug)]
@@ -35,9 +38,28 @@ pub struct ModelCheckResult {
 /// Visits every state within the bounds. With a mutation, it stops at the first violation.
 #[must_use]
 pub fn check(bounds: ModelBounds, mutation: Option<ModelMutation>) -> ModelCheckResult {
-    let started_at = Instant::now();
     let model = LeaseModel::new(bounds, mutation);
     let transition_counts = model.transitions.clone();
+    let result = explore(bounds.name, model);
+    ModelCheckResult { transitions: transition_counts.iter().collect(), ..result }
+}
+
+/// Like [`check`], for a node with an unlimited autonomy.
+#[must_use]
+pub fn check_holder(bounds: HolderBounds, mutation: Option<HolderMutation>) -> ModelCheckResult {
+    explore(bounds.name, HolderModel { bounds, mutation })
+}
+
+fn explore<M>(bounds: &'static str, model: M) -> ModelCheckResult
+where
+    M: Model<
+            State: Clone + Debug + Hash + PartialEq + Send + Sync,
+            Action: Clone + Debug + PartialEq,
+        > + Send
+        + Sync
+        + 'static,
+{
+    let started_at = Instant::now();
     let threads = thread::available_parallelism().map_or(1, usize::from);
     let checker = model.checker().threads(threads);
     let checker = checker.finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
@@ -57,21 +79,26 @@ pub fn check(bounds: ModelBounds, mutation: Option<ModelMutation>) -> ModelCheck
         }
     }
     ModelCheckResult {
-        bounds: bounds.name,
+        bounds,
         unique_states: checker.unique_state_count() as u64,
         states: checker.state_count() as u64,
         depth: checker.max_depth() as u64,
         elapsed: started_at.elapsed(),
         violations,
         reached,
-        transitions: transition_counts.iter().collect(),
+        transitions: BTreeMap::new(),
     }
 }
 
-/// Checks the model with this mutation. The result should have a violation.
-#[must_use]
-pub fn refute(mutation: ModelMutation) -> ModelCheckResult {
-    check(mutation.bounds(), Some(mutation))
+/// Checks each mutation, and returns its title with the result, which should have a violation.
+pub fn refute() -> impl Iterator<Item = (&'static str, ModelCheckResult)> {
+    let of_leases = ModelMutation::ALL
+        .into_iter()
+        .map(|mutation| (mutation.title(), check(mutation.bounds(), Some(mutation))));
+    let of_holders = HolderMutation::ALL
+        .into_iter()
+        .map(|(mutation, bounds, title)| (title, check_holder(bounds, Some(mutation))));
+    of_leases.chain(of_holders)
 }
 
 /// Adds up all checks, for the results file.
@@ -79,7 +106,7 @@ pub fn refute(mutation: ModelMutation) -> ModelCheckResult {
 pub fn results(
     command: &str,
     checked: &[ModelCheckResult],
-    refuted: &[(ModelMutation, ModelCheckResult)],
+    refuted: &[(&str, ModelCheckResult)],
 ) -> LayerResults {
     let elapsed = checked.iter().map(|check| check.elapsed).sum();
     let mut results = LayerResults::new("model", command, elapsed);
@@ -105,8 +132,8 @@ pub fn results(
     results.checks = checks.map(|property| property.name.to_owned()).collect();
     results.mutations = refuted
         .iter()
-        .map(|(mutation, refuted)| leasehold_results::MutationResult {
-            name: mutation.title().to_owned(),
+        .map(|(title, refuted)| leasehold_results::MutationResult {
+            name: (*title).to_owned(),
             caught: !refuted.violations.is_empty(),
             seeds: refuted.unique_states,
             by: shortest_violation(refuted),
@@ -144,12 +171,13 @@ const FAULTS: [&str; 8] = [
     "node restarted, predecessor not known to be gone",
 ];
 
-const NOT_COVERED: [&str; 7] = [
+const NOT_COVERED: [&str; 8] = [
     "format levels below 4",
     "merges, switches between pools, and the permits of tenants",
     "more than two nodes, two engines, two pools, one unit per checkout",
     "more of anything than its bounds allow; time is not bounded",
     "grantors and engines are simplified; ledger, applied times and allocator are the real ones",
+    "with an unlimited autonomy: activations, copied disks, and calls that move to the holder",
     "consensus itself, disks and wire formats",
     "that no call is lost: only that the ledger never says that a valid checkout has ended",
 ];

@@ -4,15 +4,22 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_model::{ModelBounds, ModelMutation, runner};
+use leasehold_model::{HolderBounds, ModelBounds, runner};
 
 #[test]
 fn no_state_within_the_bounds_breaks_a_rule_and_every_transition_occurs() {
+    assert_safe_and_covered(ModelBounds::QUICK.map(|bounds| runner::check(bounds, None)));
+}
+
+#[test]
+fn no_restart_or_fence_lets_an_unlimited_unit_be_granted_twice() {
+    assert_safe_and_covered(HolderBounds::QUICK.map(|bounds| runner::check_holder(bounds, None)));
+}
+
+fn assert_safe_and_covered(results: impl IntoIterator<Item = runner::ModelCheckResult>) {
     let mut coverage: BTreeMap<&str, u64> = BTreeMap::new();
-    for bounds in ModelBounds::QUICK {
-        let result = runner::check(bounds, None);
-        println!("{}: {} states, depth {}", bounds.name, result.unique_states, result.depth);
-        assert!(result.violations.is_empty(), "{}: {:#?}", bounds.name, result.violations);
+    for result in results {
+        assert!(result.violations.is_empty(), "{}: {:#?}", result.bounds, result.violations);
         for (title, count) in result.transitions {
             *coverage.entry(title).or_default() += count;
         }
@@ -28,8 +35,7 @@ fn no_state_within_the_bounds_breaks_a_rule_and_every_transition_occurs() {
 
 #[test]
 fn the_checker_refutes_each_model_without_a_rule() {
-    for mutation in ModelMutation::ALL {
-        let result = runner::refute(mutation);
+    for (mutation, result) in runner::refute() {
         println!(
             "{mutation:?}, {} states: {}",
             result.unique_states,

@@ -7,7 +7,7 @@ use std::io::{Write, stderr, stdout};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use leasehold_model::{ModelBounds, ModelMutation, runner};
+use leasehold_model::{HolderBounds, ModelBounds, runner};
 
 const USAGE: &str = "usage: leasehold-model [--large] [--results FILE]";
 
@@ -27,8 +27,11 @@ fn main() -> anyhow::Result<ExitCode> {
     }
     let mut out = stdout().lock();
     let mut checked = Vec::new();
-    for bounds in ModelBounds::ALL {
-        let result = runner::check(if is_large { bounds.larger() } else { bounds }, None);
+    let of_leases = ModelBounds::ALL
+        .into_iter()
+        .map(|bounds| runner::check(if is_large { bounds.larger() } else { bounds }, None));
+    let holder_bounds = HolderBounds::QUICK.into_iter().chain([HolderBounds::COMBINED]);
+    for result in of_leases.chain(holder_bounds.map(|bounds| runner::check_holder(bounds, None))) {
         let states = result.unique_states;
         let depth = result.depth;
         let seconds = result.elapsed.as_secs_f64();
@@ -39,15 +42,9 @@ fn main() -> anyhow::Result<ExitCode> {
         checked.push(result);
     }
     let mut refuted = Vec::new();
-    for mutation in ModelMutation::ALL {
-        let result = runner::refute(mutation);
-        writeln!(
-            out,
-            "a rule removed, {}: {}",
-            mutation.title(),
-            runner::shortest_violation(&result)
-        )?;
-        refuted.push((mutation, result));
+    for (title, result) in runner::refute() {
+        writeln!(out, "a rule removed, {title}: {}", runner::shortest_violation(&result))?;
+        refuted.push((title, result));
     }
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let command = format!("cargo run -p leasehold-model -- {}", arguments.join(" "));
