@@ -54,6 +54,7 @@ mod leader;
 mod lease_checks;
 mod members;
 #[path = "../../../crates/core/tests/machines/memory_cluster/mod.rs"]
+#[expect(dead_code, reason = "only the tests of `core` use all of it")]
 mod memory_cluster;
 mod message_mutations;
 mod metering;

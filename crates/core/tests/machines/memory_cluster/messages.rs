@@ -3,10 +3,10 @@
 
 use leasehold_core::allocator::Allocator;
 use leasehold_core::allocator::message::{AllocatorEffect, HeartbeatRequest, OpenLeaseRequest};
-use leasehold_core::grantor::Grantor;
 use leasehold_core::grantor::message::{
     GrantorEffect, PeerRequest, PeerRequestKey, PeerResponse, Recall, ResponseTicket,
 };
+use leasehold_core::grantor::{AutonomyRecord, Grantor};
 use leasehold_core::id::{NodeId, PoolId, ProcessId};
 use leasehold_core::ledger::NodeView;
 use leasehold_core::ledger::command::{Command, CommandOutcome};
@@ -37,6 +37,7 @@ pub(super) enum ClusterEvent {
     },
     /// A process has applied an entry, and its grantor reads the catalog and this view.
     Update(MachineIndex, ProcessId, Option<NodeView>),
+    RecordSaved(MachineIndex, ProcessId, Box<AutonomyRecord>),
     Recall(NodeId, Vec<Recall>),
     Recalled(NodeId, Vec<PoolId>, Option<Vec<(PoolId, u64)>>),
 }
@@ -97,6 +98,13 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
             }
             ClusterEvent::Commit { term, token, commands } => self.commit(term, token, commands),
             ClusterEvent::Update(index, process, view) => self.update(index, process, view),
+            ClusterEvent::RecordSaved(index, process, record) => {
+                let machine = &mut self.machines[index];
+                if machine.process == process && machine.grantor.is_some() {
+                    machine.disk.record = Some(*record);
+                    self.at_machine(index, Grantor::on_record_saved);
+                }
+            }
             ClusterEvent::Recall(node, recalls) => self.recall(node, &recalls),
             ClusterEvent::Recalled(node, pools, returning) => self.at_leader(|allocator, _, _| {
                 allocator.on_recall_response(node, &pools, returning.as_deref());
@@ -113,7 +121,11 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
                 }
                 ClusterEvent::Response(ticket, PeerResponse::from_grantor_response(&answer))
             }
-            GrantorEffect::SaveRecord(_) => unreachable!("no set has an unlimited autonomy"),
+            GrantorEffect::SaveRecord(record) => {
+                let saved =
+                    ClusterEvent::RecordSaved(sender, self.machines[sender].process, record);
+                return self.schedule(self.delays.commit_ms, saved);
+            }
             GrantorEffect::SendRequest(request) => {
                 let ticket = self.next_number();
                 let process = self.machines[sender].process;
@@ -263,12 +275,19 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
     }
 
     fn announce_entry(&mut self, former_catalog_version: u64) {
+        let ledger = &self.replica.ledger;
+        let is_unlimited = ledger.has_unlimited_autonomy();
+        for machine in
+            self.machines.iter_mut().filter(|machine| is_unlimited && machine.is_connected())
+        {
+            machine.disk.replica = Some((ledger.catalog(), ledger.view(machine.id)));
+        }
         for index in 0..self.machines.len() {
             let ClusterMachine { id, grantor: Some(grantor), .. } = &self.machines[index] else {
                 continue;
             };
             let ledger = &self.replica.ledger;
-            if Driver::READS_EACH_COMMIT {
+            if Driver::READS_EACH_COMMIT || is_unlimited {
                 self.send_update(index, Some(ledger.view_since(*id, grantor.synced_version())));
             } else if ledger.catalog_version() > former_catalog_version {
                 self.send_update(index, None);

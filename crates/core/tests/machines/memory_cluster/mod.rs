@@ -13,8 +13,6 @@
 //! `tests/sim` includes this module by its path. As a crate, it would make the unit tests of `core`
 //! wait for a second build of `core`.
 
-#![expect(dead_code, reason = "each of the two crates that include this module uses only a part")]
-
 pub(crate) mod commands;
 mod messages;
 
@@ -26,7 +24,7 @@ use leasehold_core::entitlement::{LicenseSet, SigningKey};
 use leasehold_core::grantor::message::{
     GrantorResponse, PeerRequest, PeerResponse, ResponseTicket,
 };
-use leasehold_core::grantor::{Grantor, GrantorConfig};
+use leasehold_core::grantor::{AutonomyRecord, Grantor, GrantorConfig};
 use leasehold_core::id::{NodeId, NodeName, ProcessId, SiteName};
 use leasehold_core::ledger::command::{Command, CommandOutcome};
 use leasehold_core::ledger::{Catalog, Ledger, NodeView, Replica, SupportedLevels};
@@ -84,8 +82,17 @@ pub(crate) struct ClusterMachine {
     pub(crate) link: MachineLink,
     /// Without a process, a machine refuses connections. If it is off, they time out instead.
     pub(crate) is_powered_off: bool,
+    pub(crate) disk: MachineDisk,
     /// When the grantor's next tick is due.
     wake_ms: u64,
+}
+
+/// What a process needs to resume an unlimited autonomy. A write takes as long as a commit.
+#[derive(Clone, Default)]
+pub(crate) struct MachineDisk {
+    record: Option<AutonomyRecord>,
+    /// The ledger at the last entry that reached the machine.
+    replica: Option<(Catalog, NodeView)>,
 }
 
 /// Engines can reach a machine whatever its link is.
@@ -100,7 +107,7 @@ pub(crate) enum MachineLink {
 /// Lets a driver supply clocks, and watch or change what the state machines receive.
 pub(crate) trait ClusterDriver {
     /// Whether grantors read the ledger after each commit. Otherwise they learn of their allocations
-    /// only from responses, as at a node whose replica is behind.
+    /// only from responses, as at a node whose replica is behind. With an unlimited autonomy, they always read it.
     const READS_EACH_COMMIT: bool = true;
 
     fn leader_clock(&self, at_ms: u64) -> Now {
@@ -200,6 +207,7 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
             ended_processes: Vec::new(),
             link: MachineLink::Connected,
             is_powered_off: false,
+            disk: MachineDisk::default(),
             wake_ms: 0,
         });
         self.start_process(self.machines.len() - 1);
@@ -215,6 +223,15 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
         machine.process = process;
         machine.wake_ms = self.now_ms;
         machine.is_powered_off = false;
+        if let MachineDisk { record: Some(record), replica: Some((catalog, view)) } =
+            machine.disk.clone()
+        {
+            self.at_machine(index, |grantor, now| {
+                grantor.load_record(record);
+                grantor.on_catalog(now, catalog);
+                grantor.on_view(now, &view);
+            });
+        }
         self.send_update(index, None);
     }
 

@@ -64,6 +64,17 @@ pub(crate) fn pools(ledger: &Ledger) -> Vec<String> {
     ledger.all_pool_totals().into_iter().map(line).collect()
 }
 
+/// One line for each activation of a backup set.
+pub(crate) fn activations(ledger: &Ledger) -> Vec<String> {
+    let lines = ledger.episodes().map(|episode| {
+        let verb = if episode.ended_ms.is_some() { "was" } else { "has been" };
+        let seconds = episode.active_ms(ledger.clock_ms()) / 1_000;
+        let peak: u64 = episode.peak.values().map(|units| units.get()).sum();
+        format!("{} {verb} active for {seconds} s, peak {peak}", episode.set)
+    });
+    lines.collect()
+}
+
 /// One line with a grantor's lease and load. The lease part ignores an autonomy, under which an
 /// isolated node still grants some units.
 pub(crate) fn grantor(name: &str, now: Moment, status: Option<GrantorStatus>) -> String {

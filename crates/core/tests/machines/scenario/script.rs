@@ -3,34 +3,43 @@
 //! command a line, `#` for comments, and `=>` for expected output.
 //!
 //! ```text
-//! install SET [home=SITE] [autonomy=60s] [covers=SITE] [until=DAY] [maintained=DAY]
+//! install SET [home=SITE] [autonomy=60s] [covers=SITE] [from=DAY] [until=DAY] [maintained=DAY]
 //!         FEATURE=UNITS… [| SET …]   `covers` makes a backup set
 //! node NAME SITE                     admit a node and start it
-//! duplicate NAME OF                  start a second process with the node id of OF
+//! duplicate NAME OF                  start a second process with the node id and disk of OF
 //! crash NAME      start NAME         the node knows that its old process has ended
 //! start NAME unproven                the node does not know that
 //! partition NAME  heal NAME          drop all messages from and to the node
-//! wall NAME +60s                     set the node's wall clock forward
+//! wall NAME +60s                     set the node's wall clock forward, or back with -60s
+//! no-leader       leader             the quorum is lost; a new leader is elected
+//! stop NAME…                         a planned stop, up to the end of the process
+//! remove NAME     gone NAME          `gone`: its data directory will never run again
 //! drain NAME      retire NAME        stop granting; give up the lease, as in a graceful stop
 //! fence NAME [off]      unfence NAME      `off`: the operator has switched the machine off
 //! activate SET [for=60s]    stand-down SET    drain-site SITE [for=60s]    resume-site SITE
-//! place SET [home=SITE] [away=idle] [autonomy=60s]     an operator places a production set
+//! place SET [home=SITE] [away=idle] [autonomy=60s|unlimited] [activate=manual]
 //! policy TENANT [cap:PATTERN=5] [reserve:FEATURE=2] [site=SITE] [client=ENGINE]
-//!        [default-for=ENGINE] [only=PATTERN] [max=60s] [| TENANT …]
+//!        [default-for=ENGINE] [only=PATTERN] [max=60s] [caps=soft] [| TENANT …]
 //! evict [client=ENGINE] [tenant=NAME] [feature=PATTERN] [older=20s]
 //! tenants                            print caps, reserved parts and missing confirmations
 //! day DAY                            set the leader's wall clock to this day
 //! wait 12s                           let time pass; also in ms, such as 300ms
+//! keep ENGINE NODE 60s               wait and renew; plain renewals print nothing
+//! timers 30s                         round the grantors' timers up, for long waits without a leader
+//! age 86400s                         advance only the ledger's clock
 //! checkout ENGINE NODE FEATURE=UNITS… [wait=5s] [id=7] [build=DAY] [tenant=NAME] [lapsed]
 //!                                    `E1..E9` as ENGINE: nine engines
 //! renew ENGINE NODE [age=31s] [forged] [last]      checkin ENGINE NODE [unbroken]
 //! pools      grantor NAME      events   print the pools, a node's state, the new events
+//! activations     skip-events        print the activations of backup sets; drop the new events
 //! ```
 
 use std::str::FromStr;
 
 use leasehold_core::ledger::command::Command;
-use leasehold_core::ledger::{AwayPolicy, HomeSetting, Placement};
+use leasehold_core::ledger::{
+    AwayPolicy, FailoverMode, HolderStep, HomeSetting, Placement, UNLIMITED_AUTONOMY_MS,
+};
 
 use super::tenants;
 use super::world::{CheckoutSpec, ScenarioWorld};
@@ -62,7 +71,7 @@ pub(crate) fn play(name: &str, text: &str) -> String {
     transcript
 }
 
-fn run_command(world: &mut ScenarioWorld, tokens: &[&str]) -> Result<(), String> {
+pub(super) fn run_command(world: &mut ScenarioWorld, tokens: &[&str]) -> Result<(), String> {
     match *tokens {
         ["install", ref sets @ ..] => install(world, sets)?,
         ["node", name, site] => world.add_named_node(name, site),
@@ -73,30 +82,19 @@ fn run_command(world: &mut ScenarioWorld, tokens: &[&str]) -> Result<(), String>
         ["partition", name] => world.set_link(name, MachineLink::Isolated),
         ["heal", name] => world.set_link(name, MachineLink::Connected),
         ["wall", name, by] => {
-            world.step_wall_clock(name, parse_duration_ms(by.trim_start_matches('+'))?)
+            let by_ms = parse_duration_ms(by.trim_start_matches(['+', '-']))?.cast_signed();
+            world.step_wall_clock(name, if by.starts_with('-') { -by_ms } else { by_ms });
+        }
+        ["no-leader"] => world.end_term(),
+        ["leader"] => world.begin_term(),
+        ["stop", ref names @ ..] => world.stop(names),
+        ["timers", step] => world.driver.timer_step_ms = parse_duration_ms(step)?,
+        ["age", time] => world.age_ledger(parse_duration_ms(time)?),
+        ["keep", engines, node, time] => {
+            world.keep_renewing(&expand_engine_range(engines)?, node, parse_duration_ms(time)?)
         }
         ["drain", name] => world.drain(name),
         ["retire", name] => world.retire(name),
-        ["fence", name] => world.fence(name, false),
-        ["fence", name, "off"] => world.fence(name, true),
-        ["unfence", name] => world.unfence(name),
-        ["activate", set, ref rest @ ..] => {
-            let for_ms = find_option(rest, "for").map(parse_duration_ms).transpose()?;
-            world.apply_operator_command(Command::Activate {
-                set: parse(set)?,
-                for_ms,
-                is_drill: false,
-            });
-        }
-        ["stand-down", set] => {
-            world.apply_operator_command(Command::StandDown { set: parse(set)? })
-        }
-        ["drain-site", site, ref rest @ ..] => {
-            let for_ms = find_option(rest, "for").map(parse_duration_ms).transpose()?;
-            world.apply_operator_command(Command::DrainSite { site: parse(site)?, for_ms });
-        }
-        ["place", set, ref rest @ ..] => world.place(&parse(set)?, parse_placement(rest)?),
-        ["resume-site", site] => world.resume_site(&parse(site)?),
         ["day", day] => world.set_day(day),
         ["wait", time] => world.run_for(parse_duration_ms(time)?),
         ["checkout", engines, node, ref rest @ ..] => {
@@ -117,19 +115,58 @@ fn run_command(world: &mut ScenarioWorld, tokens: &[&str]) -> Result<(), String>
                 world.checkin(&engine, node, rest.contains(&"unbroken"));
             }
         }
+        ["tenants"] => world.show_tenants(),
+        ["pools"] => world.show_pools(),
+        ["grantor", name] => world.show_grantor(name),
+        ["events"] => world.show_events(),
+        ["skip-events"] => {
+            world.show_events();
+            world.take_output();
+        }
+        ["activations"] => world.show_activations(),
+        _ => run_operator_command(world, tokens)?,
+    }
+    world.run_until_idle();
+    Ok(())
+}
+
+fn run_operator_command(world: &mut ScenarioWorld, tokens: &[&str]) -> Result<(), String> {
+    match *tokens {
+        ["fence", name] => world.fence(name, false),
+        ["fence", name, "off"] => world.fence(name, true),
+        ["unfence", name] => world.unfence(name),
+        ["activate", set, ref rest @ ..] => {
+            let for_ms = find_option(rest, "for").map(parse_duration_ms).transpose()?;
+            world.apply_operator_command(Command::Activate {
+                set: parse(set)?,
+                for_ms,
+                is_drill: false,
+            });
+        }
+        ["stand-down", set] => {
+            world.apply_operator_command(Command::StandDown { set: parse(set)? })
+        }
+        ["drain-site", site, ref rest @ ..] => {
+            let for_ms = find_option(rest, "for").map(parse_duration_ms).transpose()?;
+            world.apply_operator_command(Command::DrainSite { site: parse(site)?, for_ms });
+        }
+        ["place", set, ref rest @ ..] => world.place(&parse(set)?, parse_placement(rest)?),
+        ["resume-site", site] => world.resume_site(&parse(site)?),
         ["policy", ref rest @ ..] => {
             world.apply_operator_command(tenants::set_policy(world.ledger(), rest)?)
         }
         ["evict", ref rest @ ..] => {
             world.apply_operator_command(tenants::evict(world.ledger(), rest)?)
         }
-        ["tenants"] => world.show_tenants(),
-        ["pools"] => world.show_pools(),
-        ["grantor", name] => world.show_grantor(name),
-        ["events"] => world.show_events(),
+        ["remove", name] => {
+            world.apply_operator_command(Command::Remove { node: world.machine(name).id })
+        }
+        ["gone", name] => {
+            let node = world.machine(name).id;
+            world.apply_operator_command(Command::Holder { node, step: HolderStep::DeclareGone });
+        }
         _ => return Err("not a command".into()),
     }
-    world.run_until_idle();
     Ok(())
 }
 
@@ -137,8 +174,9 @@ fn install(world: &mut ScenarioWorld, tokens: &[&str]) -> Result<(), String> {
     let mut sets = Vec::new();
     for set in tokens.split(|token| *token == "|") {
         let [name, rest @ ..] = set else { return Err("a set needs a name".into()) };
-        let is_option =
-            |name: &str| ["home", "autonomy", "covers", "until", "maintained"].contains(&name);
+        let is_option = |name: &str| {
+            ["home", "autonomy", "covers", "from", "until", "maintained"].contains(&name)
+        };
         let features = rest
             .iter()
             .filter_map(|token| token.split_once('='))
@@ -154,6 +192,9 @@ fn install(world: &mut ScenarioWorld, tokens: &[&str]) -> Result<(), String> {
         if let Some(site) = find_option(rest, "covers") {
             license_set.kind = leasehold_core::entitlement::SetKind::Backup;
             license_set.covers = vec![site.parse().map_err(|error| error_text(&error))?];
+        }
+        if let Some(day) = find_option(rest, "from") {
+            license_set.starts = parse(day)?;
         }
         if let Some(day) = find_option(rest, "until") {
             license_set.contract_end = day.parse().map_err(|error| error_text(&error))?;
@@ -175,8 +216,12 @@ fn parse_placement(tokens: &[&str]) -> Result<Placement, String> {
         Some("idle") => Some(AwayPolicy::Idle),
         Some(other) => return Err(format!("away={other}: expected never or idle")),
     };
-    let autonomy_ms = find_option(tokens, "autonomy").map(parse_duration_ms).transpose()?;
-    Ok(Placement { home, away, autonomy_ms, ..Placement::default() })
+    let autonomy_ms = match find_option(tokens, "autonomy") {
+        Some("unlimited") => Some(UNLIMITED_AUTONOMY_MS),
+        timed => timed.map(parse_duration_ms).transpose()?,
+    };
+    let activation = tokens.contains(&"activate=manual").then_some(FailoverMode::Manual);
+    Ok(Placement { home, away, autonomy_ms, activation, ..Placement::default() })
 }
 
 fn parse_checkout(tokens: &[&str]) -> Result<CheckoutSpec, String> {

@@ -19,6 +19,7 @@ pub(super) fn set_policy(ledger: &Ledger, tokens: &[&str]) -> Result<Command, St
             match key.split_once(':').unwrap_or((key, "")) {
                 ("cap", pattern) => rules.cap.extend([(parse(pattern)?, units()?)]),
                 ("reserve", feature) => rules.reserve.extend([(parse(feature)?, units()?)]),
+                ("caps", _) => rules.has_soft_caps = value == "soft",
                 ("site", _) => rules.reserve_site = Some(parse(value)?),
                 ("client", _) => rules.clients.extend([parse::<ShortText>(value)?]),
                 ("default-for", _) => rules.default_for.extend([parse::<ShortText>(value)?]),

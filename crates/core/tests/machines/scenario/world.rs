@@ -13,7 +13,8 @@ use leasehold_core::id::{
     CheckoutId, ClientId, NodeId, PoolId, RequestId, SetName, SiteName, TenantName,
 };
 use leasehold_core::ledger::command::{Command, CommandOutcome};
-use leasehold_core::ledger::{Ledger, Placement};
+use leasehold_core::ledger::{HolderStep, Ledger, Placement};
+use leasehold_core::limits::ELAPSED_MS_MAX;
 use leasehold_core::receipt::Receipt;
 use leasehold_core::time::{Moment, Now};
 
@@ -26,6 +27,9 @@ use crate::memory_cluster::{
 
 const DELAYS: ClusterDelays =
     ClusterDelays { message_ms: 5, commit_ms: 5, failed_recall_ms: 1_000 };
+
+/// Enough for a commit and its update, or for two writes to a disk.
+const STOP_STEP_MS: u64 = 50;
 
 /// The content of an engine's checkout request.
 #[derive(Clone)]
@@ -43,6 +47,8 @@ pub(crate) type ScenarioWorld = MemoryCluster<ScenarioDriver>;
 #[derive(Default)]
 pub(crate) struct ScenarioDriver {
     leader_ahead_ms: i64,
+    /// Grantors wake only at multiples of this time. Without a leader, they would retry twice a second.
+    pub(super) timer_step_ms: u64,
     /// In the order of the cluster's machines.
     machines: Vec<ScenarioMachine>,
     engines: BTreeMap<String, ScenarioEngine>,
@@ -83,6 +89,10 @@ impl ClusterDriver for ScenarioDriver {
         Now { wall_ms: now.wall_ms + self.machines[machine].wall_ahead_ms, ..now }
     }
 
+    fn time_of(&self, _machine: MachineIndex, moment: Moment) -> u64 {
+        moment.0.checked_next_multiple_of(self.timer_step_ms).unwrap_or(moment.0)
+    }
+
     fn on_unfinished_tick(&mut self, node: NodeId) {
         panic!("the grantor of node {node} is in a busy loop");
     }
@@ -102,11 +112,14 @@ impl ScenarioWorld {
         self.add_node(name.parse().unwrap(), site);
     }
 
-    /// Starts a second machine with the node id of `original`.
+    /// Starts a second machine with the node id and the disk of `original`.
     pub(crate) fn add_duplicate(&mut self, name: &str, original: &str) {
         self.name_next_machine(name);
         let original = self.machine(original);
+        let disk = original.disk.clone();
         self.add_machine(original.id, original.site.clone());
+        self.machines.last_mut().unwrap().disk = disk;
+        self.start(name, false);
     }
 
     fn name_next_machine(&mut self, name: &str) {
@@ -138,9 +151,9 @@ impl ScenarioWorld {
         self.machines[index].link = link;
     }
 
-    pub(crate) fn step_wall_clock(&mut self, name: &str, by_ms: u64) {
+    pub(crate) fn step_wall_clock(&mut self, name: &str, by_ms: i64) {
         let index = self.index_of(name);
-        self.driver.machines[index].wall_ahead_ms += by_ms.cast_signed();
+        self.driver.machines[index].wall_ahead_ms += by_ms;
     }
 
     /// Sets the leader's wall clock to this day. A grantor whose wall clock jumped would think that its
@@ -158,6 +171,54 @@ impl ScenarioWorld {
     pub(crate) fn retire(&mut self, name: &str) {
         let commands = self.at_node(name, Grantor::retire);
         assert_eq!(self.apply(&commands)[0], CommandOutcome::Done);
+    }
+
+    /// All steps of a planned stop, which these nodes take at the same time. It needs no leader.
+    pub(crate) fn stop(&mut self, names: &[&str]) {
+        for name in names {
+            let node = self.machine(name).id;
+            if self.ledger().would_withhold_when_stopped(node) {
+                let step =
+                    HolderStep::AnnounceStop { epoch: self.ledger().view(node).newest_epoch };
+                self.propose_from(name, vec![Command::Holder { node, step }]);
+            }
+        }
+        self.run_for(STOP_STEP_MS);
+        let commands: Vec<_> =
+            names.iter().map(|name| self.at_node(name, Grantor::retire)).collect();
+        self.run_for(STOP_STEP_MS);
+        for (name, commands) in names.iter().zip(commands) {
+            assert!(self.at_node(name, |grantor, _| grantor.is_record_saved()));
+            self.propose_from(name, commands);
+            self.crash(name);
+        }
+    }
+
+    fn propose_from(&mut self, name: &str, commands: Vec<Command>) {
+        if self.machine(name).is_connected() {
+            self.propose(commands);
+        }
+    }
+
+    /// Advances only the ledger's clock, which is much cheaper than days of heartbeats.
+    pub(crate) fn age_ledger(&mut self, by_ms: u64) {
+        let Now { steady, wall_ms } = self.now();
+        for _ in 0..by_ms / ELAPSED_MS_MAX {
+            let tick =
+                Command::Heartbeat { heartbeats: Vec::new(), wall_ms, elapsed_ms: ELAPSED_MS_MAX };
+            self.replica.apply(steady, &[tick]);
+        }
+    }
+
+    /// Lets time pass while these engines renew. Prints only the answers that are not plain renewals.
+    pub(crate) fn keep_renewing(&mut self, engines: &[String], at: &str, for_ms: u64) {
+        let interval_ms = self.ledger().timings().unwrap().checkout_ttl_ms / 3;
+        let end_ms = self.now_ms + for_ms;
+        while self.now_ms < end_ms {
+            engines.iter().for_each(|engine| self.renew(engine, at, None, false));
+            self.run_for(interval_ms.min(end_ms - self.now_ms));
+        }
+        self.driver.output.retain(|line| !line.contains("renewed, valid"));
     }
 
     pub(crate) fn fence(&mut self, name: &str, powered_off: bool) {
@@ -223,7 +284,7 @@ impl ScenarioWorld {
         if is_forged {
             *receipt.last_mut().unwrap() ^= 1;
         }
-        let usage = EngineUsage::default();
+        let usage = EngineUsage { uncounted_ms: age_ms, ..EngineUsage::default() };
         self.at_node(at, |grantor, now| {
             grantor.handle_renew(now, ClientId::ANYONE, &receipt, age_ms, &usage, ticket)
         });
@@ -263,6 +324,10 @@ impl ScenarioWorld {
 
     pub(crate) fn show_pools(&mut self) {
         self.driver.output.extend(render::pools(&self.replica.ledger));
+    }
+
+    pub(crate) fn show_activations(&mut self) {
+        self.driver.output.extend(render::activations(&self.replica.ledger));
     }
 
     pub(crate) fn show_grantor(&mut self, name: &str) {
@@ -368,11 +433,15 @@ impl ScenarioWorld {
         index.unwrap_or_else(|| panic!("no node {name}"))
     }
 
-    fn machine(&self, name: &str) -> &ClusterMachine {
+    pub(super) fn machine(&self, name: &str) -> &ClusterMachine {
         &self.machines[self.index_of(name)]
     }
 
-    fn at_node<R>(&mut self, name: &str, work: impl FnOnce(&mut Grantor, Now) -> R) -> R {
+    pub(super) fn at_node<R>(
+        &mut self,
+        name: &str,
+        work: impl FnOnce(&mut Grantor, Now) -> R,
+    ) -> R {
         self.at_machine(self.index_of(name), work).unwrap_or_else(|| panic!("{name} does not run"))
     }
 }
