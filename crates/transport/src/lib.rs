@@ -55,7 +55,7 @@ pub use listener::metering::MeteringLayer;
 pub use listener::open_files::{OpenFileBudget, raise_open_files_limit};
 pub use listener::pseudonyms::Pseudonyms;
 pub use listener::server::{ListenerKind, ServerTls};
-pub use listener::shedding::Shedding;
+pub use listener::shedding::ConnectionShedding;
 pub use listener::workers::build_runtime;
 pub use listener::{
     BindError, IncomingConnections, Listener, ListenerLimits, RecentRejections, RejectedClient,

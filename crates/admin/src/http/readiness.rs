@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::sync::Arc;
 
-use leasehold_transport::Shedding;
+use leasehold_transport::ConnectionShedding;
 use tokio::sync::watch;
 
 /// Fails while operators have drained the node's site (its data center), so that it grants nothing
@@ -32,7 +32,7 @@ pub const RESPONSIVE_CHECK: &str = "responsive";
 pub struct Readiness {
     checks: Arc<watch::Sender<ReadinessChecks>>,
     /// For the engines' listener.
-    pub shedding: Shedding,
+    pub shedding: ConnectionShedding,
 }
 
 /// The latest result of one check.
@@ -51,7 +51,10 @@ impl Readiness {
     pub fn requiring(names: &[&'static str]) -> Self {
         let unchecked = || ReadinessCheck { ok: false, detail: "not checked yet".to_owned() };
         let checks = names.iter().map(|name| (*name, unchecked())).collect();
-        Self { checks: Arc::new(watch::Sender::new(checks)), shedding: Shedding::default() }
+        Self {
+            checks: Arc::new(watch::Sender::new(checks)),
+            shedding: ConnectionShedding::default(),
+        }
     }
 
     /// Records the result of the check `name`.

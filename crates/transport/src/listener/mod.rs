@@ -51,7 +51,7 @@ pub use rejections::{RecentRejections, RejectedClient, RejectionCallback};
 use rustls::ServerConfig;
 use rustls::server::Acceptor;
 use server::{PRESENTED_CERTIFICATE, ROLE_REJECTION};
-use shedding::Shedding;
+use shedding::ConnectionShedding;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc;
@@ -78,7 +78,7 @@ pub struct Listener {
     admission_control: AdmissionControl,
     /// Watches the listener's dedicated threads. `None`: the listener has no such threads.
     thread_watchdog: Option<Watchdog>,
-    shedding: Shedding,
+    shedding: ConnectionShedding,
 }
 
 /// The limits of a listener.
@@ -245,7 +245,7 @@ impl Listener {
             address,
             admission_control,
             thread_watchdog: None,
-            shedding: Shedding::default(),
+            shedding: ConnectionShedding::default(),
         })
     }
 
@@ -257,7 +257,7 @@ impl Listener {
     }
 
     #[must_use]
-    pub fn with_shedding(self, shedding: Shedding) -> Self {
+    pub fn with_shedding(self, shedding: ConnectionShedding) -> Self {
         Self { shedding, ..self }
     }
 

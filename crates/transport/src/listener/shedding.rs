@@ -15,11 +15,11 @@ const GRACE_MAX: Duration = Duration::from_secs(60);
 
 /// A switch that makes a listener close its connections gracefully. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub struct Shedding {
+pub struct ConnectionShedding {
     since: watch::Sender<Option<Instant>>,
 }
 
-impl Shedding {
+impl ConnectionShedding {
     pub fn set(&self, is_on: bool) {
         if self.since.borrow().is_some() != is_on {
             self.since.send_replace(is_on.then(Instant::now));
@@ -45,7 +45,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn connections_close_ever_more_rarely_and_only_while_the_switch_is_on() {
-        let shedding = Shedding::default();
+        let shedding = ConnectionShedding::default();
         let count_closed_in_a_minute = async || {
             let until = Instant::now() + Duration::from_secs(60);
             let mut closed = 0;
