@@ -169,6 +169,7 @@ impl ActivityLog {
             read_at_ms: now.0,
             process_started_ms: self.started_at.0,
             served_before_seal: None,
+            served_before_restart: Vec::new(),
         };
         let mut bytes = 0;
         for (at_ms, activity) in segments.flat_map(|segment| &segment.entries).skip(skipped) {
@@ -180,6 +181,10 @@ impl ActivityLog {
             page.entries.push((*at_ms, activity.clone()));
         }
         page
+    }
+
+    pub(crate) fn serving_since(&self) -> Option<Moment> {
+        self.service_began_at.filter(|_| self.standing.is_serving)
     }
 
     /// The last time of service that has ended.

@@ -245,6 +245,9 @@ pub struct ActivityPage {
     /// See [`Seal::served_unix_ms`](crate::recovery::Seal::served_unix_ms).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub served_before_seal: Option<std::ops::Range<u64>>,
+    /// When earlier processes of the node served while they were isolated, in Unix milliseconds.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub served_before_restart: Vec<std::ops::Range<u64>>,
 }
 
 /// A node's state at one position of its log.

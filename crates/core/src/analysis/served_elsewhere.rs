@@ -36,7 +36,18 @@ pub fn sites_served_elsewhere(
             && local_reports.all(|(_, report)| is_idle(report))
             && remote_reports.any(|(_, report)| is_serving(report))
     };
-    healthy.filter(is_served_elsewhere).cloned().collect()
+    healthy
+        .filter(is_served_elsewhere)
+        .filter(|site| !is_on_standby(ledger, site))
+        .cloned()
+        .collect()
+}
+
+/// Whether the site only waits with a backup set, so that its engines have to use other sites.
+fn is_on_standby(ledger: &Ledger, site: &SiteName) -> bool {
+    let sets = ledger.sets();
+    sets.iter().any(|(_, set)| set.is_resident_backup() && set.home.as_ref() == Some(site))
+        && ledger.pools().values().all(|pool| sets.check_draw(&pool.spec, site).is_err())
 }
 
 #[cfg(test)]

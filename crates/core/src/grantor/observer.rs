@@ -50,7 +50,8 @@ impl Grantor {
         request.verdicts.drain(..).for_each(|call| self.recent_calls.add_verdict(call));
         request.stale_copies.iter().for_each(|copy| self.mark_stale_copy(now.steady, *copy));
         self.observe_standing(now);
-        self.activity.read(now.steady, process, &request)
+        let served_before_restart = self.autonomy.served_before_restart.clone();
+        ActivityPage { served_before_restart, ..self.activity.read(now.steady, process, &request) }
     }
 
     /// The last denied callers and lost calls that this node knows of.

@@ -228,6 +228,7 @@ fn page(request: &ActivityRequest, entries: Vec<Activity>, now: Now) -> Activity
     let times_ms = (0..).map(|index| now.steady.0 - 30_000 + 30_000 * index / count.max(1));
     ActivityPage {
         served_before_seal: None,
+        served_before_restart: Vec::new(),
         first: request.cursor.unwrap_or(ActivityCursor { process: ProcessId::default(), next: 0 }),
         snapshot: request
             .needs_snapshot

@@ -6,6 +6,7 @@
 //! carry all calls.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use leasehold_types::entitlement::Date;
 use serde::{Deserialize, Serialize};
@@ -27,7 +28,13 @@ pub struct Isolation {
     pub unix_ms: i64,
     pub contact: ContactCount,
     pub activations: BTreeMap<SetName, LocalActivation>,
+    /// When the node served, by its wall clock. A restart loses the activity log, so the history would take
+    /// these times for an outage.
+    pub served_unix_ms: Vec<Range<u64>>,
 }
+
+/// Keeps the record small in a crash loop. Beyond it, the oldest gap in the service is forgotten.
+const MAX_SERVICE_SPANS: usize = 16;
 
 /// How an isolated node's catalog differs from the ledger's.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -44,6 +51,7 @@ pub(crate) struct AutonomyState {
     pub(crate) view: AutonomyView,
     view_version: u64,
     pub(crate) isolation: Option<Isolation>,
+    pub(crate) served_before_restart: Vec<Range<u64>>,
     adoption: Adoption,
     /// Only the wall clock tells for how long no process ran. A wrong reading ends with this process.
     resumed_at: Option<Now>,
@@ -82,6 +90,20 @@ impl LocalDecisions {
 }
 
 impl Isolation {
+    fn record_service(&mut self, now: Now, since: Moment) {
+        let end_ms = u64::try_from(now.wall_ms).unwrap_or(0);
+        let start_ms = end_ms.saturating_sub(now.steady.since(since));
+        let spans = &mut self.served_unix_ms;
+        match spans.last_mut() {
+            Some(last) if start_ms <= last.end => last.end = end_ms,
+            Some(_) | None => spans.push(start_ms..end_ms),
+        }
+        if spans.len() > MAX_SERVICE_SPANS {
+            let oldest = spans.remove(0);
+            spans[0].start = oldest.start;
+        }
+    }
+
     fn advance(&mut self, elapsed_ms: u64) {
         self.silent_ms = self.silent_ms.saturating_add(elapsed_ms);
         self.unix_ms = self.unix_ms.saturating_add_unsigned(elapsed_ms);
@@ -94,6 +116,8 @@ impl Isolation {
 
 impl AutonomyState {
     pub(super) fn resume(&mut self, now: Now, isolation: Option<Isolation>) {
+        self.served_before_restart =
+            isolation.iter().flat_map(|isolation| isolation.served_unix_ms.clone()).collect();
         self.isolation = isolation;
         self.resumed_at = Some(now);
         self.counted_until = now.steady;
@@ -147,6 +171,11 @@ impl Grantor {
             self.continue_isolation(now.steady);
         }
         self.autonomy.counted_until = now.steady;
+        if let Some(isolation) = &mut self.autonomy.isolation
+            && let Some(since) = self.activity.serving_since()
+        {
+            isolation.record_service(now, since);
+        }
         let decisions = self.autonomy.isolation.as_ref().map(|isolation| LocalDecisions {
             activated: isolation.activations.keys().cloned().collect(),
             today: self.autonomy.today(now.steady),

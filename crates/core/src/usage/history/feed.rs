@@ -33,8 +33,8 @@ pub(super) struct NodeFeed {
     complete_until_ms: u64,
     /// The node ran in this time and may have served, but its log no longer says.
     overflow_ms: Range<u64>,
-    /// The node served in this time, in a process that a recovery has ended.
-    served_before_seal_ms: Range<u64>,
+    /// The node served in these times, in processes that a recovery or a restart has ended.
+    served_earlier_ms: Vec<Range<u64>>,
     answered_at_ms: u64,
     /// When the node was first polled, if nothing of it is recorded yet.
     joined_at_ms: Option<u64>,
@@ -77,7 +77,7 @@ impl NodeFeed {
             offset_ms: 0,
             complete_until_ms: 0,
             overflow_ms: 0..0,
-            served_before_seal_ms: 0..0,
+            served_earlier_ms: Vec::new(),
             answered_at_ms: now_ms,
             joined_at_ms: recorded.is_none().then_some(now_ms),
             lacks_callers: false,
@@ -127,7 +127,8 @@ impl NodeFeed {
             earliest.midpoint(latest)
         };
         let to_time_of_day = |at_ms: u64| at_ms.saturating_add_signed(offset_ms);
-        self.served_before_seal_ms = page.served_before_seal.unwrap_or_default();
+        self.served_earlier_ms = page.served_before_restart;
+        self.served_earlier_ms.extend(page.served_before_seal);
         if let Some(snapshot) = page.snapshot {
             let served_until_ms = if snapshot.standing.is_serving {
                 snapshot.at_ms
@@ -183,7 +184,7 @@ impl NodeFeed {
 
     /// When something next changes, from `now_ms` on.
     pub(super) fn next_change_ms(&self, now_ms: u64) -> Option<u64> {
-        let spans_ms = [&self.overflow_ms, &self.served_before_seal_ms].into_iter();
+        let spans_ms = self.served_earlier_ms.iter().chain([&self.overflow_ms]);
         let bounds_ms = spans_ms.flat_map(|span_ms| [span_ms.start, span_ms.end]);
         let next_entry_ms = self.buffer.front().map(|(at_ms, _)| *at_ms);
         bounds_ms.filter(|at_ms| at_ms + 1_000 >= now_ms).chain(next_entry_ms).min()
@@ -226,7 +227,8 @@ impl NodeFeed {
     /// Whether the node may have served at this time, although its log has lost the entries.
     pub(super) fn has_unlogged_service_at(&self, at_ms: u64) -> bool {
         !self.is_open
-            && (self.overflow_ms.contains(&at_ms) || self.served_before_seal_ms.contains(&at_ms))
+            && (self.overflow_ms.contains(&at_ms)
+                || self.served_earlier_ms.iter().any(|span_ms| span_ms.contains(&at_ms)))
     }
 
     /// Whether a node that has a lease and does not answer may be granting licenses.

@@ -661,12 +661,12 @@ mod tests {
     }
 
     #[test]
-    fn the_service_of_a_process_that_a_recovery_has_ended_is_no_outage() {
+    fn the_service_of_a_process_that_a_restart_or_a_recovery_has_ended_is_no_outage() {
         let member = RosterMember { site: "east".parse().unwrap(), live_epoch: Some(Epoch(1)) };
         let roster =
             ClusterRoster { members: [(NodeId(1), member)].into(), ..ClusterRoster::default() };
         // A new process serves from `started_ms` on, and leads.
-        let lead = |minute, process, started_ms: u64, served_before_seal| {
+        let lead = |minute, process, started_ms: u64, served_before_restart, served_before_seal| {
             let mut log = ActivityLog::default();
             let leased = NodeStanding { is_serving: true, is_leased: true };
             log.confirm_standing(Moment(started_ms), leased, Moment(u64::MAX));
@@ -676,17 +676,23 @@ mod tests {
             let page = log.read(Moment(now_ms), ProcessId([process; 16]), request);
             recorder.add_page(
                 NodeId(1),
-                ActivityPage { served_before_seal, ..page },
+                ActivityPage { served_before_seal, served_before_restart, ..page },
                 now_ms..now_ms,
             );
             recorder.advance(now(now_ms), &roster, &BTreeMap::new(), &BTreeSet::new());
             recorder
         };
-        let before_partition = lead(MinuteRecord::default(), 1, 6_000_000, None).current();
-        let mut recorder = lead(before_partition, 2, 6_300_000, Some(6_000_000..6_290_000));
+        let before_partition =
+            lead(MinuteRecord::default(), 1, 6_000_000, Vec::new(), None).current();
+        let crashed = vec![6_000_000..6_100_000, 6_120_000..6_200_000];
+        let mut recorder =
+            lead(before_partition, 2, 6_300_000, crashed, Some(6_202_000..6_290_000));
         assert_eq!(
             recorder.unstored_outages(|_| false),
-            [ServiceOutage { from_s: 6_290, until_s: 6_300 }]
+            [
+                ServiceOutage { from_s: 6_100, until_s: 6_120 },
+                ServiceOutage { from_s: 6_290, until_s: 6_300 }
+            ]
         );
     }
 }
