@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use leasehold_client::{Client, ClientConfig, Deadlines, VendorKeys};
 use leasehold_proto::v1;
+use leasehold_types::entitlement::LicenseSet;
 
 use super::cluster::Cluster;
 use super::screen::Screen;
@@ -25,6 +26,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// license clients) there.
 pub(super) async fn bootstrap_cluster(
     plan: &Plan,
+    cluster: &mut Cluster,
+    screen: &mut Screen,
+) -> anyhow::Result<Vec<ClientConfig>> {
+    bootstrap_with(&licenses::sets(plan.engines)?, cluster, screen).await
+}
+
+/// Like [`bootstrap_cluster`], with other licenses.
+pub(super) async fn bootstrap_with(
+    sets: &[LicenseSet],
     cluster: &mut Cluster,
     screen: &mut Screen,
 ) -> anyhow::Result<Vec<ClientConfig>> {
@@ -50,7 +60,7 @@ pub(super) async fn bootstrap_cluster(
         print_step(&format!("leasehold cluster join         {name} has joined it"))?;
     }
     wait_for_voters(cluster).await?;
-    cluster.vendor.order_sets("the first order", &licenses::sets(plan.engines)?)?;
+    cluster.vendor.order_sets("the first order", sets)?;
     cluster.vendor.start(&[]).await?;
     let url = cluster.vendor.url();
     let code = cluster.vendor.new_activation_code()?;
@@ -59,7 +69,7 @@ pub(super) async fn bootstrap_cluster(
         "leasehold cloud enroll         the vendor's License Node has sent the entitlement",
     )?;
     let configs: Vec<ClientConfig> =
-        SITES.iter().map(|site| engine_config(cluster, site)).collect();
+        cluster.nodes().iter().map(|node| engine_config(cluster, &node.site)).collect();
     for config in &configs {
         wait_for_first_checkout(config, cluster.vendor_keys()?).await?;
     }

@@ -26,6 +26,7 @@ mod observer;
 mod screen;
 mod summary;
 mod timeline;
+mod two_sites;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -49,6 +50,7 @@ use summary::DemoObservations;
 pub use summary::{DemoReport, OutageSummary, Summary};
 pub use timeline::NodeOutage;
 use timeline::{DemoTimeline, TimelineResults};
+pub use two_sites::{TwoSitesReport, run_two_sites};
 
 /// The settings of a demo.
 #[derive(Clone, Debug)]
@@ -96,7 +98,7 @@ pub async fn run_and_report(
     interrupt: impl Future<Output = ()>,
 ) -> anyhow::Result<Option<DemoReport>> {
     screen.note(&guide::announcement(plan))?;
-    let (mut cluster, dashboard) = prepare(plan, screen).await?;
+    let (mut cluster, dashboard) = prepare(plan, &SITES, screen).await?;
     let mut interrupt = std::pin::pin!(interrupt);
     let report = tokio::select! {
         biased;
@@ -141,7 +143,7 @@ pub async fn run_manually(
     screen: &mut Screen,
     interrupt: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
-    let (mut cluster, dashboard) = prepare(plan, screen).await?;
+    let (mut cluster, dashboard) = prepare(plan, &SITES, screen).await?;
     let session = async {
         bootstrap::bootstrap_cluster(plan, &mut cluster, screen).await?;
         hand_over(plan, &mut cluster, &dashboard, screen).await
@@ -156,8 +158,12 @@ pub async fn run_manually(
 
 const STOPPED_TEXT: &str = "The nodes are stopped, and their files deleted.";
 
-async fn prepare(plan: &Plan, screen: &mut Screen) -> anyhow::Result<(Cluster, DashboardProxy)> {
-    let cluster = Cluster::prepare(plan.program.clone(), &SITES, plan.round_trip).await?;
+async fn prepare(
+    plan: &Plan,
+    sites: &[&str],
+    screen: &mut Screen,
+) -> anyhow::Result<(Cluster, DashboardProxy)> {
+    let cluster = Cluster::prepare(plan.program.clone(), sites, plan.round_trip).await?;
     let dashboard = DashboardProxy::start(cluster.dashboards()).await?;
     screen.note(&format!("Watch it in your browser: {}\n", dashboard.url))?;
     Ok((cluster, dashboard))

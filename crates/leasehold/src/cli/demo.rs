@@ -25,6 +25,10 @@ pub(super) struct DemoOptions {
     /// Like `--keep`, but skips the scripted kills and the verdict, so you can kill sites at once.
     #[arg(long, conflicts_with = "seconds")]
     manual: bool,
+    /// Shows two data centers instead: the production site dies, and the backup site serves without a
+    /// quorum.
+    #[arg(long, conflicts_with_all = ["keep", "manual", "seconds"])]
+    two_sites: bool,
     /// The round trip time between two sites, such as 80ms. Proxies delay the traffic between the
     /// sites.
     #[arg(long, value_name = "TIME", value_parser = parse_round_trip)]
@@ -64,6 +68,12 @@ pub(super) async fn run(options: &DemoOptions, output: Output) -> Result<(), Fai
         // With JSON, standard output is only for the result.
         Output::Json => Screen::on_stderr(),
     };
+    if options.two_sites {
+        let report = Box::pin(demo::run_two_sites(&plan, &mut screen, shutdown_signal()?)).await?;
+        let report = report.ok_or_else(|| Failure::silent(Exit::Interrupted))?;
+        output.print(&report, demo::TwoSitesReport::text)?;
+        return if report.is_good { Ok(()) } else { Err(Failure::silent(Exit::Failed)) };
+    }
     if options.manual {
         return Ok(Box::pin(demo::run_manually(&plan, &mut screen, shutdown_signal()?)).await?);
     }
