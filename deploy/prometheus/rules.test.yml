@@ -157,6 +157,40 @@ tests:
       - { expr: 'ALERTS{alertstate="firing"}', eval_time: 6m, exp_samples: [] }
 
   # ---- Consensus ---------------------------------------------------------------------------------
+  - name: LeaseholdServingWithoutLeader, which is critical only when the node denies requests
+    interval: 10s
+    input_series:
+      - { series: 'leasehold_server_has_leader{job="leasehold",instance="west"}', values: '0x60' }
+      - { series: 'leasehold_lease_left_seconds{job="leasehold",instance="west"}', values: '0x60' }
+      - { series: 'leasehold_lease_seconds{job="leasehold",instance="west"}', values: '10x60' }
+      - { series: 'leasehold_autonomy_left_seconds{job="leasehold",instance="west"}', values: 'Inf _x19 Inf _x19 Inf' }
+      - { series: 'leasehold_isolated_set_open{job="leasehold",instance="west",set="spare"}', values: '_ _ 1x58' }
+      - { series: 'leasehold_backup_set_active{job="leasehold",instance="west",set="spare"}', values: '0 0 1x58' }
+      - { series: 'leasehold_denials_total{job="leasehold",instance="west",reason="cut_off"}', values: '0x30 1+1x29' }
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 4m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="LeaseholdServingWithoutLeader",alertstate="firing",severity="warning",job="leasehold",instance="west",set="spare"}', value: 1 }
+          - { labels: 'ALERTS{alertname="LeaseholdBackupSetActive",alertstate="firing",severity="warning",job="leasehold",set="spare"}', value: 1 }
+      - expr: ALERTS{alertstate="firing",severity="critical"}
+        eval_time: 8m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="LeaseholdNoLeader",alertstate="firing",severity="critical",job="leasehold",instance="west"}', value: 1 }
+
+  - name: LeaseholdUnitsStranded instead of the alerts on units that time frees
+    interval: 10s
+    input_series:
+      - { series: 'leasehold_server_is_leader{job="leasehold",instance="west"}', values: '1x60' }
+      - { series: 'leasehold_member_units_stranded{job="leasehold",instance="west",member="1",member_site="east"}', values: '40x60' }
+      - { series: 'leasehold_member_units_withheld{job="leasehold",instance="west",member="1",member_site="east"}', values: '40x60' }
+      - { series: 'leasehold_pool_units{job="leasehold",instance="west",set="spare",feature="cpa",state="frozen"}', values: '40x60' }
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 6m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="LeaseholdUnitsStranded",alertstate="firing",severity="warning",job="leasehold",member="1",member_site="east"}', value: 1 }
+
   - name: LeaseholdNoLeader after a minute, and not before
     interval: 10s
     input_series:

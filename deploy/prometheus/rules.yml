@@ -41,6 +41,11 @@ groups:
             leasehold_member_lease_live and on (job, instance) leasehold_server_is_leader == 1
           ) == 0
           unless on (job, member_site) member_site:leasehold_site_drained:leader
+      # The isolated nodes that grant licenses without a time limit.
+      - record: instance:leasehold_isolated_set_open:unlimited
+        expr: >-
+          max by (job, instance) (leasehold_isolated_set_open)
+          and on (job, instance) leasehold_autonomy_left_seconds == Inf
 
   # These alerts say what happened to callers, whatever the cause. The other groups name causes.
   # All nodes have the leader's counts for the whole cluster, so the rules take a maximum, never a sum.
@@ -139,6 +144,7 @@ groups:
         # A healthy lease is renewed each second, so that most of its time is left.
         expr: >-
           leasehold_lease_left_seconds < on (job, instance) leasehold_lease_seconds / 2
+          unless on (job, instance) instance:leasehold_isolated_set_open:unlimited
           unless on (job, instance) instance:leasehold_site_drained:leader
         for: 30s
         labels: { severity: warning }
@@ -188,6 +194,7 @@ groups:
         expr: >-
           max by (job, member, member_site) (
             leasehold_member_units_withheld and on (job, instance) leasehold_server_is_leader == 1
+            unless leasehold_member_units_stranded
           ) > 0
         for: 5m
         labels: { severity: warning }
@@ -197,6 +204,20 @@ groups:
           description: >-
             It is cut off and keeps granting them, or its machine is dead. If the machine is off, `leasehold node
             fence {{ $labels.member }} --powered-off` lets others have them.
+      - alert: LeaseholdUnitsStranded
+        expr: >-
+          max by (job, member, member_site) (
+            leasehold_member_units_stranded and on (job, instance) leasehold_server_is_leader == 1
+          )
+          unless on (job, member_site) member_site:leasehold_site_drained:leader
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/troubleshooting.md#leaseholdunitsstranded
+          summary: "Node {{ $labels.member }} is away, and keeps {{ $value }} units without a time limit"
+          description: >-
+            Start the node, or repair the network. If its data directory will never run again, `leasehold node
+            fence {{ $labels.member }} --gone` frees the units.
       - alert: LeaseholdEnginesElsewhere
         expr: max by (job, member_site) (leasehold_site_served_elsewhere) == 1
         for: 5m
@@ -240,8 +261,16 @@ groups:
   - name: leasehold-consensus
     rules:
       - alert: LeaseholdNoLeader
+        # A node that serves by itself counts only if it still denies requests after the failover.
         expr: >-
           leasehold_server_has_leader == 0
+          unless on (job, instance) (
+            instance:leasehold_isolated_set_open:unlimited
+            unless on (job, instance) (
+              increase(leasehold_denials_total{reason="cut_off"}[1m]) > 0
+              and on (job, instance) instance:leasehold_isolated_set_open:unlimited offset 1m
+            )
+          )
           unless on (job, instance) instance:leasehold_site_drained:leader
         for: 1m
         labels: { severity: critical }
@@ -249,8 +278,18 @@ groups:
           runbook: docs/troubleshooting.md#leaseholdnoleader
           summary: "{{ $labels.instance }} knows no leader"
           description: >-
-            It can't reach a majority of the nodes. When its lease has ended, it grants nothing. Start
-            the missing nodes, or repair the network between them.
+            It can't reach a majority of the nodes. When its lease has ended, it grants only its own units with an
+            autonomy. Start the missing nodes, or repair the network between them.
+      - alert: LeaseholdServingWithoutLeader
+        expr: leasehold_isolated_set_open and on (job, instance) instance:leasehold_isolated_set_open:unlimited
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/troubleshooting.md#leaseholdservingwithoutleader
+          summary: "{{ $labels.instance }} has no leader, and serves callers from set {{ $labels.set }}"
+          description: >-
+            Until there is a leader, you can change nothing, no units move between nodes, and the vendor gets no
+            report. Start the missing nodes, or repair the network between them.
       - alert: LeaseholdManyLeaderChanges
         # The rule counts for each node, because a maximum over all nodes would seem to start again when
         # one of them restarts. A node without the counter counts as 0: `up` shows that the node exists.
@@ -412,11 +451,12 @@ groups:
             The runbook says what to do about each reason. A retry or another node may still serve the callers.
             If not, LeaseholdCallersWentWithout fires, too.
       - alert: LeaseholdUnitsFrozen
-        # Units of a dead node are released within a checkout's lifetime, 30 s.
+        # Units of a dead node are released within a checkout's lifetime, 30 s. Stranded ones have their own alert.
         expr: >-
           max by (job, set, feature) (
             leasehold_pool_units{state="frozen"}
             and on (job, instance) leasehold_server_is_leader == 1
+            unless on (job, instance) leasehold_member_units_stranded
           ) > 0
         for: 1m
         labels: { severity: warning }
@@ -431,6 +471,7 @@ groups:
         expr: >-
           max by (job, set) (
             leasehold_backup_set_active and on (job, instance) leasehold_server_is_leader == 1
+            or leasehold_backup_set_active and leasehold_isolated_set_open
           ) == 1
           unless on (job) (
             member_site:leasehold_site_drained:leader

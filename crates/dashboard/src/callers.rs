@@ -5,8 +5,9 @@
 //! alerts. The rules about nodes and units are in [`crate::concerns`].
 
 use leasehold_display::{
-    describe_caller_window, describe_harmed_calls, describe_outage, describe_present_outage,
-    describe_recent_callers, format_count, harmed_calls_advice, to_sentence,
+    describe_caller_window, describe_harmed_calls, describe_isolated_service,
+    describe_isolation_limits, describe_outage, describe_present_outage, describe_recent_callers,
+    format_count, harmed_calls_advice, to_sentence,
 };
 use leasehold_pages::{Button, Concern, Tone};
 use leasehold_wire::v1::{self, CallerCondition};
@@ -22,6 +23,11 @@ const MAX_SHOWN: usize = 5;
 
 /// The concerns about the last minutes. Lost calls come first.
 pub(crate) fn recent_concerns(overview: &ClusterOverview) -> Vec<(Subject, Concern)> {
+    if let Some(service) = &overview.status.isolated_service {
+        let what = to_sentence(&describe_isolated_service(service));
+        let advice = to_sentence(&describe_isolation_limits(service));
+        return vec![(Subject::Service, Concern::new(overview.leaderless_tone(), what, advice))];
+    }
     let callers = &overview.callers;
     let mut concerns: Vec<(Subject, Concern)> = Vec::new();
     let tone = match callers.condition() {

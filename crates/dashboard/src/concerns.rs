@@ -153,7 +153,8 @@ fn no_leader_concern(context: &PageContext, leaderless: &v1::Leaderless) -> Conc
             leaderless.voters.iter().filter(|voter| !voter.answers).map(|voter| voter.node_id);
         advice += &format!(" {}.", leasehold_display::recovery_advice(&lost.collect::<Vec<_>>()));
     }
-    Concern::new(Tone::Bad, what, advice).with_buttons([diagnostics_button()])
+    Concern::new(context.overview.leaderless_tone(), what, advice)
+        .with_buttons([diagnostics_button()])
 }
 
 /// What to do about the voters that don't answer. An operator took the `fenced` ones out of service
@@ -269,6 +270,26 @@ fn process_concerns(context: &PageContext, node: &v1::NodeStatus) -> Vec<Concern
     concerns
 }
 
+/// Neither time nor a fence as powered off frees units with an unlimited autonomy.
+fn stranded_concern(context: &PageContext, node: &v1::NodeStatus) -> Concern {
+    let units = format_count(node.units_unlimited, "unit");
+    let (state, repair, button) = if node.lease() == LeaseState::Fenced {
+        (
+            "fenced",
+            "Start and unfence it",
+            context.action_button(&OperatorAction::Unfence { node: node.node_id }),
+        )
+    } else {
+        ("isolated or down", "Start it, or repair the network", diagnostics_button())
+    };
+    let what = format!("Node {} is {state}, and keeps {units} without a time limit.", node.name);
+    let advice = format!(
+        "{repair}. If its data directory will never run again, `leasehold node fence {} --gone` frees the units.",
+        node.node_id
+    );
+    Concern::new(Tone::Warn, what, advice).with_buttons([button])
+}
+
 fn lease_concern(context: &PageContext, node: &v1::NodeStatus) -> Option<Concern> {
     let name = &node.name;
     let id = node.node_id;
@@ -284,6 +305,12 @@ fn lease_concern(context: &PageContext, node: &v1::NodeStatus) -> Option<Concern
     };
     let (what, advice, action) = match node.lease() {
         LeaseState::Live | LeaseState::Removed | LeaseState::Unspecified => return None,
+        LeaseState::Alone | LeaseState::Ended | LeaseState::Fenced if node.units_unlimited > 0 => {
+            // The headline describes the answering node's own isolation.
+            let is_described =
+                id == context.overview.status.answering_node && node.lease() == LeaseState::Alone;
+            return (!is_described).then(|| stranded_concern(context, node));
+        }
         LeaseState::Silent | LeaseState::Ended | LeaseState::None => (
             format!("Node {name} has sent no heartbeat{silence}.{frozen_text}"),
             SILENT_NODE_ADVICE,

@@ -10,8 +10,9 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use leasehold_display::{
-    configured_time_zone, describe_present_outage, describe_recent_callers, format_count,
-    format_list, format_local_time, format_rough_duration, to_sentence,
+    configured_time_zone, describe_isolated_service, describe_present_outage,
+    describe_recent_callers, format_count, format_list, format_local_time, format_rough_duration,
+    to_sentence,
 };
 use leasehold_pages::{Headline, Tone};
 use leasehold_wire::v1::{self, CallerCondition, LeaseState};
@@ -80,13 +81,40 @@ impl ClusterOverview {
         let cloud = api.cloud().cloud_status(v1::CloudStatusRequest {}).await;
         let node = api.dashboard().show_settings(v1::ShowSettingsRequest {}).await;
         let settings = node.map(|node| node.into_inner().settings).unwrap_or_default();
-        Ok(Self {
+        let mut overview = Self {
             leaderless,
             time_zone: TimeZone::get(configured_time_zone(&settings)).unwrap_or(TimeZone::UTC),
             failover: failover.map(tonic::Response::into_inner).unwrap_or_default(),
             cloud: cloud.map(tonic::Response::into_inner).unwrap_or_default(),
             ..Self::from_status(status)
-        })
+        };
+        overview.apply_isolation();
+        Ok(overview)
+    }
+
+    /// Adds what an isolated node has decided since its ledger stopped.
+    fn apply_isolation(&mut self) {
+        let Some(service) = &self.status.isolated_service else { return };
+        for set in &mut self.failover.sets {
+            if service.activated_sets.contains(&set.name) {
+                set.set_state(v1::SetState::Active);
+            }
+        }
+        if let Some(left_ms) = service.contact_left_ms {
+            self.cloud.contact_age_ms = self.cloud.contact_limit_ms.saturating_sub(left_ms);
+            if left_ms == 0 {
+                self.cloud.set_contact(v1::ContactState::Lapsed);
+            }
+        }
+    }
+
+    /// How bad the lack of a leader is for callers.
+    pub(crate) fn leaderless_tone(&self) -> Tone {
+        let service = self.status.isolated_service.as_ref();
+        let is_served = service.is_some_and(|service| {
+            service.obstacle.is_empty() && service.exhausted_features.is_empty()
+        });
+        if is_served || self.is_electing() { Tone::Warn } else { Tone::Bad }
     }
 
     /// An overview from the status only. The other responses have their default values.
@@ -192,12 +220,15 @@ impl ClusterOverview {
                 "The nodes are electing a leader. Their leases still run.".to_owned(),
             );
         }
+        if let Some(service) = &self.status.isolated_service {
+            return (self.leaderless_tone(), to_sentence(&describe_isolated_service(service)));
+        }
         if self.leaderless.is_some() {
-            let answering_node = self.node(self.status.answering_node);
-            // `Alone` means isolated. Such a node may keep granting some sets for a configured
-            // time, their *autonomy*.
-            let text = if answering_node.is_some_and(|node| node.lease() == LeaseState::Alone) {
-                "This node has no leader, so it grants only the license sets with an autonomy."
+            let own = self.node(self.status.answering_node);
+            let text = if own
+                .is_some_and(|node| node.units_unlimited > 0 && node.lease() != LeaseState::Fenced)
+            {
+                "This node has no leader. When its lease ends, only sets with an autonomy can serve."
             } else {
                 "This node has no leader, so it stops granting licenses. Other nodes may have one."
             };

@@ -7,8 +7,8 @@
 //! probes and engines.
 //!
 //! A node grants units only while it has a lease from the leader. The exception is an *isolated*
-//! node: it can't renew its lease, but may keep granting some of its own site's license sets for a
-//! limited time. Operators can *drain* a site (a data center), so that it grants nothing new.
+//! node: it can't renew its lease, but may keep granting some of its own site's license sets: those
+//! with an autonomy. Operators can *drain* a site (a data center), so that it grants nothing new.
 
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_core::entitlement::Date;
@@ -24,6 +24,7 @@ use tonic_health::server::HealthReporter;
 
 use super::Monitor;
 use crate::http::{NEW_CHECKOUTS_CHECK, Readiness, SITE_OPEN_CHECK};
+use crate::service::isolation::IsolatedNode;
 use crate::service::recovery::SEALED_WARNING;
 
 /// The names of the checks, as `/readyz` prints them. `founded` means that the cluster is
@@ -43,7 +44,8 @@ impl Monitor {
     pub(super) fn update_readiness(&self, grantor: &GrantorStatus, has_leader: bool) {
         let (is_bootstrapped, is_entitled, drain_detail) = self.context.consensus.read(|replica| {
             let ledger = &replica.ledger;
-            let drain_detail = describe_own_drain(ledger, self.context.node);
+            let drain_detail = describe_own_drain(ledger, self.context.node)
+                .filter(|_| !grantor.local_decisions.is_on_its_own);
             (
                 ledger.bootstrap_config().is_some(),
                 ledger.installed_entitlement().is_some(),
@@ -54,7 +56,8 @@ impl Monitor {
         let is_isolated = grantor.is_isolated(now);
         let has_lease =
             grantor.grant_until.is_some_and(|until| now < until) && !grantor.is_diverged;
-        let can_grant = has_lease || is_isolated;
+        let (denial_reason, is_out_of_service) = self.check_new_checkouts(grantor, now);
+        let can_grant = has_lease || (is_isolated && !is_out_of_service);
         let set_check = |name, ok: bool, failure_detail: &str| {
             self.readiness.set(name, ok, if ok { "yes" } else { failure_detail });
         };
@@ -106,9 +109,22 @@ impl Monitor {
         });
         set_check("certificate", expiry_detail.is_none(), &expiry_detail.unwrap_or_default());
         set_check(SITE_OPEN_CHECK, drain_detail.is_none(), &drain_detail.unwrap_or_default());
-        let denial_reason =
-            self.context.consensus.read(|replica| cluster_denial_reason(&replica.ledger));
         set_check(NEW_CHECKOUTS_CHECK, denial_reason.is_none(), denial_reason.unwrap_or_default());
+    }
+
+    /// Why this node denies every new checkout, and whether engines should leave it for that reason. A shortage
+    /// is no such reason: after a crash no unit is free, and the renewals must still arrive here.
+    fn check_new_checkouts(
+        &self,
+        grantor: &GrantorStatus,
+        now: Moment,
+    ) -> (Option<&'static str>, bool) {
+        self.context.consensus.read(|replica| {
+            match IsolatedNode::new(&replica.ledger, self.context.node, grantor, now) {
+                Some(isolated) => (isolated.closed_reason(), isolated.is_out_of_service()),
+                None => (cluster_denial_reason(&replica.ledger), false),
+            }
+        })
     }
 }
 

@@ -259,6 +259,14 @@ fn leases_and_pools() {
         "leasehold_autonomy_left_seconds",
         "How long this node may grant units of its own site's sets if it is isolated."
     );
+    describe_gauge!(
+        "leasehold_isolated_set_open",
+        "1 while this isolated node grants from the set."
+    );
+    describe_gauge!(
+        "leasehold_member_units_stranded",
+        "Units with an unlimited autonomy that a silent, stopped, fenced or removed node holds."
+    );
     // The node may still be granting these units, so other nodes can't have them yet.
     describe_gauge!(
         "leasehold_member_units_withheld",

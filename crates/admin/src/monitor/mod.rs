@@ -17,7 +17,7 @@ mod publish;
 mod shortfalls;
 mod tenants;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -186,6 +186,7 @@ impl Monitor {
         let mut leader_tracker = LeaderTracker::default();
         let mut logged_divergences = BTreeMap::new();
         let mut was_isolated = false;
+        let mut activated_sets = BTreeSet::new();
         let mut metrics = MetricsState::default();
         loop {
             tokio::select! {
@@ -202,6 +203,10 @@ impl Monitor {
             self.update_observations();
             self.update_readiness(&grantor, leader.is_some());
             self.log_isolation_change(&grantor, &mut was_isolated);
+            for set in grantor.local_decisions.activated.difference(&activated_sets) {
+                tracing::warn!(%set, "this node has no leader, and has activated its backup set");
+            }
+            activated_sets.clone_from(&grantor.local_decisions.activated);
             self.log_divergences(&mut logged_divergences);
             self.dependencies.probe(&self.context.consensus).await;
             self.dependencies.publish();
@@ -256,7 +261,8 @@ impl Monitor {
                 publish::node_info(context.node, context.purpose, ledger);
                 publish::nodes(replica, now);
                 publish::ledger(ledger, state.ledger_check.has_failed, time.wall_ms);
-                state.shortfalls.publish(ledger);
+                publish::isolation(ledger, context.node, grantor, now);
+                state.shortfalls.publish(ledger, grantor.local_decisions.today);
                 publish::divergences(&replica.divergence_detector);
                 let Some((received_at, reports)) = state.reports.get(now) else { return };
                 publish::sites(ledger, reports);
@@ -289,7 +295,7 @@ impl Monitor {
     }
 
     /// Logs when this node becomes isolated, and when that ends. An isolated node can't renew its
-    /// lease, but may keep granting some license sets for a limited time, their *autonomy*.
+    /// lease, but may keep granting some license sets for as long as their *autonomy* lasts.
     fn log_isolation_change(&self, grantor: &GrantorStatus, was_isolated: &mut bool) {
         let now = Moment(self.clock.now());
         let is_isolated = grantor.is_isolated(now);
@@ -297,7 +303,8 @@ impl Monitor {
             return;
         }
         if is_isolated {
-            let for_s = grantor.grant_isolated_until.map_or(0, |until| until.since(now) / 1_000);
+            let limit = grantor.grant_isolated_until.filter(|until| *until != Moment::NEVER);
+            let for_s = limit.map(|until| until.since(now) / 1_000);
             tracing::warn!(
                 free_units = grantor.free_with_autonomy,
                 for_s,

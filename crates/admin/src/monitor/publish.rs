@@ -22,6 +22,7 @@ use leasehold_node::peers::NodeReports;
 use leasehold_node::purpose::Purpose;
 use metrics::{counter, gauge};
 
+use crate::service::isolation::{IsolatedNode, stranded_units};
 use crate::service::status::LiveReports;
 
 /// Publishes which node this is. Prometheus has only its address.
@@ -48,9 +49,13 @@ pub(super) fn raft(status: &ConsensusStatus, node: NodeId, leader: Option<NodeId
 pub(super) fn grantor(grantor: &GrantorStatus, now: Moment) {
     let left_ms = grantor.grant_until.map_or(0, |until| until.since(now));
     gauge!("leasehold_lease_left_seconds").set(ms_to_seconds(left_ms));
-    let isolated_ms = grantor.grant_isolated_until.map_or(0, |until| until.since(now));
+    let isolated_s = match grantor.grant_isolated_until {
+        Some(Moment::NEVER) => f64::INFINITY,
+        Some(until) => ms_to_seconds(until.since(now)),
+        None => 0.0,
+    };
     // Autonomy is how long a node may keep granting its own site's sets while it is isolated.
-    gauge!("leasehold_autonomy_left_seconds").set(ms_to_seconds(isolated_ms));
+    gauge!("leasehold_autonomy_left_seconds").set(isolated_s);
     gauge!("leasehold_lease_epoch").set(to_gauge(grantor.epoch.map_or(0, |epoch| epoch.0)));
     gauge!("leasehold_checkouts_running").set(to_gauge(grantor.running as u64));
     gauge!("leasehold_clients").set(to_gauge(grantor.clients as u64));
@@ -188,8 +193,12 @@ impl PoolPeaks {
 /// Publishes the leases of all members, as this node has applied them. The label is `member`,
 /// because Prometheus has labels of its own for the node that it scrapes.
 pub(super) fn nodes(replica: &Replica, now: Moment) {
+    let stranded = stranded_units(&replica.ledger);
     for (id, node) in replica.ledger.nodes() {
         let labels = member_labels(id, &node.site);
+        if let Some(units) = stranded.get(&id) {
+            gauge!("leasehold_member_units_stranded", &labels).set(to_gauge(*units));
+        }
         let lease = node.lease.as_ref();
         let is_live = lease.is_some_and(LeaseRecord::is_live_and_connected) && !node.removed;
         gauge!("leasehold_member_lease_live", &labels).set(bool_to_gauge(is_live));
@@ -231,19 +240,33 @@ pub(super) fn ledger(ledger: &Ledger, has_failed_check: bool, now_ms: i64) {
             gauge!("leasehold_set_ends_seconds", &labels).set(ms_to_seconds(end.end_ms()));
         }
     }
-    contact(ledger);
+    let ContactAge { state, age_ms, limit_ms } = ledger.contact_age(ledger.clock_ms());
+    contact(age_ms, limit_ms, state == ContactState::Lapsed);
     sites_and_backups(ledger);
     invariant_violations("ledger", has_failed_check);
 }
 
+/// Publishes what an isolated node has decided by itself. This overwrites values of [`ledger`].
+pub(super) fn isolation(ledger: &Ledger, node: NodeId, grantor: &GrantorStatus, now: Moment) {
+    let Some(isolated) = IsolatedNode::new(ledger, node, grantor, now) else { return };
+    for set in isolated.open_sets() {
+        gauge!("leasehold_isolated_set_open", "set" => set.to_string()).set(1.0);
+    }
+    for set in &grantor.local_decisions.activated {
+        gauge!("leasehold_backup_set_active", "set" => set.to_string()).set(1.0);
+    }
+    if let Some(count) = grantor.report.autonomy.contact {
+        contact(count.age_ms, count.limit_ms, grantor.local_decisions.has_contact_lapsed);
+    }
+}
+
 /// Publishes how long ago the vendor last answered. Contact has *lapsed* once that exceeds the
 /// limit, and nodes then grant no new licenses.
-fn contact(ledger: &Ledger) {
-    let ContactAge { state, age_ms, limit_ms } = ledger.contact_age(ledger.clock_ms());
+fn contact(age_ms: u64, limit_ms: u64, has_lapsed: bool) {
     let left_ms = limit_ms.saturating_sub(age_ms);
     gauge!("leasehold_contact_age_seconds").set(ms_to_seconds(age_ms));
     gauge!("leasehold_contact_left_seconds").set(ms_to_seconds(left_ms));
-    gauge!("leasehold_contact_lapsed").set(bool_to_gauge(state == ContactState::Lapsed));
+    gauge!("leasehold_contact_lapsed").set(bool_to_gauge(has_lapsed));
 }
 
 fn sites_and_backups(ledger: &Ledger) {

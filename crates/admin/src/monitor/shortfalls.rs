@@ -24,8 +24,10 @@ pub(super) struct ShortfallCache {
 }
 
 impl ShortfallCache {
-    pub(super) fn publish(&mut self, ledger: &Ledger) {
-        let (Some(today), Some(installed)) = (ledger.today(), ledger.installed_entitlement())
+    /// `local_day` is the date by which an isolated node ends contracts.
+    pub(super) fn publish(&mut self, ledger: &Ledger, local_day: Option<Date>) {
+        let (Some(today), Some(installed)) =
+            (ledger.today().max(local_day), ledger.installed_entitlement())
         else {
             return;
         };
@@ -80,7 +82,7 @@ mod tests {
         ] {
             apply(&mut ledger, &install_command(serial, sets));
             let recorder = PrometheusBuilder::new().build_recorder();
-            metrics::with_local_recorder(&recorder, || cache.publish(&ledger));
+            metrics::with_local_recorder(&recorder, || cache.publish(&ledger, None));
             let page = recorder.handle().render();
             let labels =
                 "kind=\"production\",feature=\"cpa\",term=\"contract\",from=\"2027-01-01\"";

@@ -196,7 +196,7 @@ fn recovered(mode: RecoveryMode, lost: &[NodeId]) -> (&'static str, String) {
 
 fn leaderless(for_ms: u64) -> KindAndText {
     let text = format!(
-        "there was no leader for {} s from this time on: leases ended, and no license was granted",
+        "there was no leader for {} s from this time on: leases ended, and no license was granted except under an autonomy",
         for_ms / 1_000
     );
     ("cluster.leaderless", text)

@@ -21,6 +21,7 @@ mod events;
 pub mod failover;
 mod fault_tolerance;
 pub mod history;
+pub(crate) mod isolation;
 mod leader;
 mod level;
 mod member_warnings;
@@ -156,7 +157,8 @@ impl Admin for AdminService {
         &self,
         _request: Request<v1::ListSetsRequest>,
     ) -> Result<Response<v1::ListSetsResponse>, Status> {
-        let sets = self.context.consensus.read(|replica| status::wire_sets(&replica.ledger));
+        let mut sets = self.context.consensus.read(|replica| status::wire_sets(&replica.ledger));
+        isolation::mark_activated(&mut sets, &self.context.grantor.subscribe_status().borrow());
         Ok(Response::new(v1::ListSetsResponse { sets }))
     }
 

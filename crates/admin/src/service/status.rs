@@ -7,7 +7,7 @@
 //!
 //! A node may grant units while it has a lease, and each new lease has a higher *epoch*. When a
 //! lease ends, the node's units are *frozen* until no checkout can still use them. An *isolated*
-//! node can't renew its lease, but may keep granting its own site's sets for a limited time.
+//! node can't renew its lease, but may keep granting its own site's sets that have an autonomy.
 //!
 //! The API calls allocated units `lent`, an isolated node `alone`, and the membership state
 //! `standing`.
@@ -21,7 +21,9 @@ use leasehold_core::grantor::GrantorStatus;
 use leasehold_core::grantor::message::{GrantorReport, RejectedEngines};
 use leasehold_core::id::{Address, NodeId};
 use leasehold_core::ledger::command::Announcement;
-use leasehold_core::ledger::{Ledger, NodeRecord, Replica, SetRecord, SetState};
+use leasehold_core::ledger::{
+    Ledger, NodeRecord, Replica, SetRecord, SetState, UNLIMITED_AUTONOMY_MS,
+};
 use leasehold_core::time::Moment;
 use leasehold_core::usage::history::CallerHealth;
 use leasehold_node::actors::history::cluster_time_s;
@@ -38,6 +40,7 @@ use leasehold_storage::MembershipState;
 use leasehold_wire::v1::{self, WarningKind};
 
 use crate::service::callers::caller_status;
+use crate::service::isolation::IsolatedNode;
 use crate::service::pool_status::{add_usable_sites, pool_statuses};
 use crate::service::timings::wire_timings;
 use crate::service::warnings::Warning;
@@ -62,8 +65,8 @@ pub(crate) struct StatusSources {
     summed: SummedReports,
     /// According to the leader.
     entries_behind: ReplicationLag,
-    /// Until when this node may grant licenses while it is isolated. `None` if it is not isolated.
-    isolated_until: Option<Moment>,
+    /// `None` unless this node is isolated.
+    isolated_grantor: Option<GrantorStatus>,
     /// This node's failing dependencies. They are separate from `summed`, because a node without a
     /// lease has no report.
     failing_dependencies: DependencyFailures,
@@ -90,8 +93,7 @@ impl StatusSources {
             summed = context.node_reports().await.unwrap_or_default().into();
         }
         let now = Moment(clock.now());
-        let isolated_until =
-            if grantor.is_isolated(now) { grantor.grant_isolated_until } else { None };
+        let isolated_grantor = grantor.is_isolated(now).then(|| grantor.clone());
         let GrantorStatus { epoch, mut report, .. } = grantor;
         report.clock.ms = clock.wall_ms();
         context.observations.add_to_report(now, &mut report);
@@ -111,7 +113,7 @@ impl StatusSources {
             raft,
             summed,
             entries_behind,
-            isolated_until,
+            isolated_grantor,
             failing_dependencies,
             caller_health: context.history.caller_health(),
             unix_s: cluster_time_s(context),
@@ -150,7 +152,7 @@ impl StatusSources {
             raft,
             summed,
             entries_behind,
-            isolated_until: None,
+            isolated_grantor: None,
             failing_dependencies: DependencyFailures::new(),
             caller_health: None,
             unix_s: 0,
@@ -166,7 +168,10 @@ pub(crate) fn build_status(
 ) -> v1::StatusResponse {
     let membership_state = consensus.membership_state();
     let mut status = consensus.read(|replica| {
-        status_from_replica(replica, membership_state, sources, certificates, request)
+        let mut status =
+            status_from_replica(replica, membership_state, sources, certificates, request);
+        add_autonomy(&replica.ledger, sources, &mut status);
+        status
     });
     if let Some(lost) = consensus.lost_membership() {
         // This node has lost its data, and this cluster still contacts it as a member.
@@ -175,6 +180,21 @@ pub(crate) fn build_status(
     }
     status.waiting_for = formation.as_ref().and_then(Formation::waiting_for).unwrap_or_default();
     status
+}
+
+fn add_autonomy(ledger: &Ledger, sources: &StatusSources, status: &mut v1::StatusResponse) {
+    for holder in ledger.holders() {
+        if let Some(node) = status.nodes.iter_mut().find(|node| node.node_id == holder.node.0) {
+            node.units_unlimited = holder.units;
+        }
+    }
+    if sources.leader.is_none()
+        && let Some(grantor) = &sources.isolated_grantor
+        && let Some(isolated) = IsolatedNode::new(ledger, sources.node, grantor, sources.now)
+    {
+        isolated.correct(status);
+        status.sites = site_statuses(ledger, &status.nodes);
+    }
 }
 
 pub(crate) fn status_from_replica(
@@ -231,6 +251,7 @@ pub(crate) fn status_from_replica(
         is_development: sources.purpose == Purpose::Development,
         counted_by_cluster_id: bytes::Bytes::new(),
         waiting_for: String::new(),
+        isolated_service: None,
         callers: Some(caller_status(ledger, sources.caller_health.as_ref(), sources.unix_s)),
         standing: wire_membership_state(membership_state).into(),
         standing_cluster_id: membership_state
@@ -330,10 +351,15 @@ fn node_status(
     // The ledger shows which other nodes are isolated. If this node is isolated, it receives no log
     // entries, so only its own grantor knows that.
     let isolated_until = match &node.lease {
+        Some(lease) if lease.is_isolated && replica.ledger.holds_unlimited(id) => {
+            Some(Moment::NEVER)
+        }
         Some(lease) if lease.is_isolated => {
             heartbeat.map(|(_, at)| at + replica.ledger.max_grant_window_ms(id))
         }
-        _ if sources.node == id => sources.isolated_until,
+        _ if sources.node == id => {
+            sources.isolated_grantor.as_ref().and_then(|grantor| grantor.grant_isolated_until)
+        }
         _ => None,
     };
     let lease = lease_state(node, isolated_until.is_some(), is_silent);
@@ -370,9 +396,13 @@ fn node_status(
         // A second process runs under this node's id.
         is_contested: node.lease.as_ref().is_some_and(|lease| lease.is_contested()),
         entries_behind: sources.entries_behind.get(&id).copied(),
-        alone_for_ms: isolated_until.map(|until| until.since(sources.now)),
+        alone_for_ms: isolated_until.map(|until| time_left_ms(until, sources.now)),
         ..v1::NodeStatus::default()
     }
+}
+
+fn time_left_ms(until: Moment, now: Moment) -> u64 {
+    if until == Moment::NEVER { UNLIMITED_AUTONOMY_MS } else { until.since(now) }
 }
 
 /// How long ago a node sent its last heartbeat, if that is known.

@@ -100,7 +100,8 @@ fn describe_action(action: &OperatorAction) -> &'static str {
         }
         OperatorAction::Fence { powered_off: true, .. } => {
             "You confirm that the machine is off. Its lease ends, and its calls can move to other nodes \
-             at once. If the machine runs after all, units may be used twice."
+             at once. If the machine runs after all, units may be used twice. Units with an unlimited \
+             autonomy stay with the node."
         }
         OperatorAction::Unfence { .. } => "The node gets a new lease, and grants licenses again.",
         OperatorAction::Remove { .. } => {

@@ -12,7 +12,7 @@ pub(super) fn assess(overview: &ClusterOverview) -> Resilience {
     if let Some(v1::Leaderless { voters, needed, .. }) = &overview.leaderless {
         let answering = voters.iter().filter(|voter| voter.answers).count();
         return Resilience {
-            tone: if overview.is_electing() { Tone::Warn } else { Tone::Bad },
+            tone: overview.leaderless_tone(),
             verdict: "No leader".to_owned(),
             detail: format!("{answering} of {} voters answer, {needed} needed.", voters.len()),
         };
@@ -30,6 +30,14 @@ pub(super) fn assess(overview: &ClusterOverview) -> Resilience {
     };
     let up = overview.nodes().filter(is_voter).filter(|node| node.is_up).count();
     let detail = format!("{up} of {} up, {quorum} needed.", format_count(voters as u64, "voter"));
+    if is_each_site_autonomous(overview) {
+        let detail = format!("{detail} Each site has units that it grants without a quorum.");
+        return Resilience {
+            tone: Tone::Good,
+            verdict: "Survives the loss of a site".to_owned(),
+            detail,
+        };
+    }
     let spare = spare_without(None).unwrap_or(0);
     if spare == 0 {
         let (tone, verdict) = match overview.nodes().count() {
@@ -51,10 +59,31 @@ pub(super) fn assess(overview: &ClusterOverview) -> Resilience {
     }
 }
 
+fn is_each_site_autonomous(overview: &ClusterOverview) -> bool {
+    let sites = &overview.status.sites;
+    let has_holder = |site: &v1::SiteStatus| {
+        overview.nodes().any(|node| {
+            node.site == site.name && node.lease() == LeaseState::Live && node.units_unlimited > 0
+        })
+    };
+    sites.len() > 1
+        && sites.iter().all(has_holder)
+        && !overview.failover.sets.iter().any(|set| set.manual)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::map::tests::cluster;
+
+    #[test]
+    fn two_live_sites_with_unlimited_units_need_no_quorum() {
+        for (nodes, tone) in [("a b", Tone::Good), ("a a b!", Tone::Warn), ("a a", Tone::Warn)] {
+            let mut overview = cluster(nodes);
+            overview.status.nodes.iter_mut().for_each(|node| node.units_unlimited = 5);
+            assert_eq!(assess(&overview).tone, tone, "{nodes}");
+        }
+    }
 
     #[test]
     fn the_cluster_survives_while_it_has_a_quorum_and_a_lease() {

@@ -2,9 +2,9 @@
 //! outages that no operator has acknowledged.
 
 use leasehold_display::{
-    caller_condition_name, describe_harmed_calls, describe_outage, describe_present_outage,
-    describe_recent_callers, format_count, format_timestamp, harmed_calls_reason, known_call_count,
-    reason_name,
+    caller_condition_name, describe_harmed_calls, describe_isolated_service,
+    describe_isolation_limits, describe_outage, describe_present_outage, describe_recent_callers,
+    format_count, format_timestamp, harmed_calls_reason, known_call_count, reason_name,
 };
 use leasehold_wire::v1::{self, CallerCondition};
 use serde::Serialize;
@@ -38,8 +38,22 @@ pub(super) struct CallersOutput {
     /// The newest 20 outages that no operator has acknowledged, the newest first.
     open_outages: Vec<OutageRow>,
     open_outage_count: Option<u64>,
+    /// What the answering node does while it has no leader, and units with an autonomy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) isolated: Option<IsolatedOutput>,
     #[serde(skip)]
     pub(super) text: String,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct IsolatedOutput {
+    sets: Vec<String>,
+    activated_sets: Vec<String>,
+    /// Why the node grants no new checkout. `null` if it grants some.
+    obstacle: Option<String>,
+    exhausted_features: Vec<String>,
+    free_units: u64,
+    contact_left_ms: Option<u64>,
 }
 
 #[derive(Debug, Serialize)]
@@ -79,8 +93,30 @@ impl From<Option<v1::CallerStatus>> for CallersOutput {
             without_service_for_s: callers.without_service_for_s,
             open_outages: callers.open_outages.iter().map(OutageRow::from).collect(),
             open_outage_count: is_counted.then_some(callers.open_outage_count),
+            isolated: None,
             text,
         }
+    }
+}
+
+impl CallersOutput {
+    /// Replaces the first line, because the cluster's counts end with the last leader.
+    pub(super) fn with_isolation(self, service: Option<v1::IsolatedService>) -> Self {
+        let Some(service) = service else { return self };
+        let is_served = service.obstacle.is_empty() && service.exhausted_features.is_empty();
+        let verdict = if is_served { "served here" } else { "FAILING here" };
+        let text = line("callers", &format!("{verdict}: {}", describe_isolated_service(&service)))
+            + &line("meanwhile", &describe_isolation_limits(&service))
+            + self.text.split_once('\n').map_or("", |(_, rest)| rest);
+        let isolated = Some(IsolatedOutput {
+            sets: service.sets,
+            activated_sets: service.activated_sets,
+            obstacle: non_empty(service.obstacle),
+            exhausted_features: service.exhausted_features,
+            free_units: service.free_units,
+            contact_left_ms: service.contact_left_ms,
+        });
+        Self { isolated, text, ..self }
     }
 }
 

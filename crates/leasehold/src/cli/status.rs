@@ -10,6 +10,7 @@
 
 use std::collections::BTreeSet;
 
+use leasehold_core::ledger::UNLIMITED_AUTONOMY_MS;
 use leasehold_display::{
     SiteState, format_duration, lease_state_name, ms_since, new_table, node_role_name, reason_name,
     render_table, set_kind_name, set_state_name,
@@ -109,7 +110,7 @@ struct NodeStatusRow {
     epoch: u64,
     /// `null` if the answering node does not know when this node's last heartbeat was.
     last_heartbeat_ms_ago: Option<u64>,
-    /// For an isolated node: how long it may keep granting at most.
+    /// For an isolated node: how long it may keep granting at most. 2^64 - 1 stands for no limit.
     #[serde(rename = "alone_for_ms")]
     isolated_for_ms: Option<u64>,
     #[serde(rename = "units_lent")]
@@ -234,7 +235,7 @@ impl From<v1::StatusResponse> for ClusterStatus {
             figures_age_ms: status.figures_age_ms,
             closed_for_ms: status.closed_for_ms,
             removed_units_free_in_ms: status.removed_units_free_in_ms,
-            callers: status.callers.into(),
+            callers: CallersOutput::from(status.callers).with_isolation(status.isolated_service),
             warnings: status.warnings,
             sites: status.sites.into_iter().map(SiteStatusRow::from).collect(),
             nodes: status.nodes.into_iter().map(NodeStatusRow::from).collect(),
@@ -336,6 +337,7 @@ pub(super) fn text(status: &ClusterStatus) -> String {
     };
     let leader = match status.leader {
         Some(leader) => format!("node {leader}, term {}", status.term),
+None if status.callers.isolated.is_some() => "NONE: this node can't reach a majority of the nodes".to_owned(),
         None => "NONE: this node can't reach a majority of the nodes. When the leases have ended, nodes grant and \
                  renew no licenses until there is a leader, except under an autonomy"
             .to_owned(),
@@ -491,6 +493,7 @@ fn nodes_table(nodes: &[NodeStatusRow]) -> String {
             node.site.clone(),
             role_text(node),
             match node.isolated_for_ms {
+                Some(UNLIMITED_AUTONOMY_MS) => format!("{}, unlimited", node.lease),
                 Some(ms) => format!("{}, for {} more", node.lease, format_duration(ms)),
                 None => displayed_state(node.lease, node.answers).to_owned(),
             },

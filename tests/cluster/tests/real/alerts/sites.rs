@@ -222,3 +222,39 @@ async fn an_alert_on_engines_that_can_not_reach_their_own_site_fires_and_resolve
     local_engines.stop().await;
     engines.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes a minute: make slow T=alerts"]
+async fn a_backup_site_that_serves_without_a_quorum_sends_only_warnings_about_itself() {
+    let mut cluster = Cluster::start(cluster_settings(), 3, &[(FEATURE, 10)]).await;
+    let license_sets = vec![
+        production_set("production", None, [(FEATURE, 10)]).unwrap(),
+        backup_set("spare", &["site-1"], [(FEATURE, 10)]).unwrap(),
+    ];
+    cluster.install_sets(license_sets).await;
+    for (set, node) in [("production", 1), ("spare", 2)] {
+        let home = format!("site-{node}");
+        let place =
+            ["set", "place", set, "--home", &home, "--autonomy", "unlimited", "--reason", "test"];
+        run_admin(&mut cluster, 1, &place).await;
+        wait_until("the units are at their home", TIMEOUT, async || {
+            (cluster.units_allocated(node, node).await >= 10).then_some(())
+        })
+        .await;
+    }
+    let mut monitored = MonitoredCluster::new(cluster, 3);
+    monitored.expect_alerts("the backup units wait at their home", &[]).await;
+
+    monitored.cluster.kill_9(1);
+    monitored.cluster.kill_9(3);
+    let serving =
+        ["LeaseholdNodeDown", "LeaseholdServingWithoutLeader", "LeaseholdBackupSetActive"];
+    monitored.expect_alerts("only the backup site runs", &serving).await;
+    monitored.cluster.start_node(1);
+    monitored.cluster.start_node(3);
+    monitored.expect_alerts("the others are back", &[]).await;
+
+    monitored.cluster.kill_9(1);
+    let stranded = [&SITE_DOWN_ALERTS[..], &["LeaseholdUnitsStranded"]].concat();
+    monitored.expect_alerts("a dead node keeps its units", &stranded).await;
+}
