@@ -13,6 +13,7 @@ pub(super) fn all() {
     peers();
     disk();
     leases_and_pools();
+    autonomy();
     contact_and_sites();
     engines();
     callers();
@@ -254,6 +255,24 @@ fn leases_and_pools() {
         "leasehold_shortfall_begins_seconds",
         "Unix time from which units are missing, because a contract or maintenance ends."
     );
+    // A backup set is standby licenses for the outage of the sites that it "covers". This is
+    // how many units would still be missing in such an outage.
+    describe_gauge!(
+        "leasehold_site_loss_uncovered_units",
+        "Units in use at a site that the other sites could not provide if the site failed, \
+         although a backup set covers it."
+    );
+    describe_gauge!(
+        "leasehold_backup_file_age_seconds",
+        "How long ago a backup was last saved, or how long the cluster has run without one."
+    );
+    describe_gauge!(
+        "leasehold_override_age_seconds",
+        "How long the oldest override of an operator, such as a drain or a fence, has lasted."
+    );
+}
+
+fn autonomy() {
     // Autonomy lets a node keep granting its site's licenses while it can't reach the leader.
     describe_gauge!(
         "leasehold_autonomy_left_seconds",
@@ -271,21 +290,6 @@ fn leases_and_pools() {
     describe_gauge!(
         "leasehold_member_units_withheld",
         "Units that only this node may grant, although it is isolated, fenced or replaced."
-    );
-    // A backup set is standby licenses for the outage of the sites that it "covers". This is
-    // how many units would still be missing in such an outage.
-    describe_gauge!(
-        "leasehold_site_loss_uncovered_units",
-        "Units in use at a site that the other sites could not provide if the site failed, \
-         although a backup set covers it."
-    );
-    describe_gauge!(
-        "leasehold_backup_file_age_seconds",
-        "How long ago a backup was last saved, or how long the cluster has run without one."
-    );
-    describe_gauge!(
-        "leasehold_override_age_seconds",
-        "How long the oldest override of an operator, such as a drain or a fence, has lasted."
     );
 }
 

@@ -203,7 +203,7 @@ mod tests {
         let spare =
             LicenseSet { kind: SetKind::Backup, covers: vec!["east".parse().unwrap()], ..spare };
         apply(&mut ledger, &install_command(1, vec![main, spare]));
-        let home = Some(HomeSetting::Site("west".parse().unwrap()));
+        let home = Some(HomeSetting::At("west".parse().unwrap()));
         let placement =
             Placement { home, autonomy_ms: Some(UNLIMITED_AUTONOMY_MS), ..Placement::default() };
         apply(&mut ledger, &Command::Place { set: set.clone(), after: 0, placement });
