@@ -88,18 +88,13 @@ impl ClusterOverview {
             cloud: cloud.map(tonic::Response::into_inner).unwrap_or_default(),
             ..Self::from_status(status)
         };
-        overview.apply_isolation();
+        overview.apply_local_contact();
         Ok(overview)
     }
 
-    /// Adds what an isolated node has decided since its ledger stopped.
-    fn apply_isolation(&mut self) {
+    /// Takes an isolated node's own count of the time without the vendor, because its ledger stands still.
+    fn apply_local_contact(&mut self) {
         let Some(service) = &self.status.isolated_service else { return };
-        for set in &mut self.failover.sets {
-            if service.activated_sets.contains(&set.name) {
-                set.set_state(v1::SetState::Active);
-            }
-        }
         if let Some(left_ms) = service.contact_left_ms {
             self.cloud.contact_age_ms = self.cloud.contact_limit_ms.saturating_sub(left_ms);
             if left_ms == 0 {

@@ -4,6 +4,9 @@ use leasehold_wire::v1;
 
 use crate::{format_count, format_list, format_rough_duration};
 
+/// The API's value for an autonomy without a time limit.
+pub const UNLIMITED_AUTONOMY_MS: u64 = u64::MAX;
+
 /// Whether new callers get licenses at an isolated node, and from which sets.
 #[must_use]
 pub fn describe_isolated_service(service: &v1::IsolatedService) -> String {

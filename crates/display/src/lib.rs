@@ -36,7 +36,7 @@ pub use format::{
     format_list, format_local_minute, format_local_time, format_rough_duration, format_tenths,
     format_time, format_timestamp, format_us_as_ms, ms_since, parse_duration_ms, to_sentence,
 };
-pub use isolation::{describe_isolated_service, describe_isolation_limits};
+pub use isolation::{UNLIMITED_AUTONOMY_MS, describe_isolated_service, describe_isolation_limits};
 pub use states::{
     SiteState, contact_state_label, contact_state_name, lease_state_label, lease_state_name,
     node_role_label, node_role_name, recovery_advice, set_kind_label, set_kind_name,

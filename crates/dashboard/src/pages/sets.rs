@@ -6,7 +6,8 @@
 //! it grants nothing new, but phone calls still use some of its units.
 
 use leasehold_display::{
-    format_duration, format_list, format_rough_duration, set_kind_label, set_state_label,
+    UNLIMITED_AUTONOMY_MS, format_duration, format_list, format_rough_duration, set_kind_label,
+    set_state_label,
 };
 use leasehold_pages::{Block, Cell, FormField, Input, Page, Section, Table, Tone};
 use leasehold_wire::v1::{self, SetKind, SetState};
@@ -129,7 +130,10 @@ async fn all_sets_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
             or_dash(&set.home),
             Some(set.autonomy_ms)
                 .filter(|ms| *ms > 0)
-                .map(|ms| Cell::with_sort_key(format_duration(ms), ms))
+                .map(|ms| match ms {
+                    UNLIMITED_AUTONOMY_MS => Cell::with_sort_key("unlimited".to_owned(), ms),
+                    _ => Cell::with_sort_key(format_duration(ms), ms),
+                })
                 .into(),
             (&set.contract_end).into(),
             (&set.maintenance_until).into(),

@@ -10,10 +10,9 @@
 
 use std::collections::BTreeSet;
 
-use leasehold_core::ledger::UNLIMITED_AUTONOMY_MS;
 use leasehold_display::{
-    SiteState, format_duration, lease_state_name, ms_since, new_table, node_role_name, reason_name,
-    render_table, set_kind_name, set_state_name,
+    SiteState, UNLIMITED_AUTONOMY_MS, format_duration, lease_state_name, ms_since, new_table,
+    node_role_name, reason_name, render_table, set_kind_name, set_state_name,
 };
 use leasehold_wire::v1;
 use serde::Serialize;
@@ -110,7 +109,7 @@ struct NodeStatusRow {
     epoch: u64,
     /// `null` if the answering node does not know when this node's last heartbeat was.
     last_heartbeat_ms_ago: Option<u64>,
-    /// For an isolated node: how long it may keep granting at most. 2^64 - 1 stands for no limit.
+    /// For an isolated node: how long it may keep granting at most. `null` if that is unlimited.
     #[serde(rename = "alone_for_ms")]
     isolated_for_ms: Option<u64>,
     #[serde(rename = "units_lent")]
@@ -270,7 +269,7 @@ impl From<v1::NodeStatus> for NodeStatusRow {
             peer_address: node.peer_address,
             epoch: node.epoch,
             last_heartbeat_ms_ago: node.last_beat_ms_ago,
-            isolated_for_ms: node.alone_for_ms,
+            isolated_for_ms: node.alone_for_ms.filter(|ms| *ms != UNLIMITED_AUTONOMY_MS),
             units_allocated: node.units_lent,
             checkouts: node.checkouts,
             answers: None,
@@ -493,7 +492,9 @@ fn nodes_table(nodes: &[NodeStatusRow]) -> String {
             node.site.clone(),
             role_text(node),
             match node.isolated_for_ms {
-                Some(UNLIMITED_AUTONOMY_MS) => format!("{}, unlimited", node.lease),
+                None if node.lease == lease_state_name(v1::LeaseState::Alone) => {
+                    format!("{}, unlimited", node.lease)
+                }
                 Some(ms) => format!("{}, for {} more", node.lease, format_duration(ms)),
                 None => displayed_state(node.lease, node.answers).to_owned(),
             },
