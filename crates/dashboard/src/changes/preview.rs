@@ -191,6 +191,7 @@ pub(crate) fn what_if_blocks(context: &PageContext, response: &v1::WhatIfRespons
     let sum = |field: fn(&v1::Loss) -> u64| {
         losses.iter().map(|loss| field(loss)).fold(0, u64::saturating_add)
     };
+    let withheld = response.losses.iter().map(|loss| loss.withheld).fold(0, u64::saturating_add);
     let has_quorum = response.votes_left >= response.votes_needed;
     let votes = format!("{} ({} needed)", response.votes_left, response.votes_needed);
     let facts = Block::Facts(vec![
@@ -200,6 +201,7 @@ pub(crate) fn what_if_blocks(context: &PageContext, response: &v1::WhatIfRespons
         ),
         ("Units in calls that must move", sum(|loss| loss.running).into()),
         ("Of these, not covered elsewhere", Cell::from(sum(|loss| loss.uncovered)).warn_if_any()),
+        ("Units that it keeps under an autonomy", withheld.into()),
         ("Its other units are free after", format_duration(response.frozen_for_ms).into()),
     ]);
     let rows = losses.iter().take(ROWS_PER_PAGE).map(|loss| {

@@ -72,7 +72,10 @@ fn backup_sets_table(context: &PageContext) -> Block {
 fn explain_state(set: &v1::BackupSet) -> String {
     // `set.word` is the operator's override: who last changed the set's state, and why.
     let describe_cause = |cause: &v1::Cause| match (&*cause.site, &set.word) {
-        // A cause without a site is an operator's override.
+        ("", _) if cause.isolated_node != 0 => {
+            format!("node {} has activated it without a leader", cause.isolated_node)
+        }
+        // Any other cause without a site is an operator's override.
         ("", operator_override) => {
             let by = operator_override
                 .as_ref()

@@ -8,7 +8,9 @@
 //! overrides it.
 
 use clap::{Args, Subcommand, ValueEnum};
-use leasehold_display::{format_duration, new_table, render_table, set_kind_name, set_state_name};
+use leasehold_display::{
+    UNLIMITED_AUTONOMY_MS, format_duration, new_table, render_table, set_kind_name, set_state_name,
+};
 use leasehold_wire::v1;
 
 use serde::Serialize;
@@ -88,9 +90,6 @@ struct ProductionOptions {
     #[arg(long, value_name = "TIME", value_parser = parse_autonomy)]
     autonomy: Option<u64>,
 }
-
-/// The API's value for an autonomy without a time limit.
-const UNLIMITED_AUTONOMY_MS: u64 = u64::MAX;
 
 fn parse_autonomy(text: &str) -> Result<u64, String> {
     if text.eq_ignore_ascii_case("unlimited") {
