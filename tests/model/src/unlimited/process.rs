@@ -82,6 +82,11 @@ impl HolderProcess {
         self.handed_over = std::array::from_fn(|call| self.handed_over[call] || has_moved[call]);
     }
 
+    /// The disk may still have the list of a planned stop.
+    pub(super) fn drop_units(&mut self) {
+        *self = Self { is_record_behind: self.is_record_behind, ..Self::default() };
+    }
+
     pub(super) fn in_use(&self) -> u64 {
         self.checkouts.iter().filter(|ticks| **ticks > 0).count() as u64
     }

@@ -218,7 +218,7 @@ impl HolderState {
             }
             ProcessStep::ReadView => self.read_view(&mut process, mutation),
             ProcessStep::ConfirmFence => {
-                require(self.is_excluded() && process == HolderProcess::default())?;
+                require(self.is_excluded() && process.epoch.is_none() && process.units == 0)?;
                 require(
                     self.disk.units == 0 || mutation == Some(HolderMutation::SurrenderBeforeWrite),
                 )?;
@@ -248,7 +248,7 @@ impl HolderState {
         let lease = self.lease();
         let is_own = lease.live && lease.process == process_id(self.budget.restarts);
         if self.is_excluded() || (process.epoch.is_some() && !is_own) {
-            *process = HolderProcess::default();
+            process.drop_units();
         } else if process.epoch.is_none() && is_own {
             let live = self.held().filter(|held| held.state == AllocationState::Live);
             process.inherit(
